@@ -1,1 +1,1 @@
-"""How soon does a pretrained model reach a held-out loss on a slow link, with DDP and under `relaxc run`?"""
+"""Measures how soon a pretrained model reaches a held-out loss on a slow link, with DDP and under `relaxc run`."""

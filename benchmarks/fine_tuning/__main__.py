@@ -1,7 +1,7 @@
-"""Fine-tunes distilgpt2 on two emulated hosts with DDP and under `relaxc run`, and estimates the same times.
+"""Fine-tunes distilgpt2 on two emulated hosts with DDP and under `relaxc run`, and estimates these times, too.
 
-DDP takes 20 minutes, and the rest 6 minutes. It needs root or user namespaces, the extra `transformers`, and Debian's
-package dict-gcide. It downloads the model.
+The run with DDP takes 20 minutes, and the rest 6 minutes. The study needs root or user namespaces, the extra
+`transformers`, and Debian's package dict-gcide. It downloads the model.
 """
 
 import argparse
@@ -44,7 +44,7 @@ def measure(method: str) -> Row:
 
 
 def emulate() -> Row:
-    """Time a step of DDP and of the chosen spec on the emulated accelerator, with the computing of the real run."""
+    """Time a step of DDP and of the chosen spec on the emulated accelerator, with the real run's computation time."""
     real, layers = RESULTS.one(method=RELAXC), gpt2_layers(SCALE, blocks=6)
     cluster = Cluster(HOSTS, MBIT, "0ms", real["computing"])
     step = time_spec(real["chosen"], cluster, layers, SCALE)

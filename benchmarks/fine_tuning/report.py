@@ -25,7 +25,7 @@ def step_at_target(row: Row) -> int | None:
     return next((step for step, loss in row["losses"] if loss <= target_loss()), None)
 
 
-def for_each_step(row: Row, total: str) -> dict[int, float]:
+def increments(row: Row, total: str) -> dict[int, float]:
     """Return how much the running total `row[total]` grew in each step. Step 1 includes the set-up and is left out."""
     return {step: after - before for step, (before, after) in enumerate(pairwise(row[total][1:]), start=2)}
 
@@ -43,7 +43,7 @@ def comparison() -> str:
         return [
             name(row),
             *to_target,
-            f"{mean(later_steps(row, 'megabytes')):.0f}",
+            f"{mean(later_increments(row, 'megabytes')):.0f}",
             f"{dict(row['losses'])[STEPS]:.3f}",
             f"{row['peak_gigabytes']:.1f}",
         ]
@@ -55,7 +55,7 @@ def comparison() -> str:
 def seconds_of_undisturbed_ddp() -> float:
     """Return DDP's seconds to the target if each step after the first had been as fast as its fastest step."""
     row = RESULTS.one(method=DDP)
-    return row["seconds"][1] + (step_at_target(row) - 1) * min(for_each_step(row, "seconds").values())
+    return row["seconds"][1] + (step_at_target(row) - 1) * min(increments(row, "seconds").values())
 
 
 def seconds_hidden_by_evaluations(row: Row) -> float:
@@ -65,7 +65,7 @@ def seconds_hidden_by_evaluations(row: Row) -> float:
     Only the steps after the switch count.
     """
     evaluated = dict(row["losses"])
-    seconds = {step: time for step, time in for_each_step(row, "seconds").items() if step <= step_at_target(row)}
+    seconds = {step: time for step, time in increments(row, "seconds").items() if step <= step_at_target(row)}
     seconds = {step: time for step, time in seconds.items() if step > row["since"] + 1}
     usual = mean(time for step, time in seconds.items() if step - 1 not in evaluated)
     return max(0.0, sum(usual - time for step, time in seconds.items() if step - 1 in evaluated))
@@ -79,35 +79,35 @@ def seconds_of_relaxc() -> float:
 
 
 def speed_up() -> float:
-    """Return how many times sooner than DDP relaxc reached the target, with both corrections in favour of DDP."""
+    """Return DDP's time to the target divided by relaxc's time, with both corrections in favour of DDP."""
     return seconds_of_undisturbed_ddp() / seconds_of_relaxc()
 
 
-def later_steps(row: Row, total: str) -> list[float]:
-    """Return the growth of a total in each step after the first. For relaxc, the first is the step of its switch."""
-    return [value for step, value in for_each_step(row, total).items() if step > row.get("since", 0) + 1]
+def later_increments(row: Row, total: str) -> list[float]:
+    """Return how much `row[total]` grew in each step after step 1, or for relaxc after the step of its switch."""
+    return [value for step, value in increments(row, total).items() if step > row.get("since", 0) + 1]
 
 
 def estimated_steps() -> float:
-    """Return DDP's steps, times the factor by which the chosen spec needs more steps for the small GPT."""
+    """Return DDP's step count, divided by the efficiency of the chosen spec for the tiny GPT."""
     study, setting = Study(NETWORKS["1G"]), with_spec(RESULTS.one(method=RELAXC)["chosen"])
     return STEPS * mean(study.steps_of_seeds(setting, 1.0)) / STEPS_OF_THE_GPT
 
 
 def estimated_seconds() -> float:
-    """Return the estimate for relaxc, whose steps before the switch are steps of DDP."""
+    """Return relaxc's estimated seconds to the target. The steps before the switch get DDP's step time."""
     first, emulated = RESULTS.one(method=RELAXC)["since"], RESULTS.one(method=ESTIMATE)
     return first * emulated["step_of_ddp"] + (estimated_steps() - first) * emulated["step"]
 
 
 def estimate() -> str:
     (ddp, real), emulated = runs(), RESULTS.one(method=ESTIMATE)
-    of_ddp, step, real_step = emulated["step_of_ddp"], emulated["step"], mean(later_steps(real, "seconds"))
+    of_ddp, step, real_step = emulated["step_of_ddp"], emulated["step"], mean(later_increments(real, "seconds"))
     figures = {
         "steps of `relaxc run` to the target": (estimated_steps(), step_at_target(real)),
         f"seconds of a step with `{real['chosen']}`": (step, real_step),
         "**seconds of `relaxc run` to the target**": (estimated_seconds(), seconds_of_relaxc()),
-        "seconds of DDP's fastest step": (of_ddp, min(later_steps(ddp, "seconds"))),
+        "seconds of DDP's fastest step": (of_ddp, min(later_increments(ddp, "seconds"))),
     }
     rows = ([name, f"{a:.3g}", f"{b:.3g}", f"{100 * (a / b - 1):+.0f} %"] for name, (a, b) in figures.items())
     return table(["figure", "estimate", "by the clock", "error"], rows)
@@ -115,23 +115,24 @@ def estimate() -> str:
 
 def targets() -> Iterator[Target]:
     error = 100 * abs(estimated_seconds() / seconds_of_relaxc() - 1)
-    yield Target("fine-tuning: error of the estimate by steps times the step, in %", 15, error, at_most=True)
+    yield Target("fine-tuning: error of the estimate from step count and step time, in %", 15, error, at_most=True)
 
 
 def example() -> str:
     """Return the sentences of the README."""
     ddp = runs()[0]
-    megabytes, seconds = (min(for_each_step(ddp, total).values()) for total in ("megabytes", "seconds"))
+    megabytes, seconds = (min(increments(ddp, total).values()) for total in ("megabytes", "seconds"))
     return (
         f"For example, DDP [fine-tunes distilgpt2](docs/studies/fine-tuning.md) on two hosts at 100 Mbit/s with "
         f"{megabytes:.0f} MB and {seconds:.0f} s for each step. Under `relaxc run`, the same Trainer script reaches "
-        f"the same held-out loss {speed_up():.1f} times as fast, by the clock and with its first slow steps."
+        f"the same held-out loss {speed_up():.1f} times as fast. This is wall-clock time, and includes the steps "
+        "before relaxc chooses its plan."
     )
 
 
 def summary() -> str:
     ddp, real = runs()
-    step = min(later_steps(ddp, "seconds")) / mean(later_steps(real, "seconds"))
+    step = min(later_increments(ddp, "seconds")) / mean(later_increments(real, "seconds"))
     return (
         f"DDP lowers the held-out loss from {ddp['losses'][0][1]:.3f} to {target_loss():.3f} in {STEPS} steps. Under "
         f"`relaxc run`, the same script reaches this target **{speed_up():.1f} times as fast**. This factor includes "
@@ -143,7 +144,7 @@ def summary() -> str:
 def times() -> str:
     def cells(row: Row) -> list[str]:
         start, first, *_ = row["seconds"]
-        later = later_steps(row, "seconds")
+        later = later_increments(row, "seconds")
         return [name(row), *(f"{time:.1f}" for time in (start, first - start, min(later), mean(later), max(later)))]
 
     header = ["seconds", "before the first step", "first step", "fastest later step", "mean", "slowest"]

@@ -11,9 +11,9 @@ DDP, RELAXC = "DDP", "relaxc run"
 METHODS = (DDP, RELAXC)
 """DDP comes first, because its final held-out loss is the target of relaxc."""
 ESTIMATE = "estimate"
-"""The row with the steps of both methods on the emulated accelerator."""
+"""The name of the result row that has the step times of both methods on the emulated accelerator."""
 STEPS = 36
-MOST_STEPS = 48
+MOST_STEPS = 120
 """A run that hasn't reached the target after `STEPS` steps goes on until it does, or until this step."""
 RESULTS = Results(Path(__file__).with_name("results.jsonl"))
 

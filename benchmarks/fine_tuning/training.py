@@ -20,6 +20,7 @@ ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "TOKENIZERS_PARALLELISM": "false",
     "LOCAL_WORLD_SIZE": "1",
+    "PYTHONPATH": str(EXAMPLE.parents[1]),  # the workers import the relaxc whose plans are in the cache
     "HF_HUB_OFFLINE": "1",  # emulated hosts reach only each other
 }
 
@@ -41,7 +42,7 @@ def steps_in(lines: Iterable[str]) -> Iterator[Step]:
 
 
 def choice_in(log: str) -> Row:
-    """Return the last spec that a run has `chosen`, the step `since` which it left DDP, and a step's `computing`."""
+    """Return a run's last spec (`chosen`), its steps as DDP (`since`), and a step's computation time (`computing`)."""
     specs, measured = SWITCH.findall(log), COMPUTING.search(log)
     if not specs or not measured:
         raise RuntimeError(f"relaxc has not switched to another plan. Its log was:\n{log}")

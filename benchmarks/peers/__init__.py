@@ -1,1 +1,1 @@
-"""Compares relaxc with other libraries by the time to a loss: the steps to the loss, times the time of a step."""
+"""Compares relaxc with other libraries by the time to a loss: the step count multiplied by the step time."""

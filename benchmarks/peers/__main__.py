@@ -1,7 +1,7 @@
-"""Times a step of each library twice on four networks, trains for the steps to a loss, and publishes the products.
+"""Measures each library's step time and step count on four networks, and publishes the times to a loss.
 
 Run it as root on a quiet machine. It takes about an hour, and continues where it was interrupted. It installs torchft,
-hivemind and Horovod into build/peers, or into the folder PEER_ENVIRONMENTS, and needs micromamba or conda for Horovod.
+hivemind and Horovod into build/peers, or into $PEER_ENVIRONMENTS if that is set. Horovod needs micromamba or conda.
 """
 
 import argparse
@@ -18,9 +18,12 @@ FILES = {"times": TIMES, "steps": LOSSES}
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.peers", description=__doc__)
-    parser.add_argument("--only", choices=FILES, help="measure only this half; the steps need the times")
+    parser.add_argument("--only", choices=FILES, help="measure only step times or step counts; times come first")
     parser.add_argument("--network", action="append", choices=NETWORKS, help="measure only on this network")
-    only = parser.parse_known_args([word for word in sys.argv[1:] if word not in ("-h", "--help")])[0].only
+    known, others = parser.parse_known_args([word for word in sys.argv[1:] if word not in ("-h", "--help")])
+    if known.network and "--again" in others:
+        parser.error("--again deletes the results of all networks, so it can't be combined with --network")
+    only = known.only
     halves = [only] if only else list(FILES)
     arguments = parse_arguments(parser, *(FILES[half] for half in halves))
     networks = [NETWORKS[key] for key in arguments.network or NETWORKS]

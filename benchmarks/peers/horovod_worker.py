@@ -1,4 +1,4 @@
-"""One process of Horovod, which MPI starts. The argument has, in JSON, the arguments of `time_library`."""
+"""Runs one Horovod process under MPI. Its command-line argument holds the arguments of `time_library` as JSON."""
 
 import json
 import os

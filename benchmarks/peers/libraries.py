@@ -1,8 +1,8 @@
 """Connects a training loop to each library, as the documentation of the library says.
 
 Each function is a context manager that all workers enter. It changes the loop, whose steps then exchange through the
-library. A Gloo process group exists already. The parts of torch train over it, and the other libraries use it only to
-learn addresses. All workers start with the same weights, so no library broadcasts them.
+library. A Gloo process group exists already. DDP and post-local SGD train over this group, and torchft and hivemind
+find each other through it. All workers start with the same weights, so no library broadcasts them.
 """
 
 import itertools
@@ -30,7 +30,7 @@ larger buckets than DDP's 25 MB."""
 
 
 class Loop(Protocol):
-    """A real training or an emulated one. The loop calls `module`, which is `model` or its wrapper."""
+    """A training loop, real or emulated. The loop calls `module`, which is `model` or its wrapper."""
 
     model: nn.Module
     module: nn.Module
@@ -39,7 +39,7 @@ class Loop(Protocol):
 
 
 def scale_of(loop: Loop) -> int:
-    """Return the number by which an emulated loop has divided its model. Buckets shrink by the same number."""
+    """Return the factor by which an emulated loop has scaled down its model. Buckets shrink by the same factor."""
     return getattr(loop, "scale", 1)
 
 
@@ -65,7 +65,7 @@ def ddp(loop: Loop, fp16: bool = False) -> Iterator[None]:
 
 @contextmanager
 def powersgd(loop: Loop, rank: int) -> Iterator[None]:
-    """Train a model that has a single bucket."""
+    """Train with PowerSGD. The model must fit into a single bucket."""
     state = powerSGD_hook.PowerSGDState(None, rank, start_powerSGD_iter=10)
     wrap(loop).register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     yield
@@ -95,11 +95,11 @@ def powersgd_in_buckets(loop: Loop, rank: int) -> Iterator[None]:
 
 @contextmanager
 def post_local_sgd(loop: Loop, period: int) -> Iterator[None]:
-    """Average the weights after every `period` steps. A warm-up with DDP would cost more time than it saves steps."""
+    """Average the weights after every `period` steps. There is no warm-up with DDP, which would lose time overall."""
     from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
     from torch.distributed.optim import PostLocalSGDOptimizer
 
-    warnings.filterwarnings("ignore", "When period is 1")  # This period is only timed.
+    warnings.filterwarnings("ignore", "When period is 1")  # A period of 1 is used only for the step time.
     loop.optimizer = PostLocalSGDOptimizer(loop.optimizer, PeriodicModelAverager(period, warmup_steps=period - 1))
     yield
 
@@ -108,7 +108,7 @@ def post_local_sgd(loop: Loop, period: int) -> Iterator[None]:
 def torchft(loop: Loop, period: int, fragments: int = 1, delay: int = 0) -> Iterator[None]:
     """Train with torchft's DiLoCo, or with Streaming DiLoCo if there are several fragments. Quantization needs a GPU.
 
-    The paper's outer optimizer, with a rate of 0.7 and a momentum of 0.9, needed twice as many steps on this task.
+    The paper's outer optimizer, with a rate of 0.7 and a momentum of 0.9, needed more steps in a trial on this task.
     """
     os.environ["RUST_LOG"] = "error"
     from torchft import Manager, ProcessGroupGloo
@@ -170,8 +170,8 @@ def hivemind(loop: Loop, period: int) -> Iterator[None]:
         [parameters_to_vector(loop.parameters).detach()], dht, prefix="peers", start=True,
         target_group_size=dist.get_world_size(), min_group_size=dist.get_world_size(),
         compression=hivemind.compression.Float16Compression(), allow_state_sharing=False,
-        min_matchmaking_time=1.0, request_timeout=0.7,  # the defaults suit unknown peers
-        part_size_bytes=8 * 2**19 // scale_of(loop),  # more parts would make the two cores the limit
+        min_matchmaking_time=1.0, request_timeout=0.7,  # the defaults wait longer, for unknown peers
+        part_size_bytes=8 * 2**19 // scale_of(loop),  # with more parts, the CPU would be the bottleneck
     )  # fmt: skip
 
     def average(own: Tensor) -> Tensor:
@@ -211,7 +211,7 @@ def delta_rule(loop: Loop, period: int) -> Iterator[None]:
 
 @contextmanager
 def horovod(loop: Loop) -> Iterator[None]:
-    """Send gradients in 16 bits. The fusion buffer shrinks with the model, and a longer cycle spares the cores."""
+    """Send gradients in 16 bits. The fusion buffer shrinks with the model. A longer cycle time saves CPU time."""
     os.environ.update(HOROVOD_FUSION_THRESHOLD=str(2**27 // scale_of(loop)), HOROVOD_CYCLE_TIME="5")
     import horovod.torch as hvd
 

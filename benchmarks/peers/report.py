@@ -7,16 +7,16 @@ from statistics import mean
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.peers.settings import DDP, NETWORKS, RELAXC, RUNS, SEEDS, Network, peers_on
+from benchmarks.peers.settings import DDP, NETWORKS, RELAXC, RUNS, SEEDS, Network, libraries_on
 from benchmarks.peers.study import Result, Study
 from benchmarks.support import plots
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 
 NEAR_COMPUTING, FROM_MBIT = 1.2, 1000
-"""From this rate on, relaxc should take at most this many times as long as the computing alone."""
-REPEATS = 5
-"""Two runs of a step should differ by at most this many per cent. A smaller lead in a time to a loss is a tie."""
+"""On links of at least FROM_MBIT, relaxc should take at most NEAR_COMPUTING times as long as the computation alone."""
+TOLERANCE_PERCENT = 5
+"""The per cent by which two measurements of a step time may differ. Times to a loss that are this close are a tie."""
 LONGEST_BAR = 4
 
 
@@ -31,7 +31,7 @@ def results(network: Network) -> dict[str, Result]:
 
 
 def relative(result: Result, network: Network) -> float:
-    """Return a time to a loss as a multiple of the computing of DDP's steps."""
+    """Return a time to a loss as a multiple of the time that DDP would need without any exchange."""
     return result.seconds / study(network).computing()
 
 
@@ -41,10 +41,10 @@ def ratios(network: Network) -> dict[str, float]:
 
 def rival(network: Network) -> str:
     """Return the fastest library other than relaxc."""
-    return min(peers_on(network), key=ratios(network).get)
+    return min(libraries_on(network), key=ratios(network).get)
 
 
-def figure_of(ratio: float) -> str:
+def format_ratio(ratio: float) -> str:
     return f"{ratio:.2f}" if ratio < 10 else f"{ratio:.0f}"
 
 
@@ -53,7 +53,9 @@ def times() -> str:
     columns = [ratios(network) for network in NETWORKS.values()]
 
     def cell(peer: str, column: dict[str, float]) -> str:
-        return f"**{figure_of(column[peer])}**" if column[peer] == min(column.values()) else figure_of(column[peer])
+        return (
+            f"**{format_ratio(column[peer])}**" if column[peer] == min(column.values()) else format_ratio(column[peer])
+        )
 
     header = ["time to a loss, relative to computing alone", *(network.name for network in NETWORKS.values())]
     return table(header, ([peer, *(cell(peer, column) for column in columns)] for peer in columns[0]))
@@ -63,7 +65,7 @@ def verdicts() -> str:
     def line(network: Network) -> str:
         other, own = rival(network), results(network)[RELAXC]
         lead = results(network)[other].seconds / own.seconds
-        if max(lead, 1 / lead) <= 1 + REPEATS / 100:
+        if max(lead, 1 / lead) <= 1 + TOLERANCE_PERCENT / 100:
             verdict = f"relaxc ties. The best other library takes {lead:.2f} times as long"
         elif lead > 1:
             verdict = f"relaxc is the fastest. The next library takes {lead:.2f} times as long"
@@ -76,7 +78,7 @@ def verdicts() -> str:
 
 
 def difference(result: Result) -> float:
-    """Return by how many per cent the runs of a step differ."""
+    """Return by how many per cent the measurements of a step time differ."""
     return 100 * (max(result.step) / min(result.step) - 1)
 
 
@@ -84,10 +86,10 @@ def details() -> str:
     def line(network: Network, peer: str, result: Result) -> list[object]:
         steps = ", ".join(f"{each:.0f}" for each in result.steps)
         step = ", ".join(f"{each:.3g}" for each in result.step)
-        time = figure_of(relative(result, network))
+        time = format_ratio(relative(result, network))
         return [network.name, peer, result.setting.name, f"{result.rate_factor:g}", steps, step, time]
 
-    header = ["network", "library", "setting", "factor of the learning rate", f"steps with {len(SEEDS)} seeds"]
+    header = ["network", "library", "setting", "learning rate, times the task's", f"steps with {len(SEEDS)} seeds"]
     rows = (line(network, *each) for network in NETWORKS.values() for each in results(network).items())
     return table([*header, f"seconds of a step in {len(RUNS)} runs", "time"], rows)
 
@@ -96,16 +98,18 @@ def settings() -> str:
     """Return the figures by which the setting of each library was chosen."""
 
     def line(network: Network, peer: str, result: Result) -> list[object]:
-        figures = f"{result.steps[0]:.0f}", f"{mean(result.step):.3g}", figure_of(relative(result, network))
+        figures = f"{result.steps[0]:.0f}", f"{mean(result.step):.3g}", format_ratio(relative(result, network))
         return [network.name, peer, result.setting.name, *figures]
 
-    several = [(each, peer) for each in NETWORKS.values() for peer, tried in peers_on(each).items() if len(tried) > 1]
+    several = [
+        (each, peer) for each in NETWORKS.values() for peer, tried in libraries_on(each).items() if len(tried) > 1
+    ]
     rows = (line(network, peer, result) for network, peer in several for result in study(network).tried(peer))
     return table(["network", "library", "setting", "steps with the first seed", "seconds of a step", "time"], rows)
 
 
 def first_steps() -> str:
-    """Return the cost of the steps before relaxc's last switch, as if all of them were as slow as the first rung."""
+    """Return a table of the time that relaxc loses before its last switch, if each such step uses `allreduce`."""
 
     def line(network: Network) -> list[object]:
         runs, own, other = study(network).choices(), results(network)[RELAXC], results(network)[rival(network)]
@@ -124,7 +128,7 @@ def time_to_loss(figure: Figure) -> None:
     for axes, network in zip(figure.subplots(1, len(NETWORKS), sharey=True), NETWORKS.values(), strict=True):
         draw_bars(axes, network)
     label = (
-        "time to a loss, as a multiple of the computing alone (dashed). Shorter is better, and pointed bars are cut."
+        "time to a loss, as a multiple of computing alone (dashed line). Shorter is better. A pointed bar is truncated."
     )
     figure.supxlabel(label, fontsize=9.5)
 
@@ -136,7 +140,7 @@ def draw_bars(axes: Axes, network: Network) -> None:
         tip = end + (0.2 if value > LONGEST_BAR else 0)
         axes.fill([0, end, tip, end, 0], [row + each for each in (-0.34, -0.34, 0, 0.34, 0.34)], color=colour, lw=0)
         weight = "bold" if value == min(values.values()) else "normal"
-        axes.text(tip + 0.1, row, figure_of(value), va="center", fontweight=weight)
+        axes.text(tip + 0.1, row, format_ratio(value), va="center", fontweight=weight)
     axes.axvline(1, color="black", linestyle="--", linewidth=0.7)
     axes.set_yticks(range(len(values)), values)
     axes.set(title=network.name, xlim=(0, 1.3 * LONGEST_BAR), xticks=[], ylim=(len(values) - 0.4, -0.6))
@@ -151,7 +155,9 @@ def targets() -> Iterator[Target]:
         yield Target(f"{name}: time to a loss relative to the best other library", 1, of_rival, at_most=True)
         if network.cluster.mbit >= FROM_MBIT:
             yield Target(f"{name}: time to a loss relative to computing alone", NEAR_COMPUTING, own, at_most=True)
-        yield Target(f"{name}: largest difference between two runs of a step, in %", REPEATS, largest, at_most=True)
+        yield Target(
+            f"{name}: largest difference between two runs of a step, in %", TOLERANCE_PERCENT, largest, at_most=True
+        )
 
 
 TEXTS = {"times": times, "verdicts": verdicts, "details": details, "settings": settings, "first_steps": first_steps}

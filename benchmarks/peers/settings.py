@@ -9,8 +9,8 @@ from benchmarks.support.results import Results
 
 LOSSES, TIMES = Results.of_scripts(__file__, "steps", "times")
 RUNS, SEEDS = (1, 2), (0, 1, 2)
-SECONDS = 0.5
-"""The computing of a step on the emulated accelerator."""
+COMPUTE_SECONDS = 0.5
+"""The seconds for which a step computes on the emulated accelerator."""
 RELAXC, DDP, HOOK, ALONE = "relaxc run", "DDP", "DDP, best hook", "computing alone"
 
 
@@ -21,7 +21,7 @@ class Network:
     Attributes:
         key: The name in result files and for --network.
         name: The name in tables.
-        scale: Divides the model and the rate of the link. benchmarks/steps/choice.py says how it is chosen.
+        scale: The factor by which the model and the bandwidth are scaled down. See benchmarks/steps/choice.py.
         ranks: The ranks of PowerSGD that suit the link, for a model of width 48.
     """
 
@@ -35,17 +35,19 @@ class Network:
 NETWORKS = {
     network.key: network
     for network in (
-        Network("100M", "100 Mbit/s, 25 ms", Cluster(4, 100, "25ms", SECONDS), 64, ranks=(1,)),
-        Network("1G", "1 Gbit/s", Cluster(4, 1000, "200us", SECONDS), 256, ranks=(1, 2, 4)),
-        Network("10G", "10 Gbit/s", Cluster(4, 10_000, "200us", SECONDS), 256, ranks=(2, 4)),
-        Network("2x8", "1 Gbit/s, 2 hosts x 8", Cluster(2, 1000, "200us", SECONDS, per_host=8), 256, ranks=(2,)),
+        Network("100M", "100 Mbit/s, 25 ms", Cluster(4, 100, "25ms", COMPUTE_SECONDS), 64, ranks=(1,)),
+        Network("1G", "1 Gbit/s", Cluster(4, 1000, "200us", COMPUTE_SECONDS), 256, ranks=(1, 2, 4)),
+        Network("10G", "10 Gbit/s", Cluster(4, 10_000, "200us", COMPUTE_SECONDS), 256, ranks=(2, 4)),
+        Network(
+            "2x8", "1 Gbit/s, 2 hosts x 8", Cluster(2, 1000, "200us", COMPUTE_SECONDS, per_host=8), 256, ranks=(2,)
+        ),
     )
 }
 
 
 @dataclass(frozen=True)
 class Method:
-    """A function of libraries.py with its arguments. `name` stands for both in result files."""
+    """A function of libraries.py with its arguments. `name` identifies this combination in result files."""
 
     name: str
     library: str
@@ -59,11 +61,11 @@ class Setting:
     Attributes:
         name: The name in tables.
         timed: The method whose step is timed.
-        trained: The method that gives the steps, or None if the setting computes DDP's mean, and so has DDP's steps.
-        period: The batches in which the workers exchange the whole model once.
-        hidden: The batches of a period during which this exchange may run in the background.
-        steps: The steps of the optimizer in a training.
-        accumulation: The batches for each of these steps.
+        trained: The method that is trained for the step count, or None if the setting has DDP's mean and step count.
+        period: The number of batches from one exchange of the whole model to the next.
+        hidden: The number of batches in a period during which this exchange may run in the background.
+        steps: The number of optimizer steps in a training run.
+        accumulation: The number of batches in each optimizer step.
     """
 
     name: str
@@ -76,19 +78,19 @@ class Setting:
 
 
 EACH_STEP = {"period": 1}
-"""A library with a period is timed with an exchange in each step. Longer periods divide the same exchange."""
+"""The options for timing a library with a period. `step_time` in study.py derives the step time for longer periods."""
 NO_EXCHANGE = Method(ALONE, "alone")
 PLAIN_DDP, FP16_HOOK = Method(DDP, "ddp"), Method("fp16 hook", "ddp", {"fp16": True})
 HOROVOD = Method("Horovod", "horovod")
 POST_LOCAL = Method("post-local SGD", "post_local_sgd", EACH_STEP)
 TORCHFT = Method("torchft", "torchft", EACH_STEP)
 HIVEMIND = Method("hivemind", "hivemind", EACH_STEP)
-CHOSEN = Method(RELAXC, "relaxc")
+WITHOUT_SPEC = Method(RELAXC, "relaxc")
 
 
 def with_spec(spec: str) -> Setting:
     """Return the setting of a run without a spec that has chosen `spec`."""
-    return Setting(f"`{spec}`", CHOSEN, Method(spec, "relaxc"))
+    return Setting(f"`{spec}`", WITHOUT_SPEC, Method(spec, "relaxc"))
 
 
 def powersgd(rank: int) -> Setting:
@@ -117,11 +119,11 @@ def in_background(period: int) -> Setting:
     return Setting(f"period {period}, in the background", HIVEMIND, trained, period, hidden=period)
 
 
-def peers_on(network: Network) -> dict[str, list[Setting]]:
+def libraries_on(network: Network) -> dict[str, list[Setting]]:
     """Return the settings of each library other than relaxc.
 
-    With 4 hosts, each list has a period for each link. An exchange of the model in f32 takes about as long as 1, 12 and
-    120 batches on these links, and as long as 8 batches between 2 hosts.
+    With 4 hosts, each list has three periods, which suit 10 Gbit/s, 1 Gbit/s and 100 Mbit/s. On these links, an
+    exchange of the model in f32 takes about as long as 1, 12 and 120 batches. Between 2 hosts it takes 8 batches.
     """
     if network.cluster.hosts == 4:
         accumulations = [accumulation(2, 500), accumulation(8, 250), accumulation(32, 125)]

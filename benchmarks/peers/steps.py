@@ -1,4 +1,4 @@
-"""The first factor of a time to a loss: real trainings of the quality benchmark's task `gpt`, on loopback."""
+"""Measures the step count to a loss by training the quality benchmark's task `gpt` on loopback."""
 
 import json
 import math
@@ -15,7 +15,7 @@ from benchmarks.peers import libraries
 from benchmarks.peers.environments import is_separate
 from benchmarks.peers.launch import in_new_process
 from benchmarks.peers.settings import LOSSES, RELAXC, RUNS, TIMES, Network, Setting
-from benchmarks.peers.study import Study, key_of, loss_in_quality
+from benchmarks.peers.study import Study, key_of, row_from_quality
 from benchmarks.quality import training
 from benchmarks.quality.trainer import Run, Trainer
 from benchmarks.support.results import Row
@@ -23,16 +23,16 @@ from benchmarks.support.workers import on_workers
 
 
 def measure(network: Network) -> None:
-    """Make the trainings that the results on a network need. The times decide which settings get all seeds."""
+    """Train each setting of a network. The step times must exist, since only the fastest settings get all seeds."""
     if len(TIMES.rows(network=network.key, method=RELAXC)) < len(RUNS):
         sys.exit(
-            f"the steps need the times. Run `python -m benchmarks.peers --only times --network {network.key}` first"
+            f"the step times are missing. Run `python -m benchmarks.peers --only times --network {network.key}` first"
         )
     Study(network, measured_loss).results()
 
 
 def measured_loss(setting: Setting, run: Run) -> float | None:
-    row = loss_in_quality(setting, run) or LOSSES.measure(partial(train, setting, run), **key_of(setting, run))
+    row = row_from_quality(setting, run) or LOSSES.measure(partial(train, setting, run), **key_of(setting, run))
     return row["loss"]
 
 

@@ -1,6 +1,6 @@
 """Finds the best setting and learning rate of each library, and its time to a loss.
 
-The same code measures and reports: a `Study` asks a function for each loss that it needs. The function of steps.py
+The same code measures and reports: a `Study` asks a function for each loss that it needs. `measured_loss` in steps.py
 trains if the loss is missing, and `saved_loss` only reads.
 """
 
@@ -18,7 +18,7 @@ from benchmarks.peers.settings import (
     TIMES,
     Network,
     Setting,
-    peers_on,
+    libraries_on,
     with_spec,
 )
 from benchmarks.quality import results as quality
@@ -26,9 +26,9 @@ from benchmarks.quality.efficiency import steps_for
 from benchmarks.quality.training import DDP, STEPS, Run
 from benchmarks.support.results import Row
 
-CLEARLY = 1.1
-"""If one of the factors 1 and 2 of the learning rate needs this many times the steps of the other, a third is tried."""
-SCALE_STEPS = (STEPS // 4, STEPS // 2, STEPS)
+THIRD_RATE_RATIO = 1.1
+"""If the step counts at 1 and 2 times the learning rate differ by more than this ratio, a third rate is tried."""
+DDP_RUN_LENGTHS = (STEPS // 4, STEPS // 2, STEPS)
 Loss = Callable[[Setting, Run], float | None]
 
 
@@ -39,19 +39,19 @@ def key_of(setting: Setting, run: Run) -> Row:
     return key | {"hash": quality.hash_of(run)} if setting.trained.library == "relaxc" else key
 
 
-def loss_in_quality(setting: Setting, run: Run) -> Row | None:
+def row_from_quality(setting: Setting, run: Run) -> Row | None:
     """Return the result of the quality benchmark, if that benchmark has made the same training."""
     outcome = setting.trained.library == "relaxc" and quality.saved([run]).get(run)
     return {"loss": outcome.loss} if outcome else None
 
 
 def saved_loss(setting: Setting, run: Run) -> float | None:
-    """Return the held-out loss of a training, or None if it diverged. Raises LookupError if it was not made."""
-    return (loss_in_quality(setting, run) or LOSSES.one(**key_of(setting, run)))["loss"]
+    """Return the held-out loss of a training, or None if it diverged. Raises LookupError if none is saved."""
+    return (row_from_quality(setting, run) or LOSSES.one(**key_of(setting, run)))["loss"]
 
 
-def step_of(setting: Setting, network: Network, run: int) -> float:
-    """Return the mean seconds of a batch: its computing, and its share of the exchange that isn't hidden."""
+def step_time(setting: Setting, network: Network, run: int) -> float:
+    """Return the mean seconds of a batch: its computation, plus its share of the time spent waiting for an exchange."""
     row = TIMES.one(network=network.key, method=setting.timed.name, number=run)
     if setting.period == 1:
         return row["step"]
@@ -61,7 +61,7 @@ def step_of(setting: Setting, network: Network, run: int) -> float:
 
 @dataclass(frozen=True)
 class Result:
-    """A setting on a network. `steps` has the batches to the loss for each seed, and `step` the seconds of each run."""
+    """The result of a setting. `steps` has the step count of each seed, and `step` the step time of each run."""
 
     setting: Setting
     rate_factor: float
@@ -90,9 +90,10 @@ class Study:
         return self._known[run]
 
     def steps(self, setting: Setting, rate_factor: float, seed: int) -> float:
-        """Return the batches in which a setting learns as much as DDP with the same seed does in STEPS batches."""
+        """Return the number of batches that a setting needs for DDP's loss after STEPS batches with the same seed."""
         ddp = replace(self._ddp, seed=seed)
-        scale = [(steps, self.loss(with_spec(DDP), replace(ddp, steps=steps))) for steps in SCALE_STEPS]
+        lengths = sorted({*DDP_RUN_LENGTHS, max(STEPS, setting.steps)})
+        scale = [(steps, self.loss(with_spec(DDP), replace(ddp, steps=steps))) for steps in lengths]
         run = replace(ddp, spec=setting.trained.name, steps=setting.steps, rate_factor=rate_factor)
         loss = self.loss(setting, replace(run, batch_factor=run.batch_factor * setting.accumulation))
         return math.inf if loss is None else STEPS * setting.steps * setting.accumulation / steps_for(loss, scale)
@@ -104,12 +105,12 @@ class Study:
     def best_rate(self, setting: Setting) -> float:
         """Return the factor of the learning rate with which the first seed needs the fewest steps."""
         once, twice = (self.steps(setting, factor, SEEDS[0]) for factor in (1.0, 2.0))
-        further = [4.0] if once > CLEARLY * twice else [0.5] if twice > CLEARLY * once else []
+        further = [4.0] if once > THIRD_RATE_RATIO * twice else [0.5] if twice > THIRD_RATE_RATIO * once else []
         return min([1.0, 2.0, *further], key=lambda factor: self.steps(setting, factor, SEEDS[0]))
 
-    def result(self, setting: Setting, seeds: tuple[int, ...] = SEEDS, runs: tuple[int, ...] = RUNS) -> Result:
+    def result(self, setting: Setting, seeds: tuple[int, ...] = SEEDS) -> Result:
         """Return the result of a setting at its best learning rate."""
-        step = [step_of(setting, self.network, run) for run in runs]
+        step = [step_time(setting, self.network, run) for run in RUNS]
         if setting.trained is None:
             return Result(setting, self._ddp.rate_factor, [STEPS] * len(seeds), step)
         factor = self.best_rate(setting)
@@ -117,22 +118,21 @@ class Study:
 
     def tried(self, peer: str) -> list[Result]:
         """Return the result of each setting of a library with the first seed."""
-        return [self.result(setting, SEEDS[:1]) for setting in peers_on(self.network)[peer]]
+        return [self.result(setting, SEEDS[:1]) for setting in libraries_on(self.network)[peer]]
 
     def choices(self) -> list[Row]:
         """Return the runs of relaxc without a spec."""
         return [TIMES.one(network=self.network.key, method=RELAXC, number=run) for run in RUNS]
 
-    def of_relaxc(self) -> Result:
-        """Return the result of the rung that relaxc chose. If its runs chose different rungs, the worse rung counts."""
-        results = [self.result(with_spec(row["chosen"]), runs=(row["number"],)) for row in self.choices()]
-        worst = max(results, key=lambda result: result.seconds)
-        return self.result(worst.setting) if all(each.setting == worst.setting for each in results) else worst
+    def relaxc_result(self) -> Result:
+        """Return the result of relaxc. If its runs chose different rungs, the higher step count is used for both."""
+        results = [self.result(with_spec(row["chosen"])) for row in self.choices()]
+        return max(results, key=lambda result: result.seconds)
 
     def results(self) -> dict[str, Result]:
         """Return the result of each library with its best setting and all seeds."""
-        best = {peer: min(self.tried(peer), key=lambda result: result.seconds) for peer in peers_on(self.network)}
-        return {RELAXC: self.of_relaxc()} | {peer: self.result(result.setting) for peer, result in best.items()}
+        best = {peer: min(self.tried(peer), key=lambda result: result.seconds) for peer in libraries_on(self.network)}
+        return {RELAXC: self.relaxc_result()} | {peer: self.result(result.setting) for peer, result in best.items()}
 
     def computing(self) -> float:
         """Return the seconds that DDP's steps would take without any exchange."""

@@ -1,4 +1,4 @@
-"""The second factor of a time to a loss: the step of GPT-2's shapes on the emulated accelerator, with each library.
+"""Measures the step time of each library, with GPT-2's shapes on the emulated accelerator.
 
 benchmarks/steps/timing.py says how the model and the link are scaled down. The other libraries get one process on each
 host, as if the processes of a host averaged their gradients at no cost. relaxc runs with all processes.
@@ -15,7 +15,7 @@ import torch
 
 from benchmarks.peers.environments import is_separate, python_of
 from benchmarks.peers.launch import in_new_process, with_mpi
-from benchmarks.peers.settings import CHOSEN, NO_EXCHANGE, TIMES, Method, Network, peers_on
+from benchmarks.peers.settings import NO_EXCHANGE, TIMES, WITHOUT_SPEC, Method, Network, libraries_on
 from benchmarks.peers.worker import time_library
 from benchmarks.steps import timing
 from benchmarks.steps.choice import period_of, time_choice
@@ -28,21 +28,21 @@ from relaxc.planner import ladder
 SLOW_MBIT = 100
 """On such a link an exchange of the whole model takes up to a minute, in which the workers only wait."""
 SHORT_STEPS = ("alone", "powersgd_in_buckets")
-"""The steps of these functions of libraries.py are short on each link, so nothing may run beside them."""
+"""The functions of libraries.py whose steps are short on every link. A parallel measurement would distort them."""
 LOW_RANK_SCALE = 64
-"""Up to 1 Gbit/s, PowerSGD gets a larger model, or else the headers of its packets would outweigh its few bytes."""
+"""The scale for PowerSGD up to 1 Gbit/s. With a smaller model, the headers of its packets would outweigh the data."""
 LEAST_STEPS = 6
 PROCESSES = 4
-"""So many processes fit on two cores, if each one computes for half a second on the emulated accelerator."""
+"""The number of processes that fit on two cores, if each one computes for half a second on the emulated accelerator."""
 
 
 def measure(network: Network, run: int) -> None:
-    """Time each method once. The methods take turns, but the long waits of a slow link overlap on separate hosts.
+    """Time each method once. On a slow link, the methods that mostly wait run in parallel, each on its own hosts.
 
-    relaxc begins with several such waits, so the other methods have ended before its timed steps begin.
+    relaxc begins with several slow steps, so the other methods have ended before its timed steps begin.
     """
-    timed = {setting.timed.name: setting.timed for settings in peers_on(network).values() for setting in settings}
-    methods = [NO_EXCHANGE, *timed.values(), CHOSEN]
+    timed = {setting.timed.name: setting.timed for settings in libraries_on(network).values() for setting in settings}
+    methods = [NO_EXCHANGE, *timed.values(), WITHOUT_SPEC]
     compile_rungs()
     for method in methods:
         python_of(method.library)  # No installation may run beside a measurement.
@@ -62,7 +62,7 @@ def measure(network: Network, run: int) -> None:
 def time_method(method: Method, network: Network, is_in_thread: bool = False) -> Row:
     """Return the result of `time_library`, or for relaxc the result of `time_choice`."""
     cluster, scale = network.cluster, network.scale
-    if method == CHOSEN:
+    if method == WITHOUT_SPEC:
         return time_relaxc(cluster, scale)
     if method.library == "powersgd_in_buckets" and cluster.mbit <= 1000:
         scale = LOW_RANK_SCALE
@@ -79,9 +79,9 @@ def time_method(method: Method, network: Network, is_in_thread: bool = False) ->
 def time_relaxc(cluster: Cluster, scale: int) -> Row:
     """Time `relaxc run` without a spec.
 
-    More than PROCESSES processes would wait for a core, and relaxc would take that wait for computing. So on a larger
-    cluster fewer processes choose the rung. All processes then run the rung, with a computing and a link that are
-    several times as slow, and the time of a step is divided by the same factor.
+    More than PROCESSES processes would wait for a core, and relaxc would count that wait as computation. So on a
+    larger cluster, fewer processes choose the rung. All processes then run the rung, with the computation and the link
+    slowed down by one factor, and the time of a step is divided by the same factor.
     """
     small = replace(cluster, per_host=PROCESSES // cluster.hosts)
     launcher = [sys.executable, "-m", "relaxc", "run", "--"]
@@ -95,7 +95,7 @@ def time_relaxc(cluster: Cluster, scale: int) -> Row:
 
 
 def time_spec(spec: str, cluster: Cluster, layers: Layers, scale: int) -> float:
-    """Return the seconds of a step with a spec, in whole periods after the first exchange."""
+    """Return the mean seconds of a step with a spec, measured over whole periods after the first exchange."""
 
     def on_worker() -> Row:
         torch.manual_seed(0)
@@ -108,7 +108,7 @@ def time_spec(spec: str, cluster: Cluster, layers: Layers, scale: int) -> float:
 
 
 def compile_rungs() -> None:
-    """Put the kernels of all rungs into the cache, as a second run on a machine finds them."""
+    """Put the kernels of all rungs into the cache, so that no measurement waits for the compiler."""
     timing.prepare({spec: timing.Method(spec) for spec in ladder.shipped().rungs}, 1)
 
 

@@ -11,10 +11,8 @@ from benchmarks.peers import libraries
 from benchmarks.support.accelerator import Accelerated, Layers
 from benchmarks.support.timing import rounded
 
-ENOUGH_SECONDS = 5
-"""Steps are timed for so long, but at least two. The first step only warms up."""
-LONG_SECONDS = 20
-"""A first step that takes longer is the only one, since a warm-up would change it by less than 2 %."""
+ENOUGH_STEPS, ENOUGH_SECONDS = 8, 10
+"""After one step of warm-up, steps are timed until one of these limits is reached."""
 
 
 class EmulatedLoop:
@@ -40,8 +38,8 @@ def time_library(library: str, options: dict[str, Any], layers: Layers, seconds:
     loop, steps = EmulatedLoop(layers, seconds, scale), []
     with getattr(libraries, library)(loop, **options):
         dist.barrier()
-        while sum(steps) < (ENOUGH_SECONDS if len(steps) > 1 else LONG_SECONDS):
+        while len(steps[1:]) < ENOUGH_STEPS and sum(steps[1:]) < ENOUGH_SECONDS:
             step = torch.tensor(loop.timed_step())
             dist.all_reduce(step, dist.ReduceOp.MAX)
             steps.append(step.item())
-    return {"step": rounded(median(steps[1:] or steps))}
+    return {"step": rounded(median(steps[1:]))}

@@ -108,8 +108,9 @@ def answer(question: Question) -> BestRung:
     barred = [spec for rung, spec in enumerate(specs) if not _is_allowed(q, rung, ladder.manifest_of(spec))]
     choice = ladder.choose(target, dict.fromkeys(barred, "the run can't switch to it"))
     best = choice.rungs[q.rung] if choice.best.ruled_out and q.rung is not None else choice.best
+    efficiency = "an extrapolated efficiency" if ladder.is_extrapolated(best.spec, q.hosts) else "an efficiency"
     description = (
-        f"sends {100 * best.share:.3g} % of DDP's bytes, has an efficiency of {best.efficiency}, and should take "
+        f"sends {100 * best.share:.3g} % of DDP's bytes, has {efficiency} of {best.efficiency}, and should take "
         f"{format_seconds(best.step)} for a step"
     )
     gain = (q.computing + q.waiting) / (running.efficiency.low if running.efficiency else 1.0) / best.time_to_loss

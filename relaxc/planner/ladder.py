@@ -245,6 +245,11 @@ def efficiency_of(spec: str, workers: int) -> Efficiency | None:
     return Efficiency(*(value / (value + growth * (1 - value)) for value in by_count[below]))
 
 
+def is_extrapolated(spec: str, workers: int) -> bool:
+    """Whether the efficiency of a spec was measured only with fewer workers."""
+    return spec != DDP and workers > max(_ranges_by_workers(spec), default=workers)
+
+
 def _ranges_by_workers(spec: str) -> dict[int, Efficiency]:
     """Return the range of a spec for each measured number of workers. Measurements on emulated links are left out."""
     rows = [row for row in measurements.shipped().of(spec) if not row.network]

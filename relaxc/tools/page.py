@@ -127,7 +127,7 @@ def ratios_to_ddp(own: Rung, choice: Choice) -> Iterator[Figure]:
     if own.efficiency is None:
         yield Figure("Time to a loss", "not measured", "The plan may need more steps than DDP.")
     else:
-        detail = f"The efficiency was {own.efficiency} on small tasks, and the low end counts."
+        detail = f"Runs on small tasks give an efficiency of {own.efficiency}, and the low end counts."
         yield Figure("Time to a loss", _ratio(choice.time_ratio(own)), detail)
 
 

@@ -17,7 +17,7 @@ from benchmarks.peers.settings import (
     accumulation,
     diloco,
     in_background,
-    peers_on,
+    libraries_on,
     post_local,
     powersgd,
     with_spec,
@@ -27,14 +27,14 @@ from benchmarks.support.results import Results
 from relaxc.tools.hosts.hosts import Unavailable
 
 NETWORK = NETWORKS["1G"]
-LOSSES_OF_DDP = {250: 2.4, 500: 2.2, 1000: 2.0}
+LOSSES_OF_DDP = {250: 2.4, 500: 2.2, 1000: 2.0, 2000: 1.8}
 """Each 0.2 of the loss doubles the steps."""
 
 
 @pytest.fixture
 def six_seconds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Give each library a computing of 0.5 s and an exchange of 6 s."""
-    rows = {each.timed.name: {"step": 6.5} for settings in peers_on(NETWORK).values() for each in settings}
+    rows = {each.timed.name: {"step": 6.5} for settings in libraries_on(NETWORK).values() for each in settings}
     rows |= {ALONE: {"step": 0.5}, RELAXC: {"step": 0.5, "chosen": "late_updates"}}
     lines = [{"network": NETWORK.key, "method": name, "number": n, **row} for name, row in rows.items() for n in RUNS]
     (tmp_path / "times.jsonl").write_text("\n".join(map(json.dumps, lines)))
@@ -59,7 +59,7 @@ def study_with(losses: dict[float, float | None], asked: list[Run] | None = None
     ids=["period", "accumulation", "partly hidden", "hidden"],
 )
 def test_the_steps_of_a_period_share_the_exchange_that_is_not_hidden(setting: Setting, seconds: float) -> None:
-    assert study.step_of(setting, NETWORK, run=1) == pytest.approx(seconds)
+    assert study.step_time(setting, NETWORK, run=1) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize(

@@ -19,13 +19,13 @@ SCRIPT = Path(__file__).with_name("train.py")
 EVALUATION = re.compile(r"step +(\d+) +(\S+) s +held-out loss (\S+)")
 HOSTS = 2
 SPEC_WITHOUT_LINKS = "quickstart"
-"""On one machine, a run without a spec stays with `allreduce`, and so would show nothing."""
+"""The spec to use if hosts can't be emulated. On one machine, a run without a spec would stay with `allreduce`."""
 PROGRAMS = {
     "python": [sys.executable],
     "relaxc": [sys.executable, "-m", "relaxc"],
     "torchrun": [sys.executable, "-m", "torch.distributed.run"],
 }
-"""The real command for each printed name. The names may not be on the PATH, as `make demo` activates no environment."""
+"""The command that runs for each printed program name. `make demo` activates no environment, so PATH may lack them."""
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
 """Each worker gets one thread, and c10d doesn't warn that it can't look up the name of an emulated host."""
 BUILD = [sys.executable, "-c", "from relaxc.build.runtime_library import build_runtime; build_runtime()"]
@@ -33,7 +33,7 @@ NICENESS = 10
 
 
 class Evaluation(NamedTuple):
-    """A line of train.py. `seconds` counts from the creation of the model, so it includes the choice of the plan."""
+    """A line that train.py prints. `seconds` counts from the model's creation, so it includes choosing the plan."""
 
     step: int
     seconds: float
@@ -65,7 +65,7 @@ def compare(network: str, steps: int | None) -> None:
 
 @contextmanager
 def _low_priority(process: int) -> Iterator[None]:
-    """Lower the priority of `process`. It must have its own session, since Linux may divide the cores by session."""
+    """Lower the priority of `process`, which needs its own session: Linux may share CPU time between sessions."""
 
     def set_niceness(value: int) -> None:
         with suppress(OSError):  # The kernel may lack this file.

@@ -146,7 +146,7 @@ def test_a_report_is_a_page_and_a_trace(folder: Path, capsys: pytest.CaptureFixt
 
 def test_the_page_has_the_efficiency_of_the_spec(folder: Path) -> None:
     assert status("explain", "s.relax", *ON, *HTML, *NETWORK, "--workers", "2") == 0
-    assert "The efficiency was 0.90 to 1.00" in (folder / "report.html").read_text()
+    assert "an efficiency of 0.90 to 1.00" in (folder / "report.html").read_text()
 
 
 def test_compile_refuses_a_plan_that_attach_would_refuse(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:

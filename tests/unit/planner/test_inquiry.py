@@ -38,6 +38,11 @@ def test_passes_within_no_sync_do_not_lower_the_inferred_rate() -> None:
     assert answer(question(waiting=step - 1.0, passes=8.0)).rate == pytest.approx(1e9, rel=0.02)
 
 
+@pytest.mark.parametrize(("hosts", "words"), [(4, "has an efficiency of"), (17, "has an extrapolated efficiency of")])
+def test_the_log_says_if_an_efficiency_was_measured_only_with_fewer_workers(hosts: int, words: str) -> None:
+    assert words in answer(question(hosts=hosts, waiting=5.0)).description
+
+
 @pytest.mark.slow
 def test_files_in_the_working_directory_hide_no_module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "signal.py").write_text("raise ImportError('a file of the user')")
