@@ -9,6 +9,7 @@ from functools import partial
 from multiprocessing.connection import Connection, wait
 from typing import Any, TypeVar
 
+import torch
 import torch.distributed as dist
 
 from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts, loopback_hosts
@@ -59,6 +60,7 @@ def _work(
         enter(namespace)
     die_with(os.getppid())
     gc.freeze()
+    torch.set_num_threads(1)  # as under torchrun; idle threads of OpenMP would spin on the cores of other workers
     os.environ.update(hosts.rendezvous(rank, port), GLOO_SOCKET_IFNAME=hosts.interface)
     os.environ["WORLD_SIZE"] = str(hosts.count * per_host)
     dist.init_process_group("gloo", timeout=timedelta(minutes=5))
