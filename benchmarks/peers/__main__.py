@@ -1,6 +1,6 @@
 """Measures each library's step time and step count on four networks, and publishes the times to a loss.
 
-Run it as root on a quiet machine. It takes about an hour, and continues where it was interrupted. It installs torchft,
+Run it as root on a quiet machine. It takes over an hour, and continues where it was interrupted. It installs torchft,
 hivemind and Horovod into build/peers, or into $PEER_ENVIRONMENTS if that is set. Horovod needs micromamba or conda.
 """
 

@@ -27,6 +27,8 @@ from relaxc.planner import ladder
 
 SLOW_MBIT = 100
 """On such a link an exchange of the whole model takes up to a minute, in which the workers only wait."""
+SLOW_DURATION = 300
+"""The seconds for which such steps are timed. Two steps of torchft or hivemind can differ by a tenth."""
 SHORT_STEPS = ("alone", "powersgd_in_buckets")
 """The functions of libraries.py whose steps are short on every link. A parallel measurement would distort them."""
 LOW_RANK_SCALE = 64
@@ -37,29 +39,30 @@ PROCESSES = 4
 
 
 def measure(network: Network, run: int) -> None:
-    """Time each method once. On a slow link, the methods that mostly wait run in parallel, each on its own hosts.
-
-    relaxc begins with several slow steps, so the other methods have ended before its timed steps begin.
-    """
+    """Time each method once. On a slow link, the methods that mostly wait run in parallel, each on its own hosts."""
     timed = {setting.timed.name: setting.timed for settings in libraries_on(network).values() for setting in settings}
     methods = [NO_EXCHANGE, *timed.values(), WITHOUT_SPEC]
     compile_rungs()
     for method in methods:
         python_of(method.library)  # No installation may run beside a measurement.
 
-    def save(method: Method, is_in_thread: bool = False) -> None:
+    def save(method: Method) -> None:
         key = {"network": network.key, "method": method.name, "number": run}
-        TIMES.measure(partial(time_method, method, network, is_in_thread), **key)
+        TIMES.measure(partial(time_method, method, network), **key)
 
-    waiting = [m for m in methods if network.cluster.mbit <= SLOW_MBIT and m.library not in SHORT_STEPS]
+    waiting = [method for method in methods if mostly_waits(method, network)]
     for method in methods:
         if method not in waiting:
             save(method)
     with ThreadPoolExecutor(len(methods)) as pool:
-        list(pool.map(partial(save, is_in_thread=True), waiting))
+        list(pool.map(save, waiting))
 
 
-def time_method(method: Method, network: Network, is_in_thread: bool = False) -> Row:
+def mostly_waits(method: Method, network: Network) -> bool:
+    return network.cluster.mbit <= SLOW_MBIT and method.library not in SHORT_STEPS
+
+
+def time_method(method: Method, network: Network) -> Row:
     """Return the result of `time_library`, or for relaxc the result of `time_choice`."""
     cluster, scale = network.cluster, network.scale
     if method == WITHOUT_SPEC:
@@ -69,6 +72,8 @@ def time_method(method: Method, network: Network, is_in_thread: bool = False) ->
     cluster = replace(cluster, per_host=1)
     job = {"library": method.library, "options": method.options, "layers": gpt2_layers(scale)}
     job |= {"seconds": cluster.seconds, "scale": scale}
+    if is_in_thread := mostly_waits(method, network):
+        job["duration"] = SLOW_DURATION
     if method.library == "horovod":
         return with_mpi(cluster.hosts, cluster.link(scale), job)
     if is_in_thread or is_separate(method.library):  # A thread must not fork workers.

@@ -11,8 +11,7 @@ from benchmarks.peers import libraries
 from benchmarks.support.accelerator import Accelerated, Layers
 from benchmarks.support.timing import rounded
 
-ENOUGH_STEPS, ENOUGH_SECONDS = 8, 10
-"""After one step of warm-up, steps are timed until one of these limits is reached."""
+TIMED_SECONDS = 15
 
 
 class EmulatedLoop:
@@ -33,13 +32,18 @@ class EmulatedLoop:
         return time.monotonic() - start
 
 
-def time_library(library: str, options: dict[str, Any], layers: Layers, seconds: float, scale: int) -> dict[str, float]:
-    """Return the median seconds of a `step` on the slowest worker. All workers call this function."""
+def time_library(
+    library: str, options: dict[str, Any], layers: Layers, seconds: float, scale: int, duration: float = TIMED_SECONDS
+) -> dict[str, Any]:
+    """Time steps for `duration` seconds, after one step of warm-up. All workers call this function.
+
+    Returns the seconds of all `timed` steps on the slowest worker, and their median as `step`.
+    """
     loop, steps = EmulatedLoop(layers, seconds, scale), []
     with getattr(libraries, library)(loop, **options):
         dist.barrier()
-        while len(steps[1:]) < ENOUGH_STEPS and sum(steps[1:]) < ENOUGH_SECONDS:
+        while sum(steps[1:]) < duration:
             step = torch.tensor(loop.timed_step())
             dist.all_reduce(step, dist.ReduceOp.MAX)
             steps.append(step.item())
-    return {"step": rounded(median(steps[1:]))}
+    return {"step": rounded(median(steps[1:])), "timed": [rounded(step) for step in steps[1:]]}
