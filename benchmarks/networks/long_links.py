@@ -8,7 +8,7 @@ from functools import partial
 import torch
 
 from benchmarks.support.results import Results, Row
-from benchmarks.support.timing import in_turns, seconds_of_all
+from benchmarks.support.timing import Job, in_turns, seconds_of_all
 from benchmarks.support.training import DDP, perceptron, training_step
 from benchmarks.support.workers import on_workers
 
@@ -22,10 +22,16 @@ SPECS = {
 }
 
 
+def seconds_of_second(step: Job) -> float:
+    """Make two steps, and time the second step. TCP has reset its window while the other methods had their turns."""
+    step()
+    return seconds_of_all(step)
+
+
 def step_seconds() -> Row:
     inputs = torch.randn(32, WIDTH)
     steps = {name: training_step(perceptron(LAYERS, WIDTH), spec, inputs) for name, spec in SPECS.items()}
-    return in_turns(steps, ROUNDS, seconds_of_all)
+    return in_turns(steps, ROUNDS, seconds_of_second)
 
 
 def measure() -> None:

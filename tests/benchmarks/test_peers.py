@@ -104,4 +104,4 @@ def test_a_library_is_timed_on_emulated_hosts() -> None:
         row = times.time_method(post_local(8).timed, NETWORKS["10G"])
     except Unavailable as error:
         pytest.skip(str(error))
-    assert row.keys() == {"step"}
+    assert row.keys() == {"step", "timed"}
