@@ -33,7 +33,8 @@ def efficiencies() -> str:
 
 
 def ablation() -> str:
-    pairs = {f"`bytegrad`, {name}": (name, settings.COMPLETE) for name in ("no overlap", "no buckets", "no hierarchy")}
+    names = ("no overlap", "no buckets", "no hierarchy", "default buckets")
+    pairs = {f"`bytegrad`, {name}": (name, settings.COMPLETE) for name in names}
     pairs["32 bits, no hierarchy"] = ("32 bits, no hierarchy", "32 bits")
     rows = ([name, *(f"{figures.slowdown(model, *pair):.2f}×" for model in MODELS)] for name, pair in pairs.items())
     tensors = (settings.ABLATION.one(model=model)["no buckets"]["buckets"] for model in MODELS)

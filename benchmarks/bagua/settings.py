@@ -42,12 +42,16 @@ OVER_LATENCY = (FAST, Network(1000, 10), DISTANT)
 NETWORKS = (*OVER_BANDWIDTH, *OVER_LATENCY[1:], NARROW_AND_DISTANT)
 
 
+SMALL_BUCKET = 256 << 10
+"""An eighth of a model of the study. The default sizes suit models that are a hundred times as large."""
+
+
 @dataclass(frozen=True)
 class Variant:
-    """A variant of the ablation. Without `bucket_bytes` the plan keeps its buckets."""
+    """A variant of the ablation. If `bucket_bytes` is None, the plan keeps its default sizes."""
 
     worker_per: str = "host"
-    bucket_bytes: int | None = None
+    bucket_bytes: int | None = SMALL_BUCKET
     codec: str = "8bit"
 
 
@@ -59,6 +63,7 @@ VARIANTS = {
     "no overlap": Variant(bucket_bytes=1 << 40),  # the only bucket is ready when the backward pass ends
     "no buckets": Variant(bucket_bytes=1),  # each tensor is exchanged alone
     "no hierarchy": Variant(worker_per="process"),
+    "default buckets": Variant(bucket_bytes=None),
     "32 bits": Variant(codec="none"),
     "32 bits, no hierarchy": Variant(worker_per="process", codec="none"),
 }
