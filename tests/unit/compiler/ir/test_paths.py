@@ -235,6 +235,17 @@ def test_a_path_lists_its_captured_host_scalars() -> None:
     assert path.captures == ((1, "late.rate", "rate"),)
 
 
+def test_an_after_gets_the_state_of_the_optimizer_from_the_iteration_that_started_it() -> None:
+    text = "step  let d = mean(weight) - weight + 0.1 * optimizer.exp_avg  after 1 { weight += d }"
+    check_agreement(program(algorithm(text)), 2, 3)
+
+
+def test_an_after_gets_a_setting_of_the_optimizer_from_the_iteration_that_started_it() -> None:
+    """A scheduler may change the setting. The number of workers stays the same, so it is not captured."""
+    path = body(algorithm("step  let d = mean(weight) * (1 - optimizer.momentum)  after 1 { weight = d }")).paths[0]
+    assert [dict(path.numbers)[name] for _, _, name in path.captures] == [("-", 1.0, "optimizer.momentum")]
+
+
 # --- refusals and verification
 
 
