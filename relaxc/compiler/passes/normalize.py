@@ -48,6 +48,7 @@ from relaxc.compiler.ir.program import (
     flattened,
     map_children,
     reads,
+    subexpressions,
 )
 from relaxc.compiler.ir.scalars import plain
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Label, Span, SpecError
@@ -55,7 +56,7 @@ from relaxc.kinds import ControlKind, ExchangeKind, Shape, largest
 from relaxc.manifest import GRAD, WEIGHT, ControlPlan, Operand, SavedValuePlan
 from relaxc.protocol.topology.topology import to_plain
 
-NEVER_CHANGING = frozenset({"workers", "rank"})
+NEVER_CHANGING = (Read("workers"), Read("rank"))
 
 
 def result_name(exchange: int) -> str:
@@ -325,8 +326,8 @@ class _Normalizer:
 
     def name_available_parts(self, name: str, e: Expression, scope: _Scope) -> Expression:
         """Define a let for each largest part of `e` that doesn't depend on an exchange, so that an `after` can save
-        the value of this part."""
-        if isinstance(e, Constant) or (reads(e) <= NEVER_CHANGING and not isinstance(e, Optimizer | Reduce)):
+        the value of this part. Arithmetic on constants and on NEVER_CHANGING needs no let."""
+        if all(isinstance(inner, Constant | Apply) or inner in NEVER_CHANGING for inner in subexpressions(e)):
             return e
         if self.needs_exchange(e, scope):
             return map_children(e, lambda child: self.name_available_parts(name, child, scope))
