@@ -670,3 +670,11 @@ def test_no_step_waits_for_an_inquiry_and_its_process_ends_with_the_run(pool: Po
 def test_a_run_goes_on_if_its_inquiry_crashes(pool: Pool, tmp_path: Path) -> None:
     lines = pool.run(with_process, 2, "1 / 0", tmp_path)[0]
     assert "the run stays with allreduce, since no plan could be chosen: ZeroDivisionError: division by zero" in lines
+
+
+def test_a_first_plan_that_fails_to_compile_causes_no_second_error() -> None:
+    with patch("sys.unraisablehook") as report, patch("relaxc.compile", side_effect=PermissionError):
+        with pytest.raises(PermissionError):
+            relaxc.DistributedDataParallel(nn.Linear(4, 2))
+        gc.collect()
+    assert [call.args[0].exc_value for call in report.call_args_list] == []
