@@ -177,7 +177,8 @@ class Attacher:
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         """Stop exchanging, as DDP does when its wrapper is dropped. A detach would wait for the other workers."""
-        if not is_finalizing():  # At exit, Python may have cleared the globals of this module.
+        # At exit, Python may have cleared the globals of this module. If `__init__` has raised, there is no watcher.
+        if not is_finalizing() and hasattr(self, "_watcher"):
             self._watcher.remove()
             self._chooser.stop()
             self.set_sync(False)
