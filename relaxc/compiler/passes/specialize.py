@@ -228,18 +228,16 @@ class StartExchange:
 
 @dataclass(frozen=True)
 class SaveForLater:
-    """`value` is saved for the `after` block `block`, in saved value `number`."""
+    """`value` is saved for an `after` block, in saved value `number`."""
 
     number: int
     value: str
-    block: int
 
 
 @dataclass(frozen=True)
 class EnterDelayed:
-    """The `after` block `block` runs, with the results of `exchanges`, which an earlier iteration started."""
+    """An `after` block runs, with the results of `exchanges`, which an earlier iteration started."""
 
-    block: int
     exchanges: tuple[int, ...]
 
 
@@ -508,14 +506,13 @@ class Specializer:
         for name in block.captured.numbers:
             self.line.captures.append((number, f"late.{name}", Read(self.current[name])))
         for name, saved in block.captured.saved:
-            self.line.events.append(SaveForLater(saved, self.current[name], number))
+            self.line.events.append(SaveForLater(saved, self.current[name]))
 
     def run_after(self, block: BlockStep) -> None:
         """Run the content of an `after`. Captured names mean the values of the iteration that started it."""
         outer, captured = dict(self.current), block.captured
-        number = self.normal.predicates[block.predicate].block
         awaited = tuple(n for n in captured.exchanges if not self.normal.exchanges[n].used_at_once)
-        self.line.events.append(EnterDelayed(number, awaited))
+        self.line.events.append(EnterDelayed(awaited))
         for name in captured.numbers:
             self.current[name] = f"late.{name}"
             self.line.delayed_numbers.add(self.current[name])
