@@ -40,7 +40,7 @@ from relaxc.training.attach_results import CheckedModel, ScheduledPlan
 from relaxc.training.comm.process_groups import CollectiveError
 from relaxc.training.loop.attachment import Attachment
 from relaxc.training.loop.hooks import unfrozen
-from relaxc.training.loop.save_and_resume import gather_over_replica, shard_of
+from relaxc.training.model.parameters import gather_over_replica, shard_of
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.plan import Plan, open_plan
 from relaxc.training.session import AttachedPlan
