@@ -19,7 +19,7 @@ from relaxc.compiler.analysis.stability import (
 from relaxc.compiler.analysis.summary import TypedBody, span_of, type_body
 from relaxc.compiler.ir.inference import phase_blocks_of
 from relaxc.compiler.ir.program import Assign, Codec, Encode, Exchange, Program, assigns
-from relaxc.compiler.lowering.codecs import USE_ANOTHER_CODEC
+from relaxc.compiler.lowering.lower import USE_ANOTHER_CODEC
 from relaxc.compiler.numerics.contraction import contraction, may_amplify_error
 from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic
 from relaxc.kinds import ExchangeKind

@@ -1,4 +1,4 @@
-"""Lower a codec with its arguments to an ir.Codec: substitute arguments, fold constants, and compute `gamma = auto`.
+"""Lower a codec with its arguments to an ir.Codec: substitute arguments and fold constants.
 
 check/codec_bodies.py has already checked the definition. This module reports the errors that depend on the arguments.
 It also checks that the receiver reads only fields, constants, and lets that depend only on fields and constants.
@@ -7,7 +7,7 @@ It also checks that the receiver reads only fields, constants, and lets that dep
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from relaxc.compiler.ir.program import (
@@ -26,22 +26,16 @@ from relaxc.compiler.ir.program import (
     Transform,
     reads,
 )
-from relaxc.compiler.numerics.contraction import contraction
 from relaxc.compiler.spec.builtins import AUTO, CHOSEN, REDUCTIONS, TRANSFORMS
-from relaxc.compiler.spec.spec import Argument, CodecUse, Use
+from relaxc.compiler.spec.spec import CodecUse
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic, Label, Span, SpecError
+from relaxc.compiler.syntax.diagnostics import Diagnostic, Label, Span, SpecError
 from relaxc.protocol import scalar_expressions
 from relaxc.protocol.dct import LARGEST_SIDE
 from relaxc.protocol.message_layout import LARGEST_BLOCK, Field, Layout, WireType
 
 DEFAULT_BLOCK = 512
 """The block size of a codec without `per`. It decides how the work is divided, and doesn't change the message."""
-
-GAMMA_SHARE = 0.5
-"""`gamma = auto` is this share of the codec's contraction."""
-WRITE_A_NUMBER = "write a number, such as 0.4"
-USE_ANOTHER_CODEC = "use another codec, such as 4bit, or one whose levels follow the values of a block"
 
 
 class Mistake(Exception):
@@ -407,49 +401,3 @@ class _CodecLowering(CodecExpressions):
         if not bits.is_integer() or not 1 <= bits <= 8:
             raise Mistake("RX0232", wire.span, f"{wire.name} of {bits:g} bits", "a field has 1 to 8 bits")
         return int(bits)
-
-
-def with_automatic_numbers(use: Use, lowered: Callable[[CodecUse], Codec | None], report: Collector) -> Use:
-    """`use` with a number in place of each argument `auto`. `lowered` gives the codec of an argument.
-
-    `gamma = auto` is half of the share of a value that the codec keeps (numerics/contraction.py). gamma is the factor
-    by which an algorithm such as CHOCO-SGD moves towards the neighbours' weights. Half of the contraction comes close
-    to the values that the authors of CHOCO-SGD use. At twice the contraction training diverges.
-    """
-    automatic = [a for a in use.arguments if a.kind == "number" and a.value == AUTO]
-    if not automatic:
-        return use
-    value = _gamma(use, automatic[0], lowered, report)
-    return replace(use, arguments=tuple(replace(a, value=value) if a in automatic else a for a in use.arguments))
-
-
-def _gamma(use: Use, gamma: Argument, lowered: Callable[[CodecUse], Codec | None], report: Collector) -> float:
-    """Compute the number for `auto`. After an error, return any number."""
-    codecs = [a for a in use.arguments if a.kind == "codec"]
-    message = f"`{gamma.name} = auto` has no value here"
-    if len(codecs) != 1:
-        label = f"it follows from the codec of the algorithm, which has {'several' if codecs else 'none'}"
-        report.error("RX0372", message, _span(use, gamma, gamma), label, WRITE_A_NUMBER)
-        return GAMMA_SHARE
-    value = codecs[0].value
-    codec = lowered(value) if isinstance(value, CodecUse) else None
-    if codec is None:
-        return GAMMA_SHARE
-    kept = contraction(codec)
-    if not kept:
-        label = f"the compression error of {codec.text} can be larger than the value"
-        if kept is None:
-            label = f"the compression error of {codec.text} does not depend on the value"
-        report.error("RX0372", message, _span(use, codecs[0], gamma), label,
-                     WRITE_A_NUMBER if kept is None else USE_ANOTHER_CODEC)  # fmt: skip
-    return GAMMA_SHARE * (kept or 1.0)
-
-
-def _span(use: Use, *arguments: Argument) -> Span:
-    """The first of `arguments` that is written in the statement itself, or else the statement."""
-    statement = use.span
-    for argument in arguments:
-        span = argument.span
-        if span.source is statement.source and statement.start <= span.start and span.end <= statement.end:
-            return span
-    return statement.first_line

@@ -1,4 +1,4 @@
-"""Spec -> Program: the body of each statement, with its arguments substituted.
+"""Spec -> Program: the body of each statement, with its arguments substituted and `gamma = auto` computed.
 
 Blocks are numbered in text order. A block that always runs disappears. `delay(e, k)` inside of a statement turns the
 statement into an `after`: `weight += delay(x, 2)` becomes
@@ -9,7 +9,7 @@ statement into an `after`: `weight += delay(x, 2)` becomes
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from relaxc.compiler.ir.inference import infer_types
@@ -19,6 +19,7 @@ from relaxc.compiler.ir.program import (
     Apply,
     Assign,
     Body,
+    Codec,
     Constant,
     Encode,
     Every,
@@ -33,16 +34,21 @@ from relaxc.compiler.ir.program import (
     Step,
     assigns,
 )
-from relaxc.compiler.lowering.codecs import with_automatic_numbers
 from relaxc.compiler.lowering.expressions import Codecs, DelayedValue, EncodingIds, Expressions
 from relaxc.compiler.lowering.leading_mean import simplified, with_leading_mean
-from relaxc.compiler.spec.builtins import RESULT
+from relaxc.compiler.numerics.contraction import contraction
+from relaxc.compiler.spec.builtins import AUTO, RESULT
 from relaxc.compiler.spec.expression_reader import wrong_period
 from relaxc.compiler.spec.params import name_span
-from relaxc.compiler.spec.spec import Async, Period, Use
+from relaxc.compiler.spec.spec import Argument, Async, CodecUse, Period, Use
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Collector, Span
 from relaxc.kinds import Shape
+
+GAMMA_SHARE = 0.5
+"""`gamma = auto` is this share of the codec's contraction."""
+WRITE_A_NUMBER = "write a number, such as 0.4"
+USE_ANOTHER_CODEC = "use another codec, such as 4bit, or one whose levels follow the values of a block"
 
 
 class Statements:
@@ -190,7 +196,7 @@ def lower_uses(uses: Sequence[Use], report: Collector) -> Program:
 
 
 def _body(use: Use, encoding_ids: EncodingIds, codecs: Codecs, report: Collector) -> Body:
-    use = with_automatic_numbers(use, codecs.lowered, report)
+    use = _with_automatic_numbers(use, codecs.lowered, report)
     expressions = Expressions(use, encoding_ids, codecs, report)
     states = tuple(_states(use, expressions))
     lowered = Statements(expressions).block(use.definition.body)
@@ -200,6 +206,52 @@ def _body(use: Use, encoding_ids: EncodingIds, codecs: Codecs, report: Collector
     is_own = use.definition.span.source is use.span.source
     title = name_span(use.definition, "algorithm") if is_own else None
     return with_state_shapes(Body(selector, states, statements, use.span, title, result))
+
+
+def _with_automatic_numbers(use: Use, lowered: Callable[[CodecUse], Codec | None], report: Collector) -> Use:
+    """`use` with a number in place of each argument `auto`. `lowered` gives the codec of an argument.
+
+    `gamma = auto` is half of the share of a value that the codec keeps (numerics/contraction.py). gamma is the factor
+    by which an algorithm such as CHOCO-SGD moves towards the neighbours' weights. Half of the contraction comes close
+    to the values that the authors of CHOCO-SGD use. At twice the contraction training diverges.
+    """
+    automatic = [a for a in use.arguments if a.kind == "number" and a.value == AUTO]
+    if not automatic:
+        return use
+    value = _gamma(use, automatic[0], lowered, report)
+    return replace(use, arguments=tuple(replace(a, value=value) if a in automatic else a for a in use.arguments))
+
+
+def _gamma(use: Use, gamma: Argument, lowered: Callable[[CodecUse], Codec | None], report: Collector) -> float:
+    """Compute the number for `auto`. After an error, return any number."""
+    codecs = [a for a in use.arguments if a.kind == "codec"]
+    message = f"`{gamma.name} = auto` has no value here"
+    if len(codecs) != 1:
+        label = f"it follows from the codec of the algorithm, which has {'several' if codecs else 'none'}"
+        report.error("RX0372", message, _span(use, gamma, gamma), label, WRITE_A_NUMBER)
+        return GAMMA_SHARE
+    value = codecs[0].value
+    codec = lowered(value) if isinstance(value, CodecUse) else None
+    if codec is None:
+        return GAMMA_SHARE
+    kept = contraction(codec)
+    if not kept:
+        label = f"the compression error of {codec.text} can be larger than the value"
+        if kept is None:
+            label = f"the compression error of {codec.text} does not depend on the value"
+        report.error("RX0372", message, _span(use, codecs[0], gamma), label,
+                     WRITE_A_NUMBER if kept is None else USE_ANOTHER_CODEC)  # fmt: skip
+    return GAMMA_SHARE * (kept or 1.0)
+
+
+def _span(use: Use, *arguments: Argument) -> Span:
+    """The first of `arguments` that is written in the statement itself, or else the statement."""
+    statement = use.span
+    for argument in arguments:
+        span = argument.span
+        if span.source is statement.source and statement.start <= span.start and span.end <= statement.end:
+            return span
+    return statement.first_line
 
 
 def _states(use: Use, expressions: Expressions) -> Iterator[State]:
