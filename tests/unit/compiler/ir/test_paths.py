@@ -16,7 +16,8 @@ from relaxc.compiler.check.check import check
 from relaxc.compiler.ir.paths import PathBody, Paths
 from relaxc.compiler.ir.program import Apply, Constant, Program, Read
 from relaxc.compiler.ir.verifier import VerifyError
-from relaxc.compiler.passes.build_paths import to_paths, verify_paths
+from relaxc.compiler.passes.build_paths import to_paths
+from relaxc.compiler.passes.verify_paths import verify_paths
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.compiler.syntax.parser import parse
