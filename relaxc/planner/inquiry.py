@@ -108,7 +108,7 @@ def answer(question: Question) -> BestRung:
     barred = [spec for rung, spec in enumerate(specs) if not _is_allowed(q, rung, ladder.manifest_of(spec))]
     choice = ladder.choose(target, dict.fromkeys(barred, "the run can't switch to it"))
     best = choice.rungs[q.rung] if choice.best.ruled_out and q.rung is not None else choice.best
-    efficiency = "an extrapolated efficiency" if ladder.is_extrapolated(best.spec, q.hosts) else "an efficiency"
+    efficiency = "an extrapolated efficiency" if best.is_extrapolated else "an efficiency"
     description = (
         f"sends {100 * best.share:.3g} % of DDP's bytes, has {efficiency} of {best.efficiency}, and should take "
         f"{format_seconds(best.step)} for a step"

@@ -89,6 +89,8 @@ class Rung:
     """`bytes` as a share of DDP's bytes."""
     memory: int
     """The bytes that each process needs beside the model, its gradients and its optimizer."""
+    workers: int
+    """The workers that the efficiency depends on: the hosts if each host acts as one worker, or else the processes."""
     efficiency: Efficiency | None
     """None if it was not measured."""
     ruled_out: str = ""
@@ -98,6 +100,11 @@ class Rung:
     def time_to_loss(self) -> float:
         """The seconds in which the plan learns as much as DDP does in one step, at the plan's lowest efficiency."""
         return self.step / self.efficiency.low if self.efficiency and self.efficiency.low else math.inf
+
+    @property
+    def is_extrapolated(self) -> bool:
+        """Whether the efficiency was measured only with fewer workers."""
+        return self.spec != DDP and self.workers > max(_ranges_by_workers(self.spec), default=self.workers)
 
     @property
     def option(self) -> str:
@@ -157,7 +164,7 @@ def choose(target: Target, left_out: Mapping[str, str] | None = None) -> Choice:
     possible = possible or [min((rung for rung in rungs if rung.spec not in left_out), key=lambda rung: rung.memory)]
     limit = (1 + ladder.tolerance) * min(rung.time_to_loss for rung in possible)
     of_one_host = efficiency_of(ALONE, target.hosts) if target.hosts > 1 else None
-    alone = Rung(ALONE, target.profile.iteration, 0.0, 0.0, 0, of_one_host)
+    alone = Rung(ALONE, target.profile.iteration, 0.0, 0.0, 0, target.hosts, of_one_host)
     return Choice(rungs, next(rung for rung in possible if rung.time_to_loss <= limit), alone)
 
 
@@ -175,7 +182,7 @@ def predict_rung(spec: str, manifest: Manifest, target: Target) -> Rung:
     if target.free_memory is not None and memory > target.free_memory:
         reason = f"it needs {format_bytes(memory)}, and {format_bytes(target.free_memory)} are free"
     share = sent / (target.profile.shards * ddp_bytes(parameters, target.workers) or 1)
-    return Rung(spec, _seconds(forecast, target), sent, share, memory, efficiency, reason)
+    return Rung(spec, _seconds(forecast, target), sent, share, memory, workers, efficiency, reason)
 
 
 def link_rate(manifest: Manifest, target: Target, seconds: float) -> float:
@@ -243,11 +250,6 @@ def efficiency_of(spec: str, workers: int) -> Efficiency | None:
     # Below the smallest measured number, a plan keeps its efficiency, since its delay remains. Only `ALONE` gains.
     growth = (workers - 1) / (below - 1) if workers > below or spec == ALONE else 1.0
     return Efficiency(*(value / (value + growth * (1 - value)) for value in by_count[below]))
-
-
-def is_extrapolated(spec: str, workers: int) -> bool:
-    """Whether the efficiency of a spec was measured only with fewer workers."""
-    return spec != DDP and workers > max(_ranges_by_workers(spec), default=workers)
 
 
 def _ranges_by_workers(spec: str) -> dict[int, Efficiency]:

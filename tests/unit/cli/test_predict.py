@@ -144,9 +144,12 @@ def test_a_report_is_a_page_and_a_trace(folder: Path, capsys: pytest.CaptureFixt
     assert {"compute", "link"} <= {event["cat"] for event in events if event["ph"] == "X"}
 
 
-def test_the_page_has_the_efficiency_of_the_spec(folder: Path) -> None:
-    assert status("explain", "s.relax", *ON, *HTML, *NETWORK, "--workers", "2") == 0
-    assert "an efficiency of 0.90 to 1.00" in (folder / "report.html").read_text()
+@pytest.mark.parametrize(
+    ("workers", "words"), [("2", "an efficiency of 0.90 to 1.00"), ("7", "an extrapolated efficiency of 0.82 to 1.00")]
+)
+def test_the_page_has_the_efficiency_of_the_spec(folder: Path, workers: str, words: str) -> None:
+    assert status("explain", "s.relax", *ON, *HTML, *NETWORK, "--workers", workers) == 0
+    assert words in (folder / "report.html").read_text()
 
 
 def test_compile_refuses_a_plan_that_attach_would_refuse(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:

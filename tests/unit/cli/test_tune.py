@@ -57,6 +57,15 @@ def test_ddp_or_one_machine_alone_can_be_fastest(tune: Tune) -> None:
     assert "One machine alone is faster" in prose(tune("--network", "1Mbps, 1ms"))
 
 
+def test_an_efficiency_that_was_measured_only_with_fewer_workers_is_marked(tune: Tune) -> None:
+    assert "~" not in tune("--network", "20Mbps, 1ms, per_machine=2", workers=8), "4 hosts are 4 workers"
+    out = tune("--network", "20Mbps, 1ms", workers=7)
+    rows = rows_of(out)
+    assert [rows[name][2] for name in ("allreduce", "local_sgd")] == ["1.00", "~0.54 to 0.67"]
+    assert rows["one machine alone"][2] == "~0.22"
+    assert "An efficiency with ~ is extrapolated" in prose(out)
+
+
 def test_the_bytes_of_a_bf16_model(tune: Tune, monkeypatch: pytest.MonkeyPatch) -> None:
     profile = profile_of([512 * 200], forward=0.05, backward=0.05)
     in_bf16 = replace(profile, parameters=tuple(replace(p, dtype="bf16") for p in profile.parameters))

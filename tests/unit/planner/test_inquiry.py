@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from efficiencies import invent
 from waiting import HANG, until
 
 from relaxc.planner.inquiry import PROGRAM, Inquiry, Question, answer
@@ -41,6 +42,15 @@ def test_passes_within_no_sync_do_not_lower_the_inferred_rate() -> None:
 @pytest.mark.parametrize(("hosts", "words"), [(4, "has an efficiency of"), (17, "has an extrapolated efficiency of")])
 def test_the_log_says_if_an_efficiency_was_measured_only_with_fewer_workers(hosts: int, words: str) -> None:
     assert words in answer(question(hosts=hosts, waiting=5.0)).description
+
+
+@pytest.mark.parametrize(("spec", "words"), [("local_sgd", "has an efficiency"), ("moniqua", "has an extrapolated")])
+def test_the_log_counts_the_processes_if_a_host_is_not_one_worker(
+    monkeypatch: pytest.MonkeyPatch, spec: str, words: str
+) -> None:
+    """The efficiencies are for 4 workers. The codec of `moniqua` makes each of the 8 processes a worker."""
+    invent(monkeypatch, rungs=(spec,), moniqua=(0.8,))
+    assert words in answer(question(hosts=2, per_host=4)).description
 
 
 @pytest.mark.slow
