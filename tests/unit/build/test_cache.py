@@ -3,6 +3,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from filelock import FileLock
 
 from relaxc import resources
 from relaxc.build import cache
+from relaxc.cli import main
 from relaxc.errors import BuildError
 
 
@@ -189,6 +191,24 @@ def test_waiting_for_a_lock_ends_after_the_timeout(root: Path, monkeypatch: pyte
         holder.wait()
     assert caught.value.code == "RX0505"
     assert lines == ["waiting for another process that builds a thing"]
+
+
+def test_compile_names_the_lock_that_stays_taken(
+    root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    command = ["compile", "allreduce", "-o", str(tmp_path / "plan")]
+    assert main.status(command) == 0
+    (entry,) = (path for path in (root / "plans").iterdir() if path.is_dir())
+    shutil.rmtree(entry)
+    monkeypatch.setattr(cache, "REPORT_WAIT_AFTER", 0.01)
+    monkeypatch.setattr(cache, "LOCK_TIMEOUT", 0.0)
+    lock = entry.with_name(f".{entry.name}.lock")
+    with lock.open("w") as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        assert main.status(command) == 1
+    said = capsys.readouterr().err
+    assert "error[RX0505]: another process has been building the plan allreduce" in said
+    assert f"end the process that holds {lock}" in said
 
 
 def test_a_waiter_reports_each_new_status_once(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -43,7 +43,7 @@ def folder(tmp_path: Path) -> Path:
 
 def read_error(folder: Path) -> BuildError:
     with pytest.raises(BuildError) as caught:
-        read_plan(folder)
+        relaxc.load(folder)
     assert str(folder) in caught.value.message
     assert "relaxc compile" in (caught.value.help or "")
     return caught.value
@@ -196,3 +196,15 @@ def test_an_error_if_the_library_must_be_rebuilt_without_a_compiler(
         usable_library(folder, plan(cpu=f"{compiler.cpu_from_system().architecture} avx99"))
     assert caught.value.code == "RX0514"
     assert caught.value.help != compiler.INSTALL
+
+
+def test_load_refuses_a_plan_of_another_processor_without_a_compiler(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    here = relaxc.compile("relax gradients { compress = 8bit }").manifest
+    elsewhere = msgspec.structs.replace(here, cpu=f"{compiler.cpu_from_system().architecture} avx99")
+    write_plan(tmp_path / "p", files(elsewhere))
+    monkeypatch.delenv("CXX", raising=False)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(BuildError, match=r"RX0514: .* for another processor: this one has no avx99"):
+        relaxc.load(tmp_path / "p")

@@ -6,15 +6,18 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from queue import SimpleQueue
+from types import SimpleNamespace
 
 import pytest
 from waiting import HANG
 
 from relaxc.build import cache, compiler, runtime_library
+from relaxc.cli import main
 from relaxc.errors import BuildError
 
 pytestmark = pytest.mark.skipif(not shutil.which("g++"), reason="no g++ on this machine")
@@ -154,11 +157,19 @@ def test_a_library_that_does_not_load(tmp_path: Path, unloaded: None) -> None:
     assert runtime_library.MODULE not in sys.modules
 
 
-def test_no_python_headers(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setattr(runtime_library.sysconfig, "get_path", lambda name: str(tmp_path))
-    with pytest.raises(BuildError, match="headers of Python") as caught:
-        runtime_library.python_include()
-    assert "python3-dev" in (caught.value.help or "")
+def compile_with_runtime(folder: Path) -> int:
+    return main.status(["compile", "allreduce", "--carry-runtime", "-o", str(folder / "plan")])
+
+
+def test_no_python_headers(
+    root: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    without_headers = SimpleNamespace(**vars(sysconfig) | {"get_path": lambda name: str(tmp_path)})
+    monkeypatch.setattr(runtime_library, "sysconfig", without_headers)
+    assert compile_with_runtime(tmp_path) == 1
+    said = capsys.readouterr().err
+    assert "error[RX0506]: the headers of Python" in said and f"no Python.h in {tmp_path}" in said
+    assert "python3-dev" in said
 
 
 @pytest.mark.parametrize(
@@ -170,7 +181,7 @@ def test_no_python_headers(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> N
 )
 def test_no_torch_or_a_broken_one(tmp_path: Path, module: str, message: str) -> None:
     (tmp_path / "torch.py").write_text(module)
-    program = f"import sys; sys.path.insert(0, {str(tmp_path)!r})\nfrom relaxc.build.runtime_library import load_runtime\nload_runtime()"
+    program = f"import sys; sys.path.insert(0, {str(tmp_path)!r})\nimport relaxc\nrelaxc.load('plan')"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert "BuildError: RX0502" in done.stderr
     assert message in done.stderr
@@ -195,13 +206,15 @@ def test_an_older_torch_passes_on_the_names_of_its_pybind11(monkeypatch: pytest.
     assert '-DPYBIND11_BUILD_ABI="_cxxabi1016"' in runtime_library.torch_flags().defines
 
 
-def test_a_torch_that_is_too_old_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_torch_that_is_too_old_is_refused(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     for version in ("2.7.0+cu126", "2.10.0a0+git1234", "3.0"):
         monkeypatch.setattr("torch.__version__", version)
         assert runtime_library.torch_flags().version == version
     monkeypatch.setattr("torch.__version__", "2.6.0+cu124")
-    with pytest.raises(BuildError, match=r"RX0569: torch 2\.6\.0\+cu124 is installed"):
-        runtime_library.torch_flags()
+    assert compile_with_runtime(tmp_path) == 1
+    assert "error[RX0569]: torch 2.6.0+cu124 is installed" in capsys.readouterr().err
 
 
 def test_the_cxx_standard_is_that_of_torch() -> None:

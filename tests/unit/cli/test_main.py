@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -96,8 +97,18 @@ def test_settings(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main.status(["check", str(path), "--set", "width=2bit"]) == 0
     assert main.status(["check", str(path), "--set", "width=3bit"]) == 1
     assert "`width` is 3bit, set by --set" in capsys.readouterr().err
+    assert main.status(["check", str(path), "--set", "wdth=2bit"]) == 1
+    said = capsys.readouterr().err
+    assert "error[RX0109]: the spec has no param `wdth`" in said and "did you mean `width`?" in said
     assert main.status(["check", str(path), "--set", "width"]) == 2
     assert "NAME=VALUE" in capsys.readouterr().err
+
+
+def test_an_expression_with_too_many_levels(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    path = tmp_path / "deep.relax"
+    path.write_text(f"param a = {'1 + ' * 2000}1\nrelax gradients\n")
+    assert main.status(["check", str(path)]) == 1
+    assert "error[RX0007]: an expression of more than 1000 levels" in capsys.readouterr().err
 
 
 def test_color(bad: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -195,6 +206,38 @@ def test_a_build_error_is_status_1(
         capsys.readouterr().err
         == "error[RX0501]: no compiler\n  = help: install g++\n\n`relaxc explain RX0501` says more\n"
     )
+
+
+@pytest.mark.parametrize(
+    ("output", "said"),
+    [
+        ("mine", "error[RX0515]: mine is not empty and is not a plan"),
+        ("mine/thesis.tex", "error[RX0515]: mine/thesis.tex is a file"),
+        ("mine/thesis.tex/plan", "error[RX0504]: the plan mine/thesis.tex/plan can't be written"),
+    ],
+    ids=["a folder", "a file", "below a file"],
+)
+def test_compile_replaces_no_files_of_the_user(
+    output: str, said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("mine").mkdir()
+    Path("mine/thesis.tex").write_text("x")
+    assert main.status(["compile", "allreduce", "-o", output]) == 1
+    assert said in capsys.readouterr().err
+    assert Path("mine/thesis.tex").read_text() == "x"
+
+
+@pytest.mark.skipif(not shutil.which("g++"), reason="no g++ on this machine")
+def test_a_compiler_that_fails_leaves_a_log(
+    good: Path, own_cache: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("CXX", "g++ -nostdinc")  # it finds no header of the standard library
+    assert main.status(["compile", str(good), "-o", str(good.with_name("plan"))]) == 1
+    said = capsys.readouterr().err
+    assert re.search(r"error\[RX0503\]: .* failed: .*error: ", said), said
+    (log,) = re.findall(r"= help: the log is (.*)", said)
+    assert "-nostdinc" in Path(log).read_text()
 
 
 def test_version() -> None:

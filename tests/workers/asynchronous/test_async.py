@@ -3,20 +3,24 @@ interrupted."""
 
 from __future__ import annotations
 
+import itertools
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch.distributed as dist
 from cases import pairs
-from loops import plan
+from loops import plan, refused
 from pool import Pool
-from waiting import repeat_until_all, until, while_waiting
+from waiting import HANG, repeat_until_all, until, while_waiting
 
 READY = "relax weights { topology = ready_pairs(complete), delay = async }"
 PAIRS = "relax weights { topology = random_pairs, delay = async }"
 RING = "relax weights { topology = ring, delay = async }"
+LIMITED = "relax weights { delay = async(max = 2) }"
 CODED = """algorithm coded() {
   step
   let code = encode(weight, minmax(8, rounding = stochastic))
@@ -326,8 +330,6 @@ def test_join_waits_for_workers_with_more_batches(pool: Pool) -> None:
 
 
 def recorded(rank: int, workers: int, folder: str) -> str:
-    from loops import refused
-
     _, _, relaxed = start(rank, "relax weights { every = 2 }")
 
     def record() -> None:
@@ -345,8 +347,6 @@ def test_a_synchronous_plan_has_nothing_to_record(pool: Pool, tmp_path: Path) ->
 
 
 def recorded_twice(rank: int, workers: int, folder: str) -> tuple[list[str], int]:
-    from loops import refused
-
     weights, optimizer, relaxed = start(rank, PAIRS)
     said = []
 
@@ -373,7 +373,7 @@ def test_only_one_record_at_a_time(pool: Pool, tmp_path: Path) -> None:
 
 def waits_at_the_limit(rank: int, workers: int) -> float:
     """Worker 1 starts when worker 0 waits at the limit of two iterations."""
-    weights, optimizer, relaxed = start(rank, "relax weights { delay = async(max = 2) }")
+    weights, optimizer, relaxed = start(rank, LIMITED)
     store = dist.distributed_c10d._get_default_store()
     while_waiting(relaxed, lambda: store.set("at the limit", ""))
     until(lambda: rank == 0 or store.check(["at the limit"]))
@@ -386,6 +386,35 @@ def waits_at_the_limit(rank: int, workers: int) -> float:
 
 def test_waiting_at_the_staleness_limit_counts_as_exposed(pool: Pool) -> None:
     assert pool.run(waits_at_the_limit, 2)[0] > 0
+
+
+def times_out_at_the_limit(rank: int, workers: int) -> str:
+    """Worker 1 never trains. For the exchange of worker 0, the timeout passes between two readings of the clock."""
+    weights, optimizer, _relaxed = start(rank, LIMITED, timeout=HANG)
+    until(lambda: rank == 0)
+    clock = SimpleNamespace(monotonic=itertools.count(time.monotonic(), 2 * HANG).__next__, sleep=time.sleep)
+    with patch("relaxc.training.asynchronous.async_exchange.time", clock):
+        return refused("RX0623", lambda: [step(weights, optimizer, rank) for _ in range(10)])
+
+
+def test_a_wait_at_the_staleness_limit_ends_after_the_timeout(pool: Pool) -> None:
+    (said,) = pool.run(times_out_at_the_limit, 2, failing=1)
+    assert "rank 0: asynchronous exchange 0 " in said
+    assert "reached its staleness limit and timed out waiting for rank 1" in said
+
+
+def detaches_alone(rank: int, workers: int) -> str:
+    """Worker 1 neither trains nor detaches."""
+    _, _, relaxed = start(rank, LIMITED)
+    until(lambda: rank == 0)
+    relaxed._programs.async_exchanges.matchmaker.barrier._timeout = 0.1  # a short `timeout` would also limit attach
+    return refused("RX0629", relaxed.detach)
+
+
+def test_a_collective_call_names_a_worker_that_neither_trains_nor_comes(pool: Pool) -> None:
+    (said,) = pool.run(detaches_alone, 2, failing=1)
+    assert "rank 1 is alive, but has made no step and not joined the collective call" in said
+    assert "on all workers, equally often" in said
 
 
 def followed(rank: int, workers: int) -> tuple[int, set[str]]:

@@ -3,7 +3,9 @@ changed."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import loops
@@ -12,11 +14,22 @@ import torch
 from pool import Pool
 from torch import nn
 
+import relaxc
+from relaxc.build.plan_directory import MANIFEST, write_plan
+from relaxc.build.runtime_library import MODULE, carried_name, runtime_identity
+from relaxc.manifest import encode
+
 
 class Holder(nn.Module):
     def __init__(self, inner: Any) -> None:
         super().__init__()
         self.inner = inner
+
+
+class OnXla(nn.Parameter):
+    """A parameter that claims a device which this build of torch lacks."""
+
+    is_cpu, device = False, torch.device("xla", 0)
 
 
 def ddp() -> nn.Module:
@@ -52,6 +65,7 @@ CASES: dict[str, tuple[str, Callable[[], nn.Module], str]] = {
     "sparse bag": ("RX0406", lambda: Holder(nn.EmbeddingBag(5, 3, sparse=True)), "sparse=False"),
     "no data": ("RX0404", lambda: nn.Linear(3, 3, device="meta"), "to_empty"),
     "lazy": ("RX0404", lambda: nn.Sequential(nn.LazyLinear(3)), "one forward pass"),
+    "unsupported device": ("RX0405", lambda: Holder(OnXla(torch.zeros(3))), "parameter inner is on xla:0"),
     "frozen": ("RX0402", frozen, "no parameter that requires a gradient"),
     "empty": ("RX0402", nn.ReLU, "no parameter"),
     "complex": ("RX0407", lambda: Holder(nn.Parameter(torch.zeros(3, dtype=torch.complex64))), "complex64"),
@@ -123,6 +137,39 @@ def test_a_parameter_without_a_statement(pool: Pool) -> None:
     pool.run(ungoverned, 2)
 
 
+def another_model(rank: int, workers: int) -> str:
+    plan, model = relaxc.compile(loops.EXACT, model=loops.mlp(width=16)), loops.mlp(width=8)
+    return loops.refused("RX0412", lambda: plan.attach(model, loops.sgd(model)))
+
+
+def test_a_plan_that_was_compiled_for_another_model(pool: Pool) -> None:
+    for said in pool.run(another_model, 2):
+        assert "it has 0.weight f32[16, 6] where this one has 0.weight f32[8, 6]" in said
+
+
+def over_nccl(rank: int, workers: int) -> str:
+    return loops.refused("RX0625", lambda: loops.attach(loops.EXACT, loops.mlp(), transport="nccl"))
+
+
+def test_nccl_is_refused_for_a_model_on_the_cpu(pool: Pool) -> None:
+    for said in pool.run(over_nccl, 2):
+        assert "since the model is not on a CUDA device" in said and "leave out `transport`" in said
+
+
+def with_a_broken_runtime(rank: int, workers: int, folder: Path) -> str:
+    runtime = carried_name(runtime_identity())
+    write_plan(folder, {MANIFEST: encode(loops.plan(loops.EXACT).manifest), runtime: b"not a library"})
+    plan, model = relaxc.load(folder), loops.mlp()
+    with pytest.MonkeyPatch.context() as patched:
+        patched.delitem(sys.modules, MODULE, raising=False)  # an earlier test may have loaded the runtime
+        return loops.refused("RX0507", lambda: plan.attach(model, loops.sgd(model)))
+
+
+def test_a_carried_runtime_that_does_not_load(pool: Pool, tmp_path: Path) -> None:
+    (said,) = pool.run(with_a_broken_runtime, 1, tmp_path / "plan")
+    assert "does not load" in said and f"delete the folder {tmp_path / 'plan'}" in said
+
+
 def no_world() -> None:
     plan = loops.plan(loops.EXACT)
     model = loops.mlp()
@@ -159,6 +206,18 @@ def test_a_tensor_that_is_too_large_to_be_one_block(spec: str) -> None:
     fit("relax gradients { compress = 4bit }", 2**33)
     with pytest.raises(ModelError, match="RX0416: parameter w has 2,147,483,656 elements"):
         fit(spec, 2**31 + 8)
+
+
+def too_large(rank: int, workers: int) -> str:
+    """Nothing writes to the parameter, so it takes no memory."""
+    model = Holder(nn.Parameter(torch.empty(2**31 + 8, dtype=torch.bfloat16)))
+    return loops.refused("RX0416", lambda: loops.attach("relax gradients { compress = topk(1%) }", model))
+
+
+@pytest.mark.slow
+def test_attach_refuses_a_tensor_that_is_too_large(pool: Pool) -> None:
+    (said,) = pool.run(too_large, 1)
+    assert "parameter inner has 2,147,483,656 elements" in said and "use a codec `per block`" in said
 
 
 def short_of_memory(rank: int, workers: int) -> str:

@@ -6,7 +6,7 @@ import loops
 import pytest
 import torch
 from cases import pairs
-from pool import Pool
+from pool import Pool, WorkerError
 
 TRACKING = """
 algorithm tracking(topology = ring) {
@@ -277,3 +277,18 @@ def consensus_within(rank: int, workers: int) -> None:
 
 def test_consensus_is_refused_within_join(pool: Pool) -> None:
     pool.run(consensus_within, 2)
+
+
+def different_loops(rank: int, workers: int) -> None:
+    """Worker 0 begins a second backward pass while worker 1 steps."""
+    model = loops.mlp()
+    optimizer = sgd(model)
+    with loops.plan(ADAM).attach(model, optimizer).join():
+        for micro in range(2 - rank):
+            loops.backward(model, rank, micro)
+        optimizer.step()
+
+
+def test_different_loops_within_join_are_refused(pool: Pool) -> None:
+    with pytest.raises(WorkerError, match=r"RX0618: .* different things at a time: backward, a step of optimizer 0"):
+        pool.run(different_loops, 2)

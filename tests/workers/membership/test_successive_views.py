@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import os
+from contextlib import AbstractContextManager, closing
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -115,21 +117,55 @@ def test_the_next_iteration_raises_the_error_that_has_ended_the_thread_of_the_me
     pool.run(train_with_a_failed_watcher, 1, free_port())
 
 
-def wait_alone(rank: int, _workers: int, port: int) -> None:
-    """The timeout has passed as soon as this worker has found that it is alone."""
-    membership, seconds = join(rank, port, min_workers=2, timeout=777), Timers.seconds
+def timing_out(condition: str) -> AbstractContextManager[Any]:
+    """Within the block, the timeout for `condition` has passed as soon as the condition holds."""
+    seconds = Timers.seconds
 
     def hurried(timers: Timers, key: Any, holds: bool) -> float:
-        return math.inf if key == "too few" and holds else seconds(timers, key, holds)
+        return math.inf if key == condition and holds else seconds(timers, key, holds)
 
+    return patch.object(Timers, "seconds", hurried)
+
+
+def wait_alone(rank: int, _workers: int, port: int) -> None:
+    membership = join(rank, port, min_workers=2, timeout=777)
     assert not membership.change_requested
-    with patch.object(Timers, "seconds", hurried):
+    with timing_out("too few"):
         membership.change()
 
 
 def test_too_few_workers_end_with_an_error(pool: Pool) -> None:
     with pytest.raises(WorkerError, match="RX0650: 1 of at least 2 workers within 777 s"):
         pool.run(wait_alone, 1, free_port())
+
+
+def join_a_malformed_view(rank: int, _workers: int, port: int) -> str:
+    with closing(join(rank, port, timeout=400)) as membership, timing_out("outside"):
+        membership.store.compare_set("view", "", "no JSON")  # unlike `set`, it waits for the store
+        return loops.refused("RX0721", membership.change)
+
+
+def test_a_worker_that_nobody_admits_ends_with_an_error(pool: Pool) -> None:
+    (said,) = pool.run(join_a_malformed_view, 1, free_port())
+    assert "has waited 800 s to join, for a member that repairs the malformed key `view`" in said
+
+
+def lose_a_shard(rank: int, _workers: int, port: int) -> str:
+    """The two workers are the shards of one replica. Shard 1 ends when both have their membership."""
+    if rank == 0:
+        stores.append(dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False))
+    of_replica = dist.distributed_c10d._get_default_store()
+    with closing(relaxc.membership(f"127.0.0.1:{port}", sharded=True)) as membership:
+        of_replica.add("memberships", 1)
+        until(lambda: of_replica.add("memberships", 0) == 2)
+        if rank == 1:
+            os._exit(1)
+        return loops.refused("RX0741", membership.change)
+
+
+def test_a_shard_ends_with_an_error_when_another_shard_has_ended(pool: Pool) -> None:
+    (said,) = pool.run(lose_a_shard, 2, free_port(), failing=1)
+    assert "shard 0: another shard of this replica has ended" in said and "start all ranks of the replica" in said
 
 
 def begin_again(rank: int, _workers: int, port: int) -> None:

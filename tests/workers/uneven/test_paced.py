@@ -210,7 +210,7 @@ def test_a_plan_that_can_not_be_paced_is_refused_with_the_reason(spec: str, reas
         check_plan(pipeline.manifest_of(Source("spec", spec), {}, "spec"))
 
 
-def refusal(rank: int, spec: str, body: Callable[[Any], Any], schedulers: str = "none") -> str:
+def refusal(rank: int, spec: str, body: Callable[[Any], Any], schedulers: str = "none", code: str = "RX0751") -> str:
     """Return the error of a loop that calls `body` after each step. A scheduler is `passed` or `kept` back."""
     model = loops.mlp()
     optimizer = loops.sgd(model)
@@ -222,14 +222,14 @@ def refusal(rank: int, spec: str, body: Callable[[Any], Any], schedulers: str = 
             loops.step(model, optimizer, rank, t)
             body(SimpleNamespace(t=t, relaxed=relaxed, optimizer=optimizer, scheduler=scheduler))
 
-    message = loops.refused("RX075", loop)
+    message = loops.refused(code, loop)
     relaxed.detach()
     return message
 
 
 def make_mistakes(rank: int, _workers: int) -> None:
     rates = itertools.count(1)
-    assert "can't be paced" in refusal(rank, loops.EXACT, print)
+    assert "can't be paced" in refusal(rank, loops.EXACT, print, code="RX0750")
     assert "consensus() in an iteration" in refusal(rank, UPDATES, lambda v: v.relaxed.consensus().__enter__())
     assert "call of torch.distributed" in refusal(rank, UPDATES, lambda _: dist.barrier())
     assert "made 2 steps" in refusal(rank, UPDATES, lambda v: (v.optimizer.zero_grad(), v.optimizer.step()))

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from relaxc.cli import main
 from relaxc.errors import ModelError, UsageError
 from relaxc.tools.simulate.quadratic import Quadratic
 from relaxc.tools.simulate.tasks import load_task
@@ -104,10 +106,10 @@ def test_a_task_of_a_user(module: str) -> None:
         ("Whole", "RX0452", "w of .* is of int64"),
     ],
 )
-def test_invalid_tasks(module: str, name: str, code: str, said: str) -> None:
-    with pytest.raises(ModelError, match=said) as caught:
-        load_task(f"{module}:{name}", 2, 0)
-    assert caught.value.code == code and caught.value.help
+def test_invalid_tasks(module: str, name: str, code: str, said: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.status(["simulate", "allreduce", "--task", f"{module}:{name}", "--workers", "2"]) == 1
+    error = capsys.readouterr().err
+    assert f"error[{code}]: " in error and re.search(said, error) and "\n  = help: " in error
 
 
 @pytest.mark.parametrize(

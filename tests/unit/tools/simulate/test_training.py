@@ -15,7 +15,6 @@ from relaxc import pipeline
 from relaxc.cli import main
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.errors import ModelError
 from relaxc.tools.simulate.curves import Curve, check_output, conclusions, encode
 from relaxc.tools.simulate.quadratic import Quadratic
 from relaxc.tools.simulate.tasks import load_task
@@ -108,10 +107,10 @@ def test_all_workers_run_the_same_number_of_iterations() -> None:
     assert found.index(0) < found.index(4)
 
 
-def test_an_unknown_optimizer() -> None:
+def test_an_unknown_optimizer(capsys: pytest.CaptureFixture[str]) -> None:
     text = "algorithm a() { step  weight -= 0.1 * optimizer.eps } relax with a"
-    with pytest.raises(ModelError, match=r"RX0450.*no `optimizer\.eps`"):
-        trained(text)
+    assert status(text, "--task", "quadratic", "--workers", 4, "--iterations", 3) == 1
+    assert "error[RX0450]: the task's optimizer, SGD, has no `optimizer.eps`" in capsys.readouterr().err
 
 
 # --- conclusions
@@ -175,11 +174,13 @@ def test_json_output() -> None:
     ]
 
 
-def test_without_matplotlib(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_matplotlib(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib", None)
-    with pytest.raises(ModelError, match="RX0453") as caught:
-        check_output(tmp_path / "a.png")
-    assert "relaxc[plot]" in (caught.value.help or "")
+    assert status("allreduce", "--task", "quadratic", "--workers", 2, "-o", tmp_path / "a.png") == 1
+    said = capsys.readouterr().err
+    assert "error[RX0453]: pictures need matplotlib" in said and "relaxc[plot]" in said
     check_output(tmp_path / "a.json")
 
 
