@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from relaxc.compiler.syntax.diagnostics import did_you_mean, join_words
+from relaxc.compiler.syntax.diagnostics import did_you_mean, did_you_mean_unit, join_words
 from relaxc.errors import ModelError
 from relaxc.planner.network import DEFAULT_LATENCY, Network, network_from_rates
 from relaxc.units import (
@@ -10,6 +10,7 @@ from relaxc.units import (
     LOSS_WANTED,
     MAX_WORKERS,
     RATE_WANTED,
+    TIMES,
     format_rate,
     format_seconds,
     measure,
@@ -22,6 +23,7 @@ from relaxc.units import (
 
 RATES = ("bandwidth", "inner", "offload")
 KEYS = (*RATES, "latency", "loss", "per_machine")
+UNITS = (*TIMES, "kbps", "Mbps", "Gbps", "Tbps")
 EXAMPLE = "write it as --network '10Gbps, 50us, per_machine=4'"
 
 
@@ -82,8 +84,8 @@ def _parse_measure(value: str, text: str) -> tuple[str, float]:
     elif unit == "%":
         kind, amount, problem, wanted = "loss", number / 100, wrong_loss(number / 100), LOSS_WANTED
     else:
-        kind, amount, problem = "", 0.0, "neither a rate nor a time"
-        wanted = f"{RATE_WANTED}, and {LATENCY_WANTED}"
+        help_ = did_you_mean_unit(value, UNITS) or f"give {RATE_WANTED}, and {LATENCY_WANTED}"
+        raise _error(text, f"`{value}`: neither a rate nor a time", help_)
     if problem is not None:
         raise _error(text, f"`{value}`: {problem}", f"give {wanted}")
     return kind, amount

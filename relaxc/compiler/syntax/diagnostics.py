@@ -14,6 +14,7 @@ error[RX0201]: no 7bit codec
 
 from __future__ import annotations
 
+import re
 import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -394,12 +395,22 @@ def join_words(words: Sequence[str], last: str = "or") -> str:
     return f" {last} ".join(part for part in (", ".join(words[:-1]), "".join(words[-1:])) if part)
 
 
-def did_you_mean(word: str, known: Iterable[str], cutoff: float = 0.6) -> str | None:
-    """The help "did you mean `known`?" if one of the known words is similar to `word`, else None."""
+def did_you_mean(word: str, known: Iterable[str], cutoff: float = 0.6, prefix: str = "") -> str | None:
+    """The help "did you mean `known`?" if a known word is similar to `word`, else None. `prefix` precedes the word."""
     from difflib import get_close_matches  # imported here, since a correct spec doesn't need it
 
-    close = get_close_matches(word.lower(), sorted(known), n=1, cutoff=cutoff)
-    return f"did you mean `{close[0]}`?" if close else None
+    spellings = {each.lower(): each for each in sorted(known)}
+    close = get_close_matches(word.lower(), spellings, n=1, cutoff=cutoff)
+    return f"did you mean `{prefix}{spellings[close[0]]}`?" if close else None
+
+
+def did_you_mean_unit(text: str, units: Iterable[str]) -> str | None:
+    """The help "did you mean `4bit`?" for `4bits`. The first letter must be right, so `1Tbps` is not `1Mbps`."""
+    match = re.fullmatch(r"(\d*\.?\d+(?:[eE][+-]?\d+)?)[ ._]?([A-Za-z]{2,})", truncated(text))
+    if match is None:
+        return None
+    unit = re.sub("^([kmgt])bits?$", r"\1bps", match[2].lower())  # `Gbit` stands for a rate, but is closer to `GB`
+    return did_you_mean(unit, [each for each in units if each[0].lower() == unit[0]], prefix=match[1])
 
 
 def truncated(text: str, width: int = 40) -> str:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from math import isinf
 from typing import NamedTuple
 
-from relaxc.compiler.syntax.diagnostics import MAX_SHOWN, Diagnostic, Label, Source, Span, truncated
+from relaxc.compiler.syntax.diagnostics import MAX_SHOWN, Diagnostic, Label, Source, Span, did_you_mean_unit, truncated
 from relaxc.compiler.syntax.tree import Comment
 
 FORBIDDEN = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069\ufeff\ufffd\ud800-\udfff]+")
@@ -18,6 +18,9 @@ MALFORMED_TOKENS = (
     r'|(?P<UNCLOSED>"[^\r\n]*)|(?P<MALFORMED>\.?\d(?:[eE][+-]|[\w.%])*)|(?P<UNKNOWN>(?:[^\W\d]|[^\x00-\x7f])+|.)'
 )
 """Tried after all tokens of the grammar: a string without its end, a number with letters after it, anything else."""
+
+UNITS = ("bit", "step", "steps", "ns", "us", "ms", "s", "kB", "MB", "GB", "KiB", "MiB", "GiB", "kbps", "Mbps", "Gbps")
+NUMBER_HELP = "write numbers as 3, 0.25 or 1e-8; units are bit, step, %, ns, us, ms, s, MB, MiB, Gbps"
 
 UNKNOWN_HELP = {
     "'": 'write strings in double quotes: "..."',
@@ -104,32 +107,18 @@ def _comment(source: Source, match: re.Match[str]) -> Comment:
 
 
 def _errors_of(token: Token, span: Span) -> Iterator[Diagnostic]:
-    type_ = token.type
-    if type_ in ("NUMBER", "QUANTITY") and isinf(split_quantity(token.text)[0]):
-        yield Diagnostic("RX0005", "the number is too large", (Label(span),), help="write a number below 1e308")
-    elif type_ in TYPES_OF_MALFORMED:
-        yield from _malformed(type_, span)
-
-
-def _malformed(type_: str, span: Span) -> Iterator[Diagnostic]:
-    shown, labels = truncated(span.text), (Label(span),)
-    if type_ == "UNCLOSED":
+    text, labels = token.text, (Label(span),)
+    if token.type in ("NUMBER", "QUANTITY") and isinf(split_quantity(text)[0]):
+        yield Diagnostic("RX0005", "the number is too large", labels, help="write a number below 1e308")
+    elif token.type == "UNCLOSED":
         yield Diagnostic("RX0006", "a string without its closing quote", labels, help="a string ends on its line")
-    elif type_ == "MALFORMED":
-        yield Diagnostic(
-            "RX0005",
-            f"`{shown}` is not a number",
-            (Label(span, "neither a number nor a number with a unit"),),
-            help="write numbers as 3, 0.25 or 1e-8; units are bit, step, %, ns, us, ms, s, MB, MiB, Gbps",
-        )
-    elif not FORBIDDEN.match(span.text):
-        yield Diagnostic("RX0001", f"`{shown}` is not part of the language", labels, help=_unknown_help(span.text))
-
-
-def _unknown_help(text: str) -> str | None:
-    if text[0].isalpha():
-        return "names are made of the letters a-z, digits and _"
-    return UNKNOWN_HELP.get(text[0])
+    elif token.type == "MALFORMED":
+        label = Label(span, "neither a number nor a number with a unit")
+        advice = did_you_mean_unit(text, UNITS) or NUMBER_HELP
+        yield Diagnostic("RX0005", f"`{truncated(text)}` is not a number", (label,), help=advice)
+    elif token.type == "UNKNOWN" and not FORBIDDEN.match(text):
+        help_ = "names are made of the letters a-z, digits and _" if text[0].isalpha() else UNKNOWN_HELP.get(text[0])
+        yield Diagnostic("RX0001", f"`{truncated(text)}` is not part of the language", labels, help=help_)
 
 
 def split_quantity(text: str) -> tuple[float, str]:

@@ -35,6 +35,7 @@ from relaxc.compiler.syntax.diagnostics import (
 )
 from relaxc.compiler.syntax.formatter import COMPARISONS
 from relaxc.compiler.syntax.lexer import (
+    UNITS,
     Token,
     Vocabulary,
     forbidden_characters,
@@ -463,7 +464,8 @@ def _unexpected(source: Source, item: ItemTokens, token: Token, accepted: set[st
     span = Span(source, token.start, token.end)
     expected = expected_text(accepted, _parser().text_of)
     if token is item.next and (opening := _unclosed_bracket(item)):
-        return _never_closed(Span(source, opening.start, opening.end), _last_span(source, item), expected)
+        last = item.tokens[-1]
+        return _never_closed(Span(source, opening.start, opening.end), Span(source, last.start, last.end), expected)
     for explain in (_keyword_as_name, _nothing_to_close, _misspelt_item):
         if diagnostic := explain(item, token, accepted, span):
             return diagnostic
@@ -477,11 +479,6 @@ def _unexpected(source: Source, item: ItemTokens, token: Token, accepted: set[st
 
 def _found(token: Token) -> str:
     return f"found `{truncated(token.text)}`" if token.text else "found the end of the text"
-
-
-def _last_span(source: Source, item: ItemTokens) -> Span:
-    token = item.tokens[-1]
-    return Span(source, token.start, token.end)
 
 
 def _unclosed_bracket(item: ItemTokens) -> Token | None:
@@ -536,20 +533,11 @@ def _operator_help(token: Token, accepted: set[str]) -> str | None:
     return None
 
 
-UNITS = {
-    "bit", "bits", "step", "steps", "ns", "us", "ms", "s", "kB", "MB", "GB", "KiB", "MiB", "GiB",
-    "kbps", "Mbps", "Gbps",
-}  # fmt: skip
-
-
 def _separate_unit_help(item: ItemTokens, token: Token) -> str | None:
     """The help for a blank between a number and its unit, at the error or right before it."""
-    before = item.before(token)
-    if len(before) < 2:
-        return None
-    for number, unit in pairwise([*before[-2:], token]):
-        if number.type == "NUMBER" and unit.text in UNITS:
-            return f"write a unit right after its number: {number.text}{unit.text.removesuffix('s') or 's'}"
+    for number, unit in pairwise([*item.before(token)[-2:], token]):
+        if number.type == "NUMBER" and unit.text in (*UNITS, "bits"):
+            return f"write a unit right after its number: {number.text}{unit.text.replace('bits', 'bit')}"
     return None
 
 

@@ -48,6 +48,8 @@ def test_machines() -> None:
         ("1Gbps, -5us", "can't be negative", "50us"),
         ("1Gbps, 11s", "longer than 10 s", "50us"),
         ("1Gbps, 5 parsec", "neither a rate nor a time", "50us"),
+        ("10Gpbs", "neither a rate nor a time", "did you mean `10Gbps`?"),
+        ("1Gbps, 200 usec", "neither a rate nor a time", "did you mean `200us`?"),
         ("fast", "neither a rate nor a time", "100Mbps"),
         ("", "neither a rate nor a time", "100Mbps"),
         ("50us", "no bandwidth", "100Mbps"),

@@ -94,6 +94,27 @@ def test_params_in_selectors_and_clauses() -> None:
     assert checked.warnings == ()
 
 
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        ("relax gradients { compress = 4bits }", "did you mean `4bit`?"),
+        ("relax gradients { compress = 4_Bit }", "did you mean `4bit`?"),
+        ("relax gradients { compress = bit4 }", "did you mean `4bit`?"),
+        ("relax gradients { delay = 2stpes }", "did you mean `2steps`?"),
+        ("param a = 2.5gbps", "did you mean `2.5Gbps`?"),
+        ("param a = 10Gbit", "did you mean `10Gbps`?"),
+        ("param a = 1Tbps", "units are bit, step"),
+        ("param a = 1.2.3bit", "units are bit, step"),
+        ("param a = 4 bits", "right after its number: 4bit"),
+        ("param a = 10 Gbps", "right after its number: 10Gbps"),
+    ],
+)
+def test_the_help_for_a_misspelt_unit(text: str, advice: str) -> None:
+    with pytest.raises(SpecError) as caught:
+        spec(text)
+    assert advice in (caught.value.diagnostics[0].help or "")
+
+
 def test_settings_change_params_and_those_that_depend_on_them() -> None:
     text = "param size = 64 param twice = size * 2 relax gradients { compress = onebit(twice) }"
     assert str(values(spec(text, size="2 ^ 5").uses[0])["compress"]) == "onebit(block = 64)"
