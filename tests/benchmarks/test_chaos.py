@@ -1,0 +1,27 @@
+"""The chaos benchmark, which reads private states of a plan, still runs with the product."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from relaxc.tools.hosts.hosts import Link, Unavailable, linked_hosts
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("nft") is None, reason="the firewall nft is not installed")
+def test_a_short_case_recovers_from_a_kill_and_a_flipped_bit() -> None:
+    try:
+        with linked_hosts(2, Link(1000)):
+            pass
+    except Unavailable as error:
+        pytest.skip(str(error))
+    command = [sys.executable, "-m", "benchmarks.faults.chaos.cases", "diloco", "--faults", "kill", "flipped_bit"]
+    output = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
+    assert "kill of host" in output and "flipped_bit of host" in output
