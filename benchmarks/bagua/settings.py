@@ -43,12 +43,12 @@ NETWORKS = (*OVER_BANDWIDTH, *OVER_LATENCY[1:], NARROW_AND_DISTANT)
 
 
 SMALL_BUCKET = 256 << 10
-"""An eighth of a model of the study. The default sizes suit models that are a hundred times as large."""
+"""The bytes of a bucket in the ablation, an eighth of a timed model. The default buckets suit far larger models."""
 
 
 @dataclass(frozen=True)
 class Variant:
-    """A variant of the ablation. If `bucket_bytes` is None, the plan keeps its default sizes."""
+    """A variant of the ablation. If `bucket_bytes` is None, the plan keeps its default bucket sizes."""
 
     worker_per: str = "host"
     bucket_bytes: int | None = SMALL_BUCKET

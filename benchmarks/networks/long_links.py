@@ -22,8 +22,8 @@ SPECS = {
 }
 
 
-def seconds_of_second(step: Job) -> float:
-    """Make two steps, and time the second step. TCP has reset its window while the other methods had their turns."""
+def seconds_of_warm_step(step: Job) -> float:
+    """Time a step after an untimed step, because TCP shrinks its window while the other methods take their turns."""
     step()
     return seconds_of_all(step)
 
@@ -31,7 +31,7 @@ def seconds_of_second(step: Job) -> float:
 def step_seconds() -> Row:
     inputs = torch.randn(32, WIDTH)
     steps = {name: training_step(perceptron(LAYERS, WIDTH), spec, inputs) for name, spec in SPECS.items()}
-    return in_turns(steps, ROUNDS, seconds_of_second)
+    return in_turns(steps, ROUNDS, seconds_of_warm_step)
 
 
 def measure() -> None:

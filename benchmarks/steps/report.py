@@ -12,6 +12,7 @@ CHOSEN, FIRST_TIMED_STEP = "relaxc run", 30
 HIDDEN, NEAR_BEST = 1.1, 1.1
 """The bounds of a step relative to its computing, and of a time to a loss relative to the best rung's time."""
 SLOW_MBIT = 1000
+"""The bound `HIDDEN` applies up to this rate. On a faster link, the best plan may wait a little for the network."""
 LONGEST_DDP_STEP = 5
 """If a run without a spec took more seconds than this for a step with `allreduce`, that step stands for DDP's step."""
 ALONE, SPECS = "no exchange", ("quickstart", "late_gradients", "late_updates")
@@ -85,7 +86,7 @@ def _bounds_of_choice() -> Iterator[tuple[str, tuple[float, float]]]:
         yield f"{name}: the step of the last switch", (FIRST_TIMED_STEP, row["since"])
         yield f"{name}: time to a loss relative to the best rung", (NEAR_BEST, to_loss(row) / shortest)
         yield f"{name}: time to a loss relative to DDP", (1.03, to_loss(row) / ddp)
-        if row["mbit"] <= SLOW_MBIT:  # On a faster link, a plan that waits a little can reach a loss as soon.
+        if row["mbit"] <= SLOW_MBIT:
             yield f"{name}: step relative to computing alone", (HIDDEN, row["step"] / alone)
         if ddp < 1.03 * alone:
             yield f"{name}: switches although DDP hardly waits", (0, row["chosen"] != "allreduce")

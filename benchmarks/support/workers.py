@@ -60,7 +60,7 @@ def _work(
         enter(namespace)
     die_with(os.getppid())
     gc.freeze()
-    torch.set_num_threads(1)  # as under torchrun; idle threads of OpenMP would spin on the cores of other workers
+    torch.set_num_threads(1)  # torchrun does the same. Idle OpenMP threads would spin and slow the other workers.
     os.environ.update(hosts.rendezvous(rank, port), GLOO_SOCKET_IFNAME=hosts.interface)
     os.environ["WORLD_SIZE"] = str(hosts.count * per_host)
     dist.init_process_group("gloo", timeout=timedelta(minutes=5))

@@ -75,7 +75,7 @@ def _verdict(choice: Choice) -> Iterator[str]:
     yield "The time to a loss and the bytes are shares of DDP's. The time is the step divided by the lowest efficiency."
     yield "The efficiencies were measured on small tasks."
     if any(rung.is_extrapolated for rung in (*choice.rungs, choice.alone)):
-        yield "An efficiency with ~ is extrapolated, since it was measured only with fewer workers."
+        yield "An efficiency marked with ~ is extrapolated, since it was measured only with fewer workers."
     yield f"The arrow marks the most exact plan within {ladder.shipped().tolerance:.0%} of the shortest time."
     if choice.best is choice.rungs[0]:
         yield "No plan is clearly faster than DDP."

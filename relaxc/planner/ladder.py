@@ -90,7 +90,7 @@ class Rung:
     memory: int
     """The bytes that each process needs beside the model, its gradients and its optimizer."""
     workers: int
-    """The workers that the efficiency depends on: the hosts if each host acts as one worker, or else the processes."""
+    """The number of workers that `efficiency` applies to. A host that acts as one worker counts once."""
     efficiency: Efficiency | None
     """None if it was not measured."""
     ruled_out: str = ""

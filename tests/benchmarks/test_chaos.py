@@ -1,4 +1,4 @@
-"""The chaos benchmark, which reads private states of a plan, still runs with the product."""
+"""The chaos benchmark reads private attributes of a plan, so a change of relaxc can break it."""
 
 from __future__ import annotations
 

@@ -326,7 +326,7 @@ class _Normalizer:
 
     def name_available_parts(self, name: str, e: Expression, scope: _Scope) -> Expression:
         """Define a let for each largest part of `e` that doesn't depend on an exchange, so that an `after` can save
-        the value of this part. Arithmetic on constants and on NEVER_CHANGING needs no let."""
+        the value of this part. A part that uses only constants, `workers` and `rank` needs no let."""
         if all(isinstance(inner, Constant | Apply) or inner in NEVER_CHANGING for inner in subexpressions(e)):
             return e
         if self.needs_exchange(e, scope):

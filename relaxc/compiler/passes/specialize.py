@@ -228,7 +228,7 @@ class StartExchange:
 
 @dataclass(frozen=True)
 class SaveForLater:
-    """`value` is saved for an `after` block, in saved value `number`."""
+    """`value` is saved for an `after` block. `number` identifies the saved value."""
 
     number: int
     value: str

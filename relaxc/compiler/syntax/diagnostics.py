@@ -396,7 +396,7 @@ def join_words(words: Sequence[str], last: str = "or") -> str:
 
 
 def did_you_mean(word: str, known: Iterable[str], cutoff: float = 0.6, prefix: str = "") -> str | None:
-    """The help "did you mean `known`?" if a known word is similar to `word`, else None. `prefix` precedes the word."""
+    """The help "did you mean `{prefix}{match}`?" if `known` has a close match for `word`, else None."""
     from difflib import get_close_matches  # imported here, since a correct spec doesn't need it
 
     spellings = {each.lower(): each for each in sorted(known)}
@@ -405,11 +405,11 @@ def did_you_mean(word: str, known: Iterable[str], cutoff: float = 0.6, prefix: s
 
 
 def did_you_mean_unit(text: str, units: Iterable[str]) -> str | None:
-    """The help "did you mean `4bit`?" for `4bits`. The first letter must be right, so `1Tbps` is not `1Mbps`."""
+    """The help "did you mean `4bit`?" for `4bits`. Only units with the same first letter are suggested."""
     match = re.fullmatch(r"(\d*\.?\d+(?:[eE][+-]?\d+)?)[ ._]?([A-Za-z]{2,})", truncated(text))
     if match is None:
         return None
-    unit = re.sub("^([kmgt])bits?$", r"\1bps", match[2].lower())  # `Gbit` stands for a rate, but is closer to `GB`
+    unit = re.sub("^([kmgt])bits?$", r"\1bps", match[2].lower())  # For `Gbit`, suggest Gbps and not GB.
     return did_you_mean(unit, [each for each in units if each[0].lower() == unit[0]], prefix=match[1])
 
 

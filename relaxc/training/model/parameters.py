@@ -1,4 +1,4 @@
-"""Reads a model's parameters, their memory and their shards, refuses unsupported models, and remembers their plan."""
+"""Reads a model's parameters, memory and shards, refuses unsupported models, and remembers the plan of each model."""
 
 from __future__ import annotations
 

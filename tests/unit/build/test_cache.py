@@ -193,7 +193,7 @@ def test_waiting_for_a_lock_ends_after_the_timeout(root: Path, monkeypatch: pyte
     assert lines == ["waiting for another process that builds a thing"]
 
 
-def test_compile_names_the_lock_that_stays_taken(
+def test_compile_names_a_lock_that_is_never_released(
     root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = ["compile", "allreduce", "-o", str(tmp_path / "plan")]

@@ -232,7 +232,7 @@ def test_compile_replaces_no_files_of_the_user(
 def test_a_compiler_that_fails_leaves_a_log(
     good: Path, own_cache: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setenv("CXX", "g++ -nostdinc")  # it finds no header of the standard library
+    monkeypatch.setenv("CXX", "g++ -nostdinc")  # The compiler finds no standard headers.
     assert main.status(["compile", str(good), "-o", str(good.with_name("plan"))]) == 1
     said = capsys.readouterr().err
     assert re.search(r"error\[RX0503\]: .* failed: .*error: ", said), said

@@ -63,7 +63,7 @@ def test_an_efficiency_that_was_measured_only_with_fewer_workers_is_marked(tune:
     rows = rows_of(out)
     assert [rows[name][2] for name in ("allreduce", "local_sgd")] == ["1.00", "~0.54 to 0.67"]
     assert rows["one machine alone"][2] == "~0.22"
-    assert "An efficiency with ~ is extrapolated" in prose(out)
+    assert "An efficiency marked with ~ is extrapolated" in prose(out)
 
 
 def test_the_bytes_of_a_bf16_model(tune: Tune, monkeypatch: pytest.MonkeyPatch) -> None:

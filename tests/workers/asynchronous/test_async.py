@@ -389,7 +389,7 @@ def test_waiting_at_the_staleness_limit_counts_as_exposed(pool: Pool) -> None:
 
 
 def times_out_at_the_limit(rank: int, workers: int) -> str:
-    """Worker 1 never trains. For the exchange of worker 0, the timeout passes between two readings of the clock."""
+    """Worker 1 never trains. On worker 0, a fake clock advances by more than the timeout at each reading."""
     weights, optimizer, _relaxed = start(rank, LIMITED, timeout=HANG)
     until(lambda: rank == 0)
     clock = SimpleNamespace(monotonic=itertools.count(time.monotonic(), 2 * HANG).__next__, sleep=time.sleep)
@@ -411,7 +411,7 @@ def detaches_alone(rank: int, workers: int) -> str:
     return refused("RX0629", relaxed.detach)
 
 
-def test_a_collective_call_names_a_worker_that_neither_trains_nor_comes(pool: Pool) -> None:
+def test_a_collective_call_names_a_worker_that_neither_trains_nor_joins_the_call(pool: Pool) -> None:
     (said,) = pool.run(detaches_alone, 2, failing=1)
     assert "rank 1 is alive, but has made no step and not joined the collective call" in said
     assert "on all workers, equally often" in said

@@ -27,7 +27,7 @@ class Holder(nn.Module):
 
 
 class OnXla(nn.Parameter):
-    """A parameter that claims a device which this build of torch lacks."""
+    """A parameter that pretends to be on an XLA device, which this build of torch doesn't support."""
 
     is_cpu, device = False, torch.device("xla", 0)
 

@@ -118,7 +118,7 @@ def test_the_next_iteration_raises_the_error_that_has_ended_the_thread_of_the_me
 
 
 def timing_out(condition: str) -> AbstractContextManager[Any]:
-    """Within the block, the timeout for `condition` has passed as soon as the condition holds."""
+    """Within the block, the timeout for `condition` expires as soon as the condition holds."""
     seconds = Timers.seconds
 
     def hurried(timers: Timers, key: Any, holds: bool) -> float:
@@ -151,7 +151,7 @@ def test_a_worker_that_nobody_admits_ends_with_an_error(pool: Pool) -> None:
 
 
 def lose_a_shard(rank: int, _workers: int, port: int) -> str:
-    """The two workers are the shards of one replica. Shard 1 ends when both have their membership."""
+    """The two workers are the shards of one replica. Shard 1 exits after both have created their membership."""
     if rank == 0:
         stores.append(dist.TCPStore("127.0.0.1", port, is_master=True, wait_for_workers=False))
     of_replica = dist.distributed_c10d._get_default_store()
