@@ -7,31 +7,31 @@ from functools import partial
 
 import torch
 
+from benchmarks.steps.timing import mean_seconds
 from benchmarks.support.results import Results, Row
-from benchmarks.support.timing import Job, in_turns, seconds_of_all
 from benchmarks.support.training import DDP, perceptron, training_step
 from benchmarks.support.workers import on_workers
 
 RESULTS = Results.beside(__file__)
-HOSTS, LAYERS, WIDTH, ROUNDS = 2, 185, 150, 5
+HOSTS, LAYERS, WIDTH = 2, 185, 150
 NETWORKS = ("200Mbps, 25ms", "200Mbps, 25ms, 0.02%")
 SPECS = {
     "DDP": DDP,
     "8 connections": "cluster { connections = 8 }\nrelax gradients",
     "4bit": "relax gradients { compress = 4bit }",
 }
-
-
-def seconds_of_warm_step(step: Job) -> float:
-    """Time a step after an untimed step, because TCP shrinks its window while the other methods take their turns."""
-    step()
-    return seconds_of_all(step)
+WARM_UP, TIMED = 2, 6
+STEP_FACTORS = {"4bit": 7}
+"""A method with fewer bytes makes more steps, so that each method loses about the same number of packets."""
 
 
 def step_seconds() -> Row:
-    inputs = torch.randn(32, WIDTH)
-    steps = {name: training_step(perceptron(LAYERS, WIDTH), spec, inputs) for name, spec in SPECS.items()}
-    return in_turns(steps, ROUNDS, seconds_of_warm_step)
+    """Return the mean step of each method. The methods don't take turns, since TCP shrinks its window in a pause."""
+    inputs, seconds = torch.randn(32, WIDTH), {}
+    for name, spec in SPECS.items():
+        step, factor = training_step(perceptron(LAYERS, WIDTH), spec, inputs), STEP_FACTORS.get(name, 1)
+        seconds[name] = mean_seconds(step, factor * WARM_UP, factor * TIMED)
+    return seconds
 
 
 def measure() -> None:

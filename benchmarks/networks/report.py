@@ -20,7 +20,9 @@ def long_links() -> str:
         )
         for row in LONG_LINKS.rows()
     ]
-    intro = "This is the time of a step of a model with 16.8 MB of gradients, on two hosts at 200 Mbit/s with 25 ms:"
+    intro = (
+        "This is the mean time of consecutive steps with 16.8 MB of gradients, on two hosts at 200 Mbit/s with 25 ms:"
+    )
     return f"{intro}\n\n{table(header, rows)}"
 
 

@@ -114,7 +114,7 @@ def _by_name(
 
 def _codec_help(name: str, defined: Mapping[str, tree.Codec]) -> str:
     known = sorted({*library.codecs(), *defined, "none", LOWRANK})
-    widths = [f"{bits}bit" for bits in CODECS_BY_WIDTH if str(bits) in name]  # For `bit4`, suggest 4bit and not 8bit.
+    widths = [f"{bits}bit" for bits in CODECS_BY_WIDTH if name == f"bit{bits}"]  # otherwise 8bit could be suggested
     return did_you_mean(name, known + widths) or f"codecs are 8bit, 4bit, 2bit, 1bit, {join_words(known, 'and')}"
 
 

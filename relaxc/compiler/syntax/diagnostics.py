@@ -405,12 +405,13 @@ def did_you_mean(word: str, known: Iterable[str], cutoff: float = 0.6, prefix: s
 
 
 def did_you_mean_unit(text: str, units: Iterable[str]) -> str | None:
-    """The help "did you mean `4bit`?" for `4bits`. Only units with the same first letter are suggested."""
+    """The help "did you mean `4bit`?" for `4bits`. A suggestion keeps the first letter and a `B` for bytes."""
     match = re.fullmatch(r"(\d*\.?\d+(?:[eE][+-]?\d+)?)[ ._]?([A-Za-z]{2,})", truncated(text))
     if match is None:
         return None
     unit = re.sub("^([kmgt])bits?$", r"\1bps", match[2].lower())  # For `Gbit`, suggest Gbps and not GB.
-    return did_you_mean(unit, [each for each in units if each[0].lower() == unit[0]], prefix=match[1])
+    alike = [each for each in units if each[0].lower() == unit[0] and ("B" in each) == ("B" in match[2][1:])]
+    return did_you_mean(unit, alike, cutoff=0.75, prefix=match[1])
 
 
 def truncated(text: str, width: int = 40) -> str:

@@ -103,7 +103,7 @@ def test_params_in_selectors_and_clauses() -> None:
         ("relax gradients { delay = 2stpes }", "did you mean `2steps`?"),
         ("param a = 2.5gbps", "did you mean `2.5Gbps`?"),
         ("param a = 10Gbit", "did you mean `10Gbps`?"),
-        ("param a = 1Tbps", "units are bit, step"),
+        *((f"param a = 1{unit}", "units are bit, step") for unit in ("Tbps", "GBps", "Gb", "GbE", "mins", "secs")),
         ("param a = 1.2.3bit", "units are bit, step"),
         ("param a = 4 bits", "right after its number: 4bit"),
         ("param a = 10 Gbps", "right after its number: 10Gbps"),
