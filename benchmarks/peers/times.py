@@ -29,8 +29,8 @@ SLOW_MBIT = 100
 """On such a link an exchange of the whole model takes up to a minute, in which the workers only wait."""
 SLOW_DURATION = 300
 """The seconds for which such steps are timed. Two steps of torchft or hivemind can differ by a tenth."""
-SHORT_STEPS = ("alone", "powersgd_in_buckets")
-"""The functions of libraries.py whose steps are short on every link. A parallel measurement would distort them."""
+SHORT_STEPS = ("alone", "powersgd_in_buckets", WITHOUT_SPEC.library)
+"""The libraries whose steps are short on every link. A parallel measurement would distort them."""
 LOW_RANK_SCALE = 64
 """The scale for PowerSGD up to 1 Gbit/s. With a smaller model, the headers of its packets would outweigh the data."""
 LEAST_STEPS = 6
