@@ -42,7 +42,7 @@ CLUSTERS = {
 """The scale of each cluster. A fast link or a short step needs a small model, or else the steps would measure how fast
 two cores move the bytes of all hosts. A slow link needs a large model, or else one packet would take too long."""
 PARAMETERS = gpt2_parameters(12, 768, 50257, 1024)
-TIMED_SECONDS = 4
+TIMED_SECONDS = 15
 PLAUSIBLE, MOST_RUNGS = 1.25, 2
 """A rung is measured if its predicted time to a loss is within this factor of the best one, and among the shortest."""
 
