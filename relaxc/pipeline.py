@@ -101,13 +101,6 @@ def counts_of(spec: Spec) -> list[int]:
     return [] if spec.workers is None else [spec.workers]
 
 
-def to_program(spec: Spec) -> Program:
-    """The program of a spec, with its invariants verified."""
-    from relaxc.compiler.ir.verifier import verify
-
-    return verify(to_checked(spec).program)
-
-
 def to_paths(program: Program) -> Paths:
     """Straight-line code for each combination of blocks. Raises SpecError if there are too many combinations."""
     from relaxc.compiler.passes import build_paths

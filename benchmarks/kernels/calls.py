@@ -71,7 +71,7 @@ class Library:
 def lowered(codec: str) -> Codec:
     """Return the codec that a spec names by this text, such as "minmax(4)"."""
     text = f"algorithm a {{ step weight = mix(weight, ring, compress = {codec}) }} relax with a"
-    (body,) = pipeline.to_program(pipeline.to_spec(Source(codec, text), {})).bodies
+    (body,) = pipeline.to_checked(pipeline.to_spec(Source(codec, text), {})).program.bodies
     return next(exchange.codec for exchange in exchanges(body.statements) if exchange.codec is not None)
 
 

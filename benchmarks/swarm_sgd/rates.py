@@ -69,7 +69,7 @@ equal, divided = partial(Simulated, "equal"), partial(Simulated, "divided")  # `
 def simulate(run: Run, rate: float, steps: int) -> Trial:
     """Train simulated workers until they reach the target, for at most `steps` steps."""
     loaded = load_task(f"{__name__}:{run.data}", run.workers, SEED)
-    program = pipeline.to_program(pipeline.to_spec(pipeline.read_spec(run.spec), {}))
+    program = pipeline.to_checked(pipeline.to_spec(pipeline.read_spec(run.spec), {})).program
     losses = [loaded.loss(loaded.initial)]
     for step, weights in enumerate(weights_by_iteration(program, loaded, run.workers, steps, SEED, rate), 1):
         if step % EVALUATE_EVERY == 0:

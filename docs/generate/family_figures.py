@@ -42,7 +42,7 @@ class Example:
 
     @property
     def program(self) -> Program:
-        return pipeline.to_program(pipeline.to_spec(pipeline.read_spec(self.spec), {}))
+        return pipeline.to_checked(pipeline.to_spec(pipeline.read_spec(self.spec), {})).program
 
 
 EXAMPLES = {

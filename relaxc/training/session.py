@@ -20,7 +20,7 @@ from relaxc.training.loop.iteration import Phase
 from relaxc.training.loop.join import UnevenInputs
 from relaxc.training.loop.paced_loop import PacedLoop, share_of
 from relaxc.training.loop.replica_checks import CHECKSUM
-from relaxc.training.loop.save_and_resume import Resume, Save
+from relaxc.training.loop.save_and_resume import CheckpointReader, CheckpointWriter
 from relaxc.training.state.checkpoint import INCOMPLETE, RUNG, USE_RESUME, PlanState
 from relaxc.training.state.entries import Key
 
@@ -302,10 +302,10 @@ class AttachedPlan:
             >>> relaxed.save("checkpoints")
             True
         """
-        save = Save(self._attachment, folder, extra, "save()")
+        writer = CheckpointWriter(self._attachment, folder, extra, "save()")
         self._attachment.iteration.settle_loads()
         with self._attachment.iteration.own_weights():
-            return save.run(keep)
+            return writer.run(keep)
 
     def resume(self, folder: str | Path, **extra: Any) -> int:
         """Continue from the newest checkpoint that `save()` has written. All workers must call it, after attach.
@@ -334,7 +334,7 @@ class AttachedPlan:
             >>> relaxed.resume("new_run")
             3
         """
-        return Resume(self._attachment, folder, extra, "resume()").run()
+        return CheckpointReader(self._attachment, folder, extra, "resume()").run()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the plan's state for a checkpoint: residuals, states of algorithms, and results in flight.

@@ -28,6 +28,7 @@ from relaxc.compiler.numerics.codecs import decode, encode
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.routes import Kernel, gather_kernels
+from tests.support.verified_programs import to_program
 
 WORKERS = 3
 LENGTHS = (0, 1, 7, 511, 512, 513, 1511)
@@ -83,7 +84,7 @@ CASES: list[Case] = [
 
 def of_the_library(name: str) -> Codec:
     """A codec of the library with its default arguments."""
-    program = pipeline.to_program(pipeline.to_spec(Source("spec", f"relax gradients {{ compress = {name} }}"), {}))
+    program = to_program(pipeline.to_spec(Source("spec", f"relax gradients {{ compress = {name} }}"), {}))
     return next(e.codec for e in exchanges(program.bodies[0].statements) if e.codec is not None)
 
 

@@ -16,6 +16,7 @@ from relaxc.compiler.ir.program import Body, Program
 from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
+from tests.support.verified_programs import to_program
 
 CODECS = ["8bit", "4bit", "2bit", "1bit", "bf16", "fp16", "minmax(8, block = 5)", "absmax(4, block = 3)",
           "minmax(4, block = 16, rounding = stochastic)", "randomk(25%)"]  # fmt: skip
@@ -50,7 +51,7 @@ def gradients(draw: np.random.Generator, parameters: list[Parameter], workers: i
 @settings(max_examples=examples(60))
 @given(SPECS, SIZES, st.integers(1, 5), st.integers(0, 2**31))
 def test_a_mean_as_messages_is_the_mean_by_definition(spec: str, sizes: list[int], workers: int, seed: int) -> None:
-    program = pipeline.to_program(pipeline.to_spec(Source("spec", spec), {}))
+    program = to_program(pipeline.to_spec(Source("spec", spec), {}))
     parameters = [Parameter(n, f"p{n}", (size,), "f32") for n, size in enumerate(sizes)]
     before = Interpreter(program, parameters, workers, seed)
     after = MessageInterpreter(program, parameters, workers, seed)
@@ -80,7 +81,7 @@ def test_results_and_residuals_add_up_to_the_gradients(setting: tuple[str, str],
     mean of all gradients."""
     codec, route = setting
     spec = f"relax gradients {{ compress = {codec}, feedback = both, route = {route} }}"
-    program = pipeline.to_program(pipeline.to_spec(Source("spec", spec), {}))
+    program = to_program(pipeline.to_spec(Source("spec", spec), {}))
     parameters = [Parameter(0, "p", (50,), "f64")]
     interpreter = Interpreter(program, parameters, workers, seed)
     draw = np.random.default_rng(seed)

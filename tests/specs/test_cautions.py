@@ -11,6 +11,7 @@ from relaxc.cli import main
 from relaxc.compiler.check.check import cautions_of
 from relaxc.compiler.ir.program import PhaseBlock, Step, flattened
 from relaxc.compiler.spec import library
+from tests.support.verified_programs import to_program
 
 
 def cautions(spec: str) -> tuple[str, ...]:
@@ -39,7 +40,7 @@ def test_stating_the_setting_ends_the_warning(warned: str, silent: str) -> None:
 
 @pytest.mark.parametrize("name", library.specs())
 def test_a_spec_with_a_long_warm_up_or_its_own_update_has_a_caution(name: str) -> None:
-    for body in pipeline.to_program(pipeline.to_spec(pipeline.read_spec(name), {})).bodies:
+    for body in to_program(pipeline.to_spec(pipeline.read_spec(name), {})).bodies:
         statements = list(flattened(body.statements))
         warms_up = any(isinstance(s, PhaseBlock) and s.first >= 1000 for s in statements)
         if warms_up or not any(isinstance(s, Step) for s in statements):

@@ -18,6 +18,7 @@ from relaxc.protocol.parameters import Parameter
 from relaxc.reference.async_schedule import FixedDelay
 from relaxc.reference.replay import Workers
 from relaxc.resources import folder
+from tests.support.verified_programs import to_program
 
 pytestmark = pytest.mark.slow
 
@@ -52,7 +53,7 @@ class Descent:
 
 
 def program_of(text: str) -> Program:
-    return pipeline.to_program(pipeline.to_spec(Source("spec", text), {}))
+    return to_program(pipeline.to_spec(Source("spec", text), {}))
 
 
 def trained(program: Program) -> float:

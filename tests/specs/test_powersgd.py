@@ -17,6 +17,7 @@ from relaxc.compiler.ir.program import Assign, Exchange
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.low_rank import first_q
 from relaxc.resources import folder
+from tests.support.verified_programs import to_program
 
 pytestmark = pytest.mark.slow
 
@@ -84,7 +85,7 @@ class Worker:
 def place() -> int:
     """The encoding id of the spec's low-rank exchange."""
     text = (folder("specs") / "powersgd.relax").read_text()
-    body = pipeline.to_program(pipeline.to_spec(Source("powersgd", text), {})).bodies[-1]
+    body = to_program(pipeline.to_spec(Source("powersgd", text), {})).bodies[-1]
     (statement,) = [s for s in body.statements if isinstance(s, Assign)]
     assert isinstance(statement.value, Exchange) and statement.value.matrix_rank == 4
     return statement.value.encoding_id

@@ -15,6 +15,7 @@ from relaxc.compiler.spec.builtins import FEEDBACKS, FUNCTIONS, QUANTITIES, TOPO
 from relaxc.compiler.syntax.diagnostics import Source, SpecError, render_json, render_text
 from relaxc.compiler.syntax.formatter import format
 from relaxc.compiler.syntax.parser import parse
+from tests.support.verified_programs import to_program
 
 PIECES = [
     "relax",
@@ -92,7 +93,7 @@ def survives(text: str) -> bool:
         return False
     assert parse(Source("", format(file))) == file
     try:
-        pipeline.to_paths(pipeline.to_program(pipeline.to_spec(Source("fuzz.relax", text), {})))
+        pipeline.to_paths(to_program(pipeline.to_spec(Source("fuzz.relax", text), {})))
     except SpecError as error:
         _show(error)
         return False

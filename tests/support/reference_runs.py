@@ -22,6 +22,7 @@ from relaxc.protocol.message_layout import Layout, shares
 from relaxc.protocol.random_numbers import ALL_RANKS, geometric, message_key, parameter_keys, shared_key, stagger_offset
 from relaxc.protocol.topology.mixing import weights as mixing_weights
 from relaxc.resources import folder
+from tests.support.verified_programs import to_program
 
 Weights = list[list[list[Any]]]
 """By worker, step and parameter."""
@@ -74,7 +75,7 @@ def close(found: Weights, wanted: Weights) -> None:
 
 
 def program_of(spec: str) -> Program:
-    return pipeline.to_program(pipeline.to_spec(Source("spec", spec if " " in spec else shipped(spec)), {}))
+    return to_program(pipeline.to_spec(Source("spec", spec if " " in spec else shipped(spec)), {}))
 
 
 def shipped(name: str) -> str:

@@ -37,8 +37,8 @@ BUSY = "busy"
 T = TypeVar("T")
 
 
-class FolderAccess:
-    """The base class of `Save` and `Resume`. An object serves one call.
+class CheckpointAccess:
+    """The base class of `CheckpointWriter` and `CheckpointReader`. An object serves one call.
 
     Raises ExchangeError: RX0617 if the call is not possible now, RX0653 for an object that a new member would lack.
     """
@@ -149,7 +149,7 @@ def _file_error(folder: str, cause: OSError) -> ExchangeError:
     return error
 
 
-class Save(FolderAccess):
+class CheckpointWriter(CheckpointAccess):
     _has_written = False
 
     def run(self, keep: int | None) -> bool:
@@ -251,7 +251,7 @@ class Found(NamedTuple):
         return {rank: self.source_of(rank) for rank in set(range(self.workers)) - self.ranks}
 
 
-class Resume(FolderAccess):
+class CheckpointReader(CheckpointAccess):
     _has_other_workers = False
     """Whether the checkpoint has another number of processes than this run, or groups them into other workers."""
 

@@ -22,6 +22,7 @@ from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.ir.program import Codec, exchanges
 from relaxc.compiler.syntax.diagnostics import Source
+from tests.support.verified_programs import to_program
 
 OF_ROUTES = by_routes()
 ALL = [*OF_ROUTES, *fused_kernels(), *by_specs()] if all_cases() else []  # only a slow test needs them
@@ -73,7 +74,7 @@ def test_codecs_at_every_length_and_start_with_every_special_number(
 
 def codec_of(written: str) -> Codec:
     spec = pipeline.to_spec(Source("spec", f"relax gradients {{ compress = {written} }}"), {})
-    return next(e.codec for e in exchanges(pipeline.to_program(spec).bodies[0].statements) if e.codec)
+    return next(e.codec for e in exchanges(to_program(spec).bodies[0].statements) if e.codec)
 
 
 @pytest.mark.parametrize("written", ["4bit", "2bit", "minmax(8, block = 100)"])

@@ -17,13 +17,14 @@ from relaxc.planner.traffic import (
 )
 from relaxc.schedule.mean_bytes import MeanBytes, mean_bytes
 from relaxc.schedule.plan_schedule import Schedule
+from tests.support.verified_programs import to_program
 
 CODE = 1_000_000 + 8 * -(-1_000_000 // 512)
 """The bytes of a million elements with 8bit: 1 for each element and 8 for each block."""
 
 
 def body_of(text: str) -> Body:
-    (body,) = pipeline.to_program(pipeline.to_spec(Source("spec", text), {})).bodies
+    (body,) = to_program(pipeline.to_spec(Source("spec", text), {})).bodies
     return body
 
 

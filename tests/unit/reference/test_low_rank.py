@@ -12,6 +12,7 @@ from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.low_rank import Factors, factors_of, first_q
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
+from tests.support.verified_programs import to_program
 
 SHAPES = ((7, 5), (3, 4, 2), (6,), (), (0, 3), (1, 9), (64, 3))
 PARAMETERS = [Parameter(n, f"p{n}", shape, "f64" if n != 6 else "f32") for n, shape in enumerate(SHAPES)]
@@ -19,7 +20,7 @@ WORKERS = 3
 
 
 def program(text: str) -> Program:
-    return pipeline.to_program(pipeline.to_spec(Source("spec", text), {}))
+    return to_program(pipeline.to_spec(Source("spec", text), {}))
 
 
 def drawn(seed: int) -> list[list[np.ndarray]]:

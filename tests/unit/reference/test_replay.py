@@ -21,6 +21,7 @@ from relaxc.protocol.topology.topology import Topology
 from relaxc.reference.async_schedule import APPLY, WAIT, AsyncRound, FixedDelay, Peers
 from relaxc.reference.interpreter import Interpreter
 from relaxc.reference.replay import Workers, read_record
+from tests.support.verified_programs import to_program
 
 SIZE, RATE = 6, 0.1
 PARAMETERS = [Parameter(0, "p", (SIZE,), "f64")]
@@ -70,7 +71,7 @@ def write(recorder: Recorder, path: Path) -> None:
 
 
 def program(name: str) -> Program:
-    return pipeline.to_program(pipeline.to_spec(Source.read(SPECS / f"{name}.relax"), {}))
+    return to_program(pipeline.to_spec(Source.read(SPECS / f"{name}.relax"), {}))
 
 
 def schedule(workers: int, steps: int) -> list[int]:
@@ -191,7 +192,7 @@ def test_fifty_steps_are_those_of_plain_numpy(name: str, workers: int) -> None:
 def test_relaxed_updates_of_a_single_worker_equal_plain_sgd() -> None:
     """With a rate of 1 and no momentum, the exchange returns the update that the worker has already made."""
     text = "relax updates { delay = async, every = 3, rate = 1, momentum = 0 }"
-    made = pipeline.to_program(pipeline.to_spec(Source("spec", text), {}))
+    made = to_program(pipeline.to_spec(Source("spec", text), {}))
     interpreter = Interpreter(made, PARAMETERS, 1, 3, [np.arange(SIZE) / 10.0], Descent())
     plain = np.arange(SIZE) / 10.0
     for _ in range(20):

@@ -18,6 +18,7 @@ from relaxc.compiler.codegen.plan import SEED
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.replay import read_record, replay
+from tests.support.verified_programs import to_program
 
 SHAPES = {"a": ((40, 30), "f32"), "b": ((7,), "f32"), "c": ((5, 120), "f64")}
 PARAMETERS = [Parameter(n, name, shape, dtype) for n, (name, (shape, dtype)) in enumerate(SHAPES.items())]
@@ -128,7 +129,7 @@ def test_the_interpreter_repeats_a_record(pool: Pool, name: str, workers: int, t
     answers = pool.run(train, workers, SPECS[name], str(tmp_path))
     found, applied = zip(*answers, strict=True)
     assert sum(applied) >= 1
-    program = pipeline.to_program(pipeline.to_spec(Source("spec", SPECS[name]), {}))
+    program = to_program(pipeline.to_spec(Source("spec", SPECS[name]), {}))
     wanted = replay(
         program, PARAMETERS, workers, SEED, [first_weight(p) for p in PARAMETERS], Sgd,
         read_record(tmp_path, workers),

@@ -19,6 +19,7 @@ from relaxc.compiler.ir.program import Codec
 from relaxc.compiler.numerics.codecs import decode, encode
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.resources import folder
+from tests.support.verified_programs import to_program
 
 pytestmark = pytest.mark.slow
 
@@ -143,7 +144,7 @@ def scatter_gather(values: list[Any]) -> Any:
 
 def bagua_s_codec() -> Codec:
     text = (folder("specs") / "bagua_minmax.relax").read_text()
-    (body,) = pipeline.to_program(pipeline.to_spec(Source("bagua_minmax", text), {})).bodies
+    (body,) = to_program(pipeline.to_spec(Source("bagua_minmax", text), {})).bodies
     gradient, _ = split_gradient_exchange(body.statements)
     assert gradient is not None and gradient.exchange.codec is not None
     return gradient.exchange.codec

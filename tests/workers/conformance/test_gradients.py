@@ -19,6 +19,7 @@ from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
 from relaxc.resources import folder
+from tests.support.verified_programs import to_program
 
 SIZES = {
     "scalar": (), "none": (0,), "one": (1,), "seven": (7,), "matrix": (20, 50), "prime": (4999,), "large": (130, 517),
@@ -130,7 +131,7 @@ def rounded(values: np.ndarray[Any, Any] | None, dtype: str) -> np.ndarray[Any, 
 
 
 def interpreted(spec: str, workers: int) -> tuple[list[list[list[Any]]], Interpreter]:
-    program = pipeline.to_program(pipeline.to_spec(Source("spec", spec), {}))
+    program = to_program(pipeline.to_spec(Source("spec", spec), {}))
     interpreter = MessageInterpreter(program, PARAMETERS, workers, seed=SEED)
     results = []
     for iteration in range(ITERATIONS):

@@ -16,6 +16,7 @@ from relaxc.compiler.codegen.plan import SEED
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
+from tests.support.verified_programs import to_program
 
 SHAPES = {
     "empty": (0, 3),
@@ -107,7 +108,7 @@ class Descent:
 
 
 def interpreted(spec: str, workers: int) -> list[list[list[np.ndarray]]]:
-    program = pipeline.to_program(pipeline.to_spec(Source("spec", spec), {}))
+    program = to_program(pipeline.to_spec(Source("spec", spec), {}))
     weights = [first(p).double().contiguous().numpy() for p in PARAMETERS]
     running = Interpreter(program, PARAMETERS, workers, SEED, weights, Descent())
     made = []

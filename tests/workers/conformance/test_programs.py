@@ -19,6 +19,7 @@ from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
 from relaxc.resources import folder
+from tests.support.verified_programs import to_program
 
 SIZES = {
     "bias": (13,), "empty": (0,), "in_brain": (2049,), "in_double": (61, 17), "large": (70, 117), "matrix": (20, 50),
@@ -362,7 +363,7 @@ def rounded(values: np.ndarray[Any, Any] | None, dtype: str) -> np.ndarray[Any, 
 def interpreted(
     spec: str, workers: int, momentum: float, broken: bool = False
 ) -> tuple[list[list[list[Any]]], Interpreter]:
-    program = pipeline.to_program(pipeline.to_spec(Source("spec", spec), {}))
+    program = to_program(pipeline.to_spec(Source("spec", spec), {}))
     start = [rounded(first_weight(p), p.dtype) for p in PARAMETERS]
     interpreter = Interpreter(program, PARAMETERS, workers, seed=SEED, weights=start, optimizer=Sgd(momentum))
     seen = []

@@ -19,6 +19,7 @@ from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.tools.simulate.tasks import LoadedTask, warm_up_and_cosine
 from relaxc.tools.simulate.training import weights_by_iteration
+from tests.support.verified_programs import to_program
 
 pytestmark = pytest.mark.slow
 
@@ -101,7 +102,7 @@ def train(rank: int, workers: int, spec: str, optimizer_name: str) -> Any:
 def simulated(spec: str, task: Targets) -> Any:
     parameters = tuple(Parameter(n, name, shape, "f32") for n, (name, shape) in enumerate(SHAPES.items()))
     loaded = LoadedTask(task, "targets", parameters, tuple(array.ravel() for array in task.weights().values()))
-    program = pipeline.to_program(pipeline.to_spec(Source("spec", spec), {}))
+    program = to_program(pipeline.to_spec(Source("spec", spec), {}))
     *_, last = weights_by_iteration(program, loaded, WORKERS, ITERATIONS, SEED)
     return np.concatenate(last, axis=1)
 

@@ -10,6 +10,8 @@ import torch
 from pool import Pool
 from torch.nn.parallel import DistributedDataParallel
 
+from tests.support.verified_programs import to_program
+
 
 def as_ddp(rank: int, workers: int, bitwise: bool) -> None:
     model = loops.mlp(width=300)
@@ -50,7 +52,7 @@ def coded_as_interpreted(rank: int, workers: int) -> None:
     from relaxc.reference.interpreter import Interpreter
     from relaxc.training.model.parameters import read_parameters
 
-    program = pipeline.to_program(pipeline.to_spec(Source("spec", loops.CODED), {}))
+    program = to_program(pipeline.to_spec(Source("spec", loops.CODED), {}))
     model = loops.mlp()
     plan = loops.plan(loops.CODED)
     oracle = Interpreter(program, read_parameters(model).parameters, workers, plan.manifest.seed)

@@ -30,6 +30,7 @@ from relaxc.reference.interpreter import Interpreter
 from relaxc.training.loop import paced_loop
 from relaxc.training.loop.pace import Pace, StepTimes
 from relaxc.training.loop.paced_loop import check_plan
+from tests.support.verified_programs import to_program
 
 UPDATES = "relax updates { every = 3, compress = 8bit, rate = 0.7, momentum = 0.5 }"
 SLOWMO = "relax with slowmo { period = 3 }"
@@ -87,7 +88,7 @@ def test_workers_that_skip_have_the_bits_of_the_interpreter(pool: Pool, spec: st
         step=lambda _worker, _parameter, weight, grad: weight - np.float32(rate(interpreter.iteration)) * grad,
         number=lambda *_: rate(interpreter.iteration),
     )
-    program = pipeline.to_program(pipeline.to_spec(Source("spec", spec), {}))
+    program = to_program(pipeline.to_spec(Source("spec", spec), {}))
     interpreter = Interpreter(program, parameters, 2, SEED, [p.detach().numpy() for _, p in named], sgd)
     for t in range(ITERATIONS):
         interpreter.iterate(

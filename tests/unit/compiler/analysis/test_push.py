@@ -15,6 +15,7 @@ from relaxc.compiler.passes.build_paths import to_paths
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Source, SpecError
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
+from tests.support.verified_programs import to_program
 
 
 def algorithm(statements: str, states: str = "") -> str:
@@ -22,7 +23,7 @@ def algorithm(statements: str, states: str = "") -> str:
 
 
 def program(text: str) -> Program:
-    return pipeline.to_program(pipeline.to_spec(Source("spec", text), {}))
+    return to_program(pipeline.to_spec(Source("spec", text), {}))
 
 
 def found(text: str) -> tuple[Diagnostic, ...]:

@@ -32,6 +32,7 @@ from relaxc.protocol.message_layout import Field, Layout, WireType
 from relaxc.protocol.topology.mixing import smallest_eigenvalue
 from relaxc.protocol.topology.registry import TOPOLOGIES, max_laplacian_eigenvalue, unsupported_size
 from relaxc.protocol.topology.topology import Topology
+from tests.support.verified_programs import to_program
 
 STATIC, REPLICATED, LOCAL = Replication
 RING = Topology("ring")
@@ -99,7 +100,7 @@ def test_replication_of_expressions(e: Expression, replication: Replication) -> 
 
 
 def bodies(text: str) -> tuple[Body, ...]:
-    return pipeline.to_program(pipeline.to_spec(Source("spec", text), {})).bodies
+    return to_program(pipeline.to_spec(Source("spec", text), {})).bodies
 
 
 def body_of(statements: str) -> Body:

@@ -15,6 +15,7 @@ from relaxc.compiler.spec.builtins import ELEMENTWISE
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.compiler.syntax.formatter import PRECEDENCE
 from relaxc.protocol.topology.topology import Topology
+from tests.support.verified_programs import to_program
 
 WRITTEN = [
     "weight - (grad - lr)", "weight - grad - lr", "(weight - grad) * lr", "weight / (grad / lr)", "-weight ^ 2",
@@ -29,7 +30,7 @@ def lowered(expressions: Sequence[str]) -> list[Expression]:
     """The IR of expressions that are assigned in the body of an algorithm."""
     body = " ".join(f"weight = {e}" for e in expressions)
     text = f"algorithm a() {{ step {body} }}\nrelax with a"
-    (made,) = pipeline.to_program(pipeline.to_spec(Source("spec", text), {})).bodies
+    (made,) = to_program(pipeline.to_spec(Source("spec", text), {})).bodies
     return [s.value for s in made.statements if isinstance(s, Assign)]
 
 
@@ -76,7 +77,7 @@ def test_every_function() -> None:
 
 def test_short_form_of_assignments() -> None:
     text = "algorithm a() { step weight = weight - lr weight = lr - weight weight = weight ^ 2 weight = weight * lr + grad }"
-    (body,) = pipeline.to_program(pipeline.to_spec(Source("spec", f"{text}\nrelax with a"), {})).bodies
+    (body,) = to_program(pipeline.to_spec(Source("spec", f"{text}\nrelax with a"), {})).bodies
     printed = print_program(Program((body,)))
     assert [line.strip() for line in printed.splitlines() if "weight" in line] == [
         "weight -= lr",

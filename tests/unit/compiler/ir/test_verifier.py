@@ -26,6 +26,7 @@ from relaxc.compiler.ir.program import (
 from relaxc.compiler.ir.verifier import VerifyError, verify
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.topology.topology import Topology
+from tests.support.verified_programs import to_program
 
 
 def program(statements: tuple[Statement, ...], states: tuple[State, ...] = ()) -> Program:
@@ -38,7 +39,7 @@ def mean(encoding_id: int = 0, value: str = "grad", **changes: object) -> Exchan
 
 def test_lowered_programs_are_valid() -> None:
     spec = pipeline.to_spec(Source("spec", "relax with choco for ndim < 2\nrelax with one_bit_adam"), {})
-    verify(pipeline.to_program(spec))
+    verify(to_program(spec))
 
 
 PERIOD = Constant(2.0)

@@ -9,11 +9,12 @@ from relaxc.compiler.analysis.summary import split_gradient_exchange
 from relaxc.compiler.ir.printer import print_program
 from relaxc.compiler.ir.program import Program
 from relaxc.compiler.syntax.diagnostics import Source
+from tests.support.verified_programs import to_program
 
 
 def program(statements: str) -> Program:
     text = f"algorithm a(scale = 1, plain = 1) {{ state s = 0  {statements} }}\nrelax with a"
-    return pipeline.to_program(pipeline.to_spec(Source("spec", text), {}))
+    return to_program(pipeline.to_spec(Source("spec", text), {}))
 
 
 def printed(statements: str) -> str:

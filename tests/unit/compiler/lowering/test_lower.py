@@ -30,10 +30,11 @@ from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.compiler.syntax.parser import parse
 from relaxc.protocol.topology.topology import Topology
+from tests.support.verified_programs import to_program
 
 
 def program(text: str) -> Program:
-    return pipeline.to_program(pipeline.to_spec(Source("spec", text), {}))
+    return to_program(pipeline.to_spec(Source("spec", text), {}))
 
 
 def body_of(statements: str, parameters: str = "", use: str = "") -> Body:

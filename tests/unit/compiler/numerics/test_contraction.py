@@ -15,10 +15,11 @@ from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
+from tests.support.verified_programs import to_program
 
 
 def program(text: str) -> Program:
-    return pipeline.to_program(pipeline.to_spec(Source("spec", text), {}))
+    return to_program(pipeline.to_spec(Source("spec", text), {}))
 
 
 def codec(written: str) -> Codec:
@@ -59,7 +60,7 @@ def test_exact_codecs_keep_everything_and_near_codecs_have_no_contraction() -> N
     assert contraction(EXACT) == 1
     assert contraction(codec("bf16")) == 1
     assert contraction(codec("signs")) == 0  # its levels do not scale with the values
-    near = pipeline.to_program(pipeline.to_spec(Source("s", "relax weights { compress = modulo(8) }"), {}))
+    near = to_program(pipeline.to_spec(Source("s", "relax weights { compress = modulo(8) }"), {}))
     code = next(s.value for s in flattened(near.bodies[0].statements) if isinstance(s, Let))
     assert isinstance(code, Encode) and contraction(code.codec) is None
 

@@ -16,6 +16,7 @@ from relaxc.compiler.ir.program import Codec, exchanges
 from relaxc.compiler.numerics.codecs import decode, encode
 from relaxc.compiler.numerics.contraction import heavy_tailed_sample
 from relaxc.compiler.syntax.diagnostics import Source
+from tests.support.verified_programs import to_program
 
 HEAVY_TAILED = torch.from_numpy(heavy_tailed_sample())
 
@@ -23,7 +24,7 @@ HEAVY_TAILED = torch.from_numpy(heavy_tailed_sample())
 @cache
 def codec(written: str) -> Codec:
     spec = pipeline.to_spec(Source("spec", f"relax gradients {{ compress = {written} }}"), {})
-    return next(e.codec for e in exchanges(pipeline.to_program(spec).bodies[0].statements) if e.codec)
+    return next(e.codec for e in exchanges(to_program(spec).bodies[0].statements) if e.codec)
 
 
 def round_trip(written: str, x: Tensor) -> Tensor:
