@@ -53,7 +53,7 @@ def saved_loss(setting: Setting, run: Run) -> float | None:
 def step_time(setting: Setting, network: Network, run: int) -> float:
     """Return the mean seconds of a batch: its computation, plus its share of the time spent waiting for an exchange."""
     row = TIMES.one(network=network.key, method=setting.timed.name, number=run)
-    if setting.period == 1:
+    if setting.period == 1 and not setting.hidden:
         return row["step"]
     computing = TIMES.one(network=network.key, method=ALONE, number=run)["step"]
     return computing + max(0.0, row["step"] - (1 + setting.hidden) * computing) / setting.period

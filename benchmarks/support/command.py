@@ -33,4 +33,4 @@ def finish(folder: str) -> None:
     """Publish the results of a folder. Exit with the status 1 and a list of its missed targets if there are any."""
     publish(folder, "targets")
     if missed := [target for target in targets_of(folder) if not target.reached]:
-        sys.exit("\n".join(f"missed: {target.name}: {target.measured:.3g}, not {target.goal}" for target in missed))
+        sys.exit("\n".join(f"missed: {target.name}: {target.measured:.4g}, not {target.goal}" for target in missed))

@@ -55,8 +55,14 @@ def study_with(losses: dict[float, float | None], asked: list[Run] | None = None
 @pytest.mark.usefixtures("six_seconds")
 @pytest.mark.parametrize(
     ("setting", "seconds"),
-    [(post_local(40), 0.65), (accumulation(8, 250), 1.25), (diloco(20, 4, 2), 0.6), (in_background(64), 0.5)],
-    ids=["period", "accumulation", "partly hidden", "hidden"],
+    [
+        (post_local(40), 0.65),
+        (accumulation(8, 250), 1.25),
+        (diloco(20, 4, 2), 0.6),
+        (in_background(64), 0.5),
+        (in_background(1), 6.0),
+    ],
+    ids=["period", "accumulation", "partly hidden", "hidden", "in each step, partly hidden"],
 )
 def test_the_steps_of_a_period_share_the_exchange_that_is_not_hidden(setting: Setting, seconds: float) -> None:
     assert study.step_time(setting, NETWORK, run=1) == pytest.approx(seconds)
