@@ -46,7 +46,9 @@ class StepTimer:
         on_gradient, record = weak_call(self._on_first_gradient), weak_call(self._record_event)
         for parameter in (p for p in checked.parameters.tensors if p.requires_grad):
             self._gradient_hooks[id(parameter)] = parameter.register_post_accumulate_grad_hook(on_gradient)  # type: ignore[no-untyped-call]
-        for optimizer in checked.training.optimizers if connection.programs else ():
+        if not connection.programs:
+            return
+        for optimizer in checked.training.optimizers:
             self._step_hooks += [optimizer.register_step_post_hook(record) for _ in range(2)]
             # One hook moves to the front, so that the plan's hook runs between the two events.
             optimizer._optimizer_step_post_hooks.move_to_end(self._step_hooks[-1].id, last=False)  # type: ignore[attr-defined]  # noqa: SLF001
