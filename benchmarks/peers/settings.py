@@ -122,16 +122,16 @@ def in_background(period: int) -> Setting:
 def libraries_on(network: Network) -> dict[str, list[Setting]]:
     """Return the settings of each library other than relaxc.
 
-    With 4 hosts, each list has three periods, which suit 10 Gbit/s, 1 Gbit/s and 100 Mbit/s. On these links, an
-    exchange of the model in f32 takes about as long as 1, 12 and 120 batches. Between 2 hosts it takes 8 batches.
+    With 4 hosts, each list has periods for 10 Gbit/s, 1 Gbit/s and 100 Mbit/s. On these links, an exchange of the
+    model in f32 takes about as long as 1, 12 and 120 batches. Between 2 hosts it takes 8 batches.
     """
     if network.cluster.hosts == 4:
         accumulations = [accumulation(2, 500), accumulation(8, 250), accumulation(32, 125)]
-        local, background = (8, 40, 250), (3, 8, 64)
-        streams = [diloco(10), diloco(24, 4, 3), replace(diloco(160, 4, 32), steps=2 * STEPS)]
+        local, background = (8, 40, 250), (1, 2, 3, 8, 64, 80)
+        streams = [diloco(4, 2, 1), diloco(10), diloco(24, 4, 3), replace(diloco(160, 4, 32), steps=2 * STEPS)]
     else:
         accumulations = [accumulation(2, 500), accumulation(4, 250)]
-        local, background, streams = (25,), (6,), [diloco(24, 4, 2)]
+        local, background, streams = (25, 50), (4, 6), [diloco(12, 4, 2), diloco(24, 4, 2)]
     return {
         "hivemind": [in_background(period) for period in background],
         "torchft's DiLoCo": streams,
