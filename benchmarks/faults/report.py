@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from statistics import mean, median, stdev
 
+from benchmarks.faults.chaos.task import SILENT, TIMEOUT
 from benchmarks.support.results import Results, Row
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
@@ -11,6 +12,8 @@ KILLS, MEMBER_CHANGES, CHAOS = Results.of_scripts(__file__, "kills", "member_cha
 ALLOWED_GROWTH = {"threads": 2, "files": 2, "megabytes": 10}
 """The resources of a worker, and by how much each may grow in an hour."""
 FAULTS = {"kill": "a kill", "stop": "a stopped process", "broken_link": "a broken link", "hang": "a hang"}
+DETECTION_SECONDS = {"kill": 0, "stop": SILENT, "broken_link": SILENT, "hang": TIMEOUT}
+"""The time limit of the benchmark's membership that detects each fault. A kill closes the connections at once."""
 
 
 def kills() -> str:
@@ -69,7 +72,9 @@ def targets() -> Iterator[Target]:
         seconds = max(row["kill_seconds"], row["join_seconds"])
         yield Target(f"seconds for a kill or a join with {row['workers']} workers", 3, seconds, at_most=True)
     yield Target("faults of all kinds: violations", 0, violations(), at_most=True)
-    yield Target("an hour of faults: steps relative to a run without", 0.95, share_of_steps(hour))
+    for kind, name in FAULTS.items():
+        beyond = median(hour["pauses"][kind]) - DETECTION_SECONDS[kind]
+        yield Target(f"an hour of faults: median seconds to recover from {name}", 3, beyond, at_most=True)
     loss, *quiet = hour["losses"]
     yield Target("an hour of faults: held-out loss", mean(quiet) + 2 * stdev(quiet), loss, at_most=True)
     for name, (before, after) in hour["growth"].items():

@@ -79,7 +79,7 @@ def choice() -> str:
 
 
 def _bounds_of_choice() -> Iterator[tuple[str, tuple[float, float]]]:
-    """Yield each bound with its measurement. On each of these clusters, some rung can hide the exchange."""
+    """Yield the name of each target of a run without a spec, with its bound and its measurement."""
     for row, alone, others in _choices():
         name, runs, ddp = f"without a spec on {_cluster(row)}", [row, *others.values()], others["DDP"]["step"]
         shortest = min(map(to_loss, runs))
