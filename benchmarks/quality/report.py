@@ -30,7 +30,7 @@ CONDITIONS = {
     "twice the rate": {"rate_factor": 2},
     "Muon": {"optimizer": "muon"},
     "SGD": {"optimizer": "sgd"},
-    "8 times the batch": {"batch_factor": 8, "steps": 250, "rate_factor": 2},
+    "8 times the batch": {"batch_factor": 8, "steps": 250, "rate_factor": 4},
     "divided data": {"data": "divided"},
     "16 workers": MANY_WORKERS,
 }
@@ -58,10 +58,14 @@ def efficiency(spec: str, **condition: object) -> str:
     return f"{measurement.efficiency:.2f}" if measurement else ""
 
 
+def as_rung(spec: str) -> str:
+    """Return the name under which a recommended spec is measured in all conditions."""
+    return "relax with late_rounds { late = 8 }" if spec == "late_rounds" else spec
+
+
 def efficiency_range(spec: str, workers: int = 4) -> str:
-    """Return the lowest and the highest efficiency of all measurements. `late_rounds` is measured as its rung."""
-    name = "relax with late_rounds { late = 8 }" if spec == "late_rounds" else spec
-    values = [m.efficiency for m in shipped().of(name) if m.workers == workers]
+    """Return the lowest and the highest efficiency of all measurements."""
+    values = [m.efficiency for m in shipped().of(as_rung(spec)) if m.workers == workers]
     return str(ladder.Efficiency(min(values), max(values))) if values else "not measured"
 
 
@@ -82,12 +86,13 @@ def recommended() -> str:
         (f"[`{spec}`](specs/{spec}.relax)", sends, percent(spec, 2), efficiency_range(spec), f"{memory(spec):.1f}")
         for spec, sends in RECOMMENDED.items()
     ]
-    many = ", ".join(f"`{spec}` has {value}" for spec in RECOMMENDED if (value := efficiency(spec, **MANY_WORKERS)))
+    with_many = {spec: efficiency(as_rung(spec), **MANY_WORKERS) for spec in RECOMMENDED}
+    many = ", ".join(f"`{spec}` {value}" for spec, value in with_many.items() if value)
     return f"""{table(header, rows)}
 
-¹ The whole range of [our runs](benchmarks/quality/RESULTS.md) with 4 workers and small models, against DDP with the
+¹ The range of [our runs](benchmarks/quality/RESULTS.md) with 4 workers, small models and a learning rate that suits DDP, against DDP with the
 same batches. One worker alone has {efficiency_range(ALONE)}.{accumulation()}
-More workers lower the efficiency of the `late_*` specs{f": with 16 workers, {many}" if many else ""}.{progress()}
+More workers lower the efficiency of the `late_*` specs{f". With 16 workers, the efficiencies are: {many}" if many else ""}.{progress()}
 
 ² The bytes per parameter that the plan adds on a GPU. DDP adds 4, and weights, gradients and AdamW take 16."""
 

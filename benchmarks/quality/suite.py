@@ -10,10 +10,11 @@ from benchmarks.quality.training import ACCUMULATION, ALONE, DDP, STEPS, Run
 from relaxc.planner import ladder
 from relaxc.resources import folder
 
-RUNGS = ladder.shipped().rungs
+ROUNDS = {late: f"relax with late_rounds {{ late = {late} }}" for late in (4, 8, 16)}
+RUNGS = (*ladder.shipped().rungs, ROUNDS[16])
+"""The rungs, and one spec that shows the cost of a longer delay than any rung has."""
 LATE = RUNGS[RUNGS.index("late_gradients") :]
 """The rungs that change how the optimizer works. The rungs before them only round the gradients."""
-ROUNDS = {late: f"relax with late_rounds {{ late = {late} }}" for late in (4, 8, 16)}
 
 DELAY = "relax gradients { delay = 1 }"
 FOUR_BITS = "relax gradients { compress = 4bit }"
@@ -28,9 +29,10 @@ SEEDS = (1, 2)
 """The seeds beside 0. A seed chooses the first weights and the batches."""
 OTHER_OPTIMIZERS = ({"optimizer": "muon"}, {"optimizer": "sgd"})
 TWICE_THE_RATE = {"rate_factor": 2.0}
-LARGE_BATCH = {"batch_factor": 8, "steps": STEPS // 4, "rate_factor": 2.0}
+LARGE_BATCH = {"batch_factor": 8, "steps": STEPS // 4, "rate_factor": 4.0}
+"""With a large batch and few steps, DDP is best at four times the task's rate."""
 MANY_WORKERS = {"workers": 16, "rate_factor": 2.0}
-"""With a large batch and with many workers, DDP is better at twice the task's rate."""
+"""With many workers, DDP is better at twice the task's rate."""
 ON_HOSTS = Run("late_updates", per_host=8, **MANY_WORKERS)
 """Each host acts as one worker, so specs/efficiency.json doesn't list this run under 16 workers."""
 TOO_FAST = Run("late_updates", "gpt2", **TWICE_THE_RATE)
