@@ -154,7 +154,7 @@ def times() -> str:
 def corrections() -> str:
     hidden = seconds_hidden_by_evaluations(RESULTS.one(method=RELAXC))
     return (
-        "- Other programs can slow a step down. The factor counts each later step of DDP as its fastest step, which "
+        "- The steps vary a little. The factor counts each later step of DDP as its fastest step, which "
         f"gives {seconds_of_undisturbed_ddp():,.0f} s to the target. relaxc keeps its measured steps.\n"
         "- A delayed exchange goes on during an evaluation, so the next step can be shorter than usual. The factor "
         f"adds this difference back, which is {hidden:.0f} s in all."
