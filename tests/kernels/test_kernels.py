@@ -18,6 +18,7 @@ from cases import one_in
 from fused_kernel_cases import WEIGHTS, modulo, per_tensor
 from kernel_calls import Array, Part, Segment, call, expected, measured, real_of, to_bits
 from kernel_inputs import compile_for_cpu
+from verified_programs import to_program
 
 from relaxc import pipeline, resources
 from relaxc.build.kernels import build_kernels
@@ -28,7 +29,6 @@ from relaxc.compiler.numerics.codecs import decode, encode
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.routes import Kernel, gather_kernels
-from tests.support.verified_programs import to_program
 
 WORKERS = 3
 LENGTHS = (0, 1, 7, 511, 512, 513, 1511)

@@ -10,13 +10,13 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from random_programs import bodies, check_agreement
 from route_messages import MessageInterpreter
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import Body, Program
 from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
-from tests.support.verified_programs import to_program
 
 CODECS = ["8bit", "4bit", "2bit", "1bit", "bf16", "fp16", "minmax(8, block = 5)", "absmax(4, block = 3)",
           "minmax(4, block = 16, rounding = stochastic)", "randomk(25%)"]  # fmt: skip

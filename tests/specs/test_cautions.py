@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 from log_lines import warned
 from pool import Pool
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.cli import main
 from relaxc.compiler.check.check import cautions_of
 from relaxc.compiler.ir.program import PhaseBlock, Step, flattened
 from relaxc.compiler.spec import library
-from tests.support.verified_programs import to_program
 
 
 def cautions(spec: str) -> tuple[str, ...]:

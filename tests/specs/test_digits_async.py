@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import Program
@@ -18,7 +19,6 @@ from relaxc.protocol.parameters import Parameter
 from relaxc.reference.async_schedule import FixedDelay
 from relaxc.reference.replay import Workers
 from relaxc.resources import folder
-from tests.support.verified_programs import to_program
 
 pytestmark = pytest.mark.slow
 

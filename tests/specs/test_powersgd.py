@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 from pool import Pool
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import SEED
@@ -17,7 +18,6 @@ from relaxc.compiler.ir.program import Assign, Exchange
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.low_rank import first_q
 from relaxc.resources import folder
-from tests.support.verified_programs import to_program
 
 pytestmark = pytest.mark.slow
 

@@ -9,13 +9,14 @@ import json
 from collections.abc import Callable, Sequence
 from random import Random
 
+from verified_programs import to_program
+
 from relaxc import pipeline
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.builtins import FEEDBACKS, FUNCTIONS, QUANTITIES, TOPOLOGIES, Where
 from relaxc.compiler.syntax.diagnostics import Source, SpecError, render_json, render_text
 from relaxc.compiler.syntax.formatter import format
 from relaxc.compiler.syntax.parser import parse
-from tests.support.verified_programs import to_program
 
 PIECES = [
     "relax",

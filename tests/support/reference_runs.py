@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from cases import short_or_full
 from references.harness.team import STEPS, Given, Setup, setup, simulate
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import SEED
@@ -22,7 +23,6 @@ from relaxc.protocol.message_layout import Layout, shares
 from relaxc.protocol.random_numbers import ALL_RANKS, geometric, message_key, parameter_keys, shared_key, stagger_offset
 from relaxc.protocol.topology.mixing import weights as mixing_weights
 from relaxc.resources import folder
-from tests.support.verified_programs import to_program
 
 Weights = list[list[list[Any]]]
 """By worker, step and parameter."""

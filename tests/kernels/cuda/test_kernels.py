@@ -16,13 +16,13 @@ from kernel_calls import Part
 from kernel_cases import ROUTES, by_routes, by_specs, fused_kernels
 from kernel_inputs import KernelInputs, compile_for_cpu, drawn, every, run_emulated, run_on_cpu, same
 from launch_sizes import message_bytes
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.ir.program import Codec, exchanges
 from relaxc.compiler.syntax.diagnostics import Source
-from tests.support.verified_programs import to_program
 
 OF_ROUTES = by_routes()
 ALL = [*OF_ROUTES, *fused_kernels(), *by_specs()] if all_cases() else []  # only a slow test needs them

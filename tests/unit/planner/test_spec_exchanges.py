@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import Body
@@ -17,7 +18,6 @@ from relaxc.planner.traffic import (
 )
 from relaxc.schedule.mean_bytes import MeanBytes, mean_bytes
 from relaxc.schedule.plan_schedule import Schedule
-from tests.support.verified_programs import to_program
 
 CODE = 1_000_000 + 8 * -(-1_000_000 // 512)
 """The bytes of a million elements with 8bit: 1 for each element and 8 for each block."""

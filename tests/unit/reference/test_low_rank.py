@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 from path_runner import PathRunner
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import Program
@@ -12,7 +13,6 @@ from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.low_rank import Factors, factors_of, first_q
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
-from tests.support.verified_programs import to_program
 
 SHAPES = ((7, 5), (3, 4, 2), (6,), (), (0, 3), (1, 9), (64, 3))
 PARAMETERS = [Parameter(n, f"p{n}", shape, "f64" if n != 6 else "f32") for n, shape in enumerate(SHAPES)]

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import references.asynchronous as reference
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import Program
@@ -21,7 +22,6 @@ from relaxc.protocol.topology.topology import Topology
 from relaxc.reference.async_schedule import APPLY, WAIT, AsyncRound, FixedDelay, Peers
 from relaxc.reference.interpreter import Interpreter
 from relaxc.reference.replay import Workers, read_record
-from tests.support.verified_programs import to_program
 
 SIZE, RATE = 6, 0.1
 PARAMETERS = [Parameter(0, "p", (SIZE,), "f64")]

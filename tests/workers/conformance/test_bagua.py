@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 from pool import Pool
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.analysis.summary import split_gradient_exchange
@@ -19,7 +20,6 @@ from relaxc.compiler.ir.program import Codec
 from relaxc.compiler.numerics.codecs import decode, encode
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.resources import folder
-from tests.support.verified_programs import to_program
 
 pytestmark = pytest.mark.slow
 

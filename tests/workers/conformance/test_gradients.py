@@ -10,6 +10,7 @@ import pytest
 from cases import one_in, pairs, some_of, worker_counts
 from pool import Pool
 from route_messages import MessageInterpreter
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.analysis.summary import split_gradient_exchange
@@ -19,7 +20,6 @@ from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
 from relaxc.resources import folder
-from tests.support.verified_programs import to_program
 
 SIZES = {
     "scalar": (), "none": (0,), "one": (1,), "seven": (7,), "matrix": (20, 50), "prime": (4999,), "large": (130, 517),

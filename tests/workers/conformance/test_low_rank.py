@@ -10,13 +10,13 @@ import pytest
 from cases import one_in, pairs
 from low_rank_matrix import exchanged, matrix_on
 from pool import Pool
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import SEED
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
-from tests.support.verified_programs import to_program
 
 SHAPES = {
     "empty": (0, 3),

@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 from cases import all_cases, pairs, some_of, worker_counts
 from pool import Pool
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import SEED
@@ -19,7 +20,6 @@ from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
 from relaxc.resources import folder
-from tests.support.verified_programs import to_program
 
 SIZES = {
     "bias": (13,), "empty": (0,), "in_brain": (2049,), "in_double": (61, 17), "large": (70, 117), "matrix": (20, 50),

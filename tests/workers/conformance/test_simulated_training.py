@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import torch
 from pool import Pool
+from verified_programs import to_program
 
 import relaxc
 from relaxc import pipeline
@@ -19,7 +20,6 @@ from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.tools.simulate.tasks import LoadedTask, warm_up_and_cosine
 from relaxc.tools.simulate.training import weights_by_iteration
-from tests.support.verified_programs import to_program
 
 pytestmark = pytest.mark.slow
 

@@ -9,8 +9,7 @@ import pytest
 import torch
 from pool import Pool
 from torch.nn.parallel import DistributedDataParallel
-
-from tests.support.verified_programs import to_program
+from verified_programs import to_program
 
 
 def as_ddp(rank: int, workers: int, bitwise: bool) -> None:

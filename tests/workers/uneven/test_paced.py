@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 from cases import one_in
 from pool import Pool
+from verified_programs import to_program
 from waiting import until
 
 from relaxc import pipeline
@@ -30,7 +31,6 @@ from relaxc.reference.interpreter import Interpreter
 from relaxc.training.loop import paced_loop
 from relaxc.training.loop.pace import Pace, StepTimes
 from relaxc.training.loop.paced_loop import check_plan
-from tests.support.verified_programs import to_program
 
 UPDATES = "relax updates { every = 3, compress = 8bit, rate = 0.7, momentum = 0.5 }"
 SLOWMO = "relax with slowmo { period = 3 }"

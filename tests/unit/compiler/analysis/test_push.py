@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from random_programs import check_agreement
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.ir.printer import print_program
@@ -15,7 +16,6 @@ from relaxc.compiler.passes.build_paths import to_paths
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Source, SpecError
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
-from tests.support.verified_programs import to_program
 
 
 def algorithm(statements: str, states: str = "") -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from unchecked_programs import lower
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.analysis.staleness import stability_limit
@@ -32,7 +33,6 @@ from relaxc.protocol.message_layout import Field, Layout, WireType
 from relaxc.protocol.topology.mixing import smallest_eigenvalue
 from relaxc.protocol.topology.registry import TOPOLOGIES, max_laplacian_eigenvalue, unsupported_size
 from relaxc.protocol.topology.topology import Topology
-from tests.support.verified_programs import to_program
 
 STATIC, REPLICATED, LOCAL = Replication
 RING = Topology("ring")

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.ir.printer import print_expression, print_program, print_selector, print_topology
@@ -15,7 +16,6 @@ from relaxc.compiler.spec.builtins import ELEMENTWISE
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.compiler.syntax.formatter import PRECEDENCE
 from relaxc.protocol.topology.topology import Topology
-from tests.support.verified_programs import to_program
 
 WRITTEN = [
     "weight - (grad - lr)", "weight - grad - lr", "(weight - grad) * lr", "weight / (grad / lr)", "-weight ^ 2",

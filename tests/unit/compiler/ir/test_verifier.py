@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import (
@@ -26,7 +27,6 @@ from relaxc.compiler.ir.program import (
 from relaxc.compiler.ir.verifier import VerifyError, verify
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.topology.topology import Topology
-from tests.support.verified_programs import to_program
 
 
 def program(statements: tuple[Statement, ...], states: tuple[State, ...] = ()) -> Program:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import pytest
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.analysis.summary import split_gradient_exchange
 from relaxc.compiler.ir.printer import print_program
 from relaxc.compiler.ir.program import Program
 from relaxc.compiler.syntax.diagnostics import Source
-from tests.support.verified_programs import to_program
 
 
 def program(statements: str) -> Program:

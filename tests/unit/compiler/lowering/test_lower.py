@@ -6,6 +6,7 @@ import re
 
 import pytest
 from unchecked_programs import lower
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.ir.printer import print_program
@@ -30,7 +31,6 @@ from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.compiler.syntax.parser import parse
 from relaxc.protocol.topology.topology import Topology
-from tests.support.verified_programs import to_program
 
 
 def program(text: str) -> Program:

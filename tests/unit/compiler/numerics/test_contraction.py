@@ -7,6 +7,7 @@ from math import pi
 import numpy as np
 import pytest
 from cases import one_in
+from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import EXACT, Apply, Assign, Codec, Constant, Encode, Let, Program, flattened
@@ -15,7 +16,6 @@ from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
-from tests.support.verified_programs import to_program
 
 
 def program(text: str) -> Program:
