@@ -38,6 +38,7 @@ CONDITIONS = {
 RECOMMENDED = {
     "bf16": "gradients in 16 bits",
     "quickstart": "gradients in 4 bits",
+    "late_embeddings": "gradients in 4 bits, for embeddings during the next step",
     "late_gradients": "gradients in 4 bits, during the next step",
     "late_updates": "half of its updates in 2 bits, during the next step",
     "late_signs": "a quarter of its updates in 1 bit, during the next step",

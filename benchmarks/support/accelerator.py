@@ -40,7 +40,7 @@ class Layer(nn.Module):
     def __init__(self, shapes: Iterable[Sequence[int]], share: float, accelerator: Accelerator) -> None:
         super().__init__()
         for number, shape in enumerate(shapes):
-            self.register_parameter(f"weight{number}", nn.Parameter(torch.randn(shape)))
+            self.register_parameter(f"weight{number or ''}", nn.Parameter(torch.randn(shape)))
         self.gradients = [torch.randn_like(weight) for weight in self.parameters()]
         self.share, self.accelerator, self.number = share, accelerator, len(_LAYERS)
         _LAYERS.append(self)
@@ -99,7 +99,10 @@ class Accelerated(nn.Module):
         super().__init__()
         accelerator, total = Accelerator(seconds), sum(work for _, work in layers)
         self.chain = [Layer(shapes, work / total, accelerator) for shapes, work in layers]
-        self.layers = nn.ModuleList(reversed(self.chain) if reverse else self.chain)
+        named = [(str(number), layer) for number, layer in enumerate(self.chain)]
+        if layers[0][1] == 0:  # A spec selects an embedding by its name.
+            named[0] = ("embedding", self.chain[0])
+        self.layers = nn.ModuleDict(reversed(named) if reverse else named)
 
     def forward(self, loss: Tensor) -> Tensor:
         for layer in self.chain:

@@ -29,6 +29,7 @@ from relaxc.resources import folder
 from relaxc.schedule.buckets import BUCKETS_IN_A_MODEL, GROWTH_WITH_THE_MODEL
 from relaxc.schedule.mean_bytes import ddp_bytes, host_mean_bytes
 from relaxc.schedule.memory_use import count_memory
+from relaxc.schedule.plan_schedule import unused_bodies
 from relaxc.schedule.routes import full_bytes
 from relaxc.units import format_bytes
 
@@ -179,6 +180,8 @@ def predict_rung(spec: str, manifest: Manifest, target: Target) -> Rung:
     memory = _memory(encode(manifest), parameters, workers)
     efficiency = efficiency_of(spec, workers)
     reason = "" if efficiency else "its efficiency was not measured"
+    if any(body.staleness for body in unused_bodies(manifest, forecast.schedule.bodies)):
+        reason = "its delay applies to no parameter of this model"
     if target.free_memory is not None and memory > target.free_memory:
         reason = f"it needs {format_bytes(memory)}, and {format_bytes(target.free_memory)} are free"
     share = sent / (target.profile.shards * ddp_bytes(parameters, target.workers) or 1)
@@ -257,7 +260,7 @@ def _ranges_by_workers(spec: str) -> dict[int, Efficiency]:
     rows = [row for row in measurements.shipped().of(spec) if not row.network]
     ranges, low, high = {}, 1.0, 1.0
     for count in sorted({row.workers for row in rows}):
-        values = [row.efficiency for row in rows if row.workers == count]
+        values = [measurements.shipped().relative_to_ddp(row) for row in rows if row.workers == count]
         low, high = min(low, *values), min(high, max(values))
         ranges[count] = Efficiency(1.0, 1.0) if low >= 1 - shipped().noise else Efficiency(low, high)
     return ranges

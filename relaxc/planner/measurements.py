@@ -6,7 +6,7 @@ by the steps taken. `make bench-quality` measures it.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 
 import msgspec
@@ -60,6 +60,11 @@ class Table:
     def of(self, name: str) -> list[Measurement]:
         """Return all measurements of the spec with this name."""
         return [each for each in self.measurements if each.spec == name]
+
+    def relative_to_ddp(self, measurement: Measurement) -> float:
+        """Divide an efficiency by DDP's efficiency with the same settings, if DDP was measured with them."""
+        ddp = (m for m in self.of(DDP) if m == replace(measurement, spec=DDP, efficiency=m.efficiency, bytes=m.bytes))
+        return measurement.efficiency / next((m.efficiency for m in ddp), 1.0)
 
     def name_of(self, spec: Spec) -> str:
         """Return the measured spec with the same algorithms and arguments as `spec`, or "" if there is none."""

@@ -154,12 +154,12 @@ def plan_buckets(
     if groups is None:
         before, total = elements_before(parameters)
         groups = [stagger_offsets(plans[body], before[n], total, workers) for n, body in enumerate(bodies)]
-    delayed = {number for number, body in enumerate(manifest.bodies) if body.gradient and body.gradient.delay}
-    owners = [optimizers[n] if optimizers and body in delayed else None for n, body in enumerate(bodies)]
-    return (
-        make_buckets(manifest, gradient_programs(manifest), parameters, bodies, owners),
-        make_buckets(manifest, plans, parameters, bodies, groups),
-    )
+    delays = [body.gradient.delay if body.gradient else 0 for body in manifest.bodies]
+    owners = [optimizers[n] if optimizers and delays[body] else None for n, body in enumerate(bodies)]
+    of_gradients = make_buckets(manifest, gradient_programs(manifest), parameters, bodies, owners)
+    # A step waits for the buckets without a delay, so they must not queue behind a delayed bucket.
+    by_delay = tuple(sorted(of_gradients, key=lambda bucket: delays[bucket.body]))
+    return by_delay, make_buckets(manifest, plans, parameters, bodies, groups)
 
 
 def gradient_programs(manifest: Manifest) -> list[ProgramPlan | None]:

@@ -37,7 +37,7 @@ def test_explain_gives_the_delay_and_the_memory_of_a_recommended_spec(
     text, row = capsys.readouterr().out, RECOMMENDED[spec]
     late = re.search(r"during the next (\d+)? ?step", row["sends"])
     delay = (late[1] or "1") if late else "0"
-    assert set(re.findall(r"staleness: (\d+)", text)) == {delay}
+    assert max(map(int, re.findall(r"staleness: (\d+)", text))) == int(delay)
     assert re.search(rf"^ +{WORKERS} .* {row['memory']}$", text.partition("GPU memory")[2], re.MULTILINE), text
 
 

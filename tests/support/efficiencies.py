@@ -22,7 +22,7 @@ BY_SPEC = {
     DELAYED: (0.5, 0.7),
     "local_sgd": (0.7, 0.8),
 }
-OF_SHIPPED_RUNGS = (1.0, 1.0, 1.0, 1.0, 0.9, 0.85, 0.8, 0.75, 0.65)
+OF_SHIPPED_RUNGS = (1.0, 1.0, 1.0, 1.0, 1.0, 0.9, 0.85, 0.8, 0.75, 0.65)
 _LADDER, _TABLE = ladder.shipped(), measurements.shipped()
 
 

@@ -161,7 +161,8 @@ class TrainingLoop:
             if len(self._in_flight) <= delay:
                 continue
             work = self._in_flight[-1 - delay]
-            yield from (work.completed[number] for number in (bucket.number, flags) if number in work.completed)
+            awaited = (bucket.number, flags) if delay or not delays[-1] else (bucket.number,)  # The flags arrive last.
+            yield from (work.completed[number] for number in awaited if number in work.completed)
             if delay:
                 yield self._copy(bucket, "apply")
             yield from self._programs.copies(bucket, 1)

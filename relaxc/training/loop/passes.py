@@ -31,7 +31,7 @@ from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.exchange.buffers import HOST
 from relaxc.training.exchange.kernel_calls import BoundBucket
 from relaxc.training.model.parameters import change_mark
-from relaxc.training.model.training_objects import TrainingObjects, parameters_of
+from relaxc.training.model.training_objects import TrainingObjects, add_momentum_buffers, parameters_of
 
 STEPS_WITH_COPIES = 100
 """For this many steps after a dropped pass, each iteration begins with a copy of the residuals."""
@@ -133,6 +133,9 @@ class Passes:
         self._hidden[number] = [(source, source.grad) for source in sources]
         for source in sources:
             source.grad = None
+        for group in (optimizer := self._optimizers[number]).param_groups:
+            if isinstance(optimizer, torch.optim.SGD) and group.get("fused") and group["momentum"]:
+                add_momentum_buffers(optimizer, group)
 
     def unhide(self, number: int) -> None:
         for source, gradient in self._hidden.pop(number, ()):

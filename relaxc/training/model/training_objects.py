@@ -85,6 +85,14 @@ def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
 
 
+def add_momentum_buffers(optimizer: torch.optim.SGD, group: Mapping[str, Any]) -> None:
+    """Add missing momentum buffers, filled with zeros. A fused SGD fails if only some parameters have a buffer."""
+    stepping = [p for p in group["params"] if p.grad is not None]
+    missing = [p for p in stepping if optimizer.state.get(p, {}).get("momentum_buffer") is None]
+    for parameter in missing if len(missing) < len(stepping) else ():
+        optimizer.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
+
+
 def setting_of(optimizer: torch.optim.Optimizer, group: Mapping[str, Any], name: str) -> float | None:
     """Return the number that a program reads as `lr` or `optimizer.NAME`, or None if the group has no such number."""
     if name == "effective_weight_decay" and isinstance(optimizer, torch.optim.SGD) and 0 < group["momentum"] < 1:

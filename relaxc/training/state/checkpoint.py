@@ -44,7 +44,7 @@ KINDS_OF_BLOCKS = frozenset({"owner", "codec", "factor"})
 """The kinds of keys whose values depend on the codec blocks of a shard, and lack the shape of a parameter."""
 SHARD = "shard/"
 
-FORMAT = 2
+FORMAT = 3
 OWN = "own/weight/"
 RUNG = "rung"
 """The key of the plan's position in the ladder, if the run chooses its plan."""

@@ -372,8 +372,8 @@ void GradientReducer::finalize_backward() {
       else
         hide_gradients(buckets_[b]);
     }
-    if (std::any_of(buckets_.begin(), buckets_.end(), [](const Bucket& bucket) { return bucket.delay == 0; }))
-      wait_complete(*current_, current_->usage_bucket());
+    // The flags follow the last bucket. If that bucket has a delay, a wait for the flags would undo the delay.
+    if (has_buckets() && buckets_.back().delay == 0) wait_complete(*current_, current_->usage_bucket());
   });
   if (!complete)
     for (const Bucket& bucket : buckets_) hide_gradients(bucket);

@@ -54,6 +54,14 @@ def test_the_shipped_ladder_is_measured_and_goes_down_with_the_link(monkeypatch:
     assert places[0] == 0 and places == sorted(set(places))
 
 
+def test_the_embedding_gets_a_delay_if_only_its_exchange_takes_time() -> None:
+    gpt2 = target("10Gbps, 200us")
+    assert choose(gpt2).best.spec == "late_embeddings"
+    nameless = estimated_profile([replace(p, name=str(p.number)) for p in GPT2], 0.5, "cuda")
+    reasons = {rung.spec: rung.ruled_out for rung in choose(replace(gpt2, profile=nameless)).rungs if rung.ruled_out}
+    assert reasons == {"late_embeddings": "its delay applies to no parameter of this model"}
+
+
 def test_rungs_that_are_left_out_or_too_large_are_not_chosen(monkeypatch: pytest.MonkeyPatch) -> None:
     invent(monkeypatch, **{DELAYED: (0.9,)}, rungs=("allreduce", DELAYED, "local_sgd", "bytegrad"))
     choice = choose(target("10Gbps"), {"local_sgd": "the script shards its optimizer"})

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
+
 import loops
 import pytest
 import torch
@@ -129,3 +131,49 @@ def beside_training(rank: int, workers: int) -> None:
 
 def test_an_exchange_is_not_waited_for_before_it_is_due(pool: Pool) -> None:
     pool.run(beside_training, 2)
+
+
+def language_model() -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(OrderedDict(embedding=nn.Embedding(7, 32), head=nn.Linear(32, 7)))
+
+
+def late_embedding(rank: int, workers: int) -> None:
+    """Rank 1 computes the gradient of its embedding only after rank 0 has ended its backward pass."""
+    model = language_model()
+    relaxed = loops.plan("late_embeddings").attach(model, loops.sgd(model, lr=0.0))
+    hidden = model.embedding(torch.tensor([rank]))
+    if rank == 1:
+        hidden.register_hook(lambda _: torch.distributed.barrier())
+    model.head(hidden).sum().backward()
+    if rank == 0:
+        torch.distributed.barrier()
+    assert model.head.weight.grad.any() and not model.embedding.weight.grad.any()
+    loops.idle_step(relaxed)
+    model.zero_grad()
+    model(torch.tensor([5])).sum().backward()
+    assert model.embedding.weight.grad.abs().sum(dim=1).nonzero().flatten().tolist() == [0, 1]
+    relaxed.detach()
+
+
+def test_a_step_does_not_wait_for_the_delayed_part_of_a_model(pool: Pool) -> None:
+    pool.run(late_embedding, 2)
+
+
+def with_fused_sgd(rank: int, workers: int) -> None:
+    trained = []
+    for fused in (False, True):
+        model = language_model()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, fused=fused)
+        relaxed = loops.plan("late_embeddings").attach(model, optimizer)
+        for t in range(4):
+            optimizer.zero_grad()
+            model(torch.tensor([rank, t])).sum().backward()
+            optimizer.step()
+        trained.append(loops.weights(model))
+        relaxed.detach()
+    loops.close(*trained, 1e-5)
+
+
+def test_a_fused_sgd_trains_parameters_whose_first_step_comes_later(pool: Pool) -> None:
+    pool.run(with_fused_sgd, 2)

@@ -40,6 +40,7 @@ UPDATES = "relax with late_updates { boost = 1 }"
 SIGNS = "relax with late_updates { period = 4, compress = 1bit, boost = 1 }"
 EXACT_UPDATES = "relax with late_updates { compress = none, boost = 1 }"
 ROUNDS = [f"relax with late_rounds {{ late = {late}, period = 4, rate = 1, momentum = 0 }}" for late in (2, 4)]
+LATE_RUNG = ladder.shipped().rungs.index("late_gradients")
 SLOW_LINK = (0.01, 5.0)
 """The seconds of computing and of waiting in a step."""
 
@@ -261,7 +262,7 @@ def with_slow_first_step(rank: int, workers: int, waiting: float) -> tuple[int, 
     """Return the step of the switch and the questions. The link stays as slow as the answer predicts."""
 
     def choose(_question: Question) -> BestRung:
-        return msgspec.structs.replace(built(3, "late_gradients"), slowdown=1 + waiting / 0.01)
+        return msgspec.structs.replace(built(LATE_RUNG, "late_gradients"), slowdown=1 + waiting / 0.01)
 
     times = measuring(lambda n: (0.01 if n else 0.5, waiting))
     with on_host("ab", rank), times, answering(choose) as questions:
@@ -282,7 +283,7 @@ def test_one_inquiry_without_the_first_step_leads_to_an_early_switch(pool: Pool,
 
 def with_useless_link(rank: int, workers: int) -> list[str]:
     def choose(question: Question) -> BestRung:
-        return msgspec.structs.replace(answer(question), rung=3, folder=built(3, "late_gradients").folder)
+        return msgspec.structs.replace(answer(question), rung=LATE_RUNG, folder=built(LATE_RUNG, "late_gradients").folder)
 
     with on_host("ab", rank), measuring(lambda _: (0.01, 500.0)), answering(choose), logged() as lines:
         model = relaxc.DistributedDataParallel(linear_model())
@@ -344,7 +345,7 @@ def test_a_script_gets_only_plans_that_it_can_bear(pool: Pool, habit: str) -> No
 
 def with_early_overflows(rank: int, workers: int) -> str:
     def choose(question: Question) -> BestRung:
-        return built(3, "late_gradients") if question.allows_programs else built(0, "allreduce")
+        return built(LATE_RUNG, "late_gradients") if question.allows_programs else built(0, "allreduce")
 
     with on_host("ab", rank), measuring(lambda _: SLOW_LINK), answering(choose):
         model, scaler = relaxc.DistributedDataParallel(loops.mlp()), torch.amp.GradScaler("cpu")
@@ -565,9 +566,10 @@ def with_other_answers(rank: int, workers: int, differing: str) -> list[str]:
     """Return the plan of each step. The answers differ, as they may after traces of batches of different lengths."""
 
     def choose(question: Question) -> BestRung:
-        if differing == "rung" and rank and 4 not in question.refused:
-            return built(4, EXACT_UPDATES)
-        return msgspec.structs.replace(built(3, "late_gradients"), slowdown=1.5 if differing == "step" and rank else 2)
+        if differing == "rung" and rank and LATE_RUNG + 1 not in question.refused:
+            return built(LATE_RUNG + 1, EXACT_UPDATES)
+        slowdown = 1.5 if differing == "step" and rank else 2
+        return msgspec.structs.replace(built(LATE_RUNG, "late_gradients"), slowdown=slowdown)
 
     with on_host("ab", rank), measuring(lambda _: (0.01, 0.01)), answering(choose):
         model = relaxc.DistributedDataParallel(loops.mlp(), timeout=20)

@@ -87,6 +87,15 @@ def test_a_bucket_is_sent_when_it_is_ready() -> None:
     assert found.bound == "link"
 
 
+@pytest.mark.parametrize("ready", [[2.0, 0.5], [0.5, 2.0]])
+def test_a_step_waits_only_for_the_buckets_without_a_delay(ready: list[float]) -> None:
+    """The first parameter needs 0.8 s on the link, and has a delay. The second parameter needs 0.2 s."""
+    spec = f"relax gradients for numel > {MILLION} {{ compress = bf16, delay = 1, compensate = none }}\n"
+    manifest = replace_buckets(manifest_of(spec + "relax gradients { compress = bf16 }"), MILLION)
+    found = predict(manifest, profile_of([4 * MILLION, MILLION], ready=ready), network_with(EACH), 2)
+    assert found.iteration == near(3.0 + (0.2 if ready[1] == 2.0 else 0.0))
+
+
 def replace_buckets(manifest, size):
     return msgspec.structs.replace(manifest, first_bucket_bytes=size, bucket_bytes=size, coded_bucket_bytes=size)
 
