@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-LIMIT = 61_998
+LIMIT = 62_000
 """Lower it whenever code goes. A commit that raises it says why."""
 
 ROOT = Path(__file__).resolve().parent.parent

@@ -57,6 +57,7 @@ def test_the_shipped_ladder_is_measured_and_goes_down_with_the_link(monkeypatch:
 def test_the_embedding_gets_a_delay_if_only_its_exchange_takes_time() -> None:
     gpt2 = target("10Gbps, 200us")
     assert choose(gpt2).best.spec == "late_embeddings"
+    assert choose(target("1Gbps, 200us, per_machine=4", workers=8)).best.spec == "late_updates"
     nameless = estimated_profile([replace(p, name=str(p.number)) for p in GPT2], 0.5, "cuda")
     reasons = {rung.spec: rung.ruled_out for rung in choose(replace(gpt2, profile=nameless)).rungs if rung.ruled_out}
     assert reasons == {"late_embeddings": "its delay applies to no parameter of this model"}

@@ -283,7 +283,9 @@ def test_one_inquiry_without_the_first_step_leads_to_an_early_switch(pool: Pool,
 
 def with_useless_link(rank: int, workers: int) -> list[str]:
     def choose(question: Question) -> BestRung:
-        return msgspec.structs.replace(answer(question), rung=LATE_RUNG, folder=built(LATE_RUNG, "late_gradients").folder)
+        return msgspec.structs.replace(
+            answer(question), rung=LATE_RUNG, folder=built(LATE_RUNG, "late_gradients").folder
+        )
 
     with on_host("ab", rank), measuring(lambda _: (0.01, 500.0)), answering(choose), logged() as lines:
         model = relaxc.DistributedDataParallel(linear_model())
