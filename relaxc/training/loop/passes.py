@@ -134,7 +134,7 @@ class Passes:
         for source in sources:
             source.grad = None
         for group in (optimizer := self._optimizers[number]).param_groups:
-            if isinstance(optimizer, torch.optim.SGD) and group.get("fused") and group["momentum"]:
+            if group.get("fused") and group.get("momentum") and len(optimizer.state) < len(self._sources):
                 add_momentum_buffers(optimizer, group)
 
     def unhide(self, number: int) -> None:
