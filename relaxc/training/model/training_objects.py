@@ -85,7 +85,7 @@ def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
 
 
-def add_momentum_buffers(optimizer: torch.optim.SGD, group: Mapping[str, Any]) -> None:
+def add_momentum_buffers(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> None:
     """Add missing momentum buffers, filled with zeros. A fused SGD fails if only some parameters have a buffer."""
     stepping = [p for p in group["params"] if p.grad is not None]
     missing = [p for p in stepping if optimizer.state.get(p, {}).get("momentum_buffer") is None]
