@@ -13,6 +13,7 @@ from torch import Tensor, nn
 FORWARD_SHARE = 1 / 3
 QUEUE_SECONDS = 0.002
 """The host may be this far behind without stalling the accelerator. So a sleep that ends late doesn't add time."""
+TRACED_ELEMENTS = 10**11
 CAN_EXPORT = hasattr(torch.library, "custom_op")
 Layers = Sequence[tuple[Sequence[Sequence[int]], float]]
 
@@ -34,7 +35,8 @@ class Accelerator:
 class Layer(nn.Module):
     """Parameters that are read together. `share` is the part of each pass that they take.
 
-    The gradients are fixed random numbers. For torch.export the layer is one operator.
+    The gradients are fixed random numbers. For torch.export the layer is one operator. A trace estimates the time of an
+    operator from the bytes of its inputs, so the operator also gets a huge view whose size is proportional to `share`.
     """
 
     def __init__(self, shapes: Iterable[Sequence[int]], share: float, accelerator: Accelerator) -> None:
@@ -47,7 +49,8 @@ class Layer(nn.Module):
 
     def forward(self, loss: Tensor) -> Tensor:
         if CAN_EXPORT and torch.compiler.is_compiling():
-            return _operator(loss, list(self.parameters()), self.number)
+            work = loss.detach().expand(int(self.share * TRACED_ELEMENTS))
+            return _operator(loss, list(self.parameters()), self.number, work)
         return _Passes.apply(self, loss, *self._parameters.values())
 
 
@@ -69,21 +72,21 @@ _LAYERS: list[Layer] = []
 """An operator takes only tensors and numbers, so it finds its layer here."""
 
 
-def _forward(loss: Tensor, weights: list[Tensor], number: int) -> Tensor:
+def _forward(loss: Tensor, weights: list[Tensor], number: int, work: Tensor) -> Tensor:
     layer = _LAYERS[number]
     layer.accelerator.compute(layer.share * FORWARD_SHARE)
     return loss.clone()
 
 
-def _backward(ctx: Any, of_loss: Tensor) -> tuple[Tensor, list[Tensor], None]:
+def _backward(ctx: Any, of_loss: Tensor) -> tuple[Tensor, list[Tensor], None, None]:
     layer = _LAYERS[ctx.number]
     layer.accelerator.compute(layer.share * (1 - FORWARD_SHARE))
-    return of_loss, [gradient.detach() for gradient in layer.gradients], None
+    return of_loss, [gradient.detach() for gradient in layer.gradients], None, None
 
 
 if CAN_EXPORT:
     _operator = torch.library.custom_op("benchmarks::layer", _forward, mutates_args=())
-    _operator.register_fake(lambda loss, _weights, _number: torch.empty_like(loss))
+    _operator.register_fake(lambda loss, _weights, _number, _work: torch.empty_like(loss))
     _operator.register_autograd(_backward, setup_context=lambda ctx, inputs, output: setattr(ctx, "number", inputs[2]))
 
 

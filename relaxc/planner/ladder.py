@@ -29,7 +29,6 @@ from relaxc.resources import folder
 from relaxc.schedule.buckets import BUCKETS_IN_A_MODEL, GROWTH_WITH_THE_MODEL
 from relaxc.schedule.mean_bytes import ddp_bytes, host_mean_bytes
 from relaxc.schedule.memory_use import count_memory
-from relaxc.schedule.plan_schedule import unused_bodies
 from relaxc.schedule.routes import full_bytes
 from relaxc.units import format_bytes
 
@@ -178,16 +177,12 @@ def predict_rung(spec: str, manifest: Manifest, target: Target) -> Rung:
     forecast, parameters = _forecast(manifest, target), parameters_of(target.profile)
     sent, workers = _sent_bytes(forecast, target), forecast.schedule.workers
     memory = _memory(encode(manifest), parameters, workers)
-    efficiency, step = efficiency_of(spec, workers), _seconds(forecast, target)
+    efficiency = efficiency_of(spec, workers)
     reason = "" if efficiency else "its efficiency was not measured"
-    if len({body.staleness for body in manifest.bodies}) > 1 and step > 1.1 * target.profile.iteration:
-        reason = "its gradients without a delay wait for the link"  # Its real steps are then longer than predicted.
-    if any(body.staleness for body in unused_bodies(manifest, forecast.schedule.bodies)):
-        reason = "its delay applies to no parameter of this model"
     if target.free_memory is not None and memory > target.free_memory:
         reason = f"it needs {format_bytes(memory)}, and {format_bytes(target.free_memory)} are free"
     share = sent / (target.profile.shards * ddp_bytes(parameters, target.workers) or 1)
-    return Rung(spec, step, sent, share, memory, workers, efficiency, reason)
+    return Rung(spec, _seconds(forecast, target), sent, share, memory, workers, efficiency, reason)
 
 
 def link_rate(manifest: Manifest, target: Target, seconds: float) -> float:

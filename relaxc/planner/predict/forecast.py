@@ -155,13 +155,14 @@ class TrainingLoop:
             self._simulator.set(work.ready[bucket.number])
 
     def _complete(self, buckets: Sequence[ScheduledBucket], flags: int) -> Thread:
-        """Wait for the exchange that is due for each bucket. With a delay, copy the result into the gradients."""
+        """Wait for each bucket's due exchange, and for the flags wherever the runtime's GradientReducer does."""
         delays = [bucket.program.transfers[0].delay for bucket in buckets]
         for bucket, delay in zip(buckets, delays, strict=True):
             if len(self._in_flight) <= delay:
                 continue
             work = self._in_flight[-1 - delay]
-            awaited = (bucket.number, flags) if delay or not delays[-1] else (bucket.number,)  # The flags arrive last.
+            has_unused = any(self._profile.parameters[p].ready is None for p in bucket.parameters)
+            awaited = (bucket.number, flags) if delay or has_unused or not delays[-1] else (bucket.number,)
             yield from (work.completed[number] for number in awaited if number in work.completed)
             if delay:
                 yield self._copy(bucket, "apply")

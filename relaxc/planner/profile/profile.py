@@ -104,9 +104,13 @@ def estimated_profile(
 
 
 def in_order_of_registration(elements: Mapping[str, int]) -> dict[str, WeightUse]:
-    """Assume that the weights are read one after the other, and that each element takes the same time."""
-    *before, total = accumulate(elements.values(), initial=0)
-    shares = (start / max(total, 1) for start in before)
+    """Assume that the weights are read one after the other, and that each element takes the same time.
+
+    The time of an embedding counts at the end of the forward pass, where an output layer of its size usually runs.
+    """
+    *before, _ = accumulate((0 if "emb" in name or "wte" in name else n for name, n in elements.items()), initial=0)
+    total = max(sum(elements.values()), 1)
+    shares = (start / total for start in before)
     return {name: WeightUse(1 - share, share) for name, share in zip(elements, shares, strict=True)}
 
 

@@ -13,13 +13,12 @@ import msgspec
 import pytest
 from efficiencies import DELAYED, invent, invent_for_shipped_ladder, measurement
 
-from relaxc.manifest import ModelTrace, WeightUse
 from relaxc.planner import ladder
 from relaxc.planner.ladder import Target, choose, efficiency_of, link_rate, manifest_of, predict_rung
 from relaxc.planner.network import network_from_rates
 from relaxc.planner.network_text import parse_network
 from relaxc.planner.predict.forecast import Forecast
-from relaxc.planner.profile.profile import estimated_profile, in_order_of_registration
+from relaxc.planner.profile.profile import estimated_profile
 from relaxc.planner.traffic import gpt2_parameters
 from relaxc.protocol.parameters import Parameter
 
@@ -59,8 +58,7 @@ def test_the_embedding_gets_a_delay_if_only_its_exchange_takes_time() -> None:
     assert choose(gpt2).best.spec == "late_embeddings"
     assert choose(target("1Gbps, 200us, per_machine=4", workers=8)).best.spec == "late_updates"
     nameless = estimated_profile([replace(p, name=str(p.number)) for p in GPT2], 0.5, "cuda")
-    reasons = {rung.spec: rung.ruled_out for rung in choose(replace(gpt2, profile=nameless)).rungs if rung.ruled_out}
-    assert reasons == {"late_embeddings": "its delay applies to no parameter of this model"}
+    assert choose(replace(gpt2, profile=nameless)).best.spec == "quickstart", "the same plan, and an earlier rung"
 
 
 def test_rungs_that_are_left_out_or_too_large_are_not_chosen(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -116,9 +114,7 @@ def test_a_large_model_is_predicted_with_few_pieces() -> None:
 def test_predictions_hold_against_measured_steps(row: dict) -> None:
     """The benchmark divides the model, the buckets and the link by 64. Its output layer reads the first embedding."""
     parameters = gpt2_parameters(12, 96, 50257 // 8, 1024 // 8)
-    uses = in_order_of_registration({p.name: p.elements for p in (*parameters[1:], parameters[0])})
-    trace = ModelTrace(uses | {parameters[0].name: WeightUse(1.0, 0.0)})
-    profile = estimated_profile(parameters, median(row["no exchange"]), trace=trace)
+    profile = estimated_profile(parameters, median(row["no exchange"]))
     network = network_from_rates(row["mbit"] * 1e6 / 64, parse_network(f"1Gbps, {row['delay']}").link.fixed)
     scaled = Target(profile, replace(network, per_machine=row["per_host"]), row["hosts"] * row["per_host"])
     for name in ("DDP", "quickstart", "late_gradients", "late_updates"):

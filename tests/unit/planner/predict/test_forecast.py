@@ -96,6 +96,13 @@ def test_a_step_waits_only_for_the_buckets_without_a_delay(ready: list[float]) -
     assert found.iteration == near(3.0 + (0.2 if ready[1] == 2.0 else 0.0))
 
 
+def test_an_unused_parameter_without_a_delay_waits_for_the_flags_behind_the_delayed_buckets() -> None:
+    spec = f"relax gradients for numel > {MILLION} {{ compress = bf16, delay = 1, compensate = none }}\n"
+    manifest = replace_buckets(manifest_of(spec + "relax gradients { compress = bf16 }"), MILLION)
+    found = predict(manifest, profile_of([4 * MILLION, MILLION], ready=[2.0, None]), network_with(EACH), 2)
+    assert found.iteration > 3.0 + 0.2 + 0.3
+
+
 def replace_buckets(manifest, size):
     return msgspec.structs.replace(manifest, first_bucket_bytes=size, bucket_bytes=size, coded_bucket_bytes=size)
 
