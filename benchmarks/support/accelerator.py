@@ -13,7 +13,7 @@ from torch import Tensor, nn
 FORWARD_SHARE = 1 / 3
 QUEUE_SECONDS = 0.002
 """The host may be this far behind without stalling the accelerator. So a sleep that ends late doesn't add time."""
-TRACED_ELEMENTS = 10**11
+DUMMY_ELEMENTS = 10**11
 CAN_EXPORT = hasattr(torch.library, "custom_op")
 Layers = Sequence[tuple[Sequence[Sequence[int]], float]]
 
@@ -36,7 +36,7 @@ class Layer(nn.Module):
     """Parameters that are read together. `share` is the part of each pass that they take.
 
     The gradients are fixed random numbers. For torch.export the layer is one operator. A trace estimates the time of an
-    operator from the bytes of its inputs, so the operator also gets a huge view whose size is proportional to `share`.
+    operator from the bytes of its inputs, so the operator also gets a dummy input whose size is proportional to `share`.
     """
 
     def __init__(self, shapes: Iterable[Sequence[int]], share: float, accelerator: Accelerator) -> None:
@@ -49,8 +49,8 @@ class Layer(nn.Module):
 
     def forward(self, loss: Tensor) -> Tensor:
         if CAN_EXPORT and torch.compiler.is_compiling():
-            work = loss.detach().expand(int(self.share * TRACED_ELEMENTS))
-            return _operator(loss, list(self.parameters()), self.number, work)
+            dummy = loss.detach().expand(int(self.share * DUMMY_ELEMENTS))
+            return _operator(loss, list(self.parameters()), self.number, dummy)
         return _Passes.apply(self, loss, *self._parameters.values())
 
 
@@ -72,7 +72,7 @@ _LAYERS: list[Layer] = []
 """An operator takes only tensors and numbers, so it finds its layer here."""
 
 
-def _forward(loss: Tensor, weights: list[Tensor], number: int, work: Tensor) -> Tensor:
+def _forward(loss: Tensor, weights: list[Tensor], number: int, dummy: Tensor) -> Tensor:
     layer = _LAYERS[number]
     layer.accelerator.compute(layer.share * FORWARD_SHARE)
     return loss.clone()
@@ -86,7 +86,7 @@ def _backward(ctx: Any, of_loss: Tensor) -> tuple[Tensor, list[Tensor], None, No
 
 if CAN_EXPORT:
     _operator = torch.library.custom_op("benchmarks::layer", _forward, mutates_args=())
-    _operator.register_fake(lambda loss, _weights, _number, _work: torch.empty_like(loss))
+    _operator.register_fake(lambda loss, _weights, _number, _dummy: torch.empty_like(loss))
     _operator.register_autograd(_backward, setup_context=lambda ctx, inputs, output: setattr(ctx, "number", inputs[2]))
 
 
@@ -103,7 +103,7 @@ class Accelerated(nn.Module):
         accelerator, total = Accelerator(seconds), sum(work for _, work in layers)
         self.chain = [Layer(shapes, work / total, accelerator) for shapes, work in layers]
         named = [(str(number), layer) for number, layer in enumerate(self.chain)]
-        if layers[0][1] == 0:  # A spec selects an embedding by its name.
+        if layers[0][1] == 0:  # A first layer without multiplications is an embedding. Specs select it by name.
             named[0] = ("embedding", self.chain[0])
         self.layers = nn.ModuleDict(reversed(named) if reverse else named)
 

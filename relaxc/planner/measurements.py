@@ -62,7 +62,7 @@ class Table:
         return [each for each in self.measurements if each.spec == name]
 
     def relative_to_ddp(self, measurement: Measurement) -> float:
-        """Divide an efficiency by DDP's efficiency with the same settings, if DDP was measured with them."""
+        """Return the efficiency divided by DDP's efficiency with the same settings, or unchanged if DDP has none."""
         ddp = (m for m in self.of(DDP) if m == replace(measurement, spec=DDP, efficiency=m.efficiency, bytes=m.bytes))
         return measurement.efficiency / next((m.efficiency for m in ddp), 1.0)
 

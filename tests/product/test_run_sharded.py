@@ -117,7 +117,7 @@ def test_without_the_option_the_log_has_its_gain_and_its_memory() -> None:
     assert re.search(r"needs 2\.[12]\d* MB instead of 1\.[01]\d* MB", log), log
 
 
-@pytest.mark.parametrize("spec", ["late_updates", "late_gradients"])
+@pytest.mark.parametrize("spec", ["late_updates", "late_gradients", "late_embeddings"])
 def test_evaluations_and_checkpoints_see_one_model_and_a_load_is_the_truth(spec: str) -> None:
     found = run(
         f"--spec {spec}",

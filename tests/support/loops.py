@@ -36,6 +36,11 @@ relax gradients { compress = absmax(8, block = 8, rounding = stochastic), feedba
 """Codec, both feedbacks, stochastic rounding, and two delays at once."""
 
 
+def partly_late(names: str) -> str:
+    """Return `late_embeddings` for a model without an embedding: the parameters with these names have the delay."""
+    return f'relax gradients for "{names}" {{ compress = 4bit, delay = 1 }}\nrelax gradients {{ compress = 4bit }}'
+
+
 @functools.cache
 def plan(spec: str) -> Plan:
     return relaxc.compile(spec)

@@ -155,7 +155,7 @@ class TrainingLoop:
             self._simulator.set(work.ready[bucket.number])
 
     def _complete(self, buckets: Sequence[ScheduledBucket], flags: int) -> Thread:
-        """Wait for each bucket's due exchange, and for the flags wherever the runtime's GradientReducer does."""
+        """Wait for the exchanges that are due, and for the flags of the used parameters, as GradientReducer does."""
         delays = [bucket.program.transfers[0].delay for bucket in buckets]
         for bucket, delay in zip(buckets, delays, strict=True):
             if len(self._in_flight) <= delay:

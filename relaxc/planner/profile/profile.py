@@ -90,7 +90,7 @@ def estimated_profile(
         parameters: The trained parameters in the order of registration. They may be the shards of one rank.
         seconds: The time of a step, without an exchange.
         device: The type of the model's device, such as "cuda".
-        trace: When each weight is used. Without it, each parameter is a layer whose time is proportional to its size.
+        trace: When each weight is used. Without it, `in_order_of_registration` estimates this.
         backward: The seconds of the backward pass that an exchange can overlap with. With gradient accumulation this is
             only the last pass.
     """
@@ -106,7 +106,7 @@ def estimated_profile(
 def in_order_of_registration(elements: Mapping[str, int]) -> dict[str, WeightUse]:
     """Assume that the weights are read one after the other, and that each element takes the same time.
 
-    The time of an embedding counts at the end of the forward pass, where an output layer of its size usually runs.
+    An embedding lookup takes no time. An output layer of the same size is assumed to end the forward pass.
     """
     *before, _ = accumulate((0 if "emb" in name or "wte" in name else n for name, n in elements.items()), initial=0)
     total = max(sum(elements.values()), 1)

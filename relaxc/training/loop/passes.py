@@ -128,7 +128,7 @@ class Passes:
         return pending if programs is None else pending + programs.updated_by_programs
 
     def hide(self, number: int, sources: Sequence[native.GradientSource]) -> None:
-        """Set `.grad` to None for the step of optimizer `number`. Every optimizer of torch skips such a parameter."""
+        """Set `.grad` to None, so that optimizer `number` skips `sources`. Add momentum buffers for a fused SGD."""
         self.unhide(number)
         self._hidden[number] = [(source, source.grad) for source in sources]
         for source in sources:

@@ -86,10 +86,10 @@ def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
 
 
 def add_momentum_buffers(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> None:
-    """Add missing momentum buffers, filled with zeros. A fused SGD fails if only some parameters have a buffer."""
-    stepping = [p for p in group["params"] if p.grad is not None]
-    missing = [p for p in stepping if optimizer.state.get(p, {}).get("momentum_buffer") is None]
-    for parameter in missing if len(missing) < len(stepping) else ():
+    """If only some parameters have a momentum buffer, give the others zeros. A fused SGD needs all or none."""
+    with_grad = [p for p in group["params"] if p.grad is not None]
+    missing = [p for p in with_grad if optimizer.state.get(p, {}).get("momentum_buffer") is None]
+    for parameter in missing if len(missing) < len(with_grad) else ():
         optimizer.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
 
 

@@ -372,7 +372,7 @@ void GradientReducer::finalize_backward() {
       else
         hide_gradients(buckets_[b]);
     }
-    // The flags follow the last bucket. If that bucket has a delay, a wait for the flags would undo the delay.
+    // The flags of the used parameters arrive after the last bucket, so wait for them only if it has no delay.
     if (has_buckets() && buckets_.back().delay == 0) wait_complete(*current_, current_->usage_bucket());
   });
   if (!complete)

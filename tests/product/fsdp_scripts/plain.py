@@ -32,11 +32,11 @@ HSDP = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
 class Net(nn.Module):
     def __init__(self, width=17):
         super().__init__()
-        self.first, self.hidden, self.head = nn.Linear(6, width), nn.Linear(width, width), nn.Linear(width, 3)
+        self.embed, self.hidden, self.head = nn.Linear(6, width), nn.Linear(width, width), nn.Linear(width, 3)
         self.norm = nn.LayerNorm(width)
 
     def forward(self, x, with_head=True):
-        y = self.norm(self.hidden(self.first(x).tanh()).tanh())
+        y = self.norm(self.hidden(self.embed(x).tanh()).tanh())
         return self.head(y) if with_head else y
 
     def predict(self, x):
@@ -48,7 +48,7 @@ def make(mesh=HSDP, before=None, width=17, shard=fully_shard, **options):
     model = Net(width)
     if before:
         before(model)
-    for module in (model.first, model.hidden, model.head, model):
+    for module in (model.embed, model.hidden, model.head, model):
         shard(module, mesh=mesh, **options)
     return model
 
@@ -195,7 +195,7 @@ def compiled():
 
 def tensor_parallel(names=("replicate", "shard", "tp")):
     mesh = init_device_mesh("cpu", (2, 1, 2) if len(names) == 3 else (2, 2), mesh_dim_names=names)
-    styles = {"first": ColwiseParallel(), "hidden": RowwiseParallel()}
+    styles = {"embed": ColwiseParallel(), "hidden": RowwiseParallel()}
     model = make(mesh[names[:-1]], lambda model: parallelize_module(model, mesh["tp"], styles), width=16)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, foreach=False)
     return train(model, lambda model, step: loss_of(model, batch(step, RANK // 2)).backward(), optimizer=optimizer)

@@ -22,6 +22,7 @@ SPECS = {
     "choco": "relax with choco { compress = qsgd(4) }",
     "late": "relax weights { every = 3, delay = 2 }",
     "compensated delay": "relax gradients { compress = 8bit, delay = 2 }",
+    "partly late": loops.partly_late("0.*"),
     "rising momentum": "relax updates { every = staggered(2), delay = 1 }",
     "followed": "relax with moniqua { compress = modulo(8bit, unit = auto) }",
     "momentum": "relax momentum { warmup = 3, compress = 1bit }",

@@ -67,6 +67,7 @@ def test_a_delay_counts_iterations_not_micro_batches(pool: Pool) -> None:
 
 
 DELAYS = ["late_gradients", "relax gradients { delay = 1, compensate = none }"]
+PARTLY_LATE = 'relax gradients for "0.*" { delay = 1 }\nrelax gradients'
 
 
 def in_parts(rank: int, spec: str, syncs: bool, steps: int = 4) -> list[torch.Tensor]:
@@ -93,7 +94,7 @@ def with_and_without_no_sync(rank: int, _workers: int, spec: str) -> None:
 OWN_LOW_RANK = "algorithm own { grad = mean(grad, compress = lowrank(8))  step }\nrelax with own"
 
 
-@pytest.mark.parametrize("spec", [loops.LATE, "relax gradients { delay = 1 }", OWN_LOW_RANK])
+@pytest.mark.parametrize("spec", [loops.LATE, "relax gradients { delay = 1 }", PARTLY_LATE, OWN_LOW_RANK])
 def test_each_part_counts_once_without_no_sync(pool: Pool, spec: str) -> None:
     pool.run(with_and_without_no_sync, 2, spec)
 

@@ -214,7 +214,7 @@ def applied_once(rank: int, workers: int, spec: str, seeds: range) -> None:
 
 ROUNDS = "relax with late_rounds { period = 2, late = 1, momentum = 0, rate = 1 }"
 """A rising momentum would give each round another length."""
-RECOMMENDED = ["quickstart", "late_gradients", "late_updates", ROUNDS]
+RECOMMENDED = ["quickstart", "late_gradients", "late_updates", ROUNDS, loops.partly_late("heads.0.*")]
 
 
 @pytest.mark.parametrize(("number", "spec"), list(enumerate(RECOMMENDED)))
