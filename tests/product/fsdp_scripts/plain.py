@@ -240,7 +240,8 @@ def checkpoint():
         return dict(zip(("model", "optimizer"), get_state_dict(model, optimizer), strict=True))
 
     def moments(state):
-        tensors = [s[key].to_local() for s in state["optimizer"]["state"].values() for key in ("exp_avg", "exp_avg_sq")]
+        by_name = sorted(state["optimizer"]["state"].items())  # A parameter with a delay gets its state later.
+        tensors = [s[key].to_local() for _, s in by_name for key in ("exp_avg", "exp_avg_sq")]
         return of_all_ranks(torch.cat([tensor.flatten() for tensor in tensors]).tolist())
 
     models = [make(), make()]

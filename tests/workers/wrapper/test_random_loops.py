@@ -6,7 +6,7 @@ A loop is a list of events, which is drawn from a seed. A failure prints the see
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
@@ -200,7 +200,7 @@ def test_allreduce_has_the_bits_of_ddp(pool: Pool) -> None:
     pool.run(same_bits, 2, range(short_or_full(10, 200)))
 
 
-def applied_once(rank: int, workers: int, spec: str, seeds: range) -> None:
+def applied_once(rank: int, workers: int, spec: str, seeds: Sequence[int]) -> None:
     for seed in seeds:
         loop = draw_loop(seed)
         wanted, found = Script(rank, loop, None, curved=False), Script(rank, loop, spec, curved=False)
@@ -214,10 +214,16 @@ def applied_once(rank: int, workers: int, spec: str, seeds: range) -> None:
 
 ROUNDS = "relax with late_rounds { period = 2, late = 1, momentum = 0, rate = 1 }"
 """A rising momentum would give each round another length."""
-RECOMMENDED = ["quickstart", "late_gradients", "late_updates", ROUNDS, loops.partly_late("heads.0.*")]
+RECOMMENDED = ["quickstart", "late_gradients", "late_updates", ROUNDS]
 
 
 @pytest.mark.parametrize(("number", "spec"), list(enumerate(RECOMMENDED)))
 def test_each_gradient_is_applied_as_with_ddp_and_all_ranks_see_one_model(pool: Pool, number: int, spec: str) -> None:
     count = short_or_full(6, 100)
     pool.run(applied_once, 2, spec, range(number * count, (number + 1) * count))
+
+
+def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool: Pool) -> None:
+    """language.md: with such a spec, an overflow skips a second step. So the loops with an overflow are left out."""
+    seeds = [seed for seed in range(short_or_full(8, 150)) if ("backward", "overflow") not in draw_loop(seed).events]
+    pool.run(applied_once, 2, loops.partly_late("heads.0.*"), seeds)
