@@ -112,14 +112,6 @@ def _sign(x: float) -> float:
     return x if math.isnan(x) else float((x > 0) - (x < 0))
 
 
-def _root(x: float) -> float:
-    return math.nan if x < 0 else math.sqrt(x)
-
-
-def _modulo(x: float, m: float) -> float:
-    return x % m if m else math.nan
-
-
 _round = _rounding(round)
 
 
@@ -145,7 +137,7 @@ FUNCTIONS: dict[str, Callable[..., float]] = {
     "or": lambda x, y: float(bool(x) or bool(y)),
     "not": lambda x: float(not x),
     "where": lambda condition, x, y: x if condition else y,
-    "sqrt": _root,
+    "sqrt": lambda x: math.nan if x < 0 else math.sqrt(x),
     "abs": abs,
     "sign": _sign,
     "min": _min,
@@ -158,6 +150,6 @@ FUNCTIONS: dict[str, Callable[..., float]] = {
     "log": _logarithm(math.log),
     "log2": _logarithm(math.log2),
     "logb": _exponent,
-    "mod": _modulo,
+    "mod": lambda x, m: x % m if m else math.nan,
     "wrap": lambda x, m: x - m * _round(_quotient(x, m)),
 }

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from types import FrameType
@@ -90,6 +90,7 @@ class ScalerHooks:
         first = _first_parameter_id(optimizer)
         if first not in self._first_parameter_ids or not self._scaler.is_enabled():
             return step(optimizer, *args, **kwargs)
+        _check_again_after_overflow(self._scaler, optimizer)
         with _without_fused_unscaling(optimizer) if self._sees_all_skips else nullcontext():
             result = step(optimizer, *args, **kwargs)
         if not self._optimizer_stepped:
@@ -103,7 +104,7 @@ class ScalerHooks:
         an overflow, since a loop may check the gradients itself instead of calling unscale_().
         """
         step_called, self._scaler_step_called = self._scaler_step_called, False
-        overflowed = _overflowed_without_step(self._scaler)
+        overflowed = _overflowed(self._scaler, [OptState.UNSCALED])  # scaler.step() was not called for them
         old_scale = None if step_called else self._scaler.get_scale()  # get_scale() waits for the GPU
         update(*args, **kwargs)
         all_left_out = not step_called and (bool(overflowed) or self._scaler.get_scale() < old_scale)
@@ -135,14 +136,20 @@ def _without_fused_unscaling(optimizer: Any) -> Iterator[None]:
         setattr(optimizer, FUSED_UNSCALING, True)
 
 
-def _overflowed_without_step(scaler: Any) -> set[int]:
-    """Return the ids of the optimizers for which unscale_() found an overflow, and scaler.step() was not called."""
+def _check_again_after_overflow(scaler: Any, optimizer: Optimizer) -> None:
+    """If only another optimizer has overflowed, check this optimizer's gradients again.
+
+    After unscale_(), clipping by one norm for both optimizers may have multiplied the finite gradients by NaN.
+    """
+    states = scaler._per_optimizer_states  # noqa: SLF001 - there is no public name
+    if len(states) > 1 and id(optimizer) in states and (ids := _overflowed(scaler)) and id(optimizer) not in ids:
+        scaler._check_inf_per_device(optimizer)  # noqa: SLF001
+
+
+def _overflowed(scaler: Any, stages: Container[OptState] = OptState) -> set[int]:
+    """Return the ids of the optimizers that are in one of `stages`, and for which unscale_() has found an overflow."""
     states = getattr(scaler, "_per_optimizer_states", {})  # a disabled scaler has none
-    return {
-        optimizer_id
-        for optimizer_id, state in states.items()
-        if state["stage"] is OptState.UNSCALED and any(state["found_inf_per_device"].values())
-    }
+    return {key for key, s in states.items() if s["stage"] in stages and any(s["found_inf_per_device"].values())}
 
 
 def _first_parameter_id(optimizer: Optimizer) -> int | None:

@@ -173,7 +173,7 @@ class OptimizerGradients:
         self, number: int, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection
     ) -> None:
         owners = [group.optimizer for group in scheduled.optimizer_groups]
-        self._has_scaler = training.scaler is not None and training.scaler.is_enabled()
+        self._scaler = training.scaler
         self._reducer, self._sources = connection.reducer, connection.sources
         self._rank, self._tensors = connection.groups.rank, scheduled.parameters.tensors
         buckets = [b for b in connection.buckets if any(owners[p] == number for p in b.sources)]
@@ -237,7 +237,8 @@ class OptimizerGradients:
         due = self._results(is_due=True) if zeroed and is_delivered else {}
         dropped = {p for p in zeroed if not is_delivered or not self._is_delivered_zero(p, due)}
         if dropped and len(dropped) == len(self._delivered):
-            if not self._has_scaler and not all(result.isfinite().all() for result in due.values()):
+            is_scaled = getattr(self._scaler, "_scale", None) is not None  # a script may never use its scaler
+            if not is_scaled and not all(result.isfinite().all() for result in due.values()):
                 self.end_iteration()  # the loop has rejected the delayed mean, so the gradients of this pass stay
                 return
             dropped, self._is_dropped = set(self.parameters), True  # also the gradients that only other workers had

@@ -49,7 +49,7 @@ class ReplicatedGradients:
             sources = [*self._replicated[number], *self._local[number]]
             gradient = next((source.grad for source in sources if source.grad is not None), None)
             if overflow and gradient is not None:
-                gradient.fill_(torch.inf)
+                gradient.fill_(torch.nan)  # With inf on some workers and NaN on others, clipping would differ.
 
     @torch.no_grad()
     def pre_step(self, number: int, has_batch: bool = True) -> None:

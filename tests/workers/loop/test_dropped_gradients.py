@@ -80,12 +80,15 @@ def test_the_critic_of_a_gan_gets_its_own_gradient(pool: Pool) -> None:
     assert pool.run(gan, 2) == [pytest.approx([0] + [1] * 11, abs=0.05)] * 2
 
 
-def guarded(rank: int, workers: int, spike: float, port: int | None = None) -> tuple[list[float], list[str]]:
+def guarded(
+    rank: int, workers: int, spike: float, port: int | None = None, has_scaler: bool = False
+) -> tuple[list[float], list[str]]:
     """Batch t has the gradient t, except for a spike. The loop skips a step whose gradient is too large."""
     membership = None if port is None else families.join(rank, workers, port)
     model = nn.Linear(1, 1, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    relaxed, applied = loops.plan(LATE).attach(model, optimizer, membership=membership), []
+    unused = torch.amp.GradScaler("cpu") if has_scaler else None
+    relaxed, applied = loops.plan(LATE).attach(model, optimizer, membership=membership, scaler=unused), []
     with warned() as lines:
         for t in range(1, 15):
             optimizer.zero_grad()
@@ -97,8 +100,9 @@ def guarded(rank: int, workers: int, spike: float, port: int | None = None) -> t
     return applied, lines
 
 
-def test_a_late_gradient_that_is_not_finite_costs_no_other_gradient(pool: Pool) -> None:
-    assert pool.run(guarded, 2, torch.nan) == [([0, 1, 2, *range(4, 14)], [])] * 2
+@pytest.mark.parametrize("has_scaler", [False, True])
+def test_a_late_gradient_that_is_not_finite_costs_no_other_gradient(pool: Pool, has_scaler: bool) -> None:
+    assert pool.run(guarded, 2, torch.nan, None, has_scaler) == [([0, 1, 2, *range(4, 14)], [])] * 2
 
 
 @pytest.mark.parametrize("has_membership", [False, True])

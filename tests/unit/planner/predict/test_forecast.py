@@ -87,7 +87,7 @@ def test_a_bucket_is_sent_when_it_is_ready() -> None:
     assert found.bound == "link"
 
 
-@pytest.mark.parametrize("ready", [[2.0, 0.5], [0.5, 2.0]])
+@pytest.mark.parametrize("ready", [[2.0, 0.5], [1.9, 2.0]])
 def test_a_step_waits_only_for_the_buckets_without_a_delay(ready: list[float]) -> None:
     """The first parameter needs 0.8 s on the link, and has a delay. The second parameter needs 0.2 s."""
     spec = f"relax gradients for numel > {MILLION} {{ compress = bf16, delay = 1, compensate = none }}\n"
