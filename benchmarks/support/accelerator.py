@@ -36,7 +36,7 @@ class Layer(nn.Module):
     """Parameters that are read together. `share` is the part of each pass that they take.
 
     The gradients are fixed random numbers. For torch.export the layer is one operator. A trace estimates the time of an
-    operator from the bytes of its inputs, so the operator also gets a dummy input whose size is proportional to `share`.
+    operator from the bytes of its inputs, so the operator gets a dummy input whose size is proportional to `share`.
     """
 
     def __init__(self, shapes: Iterable[Sequence[int]], share: float, accelerator: Accelerator) -> None:

@@ -156,14 +156,14 @@ def test_autocast(pool: Pool) -> None:
     pool.run(under_autocast, 2)
 
 
-def one_norm_for_two_optimizers(rank: int, _workers: int, spec: str, where: str) -> None:
+def one_norm_for_two_optimizers(rank: int, _workers: int, spec: str, where: str, value: float) -> None:
     """In step 3, rank 1 has an overflow. Clipping then multiplies the gradients of both optimizers by NaN."""
     model = loops.mlp()
     momentum, scaler = 0.0 if spec == "dgc" else 0.9, torch.amp.GradScaler("cpu", init_scale=64.0)
     optimizers = [torch.optim.SGD(part.parameters(), lr=0.1, momentum=momentum) for part in (model[:2], model[2:])]
     relaxed = loops.plan(spec).attach(model, optimizers, scaler=scaler)
     for t in range(8):
-        loss, factor = loops.loss(model, loops.batch(rank, t)), torch.inf if (t, rank) == (3, 1) else 1.0
+        loss, factor = loops.loss(model, loops.batch(rank, t)), value if (t, rank) == (3, 1) else 1.0
         with (loss if where == "loss" else model[4].weight).register_hook(lambda grad, factor=factor: grad * factor):
             scaler.scale(loss).backward()
         for optimizer in optimizers:
@@ -177,11 +177,11 @@ def one_norm_for_two_optimizers(rank: int, _workers: int, spec: str, where: str)
     assert scaler.get_scale() >= 16 and all(weight.isfinite().all() for weight in loops.weights(model))
 
 
-@pytest.mark.parametrize("where", ["loss", "last layer"])
+@pytest.mark.parametrize(("where", "value"), [("loss", torch.inf), ("head", torch.inf), ("head", torch.nan)])
 @pytest.mark.parametrize(
     "spec", ["allreduce", "quickstart", "late_gradients", loops.partly_late("0.*"), "late_updates", "dpsgd", "dgc"]
 )
 def test_clipping_does_not_carry_an_overflow_into_the_step_of_another_optimizer(
-    pool: Pool, spec: str, where: str
+    pool: Pool, spec: str, where: str, value: float
 ) -> None:
-    pool.run(one_norm_for_two_optimizers, 2, spec, where)
+    pool.run(one_norm_for_two_optimizers, 2, spec, where, value)
