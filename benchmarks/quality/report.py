@@ -91,8 +91,8 @@ def recommended() -> str:
     many = ", ".join(f"`{spec}` {value}" for spec, value in with_many.items() if value)
     return f"""{table(header, rows)}
 
-¹ The range of [our runs](benchmarks/quality/RESULTS.md) with 4 workers, small models, and up to twice DDP's best learning
-rate, against DDP at its best rate with the same batches. One worker alone has {efficiency_range(ALONE)}.{accumulation()}
+¹ The range of [our runs](benchmarks/quality/RESULTS.md) with 4 workers, small models and 1 or 2 times DDP's best
+learning rate, against DDP at its best rate. One worker alone has {efficiency_range(ALONE)}.{accumulation()}
 More workers lower the efficiency of most `late_*` specs{f". With 16 workers: {many}" if many else ""}.{progress()}
 
 ² The bytes per parameter that the plan adds on a GPU. DDP adds 4, and weights, gradients and AdamW take 16."""
