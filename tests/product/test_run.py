@@ -297,11 +297,12 @@ def test_a_worker_that_outlives_the_store_ends_without_a_trace(end: str) -> None
 
 
 COUNTS_SIGNALS = """
-import signal, time
+import os, signal, time
 signals = []
 for number in (signal.SIGTERM, signal.SIGUSR1):
     signal.signal(number, lambda number, _: signals.append(number))
-print("started", flush=True)
+signal.signal(signal.SIGUSR2, lambda *_: os.write(1, b"ready\\n"))
+os.write(1, b"started\\n")
 while signal.SIGUSR1 not in signals:
     time.sleep(0.01)
 time.sleep(1)  # lets a second SIGTERM arrive
@@ -312,6 +313,7 @@ print("terminated", signals.count(signal.SIGTERM))
 SHELL_COUNTS_SIGNALS = """
 trap 'count=$((count + 1))' TERM
 trap 'asked=yes' USR1
+trap 'echo ready' USR2
 echo started
 until [ "$asked" ]; do sleep 0.01; done
 sleep 1
@@ -333,6 +335,9 @@ echo terminated $count
 def test_a_signal_to_the_whole_job_reaches_the_command_once(command: tuple[str, ...]) -> None:
     process = start("-m", "relaxc", "run", "--spec", "allreduce", "--", *command)
     assert "started\n" in iter(process.stdout.readline, "")
+    # While `relaxc run` starts the command, it passes on each signal, so that none is lost. Wait until that has ended.
+    process.send_signal(signal.SIGUSR2)
+    assert "ready\n" in iter(process.stdout.readline, "")
     os.killpg(process.pid, signal.SIGTERM)
     process.send_signal(signal.SIGUSR1)
     assert "terminated 1" in output_of(process)

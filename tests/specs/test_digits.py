@@ -19,7 +19,9 @@ SPECS = sorted(path.stem for path in folder("specs").glob("*.relax") if path.ste
 WORKERS = 3
 ITERATIONS = 250
 BAR = 0.92
-BARS = {"easgd": 0.9, "gasloc": 0.9, "gossipgrad": 0.85, "late_signs": 0.9, "majority_vote": 0.9, "sparseloco": 0.9}
+BARS = {"gossipgrad": 0.85} | dict.fromkeys(
+    ("dgc", "easgd", "gasloc", "late_signs", "majority_vote", "sparseloco"), 0.9
+)
 """Plain data-parallel training reaches 0.942.
 
 A worker without an exchange stays below 0.47, since it sees some classes only, and the average of such workers below
