@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 import weakref
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from types import FrameType
@@ -146,7 +146,7 @@ def _check_again_after_overflow(scaler: Any, optimizer: Optimizer) -> None:
         scaler._check_inf_per_device(optimizer)  # noqa: SLF001
 
 
-def _overflowed(scaler: Any, stages: Container[OptState] = OptState) -> set[int]:
+def _overflowed(scaler: Any, stages: Sequence[OptState] = tuple(OptState)) -> set[int]:
     """Return the ids of the optimizers that are in one of `stages`, and for which unscale_() has found an overflow."""
     states = getattr(scaler, "_per_optimizer_states", {})  # a disabled scaler has none
     return {key for key, s in states.items() if s["stage"] in stages and any(s["found_inf_per_device"].values())}
