@@ -27,7 +27,7 @@ demo: $(VENV)/.demo
 	$(BIN)/relaxc demo
 
 check: lint
-	$(BIN)/python -m pytest -q tests/test_layering.py
+	$(BIN)/python -m pytest -q tests/test_layering.py tests/test_structure.py
 
 test: runtime
 	$(BIN)/python -m pytest $(PYTEST_ARGS)

@@ -1,4 +1,4 @@
-"""The training thread replays bound calls, so a step of GPT-2 runs few Python functions and classes of relaxc."""
+"""A step of `late_updates` makes the calls that ARCHITECTURE.md lists, in the order of its table."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import re
 import subprocess
 import sys
 from pathlib import Path
-from traceback import walk_stack
 from types import FrameType
 
 import pytest
@@ -21,13 +20,8 @@ SCALE = 256
 WARM_UP, PERIOD, ROUNDS = 24, 2, 6
 """The checks of the first 20 steps don't count."""
 
-Call = tuple[str, str, str]
-"""The file of a function, its qualified name, and the class of `self` or an empty string."""
-
-
-def is_in_wait(frame: FrameType) -> bool:
-    """A wait for a slower worker calls `on_wait` by the clock, so its calls depend on the load of the machine."""
-    return any(caller.f_code.co_name == "on_wait" for caller, _ in walk_stack(frame))
+Call = tuple[str, str]
+"""The file of a function, and its qualified name."""
 
 
 def calls_of_a_round() -> list[list[Call]]:
@@ -40,9 +34,8 @@ def calls_of_a_round() -> list[list[Call]]:
 
     def note(frame: FrameType, event: str, _argument: object) -> None:
         code = frame.f_code
-        if event == "call" and code.co_filename.startswith(relaxc.__path__[0]) and not is_in_wait(frame):
-            owner = type(frame.f_locals["self"]).__name__ if "self" in frame.f_locals else ""
-            steps[-1].append((code.co_filename, code.co_qualname, owner))
+        if event == "call" and code.co_filename.startswith(relaxc.__path__[0]):
+            steps[-1].append((code.co_filename, code.co_qualname))
 
     for _ in range(WARM_UP):
         step()
@@ -59,20 +52,9 @@ def calls_of_a_round() -> list[list[Call]]:
 def steps() -> list[list[Call]]:
     """The workers are new processes, since the models and imports of earlier tests would add calls."""
     paths = [str(ROOT), str(ROOT / "tests" / "support"), str(Path(__file__).parent)]
-    program = f"import sys; sys.path[:0] = {paths}; import test_python_calls; test_python_calls.main()"
+    program = f"import sys; sys.path[:0] = {paths}; import test_order_of_calls; test_order_of_calls.main()"
     done = subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, timeout=HANG, check=True)
     return json.loads(done.stdout)
-
-
-def test_a_step_of_late_updates_makes_at_most_500_python_calls(steps: list[list[Call]]) -> None:
-    assert 0 < sum(map(len, steps)) / PERIOD <= 500
-
-
-def test_a_step_of_late_updates_passes_at_most_25_classes(steps: list[list[Call]]) -> None:
-    """A reader who follows a step must get to know each class whose methods run."""
-    for calls in steps:
-        classes = sorted({owner for _, _, owner in calls if owner})
-        assert 0 < len(classes) <= 25, classes
 
 
 def test_a_step_makes_the_calls_of_the_architecture_page_in_their_order(steps: list[list[Call]]) -> None:
@@ -81,7 +63,7 @@ def test_a_step_makes_the_calls_of_the_architecture_page_in_their_order(steps: l
     for calls in steps:
         remaining = iter(calls)
         for method, path in rows:
-            assert any(name == method and file.endswith(path) for file, name, _ in remaining), (method, path)
+            assert any(name == method and file.endswith(path) for file, name in remaining), (method, path)
 
 
 def main() -> None:

@@ -1,0 +1,322 @@
+"""Limits on the size and the structure of the product, checked on its sources (see "Structure" in CONTRIBUTING.md).
+
+`python tests/test_structure.py` prints each folder's budget and code lines, and the exceptions that still apply.
+"""
+
+from __future__ import annotations
+
+import ast
+import math
+import re
+from collections import Counter
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+BUDGETS = {
+    "codegen": 815,
+    "relaxc": 903,
+    "relaxc/build": 1124,
+    "relaxc/cli": 1825,
+    "relaxc/compiler": 10974,
+    "relaxc/ddp": 1573,
+    "relaxc/integrations": 366,
+    "relaxc/planner": 1866,
+    "relaxc/protocol": 1081,
+    "relaxc/reference": 1548,
+    "relaxc/schedule": 1526,
+    "relaxc/tools": 2088,
+    "relaxc/trace": 224,
+    "relaxc/training": 720,
+    "relaxc/training/asynchronous": 675,
+    "relaxc/training/comm": 1033,
+    "relaxc/training/exchange": 1027,
+    "relaxc/training/execution": 1224,
+    "relaxc/training/loop": 3464,
+    "relaxc/training/membership": 1466,
+    "relaxc/training/model": 519,
+    "relaxc/training/setup": 1307,
+    "relaxc/training/state": 1399,
+    "runtime/binding": 689,
+    "runtime/engine": 2285,
+    "runtime/kernels": 786,
+    "runtime/relaxrt": 1598,
+    "runtime/transport": 563,
+}
+"""The most code lines that each folder may have. A budget includes the subfolders, except in SPLIT_FOLDERS."""
+
+ROOM = 0.05
+"""A new budget is this much above the folder's code lines."""
+
+SPLIT_FOLDERS = ("relaxc", "relaxc/training", "runtime")
+"""Each subfolder of these folders needs its own budget."""
+
+# The tables below list the exceptions to a rule. Delete entries and lower numbers, but don't add or raise any.
+# The core is the subfolders of relaxc/training/ other than membership/.
+
+MAY_NAME_THE_MEMBERSHIP = {
+    "asynchronous/matchmaking.py",
+    "comm/transport.py",
+    "loop/attachment.py",
+    "loop/elastic_iteration.py",
+    "loop/iteration.py",
+    "loop/loads.py",
+    "loop/metrics.py",
+    "loop/misuse.py",
+    "loop/replica_checks.py",
+    "loop/save_and_resume.py",
+    "setup/binding.py",
+    "setup/checks.py",
+    "setup/consistency.py",
+    "setup/hosts.py",
+    "setup/next_view.py",
+    "setup/scheduling.py",
+    "setup/steps.py",
+    "state/handover.py",
+    "state/handover_messages.py",
+}
+"""The membership is a layer above the core, so no other file of the core names it."""
+
+HOMES_OF_SHARDS = ("model/", "setup/", "state/sharding.py")
+MAY_NAME_SHARDS = {
+    "execution/plan_programs.py",
+    "loop/attachment.py",
+    "loop/elastic_iteration.py",
+    "loop/hooks.py",
+    "loop/iteration.py",
+    "loop/misuse.py",
+    "loop/replica_checks.py",
+    "loop/save_and_resume.py",
+    "state/carried_state.py",
+    "state/checkpoint.py",
+    "state/checkpoint_folder.py",
+    "state/distributed_checkpoint.py",
+    "state/handover_messages.py",
+    "state/training_state.py",
+}
+"""The rest of the core works on flat local tensors, and need not know that they are shards."""
+
+MAX_METHODS = 25
+MAY_HAVE_MORE_METHODS = {
+    "AsyncExchange": 27,
+    "Iteration": 51,
+    "Matchmaker": 27,
+    "OptimizerPrograms": 34,
+    "PlanPrograms": 27,
+    "TransferCache": 26,
+}
+
+MAX_ATTRIBUTES = 15
+MAY_HAVE_MORE_ATTRIBUTES = {
+    "Agreement": 20,
+    "AsyncExchange": 23,
+    "EqualReplicas": 16,
+    "Iteration": 31,
+    "Loads": 23,
+    "LockstepGroup": 29,
+    "Matchmaker": 19,
+    "Membership": 18,
+    "OptimizerGradients": 17,
+    "Tally": 16,
+    "Watcher": 17,
+}
+
+MAY_READ_ATTACHMENT = {
+    "attacher.py": 7,
+    "choice.py": 1,
+    "composable.py": 2,
+}
+"""How often a file of relaxc/ddp/ may read the private `_attachment` of another object."""
+
+ROOT = Path(__file__).resolve().parent.parent
+TRAINING = ROOT / "relaxc" / "training"
+DDP = ROOT / "relaxc" / "ddp"
+
+PYTHON_SUFFIXES = {".py", ".pyi"}
+OTHER_SUFFIXES = {".cpp", ".h", ".cu", ".cuh", ".j2", ".html", ".css", ".js"}
+STRING_OR_COMMENT = re.compile(
+    r"""
+    (?P<string> "(?:\\.|[^"\\\n])*" )  # matched first, since a string may contain the sign of a comment
+    | //[^\n]* | /\*.*?\*/             # C++ and JavaScript
+    | \{\#.*?\#\}                      # Jinja
+    | <!--.*?-->                       # HTML
+    """,
+    re.VERBOSE | re.DOTALL,
+)
+
+
+# --- code lines
+
+
+def python_code_lines(text: str) -> int:
+    """Count the lines that are not empty, a comment or part of a docstring."""
+    lines = text.split("\n")
+    for node in ast.walk(ast.parse(text)):
+        match node:
+            case ast.Expr(value=ast.Constant(value=str())):
+                for number in range(node.lineno, node.end_lineno + 1):
+                    lines[number - 1] = ""
+    return sum(1 for line in lines if line.strip() and not line.lstrip().startswith("#"))
+
+
+def other_code_lines(text: str) -> int:
+    """Count the lines of C++ or of a template that have more than comments."""
+    code = STRING_OR_COMMENT.sub(lambda found: found["string"] or "\n" * found[0].count("\n"), text)
+    return sum(1 for line in code.split("\n") if line.strip())
+
+
+def budgeted_folder(file: Path) -> str:
+    """Return the folder whose budget counts `file`, which is relative to the root."""
+    folder, *subfolders = file.parent.parts
+    while subfolders and folder in SPLIT_FOLDERS:
+        folder += "/" + subfolders.pop(0)
+    return folder
+
+
+def code_lines_by_folder() -> Counter[str]:
+    """Count the code lines of the product. An sdist has no git, so the files are found by their suffixes."""
+    counts = Counter[str]()
+    for top in ("relaxc", "runtime", "codegen"):
+        for path in (ROOT / top).rglob("*"):
+            if path.suffix in PYTHON_SUFFIXES | OTHER_SUFFIXES:
+                count = python_code_lines if path.suffix in PYTHON_SUFFIXES else other_code_lines
+                counts[budgeted_folder(path.relative_to(ROOT))] += count(path.read_text())
+    return counts
+
+
+def new_budget(lines: int) -> int:
+    return math.ceil(lines * (1 + ROOM))
+
+
+def test_each_folder_is_within_its_budget() -> None:
+    over = [
+        f"{folder} has {lines} code lines, and its budget is {BUDGETS.get(folder, 'missing')}. "
+        f"If the folder needs these lines, set its entry in BUDGETS to {new_budget(lines)}."
+        for folder, lines in code_lines_by_folder().items()
+        if lines > BUDGETS.get(folder, 0)
+    ]
+    assert not over, "\n".join([*over, "Don't make code less plain to meet a budget."])
+
+
+def test_comments_docstrings_and_empty_lines_are_not_counted() -> None:
+    python = '"""A docstring\nof two lines."""\n\n# a comment\nX = f(\n    "text",  # why\n)\n"""About X."""\n'
+    assert python_code_lines(python) == 3
+    cpp = '// a comment\n#include "a.h"\n\nf("/*");  // why\ng(); /* two\nlines */\n{# two\nlines #}\n'
+    assert other_code_lines(cpp) == 3
+
+
+@pytest.mark.parametrize(
+    ("file", "folder"),
+    [
+        ("relaxc/api.py", "relaxc"),
+        ("relaxc/compiler/ir/program.py", "relaxc/compiler"),
+        ("relaxc/new/file.py", "relaxc/new"),
+        ("relaxc/training/new/deeper/file.py", "relaxc/training/new"),
+    ],
+)
+def test_a_file_counts_for_one_folder(file: str, folder: str) -> None:
+    assert budgeted_folder(Path(file)) == folder
+
+
+# --- the structure of the training loop
+
+
+@cache
+def syntax_trees(folder: Path) -> dict[str, ast.Module]:
+    """Return the syntax tree of each Python file below `folder`, by its relative path."""
+    return {path.relative_to(folder).as_posix(): ast.parse(path.read_text()) for path in sorted(folder.rglob("*.py"))}
+
+
+def identifiers(tree: ast.Module) -> set[str]:
+    """Return all names in the code, including imported modules. Strings and comments have no names."""
+    nodes = [node for node in ast.walk(tree) if not isinstance(node, ast.Constant)]
+    return {value for node in nodes for _, value in ast.iter_fields(node) if isinstance(value, str)}
+
+
+def core_files_that_name(word: str) -> set[str]:
+    core = {file: tree for file, tree in syntax_trees(TRAINING).items() if "/" in file}
+    found = {file for file, tree in core.items() if any(word in name.lower() for name in identifiers(tree))}
+    return {file for file in found if not file.startswith("membership/")}
+
+
+def misplaced_files_that_name_shards() -> set[str]:
+    return {file for file in core_files_that_name("shard") if not file.startswith(HOMES_OF_SHARDS)}
+
+
+def classes_of_training() -> list[ast.ClassDef]:
+    trees = syntax_trees(TRAINING).values()
+    return [node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef)]
+
+
+def count_methods(definition: ast.ClassDef) -> int:
+    return sum(isinstance(node, ast.FunctionDef) for node in definition.body)
+
+
+def count_attributes(definition: ast.ClassDef) -> int:
+    """Count the attributes that the class assigns to `self`."""
+    names = set()
+    for node in ast.walk(definition):
+        match node:
+            case ast.Attribute(value=ast.Name(id="self"), ctx=ast.Store()):
+                names.add(node.attr)
+    return len(names)
+
+
+def classes_with_many_methods() -> dict[str, int]:
+    return {each.name: count for each in classes_of_training() if (count := count_methods(each)) > MAX_METHODS}
+
+
+def classes_with_many_attributes() -> dict[str, int]:
+    return {each.name: count for each in classes_of_training() if (count := count_attributes(each)) > MAX_ATTRIBUTES}
+
+
+def reads_of_attachment() -> dict[str, int]:
+    """Count, for each file of relaxc/ddp/, the uses of `_attachment` on an object other than `self`."""
+    reads = Counter[str]()
+    for file, tree in syntax_trees(DDP).items():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Attribute) and node.attr == "_attachment" and ast.unparse(node.value) != "self":
+                reads[file] += 1
+    return dict(reads)
+
+
+def above(counts: dict[str, int], allowed: dict[str, int]) -> dict[str, int]:
+    return {name: count for name, count in counts.items() if count > allowed.get(name, 0)}
+
+
+def test_the_core_does_not_name_the_membership() -> None:
+    assert not core_files_that_name("membership").difference(MAY_NAME_THE_MEMBERSHIP)
+
+
+def test_shards_stay_in_the_model_the_setup_and_the_conversion_of_the_state() -> None:
+    assert not misplaced_files_that_name_shards().difference(MAY_NAME_SHARDS)
+
+
+def test_no_class_of_training_has_too_many_methods() -> None:
+    assert not above(classes_with_many_methods(), MAY_HAVE_MORE_METHODS)
+
+
+def test_no_class_of_training_has_too_many_attributes() -> None:
+    assert not above(classes_with_many_attributes(), MAY_HAVE_MORE_ATTRIBUTES)
+
+
+def test_the_wrapper_does_not_reach_into_an_attached_plan() -> None:
+    assert not above(reads_of_attachment(), MAY_READ_ATTACHMENT)
+
+
+def print_tables() -> None:
+    counts = code_lines_by_folder()
+    print(f"{'folder':32}{'budget':>8}{'lines':>8}{f'+{ROOM:.0%}':>8}")
+    for folder in sorted(BUDGETS.keys() | counts.keys()):
+        print(f"{folder:32}{BUDGETS.get(folder, 'none'):>8}{counts[folder]:8}{new_budget(counts[folder]):8}")
+    print(f"{'all':32}{sum(BUDGETS.values()):8}{counts.total():8}\n")
+    print("name the membership:", sorted(core_files_that_name("membership")))
+    print("name shards:", sorted(misplaced_files_that_name_shards()))
+    print(f"over {MAX_METHODS} methods:", classes_with_many_methods())
+    print(f"over {MAX_ATTRIBUTES} attributes:", classes_with_many_attributes())
+    print("reads of `_attachment`:", reads_of_attachment())
+
+
+if __name__ == "__main__":
+    print_tables()
