@@ -47,9 +47,10 @@ def sort_arguments(
     """
     if ignored := ignored_names(module) & dict(module.named_parameters()).keys():
         raise ModelError(
-            "RX0457", f"DDP is told to ignore parameter {min(ignored)}, but a plan serves all parameters of its model",
+            "RX0457",
+            f"DDP is told to ignore parameter {min(ignored)}, but a plan serves all parameters of its model",
             "wrap only the modules whose parameters all workers share",
-        )  # fmt: skip
+        )
     attach_names = inspect.signature(relaxc.Plan.attach).parameters.keys() - {"self", "model"}
     attach_arguments = {name: value for name, value in kwargs.items() if name in attach_names}
     signature = inspect.signature(ddp_init)
@@ -63,7 +64,8 @@ def sort_arguments(
     attach_arguments["group"] = groups[0] if groups else None
     if given.pop("gradient_as_bucket_view", False):
         attach_arguments["gradient_as_bucket_view"] = True
-    broadcast_buffers, forward_sync = given.pop("broadcast_buffers", True), given.pop("forward_sync_buffers", None)
+    broadcast_buffers = given.pop("broadcast_buffers", True)
+    forward_sync = given.pop("forward_sync_buffers", None)
     arguments = WrapperArguments(
         device_ids=given.pop("device_ids", None),
         init_sync=given.pop("init_sync", True),

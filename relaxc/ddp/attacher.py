@@ -58,9 +58,10 @@ def refuse_workers_with_ddp(module: nn.Module, group: dist.ProcessGroup) -> None
     dist.all_gather(numbers, own, group)
     if ranks := [rank for rank, number in enumerate(numbers) if number != own]:
         raise ExchangeError(
-            "RX0601", f"rank {ranks[0]} uses torch's DistributedDataParallel, and rank {group.rank()} uses relaxc",
+            "RX0601",
+            f"rank {ranks[0]} uses torch's DistributedDataParallel, and rank {group.rank()} uses relaxc",
             "put `relaxc run` before the command on each machine",
-        )  # fmt: skip
+        )
 
 
 def broadcast_weights(module: nn.Module, group: dist.ProcessGroup, with_buffers: bool) -> int:
@@ -68,7 +69,8 @@ def broadcast_weights(module: nn.Module, group: dist.ProcessGroup, with_buffers:
 
     Equal tensors are not sent, to save minutes on a slow link.
     """
-    parameters, ignored = list(module.parameters()), ignored_names(module)
+    parameters = list(module.parameters())
+    ignored = ignored_names(module)
     named = [*module.named_parameters(), *(module.named_buffers() if with_buffers else ())]
     tensors = [tensor for name, tensor in named if name not in ignored]
 
@@ -89,7 +91,8 @@ def broadcast_buffers(module: nn.Module, group: dist.ProcessGroup) -> int:
 
     Other buffers are constants or caches, such as masks.
     """
-    ignored, buffers = ignored_names(module), []
+    ignored = ignored_names(module)
+    buffers = []
     for name, buffer in module.named_buffers():
         path, _, key = name.rpartition(".")
         if name not in ignored and key not in module.get_submodule(path)._non_persistent_buffers_set:  # noqa: SLF001
@@ -158,7 +161,10 @@ class Attacher:
     """
 
     def __init__(self, module: nn.Module, plan: Plan | None, arguments: Mapping[str, Any], advises: bool) -> None:
-        self._module, self._chooser, self._arguments, self._advises = module, Chooser(plan), dict(arguments), advises
+        self._module = module
+        self._chooser = Chooser(plan)
+        self._arguments = dict(arguments)
+        self._advises = advises
         self._trainable_at_wrap = {id(p) for p in module.parameters() if p.requires_grad}
         self._relaxed: AttachedPlan | None = None
         self._plain_average: PlainAverage | None = None
@@ -198,10 +204,11 @@ class Attacher:
         group = process_group(self._arguments.get("group"))
         if group is None and not dist.is_initialized():
             raise ExchangeError(
-                "RX0600", "torch.distributed is not initialized",
+                "RX0600",
+                "torch.distributed is not initialized",
                 "start the script with torchrun, and call init_process_group before you wrap the model, unless "
                 "Trainer, accelerate or Lightning does so",
-            )  # fmt: skip
+            )
         return group if group is not None else dist.distributed_c10d._get_default_group()  # noqa: SLF001
 
     @property
@@ -268,7 +275,10 @@ class Attacher:
             relaxed.detach()
         if self._plain_average is not None:
             self._plain_average.detach()
-        self._relaxed, self._plain_average, self._optimizers, self._scaler = None, None, (), None
+        self._relaxed = None
+        self._plain_average = None
+        self._optimizers = ()
+        self._scaler = None
 
     def set_sync(self, exchanges: bool, once: bool = True) -> None:
         """Set whether the next backward pass exchanges gradients. With `once`, a further pass needs a new call."""
@@ -283,7 +293,8 @@ class Attacher:
 
         With local steps a training pass must not wait, so a spec with a result broadcasts only before an evaluation.
         """
-        relaxed, evaluates = self.relaxed, False
+        relaxed = self.relaxed
+        evaluates = False
         iteration = None if relaxed is None else relaxed._attachment.iteration  # noqa: SLF001
         if iteration is not None:
             evaluates = not (self._module.training or iteration.is_training_pass or iteration.paused)
@@ -367,7 +378,8 @@ class Attacher:
         self._refuse_attach(optimizers)
         optimized = {id(p) for optimizer in optimizers for p in parameters_of(optimizer)}
         trained = [p for p in self.trainable() if p.requires_grad or id(p) in optimized]
-        previous, state = self.relaxed, None
+        previous = self.relaxed
+        state = None
         kept = [] if self._has_membership else [part for b in self._module.buffers() for part in plain_parts(b)]
         if previous is not None and not self._chooser.suits(previous._attachment, optimizers):  # noqa: SLF001
             self._chooser.take_rung(0)
@@ -395,7 +407,9 @@ class Attacher:
         _trained_ids_by_plan[self._relaxed] = list(map(id, trained))
         self.set_sync(False)  # until a forward pass through the wrapper
         self._module.__dict__[WRAPPER_KEY] = KeepAlive(self._relaxed)  # for a later wrapper to detach
-        self._optimizers, self._scaler, self._group_sizes = optimizers, scaler, group_sizes(*optimizers)
+        self._optimizers = optimizers
+        self._scaler = scaler
+        self._group_sizes = group_sizes(*optimizers)
         groups = self._relaxed._attachment.connection.groups  # noqa: SLF001
         groups.traffic.bytes_sent += averaged + self._uncounted_broadcasts * groups.copies_in_broadcast(0)
         self._uncounted_broadcasts = 0
@@ -408,19 +422,22 @@ class Attacher:
     def _refuse_attach(self, optimizers: Sequence[Optimizer]) -> None:
         if not optimizers:
             raise ModelError(
-                "RX0458", "the plan can't be attached, because no optimizer has the model's parameters",
+                "RX0458",
+                "the plan can't be attached, because no optimizer has the model's parameters",
                 "create the optimizer first",
-            )  # fmt: skip
+            )
         if self._chooser.chooses and self._has_membership:
             raise ModelError(
-                "RX0457", "a run with a membership can't choose its plan, and the wrapper has no spec",
+                "RX0457",
+                "a run with a membership can't choose its plan, and the wrapper has no spec",
                 'give one, such as spec="late_updates"; `relaxc tune` names the best spec for a network',
-            )  # fmt: skip
+            )
         if self.relaxed is not None and self._has_membership:
             raise ModelError(
-                "RX0458", "the optimizer or the scaler has changed, and with a membership a plan is attached only once",
+                "RX0458",
+                "the optimizer or the scaler has changed, and with a membership a plan is attached only once",
                 "create both before the first training pass, and keep them",
-            )  # fmt: skip
+            )
 
     def _detach_others(self) -> None:
         own = set(map(id, self._module.parameters()))

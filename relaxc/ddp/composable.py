@@ -81,7 +81,8 @@ def _expose_plan(module: nn.Module, attacher: Attacher) -> None:
 
 def reach_fully_shard(source: Any) -> None:
     """Change `source`, the module of torch that defines `fully_shard`, before other code reads its names."""
-    init_state, register = source.FSDPState.init, source.register_fsdp_forward_method
+    init_state = source.FSDPState.init
+    register = source.register_fsdp_forward_method
 
     @wraps(init_state)
     def init_and_note(state: Any, modules: tuple[nn.Module, ...], *args: Any, **kwargs: Any) -> None:
@@ -106,7 +107,8 @@ def reach_fully_shard(source: Any) -> None:
             setattr(module, method_name, wraps(method)(partial(_call_method, module, method)))
 
     source.register_fsdp_forward_method = register_and_watch
-    source.FSDPState.init, source.FSDPModule.__call__ = init_and_note, call
+    source.FSDPState.init = init_and_note
+    source.FSDPModule.__call__ = call
     source.fully_shard = flat_mesh.with_replicas(source.fully_shard)
 
 
@@ -216,10 +218,11 @@ class ShardedModel:
             self._awaits_backward = False
             if self._has_unsent_part:
                 raise ExchangeError(
-                    "RX0613", "optimizer.step() on gradients that were not exchanged: a backward pass has gone through "
+                    "RX0613",
+                    "optimizer.step() on gradients that were not exchanged: a backward pass has gone through "
                     "a part of the model, and none has gone through the last output of the whole model",
                     "call the whole model within torch.no_grad() if its output gets no gradient",
-                )  # fmt: skip
+                )
 
 
 # --- the replicate that is built on DistributedDataParallel
@@ -239,7 +242,8 @@ def reach_replicate(source: Any) -> None:
         _disable_dynamo(_expose_plan)(module, wrapper._attacher)  # noqa: SLF001
         return output
 
-    source.DDP.__call__, source._ReplicateState.record_init_args = call, record  # noqa: SLF001
+    source.DDP.__call__ = call
+    source._ReplicateState.record_init_args = record  # noqa: SLF001
     source._ReplicateState.forward_pre_hook = source._ReplicateState.forward_post_hook = lambda *_: None  # noqa: SLF001
 
 
@@ -259,9 +263,10 @@ def _wrap(module: nn.Module, state: Any, ignored_modules: set[nn.Module], argume
     ignores = any(p.requires_grad for ignored in ignored_modules for p in ignored.parameters())
     if ignores or uses_fsdp(module) or any(map(is_sharded, module.parameters())):
         raise ModelError(
-            "RX0457", "replicate() leaves out or shards some parameters, but a plan serves all parameters of its model",
+            "RX0457",
+            "replicate() leaves out or shards some parameters, but a plan serves all parameters of its model",
             "replicate only the modules whose parameters all workers share, or call fully_shard on the whole model",
-        )  # fmt: skip
+        )
     del _outermost[module]
     device = arguments.pop("device_id", None)
     arguments.update(device_ids=None if device is None else [device], broadcast_buffers=False)  # as replicate() does
@@ -280,4 +285,8 @@ def save_first_replica(source: Any) -> None:
     replicas, and a weight whose second moment is 0 would get a huge update after the resume.
     """
     deduplicate = source.dedup_save_plans
-    source.dedup_save_plans = lambda all_plans, *_, **__: deduplicate(all_plans, save_to_lowest_rank=True)
+
+    def save_to_lowest_rank(all_plans: Any, *_args: Any, **_kwargs: Any) -> Any:
+        return deduplicate(all_plans, save_to_lowest_rank=True)
+
+    source.dedup_save_plans = save_to_lowest_rank

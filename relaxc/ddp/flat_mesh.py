@@ -35,9 +35,12 @@ def with_replicas(fully_shard: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(fully_shard)
     def replaced(module: Any, *, mesh: Any = None, **arguments: Any) -> Any:
-        if (option := os.environ.get(SHARDS)) and (flat := _flat(mesh, arguments.get("dp_mesh_dims"))) is not None:
+        option = os.environ.get(SHARDS, "")
+        flat = _flat(mesh, arguments.get("dp_mesh_dims")) if option else None
+        if flat is not None:
             mesh = _cut(flat, option)
-            if type(ranks := arguments.get("reshard_after_forward")) is int and ranks >= mesh.size(-1):
+            ranks = arguments.get("reshard_after_forward")
+            if type(ranks) is int and ranks >= mesh.size(-1):
                 arguments["reshard_after_forward"] = True
         else:
             advise_unused_shards("a mesh that already has replicas")
@@ -68,14 +71,16 @@ def _cut(mesh: Any, option: str) -> Any:
     shards = _ranks_of_a_host(mesh.get_group()) if option == "host" else int(option)
     if shards is None:
         raise ModelError(
-            "RX0490", "--shards host needs equally many ranks on each host, numbered host by host",
+            "RX0490",
+            "--shards host needs equally many ranks on each host, numbered host by host",
             "give --shards a number that divides the ranks of each host",
-        )  # fmt: skip
+        )
     if ranks % shards:
         raise ModelError(
-            "RX0490", f"--shards {shards} doesn't divide the {ranks} ranks over which the script shards its model",
+            "RX0490",
+            f"--shards {shards} doesn't divide the {ranks} ranks over which the script shards its model",
             "give it a divisor, or `host`. The ranks of tensor parallelism don't count",
-        )  # fmt: skip
+        )
     # A mesh from `_unflatten` can be joined with a mesh of tensor parallelism.
     if mesh.mesh_dim_names and hasattr(mesh, "_unflatten"):
         return mesh._unflatten(0, (ranks // shards, shards), NAMES)  # noqa: SLF001
@@ -116,7 +121,8 @@ def _gain_and_memory(model: nn.Module, ranks: int, shards: int) -> str:
     from relaxc.schedule.plan_schedule import schedule_plan
     from relaxc.training.model.parameters import read_parameters
 
-    hosts, groups = ranks // shards, fsdp_groups(model)
+    hosts = ranks // shards
+    groups = fsdp_groups(model)
     parts = [(p, p.to_local().numel(), groups[id(p)]) for p in model.parameters() if id(p) in groups]  # type: ignore[attr-defined]
     sent = (ranks - 1) * sum(elements * _bytes_of_fsdp(p, group) for p, elements, group in parts)
     memory = sum(elements * p.element_size() * (4 if p.requires_grad else 1) for p, elements, _ in parts)

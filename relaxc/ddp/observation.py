@@ -43,7 +43,8 @@ class StepTimer:
         self._step_hooks: list[Any] = []
         if self._device.type == "cpu":
             return
-        on_gradient, record = weak_call(self._on_first_gradient), weak_call(self._record_event)
+        on_gradient = weak_call(self._on_first_gradient)
+        record = weak_call(self._record_event)
         for parameter in (p for p in checked.parameters.tensors if p.requires_grad):
             self._gradient_hooks[id(parameter)] = parameter.register_post_accumulate_grad_hook(on_gradient)  # type: ignore[no-untyped-call]
         if not connection.programs:
@@ -59,10 +60,12 @@ class StepTimer:
 
     def end_sample(self, steps: int) -> None:
         """End a sample and begin the next one. The plan has made `steps` steps."""
-        clock, waited = time.perf_counter(), sum(engine.counters()["exposed_seconds"] for engine in self._engines)
+        clock = time.perf_counter()
+        waited = sum(engine.counters()["exposed_seconds"] for engine in self._engines)
         if self._last is not None:
             self._samples.append((steps - self._last[0], clock - self._last[1], waited - self._last[2], self._events))
-        self._last, self._events = (steps, clock, waited), []
+        self._last = (steps, clock, waited)
+        self._events = []
 
     def samples(self) -> list[tuple[float, float]]:
         """Return the seconds of computing and of waiting in an average step of each recent sample."""
@@ -108,7 +111,8 @@ class HabitFinder:
     """Looks for a `ScriptHabit` in the first steps of a plan without a program. A program has its own checks."""
 
     def __init__(self, attachment: Attachment) -> None:
-        self._attachment, self._seen = attachment, set[ScriptHabit]()
+        self._attachment = attachment
+        self._seen: set[ScriptHabit] = set()
         self._fingerprint: tuple[list[int], torch.Tensor] | None = None
         self._calls = self._closures = self._steps = 0
         self._group = attachment.options.group
@@ -133,7 +137,8 @@ class HabitFinder:
 
     @property
     def habit(self) -> ScriptHabit | None:
-        attachment, training = self._attachment, self._attachment.checked.training
+        attachment = self._attachment
+        training = self._attachment.checked.training
         if attachment.connection.programs:
             return None
         if training.scaler is not None and any(p.dtype == torch.float16 for p in attachment.checked.parameters.tensors):
@@ -156,21 +161,24 @@ class HabitFinder:
         versions, sample = self._take_fingerprint()
         if (old := self._fingerprint) is not None and (versions != old[0] or not torch.equal(sample, old[1])):
             self._seen.add(ScriptHabit.CHANGES_WEIGHTS)
-        self._calls, self._closures = count_user_calls(self._group), 0
+        self._calls = count_user_calls(self._group)
+        self._closures = 0
         closure: Callable[[], Any] | None = args[1] if len(args) > 1 else kwargs.get("closure")
         if closure is None:
             return None
 
         def counted() -> Any:
             loss = closure()
-            self._calls, self._closures = count_user_calls(self._group), self._closures + 1  # not the closure's calls
+            self._calls = count_user_calls(self._group)  # not the closure's calls
+            self._closures += 1
             return loss
 
         return (args[0], counted, *args[2:]), {key: value for key, value in kwargs.items() if key != "closure"}
 
     @_disable_dynamo
     def _post_step(self, *_: Any) -> None:
-        self._fingerprint, self._steps = None, self._steps + 1
+        self._fingerprint = None
+        self._steps += 1
         if count_user_calls(self._group) > self._calls:
             self._seen.add(ScriptHabit.COMMUNICATES)
         if self._closures > 1:

@@ -45,8 +45,12 @@ def find_optimizers(parameters: Sequence[nn.Parameter]) -> list[Optimizer]:
     positions = {id(p): position for position, p in enumerate(parameters)}
     if len(_optimizers_of(positions)) > 1:
         gc.collect()  # An optimizer that was dropped must be gone on all workers, also if it is part of a cycle.
-    found = _without_wrappers(_optimizers_of(positions))
-    found.sort(key=lambda o: (_numbers[o], min(positions[p] for p in _parameter_ids(o) if p in positions)))
+
+    def order(optimizer: Optimizer) -> tuple[int, int]:
+        first_position = min(positions[p] for p in _parameter_ids(optimizer) if p in positions)
+        return _numbers[optimizer], first_position
+
+    found = sorted(_without_wrappers(_optimizers_of(positions)), key=order)
     updated = [_parameter_ids(optimizer) & positions.keys() for optimizer in found]
     return [o for n, o in enumerate(found) if all(updated[n].isdisjoint(newer) for newer in updated[n + 1 :])]
 

@@ -76,14 +76,22 @@ class DistributedDataParallel(TorchDDP):
     find_unused_parameters = False
     logger = None
     mixed_precision = None
-    dim, bucket_bytes_cap, broadcast_bucket_size = 0, 25 << 20, 250 << 20
+    dim = 0
+    bucket_bytes_cap = 25 << 20
+    broadcast_bucket_size = 250 << 20
     is_multi_device_module = use_side_stream_for_tensor_copies = False
-    _require_backward_grad_sync, _in_forward = True, False
+    _require_backward_grad_sync = True
+    _in_forward = False
 
     def __init__(
-        self, module: nn.Module, *args: Any, spec: str | Path | relaxc.Plan | None = None,
-        settings: Mapping[str, Any] | None = None, advise: bool = True, **kwargs: Any,
-    ) -> None:  # fmt: skip
+        self,
+        module: nn.Module,
+        *args: Any,
+        spec: str | Path | relaxc.Plan | None = None,
+        settings: Mapping[str, Any] | None = None,
+        advise: bool = True,
+        **kwargs: Any,
+    ) -> None:
         nn.Module.__init__(self)  # DDP's own constructor would make a second reducer.
         Joinable.__init__(self)
         arguments = sort_arguments(_TORCH_INIT, module, args, json.loads(os.environ.get(ATTACH, "{}")) | kwargs)
@@ -93,8 +101,10 @@ class DistributedDataParallel(TorchDDP):
         self.device_type = self.device.type
         self.device_ids = self.output_device = None
         if arguments.device_ids and self.device_type != "cpu":
-            self.device_ids, self.output_device = [self.device.index], self.device.index
-        self.broadcast_buffers, self.bucket_bytes_cap = arguments.broadcast_buffers, arguments.bucket_bytes
+            self.device_ids = [self.device.index]
+            self.output_device = self.device.index
+        self.broadcast_buffers = arguments.broadcast_buffers
+        self.bucket_bytes_cap = arguments.bucket_bytes
         self.require_forward_param_sync = False
         self.parameters_to_ignore = ignored_names(module)
         self.gradient_as_bucket_view = arguments.attach_arguments.get("gradient_as_bucket_view", False)
@@ -321,7 +331,8 @@ class DistributedDataParallel(TorchDDP):
 
 class _EndOfJoin(JoinHook):
     def __init__(self, enter: Callable[[], None], leave: Callable[[], None]) -> None:
-        self._enter, self._leave = enter, leave
+        self._enter = enter
+        self._leave = leave
 
     def post_hook(self, is_last_joiner: bool) -> None:
         self._enter()  # A worker without any batch has not entered yet.
@@ -331,9 +342,10 @@ class _EndOfJoin(JoinHook):
 def _refuse_join_options(divide_by_initial_world_size: bool, throw_on_early_termination: bool) -> None:
     if not divide_by_initial_world_size or throw_on_early_termination:
         raise ModelError(
-            "RX0457", "within join(), a worker without batches counts in each mean and goes on until all have ended",
+            "RX0457",
+            "within join(), a worker without batches counts in each mean and goes on until all have ended",
             "leave divide_by_initial_world_size and throw_on_early_termination at their defaults",
-        )  # fmt: skip
+        )
 
 
 def advise_unused_shards(subject: str) -> None:

@@ -32,11 +32,8 @@ def evaluate(expression: Any, names: Mapping[str, float]) -> float:
         return float(expression)
     if not isinstance(expression, list | tuple) or not expression or expression[0] not in FUNCTIONS:
         raise ValueError(f"not a scalar expression: {expression!r}")
-    values = []
-    for part in expression[1:]:  # Each step evaluates expressions, so the leaves need no call of their own.
-        value = names[part] if isinstance(part, str) else part
-        values.append(value if type(value) is float else evaluate(value, names))
-    return FUNCTIONS[expression[0]](*values)
+    function, *arguments = expression
+    return FUNCTIONS[function](*[evaluate(argument, names) for argument in arguments])
 
 
 def folded(expression: Any, known: Mapping[str, float]) -> Any:
@@ -112,6 +109,14 @@ def _sign(x: float) -> float:
     return x if math.isnan(x) else float((x > 0) - (x < 0))
 
 
+def _root(x: float) -> float:
+    return math.nan if x < 0 else math.sqrt(x)
+
+
+def _modulo(x: float, m: float) -> float:
+    return x % m if m else math.nan
+
+
 _round = _rounding(round)
 
 
@@ -137,7 +142,7 @@ FUNCTIONS: dict[str, Callable[..., float]] = {
     "or": lambda x, y: float(bool(x) or bool(y)),
     "not": lambda x: float(not x),
     "where": lambda condition, x, y: x if condition else y,
-    "sqrt": lambda x: math.nan if x < 0 else math.sqrt(x),
+    "sqrt": _root,
     "abs": abs,
     "sign": _sign,
     "min": _min,
@@ -150,6 +155,6 @@ FUNCTIONS: dict[str, Callable[..., float]] = {
     "log": _logarithm(math.log),
     "log2": _logarithm(math.log2),
     "logb": _exponent,
-    "mod": lambda x, m: x % m if m else math.nan,
+    "mod": _modulo,
     "wrap": lambda x, m: x - m * _round(_quotient(x, m)),
 }

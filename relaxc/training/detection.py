@@ -66,10 +66,15 @@ class Poller:
     def __init__(self, name: str, poll: Callable[[], float], ends_with: type[Exception] | None = None) -> None:
         self.error: Exception | None = None
         """The exception that has ended the thread."""
-        self._poll, self._stopped, self._woken = WeakMethod(poll), False, threading.Event()
-        self._ends_with, self._logged = ends_with or (), set[type[Exception]]()
+        self._poll = WeakMethod(poll)
+        self._stopped = False
+        self._woken = threading.Event()
+        self._ends_with = ends_with or ()
+        self._logged: set[type[Exception]] = set()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
-        self.start, self.wake, self.is_alive = self._thread.start, self._woken.set, self._thread.is_alive
+        self.start = self._thread.start
+        self.wake = self._woken.set
+        self.is_alive = self._thread.is_alive
 
     def stop(self, seconds: float = 1.0) -> None:
         """End the thread. The wait for its end is limited to `seconds`, since a store may not answer."""
@@ -202,7 +207,8 @@ def ask(processes: Collection[Process], timeout: float = ANSWER_TIMEOUT) -> dict
                 selector.register(connection, selectors.EVENT_READ, (process, connection))
             elif status == errno.ECONNREFUSED:
                 replies[process] = NoAnswer.REFUSED
-        end, left = time.monotonic() + timeout, timeout
+        end = time.monotonic() + timeout
+        left = timeout
         while selector.get_map() and left > 0:
             left = end - time.monotonic()  # select once more after the end: this thread may have lacked the GIL
             for key, _ in selector.select(left):
@@ -263,7 +269,8 @@ class Tracker(defaultdict[Process, History]):
         started = time.monotonic()
         due = [p for p in processes if self[p].no_answer is not None or started - self[p].asked >= max_age]
         for process, reply in ask(due).items():
-            now, old = time.monotonic(), self[process]
+            now = time.monotonic()
+            old = self[process]
             if isinstance(reply, Answer):
                 self[process] = History(reply, None, now)
             elif old.no_answer is None or started - old.asked > MAX_GAP:
@@ -321,7 +328,10 @@ class FailureDetector:
 
     def __init__(self, processes: Sequence[Process], rank: int, silent: float, tracker: Tracker) -> None:
         """Start the thread. `processes` has all workers by rank."""
-        self.processes, self.rank, self.silent, self.tracker = processes, rank, silent, tracker
+        self.processes = processes
+        self.rank = rank
+        self.silent = silent
+        self.tracker = tracker
         self.lost: dict[int, str] = {}
         """By rank, the reasons of the verdicts in the run's log. The thread that reads the log replaces the dict."""
         self.call = ""
@@ -330,7 +340,8 @@ class FailureDetector:
         """Functions that return a current wait of this worker. The detector's thread calls them."""
         self._suspects: set[int] = set()
         self._found: dict[int, str] = {}
-        self._has_asked_all, self._wait_log = False, WaitLog(f"rank {rank}")
+        self._has_asked_all = False
+        self._wait_log = WaitLog(f"rank {rank}")
         self._poller = Poller("relaxc detector", self._poll)
         if len(processes) > 1:
             self._poller.start()

@@ -32,7 +32,8 @@ def use_interface(host: str = "") -> None:
     """Set GLOO_SOCKET_IFNAME to the interface that leads to `host`, unless the user has named an interface."""
     if os.environ.get(GLOO_INTERFACE):
         return
-    names, own = [name for _, name in socket.if_nameindex() if interface_addresses(name)], route_to(host)[0]
+    names = [name for _, name in socket.if_nameindex() if interface_addresses(name)]
+    own = route_to(host)[0]
     routed = [name for name in names if name != "lo" and own in interface_addresses(name)]
     short_name = host.partition(".")[0]
     if not routed and short_name != "localhost" and short_name == socket.gethostname().partition(".")[0]:

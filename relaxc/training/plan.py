@@ -54,13 +54,24 @@ class Plan:
     folder: Path | None = None
 
     def attach(
-        self, model: nn.Module, optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer], *,
-        group: dist.ProcessGroup | DeviceMesh | None = None, scaler: Any = None,
-        timeout: timedelta | float | None = None, check_every: int = 100, membership: Membership | None = None,
-        state: Sequence[Any] = (), gradient_as_bucket_view: bool = False, transport: str = "auto",
-        offload: bool = False, sample: Any = None, overlap_forward: bool = False, worker_per: str = "auto",
+        self,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
+        *,
+        group: dist.ProcessGroup | DeviceMesh | None = None,
+        scaler: Any = None,
+        timeout: timedelta | float | None = None,
+        check_every: int = 100,
+        membership: Membership | None = None,
+        state: Sequence[Any] = (),
+        gradient_as_bucket_view: bool = False,
+        transport: str = "auto",
+        offload: bool = False,
+        sample: Any = None,
+        overlap_forward: bool = False,
+        worker_per: str = "auto",
         bandwidth: str | float | None = None,
-    ) -> AttachedPlan:  # fmt: skip
+    ) -> AttachedPlan:
         """Exchange gradients and weights of `model` as the plan says, from the next iteration on.
 
         All workers of `group` (default: all processes) must call it. Parameters and buffers are copied from rank 0.
@@ -131,7 +142,8 @@ class Plan:
             raise ExchangeError(
                 "RX0607", "attach got a group and a membership, which makes its own groups", "leave out one of the two"
             )
-        build_error, progress = None, Progress()
+        build_error = None
+        progress = Progress()
         try:
             load_runtime(self.runtime)  # before any collective call: a build takes long
         except BuildError as error:

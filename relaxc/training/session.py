@@ -128,10 +128,12 @@ class AttachedPlan:
         """
         if self._attachment.options.membership is not None:
             raise ExchangeError(
-                "RX0617", "join() in a run whose workers come and go",
+                "RX0617",
+                "join() in a run whose workers come and go",
                 "let all loops end by the same condition, such as `while relaxed.iterations < 10_000:`",
-            )  # fmt: skip
-        attachment, iteration = self._attachment, self._attachment.iteration
+            )
+        attachment = self._attachment
+        iteration = self._attachment.iteration
         training = attachment.checked.training
         attachment.has_uneven_loops = True
         iteration.begin()  # a worker without a batch runs no forward
@@ -243,7 +245,8 @@ class AttachedPlan:
             4
         """
         self._attachment.iteration.finish_skipped_step()
-        progress, paced = self._attachment.progress, self._attachment.iteration.paced
+        progress = self._attachment.progress
+        paced = self._attachment.iteration.paced
         if paced is not None:
             paced.note_period(period, is_after_step=progress.iterations != paced.t or self._failures.view_ended)
         if self.iterations // period == progress.asked.get(period, 0) // period:
@@ -355,7 +358,8 @@ class AttachedPlan:
             >>> train_step()
             >>> torch.save(relaxed.state_dict(), f"relaxed{dist.get_rank()}.pt")
         """
-        attachment, iteration = self._attachment, self._attachment.iteration
+        attachment = self._attachment
+        iteration = self._attachment.iteration
         if not self._failures.view_ended:
             with attachment.collective():
                 iteration.finish_skipped_step()

@@ -99,15 +99,24 @@ class AsyncExchange:
     """
 
     def __init__(
-        self, program: ProgramPlan, block: int, buckets: Sequence[BoundBucket], peer_schedules: Sequence[PeerSchedule],
-        engine: native.Engine, cache: TransferCache, matchmaker: Matchmaker, monitor: FailureMonitor,
-    ) -> None:  # fmt: skip
-        self.block, self.buckets = block, tuple(buckets)
+        self,
+        program: ProgramPlan,
+        block: int,
+        buckets: Sequence[BoundBucket],
+        peer_schedules: Sequence[PeerSchedule],
+        engine: native.Engine,
+        cache: TransferCache,
+        matchmaker: Matchmaker,
+        monitor: FailureMonitor,
+    ) -> None:
+        self.block = block
+        self.buckets = tuple(buckets)
         self.body = buckets[0].bucket.body
         self.parameter = min(p.number for bucket in buckets for p in bucket.members)
         self.name = f"{self.body}.{self.parameter}.{block}"
         self.transfers = [n for n, t in enumerate(program.transfers) if t.asynchronous and t.block == block]
-        self.engine, self.matchmaker = engine, matchmaker
+        self.engine = engine
+        self.matchmaker = matchmaker
         self.next_round = 0
         self.in_flight: AsyncWork | None = None
         """The round that was started last, until it is applied or dropped."""
@@ -117,8 +126,10 @@ class AsyncExchange:
         self.on_event: OnEvent = lambda event, exchange, work, t: None
         self.has_sync_exchanges = False
         """Whether the plan also has synchronous exchanges, which keep all workers in the same iteration."""
-        self._program, self._peer_schedules = program, peer_schedules
-        self._cache, self._monitor = cache, monitor
+        self._program = program
+        self._peer_schedules = peer_schedules
+        self._cache = cache
+        self._monitor = monitor
         self._rank = peer_schedules[0].rank
         self._delayed_operands = {name for kernel in program.fused_kernels for name in kernel.delayed_operands}
         self._last_stages: dict[tuple[bool, ...], Stage | None] = {}
@@ -132,7 +143,8 @@ class AsyncExchange:
     def poll_arrival(self, t: int, max_staleness: int) -> bool:
         """Return whether iteration `t` applies the round in flight. Wait for it at `max_staleness` (0: never)."""
         self.matchmaker.check()
-        self.applying, work = None, self.in_flight
+        self.applying = None
+        work = self.in_flight
         if work is None:
             return False
         is_pending = work.status in (Status.WAITING_FOR_PEERS, Status.IN_FLIGHT)
@@ -219,7 +231,8 @@ class AsyncExchange:
         assert not work.not_encoded, "a match is requested before all messages are encoded"
         if (device := self.buckets[0].device).type == "cuda":
             work.on_stream = torch.cuda.stream(torch.cuda.current_stream(device))
-        work.requested_at, work.status = time.monotonic(), Status.WAITING_FOR_PEERS
+        work.requested_at = time.monotonic()
+        work.status = Status.WAITING_FOR_PEERS
         self.matchmaker.request(self._match_request(work))
 
     def _match_request(self, work: AsyncWork) -> MatchRequest:
@@ -280,7 +293,8 @@ class AsyncExchange:
             work.status = Status.DROPPED
         elif not work.is_aborted:
             if failure is not None and not work.error:
-                work.error, work.deadline = failure[2], min(work.deadline, time.monotonic() + SILENT)
+                work.error = failure[2]
+                work.deadline = min(work.deadline, time.monotonic() + SILENT)
             self._abort_if_hopeless(work, -1 if failure is None else failure[1])
         return work.status is Status.IN_FLIGHT
 
@@ -290,7 +304,8 @@ class AsyncExchange:
         In a ring of 4, rank 0 may start a round with ranks 1 and 3, and abort it before its message to rank 1 because
         rank 3 is lost. If rank 1 has started the round after that loss, it has no lost peer, and waits for rank 0.
         """
-        detector, peers = self.matchmaker.detector, [rank for rank, _ in work.peers]
+        detector = self.matchmaker.detector
+        peers = [rank for rank, _ in work.peers]
         has_lost_peer = not detector.lost.keys().isdisjoint(peers)
         if not (has_lost_peer or (detector.lost and self.matchmaker.any_aborted(self.name, work.peers))):
             if time.monotonic() < work.deadline:
@@ -314,14 +329,16 @@ class AsyncExchange:
             ranks = matchmaker.missing(self._match_request(work))
         else:
             return None
-        schedules, lost = [self._peer_schedules[transfer] for transfer in self.transfers], matchmaker.detector.lost
+        schedules = [self._peer_schedules[transfer] for transfer in self.transfers]
+        lost = matchmaker.detector.lost
         ranks = [rank for rank in ranks if any(s.has_to_ask(rank, work.number, lost) for s in schedules)]
         return Wait("an asynchronous exchange", ranks, work.requested_at)
 
     # --- the end of a round
 
     def _apply(self, work: AsyncWork) -> None:
-        self.applying, self.in_flight = work, None
+        self.applying = work
+        self.in_flight = None
         for transfer, job in zip(self.transfers, work.jobs, strict=True):
             self.engine.is_done(job)  # makes this thread's CUDA stream wait for the messages
             for bucket in self.buckets:
@@ -345,7 +362,9 @@ class AsyncExchange:
 
     def cancel(self, reuse_number: bool) -> None:
         """Discard the round in flight. With `reuse_number`, the next round gets the number of this round."""
-        work, self.in_flight, self.applying = self.in_flight, None, None
+        work = self.in_flight
+        self.in_flight = None
+        self.applying = None
         if work is None:
             return
         for job in work.jobs:
@@ -394,8 +413,10 @@ class AsyncExchange:
 
         Raises ExchangeError RX0623 after the timeout.
         """
-        barrier, started = self.matchmaker.barrier, time.monotonic()
-        request, place = self._match_request(work), (work.number, barrier.reached)
+        barrier = self.matchmaker.barrier
+        started = time.monotonic()
+        request = self._match_request(work)
+        place = (work.number, barrier.reached)
         if work.status is Status.WAITING_FOR_PEERS and (
             self._blocked_by_barrier == place
             or self.matchmaker.store_is_unavailable

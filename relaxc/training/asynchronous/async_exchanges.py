@@ -48,9 +48,13 @@ class EventLog:
 
     def _write(self, event: str, exchange: AsyncExchange, t: int, **details: object) -> None:
         line = {
-            "t": t, "body": exchange.body, "parameter": exchange.parameter, "block": exchange.block, "event": event,
+            "t": t,
+            "body": exchange.body,
+            "parameter": exchange.parameter,
+            "block": exchange.block,
+            "event": event,
             **details,
-        }  # fmt: skip
+        }
         self._file.write(json.dumps(line) + "\n")
 
     def close(self) -> None:
@@ -63,11 +67,13 @@ class AsyncExchanges:
     def __init__(
         self, exchanges: Sequence[AsyncExchange], matchmaker: Matchmaker, groups: ProcessGroups, monitor: FailureMonitor
     ) -> None:
-        self.exchanges, self.matchmaker = tuple(exchanges), matchmaker
+        self.exchanges = tuple(exchanges)
+        self.matchmaker = matchmaker
         self.groups = groups
         """The process groups of the members of the last barrier, for collective calls after it."""
         self.event_log: EventLog | None = None
-        self._all_groups, self._monitor = groups, monitor
+        self._all_groups = groups
+        self._monitor = monitor
         self._members = tuple(range(groups.workers))
         """The ranks that `groups` connects."""
         for exchange in self.exchanges:
@@ -134,7 +140,8 @@ class AsyncExchanges:
         if ranks == self._members:
             return
         everyone = self._all_groups
-        self._members, rank = ranks, ranks.index(everyone.rank)
+        self._members = ranks
+        rank = ranks.index(everyone.rank)
         name = f"control/{self.matchmaker.barrier.reached}"
         with everyone.detector.waiting():
             control = join_group(everyone.store, name, rank, len(ranks), everyone.timeout)

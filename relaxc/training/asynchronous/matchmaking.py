@@ -37,7 +37,8 @@ from relaxc.training.membership.store import StaleViewError, ViewStore
 POLL_INTERVAL = 0.005
 """Seconds between two checks of a barrier."""
 
-MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.001, 0.03
+MIN_POLL_INTERVAL = 0.001
+MAX_POLL_INTERVAL = 0.03
 """Seconds between two polls while a request waits. Each poll takes the GIL from the training thread and time from the
 store's host: with four workers that polled every 10 ms it was 5 % of a core."""
 IDLE_POLL_INTERVAL = 1.0
@@ -55,7 +56,9 @@ class Barrier:
     def __init__(self, store: Any, detector: FailureDetector, timeout: float) -> None:
         self.reached = 0
         """How often this worker has reached the barrier."""
-        self._store, self._detector, self._timeout = store, detector, timeout
+        self._store = store
+        self._detector = detector
+        self._timeout = timeout
 
     def any_waiting(self, ranks: Iterable[int]) -> bool:
         """Whether one of `ranks` waits at the next barrier, so that it starts no exchange."""
@@ -68,7 +71,8 @@ class Barrier:
         others went on without this worker, RX0629 if a worker neither trains nor comes.
         """
         self.reached += 1
-        detector, key = self._detector, f"members/{self.reached}"
+        detector = self._detector
+        key = f"members/{self.reached}"
         self._store.set(f"barrier/{self.reached}/{detector.rank}", "1")
         with detector.waiting() as wait:
             while not self._store.check([key]):
@@ -107,9 +111,10 @@ class Barrier:
 def excluded_by_others(detector: FailureDetector) -> ExchangeError:
     reason = detector.lost.get(detector.rank, "it was lost")
     return WorkerLost(
-        "RX0624", f"rank {detector.rank}: the other workers continue without this worker, since {reason}",
+        "RX0624",
+        f"rank {detector.rank}: the other workers continue without this worker, since {reason}",
         "restart all workers from a checkpoint to have it back; with relaxc.membership it would join again",
-    )  # fmt: skip
+    )
 
 
 @dataclass(frozen=True)
@@ -135,11 +140,14 @@ class Matchmaker:
     """Matches the requests of one worker. It leaves out the ranks that the failure detector has found lost."""
 
     def __init__(self, store: Any, detector: FailureDetector, timeout: float) -> None:
-        self.detector, self.timeout, self.barrier = detector, timeout, Barrier(store, detector, timeout)
+        self.detector = detector
+        self.timeout = timeout
+        self.barrier = Barrier(store, detector, timeout)
         self.paused = False
         self.generation = 0
         """The number of the last barrier at which all workers discarded their exchanges. It is part of all keys."""
-        self.store, self._rank = store, detector.rank
+        self.store = store
+        self._rank = detector.rank
         self._callbacks: list[Callable[[], bool]] = []
         self._requests: dict[str, MatchRequest] = {}
         self._requested_at: dict[str, float] = {}
@@ -229,7 +237,8 @@ class Matchmaker:
         """Raises ExchangeError: RX0624 if the other workers have excluded this one, RX0604 if the store is lost."""
         if self._rank in self.detector.lost:
             raise excluded_by_others(self.detector)
-        since, error = self._store_call_since, self.poller.error
+        since = self._store_call_since
+        error = self.poller.error
         if isinstance(self.store, ViewStore) and isinstance(error, StaleViewError | ValueError):
             raise StaleViewError(str(error))  # also for a malformed value, since the next view has new keys
         if isinstance(error, RuntimeError):  # from the store
@@ -295,7 +304,8 @@ class Matchmaker:
     # --- any ready peer
 
     def _match_any_ready(self, request: MatchRequest, claim: bool) -> Match | None:
-        own_key, waiting = self._key_of("pair", request.exchange, self._rank), f"wait:{request.round}"
+        own_key = self._key_of("pair", request.exchange, self._rank)
+        waiting = f"wait:{request.round}"
         value = self._read(own_key) or IDLE
         if value.startswith("met:"):
             self._publish(own_key, IDLE)

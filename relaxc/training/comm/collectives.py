@@ -30,7 +30,8 @@ SMALLEST_PART, LARGEST_PART = 1 << 14, 1 << 20
 PARTS = 64
 """The number of parts. Temporaries take 16 bytes per element of a part, which is 1/4 byte per element of all parts."""
 
-SIZE_TAG, BYTES_TAG = 1, 2
+SIZE_TAG = 1
+BYTES_TAG = 2
 
 _own_calls = 0
 
@@ -45,16 +46,20 @@ def in_parts(flats: Iterable[torch.Tensor], size: int) -> Iterator[list[tuple[in
 
     A part is a list of slices, each with the number of its tensor. So one operator can serve many small tensors.
     """
-    part, room = [], size
+    part = []
+    room = size
     for number, flat in enumerate(flats):
-        start, elements = 0, flat.numel()
+        start = 0
+        elements = flat.numel()
         while start < elements:
             count = min(room, elements - start)
             part.append((number, flat[start : start + count]))
-            start, room = start + count, room - count
+            start += count
+            room -= count
             if not room:
                 yield part
-                part, room = [], size
+                part = []
+                room = size
     if part:
         yield part
 
@@ -104,7 +109,8 @@ def _batches(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
         elements += tensor.numel()
         if elements >= ELEMENTS_PER_MESSAGE:
             yield batch
-            batch, elements = [], 0
+            batch = []
+            elements = 0
     if batch:
         yield batch
 
@@ -150,7 +156,8 @@ def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
 
 INTEGERS = {1: torch.uint8, 2: torch.int16}
 """By the size of an element in bytes, the integer type for reading its bits. Larger elements are read as i32."""
-BASE, MODULUS = 0x5851F42D4C957F2D, 1 << 63
+BASE = 0x5851F42D4C957F2D
+MODULUS = 1 << 63
 
 
 def checksums(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
@@ -189,7 +196,9 @@ def _polynomials(tensors: Sequence[torch.Tensor]) -> list[int]:
             for (number, count), total in zip(slices, running, strict=False):
                 # The powers move from the slice's position in the part to its position in its tensor.
                 values[number] += (total - before) * pow(BASE, done[number] - start, MODULUS)
-                done[number], start, before = done[number] + count, start + count, total
+                done[number] += count
+                start += count
+                before = total
     return values
 
 
@@ -234,9 +243,10 @@ def encode(value: Any) -> torch.Tensor:
     torch.save(tree_map_only(np.generic, lambda number: number.item(), value), file)
     if refused := torch.serialization.get_unsafe_globals_in_checkpoint(io.BytesIO(file.getvalue())):
         raise ExchangeError(
-            "RX0653", f"an optimizer or an object of `state=` holds a {min(refused)}, which is not safe to load",
+            "RX0653",
+            f"an optimizer or an object of `state=` holds a {min(refused)}, which is not safe to load",
             "let state_dict() return numbers, strings and tensors only, in lists and dictionaries",
-        )  # fmt: skip
+        )
     return torch.frombuffer(bytearray(file.getvalue()), dtype=torch.uint8)
 
 

@@ -85,7 +85,9 @@ class FailureLog:
         self.last_wait = 0.0
         """When this worker last waited for an exchange, in seconds of the monotonic clock."""
         self.poller = Poller("relaxc failure log", self._poll, ends_with=DistError)  # RX0604 reports a lost store
-        self._store, self._detector, self._rank = store, detector, detector.rank
+        self._store = store
+        self._detector = detector
+        self._rank = detector.rank
         self._complete = self._all_complete = False
         """Whether this worker knows that every rank has reported or is lost, and whether all these workers know it."""
         self._unwritten: list[LogRecord] = []
@@ -187,8 +189,10 @@ class FailureMonitor:
     """The errors that end only the view, and not the run."""
 
     def __init__(self, groups: ProcessGroups) -> None:
-        self._rank, self._workers = groups.rank, groups.workers
-        self._detector, self._log = groups.detector, FailureLog(groups.store, groups.detector)
+        self._rank = groups.rank
+        self._workers = groups.workers
+        self._detector = groups.detector
+        self._log = FailureLog(groups.store, groups.detector)
         self._failure: ExchangeError | None = None
         """Why no more exchanges can succeed. Only `on_failure` and `end_view` set it."""
         self._wait: Wait | None = None
@@ -360,7 +364,8 @@ def _connection(report: FailureReport) -> str:
 
 def _place(report: FailureReport) -> str:
     names = [f"iteration {report.iteration}"] if report.iteration >= 0 else []
-    names += [f"bucket {report.bucket}"] if report.bucket >= 0 else []
+    if report.bucket >= 0:
+        names.append(f"bucket {report.bucket}")
     return ", ".join(names) or "a wait"
 
 

@@ -75,15 +75,19 @@ def lazy_gloo() -> Iterator[None]:
 
 
 def connect(
-    make_groups: Sequence[Callable[[Store], dist.ProcessGroup]], store: Store, rank: int, workers: int,
+    make_groups: Sequence[Callable[[Store], dist.ProcessGroup]],
+    store: Store,
+    rank: int,
+    workers: int,
     wait_for_all: Callable[[list[str]], None],
-) -> list[dist.ProcessGroup]:  # fmt: skip
+) -> list[dist.ProcessGroup]:
     """Call each function in `make_groups` with a store for its group, and return the connected groups. Collective.
 
     `wait_for_all` gets a key of `store` for each rank. It returns when all keys exist, and raises an exception if a
     worker doesn't write its key in time.
     """
-    stores, groups = [AddressStore() for _ in make_groups], list[Future[dist.ProcessGroup]]()
+    stores = [AddressStore() for _ in make_groups]
+    groups: list[Future[dist.ProcessGroup]] = []
     keys = [f"addresses/{r}" for r in range(workers)]
     try:
         groups += [_in_thread(make, group_store) for make, group_store in zip(make_groups, stores, strict=True)]

@@ -42,8 +42,10 @@ from relaxc.training.detection import FailureDetector, Process, Tracker, WaitLog
 from relaxc.training.network_interface import route_to, use_interface
 
 DEFAULT_TIMEOUT = timedelta(minutes=5)
-POLL_INTERVAL, SHORT_ROUND_TRIP = 0.02, 0.02
-"""The seconds between two checks of the store, and the limit below which a round trip is measured more often."""
+POLL_INTERVAL = 0.02
+"""The seconds between two checks of the store."""
+SHORT_ROUND_TRIP = 0.02
+"""A round trip of fewer seconds is measured more often."""
 ABSENT = "absent"
 """The key with the ranks that did not call attach in time. The first worker that gives up writes it."""
 REMOTE = "remote"
@@ -68,8 +70,10 @@ os.register_at_fork(after_in_child=lambda: _kept_after_fork.extend(_groups))
 process keeps its groups until it ends."""
 
 
-SIZE_BYTES, SHORT = 8, 8192
-"""The first message of `ProcessGroups.gather` has the size of the value and its first bytes."""
+SIZE_BYTES = 8
+"""The first message of `ProcessGroups.gather` begins with the size of the value, in this many bytes."""
+SHORT = 8192
+"""This many bytes of the value follow in the same message."""
 MAX_GATHERED = 1 << 28
 """The most bytes that `ProcessGroups.gather` accepts from one worker."""
 
@@ -171,7 +175,8 @@ class ProcessGroups:
 
         The next plan may send gradients or the values of programs, but not both, since they would share connections.
         """
-        store, traffic = PrefixStore("next", self.store), ControlTraffic()
+        store = PrefixStore("next", self.store)
+        traffic = ControlTraffic()
         return replace(self, programs=self.gradients, more_programs=self.more_gradients, store=store, traffic=traffic)
 
     def gather_in_ring(self, tensor: torch.Tensor) -> list[torch.Tensor]:
@@ -240,10 +245,11 @@ def rendezvous_of(group: dist.ProcessGroup | None) -> Rendezvous:
     """
     if not dist.is_available() or not dist.is_initialized():
         raise ExchangeError(
-            "RX0600", "torch.distributed is not initialized",
+            "RX0600",
+            "torch.distributed is not initialized",
             "start the script with torchrun, and call torch.distributed.init_process_group() first, unless "
             "Trainer, accelerate or Lightning does so",
-        )  # fmt: skip
+        )
     users_group = group if group is not None else dist.group.WORLD
     rank, workers = dist.get_rank(group), dist.get_world_size(group)
     if users_group is None or rank < 0:
@@ -265,7 +271,8 @@ def find_interface(rendezvous: Rendezvous, limit: timedelta) -> None:
     Raises ExchangeError RX0602 if a worker does not call this within `limit`.
     """
     store, rank, workers, _ = rendezvous
-    inner, keys = store, [f"on the host of the store/{r}" for r in range(workers)]
+    inner = store
+    keys = [f"on the host of the store/{r}" for r in range(workers)]
     while isinstance(inner, PrefixStore):
         inner = inner.underlying_store
     host = getattr(inner, "host", "")  # only a TCPStore has a host
@@ -281,9 +288,12 @@ def find_interface(rendezvous: Rendezvous, limit: timedelta) -> None:
 
 
 def make_groups(
-    rendezvous: Rendezvous, timeout: timedelta | float | None, programs: bool = False, connections: int = 1,
+    rendezvous: Rendezvous,
+    timeout: timedelta | float | None,
+    programs: bool = False,
+    connections: int = 1,
     detector: FailureDetector | None = None,
-) -> ProcessGroups:  # fmt: skip
+) -> ProcessGroups:
     """Make the process groups of a plan. All workers of `rendezvous` call this.
 
     `timeout`, in seconds or as a timedelta, limits every later wait for another worker. `programs` tells whether the
@@ -292,9 +302,11 @@ def make_groups(
 
     Raises ExchangeError RX0602 if a worker does not call this within the timeout, or can't be reached.
     """
-    (store, rank, workers, latency), limit = rendezvous, to_timedelta(timeout)
+    store, rank, workers, latency = rendezvous
+    limit = to_timedelta(timeout)
     make = partial(_make_group, rank, workers, limit)
-    count, is_view = 1 + connections * (2 if programs else 1), detector is not None
+    count = 1 + connections * (2 if programs else 1)
+    is_view = detector is not None
     try:
         if detector is None:
             store, processes = _meet(store, rank, workers, limit)
@@ -315,9 +327,18 @@ def make_groups(
     gradients, *more_gradients = exchange[:connections]
     of_programs = exchange[connections:]
     return ProcessGroups(
-        gradients, next(iter(of_programs), None), control, store, rank, workers, limit, latency, detector,
-        more_gradients, of_programs[1:],
-    )  # fmt: skip
+        gradients,
+        next(iter(of_programs), None),
+        control,
+        store,
+        rank,
+        workers,
+        limit,
+        latency,
+        detector,
+        more_gradients,
+        of_programs[1:],
+    )
 
 
 def _meet(store: Store, rank: int, workers: int, limit: timedelta) -> tuple[Store, list[Process]]:
@@ -373,7 +394,8 @@ def _wait_for_all(
 
     If `renew` is given, it is called after each pause, and returns the keys to wait for from then on.
     """
-    started, log = time.monotonic(), WaitLog(f"rank {rank}")
+    started = time.monotonic()
+    log = WaitLog(f"rank {rank}")
 
     def absent() -> list[int]:
         return [r for r, key in enumerate(keys) if not store.check([key])]
@@ -425,7 +447,8 @@ def join_group(store: Store, name: str, rank: int, workers: int, limit: timedelt
 
     Raises ExchangeError RX0602 if the connection to a member or to the store fails.
     """
-    store, make = PrefixStore(name, store), partial(_make_group, rank, workers, limit)
+    store = PrefixStore(name, store)
+    make = partial(_make_group, rank, workers, limit)
     with during_attach(rank):
         return connect([make], store, rank, workers, lambda keys: store.wait(keys, limit))[0]
 

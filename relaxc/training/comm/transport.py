@@ -96,9 +96,10 @@ def _first(reasons: Sequence[str]) -> str:
 
 def _refusal(obstacle: str) -> ExchangeError:
     return ExchangeError(
-        "RX0625", f"NCCL can't carry the exchanges, since {obstacle}",
+        "RX0625",
+        f"NCCL can't carry the exchanges, since {obstacle}",
         "leave out `transport` on all workers; the default takes Gloo here",
-    )  # fmt: skip
+    )
 
 
 def nccl_channels(schedule: Schedule | None, groups: ProcessGroups, device: torch.device) -> Channels:
@@ -124,9 +125,10 @@ def nccl_channels(schedule: Schedule | None, groups: ProcessGroups, device: torc
             )
     except RuntimeError as error:
         raise ExchangeError(
-            "RX0691", f"rank {groups.rank}: NCCL can't connect the workers ({first_line(str(error))})",
+            "RX0691",
+            f"rank {groups.rank}: NCCL can't connect the workers ({first_line(str(error))})",
             'set NCCL_DEBUG=WARN to see the reason, or pass transport="gloo"',
-        ) from error  # fmt: skip
+        ) from error
 
 
 def _connect(name: str, groups: ProcessGroups, device: torch.device) -> dist.ProcessGroup:
@@ -135,8 +137,10 @@ def _connect(name: str, groups: ProcessGroups, device: torch.device) -> dist.Pro
     NCCL connects when the group is made, or in its first collective call. Connecting blocks and can't be aborted. So
     both steps run in a daemon thread, which is abandoned if the other workers don't arrive.
     """
-    store, limit = PrefixStore(f"nccl/{name}", groups.store), BACKEND_TIMEOUT_FACTOR * groups.timeout
-    ones, stream = torch.ones(1, device=device), torch.cuda.current_stream(device)
+    store = PrefixStore(f"nccl/{name}", groups.store)
+    limit = BACKEND_TIMEOUT_FACTOR * groups.timeout
+    ones = torch.ones(1, device=device)
+    stream = torch.cuda.current_stream(device)
     made, launched = Future[dist.ProcessGroup](), Future[dist.Work]()
 
     def launch() -> None:

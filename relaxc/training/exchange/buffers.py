@@ -142,7 +142,8 @@ class BucketMemory:
             for version, flat in enumerate(versions):
                 yield NamedBuffer("saved", f"{number}.{version}", flat, None, (Operand.saved(number), version))
         for number, transfer in enumerate(self.transfers):
-            name, exchange = "grad" if transfer.is_gradient_exchange else str(number), transfer.exchange
+            name = "grad" if transfer.is_gradient_exchange else str(number)
+            exchange = transfer.exchange
             for version, flat in enumerate(self.exchange_buffers[number]):
                 yield NamedBuffer("buffer", f"{name}.{version}", flat, transfer, (Operand.buffer(number), version))
             for state, flat in self.codecs[number].items():
@@ -160,14 +161,19 @@ def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketM
 
     On a device the temporaries have no memory yet, except for buffers that the reducer copies gradients to.
     """
-    program, members, workers, rank = bucket.program, bucket.members, bucket.workers, bucket.rank
+    program = bucket.program
+    members = bucket.members
+    workers = bucket.workers
+    rank = bucket.rank
     real = real_type(bucket.dtype)
     sent = next(d for d, name in DTYPES.items() if name == bucket.dtype) if bucket.holds_gradients else real
 
     def allocate(
         numel: Callable[[Parameter], int], owned_from: Mapping[int, int] | None = None, dtype: torch.dtype = real
     ) -> FlatBuffer:
-        offsets, numels, total = {}, {p.number: numel(p) for p in members}, 0
+        offsets = {}
+        numels = {p.number: numel(p) for p in members}
+        total = 0
         for number, elements in numels.items():
             offsets[number] = total
             total += elements

@@ -59,9 +59,13 @@ class SquaredErrors:
     """
 
     def __init__(
-        self, transfer: TransferPlan, members: Sequence[Parameter], workers: int, dtype: torch.dtype,
+        self,
+        transfer: TransferPlan,
+        members: Sequence[Parameter],
+        workers: int,
+        dtype: torch.dtype,
         device: torch.device,
-    ) -> None:  # fmt: skip
+    ) -> None:
         codec = transfer.exchange.codec
         self._block = codec.layout.block if codec is not None and codec.layout.unit == "block" else 0
         """0 if each segment is one block. A parameter then has at most one segment for each worker."""
@@ -156,24 +160,32 @@ class BoundBucket:
         """Make a segment for each range. `bind` gives the memory of one of the kernel's operands in a range."""
         segments = []
         for r in ranges:
-            operands, offset = [bind(operand, r) for operand in kernel.operands], self.sources[r.parameter].offset
+            operands = [bind(operand, r) for operand in kernel.operands]
+            offset = self.sources[r.parameter].offset
             segments.append(native.Segment(r.parameter, r.first, r.elements, operands, offset))
         return segments
 
     def errors_of(self, transfer: int) -> SquaredErrors:
         if transfer not in self.errors:
-            plan, workers = self.program.transfers[transfer], self.bucket.workers
+            plan = self.program.transfers[transfer]
+            workers = self.bucket.workers
             self.errors[transfer] = SquaredErrors(plan, self.members, workers, real_type(self.dtype), self.device)
         return self.errors[transfer]
 
     def add_measurement(
-        self, call: native.Call, kernel: KernelPlan, transfer: int, ranges: Iterable[Range],
-        bind: Callable[[Operand, Range], native.Operand], output: torch.Tensor | None,
-    ) -> None:  # fmt: skip
+        self,
+        call: native.Call,
+        kernel: KernelPlan,
+        transfer: int,
+        ranges: Iterable[Range],
+        bind: Callable[[Operand, Range], native.Operand],
+        output: torch.Tensor | None,
+    ) -> None:
         """If `call` encodes, let it measure its compression error now and then. The other arguments describe `call`."""
         if kernel.measure is None:
             return
-        errors, encoding_id = self.errors_of(transfer), self.program.transfers[transfer].exchange.encoding_id
+        errors = self.errors_of(transfer)
+        encoding_id = self.program.transfers[transfer].exchange.encoding_id
         rows = dict(zip(SQUARES, errors.sums, strict=True))
 
         def bind_sums(operand: Operand, range: Range) -> native.Operand:
@@ -181,7 +193,8 @@ class BoundBucket:
                 return native.Operand("buffer", rows[operand], errors.column(range))
             return bind(operand, range)
 
-        segments, label = self.segments(kernel.measure, ranges, bind_sums), f"relaxc::measure/bucket{self.number}"
+        segments = self.segments(kernel.measure, ranges, bind_sums)
+        label = f"relaxc::measure/bucket{self.number}"
         measure = self.engine.call(kernel.measure.symbol, label, segments, [], output, encoding_id)
         call.measure_with(measure, errors.last_iteration, errors.interval)
 
@@ -248,10 +261,15 @@ def zero_copy_send(bucket: BoundBucket, number: int, range: Range, message: torc
 
 
 def fused_call(
-    bucket: BoundBucket, number: int, ranges: Sequence[Range], versions: BufferVersions,
-    inputs: Sequence[torch.Tensor] = (), output: torch.Tensor | None = None,
-    decode_reference: native.DecodeReferences | None = None, own_input: int = -1,
-) -> native.Call:  # fmt: skip
+    bucket: BoundBucket,
+    number: int,
+    ranges: Sequence[Range],
+    versions: BufferVersions,
+    inputs: Sequence[torch.Tensor] = (),
+    output: torch.Tensor | None = None,
+    decode_reference: native.DecodeReferences | None = None,
+    own_input: int = -1,
+) -> native.Call:
     """Return the call of a fused kernel. It may encode the message `output`, or decode the `inputs` of one piece.
 
     `decode_reference` is for a codec that decodes with the receiver's value.
@@ -279,7 +297,8 @@ def route_kernel_call(
     bucket: BoundBucket, number: int, version: int, action: Action, messages: Sequence[torch.Tensor]
 ) -> native.Call:
     """Return the call of the route's kernel that `action` runs, for transfer `number` of a bucket."""
-    exchange, kernel = bucket.program.transfers[number].exchange, action.kernel
+    exchange = bucket.program.transfers[number].exchange
+    kernel = action.kernel
     assert kernel is not None
     plan = next(k for k in exchange.kernels if k.kernel == kernel.name and k.dtype == bucket.dtype)
     residual = bucket.memory.residuals[number]
@@ -336,12 +355,17 @@ class ChunkCalls:
 
 
 def chunk_calls(
-    bucket: BoundBucket, kernel: int, versions: BufferVersions, number: int, decodes: Sequence[MessageCall],
+    bucket: BoundBucket,
+    kernel: int,
+    versions: BufferVersions,
+    number: int,
+    decodes: Sequence[MessageCall],
     messages: Messages,
-) -> ChunkCalls:  # fmt: skip
+) -> ChunkCalls:
     """Bind a fused kernel that reads the result of transfer `number` chunk by chunk. Its buffer has no memory yet."""
     largest = max(sum(r.elements for r in call.ranges) for call in decodes)
-    decoded, calls = bucket.memory.exchange_buffers[number][0].tensor.new_empty(largest), []
+    decoded = bucket.memory.exchange_buffers[number][0].tensor.new_empty(largest)
+    calls = []
     for call in decodes:
         narrow = _with_buffer(bucket, number, decoded, call.ranges)
         reads = fused_call(narrow, kernel, call.ranges, versions)

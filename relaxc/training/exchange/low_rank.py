@@ -84,7 +84,8 @@ class _Matrix:
         if measures:
             error = torch.addmm(self._as_matrix(), self.p, self.q.T, alpha=-1).norm()
             self.squares.copy_(torch.stack([error, self.buffer.norm()]).square())
-        largest, last_q = self.q.abs().max(), self.last_q.view_as(self.q)
+        largest = self.q.abs().max()
+        last_q = self.last_q.view_as(self.q)
         last_q.copy_(torch.where(torch.isfinite(largest) & (largest > 0), self.q * _scale(largest), last_q))
         if not self.residual.numel():
             self._write_product()
@@ -132,10 +133,12 @@ class LowRank:
 
     def __init__(self, bucket: BoundBucket, number: int, schedule: TransferSchedule) -> None:
         exchange = bucket.program.transfers[number].exchange
-        self._workers, self._is_sum = bucket.bucket.workers, exchange.kind == ExchangeKind.SUM
+        self._workers = bucket.bucket.workers
+        self._is_sum = exchange.kind == ExchangeKind.SUM
         self._errors = bucket.errors_of(number)
         self._matrices = tuple(_matrices(bucket, number, exchange.rank))
-        self.p, self.q = _flat_tensor([m.p for m in self._matrices]), _flat_tensor([m.q for m in self._matrices])
+        self.p = _flat_tensor([m.p for m in self._matrices])
+        self.q = _flat_tensor([m.q for m in self._matrices])
         self.second_job = bucket.engine.make_exchange([sum_piece(bucket.number, schedule, [self.q], position=1)])
         """The C++ runtime's job that all-reduces Q."""
         self.same_job: Sequence[tuple[int, LowRank]] = ()
@@ -145,7 +148,9 @@ class LowRank:
         self.in_flight = self.second_pass_done = False
 
     def first_pass(self, iteration: int) -> None:
-        self.iteration, self.in_flight, self.second_pass_done = iteration, True, False
+        self.iteration = iteration
+        self.in_flight = True
+        self.second_pass_done = False
         for matrix in self._matrices:
             matrix.first_pass()
 
@@ -155,27 +160,36 @@ class LowRank:
             matrix.second_pass(self._workers)
 
     def complete(self) -> None:
-        self.in_flight, measures = False, self._errors.is_due(self.iteration)
+        self.in_flight = False
+        measures = self._errors.is_due(self.iteration)
         for matrix in self._matrices:
             matrix.complete(self._workers, self._is_sum, measures)
 
 
 def _matrices(bucket: BoundBucket, number: int, rank: int) -> Iterator[_Matrix]:
     """Yield the parameters that have elements. Their P follow one another in memory, and so do their Q."""
-    memory, errors = bucket.memory, bucket.errors_of(number)
+    memory = bucket.memory
+    errors = bucket.errors_of(number)
     members = [(p, f) for p in bucket.members if (f := factors_of(p.shape, rank)).rank]
     like = memory.factors[number].tensor
-    all_p, all_q = like.new_zeros(sum(f.p for _, f in members)), like.new_zeros(sum(f.q for _, f in members))
+    all_p = like.new_zeros(sum(f.p for _, f in members))
+    all_q = like.new_zeros(sum(f.q for _, f in members))
     at_p = at_q = 0
     for parameter, f in members:
         tensor = bucket.sources[parameter.number].local
         flats = memory.exchange_buffers[number][0], memory.residuals[number].worker, memory.factors[number]
         buffer, residual, last_q = (flat.view(parameter.number) for flat in flats)
         yield _Matrix(
-            f, tensor.shape, tensor.stride(), buffer, residual, last_q,
-            all_p[at_p : at_p + f.p].view(f.rows, f.rank), all_q[at_q : at_q + f.q].view(f.columns, f.rank),
+            f,
+            tensor.shape,
+            tensor.stride(),
+            buffer,
+            residual,
+            last_q,
+            all_p[at_p : at_p + f.p].view(f.rows, f.rank),
+            all_q[at_q : at_q + f.q].view(f.columns, f.rank),
             errors.sums[:, errors.column(Range(parameter.number, 0, parameter.elements))],
-        )  # fmt: skip
+        )
         at_p, at_q = at_p + f.p, at_q + f.q
 
 

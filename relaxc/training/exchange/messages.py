@@ -38,7 +38,8 @@ class MessageStorage:
     """Holds the flat tensors of which the messages are views. The tensors are reused when the peers change."""
 
     def __init__(self, device: torch.device, on_demand: bool) -> None:
-        self._device, self._on_demand = device, on_demand
+        self._device = device
+        self._on_demand = on_demand
         self._flat: dict[tuple[Area, int], torch.Tensor] = {}
         """The flat tensors, by their area and their size."""
         self.last_job: native.PersistentExchange | None = None
@@ -53,7 +54,8 @@ class MessageStorage:
         before it knows its peers. The messages in `aliased` take their place. With `on_demand`, the caller
         adds the transient area.
         """
-        sizes, needed = [piece.areas for piece in pieces], []
+        sizes = [piece.areas for piece in pieces]
+        needed = []
         areas = [{Area.ENCODED: aliased[n]} if n in aliased else {} for n in range(len(pieces))]
         for area in (Area.ENCODED, Area.DECODED, *([] if self._on_demand else [Area.TRANSIENT])):
             missing = [(own, of_piece[area]) for own, of_piece in zip(areas, sizes, strict=True) if area not in own]
@@ -84,9 +86,13 @@ def buffers_of(piece: Piece, areas: Areas) -> list[torch.Tensor]:
 
 
 def runtime_piece(
-    piece: Piece, buffers: Sequence[torch.Tensor], call: Callable[[Action], native.Call], zero_copy: bool = False,
-    references: native.DecodeReferences | None = None, transient: torch.Tensor | None = None,
-) -> native.Piece:  # fmt: skip
+    piece: Piece,
+    buffers: Sequence[torch.Tensor],
+    call: Callable[[Action], native.Call],
+    zero_copy: bool = False,
+    references: native.DecodeReferences | None = None,
+    transient: torch.Tensor | None = None,
+) -> native.Piece:
     """Make the runtime's Piece of `piece`, whose messages are `buffers`.
 
     `call` makes the runtime's Call of an action that runs a kernel. `zero_copy` says that a message is the memory
@@ -118,7 +124,13 @@ def _action(
     action: Action, call: native.Call | None = None, references: native.DecodeReferences | None = None
 ) -> native.Action:
     return native.Action(
-        action.kind, call=call, buffer=action.buffer, peer=action.peer, tag=action.tag, checks=action.resent,
-        block=action.block, references=references if action.kind == ActionKind.SET_DECODE_REFERENCES else None,
+        action.kind,
+        call=call,
+        buffer=action.buffer,
+        peer=action.peer,
+        tag=action.tag,
+        checks=action.resent,
+        block=action.block,
+        references=references if action.kind == ActionKind.SET_DECODE_REFERENCES else None,
         inputs=action.inputs,
-    )  # fmt: skip
+    )

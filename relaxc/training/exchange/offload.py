@@ -23,13 +23,15 @@ class HostCopy:
     """A tensor in pinned host memory that mirrors a tensor on `device`."""
 
     def __init__(self, tensor: torch.Tensor, device: torch.device) -> None:
-        self.tensor, self._device = tensor, device
+        self.tensor = tensor
+        self._device = device
         self._copied = torch.Event(device)
         """The event that is recorded after each copy, in either direction."""
 
     def fetch(self, value: torch.Tensor, stream: torch.Stream | None = None) -> None:
         """Start to copy `value` to the host. With a side `stream`, the current stream doesn't wait for the copy."""
-        current, value = torch.accelerator.current_stream(self._device), value.detach()
+        current = torch.accelerator.current_stream(self._device)
+        value = value.detach()
         if stream is None:
             stream = current
         else:
@@ -57,7 +59,9 @@ class HostGradient:
     """Copies the gradient of `source`. The C++ runtime's OffloadedSource calls these methods, too."""
 
     def __init__(self, source: native.GradientSource, copy: HostCopy, stream: torch.Stream) -> None:
-        self._source, self._copy, self._stream = source, copy, stream
+        self._source = source
+        self._copy = copy
+        self._stream = stream
 
     def fetch(self, in_backward: bool = True) -> torch.Tensor | None:
         """Start to copy the gradient to the host, and return the destination. Return None if there is no gradient."""
@@ -89,11 +93,16 @@ class OffloadedBucket:
     """
 
     def __init__(
-        self, bucket: ScheduledBucket, on_device: Mapping[int, native.GradientSource],
-        optimizer: torch.optim.Optimizer | None, stream: torch.Stream,
-    ) -> None:  # fmt: skip
+        self,
+        bucket: ScheduledBucket,
+        on_device: Mapping[int, native.GradientSource],
+        optimizer: torch.optim.Optimizer | None,
+        stream: torch.Stream,
+    ) -> None:
         """`stream` is the side stream for the copies that overlap with the backward pass."""
-        self._on_device, self._optimizer, self._stream = on_device, optimizer, stream
+        self._on_device = on_device
+        self._optimizer = optimizer
+        self._stream = stream
         weights = [source.local for source in on_device.values()]
         self.copies = {o: dict(zip(on_device, _pinned_like(weights), strict=True)) for o in bucket_operands(bucket)}
         """The host copies, by operand and then by parameter."""

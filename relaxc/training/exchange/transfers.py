@@ -78,7 +78,8 @@ class TransferCache:
 
     def __init__(self, engine: native.Engine, hosts: Placement | None = None) -> None:
         """`hosts` is given if each host is one worker, and is None if each process is a worker."""
-        self._engine, self.hosts = engine, hosts
+        self._engine = engine
+        self.hosts = hosts
         self._messages: dict[Key, MessageStorage] = {}
         self._bound: dict[tuple[int, int], OrderedDict[Hashable, BoundTransfer]] = defaultdict(OrderedDict)
         """By bucket and transfer, and then by peers and version."""
@@ -217,7 +218,8 @@ class TransferCache:
 
         `in_flight` says that the result has yet to be applied. The tensors that hold the result are then kept.
         """
-        key, storage = (bucket.number, number, version), self._storage(bucket, number, version)
+        key = (bucket.number, number, version)
+        storage = self._storage(bucket, number, version)
         is_encoded = self.is_encoded(bucket, number, version)
         is_async = bucket.program.transfers[number].asynchronous
         is_applied = not (in_flight or is_async)
@@ -329,7 +331,9 @@ class TransferCache:
         aliased = aliased_messages(bucket, number, schedule, zero_copy)
         shared = self._storage(bucket, number, version)
         areas, storage = shared.make_areas(schedule.pieces, aliased)
-        references, pieces, messages = tuple(native.DecodeReferences() for _ in schedule.pieces), [], []
+        references = tuple(native.DecodeReferences() for _ in schedule.pieces)
+        pieces = []
+        messages = []
         for n, piece in enumerate(schedule.pieces):
             transient = None
             if bucket.memory.on_demand:  # it has memory only while its views are made, and later in the exchange queue
@@ -352,9 +356,13 @@ class TransferCache:
         return self._messages[key]
 
     def _job(
-        self, buckets: Sequence[BoundBucket], number: int, peers: Peers, version: int,
+        self,
+        buckets: Sequence[BoundBucket],
+        number: int,
+        peers: Peers,
+        version: int,
         transfers: Sequence[BoundTransfer],
-    ) -> native.PersistentExchange:  # fmt: skip
+    ) -> native.PersistentExchange:
         key = (tuple([bucket.number for bucket in buckets]), number, peers, version)
         if key not in self._jobs:
             self._jobs[key] = self._engine.make_exchange([piece for transfer in transfers for piece in transfer.pieces])
@@ -365,9 +373,13 @@ class TransferCache:
 
 
 def make_reducer(
-    engine: native.Engine, transfers: TransferCache, buckets: Sequence[BoundBucket], used_parameters: Piece | None,
-    parameters: Sequence[Parameter], sources: Sequence[native.GradientSource],
-) -> native.GradientReducer:  # fmt: skip
+    engine: native.Engine,
+    transfers: TransferCache,
+    buckets: Sequence[BoundBucket],
+    used_parameters: Piece | None,
+    parameters: Sequence[Parameter],
+    sources: Sequence[native.GradientSource],
+) -> native.GradientReducer:
     """Make the runtime's GradientReducer, which runs the transfers of `buckets` on `engine` as one job.
 
     The reducer hooks into all `parameters`, also if they are in no bucket: programs need the end of backward(), too.
@@ -386,7 +398,8 @@ def make_reducer(
     for bucket, versions in zip(buckets, bound, strict=True):
         (transfer,) = bucket.program.transfers
         buffers, kept = bucket.memory.exchange_buffers[0], bucket.memory.residuals[0]
-        numbers, is_encoded = list(bucket.bucket.parameters), transfer.exchange.codec is not None
+        numbers = list(bucket.bucket.parameters)
+        is_encoded = transfer.exchange.codec is not None
         residuals = [(kept.worker.view(p), kept.owner.view(p), kept.owner.owned_from[p]) for p in numbers]
         by_reducer = versions if 0 in bucket.memory.encoded else []
         encodes = [[encode_call(bucket, 0, call, t.messages) for call in t.schedule.encodes] for t in by_reducer]

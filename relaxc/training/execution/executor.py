@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import zip_longest
-from operator import itemgetter
+from typing import NamedTuple
 
 import torch
 
@@ -39,9 +39,15 @@ from relaxc.training.execution.lockstep_group import BoundOperation, LockstepGro
 
 GroupBucket = tuple[LockstepGroup, BoundBucket]
 Part = StagePart[LockstepGroup]
-BucketWork = tuple[int, BoundBucket, Part, list[BoundOperation]]
-"""The number of a bucket, the bucket, a part of its group, and the bound operations of this part."""
 Send = Callable[[BoundBucket], None]
+
+
+class BucketWork(NamedTuple):
+    """A bucket, a part of a stage of the bucket's group, and the bound operations of this part."""
+
+    bucket: BoundBucket
+    part: Part
+    operations: list[BoundOperation]
 
 
 class TemporaryMemory:
@@ -99,7 +105,8 @@ class Executor:
     """Runs the stages of lockstep groups on one engine."""
 
     def __init__(self, engine: native.Engine, transfers: TransferCache) -> None:
-        self._engine, self._transfers = engine, transfers
+        self._engine = engine
+        self._transfers = transfers
         self.temporaries = TemporaryMemory(transfers)
         self.results = 0
         """Counts the kernels that have changed weights, gradients or states in iterations with a mean or sum over all
@@ -125,13 +132,15 @@ class Executor:
         for group in groups:  # all copies start now, so later buckets arrive while the kernels of earlier ones run
             for offloaded in group.offloaded:
                 offloaded.fetch(stage_operands(group, stage, group in started))
-            if (key := (stage, group, id(group.path), group in started)) not in self._parts:
+            key = (stage, group, id(group.path), group in started)
+            if key not in self._parts:
                 self._parts[key] = [part for (part,) in next_parts([group], stage, started)]
             by_group.append(self._parts[key])
         for parts in zip_longest(*by_group):
             for starting in by_exchange(list(filter(None, parts)), _exchange_key):
                 buckets = _by_bucket(starting)
-                self._run_buckets(buckets, None if starting[0].transfer is None else self._start_exchange(buckets))
+                send = None if starting[0].transfer is None else self._start_exchange(buckets)
+                self._run_buckets(buckets, send)
         for group in groups:
             for exchange in group.async_exchanges.values():
                 exchange.on_stage_done(stage, group.path)
@@ -141,7 +150,7 @@ class Executor:
         if bucket.offloaded is not None:
             bucket.offloaded.fetch(stage_operands(group, stage))
         part = StagePart(group, group.stage(stage), None)
-        self._run_buckets([(bucket.number, bucket, part, group.bound(part.operations))], None)
+        self._run_buckets([BucketWork(bucket, part, group.bound(part.operations))], None)
 
     def start_early(self, groups: Sequence[LockstepGroup]) -> tuple[list[GroupBucket], Iterator[None]]:
         """Prepare the first exchange of each group.
@@ -157,30 +166,31 @@ class Executor:
                     self._run_buckets([work], send)
                     yield
 
-        return [(part.group, bucket) for buckets in early for _, bucket, part, _ in buckets], send_buckets()
+        return [(work.part.group, work.bucket) for buckets in early for work in buckets], send_buckets()
 
     def _start_exchange(self, work: Sequence[BucketWork]) -> Send:
         """Start the transfer that ends the parts of these buckets. The returned function must then send each bucket."""
-        _, _, part, _ = work[0]
+        part = work[0].part
         group, number = part.group, part.transfer
         assert number is not None
         transfer = group.program.transfers[number]
         if transfer.asynchronous:
             return group.async_exchanges[transfer.block].reserve_messages(number)
-        buckets = [bucket for _, bucket, _, _ in work]
+        buckets = [each.bucket for each in work]
         peers = group.peer_schedules[number].peers_at(group.flow.rounds[transfer.block])
         version = group.buffer_version(Operand.buffer(number), delayed=False)
         return partial(self._transfers.send_bucket, self._transfers.start(buckets, number, peers, version, group.t))
 
     def _run_buckets(self, buckets: Sequence[BucketWork], send: Send | None) -> None:
-        for number, bucket, part, operations in buckets:
-            group, done = part.group, 0
+        for bucket, part, operations in buckets:
+            group = part.group
+            done = 0
             try:
                 for operation in operations:
-                    calls = self._calls.get((number, operation.key))
+                    calls = self._calls.get((bucket.number, operation.key))
                     needs_memory = bucket.offloaded or (bucket.memory.on_demand and operation.versions)
                     if calls is not None and not needs_memory:
-                        self._engine.run(calls, group.t, group.kernel_scalars(operation.number))
+                        self._engine.run(calls, group.t, group.kernel_scalars[operation.number])
                     elif operation.kind == OperationKind.COMPUTE:
                         self._compute(group, bucket, operation)
                     elif operation.waits:
@@ -188,7 +198,7 @@ class Executor:
                     if operation.applies_collective:
                         self.results += 1
                     done += 1
-                    group.has_run[number] = True
+                    group.has_run[bucket.number] = True
             finally:  # if an exchange fails, the weights must still agree with the states that the kernels have written
                 if bucket.offloaded is not None:
                     bucket.offloaded.store(stored_operands(group.program, part.operations[:done]))
@@ -198,8 +208,11 @@ class Executor:
                 send(bucket)
 
     def _compute(self, group: LockstepGroup, bucket: BoundBucket, operation: BoundOperation) -> None:
-        number, versions, key = operation.number, operation.versions, group.t
-        fused_kernel, scalars = bucket.program.fused_kernels[number], group.kernel_scalars(number)
+        number = operation.number
+        versions = operation.versions
+        key = group.t
+        fused_kernel = bucket.program.fused_kernels[number]
+        scalars = group.kernel_scalars[number]
         encoded = self.temporaries.prepare(bucket, versions) if bucket.memory.on_demand else []
         if operation.transfer is not None and (transfer := group.program.transfers[operation.transfer]).asynchronous:
             key = group.flow.rounds[transfer.block]  # its workers need equal random numbers in different iterations
@@ -210,7 +223,8 @@ class Executor:
         for operand in encoded:
             self._transfers.decode(bucket, operand.number, versions[operand])
         if operation.transfer is None:
-            calls, weights = self._plain_calls(bucket, operation), None
+            calls = self._plain_calls(bucket, operation)
+            weights = None
         else:
             version = operation.version
             calls, weights = self._transfers.message_calls(bucket, number, operation.transfer, version, versions)
@@ -232,9 +246,8 @@ def _by_bucket(parts: Sequence[Part]) -> list[BucketWork]:
     work: list[BucketWork] = []
     for part in parts:
         operations = part.group.bound(part.operations)
-        for bucket in part.group.buckets:
-            work.append((bucket.number, bucket, part, operations))  # noqa: PERF401 - a comprehension is a call
-    return sorted(work, key=itemgetter(0))
+        work += [BucketWork(bucket, part, operations) for bucket in part.group.buckets]
+    return sorted(work, key=lambda each: each.bucket.number)
 
 
 def _exchange_key(group: LockstepGroup, number: int) -> tuple[int, ...]:
@@ -268,7 +281,8 @@ class BackwardOverlap:
     """
 
     def __init__(self, groups: Sequence[LockstepGroup], executor: Executor) -> None:
-        self._lockstep_groups, self._executor = groups, executor
+        self._lockstep_groups = groups
+        self._executor = executor
         self.buckets = sorted((bucket for group in groups for bucket in group.buckets), key=lambda b: b.number)
         """The buckets that are sent early in some iterations."""
         self._groups: list[LockstepGroup] = []
@@ -283,7 +297,8 @@ class BackwardOverlap:
         """Select the groups that start early. Called when all groups have chosen their paths."""
         self._groups = [group for group in self._lockstep_groups if group.path.overlaps]
         order, self._sends = self._executor.start_early(self._groups)
-        self._unread, self._unsent = deque(order), deque()
+        self._unread = deque(order)
+        self._unsent = deque()
 
     def send(self, last: float = math.inf, scale: float = 1.0) -> bool:
         """Send the buckets up to number `last`, and return whether there were any.

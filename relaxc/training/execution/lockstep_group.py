@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cache
-from itertools import repeat
 from operator import le
 from typing import Any
 
@@ -109,14 +107,28 @@ class BoundOperation:
     """Equal for operations that call the same kernel on the same memory."""
 
 
+class KernelScalars(dict[int, list[float]]):
+    """The host scalars of each fused kernel, by its number. They are evaluated when an iteration first reads them."""
+
+    def __init__(self, expressions: Sequence[Any], constants: Mapping[int, list[float]], values: LazyScalars) -> None:
+        super().__init__(constants)
+        self._expressions = expressions
+        self._values = values
+
+    def __missing__(self, number: int) -> list[float]:
+        self[number] = [evaluate(expression, self._values) for expression in self._expressions[number]]
+        return self[number]
+
+
 class PathScalars:
     """The expressions of the host scalars of a path, in which all constant parts are already evaluated."""
 
     def __init__(self, program: ProgramPlan, path: PathPlan, worker: Worker) -> None:
         known = {"workers": float(worker.workers), "rank": float(worker.rank)}
         self.numbers = []
-        for name, value in path.numbers:
-            self.numbers.append((name, value := folded(value, known)))
+        for name, expression in path.numbers:
+            value = folded(expression, known)
+            self.numbers.append((name, value))
             if isinstance(value, float):
                 known[name] = value
         self.of_kernels = [[folded(value, known) for value in kernel.numbers] for kernel in program.fused_kernels]
@@ -140,7 +152,10 @@ class LockstepGroup:
     def __init__(
         self, program: ProgramPlan, buckets: Sequence[BoundBucket], settings: GroupSettings | None, worker: Worker
     ) -> None:
-        self.program, self.buckets, self.settings, self.worker = program, tuple(buckets), settings, worker
+        self.program = program
+        self.buckets = tuple(buckets)
+        self.settings = settings
+        self.worker = worker
         self.t = 0
         self.scalars: dict[str, float] = {}
         self.captured_scalars: dict[tuple[int, int], dict[str, float]] = {}
@@ -160,8 +175,6 @@ class LockstepGroup:
         self._versioned_blocks = sorted({(block, t.copies) for t in temporaries for block in (t.block, t.after)})
         """The blocks whose rounds select the version of a temporary, each with the number of versions."""
         self._bound: dict[Hashable, list[BoundOperation]] = {}
-        self.kernel_scalars = cache(self._evaluate_kernel_scalars)
-        """Returns the host scalars of a fused kernel. They are evaluated when an iteration first needs them."""
         self.offloaded = [bucket.offloaded for bucket in self.buckets if bucket.offloaded is not None]
         self._predicates = predicates_of(program.control)
         self._applies_before_step = arrivals_can_wait_for_step(program)
@@ -183,7 +196,8 @@ class LockstepGroup:
         if name not in self.program.self_weights:
             assert self.settings is not None
             return self.settings.read(self.program.settings[name])
-        (topology, block), worker = self.program.self_weights[name], self.worker
+        topology, block = self.program.self_weights[name]
+        worker = self.worker
         if block not in self.async_exchanges:
             round = self.flow.rounds[block]
             return self_weight(self._topologies[name], worker.workers, round, worker.seed, worker.rank)
@@ -196,10 +210,9 @@ class LockstepGroup:
         """Prepare the kernels that initialize the states: they may read fixed scalars only."""
         self.flow = IterationControl(0, (), {0: 0}, {})
         self.values = LazyScalars((), self._fixed_scalars, self._read_input)
-        self._kernel_expressions: Sequence[Any] = [kernel.numbers for kernel in self.program.fused_kernels]
-        self._constants: Mapping[int, list[float]] = {}
+        expressions = [kernel.numbers for kernel in self.program.fused_kernels]
+        self.kernel_scalars = KernelScalars(expressions, {}, self.values)
         self._versions: list[int] = []
-        self.kernel_scalars.cache_clear()
 
     def choose_path(self) -> None:
         """Evaluate the predicates of iteration `t`.
@@ -225,8 +238,7 @@ class LockstepGroup:
         self.values = LazyScalars(scalars.numbers, {**self._fixed_scalars, **captured}, self._read_input)
         rounds = self.flow.rounds
         self._versions = [rounds.get(block, 0) % copies for block, copies in self._versioned_blocks]
-        self._kernel_expressions, self._constants = scalars.of_kernels, scalars.constants
-        self.kernel_scalars.cache_clear()
+        self.kernel_scalars = KernelScalars(scalars.of_kernels, scalars.constants, self.values)
 
     def _pop_captured(self) -> dict[str, float]:
         """Return the scalars that were captured at the start of the exchanges that this iteration applies."""
@@ -297,12 +309,7 @@ class LockstepGroup:
     # --- methods for the executor
 
     def stage(self, name: Stage) -> tuple[OperationPlan, ...]:
-        return self.path.stages.get(name, ())
-
-    def _evaluate_kernel_scalars(self, number: int) -> list[float]:
-        if number in self._constants:
-            return self._constants[number]
-        return list(map(evaluate, self._kernel_expressions[number], repeat(self.values)))
+        return self.path.stage(name)
 
     def bound(self, operations: Sequence[OperationPlan]) -> list[BoundOperation]:
         """Bind operations of this iteration's path. Versions repeat, so later iterations reuse the result."""
@@ -354,7 +361,8 @@ def take_snapshot(group: LockstepGroup) -> GroupSnapshot:
 
 def flatten(snapshot: GroupSnapshot) -> dict[str, float]:
     """Return a snapshot as numbers by name, as a checkpoint stores it."""
-    counters, entries = snapshot.counters, {"t": float(snapshot.t)}
+    counters = snapshot.counters
+    entries = {"t": float(snapshot.t)}
     entries |= {f"number/{name}": value for name, value in snapshot.scalars.items()}
     for kind, values in (("waited", counters.waited), ("reached", counters.reached), ("runs", counters.runs)):
         entries |= {f"{kind}/{block}": float(value) for block, value in values.items()}
@@ -368,7 +376,8 @@ def flatten(snapshot: GroupSnapshot) -> dict[str, float]:
 
 def restore(group: LockstepGroup, entries: Mapping[str, float]) -> None:
     """Set the scalars and counters of `group` to a result of `flatten`. Raises KeyError if a number is missing."""
-    counters, queues = BlockCounters(), dict[int, dict[int, dict[int, int]]]()
+    counters = BlockCounters()
+    queues: dict[int, dict[int, dict[int, int]]] = {}
     group.captured_scalars = {}
     for key, value in entries.items():
         kind, *rest = key.split("/")

@@ -40,7 +40,8 @@ class OptimizerPrograms:
     def __init__(
         self, lockstep_groups: Sequence[LockstepGroup], executor: Executor, bodies: Sequence[BodyPlan]
     ) -> None:
-        self.lockstep_groups, self.executor = tuple(lockstep_groups), executor
+        self.lockstep_groups = tuple(lockstep_groups)
+        self.executor = executor
         early = [group for group in lockstep_groups if any(path.overlaps for path in group.program.paths)]
         self.overlap = BackwardOverlap(early, executor) if early else None
         self.reached = Reached.IDLE
@@ -162,7 +163,8 @@ class OptimizerPrograms:
         else:
             for number in sorted(self.deferred.pending):
                 self.deferred.complete_bucket(number)
-            self.reached, self.deferred = Reached.IDLE, None
+            self.reached = Reached.IDLE
+            self.deferred = None
         for group in self.lockstep_groups:
             group.commit()
             self.executor.temporaries.between_iterations(group)
@@ -218,7 +220,8 @@ class OptimizerPrograms:
                 for bucket in group.buckets:
                     if bucket.number not in group.has_run:
                         self.executor.run_bucket(group, bucket, Stage.POST_STEP)
-                group.path, self.reached = path, Reached.BACKWARD_DONE
+                group.path = path
+                self.reached = Reached.BACKWARD_DONE
 
     def undo_backward(self) -> bool:
         """Let the next backward pass run the backward stage again. Return False if that stage can't be repeated."""
@@ -263,17 +266,20 @@ class OptimizerPrograms:
                 group.commit()
         elif self.reached is not Reached.IDLE:
             self.restore()
-        self.reached, self.deferred = Reached.IDLE, None
+        self.reached = Reached.IDLE
+        self.deferred = None
         self.allow_changes()
         self.result.forget()
 
     def initialize(self, keeps_counters: bool) -> None:
         """Start the states anew from the current weights, after `reset`. The states must be zero."""
         for group, initial in zip(self.lockstep_groups, self._initial, strict=True):
-            t, counts = group.t, replace(group.control.counts, queues={})
+            t = group.t
+            counts = replace(group.control.counts, queues={})
             restore(group, initial)
             if keeps_counters:
-                group.t, group.control.counts = t, counts
+                group.t = t
+                group.control.counts = counts
         self.executor.initialize_states(self.lockstep_groups)
 
     # --- checks that nothing else has changed the weights
@@ -300,10 +306,11 @@ class OptimizerPrograms:
         """Count a backward pass. Raises RX0620 if the weights changed since the previous one of this iteration."""
         if self.changed_since_backward:
             raise ExchangeError(
-                "RX0620", f"weights of {self._first_changed(self._backward_versions)} changed between two backward "
+                "RX0620",
+                f"weights of {self._first_changed(self._backward_versions)} changed between two backward "
                 "passes without a step of the optimizer that the plan is attached to",
                 "step with that optimizer; a pass that no step follows goes into no_sync()",
-            )  # fmt: skip
+            )
         self._backward_versions = self._current_versions()
         self.backwards += 1
 
@@ -324,11 +331,12 @@ class OptimizerPrograms:
     def _refuse_changed(self) -> None:
         if (name := self.changed_weight()) is not None:
             raise ExchangeError(
-                "RX0619", f"weights of {name} were changed in place after this "
+                "RX0619",
+                f"weights of {name} were changed in place after this "
                 "iteration's exchange had begun with them, which would undo the change",
                 "change them in a hook on optimizer.step() that is registered before training begins, or choose a spec "
                 "that only compresses gradients; `relaxc explain RX0619` has further remedies",
-            )  # fmt: skip
+            )
 
     def _first_changed(self, versions: Sequence[int]) -> str:
         changed = zip(self.parameters, self._current_versions(), versions, strict=True)
@@ -338,9 +346,10 @@ class OptimizerPrograms:
         for parameter, weight, stride in zip(self.parameters, self._weights, self._strides, strict=True):
             if weight.stride() != stride:
                 raise ModelError(
-                    "RX0409", f"the memory format (strides) of parameter {parameter.name} changed in training",
+                    "RX0409",
+                    f"the memory format (strides) of parameter {parameter.name} changed in training",
                     "convert the model (memory_format, to()) before training begins",
-                )  # fmt: skip
+                )
 
 
 def within_iteration(call: str) -> ExchangeError:

@@ -35,7 +35,8 @@ class ModuleWaits:
     """
 
     def __init__(self, per_optimizer: Sequence[OptimizerPrograms], modules: Mapping[nn.Module, Sequence[int]]) -> None:
-        self._per_optimizer, self.modules = tuple(per_optimizer), modules
+        self._per_optimizer = tuple(per_optimizer)
+        self.modules = modules
         self._called: set[nn.Module] = set()
         self._hooks_verified = False
         self.active = False
@@ -93,10 +94,11 @@ def refuse_early_read(programs: OptimizerPrograms, used: Sequence[bool]) -> None
     name = next((p.name for _, bucket in incomplete for p in bucket.members if used[p.number]), None)
     if name is not None:
         raise ExchangeError(
-            "RX0616", f"weights of {name} were read before they were complete, elsewhere in the model than in the "
+            "RX0616",
+            f"weights of {name} were read before they were complete, elsewhere in the model than in the "
             "forward pass that was traced",
             "train without overlapping the forward pass, and without a plan for a network",
-        )  # fmt: skip
+        )
 
 
 class PlanPrograms:
@@ -108,11 +110,17 @@ class PlanPrograms:
     """
 
     def __init__(
-        self, engine: native.Engine, transfers: TransferCache, by_number: Mapping[int, OptimizerPrograms],
+        self,
+        engine: native.Engine,
+        transfers: TransferCache,
+        by_number: Mapping[int, OptimizerPrograms],
         async_exchanges: AsyncExchanges | None = None,
-    ) -> None:  # fmt: skip
-        self.engine, self.transfers, self.async_exchanges = engine, transfers, async_exchanges
-        self._by_number, self.per_optimizer = by_number, list(by_number.values())
+    ) -> None:
+        self.engine = engine
+        self.transfers = transfers
+        self.async_exchanges = async_exchanges
+        self._by_number = by_number
+        self.per_optimizer = list(by_number.values())
         self.lockstep_groups = [group for programs in self.per_optimizer for group in programs.lockstep_groups]
         self.result_buckets = [bucket for programs in self.per_optimizer for bucket in programs.result.buckets]
         self._shows_each_step = bool(self.result_buckets) and all(r.follows_each_step for r in self.result_buckets)
@@ -195,10 +203,11 @@ class PlanPrograms:
             for programs in self.per_optimizer:
                 if programs.weights_pending and programs.has_work(Stage.DEFERRED) and programs.deferred is None:
                     raise ExchangeError(
-                        "RX0616", "backward() ran on weights that were not complete: the forward did not go through "
+                        "RX0616",
+                        "backward() ran on weights that were not complete: the forward did not go through "
                         "the attached model",
                         "call the model itself, not its parts, or choose a spec that only compresses gradients",
-                    )  # fmt: skip
+                    )
                 refuse_early_read(programs, used)
                 programs.start()
                 if any(used[p.number] for p in programs.parameters):
@@ -268,8 +277,9 @@ class PlanPrograms:
             logger.warning(
                 "the model holds the weights of the spec's last exchange, which lack the last %d of %d steps. Save and "
                 "end after an exchange, shorten the spec's period, or save the newest average within consensus()",
-                steps, max(group.t for group in self.lockstep_groups),
-            )  # fmt: skip
+                steps,
+                max(group.t for group in self.lockstep_groups),
+            )
         return steps > 0
 
     @contextmanager
@@ -301,9 +311,10 @@ class PlanPrograms:
             programs.reached = Reached.STARTED
         if programs.reached is not Reached.STARTED:
             raise ExchangeError(
-                "RX0615", "a second backward() before optimizer.step(), and this program exchanges gradients in each",
+                "RX0615",
+                "a second backward() before optimizer.step(), and this program exchanges gradients in each",
                 "accumulate within no_sync(), all micro-batches but the last",
-            )  # fmt: skip
+            )
         for group in programs.lockstep_groups:
             if group.path.overlaps:  # `send` has unscaled these gradients
                 continue

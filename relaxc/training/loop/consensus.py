@@ -29,10 +29,12 @@ class Consensus:
     """
 
     def __init__(self, model: nn.Module, scheduled: ScheduledPlan, host: HostConnection | None) -> None:
-        parameters, differing = scheduled.parameters, scheduled.weights_with("local", "runs")
+        parameters = scheduled.parameters
+        differing = scheduled.weights_with("local", "runs")
         # If the spec lets any parameter differ between workers, compare all: the loop may have made the rest differ.
         self._weights = {p.name: t for p, t in zip(parameters.parameters, parameters.local, strict=True) if differing}
-        self._host, self._hosts = (host if differing else None), scheduled.hosts.count
+        self._host = host if differing else None
+        self._hosts = scheduled.hosts.count
         """If each host is a worker, all hosts count equally in the average, as they do in the plan's exchanges."""
         self._places = dict(_buffer_places(model))
         self._accept_buffers()
@@ -56,7 +58,8 @@ class Consensus:
         """
         if self._weights:
             return "consensus()"
-        buffers, differs = self._model_buffers(), (self._describe_buffers() != self._equal_values).any(1).tolist()
+        buffers = self._model_buffers()
+        differs = (self._describe_buffers() != self._equal_values).any(1).tolist()
         for name, has_new_values in zip(self._places, differs, strict=True):
             if has_new_values or buffers.get(name) is not self._equal_tensors.get(name):
                 return f"consensus() (buffer {name} has changed, so all workers must call it)"
@@ -117,11 +120,12 @@ class Consensus:
     def _report_writes(self, names: list[str]) -> None:
         if names and names[0] in self._weights:
             raise ExchangeError(
-                "RX0664", f"parameter {names[0]} was changed within consensus(), whose end gives each worker its own "
+                "RX0664",
+                f"parameter {names[0]} was changed within consensus(), whose end gives each worker its own "
                 "weights back",
                 "change the weights outside of the block: with a schedule-free optimizer, call optimizer.eval() before "
                 "it and optimizer.train() after it",
-            )  # fmt: skip
+            )
         if names:
             advise(
                 f"buffer {names[0]} was changed within consensus(), whose end has undone the change: call model.eval() "

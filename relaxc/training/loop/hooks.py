@@ -42,7 +42,8 @@ class MethodWrapper:
     """
 
     def __init__(self, instance: Any, name: str, hook: Callable[..., Any]) -> None:
-        self._instance, self._name = instance, name
+        self._instance = instance
+        self._name = name
         self.method = getattr(instance, name)
         self.was_instance_attribute = name in vars(instance)
         self.hook: Callable[..., Any] | None = hook
@@ -72,7 +73,9 @@ class ScalerHooks:
     def __init__(
         self, scaler: Any, optimizers: Sequence[Optimizer], on_skip: Callable[[int], None], sees_all_skips: bool
     ) -> None:
-        self._scaler, self._on_skip, self._sees_all_skips = scaler, on_skip, sees_all_skips
+        self._scaler = scaler
+        self._on_skip = on_skip
+        self._sees_all_skips = sees_all_skips
         self._first_parameter_ids = [_first_parameter_id(optimizer) for optimizer in optimizers]
         self._optimizer_ids = [id(optimizer) for optimizer in optimizers]
         self._optimizer_stepped = self._scaler_step_called = False
@@ -86,7 +89,8 @@ class ScalerHooks:
         self._optimizer_stepped = True
 
     def _step(self, step: Callable[..., Any], optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
-        self._optimizer_stepped, self._scaler_step_called = False, True
+        self._optimizer_stepped = False
+        self._scaler_step_called = True
         first = _first_parameter_id(optimizer)
         if first not in self._first_parameter_ids or not self._scaler.is_enabled():
             return step(optimizer, *args, **kwargs)
@@ -126,9 +130,10 @@ def _without_fused_unscaling(optimizer: Any) -> Iterator[None]:
         return
     if any(p.requires_grad and p.dtype == torch.float16 for p in parameters_of(optimizer)):
         raise ExchangeError(
-            "RX0614", "relaxc must know of an overflow before the step, and a GradScaler can't unscale float16",
+            "RX0614",
+            "relaxc must know of an overflow before the step, and a GradScaler can't unscale float16",
             "keep the parameters in float32 and use torch.autocast, or use bfloat16 without a GradScaler",
-        )  # fmt: skip
+        )
     setattr(optimizer, FUSED_UNSCALING, False)
     try:
         yield
@@ -142,14 +147,21 @@ def _check_again_after_overflow(scaler: Any, optimizer: Optimizer) -> None:
     After unscale_(), clipping by one norm for both optimizers may have multiplied the finite gradients by NaN.
     """
     states = scaler._per_optimizer_states  # noqa: SLF001 - there is no public name
-    if len(states) > 1 and id(optimizer) in states and (ids := _overflowed(scaler)) and id(optimizer) not in ids:
+    if len(states) < 2 or id(optimizer) not in states:
+        return
+    overflowed = _overflowed(scaler)
+    if overflowed and id(optimizer) not in overflowed:
         scaler._check_inf_per_device(optimizer)  # noqa: SLF001
 
 
 def _overflowed(scaler: Any, stages: Sequence[OptState] = tuple(OptState)) -> set[int]:
     """Return the ids of the optimizers that are in one of `stages`, and for which unscale_() has found an overflow."""
     states = getattr(scaler, "_per_optimizer_states", {})  # a disabled scaler has none
-    return {key for key, s in states.items() if s["stage"] in stages and any(s["found_inf_per_device"].values())}
+    return {
+        optimizer_id
+        for optimizer_id, state in states.items()
+        if state["stage"] in stages and any(state["found_inf_per_device"].values())
+    }
 
 
 def _first_parameter_id(optimizer: Optimizer) -> int | None:
@@ -177,7 +189,8 @@ class StepHooks:
     """
 
     def __init__(self, iteration: Iteration, number: int) -> None:
-        self._iteration, self._number = weakref.ref(iteration), number  # the optimizer may live longer than the model
+        self._iteration = weakref.ref(iteration)  # the optimizer may live longer than the model
+        self._number = number
         self._step: FrameType | None = None
         self._inner_steps = 0
 
@@ -190,7 +203,8 @@ class StepHooks:
             return None
         if self._step is not None:
             iteration.passes.unhide(self._number)
-        self._step, self._inner_steps = sys._getframe(1), 0  # noqa: SLF001 - torch's wrapper, which calls the hooks
+        self._step = sys._getframe(1)  # noqa: SLF001 - torch's wrapper, which calls the hooks
+        self._inner_steps = 0
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         replaced = iteration.pre_step(self._number, closure)
         if replaced is None:
@@ -226,7 +240,9 @@ def register_hooks(checked: CheckedModel, programs: PlanPrograms, iteration: Ite
     With `prepend`, the plan's forward pre-hooks run before all other hooks, such as the hooks by which FSDP gathers the
     weights. The hook that is registered last runs first.
     """
-    training, model, handles = checked.training, checked.training.model, []
+    training = checked.training
+    model = checked.training.model
+    handles = []
     follows_all_steps = bool(programs) or isinstance(iteration, ElasticIteration)
     if programs or any(body.gradient is not None and body.gradient.is_remembered for body in checked.compiled.bodies):
         load = ModuleHook(iteration.before_load)

@@ -39,8 +39,11 @@ class HostProcesses:
 
     def __init__(self, options: AttachOptions, scheduled: ScheduledPlan, connection: Connection) -> None:
         assert connection.host is not None
-        self._groups, self._hosts, self._options = connection.host.groups, scheduled.hosts, options
-        self._failures, self._reducer = connection.failures, connection.reducer
+        self._groups = connection.host.groups
+        self._hosts = scheduled.hosts
+        self._options = options
+        self._failures = connection.failures
+        self._reducer = connection.reducer
         self._has_other_calls: bool | None = None
         """Whether any pass has had another collective call. None before the first pass has ended."""
         self._calls_at_start = self._steps = 0
@@ -75,7 +78,8 @@ class HostProcesses:
             self._report(1, int(checksum(self._weights)) if is_due else 0)
 
     def _report(self, has_stepped: int, weights_checksum: int) -> None:
-        groups, (own, previous) = self._groups, self._reports
+        groups = self._groups
+        own, previous = self._reports
         self._owes_report = False
         own[0], own[1] = has_stepped, weights_checksum
         with suppress(RuntimeError):  # a process may have ended after its last step; the host mean notices a failure

@@ -28,14 +28,24 @@ class UnevenInputs:
     """Serves one block of AttachedPlan.join(). It gets the events of the loop only if `is_synchronous`."""
 
     def __init__(
-        self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection,
-        replicated_gradients: ReplicatedGradients, passes: Passes,
-    ) -> None:  # fmt: skip
+        self,
+        training: TrainingObjects,
+        scheduled: ScheduledPlan,
+        connection: Connection,
+        replicated_gradients: ReplicatedGradients,
+        passes: Passes,
+    ) -> None:
         if scheduled.worker_hosts is not None and any(b.program.transfers for b in scheduled.schedule.program_buckets):
             raise ExchangeError("RX0617", f"join() with this spec, while {ONE_WORKER_PER_HOST}", WORKER_PER_PROCESS)
-        self._optimizers, self._scheduled, self._connection = training.optimizers, scheduled, connection
-        self._replicated_gradients, self._passes, self._reducer = replicated_gradients, passes, connection.reducer
-        self._groups, self._programs, self._sources = connection.groups, connection.programs, connection.sources
+        self._optimizers = training.optimizers
+        self._scheduled = scheduled
+        self._connection = connection
+        self._replicated_gradients = replicated_gradients
+        self._passes = passes
+        self._reducer = connection.reducer
+        self._groups = connection.groups
+        self._programs = connection.programs
+        self._sources = connection.sources
         self._exchanges_gradients = scheduled.manifest.exchanges_gradients
         waits = self._exchanges_gradients or not self._programs or self._programs.is_synchronous
         self.is_synchronous = waits and self._groups.workers > 1
@@ -100,9 +110,10 @@ class UnevenInputs:
         if len(running) > 1:
             names = ["backward" if n == BACKWARD else f"a step of optimizer {n - STEP}" for n in sorted(running)]
             raise ExchangeError(
-                "RX0618", f"within join() workers do different things at a time: {', '.join(names)}",
+                "RX0618",
+                f"within join() workers do different things at a time: {', '.join(names)}",
                 "give all workers the same loop; only the number of iterations may differ",
-            )  # fmt: skip
+            )
         if not running:
             return DONE
         if DONE in events:

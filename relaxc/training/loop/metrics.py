@@ -106,7 +106,8 @@ class Intervals:
 
     def advance(self, reader: str, totals: Totals) -> Totals:
         """Return by how much each total has grown since the last call of `reader`. `clock` has the seconds."""
-        last, now = self._last.get(reader, self._first), {**totals, "clock": time.perf_counter()}
+        last = self._last.get(reader, self._first)
+        now = {**totals, "clock": time.perf_counter()}
         self._last[reader] = now
         return {name: value - last.get(name, 0) for name, value in now.items()}
 
@@ -137,7 +138,8 @@ def _ratio(part: float, whole: float) -> float | None:
 
 def _compression_errors(buckets: Sequence[BoundBucket]) -> Metrics:
     """Return the relative errors of the latest measurements, or nothing if there is none."""
-    sums = [each for bucket in buckets for errors in bucket.errors.copy().values() for each in errors.by_parameter()]
+    measured = [errors for bucket in buckets for errors in bucket.errors.copy().values()]
+    sums = [each for errors in measured for each in errors.by_parameter()]
     ratios = [(error / value, name) for name, error, value in sums if value]
     if not ratios:
         return {}
@@ -184,7 +186,8 @@ def make_sketch(weights: Sequence[torch.Tensor], moment: int) -> Sketch:
 
     The number of operators does not depend on the number of tensors, and the host waits once for the device.
     """
-    device, rows_of_part = weights[0].device, part_elements(weights) // SUMS
+    device = weights[0].device
+    rows_of_part = part_elements(weights) // SUMS
     count = -(-sum(weight.numel() for weight in weights) // SUMS)
     signs = torch.from_numpy(np.random.default_rng(moment).choice(np.array([-1, 1], np.float32), (count, 1)))
     signs = signs.pin_memory().to(device, non_blocking=True) if device.type == "cuda" else signs.to(device)
@@ -220,11 +223,14 @@ class SketchExchange:
 
     def __init__(self, groups: ProcessGroups) -> None:
         self.drift: float | None = None
-        self._store, self._traffic, self._workers = groups.store, groups.traffic, groups.workers
+        self._store = groups.store
+        self._traffic = groups.traffic
+        self._workers = groups.workers
         self._keys = [f"sketch/{rank}" for rank in range(0, groups.workers, -(-groups.workers // MOST_WORKERS))]
         self._own_key = f"sketch/{groups.rank}"
         self._unsent: deque[tuple[int, bytes]] = deque(maxlen=1)
-        self._moment, self._pauses = 0, iter(PAUSES)
+        self._moment = 0
+        self._pauses = iter(PAUSES)
         self._poller: Poller | None = None
 
     def compare(self, weights: Sequence[torch.Tensor], moment: int) -> None:
@@ -253,7 +259,8 @@ class SketchExchange:
             if message:
                 self._store.set(self._own_key, message)  # type: ignore[arg-type]  # the store takes bytes, too
             return next(self._pauses)
-        sketches, pause = self._read(), next(self._pauses, IDLE)
+        sketches = self._read()
+        pause = next(self._pauses, IDLE)
         if len(sketches) < len(self._keys) and pause != IDLE:
             return pause
         if len(sketches) > 1:  # workers whose sketch is still missing are lost or have stopped training
@@ -278,7 +285,8 @@ class Drift:
     """
 
     def __init__(self, scheduled: ScheduledPlan, connection: Connection) -> None:
-        self._programs, self._weights = connection.programs, scheduled.parameters.local
+        self._programs = connection.programs
+        self._weights = scheduled.parameters.local
         self._may_differ = connection.groups.workers > 1 and bool(scheduled.weights_with("local", "runs"))
         self.exchange = SketchExchange(connection.groups)
         self._interval: int | None = None

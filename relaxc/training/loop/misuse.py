@@ -56,9 +56,10 @@ def check_forward(model: nn.Module, places: Sequence[Place], lacks_scaler: bool)
         # A build of torch without CUDA can't be asked whether a stream is captured.
         if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():  # type: ignore[no-untyped-call]
             raise ExchangeError(
-                "RX0631", "a step is captured in a CUDA graph, in whose replay no hook runs and nothing is exchanged",
+                "RX0631",
+                "a step is captured in a CUDA graph, in whose replay no hook runs and nothing is exchanged",
                 "train without a graph",
-            )  # fmt: skip
+            )
         _refuse_replaced(model, places)
     if lacks_scaler and _uses_fp16_autocast(model):
         advise(
@@ -81,9 +82,10 @@ def _refuse_replaced(model: nn.Module, places: Sequence[Place]) -> None:
             continue  # torch.nn.utils.prune keeps the parameter under another name
         if _mesh_dimensions(current) > _mesh_dimensions(original):
             raise ModelError(
-                "RX0409", "the model was sharded after training began, so its gradients are not exchanged",
+                "RX0409",
+                "the model was sharded after training began, so its gradients are not exchanged",
                 "call fully_shard first, then create the optimizer, then begin to train",
-            )  # fmt: skip
+            )
         if _mesh_dimensions(original) == 0:
             message = f"{path} was replaced after training began, so its gradients are not exchanged"
             raise ModelError("RX0413", message, begin_again(model))
@@ -127,8 +129,10 @@ class StepChecks:
     def __init__(
         self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection, number: int
     ) -> None:
-        optimizer = self._optimizer = training.optimizers[number]
-        self._reducer, self._model = connection.reducer, training.model
+        optimizer = training.optimizers[number]
+        self._optimizer = optimizer
+        self._reducer = connection.reducer
+        self._model = training.model
         self._sources = {id(source.parameter): source for source in connection.sources}
         frozen = [tensor for _, tensor in scheduled.parameters.frozen]
         self._known = {*self._sources, *map(id, frozen), *map(id, parameters_of(optimizer))}
@@ -153,9 +157,10 @@ class StepChecks:
             self._refuse_unexchanged(optimizer)
         if self._has_program and getattr(optimizer, "grad_scale", None) is not None:
             raise ExchangeError(
-                "RX0614", "this optimizer unscales gradients inside its step, where a program can't see them",
+                "RX0614",
+                "this optimizer unscales gradients inside its step, where a program can't see them",
                 or_plain_delay(name_the_scaler(self._model), self._bodies),
-            )  # fmt: skip
+            )
 
     def run_once(self, closure: Closure) -> Closure:
         """Run the closure now, since a program must run between backward() and the update, and return a new closure.
@@ -168,9 +173,10 @@ class StepChecks:
         def return_loss() -> Any:
             if not losses:
                 raise ExchangeError(
-                    "RX0614", "the optimizer evaluates its closure more than once in a step, as LBFGS does",
+                    "RX0614",
+                    "the optimizer evaluates its closure more than once in a step, as LBFGS does",
                     or_plain_delay("use an optimizer that needs one gradient a step", self._bodies),
-                )  # fmt: skip
+                )
             return losses.pop()
 
         return return_loss
@@ -233,9 +239,10 @@ def refuse_step_in_backward(optimizer: torch.optim.Optimizer) -> None:
     """Refuse (RX0475) a step while backward() is running, as it is in the hook of a parameter."""
     if torch._C._current_graph_task_id() != -1:  # noqa: SLF001 - there is no public name
         raise ModelError(
-            "RX0475", f"{type(optimizer).__name__} steps in a hook of backward(), before gradients are exchanged",
+            "RX0475",
+            f"{type(optimizer).__name__} steps in a hook of backward(), before gradients are exchanged",
             "call optimizer.step() after backward(), with one optimizer for all layers",
-        )  # fmt: skip
+        )
 
 
 def group_sizes(*optimizers: torch.optim.Optimizer) -> list[int]:
@@ -249,12 +256,20 @@ class GatheredWeights:
     """
 
     def __init__(
-        self, optimizer: torch.optim.Optimizer, sources: Mapping[str, native.GradientSource],
-        workers: dist.ProcessGroup | None, connection: Connection,
-    ) -> None:  # fmt: skip
-        self._name, self._sources = type(optimizer).__name__, sources
-        self._workers, self._groups, self._failures = workers, connection.groups, connection.failures
-        self._reducer, self._calls, self._communicates = connection.reducer, 0, False
+        self,
+        optimizer: torch.optim.Optimizer,
+        sources: Mapping[str, native.GradientSource],
+        workers: dist.ProcessGroup | None,
+        connection: Connection,
+    ) -> None:
+        self._name = type(optimizer).__name__
+        self._sources = sources
+        self._workers = workers
+        self._groups = connection.groups
+        self._failures = connection.failures
+        self._reducer = connection.reducer
+        self._calls = 0
+        self._communicates = False
         self._before: list[torch.Tensor] = []
 
     def pre_update(self) -> None:
@@ -274,10 +289,11 @@ class GatheredWeights:
         gathered = (gradients != gradients[0]).any(0) & (after != before).any(0) & (after == after[0]).all(0)
         if gathered.any():
             raise ModelError(
-                "RX0419", f"{self._name} exchanges weights itself, and expects that all workers have the same "
+                "RX0419",
+                f"{self._name} exchanges weights itself, and expects that all workers have the same "
                 f"gradients: {list(self._sources)[int(gathered.nonzero()[0])]} would learn from one worker alone",
                 "use the optimizer's variant for a single device, or a plan of `relax gradients` alone",
-            )  # fmt: skip
+            )
 
     def _gradient_sums(self) -> torch.Tensor:
         sources = self._sources.values()
@@ -294,7 +310,8 @@ class MasterWeights:
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, source: native.GradientSource) -> None:
-        self._optimizer, self._source = optimizer, source
+        self._optimizer = optimizer
+        self._source = source
         self._steps_with_copy = dict[str, int]()
         self._before = torch.empty(0, device="cpu")
 
@@ -310,15 +327,17 @@ class MasterWeights:
         for key in copies:
             if self._steps_with_copy[key] == STEPS_WITH_COPY:
                 raise ModelError(
-                    "RX0474", f"{type(self._optimizer).__name__} keeps its own copy of the weights as {key!r}, so each "
+                    "RX0474",
+                    f"{type(self._optimizer).__name__} keeps its own copy of the weights as {key!r}, so each "
                     "step would undo the plan's changes of the weights",
                     "keep the parameters in float32 and use torch.autocast with an ordinary optimizer, or take a plan "
                     "of `relax gradients` that has no delay",
-                )  # fmt: skip
+                )
 
     def copies(self) -> list[str]:
         """Return the keys of the optimizer's states that equal the weights now."""
-        state, weights = self._optimizer.state.get(self._source.parameter, {}), self._sample(self._source.local)
+        state = self._optimizer.state.get(self._source.parameter, {})
+        weights = self._sample(self._source.local)
         return [key for key, value in state.items() if key not in AVERAGES and self._is_copy(value, weights)]
 
     def _is_copy(self, value: Any, weights: torch.Tensor) -> bool:
@@ -335,8 +354,10 @@ class BlockingCalls:
     """Counts the collective calls of the loop in each iteration. `workers` is the user's process group."""
 
     def __init__(self, workers: dist.ProcessGroup | None, programs: PlanPrograms) -> None:
-        self._workers, self._groups = workers, programs.lockstep_groups
-        self._calls, self._in_a_row = -1, 0
+        self._workers = workers
+        self._groups = programs.lockstep_groups
+        self._calls = -1
+        self._in_a_row = 0
         self._had_local_step = False
         """Whether the plan has started no exchange in some step. With `staggered`, each step may start one."""
 
@@ -357,14 +378,17 @@ class BlockingCalls:
 
 
 def first_checks(
-    optimizers: Sequence[torch.optim.Optimizer], workers: dist.ProcessGroup | None, scheduled: ScheduledPlan,
+    optimizers: Sequence[torch.optim.Optimizer],
+    workers: dist.ProcessGroup | None,
+    scheduled: ScheduledPlan,
     connection: Connection,
-) -> dict[int, list[GatheredWeights | MasterWeights | BlockingCalls]]:  # fmt: skip
+) -> dict[int, list[GatheredWeights | MasterWeights | BlockingCalls]]:
     """Return the checks by the number of their optimizer. `workers` is the user's process group.
 
     `pre_update` and `post_update` of a check run around the optimizer's own update, between the plan's parts of a step.
     """
-    programs, checks = connection.programs, dict[int, list[GatheredWeights | MasterWeights | BlockingCalls]]()
+    programs = connection.programs
+    checks: dict[int, list[GatheredWeights | MasterWeights | BlockingCalls]] = {}
     if not programs or connection.groups.workers == 1:
         return checks
     for number in range(len(optimizers)):

@@ -27,8 +27,10 @@ TOLERANCE = 1.03
 ERROR_BOUND = 3.0
 """A worker must be slower by this many standard errors, so that equal workers with noisy step times skip nothing."""
 
-FIRST_PAUSE, PAUSE = 0.05, 0.5
-"""Seconds between two reads of the store, before and after the times of all workers are known."""
+FIRST_PAUSE = 0.05
+"""Seconds between two reads of the store, until the times of all workers are known."""
+PAUSE = 0.5
+"""Seconds between two later reads."""
 WORKERS_PER_PAUSE = 8
 """Larger runs read less often, which limits the work of the store."""
 
@@ -110,17 +112,19 @@ class PacedIteration:
         is_known_to_all = self.is_common or period in self.periods
         if not (is_after_step and is_known_to_all):
             raise ExchangeError(
-                "RX0751", f"relaxed.every({period}) precedes the step of a paced loop, or its first iteration lacks it",
+                "RX0751",
+                f"relaxed.every({period}) precedes the step of a paced loop, or its first iteration lacks it",
                 "call it in each iteration, after optimizer.step()",
-            )  # fmt: skip
+            )
 
     def refuse_collective(self, call: str) -> None:
         """Raises ExchangeError (RX0751) unless all workers run the rest of this iteration."""
         if not self.is_common:
             raise ExchangeError(
-                "RX0751", f"{call} in an iteration of a paced loop, which other workers may skip",
+                "RX0751",
+                f"{call} in an iteration of a paced loop, which other workers may skip",
                 "put it under `if relaxed.every(100):`, after the step; log each worker's own loss",
-            )  # fmt: skip
+            )
 
 
 class StepTimes:
@@ -130,7 +134,9 @@ class StepTimes:
         self.own: float | None = None
         self.fastest: float | None = None
         """The shortest time of the other workers, or None until each of them has written its time."""
-        self._store, self._rank, self._workers = groups.store, groups.rank, groups.workers
+        self._store = groups.store
+        self._rank = groups.rank
+        self._workers = groups.workers
         self._detector = groups.detector
         self.poller = Poller("relaxc pace", self._poll)
         self.poller.start()

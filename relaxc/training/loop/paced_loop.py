@@ -32,10 +32,11 @@ def check_plan(manifest: Manifest) -> None:
     for body in manifest.bodies:
         if reason := _refusal_reason(body):
             raise ExchangeError(
-                "RX0750", f"`{body.statement}` can't be paced: it {reason}",
+                "RX0750",
+                f"`{body.statement}` can't be paced: it {reason}",
                 "use a spec with local steps, such as `relax updates`; or give slow workers smaller batches, and "
                 "multiply the loss by relaxed.share(samples)",
-            )  # fmt: skip
+            )
 
 
 def _refusal_reason(body: BodyPlan) -> str | None:
@@ -53,9 +54,11 @@ class BodyChecks:
     """Compares the state before and after one run of the body of a paced loop."""
 
     def __init__(self, attachment: Attachment, schedulers: Sequence[Any]) -> None:
-        self._attachment, self._schedulers = attachment, schedulers
+        self._attachment = attachment
+        self._schedulers = schedulers
         self._optimizers = attachment.checked.training.optimizers
-        self._steps, self._calls = attachment.iteration.steps, count_user_calls(attachment.options.group)
+        self._steps = attachment.iteration.steps
+        self._calls = count_user_calls(attachment.options.group)
         self._positions = [getattr(scheduler, "last_epoch", None) for scheduler in schedulers]
         self._settings = optimizer_settings(self._optimizers) if self._needs_fixed_settings() else None
 
@@ -74,18 +77,20 @@ class BodyChecks:
         """Raises ExchangeError (RX0751) if a worker that skips the body would differ, or would block the others."""
         if (steps := self._attachment.iteration.steps - self._steps) != 1:
             raise ExchangeError(
-                "RX0751", f"the body of a paced loop has made {steps} steps",
+                "RX0751",
+                f"the body of a paced loop has made {steps} steps",
                 "call optimizer.step() once in each pass, and accumulate micro-batches in an inner loop",
-            )  # fmt: skip
+            )
         if iteration.is_common:
             return
         if count_user_calls(self._attachment.options.group) != self._calls:
             iteration.refuse_collective("a collective call of torch.distributed")
         if self._settings is not None and self._settings != optimizer_settings(self._optimizers):
             raise ExchangeError(
-                "RX0751", "the optimizer's settings change in a paced loop, and would not on a worker that skips",
+                "RX0751",
+                "the optimizer's settings change in a paced loop, and would not on a worker that skips",
                 "change them with a scheduler, and pass it: relaxed.paced(n, scheduler)",
-            )  # fmt: skip
+            )
         if self._attachment.checked.training.scaler is None:  # after an overflow, a loop may omit scheduler.step()
             self._check_schedulers()
 
@@ -93,10 +98,11 @@ class BodyChecks:
         for scheduler, before in zip(self._schedulers, self._positions, strict=True):
             if before is not None and scheduler.last_epoch != before + 1:
                 raise ExchangeError(
-                    "RX0751", f"the body of a paced loop has stepped its scheduler {scheduler.last_epoch - before} "
+                    "RX0751",
+                    f"the body of a paced loop has stepped its scheduler {scheduler.last_epoch - before} "
                     "times, and a skipped iteration steps it once",
                     "call scheduler.step() after each optimizer.step()",
-                )  # fmt: skip
+                )
 
 
 class PacedLoop:
@@ -106,8 +112,10 @@ class PacedLoop:
         check_plan(attachment.scheduled.manifest)
         if attachment.scheduled.worker_hosts is not None:
             raise ExchangeError("RX0750", f"paced(), while {ONE_WORKER_PER_HOST}", WORKER_PER_PROCESS)
-        self._attachment, self._schedulers = attachment, schedulers
-        self._pace, self._periods = Pace(), set[int]()
+        self._attachment = attachment
+        self._schedulers = schedulers
+        self._pace = Pace()
+        self._periods: set[int] = set()
         self._connection = attachment.connection
         self._waited = _waited(self._connection)
         """The seconds of all waits until the end of the last iteration."""
@@ -115,7 +123,9 @@ class PacedLoop:
 
     def iterations(self, end: int) -> Iterator[int]:
         """Run the iterations of the run before `end`. Yield each iteration that this worker computes."""
-        attachment, progress, is_first = self._attachment, self._attachment.progress, True
+        attachment = self._attachment
+        progress = self._attachment.progress
+        is_first = True
         self._times = StepTimes(self._connection.groups)
         try:
             while progress.iterations < end:
@@ -133,7 +143,8 @@ class PacedLoop:
         if self._connection is not self._attachment.connection:
             self._times.poller.stop(0)
             self._connection = self._attachment.connection
-            self._times, self._waited = StepTimes(self._connection.groups), _waited(self._connection)
+            self._times = StepTimes(self._connection.groups)
+            self._waited = _waited(self._connection)
             self._pace.restart()
 
     def _iteration(self, paced: PacedIteration) -> Iterator[int]:
@@ -141,7 +152,8 @@ class PacedLoop:
         computes = paced.is_first or self._ends_period(paced.t) or self._should_compute()
         ends_round = not connection.failures.view_ended and _ends_round(connection)
         self._attachment.iteration.paced = paced
-        started, waited_before = self._now(), _waited(connection)
+        started = self._now()
+        waited_before = _waited(connection)
         if computes:
             checks = BodyChecks(self._attachment, self._schedulers)
             yield paced.t
@@ -157,7 +169,8 @@ class PacedLoop:
         pace.advance(computes, busy, waited - self._waited)
         if ends_round or paced.is_common:
             pace.restart()
-        self._times.own, self._waited = pace.step, waited
+        self._times.own = pace.step
+        self._waited = waited
 
     def _ends_period(self, t: int) -> bool:
         """Whether `AttachedPlan.every` will return True after iteration t."""
@@ -173,8 +186,10 @@ class PacedLoop:
             logger.warning(
                 "rank %d needs %.3g s for a step and the fastest worker %.3g s. Such a step doesn't fit between two "
                 "waits for an exchange, so the others wait for it: raise the period or the delay of the spec",
-                self._connection.groups.rank, pace.step, pace.fastest,
-            )  # fmt: skip
+                self._connection.groups.rank,
+                pace.step,
+                pace.fastest,
+            )
         return mean_over_replica(float(pace.should_compute()), self._attachment.checked.parameters) > 0.5
 
     def _skip(self) -> None:
@@ -225,14 +240,16 @@ def share_of(samples: float, attachment: Attachment) -> float:
         raise ExchangeError("RX0752", f"share() of {samples:g} samples", "give the size of this worker's batch")
     if attachment.scheduled.manifest.exchanges_seldom:
         raise ExchangeError(
-            "RX0752", "share() weighs a mean of gradients, and with this plan each worker steps with its own gradients",
+            "RX0752",
+            "share() weighs a mean of gradients, and with this plan each worker steps with its own gradients",
             "give all workers the same batch size, and let slow workers skip iterations with relaxed.paced()",
-        )  # fmt: skip
+        )
     if attachment.iteration.join:
         raise ExchangeError(
-            "RX0752", "share() within join(): workers that have run out of batches can't take part",
+            "RX0752",
+            "share() within join(): workers that have run out of batches can't take part",
             "leave out join(), and let such a worker train on any batch with share(0)",
-        )  # fmt: skip
+        )
     attachment.iteration.enter_view()
     replica_mean = mean_over_replica(samples, attachment.checked.parameters)
     groups, failures = attachment.connection.groups, attachment.connection.failures

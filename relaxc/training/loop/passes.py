@@ -53,7 +53,9 @@ class Passes:
     """Follows the passes for the parameters of each optimizer, since two optimizers may step after different passes."""
 
     def __init__(self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection) -> None:
-        self._reducer, self._sources, self._optimizers = connection.reducer, connection.sources, training.optimizers
+        self._reducer = connection.reducer
+        self._sources = connection.sources
+        self._optimizers = training.optimizers
         self._owners = [group.optimizer for group in scheduled.optimizer_groups]
         gradients = {n: OptimizerGradients(n, training, scheduled, connection) for n in sorted(set(self._owners))}
         self._by_owner = {number: owned for number, owned in gradients.items() if owned.parameters}
@@ -61,7 +63,8 @@ class Passes:
         owner_of = dict(zip(map(id, scheduled.parameters.tensors), self._owners, strict=True))
         stepped = [{NO_OPTIMIZER, *(owner_of.get(id(p)) for p in parameters_of(o))} for o in training.optimizers]
         self._stepped_by = [[owned for n, owned in self._by_owner.items() if n in owners] for owners in stepped]
-        self._programs, self._for_optimizer = connection.programs.per_optimizer, connection.programs.for_optimizer
+        self._programs = connection.programs.per_optimizer
+        self._for_optimizer = connection.programs.for_optimizer
         has_exchanges = any(group.program.transfers for group in connection.programs.lockstep_groups)
         self._awaited = [source for each in self._programs for source in each.sources] if has_exchanges else []
         """The parameters for whose steps other workers may wait."""
@@ -69,15 +72,18 @@ class Passes:
         """One of `_awaited` with the `change_mark` of its gradient, after a pass that no step has followed."""
         self.has_skipped_late = False
         """Whether the loop has skipped a step in this order: backward(), forward, zero_grad(), the running pass."""
-        self._task, self._begun = -1, set[int]()
-        """The running backward pass, and the optimizers for which it has begun."""
+        self._task = -1
+        """The id of the running backward pass."""
+        self._begun: set[int] = set()
+        """The optimizers for which this pass has begun."""
         self._hidden: dict[int, list[tuple[native.GradientSource, torch.Tensor | None]]] = {}
         """By optimizer, the gradients that its running step must not see."""
 
     def pre_accumulate(self, parameter: int) -> None:
         """Before autograd adds to a gradient, even within no_sync(). Called only while `_update_watch` asks for it."""
         if self._task != _graph_task():
-            self._task, self._begun = _graph_task(), set()
+            self._task = _graph_task()
+            self._begun = set()
             self.has_skipped_late = self.has_skipped_late or self._are_gradients_dropped()
         # A pass outside no_sync() exchanges all gradients. A pass within it affects only the optimizer of `parameter`.
         exchanges = self._reducer.enabled
@@ -107,7 +113,8 @@ class Passes:
 
     def expect_no_step(self) -> None:
         """Don't report the last pass as a skipped step."""
-        self._unused, self.has_skipped_late = None, False
+        self._unused = None
+        self.has_skipped_late = False
 
     def pre_step(self, number: int) -> None:
         self.expect_no_step()
@@ -128,12 +135,16 @@ class Passes:
         return pending if programs is None else pending + programs.updated_by_programs
 
     def hide(self, number: int, sources: Sequence[native.GradientSource]) -> None:
-        """Set `.grad` to None, so that optimizer `number` skips `sources`. Add momentum buffers for a fused SGD."""
+        """Set `.grad` to None, so that optimizer `number` skips `sources`, as every optimizer of torch then does.
+
+        A fused SGD also gets the momentum buffers that it would otherwise miss.
+        """
         self.unhide(number)
         self._hidden[number] = [(source, source.grad) for source in sources]
         for source in sources:
             source.grad = None
-        for group in (optimizer := self._optimizers[number]).param_groups:
+        optimizer = self._optimizers[number]
+        for group in optimizer.param_groups:
             if group.get("fused") and group.get("momentum") and len(optimizer.state) < len(self._sources):
                 add_momentum_buffers(optimizer, group)
 
@@ -174,8 +185,10 @@ class OptimizerGradients:
     ) -> None:
         owners = [group.optimizer for group in scheduled.optimizer_groups]
         self._scaler = training.scaler
-        self._reducer, self._sources = connection.reducer, connection.sources
-        self._rank, self._tensors = connection.groups.rank, scheduled.parameters.tensors
+        self._reducer = connection.reducer
+        self._sources = connection.sources
+        self._rank = connection.groups.rank
+        self._tensors = scheduled.parameters.tensors
         buckets = [b for b in connection.buckets if any(owners[p] == number for p in b.sources)]
         gradient_buckets = [b for b in buckets if b.bucket.holds_gradients and b.program.transfers[0].is_remembered]
         program_buckets = [b for b in buckets if any(path.stage(Stage.BACKWARD) for path in b.program.paths)]
@@ -187,10 +200,13 @@ class OptimizerGradients:
         self._programs_only_average = all(bodies[b.bucket.body].only_averages_gradients for b in program_buckets)
         self._delayed = [p for b in gradient_buckets if b.number in self._delays for p in b.sources]
         self.residuals = ResidualCopies(followed, set(self.parameters), connection)
-        self.last, self._is_dropped = LastPass.USED, False
+        self.last = LastPass.USED
+        self._is_dropped = False
         self._delivered: dict[int, object] = {}
         """By parameter, the `change_mark` of the gradient that the last pass has left."""
-        self.drops_in_a_row, self._drop_limit, self._has_dropped = 0, DROPS_IN_A_ROW, False
+        self.drops_in_a_row = 0
+        self._drop_limit = DROPS_IN_A_ROW
+        self._has_dropped = False
 
     def pre_pass(self, exchanges: bool) -> bool:
         """Take the previous pass back when a new pass begins. Return whether programs repeat their backward stage."""
@@ -203,7 +219,8 @@ class OptimizerGradients:
         return may_repeat and self._programs is not None and self._programs.undo_backward()
 
     def backward_done(self) -> None:
-        self.last, self._is_dropped = LastPass.DELIVERED, False
+        self.last = LastPass.DELIVERED
+        self._is_dropped = False
         gradients = ((p, self._tensors[p].grad) for p in self.parameters)
         self._delivered = {p: change_mark(gradient) for p, gradient in gradients if gradient is not None}
 
@@ -221,7 +238,8 @@ class OptimizerGradients:
                 self._reducer.advance(bucket)
         if not self._has_dropped:
             self._drop_limit = DROPS_IN_A_ROW
-        self.last, self._has_dropped = LastPass.USED, False
+        self.last = LastPass.USED
+        self._has_dropped = False
         self.residuals.end_iteration()
 
     def forget(self) -> None:
@@ -241,7 +259,8 @@ class OptimizerGradients:
             if not is_scaled and not all(result.isfinite().all() for result in due.values()):
                 self.end_iteration()  # the loop has rejected the delayed mean, so the gradients of this pass stay
                 return
-            dropped, self._is_dropped = set(self.parameters), True  # also the gradients that only other workers had
+            dropped = set(self.parameters)  # also the gradients that only other workers had
+            self._is_dropped = True
             if due:
                 self._count_drop()
         if is_delivered:
@@ -274,7 +293,8 @@ class OptimizerGradients:
 
     def _count_drop(self) -> None:
         """Count a dropped pass. Discard a delayed mean that the loop keeps rejecting, for example for its norm."""
-        self.drops_in_a_row, self._has_dropped = self.drops_in_a_row + 1, True
+        self.drops_in_a_row += 1
+        self._has_dropped = True
         if self.drops_in_a_row < self._drop_limit:
             return
         self._drop_limit *= 2  # a loop that always drops 10 passes then loses a mean only in its first iteration
@@ -283,8 +303,9 @@ class OptimizerGradients:
         if self._rank == 0:
             logger.warning(
                 "the loop has dropped the gradients of %d passes in a row, so the delayed gradient that each pass has "
-                "delivered is discarded", self.drops_in_a_row,
-            )  # fmt: skip
+                "delivered is discarded",
+                self.drops_in_a_row,
+            )
 
 
 class ResidualCopies:
@@ -294,14 +315,18 @@ class ResidualCopies:
     """
 
     def __init__(self, buckets: Sequence[BoundBucket], parameters: set[int], connection: Connection) -> None:
-        self._reducer, self._programs = connection.reducer, connection.programs
+        self._reducer = connection.reducer
+        self._programs = connection.programs
         self._views = [
             (p, view, bucket.bucket.holds_gradients)
-            for bucket in buckets for p, view in _residuals_of(bucket) if p in parameters and view.numel()
-        ]  # fmt: skip
+            for bucket in buckets
+            for p, view in _residuals_of(bucket)
+            if p in parameters and view.numel()
+        ]
         """The parameter, the residual, and whether it is multiplied by the loss scale."""
         self._copies: list[torch.Tensor] = []
-        self._scale, self._remaining_steps = 1.0, 0
+        self._scale = 1.0
+        self._remaining_steps = 0
 
     @property
     def keeps_copies(self) -> bool:
@@ -327,7 +352,8 @@ class ResidualCopies:
                 view.zero_()
 
     def end_iteration(self) -> None:
-        self._copies, self._remaining_steps = [], max(self._remaining_steps - 1, 0)
+        self._copies = []
+        self._remaining_steps = max(self._remaining_steps - 1, 0)
 
     def forget(self) -> None:
         self._copies = []

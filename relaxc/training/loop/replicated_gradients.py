@@ -22,8 +22,10 @@ class ReplicatedGradients:
     """
 
     def __init__(self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection) -> None:
-        self._groups, self._scaler = connection.groups, training.scaler
-        self._failures, self._reducer = connection.failures, connection.reducer
+        self._groups = connection.groups
+        self._scaler = training.scaler
+        self._failures = connection.failures
+        self._reducer = connection.reducer
         self._replicated: list[list[native.GradientSource]] = [[] for _ in training.optimizers]
         self._local: list[list[native.GradientSource]] = [[] for _ in training.optimizers]
         """For each optimizer, the parameters whose gradients are replicated, and the other parameters."""

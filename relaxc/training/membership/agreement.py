@@ -80,7 +80,10 @@ class Verdicts:
     """
 
     def __init__(self, member: Member, tracker: Tracker, limits: Limits) -> None:
-        self._id, self._tracker, self._limits, self._timers = member.id, tracker, limits, Timers()
+        self._id = member.id
+        self._tracker = tracker
+        self._limits = limits
+        self._timers = Timers()
 
     def _others(self, tally: Tally) -> dict[str, Member]:
         """Return the processes that this process has to reach. An applicant need not reach other applicants."""
@@ -96,7 +99,9 @@ class Verdicts:
         While all is well, each process asks only the next one. `waits_since` is the time at which this process began
         to wait for all others, or None. All times are seconds of the monotonic clock.
         """
-        ids, now, others = list(tally.present), time.monotonic(), self._others(tally)
+        ids = list(tally.present)
+        now = time.monotonic()
+        others = self._others(tally)
         named = {other for id in tally.links for other in tally.unreached(id)}
         has_broken_link = self._id in named or not tally.unreached(self._id).isdisjoint(ids)
         asks_all = waits_since is not None or has_broken_link or tally.owes_link_report(self._id)
@@ -109,7 +114,8 @@ class Verdicts:
 
     def links(self, tally: Tally) -> list[LinkReport]:
         """Return this process's `LinkReport`, unless the log has an up-to-date one."""
-        histories, old = self.histories(tally), tally.links.get(self._id)
+        histories = self.histories(tally)
+        old = tally.links.get(self._id)
         unreached = tuple(id for id, history in histories.items() if history.no_answer is not None)
         has_asked_all = all(time.monotonic() - h.asked < MAX_ANSWER_AGE for h in histories.values())
         if tally.owes_link_report(self._id) and has_asked_all:
@@ -133,7 +139,8 @@ class Verdicts:
 
         It declares the members lost only if none of them answers or writes to the store, as after a restart of all.
         """
-        silent, histories = self._limits.silent, self.histories(tally)
+        silent = self._limits.silent
+        histories = self.histories(tally)
         all_unresponsive = all(h.no_answer is not None and tally.owes_link_report(id) for id, h in histories.items())
         if self._timers.seconds("unresponsive", all_unresponsive) < max(silent, LINK_REPORT_TIME):
             return []
@@ -141,7 +148,9 @@ class Verdicts:
 
     def _unreached(self, tally: Tally) -> Iterator[tuple[str, str]]:
         """Yield the processes to exclude because they don't answer, with the reason."""
-        silent, histories, named = self._limits.silent, self.histories(tally), tally.unreached(self._id)
+        silent = self._limits.silent
+        histories = self.histories(tally)
+        named = tally.unreached(self._id)
         ended = {id for id, history in histories.items() if history.verdict(inf) == ENDED}
         # If most processes refuse connections at once, a firewall of this host may be the cause.
         trusts_refusals = 2 * len(ended & tally.processes.keys()) <= len(tally.processes)
@@ -164,7 +173,8 @@ class Verdicts:
 
     def _late(self, tally: Tally) -> Iterator[tuple[str, str]]:
         """Yield the members to exclude although they answer, with the reason."""
-        (silent, timeout), has_reported = self._limits, self._id in tally.reports
+        silent, timeout = self._limits
+        has_reported = self._id in tally.reports
         for id, history in self.histories(tally).items():
             is_fresh = history.no_answer is None and time.monotonic() - history.asked < MAX_ANSWER_AGE
             is_in_old_view = id in tally.present and id not in tally.reports
@@ -201,7 +211,11 @@ class Agreement:
     """
 
     def __init__(self, store: RunStore, member: Member, facts: Facts, limits: Limits, tracker: Tracker) -> None:
-        self._store, self._member, self._facts, self._limits, self._tracker = store, member, facts, limits, tracker
+        self._store = store
+        self._member = member
+        self._facts = facts
+        self._limits = limits
+        self._tracker = tracker
         # Other threads set the next five attributes.
         self.request: Request | None = None
         self.last_iteration: int | None = None
@@ -213,13 +227,17 @@ class Agreement:
         """Whether the log shows that this process has left."""
         self._entered = View(0)
         """The last view that the training thread has received."""
-        self._run_iteration, self._has_written = 0, False
-        self._wait_log, self._checked_at = WaitLog(member.name), time.monotonic()
+        self._run_iteration = 0
+        self._has_written = False
+        self._wait_log = WaitLog(member.name)
+        self._checked_at = time.monotonic()
         self._follow(View(0))
 
     def _follow(self, view: View) -> None:
         """Switch to the log of `view`, and reset all timers."""
-        self.view, self._timers, self._logged = view, Timers(), set[str]()
+        self.view = view
+        self._timers = Timers()
+        self._logged = set[str]()
         self._verdicts = Verdicts(self._member, self._tracker, self._limits)
 
     # --- the published view
@@ -259,7 +277,8 @@ class Agreement:
 
     def to_ask(self, tally: Tally) -> dict[Process, float]:
         """Return the processes whose liveness sockets to ask, as `Verdicts.to_ask` does."""
-        request, waits_since = self.request, None
+        request = self.request
+        waits_since = None
         if request is not None:
             waits_since = request.since
         elif self.is_done:
@@ -275,11 +294,13 @@ class Agreement:
         self._log_losses(tally)
         if tally.next_view is not None:
             self.publish(tally.next_view, iteration)
-        request, own = self.request, self._member.id
+        request = self.request
+        own = self._member.id
         if self.leave_reason is not None:
             return self._departure_records(tally, self.leave_reason) if self.view == tally.view else []
         if request is not None and self.view != self._entered and self.view.rank(own) is not None:
-            self._entered, self.request = self.view, None
+            self._entered = self.view
+            self.request = None
             request.view.set_result(self.view)
             return []
         if self.view != tally.view:
@@ -299,7 +320,9 @@ class Agreement:
             return []
 
     def _own_records(self, tally: Tally, request: Request | None) -> list[Record]:
-        own, last, records = self._member.id, self.last_iteration, list[Record]()
+        own = self._member.id
+        last = self.last_iteration
+        records: list[Record] = []
         if request is not None and own not in tally.reports:
             records.append(Report(own, request.iteration))
         if request is None and last is not None and own not in tally.leaves:
@@ -328,7 +351,9 @@ class Agreement:
         With `silent` = 10, this process applies at 0 s. Ranks 0 and 1 report at 1 s, and are killed. This process
         applies again at 20 s, gets neither a report nor an answer, and declares both ranks lost at 30 s.
         """
-        own, (silent, timeout), now = self._member.id, self._limits, time.monotonic()
+        own = self._member.id
+        silent, timeout = self._limits
+        now = time.monotonic()
         if not self.view.number:
             is_early = now - (self._store.connected_at or now) < RETURN_TIME and not tally.count
             return [] if is_early or self._store.published is None else self._join(request)
@@ -347,7 +372,8 @@ class Agreement:
         return self._join(request)
 
     def _join(self, request: Request) -> list[Record]:
-        self._run_iteration, self._has_written = self._store.read_iteration(), True
+        self._run_iteration = self._store.read_iteration()
+        self._has_written = True
         return [Join(self._member, request.iteration, self._run_iteration)]
 
     # --- errors
@@ -357,13 +383,16 @@ class Agreement:
 
         A process that has been a member waits until the timeout, since its links have worked before.
         """
-        own, histories, is_new = self._member.id, self._verdicts.histories(tally), not self._entered.number
+        own = self._member.id
+        histories = self._verdicts.histories(tally)
+        is_new = not self._entered.number
         is_late = time.monotonic() - request.since > self._limits.timeout
         unreached = {id: h for id, h in histories.items() if h.no_answer is not None and not tally.owes_link_report(id)}
         if any(is_late or (is_new and history.silence >= self._limits.silent) for history in unreached.values()):
             names = ", ".join(f"{tally.present[id].name} at {tally.present[id].process.address}" for id in unreached)
             raise ExchangeError("RX0652", f"this worker can't connect to {names}", REACH_EACH_OTHER)
-        was_stopped, self._checked_at = time.monotonic() - self._checked_at > MAX_ANSWER_AGE, time.monotonic()
+        was_stopped = time.monotonic() - self._checked_at > MAX_ANSWER_AGE
+        self._checked_at = time.monotonic()
         if own in tally.refused and (is_new or is_late) and not was_stopped:
             message = f"the members of the run can't connect to this worker at {self._member.process.address}"
             raise ExchangeError("RX0652", message, REACH_EACH_OTHER)
@@ -373,9 +402,10 @@ class Agreement:
         timeout = self._limits.timeout
         if tally.is_finished:  # a late worker would wait in vain, or train on from its old weights
             raise ExchangeError(
-                "RX0651", "the run has finished without this worker: its members have called detach()",
+                "RX0651",
+                "the run has finished without this worker: its members have called detach()",
                 "to begin a new run, start the store again, or give relaxc.membership another `run=`",
-            )  # fmt: skip
+            )
         if not self.view.accepts(self._member):
             raise self._refusal(self.view.members[0])
         obstacle = tally.obstacle if self._member.id in tally.reports else "admission"
@@ -385,9 +415,10 @@ class Agreement:
         is_outside = self.view.rank(self._member.id) is None or obstacle == "admission"
         if self._timers.seconds("outside", is_outside and obstacle != "workers") > 2 * timeout:
             raise ExchangeError(
-                "RX0721", f"this worker has waited {2 * timeout:g} s to join, for {self._describe(tally, obstacle)}",
+                "RX0721",
+                f"this worker has waited {2 * timeout:g} s to join, for {self._describe(tally, obstacle)}",
                 "end the members that hang, or start the store again",
-            )  # fmt: skip
+            )
 
     def _refusal(self, other: Member) -> ExchangeError:
         return refusal(self._member, self._facts, other, self._store.get(f"facts/{other.facts}"))
@@ -416,7 +447,8 @@ class Agreement:
 
     def _log_losses(self, tally: Tally) -> None:
         """Log the lost and refused processes, if this process is the first remaining one or is lost itself."""
-        own, is_first = self._member.id, next(iter(tally.present), None) == self._member.id
+        own = self._member.id
+        is_first = next(iter(tally.present), None) == self._member.id
         for id, reason in tally.lost.items():
             if (is_first or (id == own and self.leave_reason is None)) and self._should_log(f"lost {id}"):
                 name = self.view.describe(tally.processes[id])
@@ -462,14 +494,20 @@ class Watcher:
     """
 
     def __init__(self, store: RunStore, tracker: Tracker, timeout: float) -> None:
-        self.iteration, self.iteration_ended = 0, -inf
-        """How many iterations this worker has finished, and when it finished the last one by the monotonic clock."""
+        self.iteration = 0
+        """How many iterations this worker has finished."""
+        self.iteration_ended = -inf
+        """When it finished the last one, by the monotonic clock."""
         self.agreement: Agreement | None = None
         self.watched: tuple[CurrentView, FailureDetector] | None = None
         self.tally = Tally(View(0))
         """The summary of the log that was read last."""
-        self.store, self._tracker, self._timeout = store, tracker, timeout
-        self._log_text, self._checks, self._malformed = b"", 0, 0
+        self.store = store
+        self._tracker = tracker
+        self._timeout = timeout
+        self._log_text = b""
+        self._checks = 0
+        self._malformed = 0
         self._restored_at: float | None = None
         self._is_lost = self._is_stopped = False
         self._to_ask: dict[Process, float] = {}
@@ -523,7 +561,8 @@ class Watcher:
             view = watched[0].view
         else:
             return 1.0
-        tally, records = self._read_log(view), list[Record]()
+        tally = self._read_log(view)
+        records: list[Record] = []
         if watched is not None:
             self._update(*watched, tally)
             # The agreement judges the liveness sockets itself. Other verdicts are about failed exchanges or shards.
@@ -570,12 +609,15 @@ class Watcher:
             records, malformed = parse_log(text)
             if malformed > (self._malformed if view == self.tally.view else 0):
                 logger.warning("the key log/%d of the store has a malformed line, which is skipped", view.number)
-            self.tally, self._log_text, self._malformed = Tally(view, records), text, malformed
+            self.tally = Tally(view, records)
+            self._log_text = text
+            self._malformed = malformed
         return self.tally
 
     def _update(self, current: CurrentView, detector: FailureDetector, tally: Tally) -> None:
         """Tell the training thread whether its view has ended, and abort the connections if a member is missing."""
-        members, own = current.view.members, current.view.members[detector.rank].id
+        members = current.view.members
+        own = current.view.members[detector.rank].id
         if tally.view != current.view:
             current.is_excluded = tally.view.rank(own) is None
             current.abort()

@@ -28,7 +28,8 @@ class ViewMonitor(FailureMonitor):
 
     def __init__(self, groups: ProcessGroups, membership: Membership) -> None:
         super().__init__(groups)
-        self._membership, self._change_seen = membership, 0.0
+        self._membership = membership
+        self._change_seen = 0.0
 
     def start(self) -> None:
         """Start no thread, since the membership's watcher writes and reads the verdicts."""
@@ -81,7 +82,8 @@ def wait_for_weights(membership: Membership, change_view: Callable[[], None]) ->
 def announce_detach(membership: Membership) -> None:
     """Tell the members that this worker begins no further iteration, so that none of them waits for one."""
     if (agreement := membership.watcher.agreement) is not None:
-        agreement.last_iteration, agreement.is_detaching = membership.iteration, True
+        agreement.last_iteration = membership.iteration
+        agreement.is_detaching = True
         membership.watcher.poller.wake()
 
 
@@ -110,7 +112,9 @@ def finish(membership: Membership, change_view: Callable[[], None]) -> None:
 
 def _wait_for_members(membership: Membership, change_view: Callable[[], None]) -> None:
     watcher, limits = membership.watcher, membership.limits
-    started, timers, log = time.monotonic(), Timers(), WaitLog(f"rank {membership.rank}")
+    started = time.monotonic()
+    timers = Timers()
+    log = WaitLog(f"rank {membership.rank}")
     own = membership.view.members[membership.rank].id
     assert watcher.agreement is not None
     watcher.agreement.is_done = True

@@ -55,15 +55,22 @@ class ProcessEnd:
     """
 
     def __init__(
-        self, limits: Limits, is_excluded: Callable[[], bool], announce_leave: Callable[[], bool],
+        self,
+        limits: Limits,
+        is_excluded: Callable[[], bool],
+        announce_leave: Callable[[], bool],
         leave: Callable[[], None],
-    ) -> None:  # fmt: skip
+    ) -> None:
         """`announce_leave` tells the members that this worker leaves after one of its next iterations, and returns
         False if the worker isn't training. `leave` tells the members that this worker leaves now."""
         self.terminated_at: float | None = None
         """When this process got SIGTERM, in seconds of the monotonic clock."""
-        self._limits, self._is_excluded, self._announce_leave, self._leave = limits, is_excluded, announce_leave, leave
-        self._pid, self._timers = os.getpid(), Timers()
+        self._limits = limits
+        self._is_excluded = is_excluded
+        self._announce_leave = announce_leave
+        self._leave = leave
+        self._pid = os.getpid()
+        self._timers = Timers()
         self._launcher = os.getppid() if "TORCHELASTIC_RUN_ID" in os.environ else None
         self._poller = Poller("relaxc process end", self._poll)
         self._poller.start()
@@ -134,16 +141,25 @@ class Membership:
     """
 
     def __init__(
-        self, open_store: Callable[[], Store], *, min_workers: int = 1, silent: float = SILENT,
-        timeout: timedelta | float | None = None, backend: str = "gloo", replica: Replica | None = None,
-    ) -> None:  # fmt: skip
+        self,
+        open_store: Callable[[], Store],
+        *,
+        min_workers: int = 1,
+        silent: float = SILENT,
+        timeout: timedelta | float | None = None,
+        backend: str = "gloo",
+        replica: Replica | None = None,
+    ) -> None:
         """`open_store` connects to the keys of this run. The other arguments are the arguments of `membership`."""
         if min_workers < 1:
             raise ExchangeError("RX0653", f"min_workers is {min_workers}", "give a number from 1")
         self.left_out_count = 0
         """How many iterations this worker has left out, because the members changed."""
-        self.min_workers, self.timeout, self.backend = min_workers, to_timedelta(timeout), backend
-        self.limits, self.replica = Limits(silent, self.timeout.total_seconds()), replica or Replica()
+        self.min_workers = min_workers
+        self.timeout = to_timedelta(timeout)
+        self.backend = backend
+        self.limits = Limits(silent, self.timeout.total_seconds())
+        self.replica = replica or Replica()
         self.facts: Facts = {}
         """The facts that must be equal on all members. They are compared when this process first joins."""
         self._slot = f"{socket.gethostname()}/{os.environ.get('LOCAL_RANK', '')}"
@@ -182,13 +198,15 @@ class Membership:
 
     @iteration.setter
     def iteration(self, iteration: int) -> None:
-        watcher, now = self.watcher, time.monotonic()
+        watcher = self.watcher
+        now = time.monotonic()
         is_new_run = not watcher.iteration and not self.current.view.iteration
         if iteration and is_new_run and self.current.begun:
             # From now on, new processes must not begin the run anew, even if all members are killed at once.
             self._try_store(lambda store: store.set("iteration", str(iteration)))
         self._iteration_seconds = min(now - watcher.iteration_ended, 1.1 * self._iteration_seconds + 1e-4)
-        watcher.iteration, watcher.iteration_ended = iteration, now
+        watcher.iteration = iteration
+        watcher.iteration_ended = now
 
     @property
     def store(self) -> Any:
@@ -219,9 +237,10 @@ class Membership:
         """
         if not self.current.view.number:
             raise ExchangeError(
-                "RX0600", "this process has not joined the run yet",
+                "RX0600",
+                "this process has not joined the run yet",
                 "use the view after `attach(membership=...)`, which joins when this worker is ready to train",
-            )  # fmt: skip
+            )
         return self.current.view
 
     @property
@@ -322,7 +341,8 @@ class Membership:
 
     def _agree(self, iteration: int | None) -> View:
         """Ask the watcher's thread for the next view that has this process as a member, and wait for the view."""
-        key, start = f"start/{self._member.process.host}/{self._slot}", None
+        key = f"start/{self._member.process.host}/{self._slot}"
+        start = None
         if (agreement := self.watcher.agreement) is None:
             previous = self._try_store(lambda store: read(store, key))
             start = wait_before_joining(previous or b"", self._member.name, self._member.process)
@@ -352,32 +372,37 @@ class Membership:
 
     def _wait(self, condition: Callable[[], bool], pause: float = 0.005) -> None:
         """Wait for `condition`. Raises ExchangeError RX0604 if the store is lost for the timeout meanwhile."""
-        store, timers = self.watcher.store, Timers()
+        store = self.watcher.store
+        timers = Timers()
         while not condition():
             own_socket().record_wait()
             self._raise_error_of_watcher()
             is_lost = timers.seconds("unavailable", store.is_unavailable) > self.limits.timeout
             if is_lost or not self.watcher.poller.is_alive():
                 raise ExchangeError(
-                    "RX0604", f"the store of the membership has not answered for {self.limits.timeout:g} s "
-                    f"({store.error})", "start `relaxc store`, or the torchrun that holds the store, at its address",
-                )  # fmt: skip
+                    "RX0604",
+                    f"the store of the membership has not answered for {self.limits.timeout:g} s ({store.error})",
+                    "start `relaxc store`, or the torchrun that holds the store, at its address",
+                )
             time.sleep(pause)
 
     def _make_default_group(self) -> None:
         """Make the rendezvous and the default process group of the current view."""
-        current, seconds, latency = self.current, self.limits.timeout, self.watcher.store.latency
+        current = self.current
+        seconds = self.limits.timeout
+        latency = self.watcher.store.latency
         of_shard = ViewStore(current, f"shard/{self.replica.shard}", seconds)
         self.rendezvous = Rendezvous(of_shard, self.rank, self.workers, latency if latency < inf else None)
         if self.replica.is_sharded:  # the default group is the replica's
             return
         # torch names process groups by their number, and also counts the groups that could not connect.
         dist.distributed_c10d._world.group_count = 0  # noqa: SLF001 - destroy_process_group does the same
-        self._default_store, hook = ViewStore(current, "default", seconds), sys.excepthook
+        self._default_store = ViewStore(current, "default", seconds)
+        hook = sys.excepthook
         with lazy_gloo():  # so creating the group never waits for a failed member
             dist.init_process_group(
                 self.backend, store=self._default_store, rank=self.rank, world_size=self.workers, timeout=self.timeout
-            )  # fmt: skip
+            )
         sys.excepthook = hook  # torch would add "[rank0]: " to each line of a traceback, once for each view
 
     def _announce_leave(self) -> bool:
@@ -385,7 +410,8 @@ class Membership:
 
         The iteration is so far ahead that all members read the record in time, and so leave out no iteration.
         """
-        agreement, current = self.watcher.agreement, self.current
+        agreement = self.watcher.agreement
+        current = self.current
         if agreement is not None and agreement.last_iteration is None and current.begun:
             seconds = 4 * (poll_interval(len(current.view.members)) + 2 * self.watcher.store.latency)
             last = self.iteration + 1 + int(seconds / max(self._iteration_seconds, 1e-4))
@@ -396,7 +422,8 @@ class Membership:
     def _leave_now(self, reason: str = LEFT) -> None:
         """Write to the log that this worker has left, so that the members need not detect its absence."""
         if (agreement := self.watcher.agreement) is not None:
-            agreement.leave_reason, end = agreement.leave_reason or reason, time.monotonic() + EXIT_TIMEOUT
+            agreement.leave_reason = agreement.leave_reason or reason
+            end = time.monotonic() + EXIT_TIMEOUT
             self.watcher.poller.wake()
             while not agreement.has_left and self._has_store and time.monotonic() < end:
                 time.sleep(0.002)
@@ -442,9 +469,15 @@ def _close_default_group() -> threading.Thread:
 
 
 def membership(
-    address: str, *, min_workers: int = 1, silent: float = SILENT, timeout: timedelta | float | None = None,
-    run: str = "", backend: str = "gloo", sharded: bool = False,
-) -> Membership:  # fmt: skip
+    address: str,
+    *,
+    min_workers: int = 1,
+    silent: float = SILENT,
+    timeout: timedelta | float | None = None,
+    run: str = "",
+    backend: str = "gloo",
+    sharded: bool = False,
+) -> Membership:
     """Take part in a run whose workers may fail and join. Call it instead of `init_process_group`.
 
     It returns when it has reached the store. `plan.attach(..., membership=)` joins the run when this worker is
@@ -480,9 +513,14 @@ def membership(
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal():
         raise ExchangeError("RX0653", f"{address!r} is no address of a store", 'write it as "host:port"')
-    limit, host = to_timedelta(timeout), host.strip("[]")
+    limit = to_timedelta(timeout)
+    host = host.strip("[]")
     use_interface(host)
     return Membership(
-        partial(open_store, host, int(port), run, limit), min_workers=min_workers, silent=silent, timeout=limit,
-        backend=backend, replica=ShardedReplica(limit) if sharded else None,
-    )  # fmt: skip
+        partial(open_store, host, int(port), run, limit),
+        min_workers=min_workers,
+        silent=silent,
+        timeout=limit,
+        backend=backend,
+        replica=ShardedReplica(limit) if sharded else None,
+    )

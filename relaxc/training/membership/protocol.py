@@ -102,9 +102,10 @@ def refusal(own: Member, facts: Facts, other: Member, other_facts: bytes) -> Exc
     if len(own.shards) != len(other.shards):
         kinds = [f"a replica of {len(m.shards)} shards" if m.shards else "one process" for m in (own, other)]
         return ExchangeError(
-            "RX0740", f"this member is {kinds[0]}, and each member of the run is {kinds[1]}",
+            "RX0740",
+            f"this member is {kinds[0]}, and each member of the run is {kinds[1]}",
             "start all members with the same `sharded=` and `--nproc-per-node`, or give this one another `run=`",
-        )  # fmt: skip
+        )
     if own.min_workers != other.min_workers:
         message = f"min_workers is {own.min_workers} here and {other.min_workers} in the run"
         return ExchangeError("RX0653", message, "give all workers the same number")
@@ -118,9 +119,10 @@ def refusal(own: Member, facts: Facts, other: Member, other_facts: bytes) -> Exc
         if (items := difference(of_run.get(what, []), facts.get(what, [])))
     )
     return ExchangeError(
-        "RX0601", f"this worker differs in {next(details, 'its plan, model, optimizers or versions')}",
+        "RX0601",
+        f"this worker differs in {next(details, 'its plan, model, optimizers or versions')}",
         "start it again with the plan, model, optimizers and versions of the others",
-    )  # fmt: skip
+    )
 
 
 @dataclass
@@ -143,7 +145,9 @@ class Progress:
 
     def take_over(self, other: Progress) -> None:
         """Continue from the progress of another worker."""
-        self.iterations, self.last_result, self.asked = other.iterations, other.last_result, other.asked
+        self.iterations = other.iterations
+        self.last_result = other.last_result
+        self.asked = other.asked
 
 
 class Application(msgspec.Struct, frozen=True, tag=True):
@@ -199,7 +203,9 @@ class Tally:
     """The summary of the records in a view's log. Its dictionaries have the ids of processes as keys."""
 
     def __init__(self, view: View, records: Sequence[Record] = ()) -> None:
-        self.view, self.count, self.run_iteration = view, 0, max(view.iteration, view.lost_iterations)
+        self.view = view
+        self.count = 0
+        self.run_iteration = max(view.iteration, view.lost_iterations)
         self.processes = {member.id: member for member in view.members}
         """The members of `view`, and the processes that have joined since."""
         self.present = dict(self.processes)
@@ -253,7 +259,8 @@ class Tally:
             return
         match record:
             case Application(member) if member.id not in self.present:
-                self.applicants[member.id], self._applied_at = member, self.count
+                self.applicants[member.id] = member
+                self._applied_at = self.count
                 self.refused.pop(member.id, None)
             case LinkReport(id, unreached) if id in self.present:
                 self._asked_at.update(dict.fromkeys(set(unreached) - self.unreached(id), self.count))
@@ -331,7 +338,8 @@ class Tally:
         pairs = {(id, other) for id in self.present for other in self.unreached(id) if other in self.present}
         if not pairs or any(self.owes_link_report(other) for _, other in pairs):
             return None
-        named, ids = Counter(other for _, other in pairs), list(self.present)
+        named = Counter(other for _, other in pairs)
+        ids = list(self.present)
         ends = {id: [other for other in ids if (id, other) in pairs or (other, id) in pairs] for id in ids}
         worst = max(reversed(ids), key=lambda each: (len(ends[each]), named[each]))
         return worst, ends[worst]

@@ -87,7 +87,8 @@ def wait_before_joining(previous: bytes, name: str, process: Process) -> bytes:
 class Replica:
     """A member that is one process. The methods are trivial here, and collective calls in `ShardedReplica`."""
 
-    shard, shards = 0, 1
+    shard = 0
+    shards = 1
     own_group: dist.ProcessGroup | None = None
     """For a sharded replica, a process group of this process alone. The other members are in none of torch's groups."""
 
@@ -138,7 +139,8 @@ class ShardedReplica(Replica):
         limit = BACKEND_TIMEOUT_FACTOR * timeout
         if not dist.is_initialized():
             _init_default_group(limit)
-        self.shard, self.shards = dist.get_rank(), dist.get_world_size()
+        self.shard = dist.get_rank()
+        self.shards = dist.get_world_size()
         self.own_group = dist.new_subgroups(1, backend="gloo")[0]  # type: ignore[no-untyped-call]
         self._groups = make_groups(rendezvous_of(None), limit + timedelta(seconds=MAX_WAIT))
         self._groups.detector.call = "a call among the shards of its replica"
@@ -174,13 +176,14 @@ class ShardedReplica(Replica):
             return gather(value)
         except CollectiveError as error:
             raise ExchangeError(
-                "RX0741", f"shard {self.shard}: another shard of this replica has ended or hangs "
-                f"({first_line(str(error))})",
+                "RX0741",
+                f"shard {self.shard}: another shard of this replica has ended or hangs ({first_line(str(error))})",
                 "start all ranks of the replica again, as `torchrun --standalone --max-restarts 1000` does",
-            ) from error  # fmt: skip
+            ) from error
 
     def make_detector(self, view: View, rank: int, silent: float, tracker: Tracker) -> FailureDetector:
-        self._detector, self._silent = ShardDetector(view.members, self.shard, rank, tracker), silent
+        self._detector = ShardDetector(view.members, self.shard, rank, tracker)
+        self._silent = silent
         if not self._poller.is_alive():
             self._poller.start()
         return self._detector
@@ -188,7 +191,8 @@ class ShardedReplica(Replica):
     def _ask_next_shard(self) -> float:
         """Declare this replica lost if its next shard is lost. The other members may never ask that shard."""
         assert self._detector is not None
-        shard, tracker = (self.shard + 1) % self.shards, self._detector.tracker
+        shard = (self.shard + 1) % self.shards
+        tracker = self._detector.tracker
         process = self._groups.detector.processes[shard]
         tracker.ask([process], 0)
         if reason := tracker[process].verdict(self._silent):
@@ -218,9 +222,10 @@ def _init_default_group(timeout: timedelta) -> None:
         store, rank, shards = next(rendezvous("env://", timeout=timeout))
     except ValueError as error:
         raise ExchangeError(
-            "RX0600", f"a membership with sharded=True finds no ranks of its replica ({first_line(str(error))})",
+            "RX0600",
+            f"a membership with sharded=True finds no ranks of its replica ({first_line(str(error))})",
             "start each replica with `torchrun --standalone --nproc-per-node SHARDS`",
-        ) from error  # fmt: skip
+        ) from error
     attempt = PrefixStore(f"attempt/{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}", store)
     backend = "cpu:gloo,cuda:nccl" if torch.cuda.is_available() and dist.is_nccl_available() else "gloo"
     dist.init_process_group(backend, store=attempt, rank=rank, world_size=shards, timeout=timeout)

@@ -42,14 +42,18 @@ class ElasticBatchSampler(Sampler[list[int]]):
     def __init__(
         self, data: Sized, batch_size: int, membership: Membership, seed: int = 0, batches_per_iteration: int = 1
     ) -> None:
-        self._samples, self._batch_size, self._membership, self._seed = len(data), batch_size, membership, seed
+        self._samples = len(data)
+        self._batch_size = batch_size
+        self._membership = membership
+        self._seed = seed
         self._per_iteration = batches_per_iteration
         self._order: tuple[int, list[int]] = (-1, [])
 
     def _batch_numbers(self) -> Iterator[int]:
         """Yield the number of each batch. The iteration is only a lower bound, since a DataLoader prefetches."""
         membership = self._membership
-        number, left_out = 0, membership.left_out_count
+        number = 0
+        left_out = membership.left_out_count
         while True:
             number -= (membership.left_out_count - left_out) * self._per_iteration  # a left-out iteration is repeated
             number = max(number, membership.iteration * self._per_iteration)  # this worker may have been excluded
@@ -64,9 +68,10 @@ class ElasticBatchSampler(Sampler[list[int]]):
             workers = self._membership.workers * replica.shards
             if workers > self._batch_size:
                 raise ExchangeError(
-                    "RX0653", f"a batch of {self._batch_size} samples for {workers} workers",
+                    "RX0653",
+                    f"a batch of {self._batch_size} samples for {workers} workers",
                     "give ElasticBatchSampler the batch size of all workers together",
-                )  # fmt: skip
+                )
             first = number * self._batch_size
             yield [self._sample(position) for position in range(first + rank, first + self._batch_size, workers)]
 

@@ -22,8 +22,10 @@ from torch._C._distributed_c10d import PrefixStore, Store, TCPStore  # not expor
 from relaxc.training.comm.failure import first_line
 from relaxc.training.membership.protocol import Record, View
 
-WAIT_INTERVAL, POLL_INTERVAL = 0.05, 0.02
-"""Seconds between two checks whether a call has returned, and whether a key or another state has changed."""
+WAIT_INTERVAL = 0.05
+"""Seconds between two checks whether a call has returned."""
+POLL_INTERVAL = 0.02
+"""Seconds between two checks whether a key or another state has changed."""
 CONNECT_TIMEOUT = 2.0
 """Seconds to wait until the store's port accepts a connection."""
 CALL_TIMEOUT = 10.0
@@ -56,7 +58,8 @@ class StoreConnection:
 
         Time in which this process was stopped is not counted.
         """
-        result, seconds = Future[T](), 0.0
+        result = Future[T]()
+        seconds = 0.0
         if self.error is None:
             self._calls.put((function, result))
         else:
@@ -130,8 +133,11 @@ class RunStore:
         """Why the last connection has failed."""
         self.published: View | None = View(0)
         """The view that the store had when it was last asked. None if the value was malformed."""
-        self._open_store, self._own, self._call_timeout = open_store, StoreConnection(open_store), CALL_TIMEOUT
-        self._published_text, self._is_closed = b"", False
+        self._open_store = open_store
+        self._own = StoreConnection(open_store)
+        self._call_timeout = CALL_TIMEOUT
+        self._published_text = b""
+        self._is_closed = False
 
     def connect(self) -> None:
         """Make new connections unless the present ones work, and wait for them."""
@@ -139,7 +145,8 @@ class RunStore:
             self.shared, self._own = StoreConnection(self._open_store), StoreConnection(self._open_store)
         for connection in (self._own, self.shared):
             connection.call(lambda _: None, self._check)
-        self.connected_at, self._call_timeout = time.monotonic(), CALL_TIMEOUT
+        self.connected_at = time.monotonic()
+        self._call_timeout = CALL_TIMEOUT
 
     def close(self, seconds: float) -> None:
         """End the connections. Wait `seconds` at most for each call that is under way."""
@@ -168,9 +175,11 @@ class RunStore:
     def _check(self, seconds: float) -> None:
         error = self._own.error or self.shared.error
         if error is None and seconds > self._call_timeout:
-            error, self._call_timeout = f"no answer within {self._call_timeout:g} s", 2 * self._call_timeout
+            error = f"no answer within {self._call_timeout:g} s"
+            self._call_timeout = 2 * self._call_timeout
         if error is not None:
-            self.error, self.connected_at = error, None
+            self.error = error
+            self.connected_at = None
             self._own.close(error)
             self.shared.close(error)
             raise StoreLostError(error)
@@ -196,7 +205,8 @@ class RunStore:
 
     def replace_view(self, view: View) -> None:
         """Publish `view`, unless another process has replaced `published` meanwhile. Update `published`."""
-        old, new = self._published_text, msgspec.json.encode(view)
+        old = self._published_text
+        new = msgspec.json.encode(view)
         stored = self._call(lambda store: store.compare_set("view", old, new))
         is_missing = stored == old and old != new  # the store returns `old` for a missing key
         self._set_published(b"" if is_missing else stored)
@@ -219,7 +229,8 @@ class RunStore:
 
 def parse_log(text: bytes) -> tuple[list[Record], int]:
     """Return the records of a log, and the number of malformed lines. All workers skip the same lines."""
-    records, lines = [], text.split(b"\n")
+    records = []
+    lines = text.split(b"\n")
     for line in filter(None, lines):
         with suppress(msgspec.DecodeError, ValueError):
             records.append(RECORDS.decode(line))
@@ -235,7 +246,8 @@ class CurrentView:
 
     def __init__(self, view: View, connection: StoreConnection) -> None:
         """A view ends when its `connection` to the store is replaced, since the store may have lost the view's keys."""
-        self.view, self.connection = view, connection
+        self.view = view
+        self.connection = connection
         self.has_ended = self.is_aborted = self.is_excluded = False
         self.last_iteration = inf
         """The view ends after this many iterations of the run, because a member leaves then."""
@@ -268,7 +280,9 @@ class ViewStore(Store):
     def __init__(self, current: CurrentView, prefix: str, timeout: float, for_connecting: bool = True) -> None:
         """With `for_connecting`, waits fail when the view ends. Otherwise they fail only when the view is aborted."""
         super().__init__()
-        self._current, self._timeout, self._for_connecting = current, timeout, for_connecting
+        self._current = current
+        self._timeout = timeout
+        self._for_connecting = for_connecting
         self._prefix = f"view/{current.view.number}/{prefix}/"
 
     def is_unavailable(self) -> bool:

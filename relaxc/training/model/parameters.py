@@ -102,7 +102,8 @@ def shard_of(parameters: ModelParameters) -> tuple[int, int]:
     """Return the position of this process among the ranks of its worker, and the number of these ranks."""
     position, count = 0, 1
     for group in _groups_of(parameters):
-        position, count = position * group.size() + group.rank(), count * group.size()
+        position = position * group.size() + group.rank()
+        count = count * group.size()
     return position, count
 
 
@@ -152,9 +153,10 @@ def refuse_other_model(manifest: Manifest, model: ModelParameters) -> None:
     for left, right in zip_longest(expected, actual, fillvalue="nothing"):
         if left != right:
             raise ModelError(
-                "RX0412", f"the plan was made for another model: it has {left} where this one has {right}",
+                "RX0412",
+                f"the plan was made for another model: it has {left} where this one has {right}",
                 "compile it again with this model, or without one",
-            )  # fmt: skip
+            )
 
 
 def _refuse_wrapped(model: nn.Module) -> None:
@@ -182,9 +184,10 @@ def _refuse_storage(name: str, tensor: torch.Tensor) -> None:
         )
     if not tensor.is_cpu and tensor.device.type != getattr(torch.accelerator.current_accelerator(), "type", None):
         raise ModelError(
-            "RX0405", f"parameter {name} is on {tensor.device}, which has no streams for relaxc's copies",
+            "RX0405",
+            f"parameter {name} is on {tensor.device}, which has no streams for relaxc's copies",
             "train on a CPU, or on the device that torch.accelerator.current_accelerator() names",
-        )  # fmt: skip
+        )
 
 
 def _refuse_several_devices(named: Sequence[tuple[str, torch.Tensor]]) -> None:
@@ -192,9 +195,10 @@ def _refuse_several_devices(named: Sequence[tuple[str, torch.Tensor]]) -> None:
         first_name, first = named[0]
         if tensor.device != first.device:
             raise ModelError(
-                "RX0405", f"parameter {first_name} is on {first.device} and {name} on {tensor.device}",
+                "RX0405",
+                f"parameter {first_name} is on {first.device} and {name} on {tensor.device}",
                 "keep the model of one worker on one device",
-            )  # fmt: skip
+            )
 
 
 def _refuse_layout(name: str, tensor: torch.Tensor) -> None:
@@ -202,9 +206,10 @@ def _refuse_layout(name: str, tensor: torch.Tensor) -> None:
         raise ModelError("RX0406", f"parameter {name} is sparse", "use a dense parameter")
     if not is_plain(tensor):
         raise ModelError(
-            "RX0463", f"the trained parameter {name} is a {type(tensor).__name__}, whose elements no kernel can read",
+            "RX0463",
+            f"the trained parameter {name} is a {type(tensor).__name__}, whose elements no kernel can read",
             "freeze it, as QLoRA does, or train an ordinary tensor",
-        )  # fmt: skip
+        )
     if tensor.dtype not in DTYPES:
         raise ModelError(
             "RX0407",
@@ -252,7 +257,8 @@ def refuse_attached(parameters: Sequence[nn.Parameter]) -> None:
 
 def register(plan: Any, model: nn.Module, parameters: Sequence[nn.Parameter]) -> KeepAlive:
     """Let each module that owns one of `parameters` hold `plan`, until `unregister` is called."""
-    keep_alive, ids = KeepAlive(plan), {id(p) for p in parameters}
+    keep_alive = KeepAlive(plan)
+    ids = {id(p) for p in parameters}
     for module in model.modules():
         if any(id(p) in ids for p in module.parameters(recurse=False)):
             module.__dict__[KEY] = keep_alive  # not setattr, which wrappers such as torch.compile's redefine

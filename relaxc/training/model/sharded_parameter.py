@@ -38,9 +38,13 @@ def as_dtensor(part: torch.Tensor, like: Any, placements: Any = None, shape: Seq
     """
     whole = torch.empty(tuple(like.shape if shape is None else shape), device="meta")
     described = type(like).from_local(
-        part.to("meta"), like.device_mesh, like.placements if placements is None else placements, run_check=False,
-        shape=whole.shape, stride=whole.stride(),
-    )  # fmt: skip
+        part.to("meta"),
+        like.device_mesh,
+        like.placements if placements is None else placements,
+        run_check=False,
+        shape=whole.shape,
+        stride=whole.stride(),
+    )
     return type(like)(part, described._spec, requires_grad=False)  # noqa: SLF001
 
 
@@ -50,7 +54,8 @@ def part_of(parameter: Any) -> tuple[int, int]:
     coordinate = parameter.device_mesh.get_coordinate()
     for size, position, placement in zip(parameter.device_mesh.shape, coordinate, parameter.placements, strict=True):
         if hasattr(placement, "dim"):
-            number, parts = number * size + position, parts * size
+            number = number * size + position
+            parts = parts * size
     return number, parts
 
 
@@ -77,7 +82,8 @@ class ShardedParameter:
         """`fsdp_group` is FSDP's object for the parameters that it gathers together. None without FSDP."""
         self._replaces_all_reduce = has_replicas(fsdp_group, worker_ranks)
         self._fsdp_group = None if fsdp_group is None else weakref.ref(fsdp_group)  # it holds the modules
-        self.parameter, self.local = parameter, local_part(parameter)
+        self.parameter = parameter
+        self.local = local_part(parameter)
         self.offset = first_element(parameter)
         self._handles: list[Any] = []
 
@@ -144,7 +150,8 @@ class _HookedReduction:
     """Replaces the method in which an FSDP group adds to the sharded gradients. FSDP runs no hook before it adds."""
 
     def __init__(self, group: Any) -> None:
-        self._group, self._post_backward = group, group.post_backward
+        self._group = group
+        self._post_backward = group.post_backward
         self.hooks: OrderedDict[int, Callable[[], None]] = OrderedDict()
         self.replaces_all_reduce = False
         """Whether the attached plan replaces FSDP's all-reduce between the replicas."""
@@ -159,7 +166,8 @@ class _HookedReduction:
 @contextmanager
 def _without_all_reduce(group: Any) -> Iterator[None]:
     """Let an FSDP group reduce only within its replica during the block."""
-    replicas, own_hook = replicas_of(group), group._all_reduce_hook  # noqa: SLF001 - it has no public getter
+    replicas = replicas_of(group)
+    own_hook = group._all_reduce_hook  # noqa: SLF001 - it has no public getter
 
     def multiply(gradients: torch.Tensor) -> None:
         gradients.mul_(replicas.size())
@@ -173,7 +181,8 @@ def _without_all_reduce(group: Any) -> Iterator[None]:
     try:
         yield
     finally:
-        group.mesh_info.replicate_process_group, group._all_reduce_hook = replicas, own_hook  # noqa: SLF001
+        group.mesh_info.replicate_process_group = replicas
+        group._all_reduce_hook = own_hook  # noqa: SLF001
 
 
 def replicas_of(fsdp_group: Any) -> Any:
@@ -215,7 +224,8 @@ def fsdp_groups(model: nn.Module) -> dict[int, Any]:
 
 def sharded_parameters(model: nn.Module) -> list[nn.Parameter]:
     """Return FSDP's sharded parameters, also while the model holds gathered weights in their place."""
-    return [p.sharded_param for module in _fsdp_modules(model) for g in _groups_of(module) for p in g.fsdp_params]
+    groups = [group for module in _fsdp_modules(model) for group in _groups_of(module)]
+    return [parameter.sharded_param for group in groups for parameter in group.fsdp_params]
 
 
 def uses_fsdp(model: nn.Module) -> bool:

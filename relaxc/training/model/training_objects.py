@@ -75,9 +75,16 @@ def inner_optimizers(outer: torch.optim.Optimizer) -> list[torch.optim.Optimizer
     found = [outer]
     for optimizer in found:  # the list grows during the loop
         for value in vars(optimizer).values():
-            items = value.values() if type(value) is dict else value if type(value) in (list, tuple) else [value]
+            items = _items_of(value)
             found += [item for item in items if isinstance(item, torch.optim.Optimizer) and item not in found]
     return found[1:]
+
+
+def _items_of(value: Any) -> list[Any]:
+    """Return the values of a plain dict, list or tuple. Any other value is its own only item."""
+    if type(value) is dict:
+        return list(value.values())
+    return list(value) if type(value) in (list, tuple) else [value]
 
 
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
@@ -89,7 +96,9 @@ def add_momentum_buffers(optimizer: torch.optim.Optimizer, group: Mapping[str, A
     """If only some parameters have a momentum buffer, give the others zeros. A fused SGD needs all or none."""
     with_grad = [p for p in group["params"] if p.grad is not None]
     missing = [p for p in with_grad if optimizer.state.get(p, {}).get("momentum_buffer") is None]
-    for parameter in missing if len(missing) < len(with_grad) else ():
+    if len(missing) == len(with_grad):
+        return
+    for parameter in missing:
         optimizer.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
 
 
@@ -103,9 +112,12 @@ def setting_of(optimizer: torch.optim.Optimizer, group: Mapping[str, Any], name:
 
 
 def find_groups(
-    manifest: Manifest, parameters: ModelParameters, bodies: Sequence[int], optimizers: Sequence[torch.optim.Optimizer],
+    manifest: Manifest,
+    parameters: ModelParameters,
+    bodies: Sequence[int],
+    optimizers: Sequence[torch.optim.Optimizer],
     workers: int,
-) -> list[OptimizerGroup]:  # fmt: skip
+) -> list[OptimizerGroup]:
     """Return each parameter's group. Raises ModelError (RX0414) if a parameter with a program is in no optimizer."""
     positions = {
         id(tensor): (number, group)
@@ -120,18 +132,21 @@ def find_groups(
         program = body.program
         if program is not None and id(tensor) not in positions:
             raise ModelError(
-                "RX0414", f"parameter {parameter.name} is in no optimizer, whose step its program needs",
+                "RX0414",
+                f"parameter {parameter.name} is in no optimizer, whose step its program needs",
                 or_plain_delay("give it to the model's optimizer, or freeze it", [body]),
-            )  # fmt: skip
+            )
         offsets = stagger_offsets(program, before[parameter.number], total, workers)
         groups.append(OptimizerGroup(*positions.get(id(tensor), (-1, -1)), offsets))
     return groups
 
 
 def refuse_settings(
-    manifest: Manifest, bodies: Sequence[int], groups: Sequence[OptimizerGroup],
+    manifest: Manifest,
+    bodies: Sequence[int],
+    groups: Sequence[OptimizerGroup],
     optimizers: Sequence[torch.optim.Optimizer],
-) -> None:  # fmt: skip
+) -> None:
     """Raises ModelError if a program ignores a setting of the optimizer (RX0415) or reads a missing one (RX0417)."""
     for body, group in zip((manifest.bodies[b] for b in bodies), groups, strict=True):
         if body.program is not None:
@@ -147,9 +162,11 @@ def _refuse_unused(body: BodyPlan, program: ProgramPlan, settings: dict[str, Any
     for name in USED_BY_STEP:
         if settings.get(name) and name not in program.settings.values():
             raise ModelError(
-                "RX0415", f"the program of `{body.statement}` makes its own update, without the optimizer's {name} = "
-                f"{settings[name]:g}", f"set {name} to 0, or let the program read optimizer.{name}",
-            )  # fmt: skip
+                "RX0415",
+                f"the program of `{body.statement}` makes its own update, without the optimizer's {name} = "
+                f"{settings[name]:g}",
+                f"set {name} to 0, or let the program read optimizer.{name}",
+            )
 
 
 def _refuse_missing(
@@ -159,9 +176,11 @@ def _refuse_missing(
         if name != "lr" and setting_of(optimizer, settings, name) is None:
             numbers = ", ".join(key for key, value in settings.items() if isinstance(value, NUMBER))
             raise ModelError(
-                "RX0417", f"the optimizer has no number {name}, which the program of `{body.statement}` reads as "
-                f"optimizer.{name}", f"it has {numbers}",
-            )  # fmt: skip
+                "RX0417",
+                f"the optimizer has no number {name}, which the program of `{body.statement}` reads as "
+                f"optimizer.{name}",
+                f"it has {numbers}",
+            )
 
 
 def _updates_weights(program: ProgramPlan, path: PathPlan) -> bool:

@@ -46,18 +46,27 @@ def make_engine(
     kernels = checked.kernels
     rank, workers = (groups.rank, groups.workers) if hosts is None else (hosts.number, hosts.count)
     engine = native.Engine(
-        channel, rank, workers, checked.compiled.seed, kernels.library, failures, tolerates_failures,
+        channel,
+        rank,
+        workers,
+        checked.compiled.seed,
+        kernels.library,
+        failures,
+        tolerates_failures,
         kernels.device_library,
-    )  # fmt: skip
+    )
     if hosts is not None:
         engine.set_hosts(hosts.leaders, hosts.local, hosts.rank)
     return engine
 
 
 def bind_bucket(
-    checked: CheckedModel, bucket: ScheduledBucket, sources: Sequence[native.GradientSource], engine: native.Engine,
+    checked: CheckedModel,
+    bucket: ScheduledBucket,
+    sources: Sequence[native.GradientSource],
+    engine: native.Engine,
     optimizer: torch.optim.Optimizer | None = None,
-) -> BoundBucket:  # fmt: skip
+) -> BoundBucket:
     """Allocate the memory of a bucket. `sources` are by parameter, and a program may read the states of `optimizer`."""
     memory = make_memory(bucket, checked.device)
     start_factors(bucket.program, memory, bucket.members, checked.compiled.seed)
@@ -78,7 +87,9 @@ def make_programs(
     membership: Membership | None,
 ) -> PlanPrograms:
     """Make the programs of all optimizers. `channel` is the runtime's Channel of synchronous exchanges."""
-    manifest, rank, workers = scheduled.manifest, scheduled.schedule.rank, scheduled.schedule.workers
+    manifest = scheduled.manifest
+    rank = scheduled.schedule.rank
+    workers = scheduled.schedule.workers
     training = checked.training
     engine = make_engine(checked, groups, failures, channel, hosts=scheduled.worker_hosts)
     transfers = TransferCache(engine, scheduled.worker_hosts)
@@ -87,7 +98,8 @@ def make_programs(
         assert isinstance(bucket.group, OptimizerGroup)
         bound = bind_bucket(checked, bucket, sources, engine, training.optimizers[bucket.group.optimizer])
         buckets.setdefault((bucket.body, bucket.group), []).append(bound)
-    executor, all_groups = Executor(engine, transfers), list[LockstepGroup]()
+    executor = Executor(engine, transfers)
+    all_groups: list[LockstepGroup] = []
     lockstep_groups: dict[int, list[LockstepGroup]] = {}
     for (_body, group), members in buckets.items():
         settings = GroupSettings(training.optimizers[group.optimizer], group.group)
@@ -111,9 +123,14 @@ def make_programs(
 
 
 def _make_async_exchanges(
-    checked: CheckedModel, lockstep_groups: Sequence[LockstepGroup], groups: ProcessGroups, failures: FailureMonitor,
-    transfers: TransferCache, window: int, membership: Membership | None,
-) -> AsyncExchanges | None:  # fmt: skip
+    checked: CheckedModel,
+    lockstep_groups: Sequence[LockstepGroup],
+    groups: ProcessGroups,
+    failures: FailureMonitor,
+    transfers: TransferCache,
+    window: int,
+    membership: Membership | None,
+) -> AsyncExchanges | None:
     """Give each lockstep group its asynchronous exchanges, in the same order on all workers. Collective."""
     timeout = groups.timeout.total_seconds()
     if membership is None:
@@ -139,6 +156,7 @@ def _async_process_group(groups: ProcessGroups, number: int) -> dist.ProcessGrou
     """Make the process group of asynchronous exchange `number`. A single worker needs none."""
     if groups.workers == 1:
         return None
-    name, limit = f"async-exchange/{number}", BACKEND_TIMEOUT_FACTOR * groups.timeout
+    name = f"async-exchange/{number}"
+    limit = BACKEND_TIMEOUT_FACTOR * groups.timeout
     with groups.detector.waiting():
         return join_group(groups.store, name, groups.rank, groups.workers, limit)

@@ -97,9 +97,10 @@ def _unwrapped(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
     inner = getattr(optimizer, "optimizer", None)
     if not isinstance(inner, torch.optim.Optimizer):
         raise ExchangeError(
-            "RX0607", f"{type(optimizer).__name__} wraps an optimizer and has no hooks for its steps",
+            "RX0607",
+            f"{type(optimizer).__name__} wraps an optimizer and has no hooks for its steps",
             "pass the optimizer that it wraps",
-        )  # fmt: skip
+        )
     return _unwrapped(inner)
 
 
@@ -112,9 +113,10 @@ def process_group(group: Any) -> dist.ProcessGroup | None:
         return group  # type: ignore[no-any-return]
     if group.ndim != 1:
         raise ExchangeError(
-            "RX0607", f"`group` is a mesh with {group.ndim} dimensions, {', '.join(group.mesh_dim_names or ())}",
+            "RX0607",
+            f"`group` is a mesh with {group.ndim} dimensions, {', '.join(group.mesh_dim_names or ())}",
             'pass the dimension of the replicas, such as group=mesh["replicate"]',
-        )  # fmt: skip
+        )
     return group.get_group()  # type: ignore[no-any-return]
 
 
@@ -130,17 +132,19 @@ def check_sharding(manifest: Manifest, model: nn.Module, parameters: ModelParame
         _check_member(options.membership.replica, model, [tensor for _, tensor in sharded])
     if not sharded:
         return
-    groups, other_workers = fsdp_groups(model), parameters.worker_ranks - {dist.get_rank()}
+    groups = fsdp_groups(model)
+    other_workers = parameters.worker_ranks - {dist.get_rank()}
     for name, tensor in sharded:
         if not has_replicas(groups.get(id(tensor)), parameters.worker_ranks):
             _check_ranks(name, tensor, other_workers)
     if len(sharded) < len(named) and uses_fsdp(model):
         name = next(name for name, tensor in named if not is_sharded(tensor))
         raise ModelError(
-            "RX0403", f"parameter {name} is not sharded and others are, so its gradient would not be averaged over the "
+            "RX0403",
+            f"parameter {name} is not sharded and others are, so its gradient would not be averaged over the "
             "ranks of a replica",
             "call fully_shard(model) on the whole model, after its layers, and don't let it ignore a trained parameter",
-        )  # fmt: skip
+        )
     for program in (body.program for body in manifest.bodies if body.program is not None):
         _check_program(program, sharded[0][0])
 
@@ -149,35 +153,40 @@ def _check_member(replica: Replica, model: nn.Module, sharded: Sequence[Any]) ->
     """Raises ModelError (RX0428) unless FSDP averages the gradients over exactly the processes of this member."""
     if sharded and not replica.is_sharded:
         raise ModelError(
-            "RX0428", "the model is sharded, and the membership takes each process for a whole worker",
+            "RX0428",
+            "the model is sharded, and the membership takes each process for a whole worker",
             "call relaxc.membership(..., sharded=True), and start each replica with a torchrun of its own",
-        )  # fmt: skip
+        )
     meshes = {tuple(tensor.device_mesh.shape) for tensor in sharded}
     if (sharded or replica.shards > 1) and not (uses_fsdp(model) and meshes == {(replica.shards,)}):
         raise ModelError(
-            "RX0428", f"this member has {replica.shards} ranks, and the model is not sharded over them by FSDP2 alone",
+            "RX0428",
+            f"this member has {replica.shards} ranks, and the model is not sharded over them by FSDP2 alone",
             "call fully_shard with a mesh of one dimension that has all ranks, without tensor parallelism",
-        )  # fmt: skip
+        )
 
 
 def _check_program(program: ProgramPlan, name: str) -> None:
     if any(kernel.computes_norm for kernel in program.fused_kernels):
         raise ModelError(
-            "RX0426", f"the spec uses the norm of each parameter, and this worker has only a part of {name}",
+            "RX0426",
+            f"the spec uses the norm of each parameter, and this worker has only a part of {name}",
             "use a spec without norm(), or clip with torch.nn.utils.clip_grad_norm_",
-        )  # fmt: skip
+        )
     topologies = [t.exchange.topology for t in program.transfers if t.exchange.kind == ExchangeKind.MIX]
     if any(t.asynchronous for t in program.transfers) or any(has_dynamic_pairs(from_plain(t)) for t in topologies):
         raise ModelError(
-            "RX0427", "the spec applies results whenever they arrive, which would be in different iterations on the "
+            "RX0427",
+            "the spec applies results whenever they arrive, which would be in different iterations on the "
             "ranks of a sharded replica",
             "use a synchronous spec, such as `relax updates { every = 10, delay = 1 }`",
-        )  # fmt: skip
+        )
 
 
 def _check_ranks(name: str, tensor: Any, other_workers: frozenset[int]) -> None:
     """Raises ModelError (RX0403) if another worker of the plan has a part or copy of the same replica's tensor."""
-    rank, mesh = dist.get_rank(), tensor.device_mesh
+    rank = dist.get_rank()
+    mesh = tensor.device_mesh
     shared = other_workers.intersection(mesh.mesh.flatten().tolist())
     if not shared:
         return
@@ -208,20 +217,23 @@ def check_optimizers(
         name = type(optimizer).__name__
         if _communicates(optimizer) and not gradients_alone:
             raise ModelError(
-                "RX0419", f"{name} exchanges weights itself, and expects that all workers have the same gradients",
+                "RX0419",
+                f"{name} exchanges weights itself, and expects that all workers have the same gradients",
                 or_plain_delay("use an ordinary optimizer, or a plan of `relax gradients` alone", bodies),
-            )  # fmt: skip
+            )
         parameters = parameters_of(optimizer)
         if any(map(_is_freed, parameters)):
             raise ModelError(
-                "RX0429", f"{name} has weights that FSDP had gathered for a forward, in place of sharded parameters",
+                "RX0429",
+                f"{name} has weights that FSDP had gathered for a forward, in place of sharded parameters",
                 "call model.reshard() before you create the optimizer",
-            )  # fmt: skip
+            )
         if not any(id(p) in trained for p in parameters):
             raise ModelError(
-                "RX0429", f"{name} has no parameter that the model trains",
+                "RX0429",
+                f"{name} has no parameter that the model trains",
                 "create the optimizer after the last change of the model, from model.parameters()",
-            )  # fmt: skip
+            )
     return momentum_warnings(_groups_with_prediction(manifest, model, optimizers))
 
 

@@ -50,9 +50,13 @@ class OptimizerStatesError(ExchangeError):
 
 
 def compare_workers(
-    checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups, vote: Vote,
+    checked: CheckedModel,
+    scheduled: ScheduledPlan,
+    options: AttachOptions,
+    groups: ProcessGroups,
+    vote: Vote,
     is_running: bool = False,
-) -> tuple[bool, int, TransportChoice]:  # fmt: skip
+) -> tuple[bool, int, TransportChoice]:
     """Compare all workers. Raises ExchangeError (RX0601) on each of them, with the first difference.
 
     Returns whether all models have equal values, the window in bytes, and the transport, alike on all workers. The
@@ -181,9 +185,10 @@ def _exclude_minority(answers: Sequence[Mapping[str, Any]], rank: int) -> None:
     different = [r for r, each in enumerate(facts) if each != common] or [max(p) for p in _unequal_messages(answers)]
     if rank in different:
         raise ExchangeError(
-            "RX0601", f"this worker's buckets or messages differ from the others' among {len(answers)} workers",
+            "RX0601",
+            f"this worker's buckets or messages differ from the others' among {len(answers)} workers",
             "start it again with the plan, model, optimizers and versions of the others",
-        )  # fmt: skip
+        )
     if different:
         raise WorkerLost("RX0602", f"rank {different[0]} differs from the other members")
 
@@ -199,12 +204,14 @@ def _compare_facts(all_facts: Sequence[Facts], specs: Sequence[str]) -> None:
             if items := difference(first[what], facts.get(what, [])):
                 if what == "plan":
                     items = (f"{specs[0]} ({items[0]})", f"{specs[rank]} ({items[1]})")
-                kind = OptimizerStatesError if what == OPTIMIZER_STATE else ExchangeError
-                raise (LowRankDeviceError if what.startswith(LOW_RANK_DEVICE) else kind)(
+                kind: type[ExchangeError] = OptimizerStatesError if what == OPTIMIZER_STATE else ExchangeError
+                if what.startswith(LOW_RANK_DEVICE):
+                    kind = LowRankDeviceError
+                raise kind(
                     "RX0601",
                     f"the workers differ in {what}: rank 0 has {items[0]}, rank {rank} has {items[1]}",
                     PASS_REPLICAS if what == PART else "give every worker the same plan, model, optimizer and versions",
-                )  # fmt: skip
+                )
 
 
 def _unequal_messages(answers: Sequence[Mapping[str, Any]]) -> Iterator[tuple[int, int]]:

@@ -40,7 +40,8 @@ def worker_hosts_obstacle(checked: CheckedModel, options: AttachOptions, hosts: 
 
     Raises ExchangeError (RX0607) if the user has asked for hosts as workers, and the run can't have them.
     """
-    obstacle, membership = _find_obstacle(checked, options, hosts), options.membership
+    obstacle = _find_obstacle(checked, options, hosts)
+    membership = options.membership
     if options.worker_per != "host" or obstacle is None:
         return obstacle
     # A process that joins later must not end the run, so a membership is judged without its present hosts.
@@ -49,9 +50,10 @@ def worker_hosts_obstacle(checked: CheckedModel, options: AttachOptions, hosts: 
         refused = Obstacle() if membership.replica.is_sharded else MEMBERSHIP
     if refused.reason:
         raise ExchangeError(
-            "RX0607", f'worker_per is "host", but the processes of a host can\'t act as one worker: {refused.reason}',
+            "RX0607",
+            f'worker_per is "host", but the processes of a host can\'t act as one worker: {refused.reason}',
             f"{refused.remedy}, or {WORKER_PER_PROCESS}",
-        )  # fmt: skip
+        )
     return obstacle
 
 
@@ -66,9 +68,12 @@ def _find_obstacle(checked: CheckedModel, options: AttachOptions, hosts: Placeme
 
 
 def connect_host(
-    checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups,
+    checked: CheckedModel,
+    scheduled: ScheduledPlan,
+    options: AttachOptions,
+    groups: ProcessGroups,
     failures: FailureMonitor,
-) -> HostConnection:  # fmt: skip
+) -> HostConnection:
     """Connect the processes of this host. Their engine may use NCCL even if Gloo connects the hosts."""
     hosts = scheduled.hosts
     store = PrefixStore(f"host/{hosts.number}", groups.store)
@@ -85,9 +90,11 @@ def connect_host(
 
 
 def add_host_mean(
-    reducer: native.GradientReducer, engine: native.Engine, scheduled: ScheduledPlan,
+    reducer: native.GradientReducer,
+    engine: native.Engine,
+    scheduled: ScheduledPlan,
     sources: Sequence[native.GradientSource],
-) -> None:  # fmt: skip
+) -> None:
     """Let the reducer average each gradient within the host, on the `engine` of `connect_host`.
 
     If the hosts then average the gradients, each host is weighted by its size, so that all processes count equally.
@@ -100,7 +107,8 @@ def add_host_mean(
 
 def host_buckets(scheduled: ScheduledPlan) -> Sequence[Bucket]:
     """Return the buckets of the host mean. Their `body` is 1 if the hosts average these gradients too, and else 0."""
-    manifest, parameters = scheduled.manifest, scheduled.parameters.parameters
+    manifest = scheduled.manifest
+    parameters = scheduled.parameters.parameters
     if (trace := manifest.trace) is not None and not trace.failure:
         parameters = tuple(sorted(parameters, key=lambda p: trace.ready(p.name), reverse=True))
     kinds = [int(manifest.bodies[scheduled.schedule.bodies[p.number]].has_replicated_gradient) for p in parameters]

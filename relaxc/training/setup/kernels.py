@@ -32,7 +32,8 @@ UPDATE = "install NVIDIA's driver for this GPU"
 
 WORKERS, ITERATION = 3, 5
 """Arbitrary arguments for the kernels."""
-LONGEST_BLOCK, REST = 4096, 37
+LONGEST_BLOCK = 4096
+REST = 37
 """A kernel gets one codec block, or at most LONGEST_BLOCK elements of it, and REST further elements."""
 TENSOR_BLOCK = 1024
 """The block size that is tested for a codec `per tensor`."""
@@ -97,14 +98,16 @@ def refusal(error: Exception, version: int) -> BuildError | ModelError:
     """Return the error for a driver that loads no kernels."""
     if "OUT_OF_MEMORY" in str(error):
         return ModelError(
-            "RX0425", f"no room for the plan's kernels on the GPU: {_one_line(error)}",
+            "RX0425",
+            f"no room for the plan's kernels on the GPU: {_one_line(error)}",
             "free memory of the GPU, which other processes may hold, or take a smaller model",
-        )  # fmt: skip
+        )
     cuda = cuda_version(version)
     return BuildError(
-        "RX0536", f"the driver, which is of CUDA {cuda}, does not load the plan's kernels: {_one_line(error)}",
+        "RX0536",
+        f"the driver, which is of CUDA {cuda}, does not load the plan's kernels: {_one_line(error)}",
         f"update the driver, or install the NVRTC that matches it: pip install nvidia-cuda-nvrtc-cu{version // 1000}",
-    )  # fmt: skip
+    )
 
 
 def cuda_version(version: int) -> str:
@@ -118,10 +121,14 @@ def _one_line(error: Exception) -> str:
 
 def _launch(plan: LaunchPlan) -> dict[str, Any]:
     return {
-        "symbol": plan.symbol, "threads": plan.threads, "per_block": plan.per_block or 0, "empty": plan.empty,
-        "scratch_per_element": plan.scratch_per_element, "groups": plan.groups,
+        "symbol": plan.symbol,
+        "threads": plan.threads,
+        "per_block": plan.per_block or 0,
+        "empty": plan.empty,
+        "scratch_per_element": plan.scratch_per_element,
+        "groups": plan.groups,
         "fields": [_field(field, plan.real_bytes) for field in plan.fields],
-    }  # fmt: skip
+    }
 
 
 def _field(field: Field, real_bytes: int) -> dict[str, Any]:
@@ -169,7 +176,8 @@ class _Kernel:
         self, engine: native.Engine, device: torch.device, inputs: Sequence[torch.Tensor] = (), seed: int = 0
     ) -> list[torch.Tensor]:
         """Call the kernel once on random operands. Return the bytes of its message and of each operand."""
-        random, room = np.random.default_rng(seed), 8 * self.elements  # enough for any type
+        random = np.random.default_rng(seed)
+        room = 8 * self.elements  # enough for any type
         operands = [_numbers(random, room, o.kind not in NOT_NEGATIVE).to(device) for o in self.plan.operands]
         output = torch.zeros(2 * room * max(len(self.launch.fields), 1), dtype=torch.uint8, device=device)
         segment = native.Segment(1, 0, self.elements, [native.Operand("buffer", operand) for operand in operands])
@@ -180,16 +188,21 @@ class _Kernel:
 
 
 def differing_kernels(
-    manifest: Manifest, dtypes: Collection[str], library: str, device_library: native.DeviceLibrary,
+    manifest: Manifest,
+    dtypes: Collection[str],
+    library: str,
+    device_library: native.DeviceLibrary,
     device: torch.device,
-) -> Iterator[str]:  # fmt: skip
+) -> Iterator[str]:
     """Yield the symbols of the kernels for `dtypes` whose results on `device` differ from the results of `library`.
 
     Raises RuntimeError if a kernel fails on the device.
     """
     plans = {kernel.symbol: kernel for body in manifest.bodies for kernel in body.kernels if kernel.dtype in dtypes}
     kernels = [_Kernel(plans[launch.symbol], launch) for launch in manifest.launches if launch.symbol in plans]
-    on_cpu, on_device, cpu = kernel_engine(library), kernel_engine(None, device_library), torch.device("cpu")
+    on_cpu = kernel_engine(library)
+    on_device = kernel_engine(None, device_library)
+    cpu = torch.device("cpu")
     for kernel in kernels:
         # Inputs come from an encoder. In random bytes, a position of `top` could lie outside of its block.
         encoder = next((other for other in kernels if other.encodes_for(kernel)), None)
@@ -210,7 +223,8 @@ def _numbers(random: np.random.Generator, size: int, signed: bool) -> torch.Tens
 def _agree(expected: Sequence[torch.Tensor], found: Sequence[torch.Tensor], dtype: str) -> bool:
     """Compare two results of `_Kernel.run`. All NaN count as equal, since their bits depend on the processor."""
     is_f64 = dtype == "f64"
-    differing, used = int((expected[0] != found[0]).sum()), int(expected[0].count_nonzero())
+    differing = int((expected[0] != found[0]).sum())
+    used = int(expected[0].count_nonzero())
     if differing > (F64_MESSAGE_SHARE * used if is_f64 else 0):
         return False
     real, tolerance = (torch.float64, F64_TOLERANCE) if is_f64 else (torch.float32, 0.0)
@@ -261,7 +275,8 @@ def load_kernels(files: KernelFiles, parameters: ModelParameters, offload: bool)
 
     Raises BuildError (RX05) if kernels for the CPU are needed, and can't be built.
     """
-    device, warning = parameters.device, ""
+    device = parameters.device
+    warning = ""
     if device.type == "cpu":
         return LoadedKernels(files.for_cpu(), None)
     if not offload:

@@ -16,7 +16,8 @@ from relaxc.training.exchange.buffers import make_memory
 from relaxc.training.setup.hosts import host_buckets
 from relaxc.units import format_bytes
 
-MEMINFO, CGROUP = Path("/proc/meminfo"), Path("/sys/fs/cgroup")
+MEMINFO = Path("/proc/meminfo")
+CGROUP = Path("/sys/fs/cgroup")
 
 
 def check_host_memory(schedule: Schedule) -> None:
@@ -24,7 +25,8 @@ def check_host_memory(schedule: Schedule) -> None:
 
     Raises ModelError (RX0425) if the plan needs more.
     """
-    needed, available = sum(map(host_bytes, schedule.buckets)), available_bytes()
+    needed = sum(map(host_bytes, schedule.buckets))
+    available = available_bytes()
     if available is not None and needed > available:
         raise ModelError(
             "RX0425",
@@ -67,7 +69,9 @@ def check_memory(scheduled: ScheduledPlan, device: torch.device) -> None:
     """
     if device.type != "cuda":
         return
-    schedule, parameters, hosts = scheduled.schedule, scheduled.parameters.parameters, scheduled.worker_hosts
+    schedule = scheduled.schedule
+    parameters = scheduled.parameters.parameters
+    hosts = scheduled.worker_hosts
     needed = count_memory(scheduled.manifest, parameters, schedule.workers, schedule.rank, hosts).total
     if hosts:
         sizes = sorted(sum(parameters[p].bytes for p in bucket.parameters) for bucket in host_buckets(scheduled))
@@ -90,6 +94,7 @@ def require_free_memory(needed: int, device: torch.device) -> None:
 def spare_memory(device: torch.device, processes: int) -> int | None:
     """Return the bytes that stay free at the peak of a step, for one of the `processes` of this host."""
     if device.type != "cuda":
-        return None if (available := available_bytes()) is None else available // processes
+        available = available_bytes()
+        return None if available is None else available // processes
     free, _ = torch.cuda.mem_get_info(device)
     return free + torch.cuda.memory_reserved(device) - torch.cuda.max_memory_allocated(device)

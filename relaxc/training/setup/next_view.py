@@ -93,7 +93,8 @@ def _connect_in_next_view(
         run = membership.current.view.run
         view = membership.change((membership.iteration or None) if carried is None else progress.iterations)
         if run and view.run != run:  # this worker had begun a second run in an empty store
-            carried, progress.last_result = None, (0, 0)
+            carried = None
+            progress.last_result = (0, 0)
         failures = failures + 1 if membership.view.members == members else 0
         members = membership.view.members
         connection = None

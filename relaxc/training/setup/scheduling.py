@@ -52,9 +52,10 @@ def refuse_worker_counts(manifest: Manifest, least: int) -> None:
             mixing_warnings(manifest, workers)
         except ExchangeError as error:
             raise ExchangeError(
-                error.code, f"a run with min_workers = {least} may come to {workers} workers: {error.message}",
+                error.code,
+                f"a run with min_workers = {least} may come to {workers} workers: {error.message}",
                 "take a spec that suits any number of workers, such as one with topology = ring",
-            ) from error  # fmt: skip
+            ) from error
 
 
 def mixing_warnings(manifest: Manifest, workers: int) -> list[str]:
@@ -82,9 +83,10 @@ def _unstable_mixing(body: BodyPlan, workers: int) -> Iterator[str]:
         condition = f"the smallest eigenvalue of {topology} of {workers} workers is {eigenvalue:.3g}, and must be above"
         if eigenvalue < body.min_eigenvalue - EIGENVALUE_MARGIN:
             raise ExchangeError(
-                "RX0370", f"{condition} {body.min_eigenvalue:.3g}: replicas would diverge",
+                "RX0370",
+                f"{condition} {body.min_eigenvalue:.3g}: replicas would diverge",
                 f"use lazy({topology}), or start another number of workers",
-            )  # fmt: skip
+            )
         if eigenvalue < body.min_eigenvalue + EIGENVALUE_TOLERANCE:
             yield f"{condition} {body.min_eigenvalue:.3g}: replicas may never reach consensus; use lazy({topology})"
 
@@ -121,9 +123,10 @@ def _refuse_large(manifest: Manifest, parameters: ModelParameters, bodies: Seque
     for parameter, body in zip(parameters.parameters, bodies, strict=True):
         if parameter.elements > LARGEST_BLOCK and _has_tensor_blocks(manifest.bodies[body]):
             raise ModelError(
-                "RX0416", f"parameter {parameter.name} has {parameter.elements:,} elements, too many to be one block",
+                "RX0416",
+                f"parameter {parameter.name} has {parameter.elements:,} elements, too many to be one block",
                 "use a codec `per block`, or exclude the parameter with a selector",
-            )  # fmt: skip
+            )
 
 
 def _has_tensor_blocks(body: BodyPlan) -> bool:
@@ -136,9 +139,10 @@ def _has_tensor_blocks(body: BodyPlan) -> bool:
 def _refuse_lbfgs(manifest: Manifest, optimizers: Sequence[torch.optim.Optimizer]) -> None:
     if any(isinstance(o, torch.optim.LBFGS) for o in optimizers):
         raise ExchangeError(
-            "RX0614", "LBFGS evaluates the loss several times in a step, and a program runs once a step",
+            "RX0614",
+            "LBFGS evaluates the loss several times in a step, and a program runs once a step",
             or_plain_delay("use another optimizer", manifest.bodies),
-        )  # fmt: skip
+        )
 
 
 class TracesDifferError(Exception):
@@ -162,7 +166,8 @@ def trace_facts(manifest: Manifest) -> tuple[str, str]:
     if trace.failure:
         return "", trace.failure
     names = list(trace.weights)
-    reads, gradients = sorted(names, key=trace.needed), sorted(names, key=trace.ready)
+    reads = sorted(names, key=trace.needed)
+    gradients = sorted(names, key=trace.ready)
     return hash_of({"reads": reads, "gradients": gradients, "modules": [trace.weights[n].module for n in reads]}), ""
 
 

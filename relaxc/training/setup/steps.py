@@ -97,7 +97,9 @@ def _timeout_of(group: dist.ProcessGroup | None) -> timedelta | None:
 
 def summary(scheduled: ScheduledPlan, transport: TransportChoice) -> str:
     """Name the spec, the workers, the transport, and the bytes on the link relative to DistributedDataParallel."""
-    manifest, hosts, workers = scheduled.manifest, scheduled.hosts, scheduled.schedule.workers
+    manifest = scheduled.manifest
+    hosts = scheduled.hosts
+    workers = scheduled.schedule.workers
     has_file = not manifest.spec.startswith("<")
     spec = manifest.spec if has_file else f"`{'; '.join(body.statement for body in manifest.bodies)}`"
     if workers == 1:
