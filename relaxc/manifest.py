@@ -466,8 +466,6 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """Warnings that `attach` shows, about algorithms that need a long run or another setting."""
     trace: ModelTrace | None = None
     """The order of the weights in buckets. Without a trace it is the reverse order of registration."""
-    overlaps_forward: bool = False
-    """Whether the deferred stage is left to the next forward pass, in which each module waits for its weights."""
     architectures: tuple[str, ...] = ()
     launches: tuple[LaunchPlan, ...] = ()
 

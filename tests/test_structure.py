@@ -62,7 +62,6 @@ MAY_NAME_THE_MEMBERSHIP = {
     "loop/elastic_iteration.py",
     "loop/iteration.py",
     "loop/loads.py",
-    "loop/metrics.py",
     "loop/misuse.py",
     "loop/replica_checks.py",
     "loop/save_and_resume.py",
@@ -80,7 +79,6 @@ MAY_NAME_THE_MEMBERSHIP = {
 
 HOMES_OF_SHARDS = ("model/", "setup/", "state/sharding.py")
 MAY_NAME_SHARDS = {
-    "execution/plan_programs.py",
     "loop/attachment.py",
     "loop/elastic_iteration.py",
     "loop/hooks.py",
@@ -111,7 +109,6 @@ MAX_ATTRIBUTES = 15
 MAY_HAVE_MORE_ATTRIBUTES = {
     "Agreement": 20,
     "AsyncExchange": 23,
-    "EqualReplicas": 16,
     "Iteration": 31,
     "Loads": 23,
     "LockstepGroup": 27,

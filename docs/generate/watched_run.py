@@ -31,7 +31,7 @@ def train(plan: "Plan") -> dict[str, list[float | None]]:
     torch.manual_seed(0)
     truth, model = (nn.Sequential(nn.Linear(64, 256), nn.Tanh(), nn.Linear(256, 16)) for _ in range(2))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.001)
-    relaxed = plan.attach(model, optimizer)
+    relaxed = plan.attach(model, optimizer, check_every=INTERVAL)
     torch.manual_seed(1 + torch.distributed.get_rank())
     relaxed.metrics()  # the first interval would include the time of attach
     intervals = []

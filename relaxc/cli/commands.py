@@ -122,9 +122,6 @@ def _run(parser: ArgumentParser) -> None:
     parser.add_argument("--transport", choices=("auto", "nccl", "gloo"), default="auto", help="how GPUs exchange")
     parser.add_argument("--offload", action="store_true", help="keep the plan's memory and kernels on the host")
     parser.add_argument(
-        "--overlap-forward", action="store_true", help="let an exchange after the step go on in the next forward pass"
-    )
-    parser.add_argument(
         "--worker-per", choices=("auto", "host", "process"), default="auto",
         help="what a worker of the spec is, on several hosts; auto: a host, except with allreduce",
     )  # fmt: skip

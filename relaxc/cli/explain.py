@@ -33,7 +33,6 @@ from relaxc.protocol.topology import mixing
 from relaxc.protocol.topology.mixing import LARGEST_GRAPH, connected, smallest_eigenvalue, spectral_gap
 from relaxc.protocol.topology.registry import base_period, period, unsupported_size
 from relaxc.protocol.topology.topology import Topology
-from relaxc.schedule.control_flow import can_defer_by_bucket
 from relaxc.schedule.mean_bytes import bytes_by_local_size, ddp_bytes, mean_bytes
 from relaxc.schedule.plan_schedule import Schedule
 from relaxc.units import format_bytes
@@ -123,7 +122,7 @@ def _statement(
     for phase_block in phase_blocks_of(body.statements):
         yield from _exchanges(body, phase_block)
     yield from _schedule(paths)
-    yield from _overlap(paths, manifest)
+    yield from _overlap(paths)
     yield from _states(body.states)
     yield f"  staleness: {describe_staleness(body, summary)}"
     yield from _replicas(summary)
@@ -184,16 +183,15 @@ def _schedule(paths: PathBody) -> Iterator[str]:
         yield from (f"    {line}" for line in lines)
 
 
-def _overlap(paths: PathBody, manifest: Manifest) -> Iterator[str]:
+def _overlap(paths: PathBody) -> Iterator[str]:
     """Describe the computation that each exchange overlaps with, or why it can't overlap."""
-    can_defer = all(can_defer_by_bucket(body.program) for body in manifest.bodies if body.program is not None)
     lines: dict[str, None] = {}
     if paths.gradient is not None:
         later = ", and with the iterations until its result is applied" if paths.gradient.delay else ""
         lines[f"the gradient exchange {BY_BUCKET}{later}"] = None
     for path in paths.paths:
         for number in path.numbers_of(OperationKind.START):
-            lines[f"{_name(paths, number)} {describe_overlap(paths, path, number, can_defer)}"] = None
+            lines[f"{_name(paths, number)} {describe_overlap(paths, path, number)}"] = None
     if lines:
         yield "  overlap:"
         yield from (f"    {line}" for line in lines)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, Protocol, TypeVar
 
 from relaxc.kinds import ControlKind, Endpoint, OperationKind, Stage
-from relaxc.manifest import ControlPlan, Manifest, OperationPlan, PathPlan, ProgramPlan, predicates_of
+from relaxc.manifest import ControlPlan, OperationPlan, PathPlan, ProgramPlan, predicates_of
 from relaxc.protocol.random_numbers import geometric
 from relaxc.protocol.scalar_expressions import evaluate
 
@@ -332,21 +332,3 @@ def _started_transfer(program: ProgramPlan, operation: OperationPlan) -> int | N
     if operation.kind == OperationKind.START and program.transfers[operation.number].sends_from == Endpoint.BUFFER:
         return operation.number
     return None
-
-
-def can_defer_by_bucket(program: ProgramPlan) -> bool:
-    """Whether buckets may complete one by one.
-
-    The deferred stage must start no exchange, and the next iteration must not need all weights for a start stage.
-    """
-    deferred = [operation for path in program.paths for operation in path.stage(Stage.DEFERRED)]
-    has_start_stage = any(path.stage(Stage.START) for path in program.paths)
-    only_completes = all(operation.kind in (OperationKind.COMPUTE, OperationKind.FINISH) for operation in deferred)
-    is_asynchronous = any(transfer.asynchronous for transfer in program.transfers)
-    return bool(deferred) and only_completes and not has_start_stage and not is_asynchronous
-
-
-def weight_readers(manifest: Manifest) -> Mapping[str, str]:
-    """The module that waits for each weight in a forward pass. The model itself waits for the other weights."""
-    weights = manifest.trace.weights if manifest.trace is not None and manifest.overlaps_forward else {}
-    return {name: use.module for name, use in weights.items() if use.module}

@@ -68,7 +68,6 @@ class Plan:
         transport: str = "auto",
         offload: bool = False,
         sample: Any = None,
-        overlap_forward: bool = False,
         worker_per: str = "auto",
         bandwidth: str | float | None = None,
     ) -> AttachedPlan:
@@ -90,7 +89,7 @@ class Plan:
             scaler: The GradScaler, if the loop uses one.
             timeout: Seconds after which a wait for another worker fails. Default: the timeout of the process group.
             check_every: Iterations between two comparisons of the weights and states that must be equal on all workers.
-                0 turns them off, for workers whose devices round differently.
+                They also measure the drift. 0 turns them off, for workers whose devices round differently.
             membership: The result of `relaxc.membership()`, for a run that goes on when workers fail.
             state: With a membership, the objects with `state_dict()` and `load_state_dict()` that are the same on all
                 workers, such as a learning-rate scheduler.
@@ -104,8 +103,6 @@ class Plan:
                 A worker whose device can't run the kernels, or fails their self-test, warns and offloads by itself.
             sample: An input of the model, as for `relaxc.compile`. The model is traced with it, and the buckets follow
                 the FX graph. If the trace fails or differs between workers, they follow the order of registration.
-            overlap_forward: Let an exchange after the step go on during the next forward pass, in which each module
-                waits for its weights. This needs a trace. Call `complete()` before you read weights between two steps.
             worker_per: The unit that is one worker, on several hosts. With "host", the processes of a host average
                 their gradients exactly, and only one of them sends messages to other hosts. With "process", each
                 process is a worker, as it always is on a single machine. "auto" means "host", except that a spec
@@ -149,7 +146,7 @@ class Plan:
         except BuildError as error:
             build_error = error  # raised once the other workers can be told
         trace = self.manifest.trace if sample is None else trace_sample(model, sample)
-        options = replace(options, trace=trace, overlaps_forward=overlap_forward)
+        options = replace(options, trace=trace)
         if membership is None:
             checked, scheduled, connection = self._join_group(build_error, training, options)
         else:

@@ -29,7 +29,6 @@ class AttachedPlan:
     """A plan that exchanges the gradients and weights of a model while it trains.
 
     When backward() returns, `.grad` has the plan's result. Weights are complete when optimizer.step() returns.
-    With `overlap_forward` they may be complete only when the model reads them.
     If the spec has a result, the model holds the result from the step until the next training pass.
     Buffers, such as the running statistics of BatchNorm, are each worker's own, and averaged within `consensus()`.
 
@@ -264,13 +263,10 @@ class AttachedPlan:
         return True
 
     def complete(self) -> None:
-        """Complete the weights of the last iteration. Call it before other code reads or changes the weights.
+        """Put the spec's result into the model now. Only a plan with `offload` needs this call.
 
-        `overlap_forward` leaves this work to the model's next forward pass.
-        state_dict() completes the weights, too.
-
-        Raises:
-            ExchangeError: (RX06) An exchange has failed.
+        With `offload`, a step may leave this worker's own weights in the model, since the result is in host memory.
+        An evaluation, `state_dict()` and `detach()` fetch the result by themselves.
 
         Example:
             >>> train_step()

@@ -20,7 +20,8 @@ def count(rank: int, _workers: int) -> None:
         for tensors in (6, 12)
     )
     assert few == many
-    assert all(waits <= one_read.host_waits and copies == 1 for waits, copies, _ in few.values()), few
+    assert [copies for _, copies, _ in few.values()] == [1, 2]
+    assert all(waits <= copies * one_read.host_waits for waits, copies, _ in few.values()), few
 
 
 def test_a_check_waits_once_and_has_a_fixed_number_of_operators(pool: Pool) -> None:

@@ -24,7 +24,7 @@ from torch.distributed.device_mesh import init_device_mesh
 import relaxc
 from relaxc.training.comm import collectives
 from relaxc.training.comm.collectives import checksums
-from relaxc.training.loop.metrics import make_sketch
+from relaxc.training.loop.drift import make_sketch
 
 SHAPES = {"a": (9, 37), "b": (1,), "images": (4, 3, 2, 2), "empty": (0,), "sometimes": (130,)}
 BLOCK = 512

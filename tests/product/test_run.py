@@ -169,7 +169,7 @@ def test_the_workers_get_a_compiled_plan(capfd: pytest.CaptureFixture[str]) -> N
 def test_the_wrapper_gets_the_options_of_attach(
     capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    options = ["--transport", "gloo", "--offload", "--overlap-forward", "--worker-per", "process"]
+    options = ["--transport", "gloo", "--offload", "--worker-per", "process"]
     assert status(["run", "--spec", "allreduce", *options, "--", "printenv", "RELAXC_RUN_ATTACH"]) == 0
     monkeypatch.setenv("RELAXC_RUN_ATTACH", capfd.readouterr().out)
     with patch("relaxc.ddp.wrapper.sort_arguments", side_effect=StopIteration) as sort, pytest.raises(StopIteration):
@@ -177,22 +177,9 @@ def test_the_wrapper_gets_the_options_of_attach(
     assert sort.call_args.args[-1] == {
         "transport": "gloo",
         "offload": True,
-        "overlap_forward": True,
         "worker_per": "process",
         "timeout": 5,
     }
-
-
-@pytest.mark.slow
-def test_with_overlap_forward_the_layers_wait_in_the_order_of_the_trace() -> None:
-    """Without the trace, all weights would be complete before the first layer, as they are without the option."""
-    command, found = [sys.executable, str(SCRIPTS / "launch.py"), str(SCRIPTS / "out_of_order.py"), "torch._dynamo"], []
-    for options in ([], ["--overlap-forward"]):
-        output = output_of(start("-m", "relaxc", "run", "--spec", "relax weights", *options, "--", *command))
-        found.append(sorted(re.findall(r"rank (\d) completed late: \[(.*?)\] weights: (\w+)", output)))
-    at_once, by_layer = found
-    assert [late for _, late, _ in at_once] == ["", ""]
-    assert by_layer == [(rank, "a c", weights) for rank, _, weights in at_once]
 
 
 def test_signals_reach_the_command_and_its_status_is_returned() -> None:

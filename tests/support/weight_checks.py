@@ -12,11 +12,11 @@ from families import FAMILIES
 from torch import nn
 
 CHECK_EVERY = 26
-STEPS = {"finite weights": (16, 12), "checksums": (28, 16), "drift": (52, 28)}
+STEPS = {"finite weights": (16, 12), "checksums and drift": (28, 16)}
 """By check, a step in which it runs, and a step that differs only by the lack of this check.
 
-The spec exchanges in every 4th step. Its weights are checked in the steps 4, 16, 28, 40 and 52. The checksums follow in
-the first exchange from each multiple of CHECK_EVERY on, and the drift in the first exchange from step 50 on.
+The spec exchanges in every 4th step. Its weights are checked in the steps 4, 16 and 28. The checksums and the drift follow
+in the first exchange from each multiple of CHECK_EVERY on.
 """
 
 
@@ -42,7 +42,6 @@ def costs_of_checks(
         model.backward()
         with counting() as counts[step]:
             optimizer.step()
-            relaxed.complete()
         optimizer.zero_grad()
     relaxed.detach()
     return {

@@ -45,7 +45,6 @@ from relaxc.manifest import WEIGHT, Operand, OperationPlan, PathPlan, SavedValue
 from relaxc.protocol.routes import DEFAULT_ROUTE, NEIGHBOURLY
 
 BY_BUCKET = "overlaps with the backward pass, bucket by bucket"
-WITH_NEXT_FORWARD = "with `--overlap-forward` it overlaps with the next forward pass"
 
 
 def assign_stages(line: StraightLine, schedule: list[Entry]) -> Iterator[tuple[Stage, FusionGroup | OperationPlan]]:
@@ -136,11 +135,8 @@ def with_overlap(body: PathBody, path: PathPlan) -> PathPlan:
     return structs.replace(path, stages=path.stages | {Stage.BACKWARD: operations})
 
 
-def describe_overlap(body: PathBody, path: PathPlan, number: int, can_defer: bool) -> str:
-    """Say with which computation transfer `number` overlaps on this path, or why it can't, without naming it.
-
-    `can_defer` tells whether the plan can leave its deferred stage to the next forward pass.
-    """
+def describe_overlap(body: PathBody, path: PathPlan, number: int) -> str:
+    """Say with which computation transfer `number` overlaps on this path, or why it can't, without naming it."""
     transfer, obstacle = body.transfers[number], _obstacle(body, path, number)
     started, finished = (_stage_of(path, kind, number) for kind in (OperationKind.START, OperationKind.FINISH))
     if finished is None or transfer.asynchronous:
@@ -148,8 +144,7 @@ def describe_overlap(body: PathBody, path: PathPlan, number: int, can_defer: boo
     if started == Stage.START and finished != Stage.START:
         return "overlaps with the forward and the backward pass"
     if obstacle:
-        later = f"; {WITH_NEXT_FORWARD}" if can_defer and finished == Stage.DEFERRED else ""
-        return f"can't overlap with the backward pass: {obstacle}{later}"
+        return f"can't overlap with the backward pass: {obstacle}"
     factor = " (the first factor only, since the second is computed from it)" if transfer.exchange.matrix_rank else ""
     return f"{BY_BUCKET}{factor}"
 

@@ -7,7 +7,7 @@ to do the same at the same time, so messages from others are sent when this work
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import cache, lru_cache
 from itertools import chain
@@ -31,10 +31,9 @@ from relaxc.planner.predict.machine import (
     processor_of,
     queued_pieces,
 )
-from relaxc.planner.predict.programs import Programs, SimulatedGroup, groups_of, periods
+from relaxc.planner.predict.programs import Programs, groups_of, periods
 from relaxc.planner.profile.profile import Profile, trace_of
 from relaxc.protocol.parameters import Parameter, largest_part
-from relaxc.schedule.control_flow import can_defer_by_bucket, weight_readers
 from relaxc.schedule.hosts import planned_workers
 from relaxc.schedule.mean_bytes import ddp_bytes
 from relaxc.schedule.plan_schedule import Schedule, ScheduledBucket, schedule_plan
@@ -59,15 +58,12 @@ class TrainingLoop:
 
     def __init__(
         self, simulator: Simulator, costs: KernelCosts, profile: Profile, queue: Queue, schedule: Schedule,
-        programs: Programs, needed: Mapping[int, float] | None,
+        programs: Programs,
     ) -> None:  # fmt: skip
-        """`needed` is the result of `Forecast._first_reads`."""
         self._simulator, self._costs, self._profile, self._queue = simulator, costs, profile, queue
-        self._schedule, self._programs, self._needed = schedule, programs, needed
+        self._schedule, self._programs = schedule, programs
         self._in_flight: deque[Work] = deque()
         """The gradient exchanges of the last iterations."""
-        self._deferred: list[tuple[float, SimulatedGroup, ScheduledBucket]] = []
-        """The buckets that the next forward completes, and when it reads them."""
         self.starts: list[float] = []
 
     def run(self, iterations: int) -> Thread:
@@ -79,34 +75,16 @@ class TrainingLoop:
         self.starts.append(self._simulator.now)
 
     def _iteration(self) -> Thread:
-        yield from self._forward()
+        yield Compute(self._profile.forward, "compute", "forward")
         yield from self._backward()
         yield from self._programs.stage(Stage.BACKWARD)
         yield from self._programs.stage(Stage.PRE_STEP)
         yield Compute(self._profile.step * self._stepped_share(), "compute", "step")
         yield from self._programs.stage(Stage.POST_STEP)
-        if self._needed is None or not any(group.stage(Stage.DEFERRED) for group in self._programs.groups):
-            yield from self._programs.stage(Stage.DEFERRED)
-            yield from self._start_next()
-        else:
-            self._deferred = [(self._needed[b.number], g, b) for g in self._programs.groups for b in g.buckets]
-
-    def _start_next(self) -> Thread:
+        yield from self._programs.stage(Stage.DEFERRED)
         self._programs.commit()
         yield from self._programs.choose_paths()
         yield from self._programs.stage(Stage.START)
-
-    def _forward(self) -> Thread:
-        """Complete each deferred bucket when its weights are read."""
-        done = 0.0
-        for needed, group, bucket in sorted(self._deferred, key=lambda item: item[0]):
-            yield Compute(needed - done, "compute", "forward")
-            done = needed
-            yield from self._programs.bucket_stage(group, bucket, Stage.DEFERRED)
-        yield Compute(self._profile.forward - done, "compute", "forward")
-        if self._deferred:
-            self._deferred = []
-            yield from self._start_next()
 
     def _stepped_share(self) -> float:
         """The share of the elements that the user's optimizer updates in this iteration."""
@@ -223,18 +201,10 @@ class Forecast:
 
         groups = groups_of(self.schedule.program_buckets, self.manifest.seed, make_queue)
         programs = Programs(simulator, costs, make_queue(), self._schedules, groups)
-        loop = TrainingLoop(simulator, costs, profile, make_queue(), self.schedule, programs, self._first_reads())
+        loop = TrainingLoop(simulator, costs, profile, make_queue(), self.schedule, programs)
         simulator.start(loop.run(iterations))
         simulator.run()
         return Simulation(simulator.spans, loop.starts)
-
-    def _first_reads(self) -> dict[int, float] | None:
-        """When forward first reads each program bucket, in seconds. None if all buckets complete at once."""
-        buckets, readers = self.schedule.program_buckets, weight_readers(self.manifest)
-        if not all(can_defer_by_bucket(b.program) and all(p.name in readers for p in b.members) for b in buckets):
-            return None
-        needed = {p.name: p.needed or 0.0 for p in self._profile.parameters}
-        return {bucket.number: min(needed[p.name] for p in bucket.members) for bucket in buckets}
 
 
 @lru_cache(maxsize=32)

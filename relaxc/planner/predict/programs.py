@@ -206,11 +206,6 @@ class Programs:
             fetched = {b.number: len(early_operands(part.group)) for part in starting for b in part.group.buckets}
             yield from ((bucket, fetched[bucket.number], send) for bucket, send in self._by_bucket(starting))
 
-    def bucket_stage(self, group: SimulatedGroup, bucket: ScheduledBucket, name: Stage) -> Thread:
-        """Run a stage that starts no exchange, for one bucket."""
-        yield from self.copies(bucket, len(stage_operands(group, name)))
-        yield from self._operations(group, bucket, group.stage(name))
-
     def _exchange_key(self, group: SimulatedGroup, number: int) -> Hashable:
         """Return a key that is equal for the transfers of several groups that are sent as one exchange."""
         transfer, bucket = group.program.transfers[number], group.buckets[0]

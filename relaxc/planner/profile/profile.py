@@ -70,8 +70,7 @@ def trace_of(profile: Profile) -> ModelTrace:
     for p in profile.parameters:
         if p.needed is not None and not profile.trace_failure:
             ready = None if p.ready is None else round(p.ready / backward, DIGITS)
-            module = "" if profile.late_gradients else p.module
-            weights[p.name] = WeightUse(ready, round(p.needed / forward, DIGITS), module)
+            weights[p.name] = WeightUse(ready, round(p.needed / forward, DIGITS), p.module)
     return ModelTrace(weights, failure=profile.trace_failure)
 
 

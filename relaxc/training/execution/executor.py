@@ -260,18 +260,6 @@ def _exchange_key(group: LockstepGroup, number: int) -> tuple[int, ...]:
     return group.buckets[0].bucket.body, number, round, version, group.t
 
 
-class DeferredWork:
-    """The deferred stage of an iteration, which each module completes for the buckets that it reads."""
-
-    def __init__(self, groups: Sequence[LockstepGroup], executor: Executor) -> None:
-        self._executor = executor
-        self.pending = {bucket.number: (group, bucket) for group in groups for bucket in group.buckets}
-
-    def complete_bucket(self, number: int) -> None:
-        if number in self.pending:
-            self._executor.run_bucket(*self.pending.pop(number), Stage.DEFERRED)
-
-
 class BackwardOverlap:
     """Starts exchanges during the backward pass, for the lockstep groups of one optimizer that allow this.
 

@@ -16,7 +16,7 @@ from relaxc.errors import ExchangeError, ModelError
 from relaxc.kinds import OperationKind, Stage
 from relaxc.manifest import GRAD, WEIGHT, BodyPlan
 from relaxc.schedule.memory_use import Version, versions_in_flight
-from relaxc.training.execution.executor import BackwardOverlap, DeferredWork, Executor
+from relaxc.training.execution.executor import BackwardOverlap, Executor
 from relaxc.training.execution.lockstep_group import GroupSnapshot, LockstepGroup, flatten, restore, take_snapshot
 from relaxc.training.execution.result import Result
 
@@ -55,8 +55,6 @@ class OptimizerPrograms:
         self._strides = [weight.stride() for weight in self._weights]
         self._versions: list[int] = []
         self._backward_versions: list[int] = []
-        self.deferred: DeferredWork | None = None
-        """Set during a forward in which each module completes the buckets that it reads."""
         self.result = Result(self.lockstep_groups, bodies)
         self._initial = [flatten(take_snapshot(group)) for group in self.lockstep_groups]
 
@@ -72,13 +70,6 @@ class OptimizerPrograms:
     @property
     def weights_pending(self) -> bool:
         return self.reached is Reached.POST_STEP_DONE
-
-    @property
-    def weights_are_complete(self) -> bool:
-        """Whether no bucket waits for the deferred stage of the previous iteration."""
-        if not self.weights_pending or not self.has_work(Stage.DEFERRED):
-            return True
-        return self.deferred is not None and not self.deferred.pending
 
     @property
     def updated_by_programs(self) -> list[native.GradientSource]:
@@ -156,25 +147,13 @@ class OptimizerPrograms:
         """Run the deferred stage, which completes the weights, and end the iteration."""
         if self.reached is not Reached.POST_STEP_DONE:
             return
-        if self.deferred is None:
-            if self.has_work(Stage.DEFERRED):
-                self._refuse_changed()
-            self._run(Stage.DEFERRED, Reached.IDLE)
-        else:
-            for number in sorted(self.deferred.pending):
-                self.deferred.complete_bucket(number)
-            self.reached = Reached.IDLE
-            self.deferred = None
+        if self.has_work(Stage.DEFERRED):
+            self._refuse_changed()
+        self._run(Stage.DEFERRED, Reached.IDLE)
         for group in self.lockstep_groups:
             group.commit()
             self.executor.temporaries.between_iterations(group)
         self.record_versions()
-
-    def complete_by_bucket(self) -> None:
-        """From now on complete each bucket separately, in the module that reads it."""
-        if self.deferred is None and self.weights_pending and self.has_work(Stage.DEFERRED):
-            self._refuse_changed()
-            self.deferred = DeferredWork(self.lockstep_groups, self.executor)
 
     def _run(self, stage: Stage, reached: Reached) -> None:
         started = self.overlap.finish() if self.overlap and stage == Stage.BACKWARD else []
@@ -267,7 +246,6 @@ class OptimizerPrograms:
         elif self.reached is not Reached.IDLE:
             self.restore()
         self.reached = Reached.IDLE
-        self.deferred = None
         self.allow_changes()
         self.result.forget()
 

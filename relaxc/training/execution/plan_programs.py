@@ -10,95 +10,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import torch
-from torch import nn
 
 from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.kinds import Stage
 from relaxc.log import logger
-from relaxc.manifest import Manifest
-from relaxc.schedule.control_flow import can_defer_by_bucket, weight_readers
 from relaxc.training.asynchronous.async_exchanges import AsyncExchanges
 from relaxc.training.exchange.kernel_calls import BoundBucket
 from relaxc.training.exchange.transfers import TransferCache
 from relaxc.training.execution.executor import multiply_gradients
 from relaxc.training.execution.optimizer_programs import OptimizerPrograms, Reached
-from relaxc.training.model.sharded_parameter import is_sharded
-
-
-class ModuleWaits:
-    """Completes buckets during a forward. `modules` maps each module to the numbers of the buckets that it reads.
-
-    The plan knows the first module that reads each weight from the trace of the model. Modules wait for their own
-    weights only if all their hooks ran in the previous forward; in a compiled model no hook runs. If other code
-    reads a weight before its module does, and the weight gets a gradient, backward() raises an error.
-    """
-
-    def __init__(self, per_optimizer: Sequence[OptimizerPrograms], modules: Mapping[nn.Module, Sequence[int]]) -> None:
-        self._per_optimizer = tuple(per_optimizer)
-        self.modules = modules
-        self._called: set[nn.Module] = set()
-        self._hooks_verified = False
-        self.active = False
-        """Whether a forward of the whole model is running in which each module waits for its own weights."""
-
-    def forward_started(self) -> bool:
-        """Return whether the modules will complete the weights of this forward."""
-        self._called = set()
-        self.active = self._hooks_verified
-        if self.active:
-            for programs in self._per_optimizer:
-                programs.complete_by_bucket()
-        return self.active
-
-    def read(self, module: nn.Module) -> None:
-        """Complete the weights that the module reads."""
-        self._called.add(module)
-        for programs in self._per_optimizer:
-            if programs.deferred is not None:
-                for number in self.modules[module]:
-                    programs.deferred.complete_bucket(number)
-
-    def forward_ended(self) -> None:
-        self.active = False
-        self._hooks_verified = len(self._called) == len(self.modules)
-        self._called = set()
-
-
-def find_waits(manifest: Manifest, model: nn.Module, per_optimizer: Sequence[OptimizerPrograms]) -> ModuleWaits | None:
-    """Find the module that waits for each bucket. Return None if a forward must wait for all weights at its start."""
-    groups = [group for programs in per_optimizer for group in programs.lockstep_groups]
-    if any(map(is_sharded, model.parameters())) or not all(can_defer_by_bucket(group.program) for group in groups):
-        return None
-    first_readers = weight_readers(manifest)
-    modules: dict[nn.Module, list[int]] = {}
-    for bucket in (bucket for group in groups for bucket in group.buckets):
-        for name in {first_readers.get(p.name, "") for p in bucket.members}:
-            module = _submodule(model, name)
-            if module is None:
-                return None
-            modules.setdefault(module, []).append(bucket.number)
-    return ModuleWaits(per_optimizer, modules) if modules else None
-
-
-def _submodule(model: nn.Module, name: str) -> nn.Module | None:
-    try:
-        return model.get_submodule(name) if name else None
-    except AttributeError:
-        return None
-
-
-def refuse_early_read(programs: OptimizerPrograms, used: Sequence[bool]) -> None:
-    """Raises ExchangeError (RX0616) if a weight has a gradient although no module has completed its bucket."""
-    incomplete = programs.deferred.pending.values() if programs.deferred is not None else ()
-    name = next((p.name for _, bucket in incomplete for p in bucket.members if used[p.number]), None)
-    if name is not None:
-        raise ExchangeError(
-            "RX0616",
-            f"weights of {name} were read before they were complete, elsewhere in the model than in the "
-            "forward pass that was traced",
-            "train without overlapping the forward pass, and without a plan for a network",
-        )
 
 
 class PlanPrograms:
@@ -126,8 +47,6 @@ class PlanPrograms:
         self._shows_each_step = bool(self.result_buckets) and all(r.follows_each_step for r in self.result_buckets)
         self._sees_forwards = False
         """Whether a hook has seen a training forward. Until then no step shows the result: no hook might hide it."""
-        self.waits: ModuleWaits | None = None
-        """Set if a forward waits for each bucket in the module that reads it, and not for all weights at its start."""
         # Which optimizers take part in a backward pass is known only at its end. So only the first optimizer that
         # may exchange there starts early. Otherwise the order of exchanges would depend on the order of gradients.
         first = next((programs for programs in self.per_optimizer if _runs_in_backward(programs)), None)
@@ -156,9 +75,7 @@ class PlanPrograms:
 
     @property
     def reads_are_safe(self) -> bool:
-        """Whether weights may be read: the model's forward has waited for them, or each module will wait."""
-        if self.waits is not None and self.waits.active:
-            return True
+        """Whether the next iteration has started, so that a training forward has nothing to prepare."""
         return all(p.reached is Reached.STARTED and not p.backwards and not p.result.is_due for p in self.per_optimizer)
 
     # --- events of the training loop, in their order
@@ -168,10 +85,7 @@ class PlanPrograms:
             programs.start()
 
     def pre_forward(self, training: bool, whole: bool = True) -> None:
-        """Complete the weights. If a backward pass will follow, start the next iteration.
-
-        `whole` is True for a forward of the whole model. Only then may each module wait for its own buckets.
-        """
+        """Start the next iteration if a backward pass will follow. `whole` is True for a forward of the whole model."""
         self.transfers.release_retired()
         if not training:
             self.complete()
@@ -181,8 +95,7 @@ class PlanPrograms:
         for programs in self.per_optimizer:
             if whole and not programs.changed_since_backward:
                 programs.allow_changes()  # the forward itself may change weights, as an Embedding with max_norm does
-        if self.waits is None or not (whole and self.waits.forward_started()):
-            self.start()
+        self.start()
 
     @torch.no_grad()
     def buckets_ready(self, count: int, scale: float) -> bool:
@@ -191,8 +104,6 @@ class PlanPrograms:
         Return whether any bucket was sent.
         """
         for programs in self._overlapping:
-            if not programs.weights_are_complete:
-                return False
             programs.start()
         overlap = self._overlapping[-1].overlap
         return overlap is not None and overlap.send(self.early_buckets[count - 1].number, scale)
@@ -201,14 +112,6 @@ class PlanPrograms:
         """End a backward pass with the loss scale `scale`. `used[p]` says whether parameter p had a gradient."""
         with torch.no_grad():
             for programs in self.per_optimizer:
-                if programs.weights_pending and programs.has_work(Stage.DEFERRED) and programs.deferred is None:
-                    raise ExchangeError(
-                        "RX0616",
-                        "backward() ran on weights that were not complete: the forward did not go through "
-                        "the attached model",
-                        "call the model itself, not its parts, or choose a spec that only compresses gradients",
-                    )
-                refuse_early_read(programs, used)
                 programs.start()
                 if any(used[p.number] for p in programs.parameters):
                     programs.count_backward()
@@ -227,8 +130,7 @@ class PlanPrograms:
 
     def complete_step(self, programs: OptimizerPrograms) -> None:
         """Complete the weights at the end of a step: the loop may read them, for example for a running average."""
-        if self.waits is None:
-            programs.complete()
+        programs.complete()
         for other in self.per_optimizer:  # a forward between the steps of two optimizers has hidden the earlier result
             if other is programs or other.completed_steps >= programs.completed_steps:
                 other.result.is_due = self._sees_forwards
@@ -241,10 +143,10 @@ class PlanPrograms:
         """Whether the end of this iteration's step waits for other workers."""
         synchronous = [group for group in self.lockstep_groups if not group.async_exchanges]
         deferred = [group.path.stages.get(Stage.DEFERRED) for group in synchronous]
-        return self.waits is None and any(deferred)
+        return any(deferred)
 
     def complete(self) -> None:
-        """Complete the weights: run the work that the last iteration has deferred."""
+        """Complete a step that an error has interrupted, and show a result that is due."""
         with torch.no_grad():
             for programs in self.per_optimizer:
                 programs.complete()

@@ -124,8 +124,7 @@ class Attachment:
         if (processes := self.iteration.host_processes) is not None:
             self._reducer.set_host_callbacks(weak_call(processes.begin_pass), weak_call(processes.before_sending))
         host_engine = None if self.connection.host is None else self.connection.host.engine
-        sketches = self.iteration.drift.exchange
-        queues = [host_engine, self.connection.gradient_engine, programs.async_exchanges, programs.engine, sketches]
+        queues = [host_engine, self.connection.gradient_engine, programs.async_exchanges, programs.engine]
         self._finalizer = weakref.finalize(self, _stop, self._reducer, queues, self._failures)
         if programs.async_exchanges is not None:
             programs.async_exchanges.start()
@@ -279,7 +278,7 @@ class Attachment:
         totals = self.stats()
         grown = self._intervals.advance(reader, totals)
         members = int(totals["workers"] - totals.get("lost_workers", 0))
-        return metrics_of(grown, members, self.iteration.drift.latest, self.scheduled, self.connection)
+        return metrics_of(grown, members, self.iteration.equal_replicas.drift, self.scheduled, self.connection)
 
     def _log_metrics(self) -> None:
         metrics = self.metrics(LOG_READER)  # on all workers, since another one may become rank 0

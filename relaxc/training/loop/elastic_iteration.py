@@ -119,7 +119,6 @@ class ElasticIteration(Iteration):
     complete_deferred = _unless_left_out(Iteration.complete_deferred)
     before_load = _unless_left_out(Iteration.before_load)
     settle_loads = _unless_left_out(Iteration.settle_loads)
-    wait_for_module = _unless_left_out(Iteration.wait_for_module)
 
     # --- backward and step
 

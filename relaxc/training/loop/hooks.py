@@ -250,11 +250,8 @@ def register_hooks(checked: CheckedModel, programs: PlanPrograms, iteration: Ite
     if programs:
         read = ModuleHook(iteration.before_state_dict)
         handles += [m.register_state_dict_pre_hook(read) for m in model.modules()]  # type: ignore[no-untyped-call]
-        if programs.waits is not None or programs.result_buckets:
+        if programs.result_buckets:
             handles.append(model.register_forward_hook(ModuleHook(iteration.post_forward), always_call=True))
-        if programs.waits is not None:
-            wait = ModuleHook(iteration.wait_for_module)
-            handles += [m.register_forward_pre_hook(wait, prepend=True) for m in programs.waits.modules]
     if isinstance(iteration, ElasticIteration):
         guard = weak_call(iteration.guard.check_gradient)
         handles += [p.register_post_accumulate_grad_hook(guard) for p in checked.parameters.tensors]  # type: ignore[no-untyped-call]

@@ -23,7 +23,7 @@ from relaxc.training.loop.consensus import Consensus
 from relaxc.training.loop.host_processes import HostProcesses
 from relaxc.training.loop.join import UnevenInputs
 from relaxc.training.loop.loads import Loads
-from relaxc.training.loop.metrics import LOG_INTERVAL, Drift
+from relaxc.training.loop.metrics import LOG_INTERVAL
 from relaxc.training.loop.misuse import (
     WATCHED_ITERATIONS,
     Closure,
@@ -122,7 +122,6 @@ class Iteration:
         self.consensus = Consensus(training.model, scheduled, connection.host)
         self.host_processes = None if connection.host is None else HostProcesses(self._options, scheduled, connection)
         self.loads = Loads(scheduled, connection, self._options, is_new=not self._progress.iterations)
-        self.drift = Drift(scheduled, connection)
         self.passes = Passes(training, scheduled, connection)
         self._lacks_scaler = training.scaler is None and needs_scaler(scheduled, connection, has_membership)
         self._step_checks = [StepChecks(training, scheduled, connection, n) for n in range(len(training.optimizers))]
@@ -268,8 +267,6 @@ class Iteration:
             self.phase = Phase.TRAINING
             self._programs.hide_result()
             drop_gathered_weights(self._model)
-        if self._programs.waits is not None:
-            self._programs.waits.forward_ended()
         if not self.paused:
             self.loads.renew_sample()
 
@@ -421,7 +418,6 @@ class Iteration:
             check.post_update()
         if (programs := self._programs.for_optimizer(number)) is not None:
             with torch.no_grad():
-                self.drift.after_step(programs)
                 programs.post_step()
                 self._programs.complete_step(programs)
         self._step_ended(number)
@@ -429,7 +425,7 @@ class Iteration:
     def _check_replica(self, number: int) -> None:
         """Run the checks of the replica. Called before the programs end a step that was made or skipped."""
         programs = self._programs.for_optimizer(number)
-        self.equal_replicas.note_exchange(programs)
+        self.equal_replicas.note_exchange(programs, is_uneven=self.join is not None)
         if self._can_drop_rounds and programs is not None:
             self.finite_values.check_round(programs, self._connection)
 
@@ -468,7 +464,7 @@ class Iteration:
         self._begin_again()
         self.loads.step_ended()
         if self._is_last(number):
-            self.equal_replicas.end_iteration(self.complete_deferred, is_uneven=self.join is not None)
+            self.equal_replicas.end_iteration(self.complete_deferred)
 
     def _finish_step(self, number: int) -> None:
         """End the iteration after the last optimizer. Unlike `_step_ended`, it also runs in a left-out iteration."""
@@ -551,9 +547,3 @@ class Iteration:
         self.equal_replicas.was_loaded = True
         for step_checks in self._step_checks:
             step_checks.state_loaded()
-
-    def wait_for_module(self, module: nn.Module, *_: Any) -> None:
-        """With `overlap_forward`, wait until the weights that `module` reads are complete."""
-        if not (torch.compiler.is_compiling() or self.paused) and self._programs.waits is not None:
-            with torch.no_grad():
-                self._programs.waits.read(module)

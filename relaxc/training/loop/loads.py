@@ -286,9 +286,8 @@ def _is_replaced(before: torch.Tensor, after: torch.Tensor, tolerance: float) ->
 
 def _write_mark(programs: OptimizerPrograms) -> object:
     """Return a value that changes whenever the programs write the weights outside of a step."""
-    unfinished = None if programs.deferred is None else len(programs.deferred.pending)
     reached = programs.reached
-    return reached is Reached.IDLE, reached is Reached.POST_STEP_DONE, unfinished, programs.result.is_shown
+    return reached is Reached.IDLE, reached is Reached.POST_STEP_DONE, programs.result.is_shown
 
 
 def _can_restart_alone(body: BodyPlan) -> bool:

@@ -20,6 +20,7 @@ from relaxc.manifest import ProgramPlan
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.comm.collectives import checksum, checksums, combined
 from relaxc.training.execution.optimizer_programs import OptimizerPrograms
+from relaxc.training.loop.drift import make_sketch, relative_drift
 from relaxc.training.model.parameters import is_plain
 from relaxc.training.model.sharded_parameter import is_sharded, local_part, part_of
 from relaxc.training.model.training_objects import TrainingObjects, optimizer_settings
@@ -53,8 +54,8 @@ class PendingComparison:
     """When they were computed, for messages."""
     facts: dict[str, list[str]]
     """The values from which this worker's checksum was computed, by their kind."""
-    totals: torch.Tensor
-    """i64[workers, 1]: the checksum of each worker."""
+    rows: torch.Tensor
+    """i64[workers, n]: the checksum of each worker, followed by the bytes of its sketch if the drift is measured."""
     messages: list[dist.Work]
     remaining: int = 0
     """The iterations until the comparison."""
@@ -65,6 +66,8 @@ class EqualReplicas:
 
     The checksums are compared when the result of that exchange is due, so the check adds no wait for a slow worker.
     With a membership, a worker in the minority ends the view, and so gets the majority's state.
+
+    If the weights differ between workers, a sketch of them travels with the checksum, and gives the `drift`.
     """
 
     def __init__(
@@ -72,20 +75,20 @@ class EqualReplicas:
         connection: Connection,
     ) -> None:  # fmt: skip
         self._optimizers = optimizers if scheduled.weights_with("replicated") else ()
-        self._groups, self._failures = connection.groups, connection.failures
-        self._reducer, self._programs = connection.reducer, connection.programs
-        self._values = partial(replicated_values, scheduled, connection)
-        self._names = list(self._values())
-        self._exchanges_gradients = scheduled.manifest.exchanges_gradients
-        is_synchronous = not self._programs or self._exchanges_gradients or self._programs.is_synchronous
-        self._period = options.check_every if is_synchronous and self._groups.workers > 1 else 0
-        self._delay = max(0, *(body.staleness for body in scheduled.manifest.bodies))
+        self._scheduled, self._connection = scheduled, connection
+        programs, workers = connection.programs, connection.groups.workers
+        is_synchronous = not programs or scheduled.manifest.exchanges_gradients or programs.is_synchronous
+        self._period = options.check_every if is_synchronous and workers > 1 else 0
         self._has_membership = options.membership is not None
         self._interval = None if self._has_membership else 0
         """`iteration // check_every` at the last checksum. With a membership it is None until the view's first
         exchange, because a worker that joins may skip the iterations before that exchange."""
-        self._exchanged_in: int | None = None
-        """The number of the current iteration, if it has started an exchange."""
+        self._due: int | None = None
+        """The number of the current iteration, if it sends the checksums."""
+        self._weights_differ = workers > 1 and bool(scheduled.weights_with("local", "runs"))
+        self._sketch: torch.Tensor | None = None
+        self.drift = None if self._weights_differ else 0.0
+        """The latest estimate of the distance between the replicas, or None before the first."""
         self._pending: PendingComparison | None = None
         self.was_loaded = False
         self.is_outvoted = False
@@ -96,27 +99,36 @@ class EqualReplicas:
             self.was_loaded = False
             self.compare_now("after a checkpoint was loaded")
 
-    def note_exchange(self, programs: OptimizerPrograms | None) -> None:
-        """Called in each step that is made or skipped, with the programs of its optimizer."""
-        if self._exchanges_gradients:
-            self._exchanged_in = self._reducer.iterations
-        elif programs is not None and any(group.starts_exchange for group in programs.lockstep_groups):
-            self._exchanged_in = programs.t + 1
+    def note_exchange(self, programs: OptimizerPrograms | None, is_uneven: bool) -> None:
+        """Decide whether this iteration sends the checksums. `programs` belong to a step that is made or skipped.
 
-    def end_iteration(self, complete: Callable[[], None], is_uneven: bool) -> None:
-        """Send or compare the checksums if they are due. `complete` completes the weights.
-
+        The sketch is taken now, before the programs go on, since the replicas are farthest apart before an exchange.
         Nothing is sent while the loops are uneven, within join(): a worker without batches makes no steps.
+        """
+        if not self._period or is_uneven:
+            return
+        if self._scheduled.manifest.exchanges_gradients:
+            iteration = self._connection.reducer.iterations
+        elif programs is not None and any(group.starts_exchange for group in programs.lockstep_groups):
+            iteration = programs.t + 1
+        else:
+            return
+        before, self._interval = self._interval, iteration // self._period
+        if before not in (None, self._interval):
+            self._due = iteration
+            self._sketch = make_sketch(self._scheduled.parameters.local, iteration) if self._weights_differ else None
+
+    def end_iteration(self, complete: Callable[[], None]) -> None:
+        """Send or compare the checksums if they are due. `complete` completes the weights.
 
         Raises ExchangeError (RX0605) if the replicas of a run without a membership differ.
         """
-        iteration, self._exchanged_in = self._exchanged_in, None
-        if self._period and self._names and iteration is not None and not is_uneven:
-            before, self._interval = self._interval, iteration // self._period
-            if before not in (None, self._interval):
-                self.finish()
-                complete()
-                self._send(f"after iteration {iteration}", iteration, self._delay)
+        iteration, self._due = self._due, None
+        if iteration is not None:
+            self.finish()
+            complete()
+            delay = max(0, *(body.staleness for body in self._scheduled.manifest.bodies))
+            self._send(f"after iteration {iteration}", iteration, delay, self._sketch)
         if self._pending is not None:
             self._pending.remaining -= 1
             if self._pending.remaining < 0:
@@ -125,37 +137,41 @@ class EqualReplicas:
     def compare_now(self, moment: str) -> None:
         """Compare the replicas and the numbers of their iterations, between two iterations. Collective."""
         if self._period:
-            groups = () if self._exchanges_gradients else self._programs.lockstep_groups
-            iteration = groups[0].t if groups else self._reducer.iterations
+            groups = () if self._scheduled.manifest.exchanges_gradients else self._connection.programs.lockstep_groups
+            iteration = groups[0].t if groups else self._connection.reducer.iterations
             self._interval = iteration // self._period
             self.finish()
             self._send(moment, iteration, 0)
             self.finish()
 
-    def _send(self, moment: str, iteration: int, delay: int) -> None:
+    def _send(self, moment: str, iteration: int, delay: int, sketch: torch.Tensor | None = None) -> None:
         """Start to exchange the checksums."""
-        groups = self._groups
-        if self._failures.view_ended:
+        groups, failures = self._connection.groups, self._connection.failures
+        if failures.view_ended:
             return
+        values = replicated_values(self._scheduled, self._connection)
         facts = {
             "iteration": [f"iteration {iteration}"],
             "settings": optimizer_settings(self._optimizers),
-            "values": list(map(str, checksums(list(self._values().values())).tolist())),
+            "values": list(map(str, checksums(list(values.values())).tolist())),
         }
-        totals = torch.full((groups.workers, 1), combined([facts]), dtype=torch.int64, device="cpu")
-        with self._failures.collective(iteration=lambda: iteration - 1, reraise=True):
-            messages = groups.start_gather(totals, CHECKSUM_TAG)
-        self._pending = PendingComparison(moment, facts, totals, messages, delay)
+        own = torch.tensor([combined([facts])], dtype=torch.int64, device="cpu")
+        rows = (own if sketch is None else torch.cat([own, sketch.view(torch.int64)])).repeat(groups.workers, 1)
+        with failures.collective(iteration=lambda: iteration - 1, reraise=True):
+            messages = groups.start_gather(rows, CHECKSUM_TAG)
+        self._pending = PendingComparison(moment, facts, rows, messages, delay)
 
     def finish(self) -> None:
         """Wait for the checksums in flight, and compare them."""
-        pending, self._pending = self._pending, None
+        pending, self._pending, connection = self._pending, None, self._connection
         if pending is None:
             return
-        with self._failures.collective(iteration=lambda: self._reducer.iterations - 1, reraise=True):
+        with connection.failures.collective(iteration=lambda: connection.reducer.iterations - 1, reraise=True):
             for message in pending.messages:
-                self._groups.collective(partial(lambda work: work, message), sent=0)
-            totals = pending.totals.flatten().tolist()
+                connection.groups.collective(partial(lambda work: work, message), sent=0)
+            totals, sketches = pending.rows[:, 0].tolist(), pending.rows[:, 1:]
+            if sketches.numel():
+                self.drift = relative_drift(sketches.contiguous().view(torch.float32))
             if len(set(totals)) == 1:
                 return
             if self._has_membership:
@@ -169,10 +185,10 @@ class EqualReplicas:
         With the checksums 7, 7 and 9, only rank 2 ends the view. If rank 0 ended it, rank 2 might not have received all
         checksums yet, and would not learn that it is in the minority.
         """
-        common, rank = majority(totals), self._groups.rank
+        common, rank = majority(totals), self._connection.groups.rank
         if totals[rank] != common:
             self.is_outvoted = True
-            self._failures.end_view("this replica differs from the majority")
+            self._connection.failures.end_view("this replica differs from the majority")
         if totals[rank] != common or rank == totals.index(common):
             minority = ", ".join(str(other) for other, total in enumerate(totals) if total != common)
             winner = "the majority" if 2 * totals.count(common) > len(totals) else f"rank {totals.index(common)}"
@@ -180,7 +196,7 @@ class EqualReplicas:
 
     def _refuse(self, totals: list[int], pending: PendingComparison) -> NoReturn:
         """Raises RX0605 with the first difference between the majority and another worker. Collective."""
-        all_facts, common = self._groups.gather(pending.facts), majority(totals)
+        all_facts, common = self._connection.groups.gather(pending.facts), majority(totals)
         good, bad = totals.index(common), next(rank for rank, total in enumerate(totals) if total != common)
         kind = next(kind for kind in pending.facts if all_facts[good][kind] != all_facts[bad][kind])
         pairs = enumerate(zip(all_facts[good][kind], all_facts[bad][kind], strict=False))
@@ -193,9 +209,10 @@ class EqualReplicas:
                 "RX0605", f"the optimizers differ {both}",
                 "step schedulers alike on all workers; give ReduceLROnPlateau a loss that is averaged over them",
             )  # fmt: skip
+        name = list(replicated_values(self._scheduled, self._connection))[number]
         raise ExchangeError(
             "RX0605",
-            f"replicas differ {pending.moment}: {self._names[number]} of rank {bad} differs from its value on "
+            f"replicas differ {pending.moment}: {name} of rank {bad} differs from its value on "
             f"rank {good}",
             "look for code that changes weights, gradients or the optimizer on some workers only; use the same "
             "kind of device and the same build of torch on all workers",

@@ -25,7 +25,7 @@ from relaxc.training.exchange.transfers import TransferCache
 from relaxc.training.execution.executor import Executor
 from relaxc.training.execution.lockstep_group import GroupSettings, LockstepGroup, Worker
 from relaxc.training.execution.optimizer_programs import OptimizerPrograms
-from relaxc.training.execution.plan_programs import PlanPrograms, find_waits
+from relaxc.training.execution.plan_programs import PlanPrograms
 from relaxc.training.membership.membership import Membership
 from relaxc.training.membership.store import ViewStore
 from relaxc.training.model.training_objects import OptimizerGroup
@@ -111,7 +111,6 @@ def make_programs(
     exchanges = _make_async_exchanges(checked, all_groups, groups, failures, transfers, window, membership)
     by_number = {n: OptimizerPrograms(lockstep_groups[n], executor, manifest.bodies) for n in sorted(lockstep_groups)}
     programs = PlanPrograms(engine, transfers, by_number, exchanges)
-    programs.waits = find_waits(manifest, training.model, programs.per_optimizer)
     if exchanges is not None:
         for exchange in exchanges.exchanges:
             exchange.has_sync_exchanges = manifest.exchanges_gradients or programs.is_synchronous

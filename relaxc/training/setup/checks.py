@@ -59,7 +59,6 @@ class AttachOptions:
     bandwidth: float | None = None
     """The bits per second of the link, if the user or the plan gives them."""
     trace: ModelTrace | None = None
-    overlaps_forward: bool = False
 
     def __post_init__(self) -> None:
         if self.worker_per not in ("auto", "host", "process"):

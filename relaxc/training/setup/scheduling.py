@@ -168,7 +168,7 @@ def trace_facts(manifest: Manifest) -> tuple[str, str]:
     names = list(trace.weights)
     reads = sorted(names, key=trace.needed)
     gradients = sorted(names, key=trace.ready)
-    return hash_of({"reads": reads, "gradients": gradients, "modules": [trace.weights[n].module for n in reads]}), ""
+    return hash_of({"reads": reads, "gradients": gradients}), ""
 
 
 def compare_traces(facts: Sequence[Sequence[str]]) -> None:

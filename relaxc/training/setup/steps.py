@@ -156,7 +156,7 @@ def check_plan(
     files: KernelFiles, training: TrainingObjects, parameters: ModelParameters, options: AttachOptions
 ) -> CheckedModel:
     """Do the part of `check_model` that depends on the plan. Another plan may still be attached to the parameters."""
-    compiled = msgspec.structs.replace(files.manifest, trace=options.trace, overlaps_forward=options.overlaps_forward)
+    compiled = msgspec.structs.replace(files.manifest, trace=options.trace)
     check_sharding(compiled, training.model, parameters, options)
     refuse_other_model(compiled, parameters)
     warnings = (*compiled.cautions, *check_optimizers(compiled, parameters, training.optimizers))

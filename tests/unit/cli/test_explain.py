@@ -155,7 +155,7 @@ def test_traffic_of_a_hierarchical_mix() -> None:
         ("m = mean(m + grad)  weight -= lr * m", "it waits for the step, since the loop may clip the gradients"),
         ("weight = mix(weight, ring)  step", "overlaps with the forward and the backward pass"),
         ("step  weight += delay(mean(weight), 2)", "overlaps with the iterations until its result is applied"),
-        ("step  weight = mean(weight)", "can't overlap with the backward pass: it follows the optimizer's step; with"),
+        ("step  weight = mean(weight)", "can't overlap with the backward pass: it follows the optimizer's step\n"),
         ("grad = mean(grad)  grad = mix(grad, ring)  step", "it follows the gradient exchange"),
         ("grad = sum(mix(grad, ring))  step", "(exchange 2) can't overlap with the backward pass: it follows another"),
         ("grad = 2 * mean(grad)  step", "unlike `relax gradients`, this program converts 16-bit gradients to f32"),
@@ -163,11 +163,3 @@ def test_traffic_of_a_hierarchical_mix() -> None:
 )
 def test_overlap_is_explained(statements: str, text: str) -> None:
     assert text in explained(f"algorithm a() {{ state m = 0  {statements} }}\nrelax with a")
-
-
-def test_an_overlap_with_the_next_forward_pass_is_promised_only_where_all_statements_allow_it() -> None:
-    """`dpsgd` begins an iteration with an exchange, which needs all weights."""
-    promise = "with `--overlap-forward` it overlaps with the next forward pass"
-    assert promise in explained("relax with dpsgd_atc")
-    assert "overlaps with the next forward" not in explained("relax with dpsgd for ndim < 2\nrelax with dpsgd_atc")
-    assert "overlaps with the next forward" not in explained("relax with sgp")

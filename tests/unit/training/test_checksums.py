@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import math
 
-import numpy as np
 import pytest
 import torch
 
 from relaxc.training.comm.collectives import BASE, MODULUS, checksums
-from relaxc.training.loop.metrics import make_sketch
+from relaxc.training.loop.drift import make_sketch
 
 
 def test_a_checksum_is_the_polynomial_of_its_own_tensor_wherever_parts_end() -> None:
@@ -28,6 +27,6 @@ def test_a_sketch_has_every_element_once() -> None:
     weights = [torch.zeros(n) for n in (5, 0, 40000, 300)]
     weights[0][4], weights[2][16310], weights[3][299] = 1, 2, 4
     sketch = make_sketch(weights, 1)
-    assert np.abs(np.frombuffer(sketch.sums, np.float32)).sum() == 7
-    assert sketch.norm == pytest.approx(math.sqrt(21))
+    assert sketch[:-1].abs().sum() == 7
+    assert sketch[-1].item() == pytest.approx(math.sqrt(21))
     assert weights[2][16310] == 2

@@ -30,7 +30,7 @@ def operators_of_checks(_rank: int, _workers: int, tensors: int) -> dict[str, li
 
 def test_the_operators_of_a_check_in_the_loop_do_not_grow_with_the_tensors(pool: Pool) -> None:
     few, many = (pool.run(operators_of_checks, 2, tensors)[0] for tensors in (6, 60))
-    assert few == many and all(0 < count < 40 for (count,) in few.values()), few
+    assert few == many and all(0 < count < 60 for (count,) in few.values()), few
 
 
 class Saved:

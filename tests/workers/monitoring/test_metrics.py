@@ -18,7 +18,6 @@ from pool import Pool
 from waiting import until, while_waiting
 
 from relaxc.training.comm.process_groups import ProcessGroups
-from relaxc.training.loop.metrics import SECONDS_BETWEEN_SKETCHES, make_sketch, relative_drift
 
 DILOCO = "relax with diloco { period = 3 }"
 LOCAL = "relax with local_sgd { period = 2 }"
@@ -28,23 +27,18 @@ FAMILIES = [loops.EXACT, loops.CODED, loops.LATE, LOCAL, DILOCO, GOSSIP, ASYNCHR
 
 
 class Run:
-    def __init__(self, spec: str, rank: int, width: int = 16, seed: int = 0) -> None:
+    def __init__(self, spec: str, rank: int, width: int = 16, seed: int = 0, **settings: Any) -> None:
         self.model, self.rank, self.t = loops.mlp(seed, width), rank, 0
         self.optimizer = loops.sgd(self.model, lr=0.01)
         self.stepped: list[torch.Tensor] = []
         """The weights after the last step of the optimizer, before the program went on."""
         self.optimizer.register_step_post_hook(lambda *_: setattr(self, "stepped", loops.weights(self.model)))
-        self.relaxed = loops.plan(spec).attach(self.model, self.optimizer)
+        self.relaxed = loops.plan(spec).attach(self.model, self.optimizer, **settings)
 
     def train(self, steps: int) -> None:
         for _ in range(steps):
             loops.step(self.model, self.optimizer, self.rank, self.t)
             self.t += 1
-
-    def drift(self) -> float:
-        """Wait for the first estimate, which a thread computes."""
-        until(lambda: "drift" in self.relaxed.metrics("drift"))
-        return float(self.relaxed.metrics("drift")["drift"])
 
 
 def readers(rank: int, workers: int, spec: str) -> None:
@@ -115,50 +109,38 @@ def true_drift(weights: list[torch.Tensor], workers: int) -> float:
 
 
 def drifted(rank: int, workers: int, spec: str, measured_after: int) -> None:
-    run = Run(spec, rank, width=500)
+    run = Run(spec, rank, width=500, check_every=10)
     run.train(measured_after - 1)
     assert "drift" not in run.relaxed.metrics()
     run.train(1)
-    assert run.drift() == pytest.approx(true_drift(run.stepped, workers), rel=0.2)
+    assert run.relaxed.metrics()["drift"] == pytest.approx(true_drift(run.stepped, workers), rel=0.2)
     run.relaxed.detach()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("spec", "measured_after"), [(LOCAL, 50), (DILOCO, 51), (GOSSIP, 50)])
+@pytest.mark.parametrize(("spec", "measured_after"), [(LOCAL, 10), (DILOCO, 12), (GOSSIP, 10)])
 def test_drift_is_the_distance_of_the_replicas_before_an_exchange(pool: Pool, spec: str, measured_after: int) -> None:
     pool.run(drifted, 3, spec, measured_after)
 
 
 def asynchronous(rank: int, workers: int, folder: str) -> None:
-    """The workers make different numbers of steps. Then the clock reaches the next interval."""
-    run = Run(ASYNCHRONOUS, rank, width=500)
-    with patch("relaxc.training.loop.metrics.time", wraps=time) as clock, run.relaxed.record(folder):
-        clock.time.return_value = 0
+    """The workers make different numbers of steps."""
+    run = Run(ASYNCHRONOUS, rank, check_every=10)
+    with run.relaxed.record(folder):
         for _ in range(20 + 10 * rank):
             run.train(1)
             time.sleep(0.005)
         with run.relaxed.consensus():  # applies a result for certain
             dist.barrier()
-        clock.time.return_value = SECONDS_BETWEEN_SKETCHES
-        run.train(1)
-        staleness = run.relaxed.metrics()["staleness"]
-    assert run.drift() == pytest.approx(true_drift(run.stepped, workers), rel=0.2)
+        metrics = run.relaxed.metrics()
     events = [json.loads(line) for line in Path(folder, f"rank{rank}.jsonl").read_text().splitlines()]
     starts = {e["round"]: e["t"] for e in events if e["event"] == "start"}
     ages = [e["t"] - starts[e["round"]] for e in events if e["event"] in ("apply", "flush")]
-    assert staleness == pytest.approx(sum(ages) / len(ages))
+    assert metrics["staleness"] == pytest.approx(sum(ages) / len(ages)) and "drift" not in metrics
     run.relaxed.detach()
 
 
-def test_drift_and_staleness_of_an_asynchronous_plan(pool: Pool, tmp_path: Path) -> None:
+def test_an_asynchronous_plan_has_a_staleness_and_no_drift(pool: Pool, tmp_path: Path) -> None:
     pool.run(asynchronous, 2, str(tmp_path))
-
-
-def test_a_few_of_many_workers_estimate_the_drift_of_all() -> None:
-    torch.manual_seed(0)
-    replicas = torch.randn(1, 30_000) + 0.01 * torch.randn(64, 30_000)
-    sketches = [make_sketch([replica.bfloat16()], moment=1) for replica in replicas[::8]]
-    assert relative_drift(sketches, 64) == pytest.approx(0.01, rel=0.1)
 
 
 # --- bytes

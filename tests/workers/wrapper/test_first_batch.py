@@ -213,26 +213,6 @@ def test_a_trace_needs_no_other_worker(pool: Pool) -> None:
     pool.run(collectives_and_shards, 2)
 
 
-def pending_buckets(rank: int, _workers: int, overlaps: bool) -> tuple[int, list[torch.Tensor]]:
-    """Return the buckets that are not complete after the first layer of the third forward pass, and the weights."""
-    with tracing():
-        model, optimizer = wrap(Shuffled("bca"), "relax weights { topology = ring }", overlap_forward=overlaps)
-        train(model, optimizer, rank, range(2))
-    programs, pending = model.relaxed._programs.per_optimizer[0], []
-    model.module.b.register_forward_hook(
-        lambda *_: pending.append(programs.deferred and len(programs.deferred.pending))
-    )
-    train(model, optimizer, rank)
-    model.detach()
-    return pending[0] or 0, loops.weights(model)
-
-
-def test_with_overlap_forward_each_module_waits_for_its_own_weights(pool: Pool) -> None:
-    (at_once, weights), (by_module, same_weights) = (pool.run(pending_buckets, 2, each)[0] for each in (False, True))
-    assert (at_once, by_module) == (0, 1)
-    loops.same(weights, same_weights)
-
-
 def compiled_graphs(rank: int, _workers: int, outside: bool) -> list[int]:
     counts = []
     for ddp, arguments in (

@@ -152,15 +152,6 @@ def test_a_mix_overlaps_with_forward_and_backward(each: float, longer: float) ->
     assert found.iteration == pytest.approx(longer, rel=1e-3)
 
 
-def test_forward_waits_for_weights_when_it_reads_them() -> None:
-    """Each of two buckets is sent to two neighbours in 0.4 s. The second one arrives while the first layer computes."""
-    plain, profile = manifest_of("dpsgd_atc"), profile_of([MILLION, MILLION])
-    overlapping = replace_buckets(msgspec.structs.replace(plain, overlaps_forward=True), 4 * MILLION)
-    network = network_with(EACH / 2)
-    assert predict(plain, profile, network, 4).iteration == near(3.0 + 0.8)
-    assert predict(overlapping, profile, network, 4).iteration == near(3.0 + 0.4)
-
-
 @pytest.mark.parametrize("round_trip", [0.01, 1.0])
 def test_an_all_reduce_is_divided_into_bytes_and_latency(round_trip: float) -> None:
     """With the longer round trip, the ring can't use the whole bandwidth. That time is latency, too."""
