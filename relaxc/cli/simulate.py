@@ -189,7 +189,7 @@ def _chart(curves: Sequence[Curve], by_time: bool) -> list[str]:
     series = [
         Series(
             c.name,
-            [(n * ((c.seconds or 0.0) if by_time else 1.0), loss) for n, loss, _, _ in c.points if math.isfinite(loss)],
+            [(p.iterations * ((c.seconds or 0.0) if by_time else 1.0), p.mean) for p in c.points if math.isfinite(p.mean)],
         )
         for c in curves
     ]

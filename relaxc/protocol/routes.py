@@ -59,7 +59,9 @@ class Kernel:
         """The name in a profile."""
         if self.checks:
             return "check"
-        return "decode" if self.decodes else "encode" if self.contributes else "reduce"
+        if self.decodes:
+            return "decode"
+        return "encode" if self.contributes else "reduce"
 
 
 @dataclass(frozen=True)
@@ -297,7 +299,9 @@ def route_for(route: str, is_open: bool, workers: int) -> str:
 
     Between two workers both routes send the same bytes, but `gather` waits for the link once and encodes once.
     """
-    return (GATHER if workers == 2 else DEFAULT_ROUTE) if is_open else route
+    if not is_open:
+        return route
+    return GATHER if workers == 2 else DEFAULT_ROUTE
 
 
 def gathers(kind: ExchangeKind, encoded: bool, route: str) -> bool:

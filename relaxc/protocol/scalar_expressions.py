@@ -77,7 +77,12 @@ def _exponential(x: float) -> float:
 
 
 def _logarithm(log: Callable[[float], float]) -> Callable[[float], float]:
-    return lambda x: log(x) if x > 0 else -math.inf if x == 0 else math.nan
+    def logarithm(x: float) -> float:
+        if x > 0:
+            return log(x)
+        return -math.inf if x == 0 else math.nan
+
+    return logarithm
 
 
 def _exponent(x: float) -> float:

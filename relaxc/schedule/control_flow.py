@@ -108,61 +108,70 @@ class Control:
 
         With `defer_async`, asynchronous blocks neither start nor apply anything until `apply_arrivals` is called.
         """
-        self._begin(t, {0: t}, {})
+        evaluation = _ControlEvaluation(self, t, defer_async)
         for step in self.plan:
-            self._evaluate(step, defer_async)
-        return IterationControl(t, tuple(self._values), self._rounds, self._applied_rounds)
+            evaluation.evaluate(step)
+        return evaluation.result()
 
     def apply_arrivals(self, flow: IterationControl) -> IterationControl:
         """Evaluate the asynchronous blocks of an iteration that `evaluate(t, defer_async=True)` has evaluated."""
-        self._begin(flow.t, dict(flow.rounds), dict(flow.applied_rounds))
+        evaluation = _ControlEvaluation(self, flow.t, False)
+        evaluation.rounds, evaluation.applied_rounds = dict(flow.rounds), dict(flow.applied_rounds)
         for step, value in zip(predicates_of(self.plan), flow.predicate_values, strict=True):
             if step.delay == ASYNC:
-                self._evaluate(step, defer_async=False)
+                evaluation.evaluate(step)
             else:
-                self._blocks.append(step.block)
-                self._values.append(value)
-        return IterationControl(flow.t, tuple(self._values), self._rounds, self._applied_rounds)
+                evaluation.blocks.append(step.block)
+                evaluation.values.append(value)
+        return evaluation.result()
 
-    def _begin(self, t: int, rounds: dict[int, int], applied_rounds: dict[int, Mapping[int, int]]) -> None:
-        """Begin an evaluation of the predicates, which then runs from the first predicate to the last."""
-        self._t, self._rounds, self._applied_rounds = t, rounds, applied_rounds
-        self._scalars = {**self.states, "t": float(t), "workers": float(self.workers)}
-        self._values: list[bool] = []
-        self._blocks: list[int] = []
+
+class _ControlEvaluation:
+    """One evaluation of all predicates, from the first to the last."""
+
+    def __init__(self, control: Control, t: int, defer_async: bool) -> None:
+        self._control, self._counts, self._t, self._defers_async = control, control.counts, t, defer_async
+        self._scalars = {**control.states, "t": float(t), "workers": float(control.workers)}
+        self.values: list[bool] = []
+        self.blocks: list[int] = []
         """The block of each predicate."""
+        self.rounds: dict[int, int] = {0: t}
+        self.applied_rounds: dict[int, Mapping[int, int]] = {}
 
-    def _evaluate(self, step: ControlPlan, defer_async: bool) -> None:
-        parent_runs = step.parent < 0 or self._values[step.parent]
+    def result(self) -> IterationControl:
+        return IterationControl(self._t, tuple(self.values), self.rounds, self.applied_rounds)
+
+    def evaluate(self, step: ControlPlan) -> None:
+        parent_runs = step.parent < 0 or self.values[step.parent]
         if step.kind == ControlKind.SET:
             if parent_runs:
                 self._set(step.name, evaluate(step.value, self._scalars))
             return
-        self._blocks.append(step.block)
+        self.blocks.append(step.block)
         match step.kind:
-            case ControlKind.APPLY | ControlKind.START if step.delay == ASYNC and defer_async:
-                self._values.append(False)
+            case ControlKind.APPLY | ControlKind.START if step.delay == ASYNC and self._defers_async:
+                self.values.append(False)
             case ControlKind.APPLY if step.delay == ASYNC:
-                self._values.append(self._applies_async(step))
+                self.values.append(self._applies_async(step))
             case ControlKind.APPLY:
-                self._values.append(self._applies_delayed(step, starts=parent_runs))
+                self.values.append(self._applies_delayed(step, starts=parent_runs))
             case ControlKind.START:
-                self._values.append(parent_runs and self._starts_async(step))
+                self.values.append(parent_runs and self._starts_async(step))
             case _:
-                self._values.append(parent_runs and self._runs(step))
+                self.values.append(parent_runs and self._runs(step))
 
     def _set(self, name: str, value: float) -> None:
-        if name in self.states:
+        if name in self._control.states:
             set_finite(self._scalars, name, value)
         else:  # a `let`
             self._scalars[name] = value
 
     def _runs(self, step: ControlPlan) -> bool:
-        round = self.counts.runs.get(step.block, 0)
+        round = self._counts.runs.get(step.block, 0)
         if not (self._is_due(step) if step.kind == ControlKind.EVERY else self._is_in_phase_block(step)):
             return False
-        self._rounds[step.block] = round
-        self.counts.runs[step.block] = round + 1
+        self.rounds[step.block] = round
+        self._counts.runs[step.block] = round + 1
         return True
 
     def _is_in_phase_block(self, phase_block: ControlPlan) -> bool:
@@ -170,46 +179,46 @@ class Control:
         return phase_block.first <= round and (phase_block.end is None or round < phase_block.end)
 
     def _parent_round(self, step: ControlPlan) -> int:
-        return self._rounds[0 if step.parent < 0 else self._blocks[step.parent]]
+        return self.rounds[0 if step.parent < 0 else self.blocks[step.parent]]
 
     def _is_due(self, every: ControlPlan) -> bool:
         period = evaluate(every.value, self._scalars)
-        if not self.starts_rounds:
+        if not self._control.starts_rounds:
             return False
         if every.how == "geometric":
-            reached = self.counts.reached.get(every.block, 0)
-            self.counts.reached[every.block] = reached + 1
-            return geometric(self.seed, every.block, reached, period)
-        waited = self.counts.waited.get(every.block, 0) + 1
+            reached = self._counts.reached.get(every.block, 0)
+            self._counts.reached[every.block] = reached + 1
+            return geometric(self._control.seed, every.block, reached, period)
+        waited = self._counts.waited.get(every.block, 0) + 1
         is_due = waited >= period
-        self.counts.waited[every.block] = 0 if is_due else waited
+        self._counts.waited[every.block] = 0 if is_due else waited
         return is_due
 
     def _applies_delayed(self, after: ControlPlan, starts: bool) -> bool:
-        queue = self.counts.queues.setdefault(after.block, [])
+        queue = self._counts.queues.setdefault(after.block, [])
         if starts:
-            queue.append(DelayedEntry(self._t + after.delay, {**self._rounds, after.block: self._parent_round(after)}))
+            queue.append(DelayedEntry(self._t + after.delay, {**self.rounds, after.block: self._parent_round(after)}))
         if not queue or queue[0].due > self._t:
             return False
         entry = queue.pop(0)
-        self._rounds[after.block] = entry.rounds[after.block]
-        self._applied_rounds[len(self._values)] = entry.rounds
+        self.rounds[after.block] = entry.rounds[after.block]
+        self.applied_rounds[len(self.values)] = entry.rounds
         return True
 
     def _applies_async(self, after: ControlPlan) -> bool:
-        block = self.async_blocks[after.block]
+        block = self._control.async_blocks[after.block]
         if not block.poll_arrival(self._t, after.max_staleness):
             return False
         assert block.applying is not None
-        self._rounds[after.block] = block.applying.number
-        self._applied_rounds[len(self._values)] = block.applying.rounds
+        self.rounds[after.block] = block.applying.number
+        self.applied_rounds[len(self.values)] = block.applying.rounds
         return True
 
     def _starts_async(self, after: ControlPlan) -> bool:
-        block = self.async_blocks[after.block]
+        block = self._control.async_blocks[after.block]
         if not block.is_idle:
             return False
-        self._rounds[after.block] = block.start_round(self._t, self._rounds)
+        self.rounds[after.block] = block.start_round(self._t, self.rounds)
         return True
 
 

@@ -188,7 +188,8 @@ def direct_sum_piece(elements: int, item_bytes: int, workers: int, rank: int, ta
     parts = tuple(received.get(worker, rank) for worker in range(workers))
     scatter = [Action(ActionKind.SEND, buffer=owner, peer=owner, tag=tag) for owner in owners]
     reduce = [Action(ActionKind.RECEIVE, buffer=received[peer], peer=peer, tag=tag) for peer in peers]
-    reduce += [Action(ActionKind.ADD, inputs=parts, buffer=rank)] if peers else []
+    if peers:
+        reduce.append(Action(ActionKind.ADD, inputs=parts, buffer=rank))
     reduce += [Action(ActionKind.SEND, buffer=rank, peer=peer, tag=tag + 1) for peer in peers]
     gather = [Action(ActionKind.RECEIVE, buffer=owner, peer=owner, tag=tag + 1) for owner in owners]
     read, write = (Action(kind, buffer=workers) for kind in (ActionKind.READ_SUM, ActionKind.WRITE_SUM))
@@ -317,7 +318,8 @@ class _Binding:
         yield from (Action(ActionKind.TO_DEVICE, buffer=self._number(span)) for span in _joined(arrived))
         yield from filter(None, map(self._internal_part, calls))
         for call in calls:  # a check copies its own result, which the host needs at once
-            if (keys := self._outputs(call)) and keys not in read and not self.kernels[call[0].kernel].checks:
+            keys = self._outputs(call)
+            if keys and keys not in read and not self.kernels[call[0].kernel].checks:
                 yield Action(ActionKind.TO_HOST, buffer=self.buffer(*keys))
         yield from (self._message_action(o) for o in messages if isinstance(o, Send))
 

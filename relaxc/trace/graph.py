@@ -179,8 +179,9 @@ def _nodes_in_backward(graph: fx.Graph) -> set[fx.Node]:
     reached, passed = set(graph.find_nodes(op="output")), set()
     for node in reversed(graph.nodes):
         is_no_grad = _name(node) == "wrap_with_set_grad_enabled" and not node.args[0]
-        is_integer = isinstance(value := node.meta.get("val"), torch.Tensor) and not value.is_floating_point()
-        if node in reached and not (is_no_grad or _name(node) == "detach" or (is_integer and not value.is_complex())):
+        value = node.meta.get("val")
+        is_integer = isinstance(value, torch.Tensor) and not (value.is_floating_point() or value.is_complex())
+        if node in reached and not (is_no_grad or _name(node) == "detach" or is_integer):
             passed.add(node)
             reached.update(_operands(node))
     return passed

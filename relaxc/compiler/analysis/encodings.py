@@ -171,7 +171,8 @@ def _matches(selector: Any, elements: int) -> bool | None:
         case None:
             return True
         case ("not", inner):
-            return None if (value := _matches(inner, elements)) is None else not value
+            value = _matches(inner, elements)
+            return None if value is None else not value
         case ("and" | "or" as kind, *parts):
             values, decisive = {_matches(part, elements) for part in parts}, bool(kind == "or")
             if decisive in values:  # one true part decides an `or`, and one false part decides an `and`

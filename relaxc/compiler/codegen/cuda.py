@@ -199,9 +199,13 @@ class _KernelView(KernelView):
         arrays = [(s.type_of(n, self.real), s.array(n)) for s in self.sections for n in s.scratch]
         arrays += [(self.real, s.prefix + self.name(i, "in")) for s in self.sections for i in s.received if i.is_top]
         arrays += [("uint8_t", self.name(item, "out")) for item in self.packed_fields]
-        arrays += [(self.real, "total")] if self.gather and not self.sums_in_registers else []
-        arrays += [(self.real, VALUE_ROOM)] if any(item.values for item in self.items) else []
-        return arrays + ([(self.real, "block_room")] if any(s.has_transform for s in self.sections) else [])
+        if self.gather and not self.sums_in_registers:
+            arrays.append((self.real, "total"))
+        if any(item.values for item in self.items):
+            arrays.append((self.real, VALUE_ROOM))
+        if any(s.has_transform for s in self.sections):
+            arrays.append((self.real, "block_room"))
+        return arrays
 
     def _shared_bytes(self) -> int:
         """The shared memory that the kernel needs if its scratch is there."""

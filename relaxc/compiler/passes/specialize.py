@@ -298,7 +298,8 @@ class StraightLine:
         """`name` and all values that it is computed from."""
         pending, seen = [name], {name}
         while pending:
-            yield (value := pending.pop())
+            value = pending.pop()
+            yield value
             e = self.definition(value)
             new = self.values(e) - seen if e is not None else set()
             seen |= new

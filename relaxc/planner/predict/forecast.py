@@ -140,7 +140,8 @@ class TrainingLoop:
                 continue
             work = self._in_flight[-1 - delay]
             has_unused = any(self._profile.parameters[p].ready is None for p in bucket.parameters)
-            awaited = (bucket.number, flags) if delay or has_unused or not delays[-1] else (bucket.number,)
+            needs_flags = delay or has_unused or not delays[-1]  # The flags arrive after the last bucket.
+            awaited = (bucket.number, flags) if needs_flags else (bucket.number,)
             yield from (work.completed[number] for number in awaited if number in work.completed)
             if delay:
                 yield self._copy(bucket, "apply")

@@ -107,7 +107,8 @@ def in_order_of_registration(elements: Mapping[str, int]) -> dict[str, WeightUse
 
     An embedding lookup takes no time. An output layer of the same size is assumed to end the forward pass.
     """
-    *before, _ = accumulate((0 if "emb" in name or "wte" in name else n for name, n in elements.items()), initial=0)
+    costs = [0 if "emb" in name or "wte" in name else count for name, count in elements.items()]
+    *before, _ = accumulate(costs, initial=0)
     total = max(sum(elements.values()), 1)
     shares = (start / total for start in before)
     return {name: WeightUse(1 - share, share) for name, share in zip(elements, shares, strict=True)}

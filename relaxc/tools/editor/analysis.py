@@ -141,7 +141,12 @@ def _sent(body: Body, phase_block: str, schedule: Schedule) -> str:
     size, is_limit = mean_bytes(schedule, first_iteration(body, phase_block))
     of_ddp = ddp_bytes([MATRIX], schedule.workers)
     has_phases = phase_blocks_of(body.statements) != ("",)
-    when = f" in phase {phase_block}" if phase_block else " after the phases" if has_phases else ""
+    if phase_block:
+        when = f" in phase {phase_block}"
+    elif has_phases:
+        when = " after the phases"
+    else:
+        when = ""
     amount = f"{'up to ' if is_limit else ''}{size / MATRIX.elements:.3g} bytes per iteration"
     share = f" ({100 * size / of_ddp:.3g} % of DDP's)" if of_ddp else ""
     is_low_rank = any(sent.exchange.matrix_rank for sent in traffic.sent_in(body, phase_block))

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -24,6 +24,15 @@ ROSE = 0.9
 """A curve has risen again if its lowest loss is below this share of both its first and its last loss."""
 
 
+class CurvePoint(NamedTuple):
+    """The mean, the lowest and the highest loss of all seeds after a number of iterations."""
+
+    iterations: int
+    mean: float
+    low: float
+    high: float
+
+
 @dataclass(frozen=True)
 class Curve:
     """The trainings with one spec, one for each seed. With a network, `seconds` is the time of an iteration."""
@@ -33,12 +42,12 @@ class Curve:
     seconds: float | None
 
     @property
-    def points(self) -> list[tuple[int, float, float, float]]:
-        """(iterations, mean loss, smallest, largest) over the seeds, until the first training ends."""
+    def points(self) -> list[CurvePoint]:
+        """The losses over the seeds, until the first training ends."""
         points = []
         for of_seeds in zip(*self.trainings, strict=False):
             losses = [point.loss for point in of_seeds]
-            points.append((of_seeds[0].iterations, fmean(losses), min(losses), max(losses)))
+            points.append(CurvePoint(of_seeds[0].iterations, fmean(losses), min(losses), max(losses)))
         return points
 
     @property
@@ -49,11 +58,11 @@ class Curve:
 
     @property
     def last(self) -> float:
-        return self.points[-1][1]
+        return self.points[-1].mean
 
     @property
     def lowest(self) -> float:
-        return min(loss for _, loss, _, _ in self.points)
+        return min(point.mean for point in self.points)
 
     @property
     def spread(self) -> float:
@@ -63,11 +72,12 @@ class Curve:
     def reached(self, loss: float) -> float | None:
         """The number of iterations to a mean loss, interpolated between two points. None if it is not reached."""
         points = self.points
-        if points[0][1] <= loss:
+        if points[0].mean <= loss:
             return 0.0
-        for (before, high, _, _), (after, low, _, _) in pairwise(points):
-            if low <= loss < high:
-                return before + (after - before) * (high - loss) / (high - low)
+        for before, after in pairwise(points):
+            if after.mean <= loss < before.mean:
+                between = after.iterations - before.iterations
+                return before.iterations + between * (before.mean - loss) / (before.mean - after.mean)
         return None
 
 
@@ -81,7 +91,7 @@ def conclusions(curves: Sequence[Curve]) -> list[str]:
 def _describe(curve: Curve) -> str:
     if curve.diverged is not None:
         return f"{curve.name} diverges: its loss is not finite after {curve.diverged} iterations"
-    start, end = curve.points[0][1], curve.last
+    start, end = curve.points[0].mean, curve.last
     verb = "goes" if end < start else "does not converge: it goes"
     rose = f", up from {curve.lowest:.4g}" if curve.lowest < ROSE * min(start, end) else ""
     return f"{curve.name}: the loss {verb} from {start:.4g} to {end:.4g}{rose}; workers end {curve.spread:.2g} apart"
@@ -166,7 +176,7 @@ def _picture(kind: str, curves: Sequence[Curve], title: str) -> bytes:
         plot.set_xlabel("predicted time, s" if by_time else "iterations")
         plot.set_ylabel("loss of the averaged weights")
         plot.grid(alpha=0.3)
-        if all(low > 0 for curve in curves for _, _, low, _ in curve.points):
+        if all(point.low > 0 for curve in curves for point in curve.points):
             plot.set_yscale("log")
     axes[0].legend()
     figure.suptitle(title)
@@ -176,12 +186,12 @@ def _picture(kind: str, curves: Sequence[Curve], title: str) -> bytes:
 
 
 def _line(axes: Any, curve: Curve, by_time: bool) -> None:
-    points = [p for p in curve.points if math.isfinite(p[1])]
+    points = [p for p in curve.points if math.isfinite(p.mean)]
     scale = (curve.seconds or 0.0) if by_time else 1.0
-    xs = [iterations * scale for iterations, *_ in points]
-    (drawn,) = axes.plot(xs, [mean for _, mean, _, _ in points], label=curve.name)
+    xs = [p.iterations * scale for p in points]
+    (drawn,) = axes.plot(xs, [p.mean for p in points], label=curve.name)
     if len(curve.trainings) > 1:
-        lows, highs = [low for _, _, low, _ in points], [high for _, _, _, high in points]
+        lows, highs = [p.low for p in points], [p.high for p in points]
         axes.fill_between(xs, lows, highs, alpha=0.2, color=drawn.get_color(), linewidth=0)
 
 

@@ -61,8 +61,11 @@ class ProcessEnd:
         announce_leave: Callable[[], bool],
         leave: Callable[[], None],
     ) -> None:
-        """`announce_leave` tells the members that this worker leaves after one of its next iterations, and returns
-        False if the worker isn't training. `leave` tells the members that this worker leaves now."""
+        """Start the thread.
+
+        `announce_leave` tells the members that this worker leaves after one of its next iterations, and returns False
+        if the worker isn't training. `leave` tells the members that this worker leaves now.
+        """
         self.terminated_at: float | None = None
         """When this process got SIGTERM, in seconds of the monotonic clock."""
         self._limits = limits
