@@ -15,9 +15,13 @@ if TYPE_CHECKING:
 
 
 def compile(
-    spec: str | Path, *, model: nn.Module | None = None, sample: Any = None, settings: Mapping[str, Any] | None = None,
+    spec: str | Path,
+    *,
+    model: nn.Module | None = None,
+    sample: Any = None,
+    settings: Mapping[str, Any] | None = None,
     target: str | None = None,
-) -> Plan:  # fmt: skip
+) -> Plan:
     """Compile a spec into a plan.
 
     With a `sample`, the model is traced and timed, and left unchanged. The buckets then follow its FX graph.

@@ -14,7 +14,9 @@ class RelaxError(Exception):
     """
 
     def __init__(self, code: str, message: str, help: str | None = None) -> None:
-        self.code, self.message, self.help = code, message, help
+        self.code = code
+        self.message = message
+        self.help = help
         super().__init__(f"{code}: {message}" + (f"\n  help: {help}" if help else ""))
 
 

@@ -41,9 +41,15 @@ class Compilation(NamedTuple):
 
 
 def compile_plan(
-    source: Source, settings: Mapping[str, str], name: str, *, model: nn.Module | None = None, sample: Any = None,
-    targets: Targets | None = None, warn: Callable[[Sequence[Diagnostic]], None] | None = None,
-) -> Compilation:  # fmt: skip
+    source: Source,
+    settings: Mapping[str, str],
+    name: str,
+    *,
+    model: nn.Module | None = None,
+    sample: Any = None,
+    targets: Targets | None = None,
+    warn: Callable[[Sequence[Diagnostic]], None] | None = None,
+) -> Compilation:
     """Check a spec, trace the model if there is a sample, and build the plan.
 
     `relaxc.compile` and the command `relaxc compile` both call this function, and describe its arguments and errors.
@@ -76,9 +82,10 @@ def _measure(model: nn.Module | None, sample: Any) -> Profile:
         raise ModelError("RX0421", "there is a sample, but no model to call with it", "give the model too")
     if uses_fsdp(model):
         raise ModelError(
-            "RX0422", "the model is sharded, so its times depend on several processes",
+            "RX0422",
+            "the model is sharded, so its times depend on several processes",
             "compile before fully_shard",
-        )  # fmt: skip
+        )
     return profile_model(model, sample)
 
 
@@ -112,9 +119,12 @@ def build(
 
 
 def _identity(
-    checked: CheckedProgram, settings: Mapping[str, str], name: str, parameters: Sequence[Parameter] | None,
+    checked: CheckedProgram,
+    settings: Mapping[str, str],
+    name: str,
+    parameters: Sequence[Parameter] | None,
     trace: ModelTrace | None,
-) -> Iterator[str]:  # fmt: skip
+) -> Iterator[str]:
     """Yield all that a plan depends on. This includes the program, since algorithms and edges come from other files."""
     yield from (fingerprint(), checked.spec.source.text, name, repr(parameters), repr(checked.program), repr(trace))
     yield from (f"{k}={v}" for k, v in sorted(settings.items()))
@@ -128,9 +138,15 @@ def _identity(
 
 
 def _write_plan(
-    checked: CheckedProgram, text: str, name: str, parameters: Sequence[Parameter] | None, report: Report | None,
-    targets: Targets, folder: Path, trace: ModelTrace | None,
-) -> None:  # fmt: skip
+    checked: CheckedProgram,
+    text: str,
+    name: str,
+    parameters: Sequence[Parameter] | None,
+    report: Report | None,
+    targets: Targets,
+    folder: Path,
+    trace: ModelTrace | None,
+) -> None:
     # These imports take longer than finding a plan in the cache.
     from relaxc.compiler.codegen.plan import emit
     from relaxc.schedule.plan_schedule import govern

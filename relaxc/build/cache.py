@@ -210,7 +210,9 @@ def _locked(path: Path, what: str, report: Report, status: Status | None) -> Ite
     from filelock import FileLock, Timeout  # imported here to keep cache hits fast
 
     path = _lockable(path)
-    lock, deadline, reported = FileLock(path), time.monotonic() + LOCK_TIMEOUT, ""
+    lock = FileLock(path)
+    deadline = time.monotonic() + LOCK_TIMEOUT
+    reported = ""
     while not lock.is_locked:
         try:
             lock.acquire(timeout=REPORT_WAIT_AFTER)

@@ -213,7 +213,8 @@ def compile_file(compiler: Compiler, arguments: list[str], folder: Path, log: Pa
         )
     except OSError as error:
         raise BuildError("RX0501", f"{compiler.command[0]} can't be run: {error.strerror}", INSTALL) from error
-    status, output = result.returncode, result.stdout + result.stderr
+    status = result.returncode
+    output = result.stdout + result.stderr
     if status == 0:
         return
     log.parent.mkdir(parents=True, exist_ok=True)

@@ -48,7 +48,8 @@ def build_kernels(source: str, report: Report | None = None) -> Path:
     `source` may include headers of relaxrt/ only. Returns the path of the library in the cache. Raises BuildError:
     RX0501 if there is no compiler, RX0503 if it fails, RX0504 and RX0505 from the cache.
     """
-    compiler, runtime = find(), resources.folder("runtime")
+    compiler = find()
+    runtime = resources.folder("runtime")
     flags = [*KERNEL_FLAGS, *compiler.extra_kernel_flags]
     key = cache.key_of([source, *headers(runtime), *flags, compiler.version, str(compiler.cpu)])
 
@@ -177,7 +178,8 @@ def targets_of(names: Iterable[str], architectures: Iterable[str] | None = None)
     Raises BuildError: RX0533 if a name is unknown or missing, or if architectures are given without `cuda`; RX0530 if
     there is no NVRTC; RX0531 if no NVRTC knows an architecture.
     """
-    targets, requested = dict.fromkeys(filter(None, names)), tuple(dict.fromkeys(architectures or ()))
+    targets = dict.fromkeys(filter(None, names))
+    requested = tuple(dict.fromkeys(architectures or ()))
     help = f"the targets are {' and '.join(TARGET_NAMES)}"
     for name in targets:
         if name not in TARGET_NAMES:

@@ -116,7 +116,8 @@ def compile_source(nvrtc: Nvrtc, source: str, name: str, options: Sequence[str])
         log = _output(library, program, "ProgramLog").decode(errors="replace").rstrip("\0")
         if status != 0:
             raise CompileError(log or _error_text(library, status))
-        cubin, ptx = _output(library, program, "CUBIN"), _output(library, program, "PTX")
+        cubin = _output(library, program, "CUBIN")
+        ptx = _output(library, program, "PTX")
         return Compiled(cubin, ptx.decode().rstrip("\0"), log)
     finally:
         library.nvrtcDestroyProgram(ctypes.byref(program))

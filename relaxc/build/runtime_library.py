@@ -71,9 +71,11 @@ def torch_flags() -> TorchFlags:
     """The flags for the installed torch. Raises BuildError: RX0502 if there is none, RX0569 if it is too old."""
     torch = import_torch()
     _check_version(torch.__version__)
-    folders, configuration = _folders(Path(torch.__path__[0])), torch.__config__.show()
+    folders = _folders(Path(torch.__path__[0]))
+    configuration = torch.__config__.show()
     abi = int(torch.compiled_with_cxx11_abi())
-    git, python = str(torch.version.git_version), str(sysconfig.get_config_var("SOABI"))
+    git = str(torch.version.git_version)
+    python = str(sysconfig.get_config_var("SOABI"))
     settings = re.findall(r"Build settings: .*", configuration)  # conda's builds of a version differ only in these
     return TorchFlags(
         version=torch.__version__,
@@ -138,11 +140,13 @@ def build_runtime(report: Report | None = None) -> Path:
     Raises BuildError: RX0501 if there is no compiler, RX0502 no torch, RX0503 if compiling fails, RX0504 and RX0505
     from the cache, RX0506 if Python's headers are missing, RX0569 if torch is too old.
     """
-    torch, sources = torch_flags(), Sources.read()
+    torch = torch_flags()
+    sources = Sources.read()
     if library := find_cached_runtime(torch, sources):
         return library
     build = _Build(find(), torch, sources, python_include(), report or on_any_rank)
-    what, report = f"the runtime for torch {torch.version}", report or on_stderr
+    what = f"the runtime for torch {torch.version}"
+    report = report or on_stderr
     entry = cache.get_or_build(KIND, build.key, build.make_library, what=what, report=report, status=build.status)
     return entry / LIBRARY
 
@@ -246,7 +250,10 @@ class _Build:
     """
 
     def __init__(self, compiler: Compiler, torch: TorchFlags, sources: Sources, python: str, report: Report) -> None:
-        self.compiler, self.torch, self.sources, self.report = compiler, torch, sources, report
+        self.compiler = compiler
+        self.torch = torch
+        self.sources = sources
+        self.report = report
         self.flags = [*torch.defines, *FLAGS, *openmp_flags(compiler)]
         self.includes = [f"-I{sources.folder}", *torch.includes, python]
         self.settings = cache.key_of([torch.binary, compiler.version, *self.flags])

@@ -339,9 +339,13 @@ COMMANDS = {name: command for group in GROUPS.values() for name, command in grou
 def make_parser(only: str | None = None) -> ArgumentParser:
     """Return the parser of the command line. With `only`, it parses only this command, and is built faster."""
     parser = ArgumentParser(
-        "relaxc", "relaxc COMMAND [ARGUMENTS]", _overview(), "`relaxc COMMAND -h` describes a command.",
-        formatter_class=RawDescriptionHelpFormatter, allow_abbrev=False,
-    )  # fmt: skip
+        "relaxc",
+        "relaxc COMMAND [ARGUMENTS]",
+        _overview(),
+        "`relaxc COMMAND -h` describes a command.",
+        formatter_class=RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
     parser.add_argument("--version", action="version", version=f"relaxc {__version__}", help="print the version")
     parser.add_argument(
         "--completion", choices=("bash", "zsh", "fish"), action=_PrintCompletion,

@@ -17,19 +17,33 @@ from relaxc.protocol.parameters import Parameter
 
 
 def compile(
-    spec: str, settings: dict[str, str], *, output: Path | None, model: str | None, sample: str | None,
-    carry_runtime: bool, target: str | None, arch: str | None, verbose: bool,
-) -> int:  # fmt: skip
+    spec: str,
+    settings: dict[str, str],
+    *,
+    output: Path | None,
+    model: str | None,
+    sample: str | None,
+    carry_runtime: bool,
+    target: str | None,
+    arch: str | None,
+    verbose: bool,
+) -> int:
     """Compile a spec into the folder of a plan. Return the exit status.
 
     Raises UsageError, SpecError, ModelError (RX04) and BuildError (RX05).
     """
-    source, targets = spec_commands.read_spec(spec), _targets(target, arch)
+    source = spec_commands.read_spec(spec)
+    targets = _targets(target, arch)
     name = spec_commands.name_of(source)
     built, parameters, profile = plan_builder.compile_plan(
-        source, settings, name, model=None if model is None else load_model(model), sample=_sample(sample),
-        targets=targets, warn=spec_commands.show,
-    )  # fmt: skip
+        source,
+        settings,
+        name,
+        model=None if model is None else load_model(model),
+        sample=_sample(sample),
+        targets=targets,
+        warn=spec_commands.show,
+    )
     folder = output or Path("build") / name
     plan_builder.deliver(built, folder, carry_runtime)
     print(f"{folder}: compiled {source.name}")

@@ -88,10 +88,13 @@ def explain(
     """
     manifest = emit(program, paths, summaries, "", parameters=()).manifest  # without parameters, no kernels are made
     statements = zip(program.bodies, paths.bodies, summaries, strict=True)
-    text = "\n\n".join(
-        "\n".join(_statement(program, manifest, body, path, summary, number, workers, analyzed))
-        for number, (body, path, summary) in enumerate(statements, 1)
-    ) + "\n"  # fmt: skip
+    text = (
+        "\n\n".join(
+            "\n".join(_statement(program, manifest, body, path, summary, number, workers, analyzed))
+            for number, (body, path, summary) in enumerate(statements, 1)
+        )
+        + "\n"
+    )
     if sum(any(path.overlaps for path in body.paths) for body in paths.bodies) > 1:
         text = f"{text}\n{ONE_QUEUE}\n"
     replicated = [body.has_replicated_gradient for body in manifest.bodies]
@@ -99,9 +102,12 @@ def explain(
 
 
 def explain_memory(
-    program: Program, paths: Paths, summaries: Sequence[BodySummary], workers: Sequence[int],
+    program: Program,
+    paths: Paths,
+    summaries: Sequence[BodySummary],
+    workers: Sequence[int],
     parameters: Sequence[Parameter] | None = None,
-) -> str:  # fmt: skip
+) -> str:
     """A table of the GPU memory of the whole spec, for `parameters` or else for GPT-2."""
     manifest = emit(program, paths, summaries, "", parameters or gpt2_parameters()).manifest
     possible = [n for n in workers if not any(traffic.impossible_counts(body, [n]) for body in program.bodies)]
@@ -140,7 +146,8 @@ def _program(program: Program, body: Body, number: int) -> str:
 
 
 def _exchanges(body: Body, phase_block: str) -> Iterator[str]:
-    sent, asynchronous = traffic.sent_in(body, phase_block), async_blocks_of(body.statements).exchanges
+    sent = traffic.sent_in(body, phase_block)
+    asynchronous = async_blocks_of(body.statements).exchanges
     if phase_block:
         yield f"  in phase {phase_block}:" + ("" if sent else " no exchange")
     for each in sent:

@@ -14,9 +14,16 @@ if TYPE_CHECKING:
 
 
 def explain(
-    spec: str, settings: dict[str, str], model: str | None, sample: str | None, network: str | None,
-    workers: Sequence[int], shards: int, html: Path | None, trace: Path | None,
-) -> int:  # fmt: skip
+    spec: str,
+    settings: dict[str, str],
+    model: str | None,
+    sample: str | None,
+    network: str | None,
+    workers: Sequence[int],
+    shards: int,
+    html: Path | None,
+    trace: Path | None,
+) -> int:
     """Explain `spec`, and return the exit status. relaxc/cli/commands.py describes the arguments."""
     if spec[:2].upper() == "RX" and spec[2:].isdigit():
         from relaxc.error_reference import find_entry

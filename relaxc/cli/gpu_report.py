@@ -31,7 +31,8 @@ def findings() -> Iterator[Finding]:
     """Yield the findings about the accelerator, which must exist."""
     kind = torch.accelerator.current_accelerator()
     assert kind is not None
-    device, module = torch.device(kind.type, 0), torch.get_device_module(kind)
+    device = torch.device(kind.type, 0)
+    module = torch.get_device_module(kind)
     name = module.get_device_name(0) if hasattr(module, "get_device_name") else kind.type
     cards = f"{torch.accelerator.device_count()} x {name}"
     if kind.type != "cuda" or torch.version.hip:

@@ -33,20 +33,29 @@ def explain_iteration(
 
     manifest = pipeline.to_manifest(program, name)
     forecast = Forecast(manifest, target.profile, target.workers, target.network.per_machine)
-    timeline, setting = forecast.over(target.network), _setting(target, forecast.schedule.workers)
+    timeline = forecast.over(target.network)
+    setting = _setting(target, forecast.schedule.workers)
     files = [] if trace is None else [(trace, trace_events(timeline))]
     if html is not None:
         own = ladder.predict_rung(measurements.shipped().name_of(program.spec), manifest, target)
-        own, choice, profile = replace(own, step=timeline.iteration), ladder.choose(target), target.profile
+        own = replace(own, step=timeline.iteration)
+        choice = ladder.choose(target)
+        profile = target.profile
         source = "estimated" if profile.estimated else "measured"
         content = PageContent(
-            name, [f"Predicted for {setting}. The model's times are {source} on {profile.device}."],
-            list(ratios_to_ddp(own, choice)), advice_for(own, choice), timeline,
-            bucket_rows(manifest, profile, forecast, timeline), schedule_reasons(manifest), prediction.notes(profile),
-        )  # fmt: skip
+            name,
+            [f"Predicted for {setting}. The model's times are {source} on {profile.device}."],
+            list(ratios_to_ddp(own, choice)),
+            advice_for(own, choice),
+            timeline,
+            bucket_rows(manifest, profile, forecast, timeline),
+            schedule_reasons(manifest),
+            prediction.notes(profile),
+        )
         files.append((html, page(content)))
     prediction.write(*files)
-    table, out = Table.grid(padding=(0, 2)), prediction.console()
+    table = Table.grid(padding=(0, 2))
+    out = prediction.console()
     for row in summary(timeline):
         table.add_row(*row)
     out.print(f"\npredicted: {setting}", table, sep="\n")

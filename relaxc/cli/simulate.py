@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from relaxc.tools.simulate.tasks import LoadedTask
     from relaxc.tools.simulate.training import Progress, Training
 
-CHART_WIDTH, CHART_HEIGHT = 64, 14
+CHART_WIDTH = 64
+CHART_HEIGHT = 14
 COMPUTATION = 0.1
 """The seconds of an iteration without exchange, if neither the task nor the command line gives them."""
 
@@ -120,7 +121,8 @@ def _curves(
         computation = float(getattr(task.task, "computation", COMPUTATION)) if given is None else given
         seconds = None
         if network is not None:
-            manifest, profile = pipeline.to_manifest(program, name), estimated_profile(task.parameters, computation)
+            manifest = pipeline.to_manifest(program, name)
+            profile = estimated_profile(task.parameters, computation)
             seconds = Forecast(manifest, profile, workers, network.per_machine).seconds(network)
         curves.append(Curve(name, runs, seconds))
     return curves
@@ -133,7 +135,8 @@ def _optimizer_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
     from relaxc.protocol.weight_prediction import momentum_warnings
 
     numbers = assign([body.selector for body in program.program.bodies], task.parameters)
-    uses, optimizer = program.spec.uses, task.optimizer(None)
+    uses = program.spec.uses
+    optimizer = task.optimizer(None)
     return momentum_warnings(
         optimizer.group_of(parameter)
         for parameter, number in zip(task.parameters, numbers, strict=True)
@@ -186,12 +189,10 @@ def _chart(curves: Sequence[Curve], by_time: bool) -> list[str]:
 
     from relaxc.tools.simulate.chart import Series, draw
 
-    series = [
-        Series(
-            c.name,
-            [(p.iterations * ((c.seconds or 0.0) if by_time else 1.0), p.mean) for p in c.points if math.isfinite(p.mean)],
-        )
-        for c in curves
-    ]
+    series = []
+    for curve in curves:
+        scale = (curve.seconds or 0.0) if by_time else 1.0
+        points = [(p.iterations * scale, p.mean) for p in curve.points if math.isfinite(p.mean)]
+        series.append(Series(curve.name, points))
     x = "predicted time, s" if by_time else "iterations"
     return draw(series, x=x, y="loss of the averaged weights", width=CHART_WIDTH, height=CHART_HEIGHT)

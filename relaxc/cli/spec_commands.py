@@ -194,7 +194,8 @@ def list_specs() -> int:
 
 def new(name: str, origin: str) -> int:
     """`relaxc new`: write a copy of the spec `origin` to NAME.relax. Raises UsageError if the file exists."""
-    source, path = read_spec(origin), Path(f"{name}.relax")
+    source = read_spec(origin)
+    path = Path(f"{name}.relax")
     text = copy_of(source, name)
     try:
         with path.open("x", encoding="utf-8") as file:
@@ -214,7 +215,8 @@ def copy_of(origin: Source, name: str) -> str:
     """
     if not NAME.fullmatch(name):
         raise RelaxError("RX0112", f"`{name}` is not a name", "use letters, digits and _, and no digit first")
-    text, old = origin.text.removesuffix("\n") + "\n", re.escape(name_of(origin))
+    text = origin.text.removesuffix("\n") + "\n"
+    old = re.escape(name_of(origin))
     if not re.search(rf"(?m)^algorithm {old}\b", text):
         return text
     return re.sub(rf"(?m)^(algorithm|relax with) {old}\b", rf"\1 {name}", text)

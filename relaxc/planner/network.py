@@ -75,9 +75,13 @@ class Network:
 
 
 def network_from_rates(
-    bandwidth: float, latency: float = DEFAULT_LATENCY, per_machine: int = 1, inner: float | None = None,
-    loss: float = 0.0, offload: float | None = None,
-) -> Network:  # fmt: skip
+    bandwidth: float,
+    latency: float = DEFAULT_LATENCY,
+    per_machine: int = 1,
+    inner: float | None = None,
+    loss: float = 0.0,
+    offload: float | None = None,
+) -> Network:
     """Make a network. Rates are in bits per second, and `latency` is half of the round trip, in seconds."""
     within_node = None if inner is None else LinearCost(min(latency, DEFAULT_LATENCY), BITS / inner)
     copies = None if offload is None else LinearCost(0.0, BITS / offload)
@@ -105,7 +109,8 @@ def all_reduce_cost(network: Network, workers: int) -> LinearCost:
     """
     if workers == 1:
         return LinearCost(0.0, 0.0)
-    steps, (round_trip, each) = 2 * (workers - 1), _slowest_of_ring(network, workers)
+    steps = 2 * (workers - 1)
+    round_trip, each = _slowest_of_ring(network, workers)
     return LinearCost(steps * round_trip, steps / workers * max(round_trip / RING_WINDOW, each))
 
 

@@ -36,9 +36,13 @@ def parse_network(text: str) -> Network:
     """
     values = parse_measures(text)
     return network_from_rates(
-        values["bandwidth"], values.get("latency", DEFAULT_LATENCY), int(values.get("per_machine", 1)),
-        values.get("inner"), values.get("loss", 0.0), values.get("offload"),
-    )  # fmt: skip
+        values["bandwidth"],
+        values.get("latency", DEFAULT_LATENCY),
+        int(values.get("per_machine", 1)),
+        values.get("inner"),
+        values.get("loss", 0.0),
+        values.get("offload"),
+    )
 
 
 def parse_measures(text: str) -> dict[str, float]:

@@ -54,11 +54,16 @@ def bucket_rows(manifest: Manifest, profile: Profile, forecast: Forecast, timeli
         exchanges = [transfer.exchange for transfer in bucket.program.transfers]
         names = (_exchange_name("gradients" if bucket.holds_gradients else "", e) for e in exchanges)
         spans = [span for span in timeline.spans if span.bucket == bucket.number]
-        rows.append(BucketRow(
-            bucket.number, ", ".join(dict.fromkeys(names)) or "no exchange",
-            ", ".join(dict.fromkeys(map(_codec_name, exchanges))), manifest.bodies[bucket.body].statement,
-            tuple(profile.parameters[p] for p in bucket.parameters), tuple((lane, busy(spans, lane)) for lane in LANES),
-        ))  # fmt: skip
+        rows.append(
+            BucketRow(
+                bucket.number,
+                ", ".join(dict.fromkeys(names)) or "no exchange",
+                ", ".join(dict.fromkeys(map(_codec_name, exchanges))),
+                manifest.bodies[bucket.body].statement,
+                tuple(profile.parameters[p] for p in bucket.parameters),
+                tuple((lane, busy(spans, lane)) for lane in LANES),
+            )
+        )
     return rows
 
 

@@ -88,7 +88,8 @@ class Sent:
 
 def sent_in(body: Body, phase_block: str) -> tuple[Sent, ...]:
     """The exchanges of a body in one of its `phase` blocks, in the order in which they start."""
-    types, asynchronous = infer_types(body), async_blocks_of(body.statements).exchanges
+    types = infer_types(body)
+    asynchronous = async_blocks_of(body.statements).exchanges
 
     def completed(sent: Sent) -> Sent:
         share = None if sent.exchange.encoding_id in asynchronous else sent.share
@@ -170,7 +171,8 @@ def describe_exchange(body: Body, sent: Sent) -> tuple[str, ...]:
 
 def _sentences(body: Body, sent: Sent) -> tuple[str, ...]:
     """The sentences of an exchange, with {code} for the codec."""
-    exchange, kind = sent.exchange, sent.exchange.kind
+    exchange = sent.exchange
+    kind = sent.exchange.kind
     is_native = exchange is native_gradient(body)
     if is_native and sent.codec is None:
         return ("each bucket is all-reduced as soon as its gradients are ready",)
@@ -181,7 +183,8 @@ def _sentences(body: Body, sent: Sent) -> tuple[str, ...]:
 
 
 def _sentences_without_route(sent: Sent) -> tuple[str, ...]:
-    exchange, with_neighbours = sent.exchange, is_with_neighbours(sent)
+    exchange = sent.exchange
+    with_neighbours = is_with_neighbours(sent)
     if exchange.matrix_rank:
         factors = f"two factors of rank {exchange.matrix_rank} of each matrix are all-reduced, one after the other"
         return (f"{factors}; their product is the {exchange.kind}",)

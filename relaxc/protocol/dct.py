@@ -47,7 +47,8 @@ def _cosine_of_quarter(turn: int, length: int) -> float:
     """Compute `cosine` for turn <= length: by the power series of the cosine up to pi / 4, and of the sine above."""
     by_sine = 2 * turn > length
     angle = math.pi * float(length - turn if by_sine else turn) / float(2 * length)
-    square, result = angle * angle, 1.0
+    square = angle * angle
+    result = 1.0
     for k in range(2 * TERMS, 0, -2):
         result = 1.0 - square / float(k * (k + 1) if by_sine else (k - 1) * k) * result
     return angle * result if by_sine else result

@@ -158,7 +158,8 @@ _DIVIDES = " divides,"
 
 
 def _all_kernels(feedback: str) -> tuple[Kernel, ...]:
-    worker, both = feedback in ("worker", "both"), feedback == "both"
+    worker = feedback in ("worker", "both")
+    both = feedback == "both"
     return (
         Kernel("contribute", "none", averages=False, residual=worker, owner=False, contributes=True),
         Kernel("combine", "many", averages=True, residual=both, owner=True),
@@ -215,10 +216,15 @@ def gather_kernels(kind: ExchangeKind, feedback: str, has_decode_check: bool = F
         Kernel("contribute", "none", averages=False, residual=residual, owner=False, contributes=True),
         *((check,) if has_decode_check else ()),
         Kernel(
-            "gather", "many", averages=kind == ExchangeKind.MEAN, residual=False, owner=False,
-            decodes=True, weighted=kind in NEIGHBOURLY,
+            "gather",
+            "many",
+            averages=kind == ExchangeKind.MEAN,
+            residual=False,
+            owner=False,
+            decodes=True,
+            weighted=kind in NEIGHBOURLY,
         ),
-    )  # fmt: skip
+    )
 
 
 CHECK_TAG, RESEND_TAG = 1, 2

@@ -77,7 +77,9 @@ class AsyncInterpreter:
     """Runs the `after async` blocks of `interpreter`, which runs all other statements."""
 
     def __init__(self, interpreter: SynchronousPart, arrivals: ArrivalModel, mailbox: Mailbox) -> None:
-        self.interpreter, self.arrivals, self.mailbox = interpreter, arrivals, mailbox
+        self.interpreter = interpreter
+        self.arrivals = arrivals
+        self.mailbox = mailbox
         self.blocks = [async_blocks_of(body.statements) for body in interpreter.program.bodies]
         self.exchanges = [{e.encoding_id: e for e in exchanges(body.statements)} for body in interpreter.program.bodies]
 
@@ -114,7 +116,8 @@ class AsyncInterpreter:
         block = scope.store.in_flight.get((after.block, worker))
         if block is None:
             return False
-        start, now = block.exchange, self.interpreter.iteration
+        start = block.exchange
+        now = self.interpreter.iteration
         peers = self._peers(start)
         complete = all(
             self.mailbox.is_complete(e, start.parameter, worker, start.round, peers)
@@ -171,9 +174,13 @@ class AsyncInterpreter:
                 scope = replace(scope, parameter=scalar_of(scope.parameter))
             value = values[w] if isinstance(values[w], Encoded) else scope.tensor(values[w])
             instance = ExchangeInstance(
-                e, [value] * self.interpreter.workers, residuals, scope.parameter, self.interpreter.seed,
+                e,
+                [value] * self.interpreter.workers,
+                residuals,
+                scope.parameter,
+                self.interpreter.seed,
                 self._round(block, w, scope),
-            )  # fmt: skip
+            )
             self.mailbox.put(instance, w)
 
     def _postpone(self, let: Let, scope: Scope) -> None:
@@ -222,9 +229,12 @@ class AsyncInterpreter:
     def _apply(self, after: After, worker: int, scope: Scope) -> None:
         """Evaluate the postponed lets, then run the statements of the block on one worker."""
         block = scope.store.in_flight.pop((after.block, worker))
-        start, peers = block.exchange, self._peers(block.exchange)
-        results = {f"{RESULT}{e.encoding_id}": self._receive(e, start, peers, scope)
-                   for e in self._exchanges(after.block, scope)}  # fmt: skip
+        start = block.exchange
+        peers = self._peers(block.exchange)
+        results = {
+            f"{RESULT}{e.encoding_id}": self._receive(e, start, peers, scope)
+            for e in self._exchanges(after.block, scope)
+        }
         lets: dict[str, Value] = dict(block.lets)
         for pending in block.pending:
             lets[pending.name] = self._evaluate_pending(pending, {**lets, **results}, worker, scope)

@@ -316,7 +316,8 @@ def run_low_rank(instance: ExchangeInstance) -> list[Array]:
             instance.residuals.factor = scaled(q).ravel()
         if instance.exchange.feedback == "worker":
             for w, m in enumerate(matrices):
-                error, residual = m.ravel() - mean, instance.residuals.worker[w]
+                error = m.ravel() - mean
+                residual = instance.residuals.worker[w]
                 residual[...] = np.where(np.isfinite(error), error, residual)
         result = mean if instance.exchange.kind == ExchangeKind.MEAN else mean * mean.dtype.type(instance.workers)
     return [result] * instance.workers

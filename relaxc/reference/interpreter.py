@@ -145,7 +145,10 @@ class Interpreter:
         mailbox: Mailbox | None = None,
         max_norm: float | None = None,
     ) -> None:
-        self.program, self.parameters, self.workers, self.seed = program, parameters, workers, seed
+        self.program = program
+        self.parameters = parameters
+        self.workers = workers
+        self.seed = seed
         self._elements_before, self._elements = elements_before(parameters)
         self.optimizer = optimizer
         self.max_norm = max_norm
@@ -285,7 +288,8 @@ class Interpreter:
             if name == "weight":
                 scope.store.weight[w] = scope.stored(value)
             elif name == "grad":
-                scope.grad[w], scope.has_gradient[w] = scope.stored(value), True
+                scope.grad[w] = scope.stored(value)
+                scope.has_gradient[w] = True
             else:
                 scope.store.states[name][w] = keep_if_nonfinite(scope.store.states[name][w], value)
 

@@ -103,7 +103,9 @@ def encode_all(codec: Codec, values: Rows, keys: tuple[Any, Any], first: int, sh
 
 def decode_all(codec: Codec, messages: Rows, near: Rows, first: int, shared: Keys) -> Rows:
     """Decode a message for each worker, whose own value is in `near`. The result has the shape and type of `near`."""
-    workers, out, at = len(near), np.empty_like(near), 0
+    workers = len(near)
+    out = np.empty_like(near)
+    at = 0
     size = near.dtype.itemsize
     with np.errstate(all="ignore"):
         for rows, start, count in _blocks(codec, near):
@@ -237,7 +239,8 @@ class VectorizedExchange:
         total = np.zeros_like(messages.input)
         with np.errstate(all="ignore"):
             for column in range(senders.shape[1]):
-                sender, weight = senders[:, column], weights[:, column].astype(real).reshape(-1, 1)
+                sender = senders[:, column]
+                weight = weights[:, column].astype(real).reshape(-1, 1)
                 term = (messages.decoded(sender) if decoded is None else decoded[sender]) * weight
                 total = term if column == 0 else np.where((sender >= 0).reshape(-1, 1), total + term, total)
         return np.asarray(total)
@@ -264,10 +267,12 @@ def summed(rows: Rows) -> Array:
 def neighbour_table(matrix: Matrix) -> tuple[Array, Array]:
     """The senders of each worker and their weights, one row for each worker. Missing senders are -1."""
     most = max(len(row) for row in matrix)
-    senders, weights = np.full((len(matrix), most), -1), np.zeros((len(matrix), most))
+    senders = np.full((len(matrix), most), -1)
+    weights = np.zeros((len(matrix), most))
     for worker, row in enumerate(matrix):
         for column, (peer, weight) in enumerate(row):
-            senders[worker, column], weights[worker, column] = peer, weight
+            senders[worker, column] = peer
+            weights[worker, column] = weight
     return senders, weights
 
 
@@ -299,10 +304,15 @@ class VectorizedInterpreter(Interpreter):
     optimizer: VectorizedOptimizer | None
 
     def __init__(
-        self, program: Program, parameters: Sequence[Parameter], workers: int, seed: int = 0,
-        weights: Sequence[Array] | None = None, optimizer: VectorizedOptimizer | None = None,
+        self,
+        program: Program,
+        parameters: Sequence[Parameter],
+        workers: int,
+        seed: int = 0,
+        weights: Sequence[Array] | None = None,
+        optimizer: VectorizedOptimizer | None = None,
         max_norm: float | None = None,
-    ) -> None:  # fmt: skip
+    ) -> None:
         if not runs_in_lockstep(program):
             raise ValueError("a program with `after async` does not run in lockstep")
         super().__init__(program, parameters, workers, seed, weights, optimizer, max_norm=max_norm)
@@ -399,9 +409,14 @@ class VectorizedInterpreter(Interpreter):
         return self._join_groups(parts)
 
     def _compute_group(
-        self, e: Expression, scope: Scope, numbers: Mapping[str, Sequence[float]], tensors: Mapping[str, Rows],
-        group: Any, first: int,
-    ) -> float | Array:  # fmt: skip
+        self,
+        e: Expression,
+        scope: Scope,
+        numbers: Mapping[str, Sequence[float]],
+        tensors: Mapping[str, Rows],
+        group: Any,
+        first: int,
+    ) -> float | Array:
         """The value of `e` on the workers `group`. `first` is one of them."""
 
         def own(topology: Topology) -> float:

@@ -46,9 +46,12 @@ _Key = tuple[int, str, Hashable]
 
 
 def buckets_by_size(
-    parameters: Sequence[Parameter], bodies: Sequence[int], first_bytes: int, limit_bytes: Sequence[int],
+    parameters: Sequence[Parameter],
+    bodies: Sequence[int],
+    first_bytes: int,
+    limit_bytes: Sequence[int],
     groups: Sequence[Hashable] | None = None,
-) -> tuple[Bucket, ...]:  # fmt: skip
+) -> tuple[Bucket, ...]:
     """Divide parameters into buckets by their size.
 
     `bodies` and `groups` have an entry for each parameter. `first_bytes` is the limit of the first bucket and
@@ -85,14 +88,18 @@ def with_grown_buckets(manifest: Manifest, parameters: Sequence[Parameter], work
     )
     if growth <= 1 or not encoded:
         return manifest
-    bucket, piece = int(growth * manifest.coded_bucket_bytes), int(growth * manifest.piece_bytes)
+    bucket = int(growth * manifest.coded_bucket_bytes)
+    piece = int(growth * manifest.piece_bytes)
     return replace(manifest, coded_bucket_bytes=bucket, piece_bytes=piece)
 
 
 def make_buckets(
-    manifest: Manifest, programs: Sequence[ProgramPlan | None], parameters: Sequence[Parameter], bodies: Sequence[int],
+    manifest: Manifest,
+    programs: Sequence[ProgramPlan | None],
+    parameters: Sequence[Parameter],
+    bodies: Sequence[int],
     groups: Sequence[Hashable],
-) -> tuple[Bucket, ...]:  # fmt: skip
+) -> tuple[Bucket, ...]:
     """Divide the parameters whose body has an entry in `programs` into buckets, in the order in which they are sent.
 
     `bodies` and `groups` have an entry for each parameter of the model.

@@ -92,7 +92,10 @@ class Control:
     """
 
     def __init__(self, plan: Sequence[ControlPlan], states: Mapping[str, float], workers: int, seed: int) -> None:
-        self.plan, self.states, self.workers, self.seed = plan, states, workers, seed
+        self.plan = plan
+        self.states = states
+        self.workers = workers
+        self.seed = seed
         self.counts = BlockCounters()
         self.async_blocks: Mapping[int, AsyncBlock] = {}
         """The asynchronous blocks, by number."""
@@ -116,7 +119,8 @@ class Control:
     def apply_arrivals(self, flow: IterationControl) -> IterationControl:
         """Evaluate the asynchronous blocks of an iteration that `evaluate(t, defer_async=True)` has evaluated."""
         evaluation = _ControlEvaluation(self, flow.t, False)
-        evaluation.rounds, evaluation.applied_rounds = dict(flow.rounds), dict(flow.applied_rounds)
+        evaluation.rounds = dict(flow.rounds)
+        evaluation.applied_rounds = dict(flow.applied_rounds)
         for step, value in zip(predicates_of(self.plan), flow.predicate_values, strict=True):
             if step.delay == ASYNC:
                 evaluation.evaluate(step)
@@ -130,7 +134,10 @@ class _ControlEvaluation:
     """One evaluation of all predicates, from the first to the last."""
 
     def __init__(self, control: Control, t: int, defer_async: bool) -> None:
-        self._control, self._counts, self._t, self._defers_async = control, control.counts, t, defer_async
+        self._control = control
+        self._counts = control.counts
+        self._t = t
+        self._defers_async = defer_async
         self._scalars = {**control.states, "t": float(t), "workers": float(control.workers)}
         self.values: list[bool] = []
         self.blocks: list[int] = []
@@ -239,7 +246,8 @@ class LazyScalars(dict[str, float]):
         self, definitions: Sequence[tuple[str, Any]], inputs: Mapping[str, float], read: Callable[[str], float]
     ) -> None:
         super().__init__(inputs)
-        self._definitions, self._read = dict(definitions), read
+        self._definitions = dict(definitions)
+        self._read = read
 
     def __missing__(self, name: str) -> float:
         self[name] = evaluate(self._definitions[name], self) if name in self._definitions else self._read(name)

@@ -150,7 +150,8 @@ def _follower_memory(piece: Piece, results: Sequence[int], schedule: TransferSch
         return piece
     sizes = [*(size if b in results else 0 for b, size in enumerate(piece.buffers)), piece.buffers[encoded[0]]]
     areas = [Area.DECODED if schedule.decodes else Area.TRANSIENT] * len(piece.buffers)
-    places, ends = [], [0] * len(Area)
+    places = []
+    ends = [0] * len(Area)
     for area, size in zip([*areas, Area.ENCODED if schedule.encodes else Area.TRANSIENT], sizes, strict=True):
         places.append((area, ends[area] if size else 0))
         ends[area] += aligned(size)

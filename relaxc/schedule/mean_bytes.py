@@ -73,7 +73,8 @@ def _per_iteration(
     schedule: Schedule, iteration: float, bytes_of: Callable[[ScheduledBucket, int], float]
 ) -> MeanBytes:
     """Add up the transfers of all buckets. `bytes_of` takes a bucket and the number of a transfer."""
-    total, is_limit = 0.0 if schedule.used_parameters is None else schedule.used_parameters.sent, False
+    total = 0.0 if schedule.used_parameters is None else schedule.used_parameters.sent
+    is_limit = False
     for bucket in schedule.buckets:
         shares = _block_shares(bucket.program, schedule.workers, iteration)
         for number, transfer in enumerate(bucket.program.transfers):
@@ -115,7 +116,8 @@ def _own_bytes(bucket: ScheduledBucket, number: int) -> float:
 
 
 def _host_bytes(bucket: ScheduledBucket, number: int, per_host: int) -> float:
-    exchange, workers = bucket.program.transfers[number].exchange, bucket.workers
+    exchange = bucket.program.transfers[number].exchange
+    workers = bucket.workers
     if exchange.codec is None:  # the ring of an all-reduce leaves the host once
         return bucket.first_round[number].sent_bytes
     sent = _mean_sends(bucket, number, per_host)
@@ -160,8 +162,10 @@ def _mean_peers(topology: Topology, workers: int, local_size: int) -> dict[bool,
 
 def _bytes_with_equal_chunks(bucket: ScheduledBucket, number: int) -> float:
     """Return the mean bytes of all workers on the route `all`: each sends two chunks to each other worker."""
-    transfer, workers = bucket.program.transfers[number], bucket.workers
-    exchange, members = transfer.exchange, members_of(transfer, bucket.members)
+    transfer = bucket.program.transfers[number]
+    workers = bucket.workers
+    exchange = transfer.exchange
+    members = members_of(transfer, bucket.members)
     assert exchange.codec is not None
     owned = [chunk for piece in pieces_of(exchange, members, workers, piece_bytes=sys.maxsize) for chunk in piece]
     chunks = Chunks(owned, exchange.codec.layout, members[0].real_bytes)

@@ -143,7 +143,8 @@ def count_memory(
     """
     manifest = with_grown_buckets(manifest, parameters, workers)
     of_gradients, of_programs = plan_buckets(manifest, parameters, govern(manifest, parameters), workers)
-    total, scratch = MemoryUse(), 0
+    total = MemoryUse()
+    scratch = 0
     for buckets, programs in (
         (of_gradients, gradient_programs(manifest)),
         (of_programs, [body.program for body in manifest.bodies]),
@@ -172,11 +173,21 @@ class _ProgramCounter:
     """Counts the memory of one program's buckets. The gradient exchange counts as a program without paths."""
 
     def __init__(
-        self, manifest: Manifest, program: ProgramPlan, buckets: Sequence[Bucket], parameters: Sequence[Parameter],
-        workers: int, rank: int, hosts: Placement | None,
-    ) -> None:  # fmt: skip
-        self._manifest, self._program, self._buckets = manifest, program, buckets
-        self._workers, self._rank, self._hosts = workers, rank, hosts
+        self,
+        manifest: Manifest,
+        program: ProgramPlan,
+        buckets: Sequence[Bucket],
+        parameters: Sequence[Parameter],
+        workers: int,
+        rank: int,
+        hosts: Placement | None,
+    ) -> None:
+        self._manifest = manifest
+        self._program = program
+        self._buckets = buckets
+        self._workers = workers
+        self._rank = rank
+        self._hosts = hosts
         self.members = [[parameters[p] for p in bucket.parameters] for bucket in buckets]
         self._elements = [sum(p.elements for p in members) for members in self.members]
         self._tensor = [sum(p.elements * p.real_bytes for p in members) for members in self.members]
@@ -214,17 +225,22 @@ class _ProgramCounter:
 
     def _permanent(self, transfer: TransferPlan, parameter: Parameter) -> MemoryUse:
         """Count the residuals, states of the codec, low-rank factors and the sums of compression errors."""
-        exchange, codec = transfer.exchange, transfer.exchange.codec
+        exchange = transfer.exchange
+        codec = transfer.exchange.codec
         if transfer.shape != Shape.TENSOR:
             return MemoryUse()
         residual = residual_of(exchange, parameter, self._workers, self._rank)
         size = 2 if codec is not None and codec.layout.has_bf16_residuals(parameter.dtype) else parameter.real_bytes
-        residuals, states, workspace = (residual.worker + residual.owner[1] - residual.owner[0]) * size, 0, 0
+        residuals = (residual.worker + residual.owner[1] - residual.owner[0]) * size
+        states = 0
+        workspace = 0
         if exchange.rank:
-            states, workspace = factors_of(parameter.shape, exchange.rank).q, sum(dense_elements(exchange, parameter))
+            states = factors_of(parameter.shape, exchange.rank).q
+            workspace = sum(dense_elements(exchange, parameter))
         if codec is not None and codec.layout != EXACT:
             blocks = -(-parameter.elements // codec.layout.block_of(parameter.elements))
-            states, workspace = len(codec.states) * blocks, 2 * blocks
+            states = len(codec.states) * blocks
+            workspace = 2 * blocks
         return MemoryUse(states=residuals + states * parameter.real_bytes, workspace=workspace * parameter.real_bytes)
 
     def _in_path(self, path: PathPlan) -> MemoryUse:
@@ -283,7 +299,8 @@ class _ProgramCounter:
         if not turns:
             yield sum(by_bucket)
             return
-        period, overlap = max(turns) + 1, delay if is_between else delay + 1
+        period = max(turns) + 1
+        overlap = delay if is_between else delay + 1
         for first in set(turns):
             yield sum(size for size, turn in zip(by_bucket, turns, strict=True) if (turn - first) % period < overlap)
 
@@ -294,13 +311,20 @@ class _ProgramCounter:
         return [counted[key] for key in keys]
 
     def _messages_of(self, number: int, members: Sequence[Parameter]) -> _MessageBytes:
-        manifest, transfer = self._manifest, self._program.transfers[number]
+        manifest = self._manifest
+        transfer = self._program.transfers[number]
         rounds = PeerSchedule(transfer.exchange, self._workers, self._rank, manifest.seed)
         peers = (rounds.candidates and rounds.peers_among(0, rounds.candidates[:1])) or rounds.peers_at(0)
         schedule = schedule_transfer(
-            with_encoded_result(transfer, self._workers), members, 0, self._workers, self._rank, manifest.piece_bytes,
-            targets=peers.send_to, sources=peers.receive_from,
-        )  # fmt: skip
+            with_encoded_result(transfer, self._workers),
+            members,
+            0,
+            self._workers,
+            self._rank,
+            manifest.piece_bytes,
+            targets=peers.send_to,
+            sources=peers.receive_from,
+        )
         schedule = schedule_of_process(schedule, self._hosts)
         aliased = zero_copy_pieces(self._program, number, members[0].dtype, schedule)
         aliased = aliased.union(messages_in_saved_value(self._program, number, members, schedule))
@@ -318,7 +342,8 @@ def _scratch(manifest: Manifest, body: int, members: Sequence[Parameter]) -> int
     they need at most SCRATCH_LIMIT bytes.
     """
     symbols = {kernel.symbol for kernel in manifest.bodies[body].kernels if kernel.dtype == members[0].dtype}
-    elements, most = [p.elements for p in members], 0
+    elements = [p.elements for p in members]
+    most = 0
     for launch in manifest.launches:
         if launch.symbol in symbols:
             block_bytes = launch.scratch_bytes(max(elements))

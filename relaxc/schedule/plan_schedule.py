@@ -31,15 +31,28 @@ class ScheduledBucket:
     """
 
     def __init__(
-        self, number: int, bucket: Bucket, program: ProgramPlan, parameters: Sequence[Parameter], manifest: Manifest,
-        workers: int, rank: int, first_tags: Sequence[int],
-    ) -> None:  # fmt: skip
+        self,
+        number: int,
+        bucket: Bucket,
+        program: ProgramPlan,
+        parameters: Sequence[Parameter],
+        manifest: Manifest,
+        workers: int,
+        rank: int,
+        first_tags: Sequence[int],
+    ) -> None:
         """`first_tags` has the tag of the first message of each transfer."""
-        self.number, self.program, self.workers, self.rank = number, program, workers, rank
-        self.body, self.dtype, self.group = bucket.body, bucket.dtype, bucket.group
+        self.number = number
+        self.program = program
+        self.workers = workers
+        self.rank = rank
+        self.body = bucket.body
+        self.dtype = bucket.dtype
+        self.group = bucket.group
         self.parameters = bucket.parameters
         self.members = tuple(parameters[p] for p in bucket.parameters)
-        self._manifest, self._first_tags = manifest, first_tags
+        self._manifest = manifest
+        self._first_tags = first_tags
         self._first_peers = [
             PeerSchedule(t.exchange, workers, rank, manifest.seed).peers_at(0) for t in program.transfers
         ]
@@ -65,10 +78,17 @@ class ScheduledBucket:
 
     def _schedule(self, number: int, transfer: TransferPlan, peers: Peers) -> TransferSchedule:
         return schedule_transfer(
-            transfer, self.members, self.number, self.workers, self.rank,
-            self._manifest.piece_bytes, targets=peers.send_to, sources=peers.receive_from,
-            first_tag=self._first_tags[number], avoids_rings=self._manifest.compresses,
-        )  # fmt: skip
+            transfer,
+            self.members,
+            self.number,
+            self.workers,
+            self.rank,
+            self._manifest.piece_bytes,
+            targets=peers.send_to,
+            sources=peers.receive_from,
+            first_tag=self._first_tags[number],
+            avoids_rings=self._manifest.compresses,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,9 +122,13 @@ class Schedule:
 
 
 def schedule_plan(
-    manifest: Manifest, parameters: Sequence[Parameter], workers: int, rank: int,
-    groups: Sequence[Hashable] | None = None, optimizers: Sequence[int] | None = None,
-) -> Schedule:  # fmt: skip
+    manifest: Manifest,
+    parameters: Sequence[Parameter],
+    workers: int,
+    rank: int,
+    groups: Sequence[Hashable] | None = None,
+    optimizers: Sequence[int] | None = None,
+) -> Schedule:
     """Divide the parameters into buckets, and schedule the transfers of each bucket.
 
     Args:
@@ -137,7 +161,8 @@ def schedule_plan(
             yield result
 
     gradient_buckets, program_buckets = plan_buckets(manifest, parameters, bodies, workers, groups, optimizers)
-    of_gradients, flags = tuple(scheduled(gradient_buckets, gradient_programs(manifest), 0)), None
+    of_gradients = tuple(scheduled(gradient_buckets, gradient_programs(manifest), 0))
+    flags = None
     if of_gradients:
         flags = used_parameters_piece(len(parameters), workers, rank, next_tags[None], len(of_gradients))
     plans = [body.program for body in manifest.bodies]
@@ -146,9 +171,13 @@ def schedule_plan(
 
 
 def plan_buckets(
-    manifest: Manifest, parameters: Sequence[Parameter], bodies: Sequence[int], workers: int,
-    groups: Sequence[Hashable] | None = None, optimizers: Sequence[int] | None = None,
-) -> tuple[tuple[Bucket, ...], tuple[Bucket, ...]]:  # fmt: skip
+    manifest: Manifest,
+    parameters: Sequence[Parameter],
+    bodies: Sequence[int],
+    workers: int,
+    groups: Sequence[Hashable] | None = None,
+    optimizers: Sequence[int] | None = None,
+) -> tuple[tuple[Bucket, ...], tuple[Bucket, ...]]:
     """Return the buckets of gradients and the buckets of programs. The arguments are as for `schedule_plan`."""
     plans = [body.program for body in manifest.bodies]
     if groups is None:

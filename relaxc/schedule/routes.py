@@ -105,9 +105,12 @@ def _cut(
 def _divide(ranges: Sequence[Range], layout: Layout, count: int) -> list[Chunk]:
     """Divide ranges into `count` chunks of about equal size. Some chunks are empty if there are few blocks."""
     chunks: list[list[Range]] = [[] for _ in range(count)]
-    total, done = sum(r.elements for r in ranges), 0
+    total = sum(r.elements for r in ranges)
+    done = 0
     for range_ in ranges:
-        first, end, block = range_.first, range_.first + range_.elements, layout.block_of(range_.elements)
+        first = range_.first
+        end = range_.first + range_.elements
+        block = layout.block_of(range_.elements)
         while first < end:
             number = done * count // total
             room = -(-(number + 1) * total // count) - done
@@ -146,7 +149,8 @@ def phases_of(
     if exchange.kind not in NEIGHBOURLY:
         targets = sources = other_ranks(rank, workers)
     has_decode_check = exchange.codec is not None and exchange.codec.has_decode_check
-    receives_from, sends_to = [p for p in sources if p != rank], [p for p in targets if p != rank]
+    receives_from = [p for p in sources if p != rank]
+    sends_to = [p for p in targets if p != rank]
     return gather_phases(rank, receives_from, sends_to, has_decode_check), gather_tags(has_decode_check)
 
 
@@ -216,7 +220,8 @@ class PeerSchedule:
 
     def __init__(self, exchange: ExchangePlan, workers: int, rank: int, seed: int) -> None:
         self.rank = rank
-        self._workers, self._seed = workers, seed
+        self._workers = workers
+        self._seed = seed
         self._topology = None if exchange.topology is None else from_plain(exchange.topology)
         self.changing = self._topology is not None and changes(self._topology)
         """Whether the peers differ between rounds."""

@@ -50,7 +50,8 @@ class Timeline:
 
 def busy(spans: Iterable[Activity], lane: str) -> float:
     """The seconds in which a lane is busy. Spans that overlap count once."""
-    total, until = 0.0, float("-inf")
+    total = 0.0
+    until = float("-inf")
     for start, end in sorted((s.start, s.end) for s in spans if s.lane == lane):
         total += max(0.0, end - max(start, until))
         until = max(until, end)
@@ -59,7 +60,8 @@ def busy(spans: Iterable[Activity], lane: str) -> float:
 
 def while_idle(spans: Sequence[Activity], lane: str) -> list[Activity]:
     """The parts of the spans during which `lane` is idle."""
-    gaps, until = [], -math.inf
+    gaps = []
+    until = -math.inf
     for start, end in [*sorted((s.start, s.end) for s in spans if s.lane == lane), (math.inf, math.inf)]:
         if start > until:
             gaps.append((until, start))

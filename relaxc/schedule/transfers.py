@@ -129,9 +129,15 @@ class Chunks:
 
 
 def bind(
-    phases: Sequence[Phase], kernels: Sequence[Kernel], chunks: Chunks, rank: int, first_tag: int, bucket: int,
-    external: Collection[str] = (), reuses: bool = False,
-) -> tuple[Piece, tuple[Action, ...]]:  # fmt: skip
+    phases: Sequence[Phase],
+    kernels: Sequence[Kernel],
+    chunks: Chunks,
+    rank: int,
+    first_tag: int,
+    bucket: int,
+    external: Collection[str] = (),
+    reuses: bool = False,
+) -> tuple[Piece, tuple[Action, ...]]:
     """Turn the phases of a route into the actions of a piece, for this rank.
 
     Kernels named in `external` are run by fused kernels of a program. Their actions are not part of the piece and are
@@ -208,7 +214,8 @@ def _sum_of_two(size: int, rank: int, tag: int, bucket: int) -> Piece:
     peer = 1 - rank
     send = Action(ActionKind.READ_SUM, buffer=rank), Action(ActionKind.SEND, buffer=rank, peer=peer, tag=tag)
     receive = Action(ActionKind.RECEIVE, buffer=peer, peer=peer, tag=tag)
-    add, write = Action(ActionKind.ADD, inputs=(0, 1), buffer=peer), Action(ActionKind.WRITE_SUM, buffer=peer)
+    add = Action(ActionKind.ADD, inputs=(0, 1), buffer=peer)
+    write = Action(ActionKind.WRITE_SUM, buffer=peer)
     return Piece(bucket, (size, size), (send, (receive, add), (write,)), ((Area.HOST, 0), (Area.HOST, size)), size, tag)
 
 
@@ -270,7 +277,8 @@ class _Binding:
             if is_external:
                 self.encoded_outside.update(self._outputs(call))
         if self.reuses:
-            (first_area, contributions), (last_area, results) = wanted[0], wanted[-1]
+            first_area, contributions = wanted[0]
+            last_area, results = wanted[-1]
             self._place(min(first_area, last_area), (*results, *contributions))
         for area, keys in sorted(wanted, key=lambda each: (each[0], -len(each[1]))):
             self._place(area, keys)
@@ -331,27 +339,37 @@ class _Binding:
         return self.buffer((message.stage, Message(maker, message.chunk, "check")))
 
     def _message_action(self, operation: Send | Receive) -> Action:
-        message, peer, tag = operation.message, operation.peer, self.first_tag + operation.tag
-        key, is_send = (operation.made_by, message), isinstance(operation, Send)
+        message = operation.message
+        peer = operation.peer
+        tag = self.first_tag + operation.tag
+        key = (operation.made_by, message)
+        is_send = isinstance(operation, Send)
         if message.kind != "values":
             kind = ActionKind.SEND if is_send else ActionKind.RECEIVE
             return Action(kind, buffer=self.buffer(key), peer=peer, tag=tag)
         if not is_send:
             return Action(ActionKind.RECEIVE_RESENT, buffer=self.failed_blocks(key), peer=peer)
         return Action(
-            ActionKind.RESEND, self.kernels["check"], self.chunks.chunks[message.chunk],
-            buffer=self.failed_blocks(key), peer=peer, tag=tag, block=self.block,
-        )  # fmt: skip
+            ActionKind.RESEND,
+            self.kernels["check"],
+            self.chunks.chunks[message.chunk],
+            buffer=self.failed_blocks(key),
+            peer=peer,
+            tag=tag,
+            block=self.block,
+        )
 
     def run(self, call: _Call) -> Action:
-        first, kernel = call[0], self.kernels[call[0].kernel]
+        first = call[0]
+        kernel = self.kernels[call[0].kernel]
         inputs = tuple(self.buffer(*keys) for keys in _inputs(call))
         output = -1 if first.output is None else self.buffer(*self._outputs(call))
         own = next((n for n, (maker, _) in enumerate(first.inputs) if maker == self.rank), -1)
         ranges = tuple(r for run in call for r in self.chunks.chunks[run.chunk])
         action = Action(ActionKind.RUN, kernel, ranges, inputs, output, own=own)
         if kernel.checks:
-            peer, tag = first.inputs[0][0], self.first_tag + RESEND_TAG
+            peer = first.inputs[0][0]
+            tag = self.first_tag + RESEND_TAG
             return replace(action, kind=ActionKind.CHECK, peer=peer, tag=tag, block=self.block)
         resent = tuple(map(self.failed_blocks, first.resent))
         return replace(action, resent=resent, block=self.block) if resent else action
@@ -413,9 +431,18 @@ class TransferSchedule:
 
 
 def schedule_transfer(
-    transfer: TransferPlan, members: Sequence[Parameter], bucket: int, workers: int, rank: int, piece_bytes: int, *,
-    targets: Sequence[int] = (), sources: Sequence[int] = (), first_tag: int = 0, avoids_rings: bool = False,
-) -> TransferSchedule:  # fmt: skip
+    transfer: TransferPlan,
+    members: Sequence[Parameter],
+    bucket: int,
+    workers: int,
+    rank: int,
+    piece_bytes: int,
+    *,
+    targets: Sequence[int] = (),
+    sources: Sequence[int] = (),
+    first_tag: int = 0,
+    avoids_rings: bool = False,
+) -> TransferSchedule:
     """Schedule the exchange of a bucket with the parameters `members`, which have the same dtype.
 
     For an exchange with neighbours, `targets` are the ranks to send to and `sources` the ranks to receive from. They
@@ -435,7 +462,8 @@ def schedule_transfer(
             for i, elements in enumerate(sums)
         ]
         return TransferSchedule(tuple(direct), (), (), 0, sent, first_tag + len(direct) * DIRECT_SUM_TAGS)
-    layout, real_bytes = exchange.codec.layout, members[0].real_bytes
+    layout = exchange.codec.layout
+    real_bytes = members[0].real_bytes
     phases, tags = phases_of(exchange, workers, rank, targets, sources)
     has_check = exchange.codec.has_decode_check
     kernels = kernels_of(exchange.kind, exchange.route, exchange.feedback, exchange.encoded, has_check)
@@ -480,7 +508,8 @@ def stays_encoded(transfer: TransferPlan, workers: int) -> bool:
 
     The messages must be smaller than the result, and their decoding must not depend on values that change meanwhile.
     """
-    exchange, codec = transfer.exchange, transfer.exchange.codec
+    exchange = transfer.exchange
+    codec = transfer.exchange.codec
     if codec is None or codec.has_decode_reference or codec.states:
         return False
     if transfer.is_gradient_exchange:

@@ -22,7 +22,10 @@ from relaxc.planner.report import BucketRow, summary
 from relaxc.schedule.timeline import LANES, Activity, Timeline, busy, merge_spans, while_idle
 from relaxc.units import format_seconds
 
-LEFT, WIDTH, ROW, GAP = 96, 1000, 26, 6
+LEFT = 96
+WIDTH = 1000
+ROW = 26
+GAP = 6
 BOTTOM = len(LANES) * (ROW + GAP)
 """Sizes in units of the view box."""
 SMALLEST_GAP = 1e-3
@@ -56,7 +59,8 @@ def _lanes(timeline: Timeline, buckets: Collection[int]) -> Iterator[str]:
 
 
 def _box(span: Activity, length: float, y: float, buckets: Collection[int]) -> str:
-    x, width = LEFT + WIDTH * span.start / length, max(WIDTH * (span.end - span.start) / length, THINNEST_BOX)
+    x = LEFT + WIDTH * span.start / length
+    width = max(WIDTH * (span.end - span.start) / length, THINNEST_BOX)
     label = span.label if span.lane != "link" else "on the link"
     bucket = f", bucket {span.bucket}" if span.bucket >= 0 else ""
     title = f"{label}{bucket}: {format_seconds(span.end - span.start)} from {format_seconds(span.start)}"
@@ -236,7 +240,12 @@ def _events(timeline: Timeline) -> Iterator[dict[str, Any]]:
         yield {"ph": "M", "name": "thread_sort_index", "pid": 1, "tid": tid, "args": {"sort_index": tid}}
     for span in sorted(timeline.spans, key=lambda s: s.start):
         yield {
-            "ph": "X", "name": span.label or span.lane, "cat": span.lane, "pid": 1, "tid": LANES.index(span.lane) + 1,
-            "ts": span.start * MICROSECONDS, "dur": (span.end - span.start) * MICROSECONDS,
+            "ph": "X",
+            "name": span.label or span.lane,
+            "cat": span.lane,
+            "pid": 1,
+            "tid": LANES.index(span.lane) + 1,
+            "ts": span.start * MICROSECONDS,
+            "dur": (span.end - span.start) * MICROSECONDS,
             "args": {} if span.bucket < 0 else {"bucket": span.bucket},
-        }  # fmt: skip
+        }

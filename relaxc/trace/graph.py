@@ -24,7 +24,9 @@ from relaxc.protocol.parameters import plain_name
 
 HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 
-OPERATIONS_PER_SECOND, BYTES_PER_SECOND, CALL_SECONDS = 1e11, 1e10, 1e-6
+OPERATIONS_PER_SECOND = 1e11
+BYTES_PER_SECOND = 1e10
+CALL_SECONDS = 1e-6
 """Assumed speeds. Only their ratios are realistic, so they give an operation's share of a pass, but not its time."""
 REGIONS = {"wrap_with_set_grad_enabled": 1, "wrap_with_autocast": 4}
 """The operations that run an inner graph, and the index of that graph in their arguments. The graph's inputs follow."""
@@ -106,7 +108,8 @@ class _Call(nn.Module):
 
     def __init__(self, model: nn.Module, sample: Sample) -> None:
         super().__init__()
-        self.model, self._sample = model, lambda: sample
+        self.model = model
+        self._sample = lambda: sample
 
     def forward(self) -> list[torch.Tensor]:
         args, kwargs = self._sample()  # type: ignore[no-untyped-call]
@@ -176,7 +179,8 @@ def _operations(module: fx.GraphModule, weights: Mapping[fx.Node, str], has_grad
 
 def _nodes_in_backward(graph: fx.Graph) -> set[fx.Node]:
     """Return the nodes through which a gradient of the outputs passes."""
-    reached, passed = set(graph.find_nodes(op="output")), set()
+    reached = set(graph.find_nodes(op="output"))
+    passed = set()
     for node in reversed(graph.nodes):
         is_no_grad = _name(node) == "wrap_with_set_grad_enabled" and not node.args[0]
         value = node.meta.get("val")

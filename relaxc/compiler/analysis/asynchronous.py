@@ -69,28 +69,50 @@ def _check_content(after: After, report: Collector) -> None:
     for statement in flattened(after.body):
         match statement:
             case Step():
-                report.error("RX0353", "`step` inside of an `after async`", span_of(statement),
-                             "it would not run in every iteration", "put `step` outside")  # fmt: skip
+                report.error(
+                    "RX0353",
+                    "`step` inside of an `after async`",
+                    span_of(statement),
+                    "it would not run in every iteration",
+                    "put `step` outside",
+                )
             case Every() | PhaseBlock():
-                report.error("RX0353", "a block inside of an `after async`", span_of(statement),
-                             "workers would run it in different iterations",
-                             "put the `after async` into the block")  # fmt: skip
+                report.error(
+                    "RX0353",
+                    "a block inside of an `after async`",
+                    span_of(statement),
+                    "workers would run it in different iterations",
+                    "put the `after async` into the block",
+                )
             case Assign(name="grad"):
-                report.error("RX0352", "gradients can't be exchanged asynchronously", span_of(statement),
-                             "the gradients of the iterations in between would be lost",
-                             "use a fixed delay, or exchange weights")  # fmt: skip
+                report.error(
+                    "RX0352",
+                    "gradients can't be exchanged asynchronously",
+                    span_of(statement),
+                    "the gradients of the iterations in between would be lost",
+                    "use a fixed delay, or exchange weights",
+                )
         for e in subexpressions_of(statement):
             if isinstance(e, Exchange):
-                report.error("RX0351", "an exchange inside of an `after async`", span_of(e),
-                             "workers run this block in different iterations",
-                             "exchange before the block")  # fmt: skip
+                report.error(
+                    "RX0351",
+                    "an exchange inside of an `after async`",
+                    span_of(e),
+                    "workers run this block in different iterations",
+                    "exchange before the block",
+                )
 
 
 def _check_has_exchange(typed: TypedBody, after: After, report: Collector) -> None:
     inside = (e for s in flattened(after.body) for e in subexpressions_of(s))
     if not any(isinstance(e, Exchange) for e in (*captured_expressions(after, typed.lets), *inside)):
-        report.error("RX0350", "an `after async` without an exchange", span_of(after), "it reads no result",
-                     "read the `let` of a mean or a mix in it, or run it in every iteration")  # fmt: skip
+        report.error(
+            "RX0350",
+            "an `after async` without an exchange",
+            span_of(after),
+            "it reads no result",
+            "read the `let` of a mean or a mix in it, or run it in every iteration",
+        )
 
 
 # --- values from outside of the block
@@ -101,20 +123,39 @@ def _check_captured(typed: TypedBody, after: After, async_blocks: AsyncBlocks, r
     above = {s.name for s in siblings[: siblings.index(after)] if isinstance(s, Let)} if siblings else set()
     for let in typed.lets.values():
         if async_blocks.block_of(let.name) == after.block and let.name not in above:
-            report.error("RX0350", f"`{let.name}` is in another block than the `after async` that reads it",
-                         span_of(let), "its exchange starts only if the previous one is applied", MOVE_LET)  # fmt: skip
+            report.error(
+                "RX0350",
+                f"`{let.name}` is in another block than the `after async` that reads it",
+                span_of(let),
+                "its exchange starts only if the previous one is applied",
+                MOVE_LET,
+            )
     for e in captured_expressions(after, typed.lets):
         match e:
             case Reduce() if any(_is_awaited(part, async_blocks) for part in outside_exchanges(e.argument)):
-                report.error("RX0351", "a norm of a result that has not arrived", span_of(e), "",
-                             "compute the norm inside of the `after async`")  # fmt: skip
+                report.error(
+                    "RX0351",
+                    "a norm of a result that has not arrived",
+                    span_of(e),
+                    "",
+                    "compute the norm inside of the `after async`",
+                )
             case SelfWeight(topology=topology) if changes(topology):
-                report.error("RX0351", f"the self weight of {topology} is not known when the exchange starts",
-                             span_of(e), "its neighbours change", "read own() inside of the `after async`")  # fmt: skip
+                report.error(
+                    "RX0351",
+                    f"the self weight of {topology} is not known when the exchange starts",
+                    span_of(e),
+                    "its neighbours change",
+                    "read own() inside of the `after async`",
+                )
     for name in sorted(_overwritten_after_send(typed, after, siblings, async_blocks)):
-        report.warn("RX0355", f"`{name}` changes even if no exchange starts", span_of(after),
-                    "its old value is then never sent",
-                    "change it in the `after async`, by the amount that was sent: base += moved")  # fmt: skip
+        report.warn(
+            "RX0355",
+            f"`{name}` changes even if no exchange starts",
+            span_of(after),
+            "its old value is then never sent",
+            "change it in the `after async`, by the amount that was sent: base += moved",
+        )
 
 
 def _blocks(statements: tuple[Statement, ...]) -> Iterator[tuple[Statement, ...]]:
@@ -155,8 +196,13 @@ def _check_sent_values(value: Expression, async_blocks: AsyncBlocks, report: Col
         if e.encoding_id not in async_blocks.exchanges and not sends_awaited:
             continue
         if sends_awaited or any(isinstance(part, Exchange) for part in subexpressions(e.value)):
-            report.error("RX0351", "an exchange sends the result of another one that has not arrived", span_of(e), "",
-                         "use two exchanges in different iterations")  # fmt: skip
+            report.error(
+                "RX0351",
+                "an exchange sends the result of another one that has not arrived",
+                span_of(e),
+                "",
+                "use two exchanges in different iterations",
+            )
             return
 
 
@@ -174,8 +220,13 @@ def _check_other_reads(typed: TypedBody, async_blocks: AsyncBlocks, report: Coll
             block = async_blocks.block_of(name)
             if block is not None and block != own_block and name not in reported:
                 reported.add(name)
-                report.error("RX0350", f"`{name}` is only available inside of its `after async` block",
-                             span_of(statement), "in other iterations it has no value", MOVE_LET)  # fmt: skip
+                report.error(
+                    "RX0350",
+                    f"`{name}` is only available inside of its `after async` block",
+                    span_of(statement),
+                    "in other iterations it has no value",
+                    MOVE_LET,
+                )
 
 
 # --- ready_pairs
@@ -188,12 +239,21 @@ def _check_ready_pairs(value: Expression, async_blocks: AsyncBlocks, report: Col
         if isinstance(e, SelfWeight):
             report.error("RX0354", "own() of ready_pairs", span_of(e), "it is always 1/2", "write 0.5")
         elif (reason := _unsuitable_graph(e.topology)) is not None:
-            report.error("RX0354", f"{e.topology} has no suitable graph", span_of(e), reason,
-                         "use one such as complete, ring or torus: ready_pairs(complete)")  # fmt: skip
+            report.error(
+                "RX0354",
+                f"{e.topology} has no suitable graph",
+                span_of(e),
+                reason,
+                "use one such as complete, ring or torus: ready_pairs(complete)",
+            )
         elif e.encoding_id not in async_blocks.exchanges:
-            report.error("RX0354", "ready_pairs in a synchronous exchange", span_of(e),
-                         "workers are paired while training goes on",
-                         "exchange asynchronously with delay(.., async), or use random_pairs")  # fmt: skip
+            report.error(
+                "RX0354",
+                "ready_pairs in a synchronous exchange",
+                span_of(e),
+                "workers are paired while training goes on",
+                "exchange asynchronously with delay(.., async), or use random_pairs",
+            )
 
 
 def _unsuitable_graph(topology: Topology) -> str | None:

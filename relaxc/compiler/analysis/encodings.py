@@ -51,24 +51,44 @@ def check_encodings(typed: TypedBody, report: Collector) -> None:
 def _check_expression(typed: TypedBody, e: Expression, message_allowed: bool, report: Collector) -> None:
     """Check `e` and its subexpressions. `e` itself may be an encoded message only if `message_allowed`."""
     if typed.is_message(e) and not message_allowed:
-        report.error("RX0315", "arithmetic with an encoded message", span_of(e), "these are the bytes that are sent",
-                     "compute with decode(message)")  # fmt: skip
+        report.error(
+            "RX0315",
+            "arithmetic with an encoded message",
+            span_of(e),
+            "these are the bytes that are sent",
+            "compute with decode(message)",
+        )
     for part in children(e):
         _check_expression(typed, part, isinstance(e, Exchange | Decode), report)
     match e:
         case Exchange():
             _check_exchange(typed, e, report)
         case Encode(value=value) if _is_scalar(typed, value):
-            report.error("RX0190", "encoding a number is not built yet", span_of(e), NOT_BUILT,
-                         "exchange the number itself, which is sent as it is")  # fmt: skip
+            report.error(
+                "RX0190",
+                "encoding a number is not built yet",
+                span_of(e),
+                NOT_BUILT,
+                "exchange the number itself, which is sent as it is",
+            )
         case Decode(message=Encode()):
             report.error("RX0319", "an encoded message is decoded and never sent", span_of(e), "", SEND_IT)
         case Decode(message=message) if not typed.is_message(message):
-            report.error("RX0315", "decode() of a value that is not encoded", span_of(e), "",
-                         "encode it first: let message = encode(x, 8bit)")  # fmt: skip
+            report.error(
+                "RX0315",
+                "decode() of a value that is not encoded",
+                span_of(e),
+                "",
+                "encode it first: let message = encode(x, 8bit)",
+            )
         case Reduce(argument=argument) if _is_scalar(typed, argument):
-            report.error("RX0323", "the norm of a number", span_of(e), "a norm is over the elements of a tensor",
-                         "use abs(x) for a number")  # fmt: skip
+            report.error(
+                "RX0323",
+                "the norm of a number",
+                span_of(e),
+                "a norm is over the elements of a tensor",
+                "use abs(x) for a number",
+            )
 
 
 def _is_scalar(typed: TypedBody, e: Expression) -> bool:
@@ -79,15 +99,25 @@ def _check_exchange(typed: TypedBody, e: Exchange, report: Collector) -> None:
     if _is_scalar(typed, e.value):
         if e.codec is not None and (e.codec != EXACT or e.route not in ("", DEFAULT_ROUTE)):
             knob = "compress" if e.codec != EXACT else "route"
-            report.error("RX0363", f"`{knob}` has no effect on a number, which is sent as it is", span_of(e),
-                         "one number for each parameter", f"delete `{knob}`")  # fmt: skip
+            report.error(
+                "RX0363",
+                f"`{knob}` has no effect on a number, which is sent as it is",
+                span_of(e),
+                "one number for each parameter",
+                f"delete `{knob}`",
+            )
         return
     encode = typed.encode_of(e.value)
     codec = e.codec if encode is None else encode.codec
     if e.kind in (ExchangeKind.MEAN, ExchangeKind.SUM) and codec is not None and codec.near is not None:
         help_ = "use it with mix, as in `weight += mix(message, topology) - decode(message)`, or take another codec"
-        report.error("RX0318", f"a {e.kind} of messages that each receiver decodes differently", span_of(e),
-                     f"{codec.text} decodes near the receiver's own value", help_)  # fmt: skip
+        report.error(
+            "RX0318",
+            f"a {e.kind} of messages that each receiver decodes differently",
+            span_of(e),
+            f"{codec.text} decodes near the receiver's own value",
+            help_,
+        )
 
 
 def _check_each_sent_once(typed: TypedBody, report: Collector) -> None:
@@ -102,33 +132,51 @@ def _check_each_sent_once(typed: TypedBody, report: Collector) -> None:
             name = e.value.name
             seen[name] += 1
             if seen[name] == 2:
-                report.error("RX0190", f"sending the message `{name}` twice is not built yet", span_of(e), NOT_BUILT,
-                             "encode the value again for the second exchange")  # fmt: skip
+                report.error(
+                    "RX0190",
+                    f"sending the message `{name}` twice is not built yet",
+                    span_of(e),
+                    NOT_BUILT,
+                    "encode the value again for the second exchange",
+                )
 
 
 def _check_is_sent(let: Let, codec: Codec, sent: bool, decoded: bool, report: Collector) -> None:
     if not sent:
         report.error("RX0319", f"the encoded message `{let.name}` is never sent", span_of(let), "", SEND_IT)
     elif not decoded and codec.biased:
-        report.warn("RX0331", f"the compression error of {codec.text} is never corrected", span_of(let),
-                    "a biased codec without error feedback",
-                    f"keep the error in a state: error = wanted - decode({let.name})")  # fmt: skip
+        report.warn(
+            "RX0331",
+            f"the compression error of {codec.text} is never corrected",
+            span_of(let),
+            "a biased codec without error feedback",
+            f"keep the error in a state: error = wanted - decode({let.name})",
+        )
 
 
 def check_low_rank(typed: TypedBody, report: Collector) -> None:
     for e in typed.exchanges():
         if e.matrix_rank and _is_scalar(typed, e.value):
-            report.error("RX0380", "`lowrank` can't compress a number", span_of(e), "only a matrix has a rank",
-                         "leave compress out")  # fmt: skip
+            report.error(
+                "RX0380",
+                "`lowrank` can't compress a number",
+                span_of(e),
+                "only a matrix has a rank",
+                "leave compress out",
+            )
     for after in typed.statements:
         if not isinstance(after, After):
             continue
         for name in captured_lets(after, typed.lets):
             for part in typed.dependencies(typed.lets[name].value):
                 if isinstance(part, Exchange) and part.matrix_rank:
-                    report.error("RX0381", "`lowrank` can't be combined with a delay", span_of(part),
-                                 "it is two exchanges, and the second one needs the result of the first",
-                                 "apply it in its own iteration, or use another codec")  # fmt: skip
+                    report.error(
+                        "RX0381",
+                        "`lowrank` can't be combined with a delay",
+                        span_of(part),
+                        "it is two exchanges, and the second one needs the result of the first",
+                        "apply it in its own iteration, or use another codec",
+                    )
 
 
 def large_block_warnings(program: Program) -> tuple[Diagnostic, ...]:
@@ -174,7 +222,8 @@ def _matches(selector: Any, elements: int) -> bool | None:
             value = _matches(inner, elements)
             return None if value is None else not value
         case ("and" | "or" as kind, *parts):
-            values, decisive = {_matches(part, elements) for part in parts}, bool(kind == "or")
+            values = {_matches(part, elements) for part in parts}
+            decisive = bool(kind == "or")
             if decisive in values:  # one true part decides an `or`, and one false part decides an `and`
                 return decisive
             return None if None in values else not decisive

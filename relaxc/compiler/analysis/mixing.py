@@ -74,9 +74,13 @@ def _check_sum_of_mixes(typed: TypedBody, statement: Assign, report: Collector) 
     for mix, in_difference in _mixes(typed, statement.value):
         if mix.topology is None or not changes(mix.topology) or _is_movement(typed, mix, in_difference, state):
             continue
-        report.error("RX0314", f"`{state}` adds up {PLURAL[mix.kind]} over {mix.topology}, which changes",
-                     span_of(statement), f"the sum of {PLURAL[mix.kind]} over different neighbours has no meaning",
-                     "use a topology that never changes, such as ring, torus or exponential")  # fmt: skip
+        report.error(
+            "RX0314",
+            f"`{state}` adds up {PLURAL[mix.kind]} over {mix.topology}, which changes",
+            span_of(statement),
+            f"the sum of {PLURAL[mix.kind]} over different neighbours has no meaning",
+            "use a topology that never changes, such as ring, torus or exponential",
+        )
         return
 
 
@@ -118,9 +122,13 @@ def _check_gradient_is_averaged(typed: TypedBody, report: Collector) -> None:
         if e.kind in NEIGHBOURLY and "grad" in names:
             mixed = mixed or e
     if mixed is not None:
-        report.warn("RX0332", "gradients are mixed with neighbours only", span_of(mixed),
-                    "replicas drift apart, and no exchange of weights brings them together",
-                    "mix weights too, or use mean(grad)")  # fmt: skip
+        report.warn(
+            "RX0332",
+            "gradients are mixed with neighbours only",
+            span_of(mixed),
+            "replicas drift apart, and no exchange of weights brings them together",
+            "mix weights too, or use mean(grad)",
+        )
 
 
 # --- graphs whose mixing matrix is only column stochastic (RX0362, RX0364)
@@ -133,14 +141,22 @@ def check_pushes(typed: TypedBody, report: Collector) -> None:
     unbalanced = [e for e in typed.exchanges() if e.topology is not None and not doubly_stochastic(e.topology)]
     for e in unbalanced:
         if e.kind == ExchangeKind.MIX:
-            report.error("RX0364", f"a mix over {e.topology} does not keep the mean", span_of(e),
-                         "some workers receive more than others",
-                         "use push-sum, as specs/sgp.relax does, or another topology")  # fmt: skip
+            report.error(
+                "RX0364",
+                f"a mix over {e.topology} does not keep the mean",
+                span_of(e),
+                "some workers receive more than others",
+                "use push-sum, as specs/sgp.relax does, or another topology",
+            )
     pushed = [e for e in unbalanced if e.kind == ExchangeKind.PUSH]
     if pushed and not _divides_by_pushed(typed):
-        report.warn("RX0362", f"values are pushed over {pushed[0].topology} without their mass", span_of(pushed[0]),
-                    "some workers receive more than others, so the values are no average",
-                    "state mass = 1, mass = push(mass, topology), and use the value divided by mass")  # fmt: skip
+        report.warn(
+            "RX0362",
+            f"values are pushed over {pushed[0].topology} without their mass",
+            span_of(pushed[0]),
+            "some workers receive more than others, so the values are no average",
+            "state mass = 1, mass = push(mass, topology), and use the value divided by mass",
+        )
 
 
 def _divides_by_pushed(typed: TypedBody) -> bool:
@@ -174,10 +190,13 @@ def check_asynchronous_sums(typed: TypedBody, report: Collector) -> None:
     for after in async_statements(typed.body.statements):
         for statement in flattened(after.body):
             if isinstance(statement, Assign) and statement.name in states and adds_up_messages(typed, statement):
-                report.error("RX0374", f"`{statement.name}` needs every message, and asynchronous ones may be dropped",
-                             span_of(statement), "one lost message makes it wrong for ever",
-                             "send the weights themselves, with a codec such as modulo(8), or use a delay that is a "
-                             "number")  # fmt: skip
+                report.error(
+                    "RX0374",
+                    f"`{statement.name}` needs every message, and asynchronous ones may be dropped",
+                    span_of(statement),
+                    "one lost message makes it wrong for ever",
+                    "send the weights themselves, with a codec such as modulo(8), or use a delay that is a number",
+                )
 
 
 def adds_up_messages(typed: TypedBody, statement: Assign) -> bool:
@@ -205,10 +224,15 @@ def check_consensus(typed: TypedBody, report: Collector) -> None:
     if bound == 1:
         _report_no_consensus(typed, span, report)
     elif directed(topology) or (changes(topology) and max_laplacian_eigenvalue(topology) > LAZY_PAIRS):
-        report.warn("RX0375", f"replicas may diverge over {topology}", span,
-                    "corrections for the neighbours of one round don't fit the next round"
-                    if changes(topology) else "its mixing matrix is not symmetric",
-                    "use a topology that never changes and whose links go both ways, such as lazy(ring)")  # fmt: skip
+        report.warn(
+            "RX0375",
+            f"replicas may diverge over {topology}",
+            span,
+            "corrections for the neighbours of one round don't fit the next round"
+            if changes(topology)
+            else "its mixing matrix is not symmetric",
+            "use a topology that never changes and whose links go both ways, such as lazy(ring)",
+        )
     else:
         _check_smallest_eigenvalue(typed, topology, bound, report)
 
@@ -218,8 +242,13 @@ def _check_smallest_eigenvalue(typed: TypedBody, topology: Topology, bound: floa
     smallest = 1 - max_laplacian_eigenvalue(topology)
     if smallest < bound + EIGENVALUE_TOLERANCE:
         label = f"W needs eigenvalues above {bound:.3g}, and {topology} can have one as small as {smallest:.3g}"
-        report.warn("RX0370", f"replicas may never reach consensus over {topology}", span_of_mix(typed, topology),
-                    label, help_for(topology, bound))  # fmt: skip
+        report.warn(
+            "RX0370",
+            f"replicas may never reach consensus over {topology}",
+            span_of_mix(typed, topology),
+            label,
+            help_for(topology, bound),
+        )
 
 
 def warnings_for_any_number(typed: TypedBody) -> tuple[Diagnostic, ...]:
@@ -241,8 +270,13 @@ def _report_no_consensus(typed: TypedBody, span: Span, report: Collector) -> Non
     if stability(typed.body, MIDDLE) is Stability.GROWS:
         report.error("RX0370", "replicas diverge for any number of workers", span, "the mix drives them apart", help_)
     else:
-        report.warn("RX0370", "replicas never reach consensus, for any number of workers", span,
-                    "the mix doesn't bring them together", help_)  # fmt: skip
+        report.warn(
+            "RX0370",
+            "replicas never reach consensus, for any number of workers",
+            span,
+            "the mix doesn't bring them together",
+            help_,
+        )
 
 
 def help_for(topology: Topology, bound: float) -> str:
@@ -266,7 +300,11 @@ def _check_errors_accumulate(typed: TypedBody, report: Collector) -> None:
         if not isinstance(encode, Encode) or not encode.codec.biased or let.name not in decoded & sent:
             continue
         if share := accumulated_error(typed.body, encode):
-            report.warn("RX0369", f"compression errors of {encode.codec.text} add up in the weights", span_of(let),
-                        f"they are not zero on average, and {share:.0%} of each one stays",
-                        "use a codec that rounds at random, such as qsgd(8) or minmax(8, rounding = stochastic), or "
-                        "keep the error in a state")  # fmt: skip
+            report.warn(
+                "RX0369",
+                f"compression errors of {encode.codec.text} add up in the weights",
+                span_of(let),
+                f"they are not zero on average, and {share:.0%} of each one stays",
+                "use a codec that rounds at random, such as qsgd(8) or minmax(8, rounding = stochastic), or "
+                "keep the error in a state",
+            )

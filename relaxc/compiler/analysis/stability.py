@@ -71,7 +71,8 @@ BELOW_ALL = -2.0
 """Lower than any eigenvalue of a mixing matrix."""
 PRECISION = 1e-5
 """The precision to which the smallest stable eigenvalue is computed."""
-FIRST_ITERATION, ERROR_CYCLES = 100, 64
+FIRST_ITERATION = 100
+ERROR_CYCLES = 64
 """A compression error is added in the cycle that begins at FIRST_ITERATION, and measured after ERROR_CYCLES cycles."""
 REMAINING_ERROR = 0.1
 """An error that leaves a larger share than this in the weights accumulates. SparseLoCo leaves 5 %, since its memory of
@@ -338,7 +339,8 @@ def _phase_block_stability(body: Body, phase_block: str, eigenvalue: complex) ->
     cycle, disturbance = _cycle(body, phase_block, eigenvalue)
     if not disturbance[0]:
         return Stability.SETTLES
-    power, exponent = cycle, 0.0
+    power = cycle
+    exponent = 0.0
     for _ in range(SQUARINGS):
         power, more = _normalized(_product(power, power))
         exponent = 2 * exponent + more
@@ -360,7 +362,8 @@ def _largest_weight(cycle: Matrix, state: Matrix) -> float:
 def _cycle(body: Body, phase_block: str, eigenvalue: complex) -> tuple[Matrix, Matrix]:
     """The matrix of a whole cycle of the body's blocks, and the result of disturbances in all of its iterations. The
     disturbances have different sizes, so that they don't cancel."""
-    names, iterations = state_variables(body), {}
+    names = state_variables(body)
+    iterations = {}
     cycle = cycle_of_blocks(body, phase_block)
     for blocks in cycle:
         if blocks not in iterations:
@@ -369,7 +372,8 @@ def _cycle(body: Body, phase_block: str, eigenvalue: complex) -> tuple[Matrix, M
     matrix: Matrix = [[1 + 0j if i == j else 0j for j in range(len(names))] for i in range(len(names))]
     disturbance: Matrix = [[0j] * len(inputs) for _ in names]
     for number, blocks in enumerate(cycle):
-        step, added = _matrix(iterations[blocks], names, names), _matrix(iterations[blocks], names, inputs)
+        step = _matrix(iterations[blocks], names, names)
+        added = _matrix(iterations[blocks], names, inputs)
         size = 1 + (number * 0.618034) % 1
         matrix = _product(step, matrix)
         carried = _product(step, disturbance)
@@ -379,9 +383,12 @@ def _cycle(body: Body, phase_block: str, eigenvalue: complex) -> tuple[Matrix, M
 
 def _share_in_weight(body: Body, phase_block: str, error: str) -> float:
     """The share of an error of the first cycle that is still in the weights after ERROR_CYCLES cycles."""
-    names, cycle, timed = state_variables(body), cycle_of_blocks(body, phase_block), reads_time(body)
+    names = state_variables(body)
+    cycle = cycle_of_blocks(body, phase_block)
+    timed = reads_time(body)
     iterations: dict[object, Recurrence] = {}
-    state, largest = [[0j] for _ in names], 0.0
+    state = [[0j] for _ in names]
+    largest = 0.0
     for number in range(ERROR_CYCLES * len(cycle)):
         blocks = cycle[number % len(cycle)]
         key = (blocks, number) if timed else blocks

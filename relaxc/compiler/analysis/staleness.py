@@ -189,8 +189,13 @@ def check_delays(typed: TypedBody, report: Collector) -> None:
     for block in delayed_blocks(typed.body.statements):
         for statement in flattened(block.after.body):
             if isinstance(statement, After):
-                report.error("RX0190", "an `after` inside of an `after` is not built yet", span_of(statement),
-                             "in the language, but not in this version", "put it beside the first one")  # fmt: skip
+                report.error(
+                    "RX0190",
+                    "an `after` inside of an `after` is not built yet",
+                    span_of(statement),
+                    "in the language, but not in this version",
+                    "put it beside the first one",
+                )
         if not _check_staggered(block, report):
             continue
         _check_overwritten_weight(typed, block, report)
@@ -199,12 +204,17 @@ def check_delays(typed: TypedBody, report: Collector) -> None:
 
 def _check_staggered(block: DelayedBlock, report: Collector) -> bool:
     """Check that a staggered exchange is applied before the same parameters are sent again."""
-    delay, interval = block.after.delay, block.interval
+    delay = block.after.delay
+    interval = block.interval
     if not block.staggered or delay < interval:
         return True
-    report.error("RX0373", "an exchange starts before the previous one of the same parameters is applied",
-                 span_of(block.after), f"it is applied after {delay} iterations, and starts again after {interval:g}",
-                 f"use a delay of at most {interval - 1:g}, or a longer period")  # fmt: skip
+    report.error(
+        "RX0373",
+        "an exchange starts before the previous one of the same parameters is applied",
+        span_of(block.after),
+        f"it is applied after {delay} iterations, and starts again after {interval:g}",
+        f"use a delay of at most {interval - 1:g}, or a longer period",
+    )
     return False
 
 
@@ -217,9 +227,13 @@ def _check_overwritten_weight(typed: TypedBody, block: DelayedBlock, report: Col
     for statement in flattened(after.body):
         if assigns(statement, "weight") and "weight" not in _current_names(typed, statement.value, inside):
             updates = "of the iterations in between" if after.asynchronous else f"of {after.delay} iterations"
-            report.error("RX0313", "a delayed result overwrites weight", span_of(statement),
-                         f"the updates {updates} are lost",
-                         "add the change instead: weight += change")  # fmt: skip
+            report.error(
+                "RX0313",
+                "a delayed result overwrites weight",
+                span_of(statement),
+                f"the updates {updates} are lost",
+                "add the change instead: weight += change",
+            )
 
 
 def _current_names(typed: TypedBody, e: Expression, inside: set[str]) -> set[str]:
@@ -262,9 +276,13 @@ def _check_repeated_correction(typed: TypedBody, block: DelayedBlock, report: Co
         else:
             names = " and ".join(f"`{name}`" for name in sorted(changed))
             verb, them = ("is", "it") if len(changed) == 1 else ("are", "them")
-            report.warn("RX0330", f"{names} {verb} sent before earlier delayed updates to {them} have been applied",
-                        span_of(after), "the same difference is corrected more than once",
-                        f"{_exchange_less_often(after.delay)}, or send the progress since the last one")  # fmt: skip
+            report.warn(
+                "RX0330",
+                f"{names} {verb} sent before earlier delayed updates to {them} have been applied",
+                span_of(after),
+                "the same difference is corrected more than once",
+                f"{_exchange_less_often(after.delay)}, or send the progress since the last one",
+            )
         return
 
 
@@ -306,9 +324,13 @@ def _check_delayed_mix(typed: TypedBody, block: DelayedBlock, topology: Topology
     diverge = "may diverge" if factor is None else "diverge"
     expression = "1 - lambda_min(W)" if factor in (None, 1) else f"{factor:g} * (1 - lambda_min(W))"
     condition = " for a correction by the whole difference" if factor is None else ""
-    report.warn("RX0330", f"weights mixed over {topology} {often}, with a delay of {delay}, {diverge}",
-                span_of(block.after), f"{expression} is up to {largest:.2f}, depending on the number of workers; "
-                f"stable below {limit:.2f}{condition}", _exchange_less_often(delay))  # fmt: skip
+    report.warn(
+        "RX0330",
+        f"weights mixed over {topology} {often}, with a delay of {delay}, {diverge}",
+        span_of(block.after),
+        f"{expression} is up to {largest:.2f}, depending on the number of workers; stable below {limit:.2f}{condition}",
+        _exchange_less_often(delay),
+    )
 
 
 def _exchange_less_often(delay: int) -> str:

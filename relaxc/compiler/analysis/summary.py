@@ -78,9 +78,15 @@ def summarize(body: Body) -> BodySummary:
         min_eigenvalue = -1.0  # no mixing matrix may have -1: it would swap the values of two workers for ever
     equal = tuple(name for name, replication in facts.states.items() if replication < LOCAL)
     return BodySummary(
-        facts.summary, by_phase_block, staleness(body), asynchronous, min_eigenvalue, result_plan(body), equal,
+        facts.summary,
+        by_phase_block,
+        staleness(body),
+        asynchronous,
+        min_eigenvalue,
+        result_plan(body),
+        equal,
         _only_averages_gradients(body),
-    )  # fmt: skip
+    )
 
 
 def _only_averages_gradients(body: Body) -> bool:

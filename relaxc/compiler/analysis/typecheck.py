@@ -61,17 +61,29 @@ def check_periods(typed: TypedBody, report: Collector) -> None:
 def _check_period(typed: TypedBody, every: Every, report: Collector) -> None:
     value = type_of(every.period, typed.types)
     if value.shape is not Shape.HOST_SCALAR:
-        report.error("RX0311", f"a period that depends on {_cause(typed, every, late=False)}", span_of(every),
-                     "it is not known before the iteration",
-                     "compute it from t, workers, constants and states that are numbers")  # fmt: skip
+        report.error(
+            "RX0311",
+            f"a period that depends on {_cause(typed, every, late=False)}",
+            span_of(every),
+            "it is not known before the iteration",
+            "compute it from t, workers, constants and states that are numbers",
+        )
     elif typed.replication.periods.get(every.block) is LOCAL:
-        report.error("RX0310", "a block that not all workers would run", span_of(every),
-                     "the period differs between workers",
-                     "compute it without rank, own() and results of a mix")  # fmt: skip
+        report.error(
+            "RX0310",
+            "a block that not all workers would run",
+            span_of(every),
+            "the period differs between workers",
+            "compute it without rank, own() and results of a mix",
+        )
     elif value.known_at_step:
-        report.error("RX0311", f"a period that depends on {_cause(typed, every, late=True)}", span_of(every),
-                     "it is known in optimizer.step(), too late to decide which blocks run",
-                     "compute it from t, workers, constants and states that depend on nothing else")  # fmt: skip
+        report.error(
+            "RX0311",
+            f"a period that depends on {_cause(typed, every, late=True)}",
+            span_of(every),
+            "it is known in optimizer.step(), too late to decide which blocks run",
+            "compute it from t, workers, constants and states that depend on nothing else",
+        )
     else:
         _check_constant(typed, every, report)
 
@@ -104,9 +116,14 @@ def _cause(typed: TypedBody, every: Every, late: bool) -> str:
 def check_order(typed: TypedBody, report: Collector) -> None:
     if not any(isinstance(s, Step) or assigns(s, "weight") for s in typed.statements):
         span, *uses = typed.body.locations or (span_of(typed.statements[0] if typed.statements else Step()),)
-        report.error("RX0316", "weights never change", span, "there is neither `step` nor an assignment to weight",
-                     "add `step`, which runs the user's optimizer",
-                     [Label(use, "run here") for use in uses])  # fmt: skip
+        report.error(
+            "RX0316",
+            "weights never change",
+            span,
+            "there is neither `step` nor an assignment to weight",
+            "add `step`, which runs the user's optimizer",
+            [Label(use, "run here") for use in uses],
+        )
     for phase_block in phase_blocks_of(typed.body.statements):
         statements = list(flattened(typed.body.during(phase_block)))
         last = max((n for n, s in enumerate(statements) if assigns(s, "grad")), default=None)
@@ -120,17 +137,28 @@ def _check_weights_after_gradient(before: list[Statement], gradient: Statement, 
     first = next((s for s in before if isinstance(s, Step) or assigns(s, "weight")), None)
     if first is not None:
         also = [Label(span_of(first), "weights change here")]
-        report.error("RX0312", "the gradient is assigned after weights have changed", span_of(gradient),
-                     "it has to be final when backward() returns", "assign `grad` first", also)  # fmt: skip
+        report.error(
+            "RX0312",
+            "the gradient is assigned after weights have changed",
+            span_of(gradient),
+            "it has to be final when backward() returns",
+            "assign `grad` first",
+            also,
+        )
 
 
 def _check_settings_after_gradient(statement: Statement, gradient: Statement, report: Collector) -> None:
     for e in subexpressions_of(statement):
         if isinstance(e, Optimizer) or (isinstance(e, Read) and e.name == "lr"):
             also = [Label(span_of(gradient), "grad is assigned here, before backward() returns")]
-            report.error("RX0317", f"`{name_of(e)}` is read before the gradient is final", span_of(e),
-                         "it is known in optimizer.step()",
-                         "read it below the last assignment to grad", also)  # fmt: skip
+            report.error(
+                "RX0317",
+                f"`{name_of(e)}` is read before the gradient is final",
+                span_of(e),
+                "it is known in optimizer.step()",
+                "read it below the last assignment to grad",
+                also,
+            )
 
 
 def check_result(typed: TypedBody, report: Collector) -> None:
@@ -140,23 +168,34 @@ def check_result(typed: TypedBody, report: Collector) -> None:
     starts from the weights that the model holds at attach or after a load. Each worker computes the result without a
     message, so the result must be equal on all workers.
     """
-    result, plan = typed.body.result, result_plan(typed.body)
+    result = typed.body.result
+    plan = result_plan(typed.body)
     if result is None:
         return
-    span, text = span_of(result), print_expression(result.value)
+    span = span_of(result)
+    text = print_expression(result.value)
     state = next((state for state in typed.body.states if plan is not None and state.name == plan.state), None)
     if plan is None or state is None or state.shape != Shape.TENSOR:
-        report.error("RX0324", f"`{text}` can't be a result", span, "",
-                     "write `result = STATE` or `result = weight - STATE`, with a state that is a tensor")  # fmt: skip
+        report.error(
+            "RX0324",
+            f"`{text}` can't be a result",
+            span,
+            "",
+            "write `result = STATE` or `result = weight - STATE`, with a state that is a tensor",
+        )
         return
     if state.initial != (Constant(0.0) if plan.is_lead else Read("weight")):
         help_ = f"write state {state.name} = {'0' if plan.is_lead else 'weight'}"
         report.error("RX0324", f"the result `{text}` does not start as the weights", span, "", help_)
     replication = {**typed.replication.states, "weight": max(typed.replication.weight.values())}
     if differing := sorted(name for name in reads(result.value) if replication[name] == LOCAL):
-        report.error("RX0325", f"the result `{text}` may differ between workers", span,
-                     f"`{differing[0]}` is each worker's own",
-                     "change a result only by means or sums that are not asynchronous, or leave it out")  # fmt: skip
+        report.error(
+            "RX0325",
+            f"the result `{text}` may differ between workers",
+            span,
+            f"`{differing[0]}` is each worker's own",
+            "change a result only by means or sums that are not asynchronous, or leave it out",
+        )
 
 
 CHECKS = (
@@ -192,13 +231,15 @@ def check_program(spec: Spec) -> CheckedProgram:
     for use, body in zip((*spec.uses, *spec.unused), (*program.bodies, *unused.bodies), strict=True):
         with report.with_notes(_origin(use)):
             check_body(body, report)
-    report.errors, report.warnings = _without_repetitions(report.errors), _without_repetitions(report.warnings)
+    report.errors = _without_repetitions(report.errors)
+    report.warnings = _without_repetitions(report.warnings)
     return CheckedProgram(spec, program, tuple(summarize(body) for body in program.bodies), report.finish())
 
 
 def check_body(body: Body, report: Collector) -> TypedBody:
     """Report all errors and warnings of one body."""
-    typed, errors = type_body(body), report.error_count
+    typed = type_body(body)
+    errors = report.error_count
     for check in CHECKS:
         check(typed, report)
     if report.error_count == errors:

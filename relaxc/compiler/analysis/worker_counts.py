@@ -59,22 +59,41 @@ def superseded_warnings(program: Program, counts: Sequence[int]) -> tuple[Diagno
 def _check_single_worker(typed: TypedBody, workers: int, report: Collector) -> None:
     first = next(typed.exchanges(), None)
     if workers == 1 and first is not None:
-        report.warn("RX0379", "a single worker has nobody to exchange with", span_of(first),
-                    "it trains as without relaxc", "start two workers or more")  # fmt: skip
+        report.warn(
+            "RX0379",
+            "a single worker has nobody to exchange with",
+            span_of(first),
+            "it trains as without relaxc",
+            "start two workers or more",
+        )
 
 
 def _check_topology(typed: TypedBody, topology: Topology, workers: int, report: Collector) -> None:
     span = span_of_mix(typed, topology)
     if (reason := unsupported_size(topology, workers)) is not None:
-        report.error("RX0376", f"{topology} doesn't work with {workers} workers", span, reason,
-                     "start another number of workers, or use another topology")  # fmt: skip
+        report.error(
+            "RX0376",
+            f"{topology} doesn't work with {workers} workers",
+            span,
+            reason,
+            "start another number of workers, or use another topology",
+        )
     elif workers > LARGEST_GRAPH:
-        report.warn("RX0385", f"{topology} of {workers} workers is too large to check", span,
-                    "it may leave workers unconnected, or let replicas diverge",
-                    f"check the spec with --workers {LARGEST_GRAPH} or fewer")  # fmt: skip
+        report.warn(
+            "RX0385",
+            f"{topology} of {workers} workers is too large to check",
+            span,
+            "it may leave workers unconnected, or let replicas diverge",
+            f"check the spec with --workers {LARGEST_GRAPH} or fewer",
+        )
     elif not connected(topology, workers):
-        report.warn("RX0377", f"{topology} never connects all {workers} workers", span,
-                    "some workers never receive anything from others", "add links between the parts")  # fmt: skip
+        report.warn(
+            "RX0377",
+            f"{topology} never connects all {workers} workers",
+            span,
+            "some workers never receive anything from others",
+            "add links between the parts",
+        )
     else:
         _check_idle_workers(topology, workers, typed, report)
         _check_eigenvalues(topology, workers, typed, report)
@@ -86,15 +105,21 @@ def _check_idle_workers(topology: Topology, workers: int, typed: TypedBody, repo
     rounds = [rows(topology, workers, round, 0) for round in range(base_period(topology, workers))]
     if idle := idle_workers(rounds):
         number, reason, help_ = idle
-        report.warn("RX0378", f"with {topology} of {workers} workers, {number} no peer in each round",
-                    span_of_mix(typed, topology), reason, help_)  # fmt: skip
+        report.warn(
+            "RX0378",
+            f"with {topology} of {workers} workers, {number} no peer in each round",
+            span_of_mix(typed, topology),
+            reason,
+            help_,
+        )
 
 
 def idle_workers(rounds: Sequence[Rows]) -> tuple[str, str, str] | None:
     """Return how many workers have no peer in any given round, why, and what to do; None if there is a round in which
     all have one. `rounds` are mixing matrices, row by row."""
     idle = [sum(len(row) == 1 for row in matrix) for matrix in rounds]
-    fewest, workers = min(idle), len(rounds[0])
+    fewest = min(idle)
+    workers = len(rounds[0])
     if not fewest:
         return None
     number = f"{fewest} or more workers have" if max(idle) > fewest else f"{fewest} workers have"
@@ -136,7 +161,8 @@ def check_gamma(typed: TypedBody, report: Collector) -> None:
     contraction or more. This holds for codecs of signs, levels, powers of two and random elements.
     """
     for state, codec in _states_of_messages(typed):
-        gamma, kept = _gamma(typed, state), contraction(codec)
+        gamma = _gamma(typed, state)
+        kept = contraction(codec)
         if gamma is None or kept is None or gamma <= 2 * kept:
             continue
         update = next(s for s in typed.statements if assigns(s, "weight"))
@@ -155,9 +181,13 @@ def check_error_feedback(typed: TypedBody, report: Collector) -> None:
     for exchange in typed.exchanges():
         codec = exchange.codec
         if exchange.feedback != "none" and codec is not None and may_amplify_error(codec):
-            report.warn("RX0383", f"error feedback with {codec.text}, whose error can be larger than the value",
-                        span_of(exchange), "for some signs or sizes, or for heavy tails, decoding is no better than 0",
-                        USE_ANOTHER_CODEC)  # fmt: skip
+            report.warn(
+                "RX0383",
+                f"error feedback with {codec.text}, whose error can be larger than the value",
+                span_of(exchange),
+                "for some signs or sizes, or for heavy tails, decoding is no better than 0",
+                USE_ANOTHER_CODEC,
+            )
 
 
 def _states_of_messages(typed: TypedBody) -> list[tuple[str, Codec]]:

@@ -182,9 +182,14 @@ def _check_phase_blocks(body: Body, report: Collector) -> None:
             _check_reached(phase_block, list(phase_blocks.values()), report)
             phase_blocks[phase_block.name] = phase_block
         elif phase_block.length is not None and phase_block.length != earlier.length:
-            report.error("RX0117", f"the phase `{phase_block.name}` has two lengths", phase_block.length.span, "",
-                         "blocks of one name are one phase: write its length once",
-                         [Label(_phase_block_name(earlier), "the phase begins here")])  # fmt: skip
+            report.error(
+                "RX0117",
+                f"the phase `{phase_block.name}` has two lengths",
+                phase_block.length.span,
+                "",
+                "blocks of one name are one phase: write its length once",
+                [Label(_phase_block_name(earlier), "the phase begins here")],
+            )
     for s in body:
         _check_phase_blocks(nested_statements(s), report)
 
@@ -192,9 +197,14 @@ def _check_phase_blocks(body: Body, report: Collector) -> None:
 def _check_reached(phase_block: tree.PhaseBlock, before: Sequence[tree.PhaseBlock], report: Collector) -> None:
     endless = next((p for p in before if p.length is None), None)
     if endless is not None:
-        report.error("RX0117", f"the phase `{phase_block.name}` never begins", _phase_block_name(phase_block), "",
-                     f"give `{endless.name}` a length: phase {endless.name} for 1000 {{ ... }}",
-                     [Label(_phase_block_name(endless), "this phase has no end")])  # fmt: skip
+        report.error(
+            "RX0117",
+            f"the phase `{phase_block.name}` never begins",
+            _phase_block_name(phase_block),
+            "",
+            f"give `{endless.name}` a length: phase {endless.name} for 1000 {{ ... }}",
+            [Label(_phase_block_name(endless), "this phase has no end")],
+        )
 
 
 def _phase_block_name(phase_block: tree.PhaseBlock) -> Span:
@@ -308,8 +318,10 @@ class _BodyChecker:
         self.expression(s.value, Where.ALGORITHM)
 
     def define(self, s: tree.State | tree.Let, kind: str) -> None:
-        span, name = name_span(s, kind), f"`{truncated(s.name)}`"
-        earlier, params = self.find(s.name), self.definitions.params
+        span = name_span(s, kind)
+        name = f"`{truncated(s.name)}`"
+        earlier = self.find(s.name)
+        params = self.definitions.params
         if s.name in BUILT_IN:
             label = f"a {kind} can't have this name"
             self.report.error("RX0104", f"{name} is a word of the language", span, label, "choose another name")
@@ -318,8 +330,9 @@ class _BodyChecker:
                 first = Label(earlier.span, f"the {earlier.kind} is here")
             else:
                 first = Label(params.spans[s.name], "the param is here")
-            self.report.error("RX0106", f"{name} is defined twice", span, "defined again", "choose another name",
-                              [first])  # fmt: skip
+            self.report.error(
+                "RX0106", f"{name} is defined twice", span, "defined again", "choose another name", [first]
+            )
         self.scopes[-1].setdefault(s.name, Variable(kind, span))
 
     def target(self, s: tree.Assign) -> None:
@@ -330,8 +343,14 @@ class _BodyChecker:
             return
         if variable is not None:
             help_ = "make it a state, or give the new value another name"
-            self.report.error("RX0113", f"the {variable.kind} `{name}` can't be changed", span, "", help_,
-                              [Label(variable.span, "defined here")])  # fmt: skip
+            self.report.error(
+                "RX0113",
+                f"the {variable.kind} `{name}` can't be changed",
+                span,
+                "",
+                help_,
+                [Label(variable.span, "defined here")],
+            )
         elif name in BUILT_IN or name in self.definitions.params.spans:
             help_ = "only states, weight and grad can be changed"
             self.report.error("RX0113", f"`{name}` can't be changed", span, "", help_)

@@ -90,11 +90,21 @@ def check(file: tree.File, settings: Mapping[str, str] | None = None) -> Spec:
     if not report.errors:
         for use in uses:
             warn_of_cautions(use, report)
-    algorithms, codecs = tuple(definitions.algorithms.values()), tuple(definitions.codecs.values())
+    algorithms = tuple(definitions.algorithms.values())
+    codecs = tuple(definitions.codecs.values())
     return Spec(
-        file.source, param_values(params), uses, algorithms, codecs, unused, codec_uses, report.finish(),
-        counts.get("workers"), counts.get("connections", 1), bandwidth,
-    )  # fmt: skip
+        file.source,
+        param_values(params),
+        uses,
+        algorithms,
+        codecs,
+        unused,
+        codec_uses,
+        report.finish(),
+        counts.get("workers"),
+        counts.get("connections", 1),
+        bandwidth,
+    )
 
 
 def _unused_algorithms(statements: Sequence[tree.Relax], checker: StatementChecker) -> tuple[Use, ...]:
@@ -123,8 +133,13 @@ def _check_coverage(uses: Sequence[Use], report: Collector) -> None:
         first_uses.setdefault(use.selector, use)
     if uses and not report.errors and all(use.selector is not None for use in uses):
         message = "parameters that no selector matches are not exchanged"
-        report.warn("RX0304", message, uses[-1].span, "the last statement has a selector too",
-                    "end with `relax gradients`, for all other parameters")  # fmt: skip
+        report.warn(
+            "RX0304",
+            message,
+            uses[-1].span,
+            "the last statement has a selector too",
+            "end with `relax gradients`, for all other parameters",
+        )
 
 
 def _report_never_matches(use: Use, earlier: Use, report: Collector) -> None:

@@ -76,7 +76,8 @@ class _CodecChecker:
     # --- which statements there are, and their order
 
     def check_structure(self) -> None:
-        body, span = self.definition.body, name_span(self.definition, "codec")
+        body = self.definition.body
+        span = name_span(self.definition, "codec")
         codec = f"the codec `{truncated(self.definition.name)}`"
         receives = [s for s in body if isinstance(s, tree.ReceiveValue)]
         guards = [s for s in body if isinstance(s, tree.Guard)]
@@ -105,8 +106,13 @@ class _CodecChecker:
             self.report.error("RX0230", "a statement after `guard`", last.span, "", "write `guard` after `receive`")
         for s in statements:
             if has_guard and not isinstance(s, tree.Let | tree.Guard | tree.Assign):
-                self.report.error("RX0230", "a statement after `receive`", s.span, "",
-                                  "only `let`, `guard` and new values of states can follow it")  # fmt: skip
+                self.report.error(
+                    "RX0230",
+                    "a statement after `receive`",
+                    s.span,
+                    "",
+                    "only `let`, `guard` and new values of states can follow it",
+                )
 
     def check_guard(self, guard: tree.Guard, decodes_near: bool) -> None:
         if not decodes_near:
@@ -193,8 +199,9 @@ class _CodecChecker:
             self.report.error("RX0104", f"`{name}` is a word of the language", span, label, "choose another name")
         elif earlier is not None and (earlier.kind, kind) != ("let", "field"):
             first = Label(earlier.span, f"the {earlier.kind} is here")
-            self.report.error("RX0106", f"`{truncated(name)}` is defined twice", span, "defined again",
-                              "choose another name", [first])  # fmt: skip
+            self.report.error(
+                "RX0106", f"`{truncated(name)}` is defined twice", span, "defined again", "choose another name", [first]
+            )
         self.variables[name] = CodecVariable(kind, span)
 
     # --- types of fields
@@ -246,8 +253,13 @@ class _CodecChecker:
             if isinstance(part, tree.Name) and part.name in self.variables:
                 kind = self.variables[part.name].kind
                 if kind not in ("parameter", "let"):
-                    self.report.error("RX0232", f"`{part.name}` is not a constant", part.span, f"this is a {kind}",
-                                      "use numbers and parameters of the codec")  # fmt: skip
+                    self.report.error(
+                        "RX0232",
+                        f"`{part.name}` is not a constant",
+                        part.span,
+                        f"this is a {kind}",
+                        "use numbers and parameters of the codec",
+                    )
         self.expression(e)
 
     def expression(self, e: tree.Expression) -> None:
@@ -291,8 +303,12 @@ class _CodecChecker:
             self.report.error("RX0233", message, e.keywords[0].span, help="write the value alone")
         elif e.function in REDUCTIONS and len(e.arguments) == 1 and not self.has_per:
             self.has_per = True  # report this once
-            self.report.error("RX0230", f"`{e.function}` needs a block to reduce", span,
-                              help="begin with per block(512), per tensor or per chunk")  # fmt: skip
+            self.report.error(
+                "RX0230",
+                f"`{e.function}` needs a block to reduce",
+                span,
+                help="begin with per block(512), per tensor or per chunk",
+            )
 
 
 def _roundings(e: tree.Expression) -> Iterator[int]:

@@ -66,7 +66,8 @@ def _check_site(site: Site, reader: ValueReader) -> None:
 
 def _check_number(name: tree.Name, reader: ValueReader) -> None:
     """Report a param or parameter that stands in arithmetic and is not a number."""
-    argument, help_ = reader.arguments.get(name.name), None
+    argument = reader.arguments.get(name.name)
+    help_ = None
     if name.name in reader.constants:
         value = reader.constants[name.name]
         if value is None or number_of(value) is not None:
@@ -352,7 +353,8 @@ class StatementChecker:
 
     def _check_ranges(self, use: Use, knobs: Knobs) -> None:
         for argument in use.arguments:
-            valid, value = knobs.ranges.get(argument.name), argument.value
+            valid = knobs.ranges.get(argument.name)
+            value = argument.value
             if valid is not None and isinstance(value, int | float) and value not in valid:
                 message = f"`{argument.name}` can't be {value:g} here"
                 self.report.error("RX0243", message, argument.span, valid.reason, f"write a number {valid}")
@@ -396,8 +398,9 @@ class StatementChecker:
             return
         if values.get("feedback") not in (Feedback.NONE, Feedback.AUTO):
             label = "without a codec there is no compression error"
-            self.report.warn("RX0303", "`feedback` has no effect here", clause.span, label,
-                             "add `compress`, or delete it")  # fmt: skip
+            self.report.warn(
+                "RX0303", "`feedback` has no effect here", clause.span, label, "add `compress`, or delete it"
+            )
 
     # --- arguments
 

@@ -56,7 +56,8 @@ class _SectionView(SectionView):
     def __init__(self, section: Section, arrays: list[Array], items: list[Item]) -> None:
         self._in_place = _read_in_place(section, arrays)
         super().__init__(section, scratch(section) - self._in_place.keys(), items)
-        encoded, decoded = _encoded_from(section, arrays, items), _decoded_into(section, arrays, items)
+        encoded = _encoded_from(section, arrays, items)
+        decoded = _decoded_into(section, arrays, items)
         self.encoded_from = {store.number: array for store, array in encoded.items()}
         """Fields of f16 that are converted as a whole from an operand, without scratch."""
         self.decoded_into = {int(section.values[s.value].detail or 0): array for s, array in decoded.items()}
@@ -125,7 +126,8 @@ class _KernelView(KernelView):
     the largest elements go through scratch, and are packed, unpacked or converted for the whole block. So are operands
     of f16."""
 
-    near, converts_f16_arrays = "near[i]", True
+    near = "near[i]"
+    converts_f16_arrays = True
 
     def __init__(self, kernel: BlockKernel, is_called: bool = False) -> None:
         super().__init__(kernel, is_called)
@@ -135,7 +137,8 @@ class _KernelView(KernelView):
         if self.prefetches:
             for section in views:
                 section.prefetch(self.arrays)
-        self.main, self.gather = views[-1], views[0] if kernel.gather else None
+        self.main = views[-1]
+        self.gather = views[0] if kernel.gather else None
         if self.gather is not None:  # saves a loop that sets the total to -0, since x + -0 is x
             self.gather.total = f"(m == 0 ? -{self.real}(0) : total[i])"
         self.wide = uses_wide_vectors([v.op for v in self.values])

@@ -141,7 +141,8 @@ class _KernelView(KernelView):
     scratch. Fields of less than 8 bits are collected in scratch and packed at the end. All other fields are written
     directly."""
 
-    near, converts_f16_arrays = "near_here[j]", False
+    near = "near_here[j]"
+    converts_f16_arrays = False
 
     def __init__(self, kernel: BlockKernel, threads: int = 0) -> None:
         """`threads` is the number of threads of the kernels that call this one, or 0."""
@@ -172,9 +173,17 @@ class _KernelView(KernelView):
         self.arrays_in_global_memory = 0 if self.in_shared_memory else len(self.scratch)
         arrays = self.arrays_in_global_memory + max((len(called.scratch) for called in self.called), default=0)
         self.launch = LaunchPlan(
-            self.symbol, self.groups * self.threads, self.block, self.stores_scalar, arrays * self.real_bytes,
-            self.real_bytes, tuple(map(plain_field, kernel.fields)), kernel.inputs, bool(self.main.sent), self.groups,
-        )  # fmt: skip
+            self.symbol,
+            self.groups * self.threads,
+            self.block,
+            self.stores_scalar,
+            arrays * self.real_bytes,
+            self.real_bytes,
+            tuple(map(plain_field, kernel.fields)),
+            kernel.inputs,
+            bool(self.main.sent),
+            self.groups,
+        )
 
     def _groups_of(self, threads: int) -> tuple[int, int]:
         """Return the number of groups in a thread block, and the threads of each group, which are at least `threads`.

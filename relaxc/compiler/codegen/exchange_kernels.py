@@ -47,8 +47,10 @@ def build_kernel(symbol: str, codec: Codec, kernel: Kernel, dtype: str) -> Block
 @cache
 def value_kernels(codec: Codec, real: str) -> dict[str, BlockKernel]:
     """Return the kernels `encode` and `decode` for the values of a `top` field, which have the type `real`."""
-    steps = {"encode": Kernel("encode", "none", False, False, False),
-             "decode": Kernel("decode", "one", False, False, False, decodes=True)}  # fmt: skip
+    steps = {
+        "encode": Kernel("encode", "none", False, False, False),
+        "decode": Kernel("decode", "one", False, False, False, decodes=True),
+    }
     kernels = {name: build_kernel("", codec, step, real) for name, step in steps.items()}
     return {name: replace(k, symbol=f"relaxc_{k.digest}_{name}_values_{real}") for name, k in kernels.items()}
 
@@ -73,11 +75,20 @@ class _RouteKernelBuilder:
         gather: Section | None = None
         if self.kernel.inputs == "many":
             gather = accumulate_messages(self.codec, self.kernel.weighted, self.reference_of_message)
-        main, layout = self.main(), self.codec.layout
+        main = self.main()
+        layout = self.codec.layout
         return BlockKernel(
-            symbol, self.codec.text, self.dtype, block_of(layout), layout.fields, self.operands.all,
-            self.kernel.inputs, gather, main, self.measure,
-        )  # fmt: skip
+            symbol,
+            self.codec.text,
+            self.dtype,
+            block_of(layout),
+            layout.fields,
+            self.operands.all,
+            self.kernel.inputs,
+            gather,
+            main,
+            self.measure,
+        )
 
     def reference(self, builder: Builder) -> int:
         """The decode reference."""
@@ -188,10 +199,17 @@ def _exchange_plan(
         for dtype, value_type in value_types.items()
     ]
     return ExchangePlan(
-        exchange.kind, exchange.encoding_id, exchange.route, None if topology is None else to_plain(topology),
-        exchange.feedback, None if codec is None else _codec_plan(codec), coded, tuple(plans), exchange.matrix_rank,
+        exchange.kind,
+        exchange.encoding_id,
+        exchange.route,
+        None if topology is None else to_plain(topology),
+        exchange.feedback,
+        None if codec is None else _codec_plan(codec),
+        coded,
+        tuple(plans),
+        exchange.matrix_rank,
         exchange.has_open_route,
-    )  # fmt: skip
+    )
 
 
 def _kernel_type(step: Kernel, dtype: str) -> str:

@@ -419,7 +419,9 @@ def _carried_into(section: Section, stage: int) -> Iterator[int]:
 
 def _cost(section: Section, number: int, scratch: set[int], costs: Costs) -> int:
     """The cost of computing a value again from operands and scratch."""
-    total, seen, pending = 0, set(), [number]
+    total = 0
+    seen = set()
+    pending = [number]
     while pending:
         current = pending.pop()
         value = section.values[current]

@@ -97,11 +97,17 @@ def _fused_kernel(body: PathBody, number: int, kernels: Kernels) -> FusedKernelP
         plans.append(kernels.plan(FUSED, dtype, by_type[type]))
     reads_tensors = any(operand.type != OperandType.SCALAR for operand in code.kernel.operands)
     return FusedKernelPlan(
-        kernels=tuple(plans), numbers=code.numbers, writes=tuple(dict.fromkeys(s.target for s in fused.stores)),
-        encodes=fused.encodes, decodes=fused.decodes, delayed_operands=fused.delayed_operands,
-        writes_scalars=fused.writes_scalars, computes_norm=fused.writes_scalars and reads_tensors,
-        sends_weight_in_place=sends_weight_in_place(body, number), sends_saved=_sent_saved_value(body, fused),
-    )  # fmt: skip
+        kernels=tuple(plans),
+        numbers=code.numbers,
+        writes=tuple(dict.fromkeys(s.target for s in fused.stores)),
+        encodes=fused.encodes,
+        decodes=fused.decodes,
+        delayed_operands=fused.delayed_operands,
+        writes_scalars=fused.writes_scalars,
+        computes_norm=fused.writes_scalars and reads_tensors,
+        sends_weight_in_place=sends_weight_in_place(body, number),
+        sends_saved=_sent_saved_value(body, fused),
+    )
 
 
 def _rounds(kernel: FusedKernel) -> bool:
@@ -197,10 +203,20 @@ def emit(
     text = print_program(program)
     of_model = None if parameters is None else tuple(ParameterPlan(p.name, p.full_shape, p.dtype) for p in parameters)
     manifest = Manifest(
-        relaxc=__version__, spec=spec_name, hash="", cpu="", seed=SEED, bodies=bodies,
-        first_bucket_bytes=FIRST_BUCKET, bucket_bytes=BUCKET, coded_bucket_bytes=CODED_BUCKET, piece_bytes=PIECE,
-        connections=connections, launches=launches, parameters=of_model,
-    )  # fmt: skip
+        relaxc=__version__,
+        spec=spec_name,
+        hash="",
+        cpu="",
+        seed=SEED,
+        bodies=bodies,
+        first_bucket_bytes=FIRST_BUCKET,
+        bucket_bytes=BUCKET,
+        coded_bucket_bytes=CODED_BUCKET,
+        piece_bytes=PIECE,
+        connections=connections,
+        launches=launches,
+        parameters=of_model,
+    )
     return PlanSources(msgspec.structs.replace(manifest, hash=_hash(manifest, text, source, cuda)), text, source, cuda)
 
 
@@ -242,6 +258,7 @@ def _body(body: PathBody, facts: BodySummary, kernels: Kernels) -> BodyPlan:
 
 def _gradient(gradient: GradientExchange, kernels: Kernels) -> TransferPlan:
     """Plan the gradient exchange. Encoded gradients need no exchange buffer unless they are delayed."""
-    exchange, delay = native_exchange(gradient.exchange, kernels), gradient.delay
+    exchange = native_exchange(gradient.exchange, kernels)
+    delay = gradient.delay
     has_buffer = exchange.codec is None or delay > 0
     return TransferPlan(exchange, Endpoint.GRAD, Endpoint.GRAD, block=0, copies=delay + 1, has_buffer=has_buffer)

@@ -270,7 +270,8 @@ class _KernelBuilder:
         return decoded(self.builder, self.codec, lambda: self.reference(self.builder))
 
     def receives_many(self) -> bool:
-        exchange, is_encoded = self.exchange, self.transfer is not None and self.transfer.pre_encoded
+        exchange = self.exchange
+        is_encoded = self.transfer is not None and self.transfer.pre_encoded
         return exchange.has_open_route or gathers(exchange.kind, is_encoded, exchange.route)
 
     def reference(self, builder: Builder) -> int:

@@ -163,7 +163,8 @@ class SectionView:
     """How an element of the sum of messages is written."""
 
     def __init__(self, section: Section, scratch: frozenset[int], items: list[Item]) -> None:
-        self.section, self.nest = section, LoopNest(section, scratch)
+        self.section = section
+        self.nest = LoopNest(section, scratch)
         self.values = section.values
         self.stages = range(section.stages)
         self.scratch = sorted(scratch)
@@ -172,8 +173,10 @@ class SectionView:
         self.sent = [items[s.number] for s in section.stores if s.target == "field"]
         self.read = {a for v in section.values for a in v.arguments}
         self.read |= {s.value for s in section.stores if not is_blockwise(section, s)}
-        self.scalars, self.scalar_stores = self.nest.scalars, self.nest.scalar_stores
-        self.blockwise, self.from_scratch = self.nest.blockwise, self.nest.from_scratch
+        self.scalars = self.nest.scalars
+        self.scalar_stores = self.nest.scalar_stores
+        self.blockwise = self.nest.blockwise
+        self.from_scratch = self.nest.from_scratch
         self._integral = integral(section.values)
 
     def is_integral(self, value: Value) -> str:
@@ -187,9 +190,13 @@ class KernelView:
     def __init__(self, kernel: BlockKernel, is_called: bool = False) -> None:
         """`is_called` tells that other kernels call this one."""
         self.is_called = is_called
-        self.symbol, self.text, self.dtype, self.inputs = kernel.symbol, kernel.text, kernel.dtype, kernel.inputs
+        self.symbol = kernel.symbol
+        self.text = kernel.text
+        self.dtype = kernel.dtype
+        self.inputs = kernel.inputs
         self.block = kernel.block
-        self.real, self.real_kind = C_TYPES[kernel.real], kernel.real
+        self.real = C_TYPES[kernel.real]
+        self.real_kind = kernel.real
         self.real_bytes = 8 if kernel.real == "f64" else 4
         self.items = [Item(number, field) for number, field in enumerate(kernel.fields)]
         self.arrays = [_array(kernel, number) for number in range(len(kernel.operands))]

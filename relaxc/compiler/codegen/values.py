@@ -248,7 +248,8 @@ def load_residual(builder: Builder, operands: Operands, codec: Codec, dtype: str
 def store_residual(builder: Builder, operands: Operands, value: int, decoded: int) -> None:
     """Store the compression error of `value`. The old residual stays where its type can't hold the error."""
     type = operands.types[RESIDUAL]
-    error, old = builder.add("sub", value, decoded), operands.load(builder, RESIDUAL, type)
+    error = builder.add("sub", value, decoded)
+    old = operands.load(builder, RESIDUAL, type)
     if type == OperandType.BF16:
         fits = builder.add("le", builder.add("abs", error), builder.constant(LARGEST_BF16))
     else:

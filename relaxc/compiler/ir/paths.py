@@ -29,7 +29,9 @@ from relaxc.kinds import OperandKind, Shape
 from relaxc.manifest import GRAD, WEIGHT, ControlPlan, Operand, PathPlan, SavedValuePlan, TransferOf
 
 STORED, FINITE = "stored", "finite"
-ARRIVED, CODED, OWN_CODED = Operand(OperandKind.ARRIVED), Operand(OperandKind.CODED), Operand(OperandKind.OWN_CODED)
+ARRIVED = Operand(OperandKind.ARRIVED)
+CODED = Operand(OperandKind.CODED)
+OWN_CODED = Operand(OperandKind.OWN_CODED)
 MESSAGE_VALUES = (ARRIVED, CODED, OWN_CODED)
 """The operands that are not in memory, because the kernel itself decodes or encodes them."""
 

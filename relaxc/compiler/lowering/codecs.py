@@ -201,9 +201,7 @@ class _CodecLowering(CodecExpressions):
         assert self.receive is not None
         layout = Layout(self.block, tuple(self.fields), self.unit)
         check, states = self.decode_check()
-        return Codec(
-            str(self.use), layout, tuple(self.steps), self.receive, self.dithers, self.near, check, states
-        )  # fmt: skip
+        return Codec(str(self.use), layout, tuple(self.steps), self.receive, self.dithers, self.near, check, states)
 
     def decode_check(self) -> tuple[DecodeCheck | None, tuple[tuple[str, float], ...]]:
         """The decode check and the states. If no message depends on a state, all states are removed, together with the
@@ -245,7 +243,8 @@ class _CodecLowering(CodecExpressions):
 
     def report(self, mistake: Mistake) -> None:
         """Add an error. In a codec of another file the arguments cause it, so the use of the codec is shown first."""
-        diagnostic, use = mistake.diagnostic, self.use.span
+        diagnostic = mistake.diagnostic
+        use = self.use.span
         if use.source is not self.use.definition.span.source:
             diagnostic = replace(diagnostic, labels=(Label(use), *diagnostic.labels))
         self.errors.append(diagnostic)
@@ -270,7 +269,8 @@ class _CodecLowering(CodecExpressions):
                 self.lower_assign(statement)
 
     def lower_per(self, per: tree.Per) -> None:
-        self.unit, self.block = per.unit, 0
+        self.unit = per.unit
+        self.block = 0
         if per.size is not None:
             size = self.constant(per.size)
             if not size.is_integer() or not 1 <= size <= LARGEST_BLOCK:
@@ -294,7 +294,8 @@ class _CodecLowering(CodecExpressions):
         self.bind(send.name, value, is_receivable=True)
         self.constants.pop(send.name, None)
         self.steps.append(SendField(len(self.fields), send.name, value))
-        wire, per_element = self.wire(send.name, send.wire), self.per_element_names[send.name]
+        wire = self.wire(send.name, send.wire)
+        per_element = self.per_element_names[send.name]
         if wire.kind == "top" and not per_element:
             raise Mistake("RX0236", send.span, "the largest of one number", "top takes a value of each element")
         self.fields.append(Field(send.name, wire, per_element))
@@ -317,8 +318,9 @@ class _CodecLowering(CodecExpressions):
         value = self.expression(statement.value)
         self.require_receivable(value, statement.span, blocks=True)
         if self.is_per_element(value) and not self.errors:
-            raise Mistake("RX0232", statement.span, "a state has one value per block, not one per element",
-                          "use max or mean")  # fmt: skip
+            raise Mistake(
+                "RX0232", statement.span, "a state has one value per block, not one per element", "use max or mean"
+            )
         self.updates.append(CodecLet(statement.name, value))
 
     def lower_guard(self, statement: tree.Guard) -> None:

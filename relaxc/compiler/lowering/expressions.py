@@ -145,7 +145,10 @@ class Expressions:
     """Lowers the expressions of one use of an algorithm."""
 
     def __init__(self, use: Use, encoding_ids: EncodingIds, codecs: Codecs, report: Collector) -> None:
-        self.use, self.encoding_ids, self.codecs, self.report = use, encoding_ids, codecs, report
+        self.use = use
+        self.encoding_ids = encoding_ids
+        self.codecs = codecs
+        self.report = report
         self.reader = ValueReader.for_use(use, report)
         self.names = LocalNames()
         """The current scope. The class `Statements` replaces it in each block."""
@@ -227,7 +230,8 @@ class Expressions:
             case "mean" | "sum" | "mix" | "push":
                 return self.exchange(e)
             case "encode":
-                value, codec = self.expression(e.arguments[0]), self.codec_of_encode(e.arguments[1])
+                value = self.expression(e.arguments[0])
+                codec = self.codec_of_encode(e.arguments[1])
                 return INVALID if codec is None else Encode(value, codec, self.encoding_ids.next(), self.span_of(e))
             case "decode":
                 return Decode(self.expression(e.arguments[0]), self.span_of(e))
@@ -263,7 +267,8 @@ class Expressions:
         return None if len(self.report.errors) > errors else EXACT
 
     def exchange(self, e: tree.Call) -> Expression:
-        kind, value = ExchangeKind(e.function), self.expression(e.arguments[0])
+        kind = ExchangeKind(e.function)
+        value = self.expression(e.arguments[0])
         topology: Topology | None = None
         if kind in NEIGHBOURLY:
             topology = self.reader.topology(e.arguments[1])
@@ -310,9 +315,13 @@ class Expressions:
         if codec is not None:
             return feedback_of(written, codec)
         if "compress" not in knobs and written not in (Feedback.NONE, Feedback.AUTO):
-            self.report.warn("RX0303", "feedback has no effect here", self.span_of(e),
-                             "without a codec there is no compression error",
-                             "add `compress`, or delete `feedback`")  # fmt: skip
+            self.report.warn(
+                "RX0303",
+                "feedback has no effect here",
+                self.span_of(e),
+                "without a codec there is no compression error",
+                "add `compress`, or delete `feedback`",
+            )
         return "none"
 
     def route(self, e: tree.Call, knobs: Mapping[str, tree.Expression], codec: Codec | None) -> str:
@@ -325,9 +334,12 @@ class Expressions:
             return written if written != AUTO else DEFAULT_ROUTE
         if written not in (AUTO, GATHER):
             self.report.error(
-                "RX0356", f"the route {written} encodes sums again, which {codec.text} can't", self.span_of(e),
-                "a sum of its messages has more large elements than one of them", "use route = gather, or leave it out",
-            )  # fmt: skip
+                "RX0356",
+                f"the route {written} encodes sums again, which {codec.text} can't",
+                self.span_of(e),
+                "a sum of its messages has more large elements than one of them",
+                "use route = gather, or leave it out",
+            )
         return GATHER
 
     # --- exchanges of low rank (PowerSGD)
@@ -340,22 +352,43 @@ class Expressions:
             return INVALID
         written = self.reader.feedback(knobs["feedback"]) if "feedback" in knobs else None
         if written is Feedback.BOTH:
-            self.report.error("RX0382", "`lowrank` with feedback = both", self.span_of(e),
-                              "a low-rank exchange never encodes a sum again", "use worker, or none")  # fmt: skip
+            self.report.error(
+                "RX0382",
+                "`lowrank` with feedback = both",
+                self.span_of(e),
+                "a low-rank exchange never encodes a sum again",
+                "use worker, or none",
+            )
         if self.route(e, knobs, None) != DEFAULT_ROUTE:
-            self.report.error("RX0382", "`lowrank` with a route", self.span_of(e),
-                              "a low-rank exchange always uses all-reduces", "leave out the route")  # fmt: skip
+            self.report.error(
+                "RX0382",
+                "`lowrank` with a route",
+                self.span_of(e),
+                "a low-rank exchange always uses all-reduces",
+                "leave out the route",
+            )
         feedback = "none" if written is Feedback.NONE else "worker"
         encoding_id = self.encoding_ids.next()
         return Exchange(
-            ExchangeKind(e.function), value, None, feedback, DEFAULT_ROUTE, None, encoding_id, self.span_of(e),
+            ExchangeKind(e.function),
+            value,
+            None,
+            feedback,
+            DEFAULT_ROUTE,
+            None,
+            encoding_id,
+            self.span_of(e),
             rank_of(use),
-        )  # fmt: skip
+        )
 
     def report_low_rank(self, e: tree.Expression, message: str) -> None:
-        self.report.error("RX0380", message, self.span_of(e),
-                          "it works in a mean or a sum of a tensor, whose two factors are summed separately",
-                          "use a codec of levels, such as 4bit")  # fmt: skip
+        self.report.error(
+            "RX0380",
+            message,
+            self.span_of(e),
+            "it works in a mean or a sum of a tensor, whose two factors are summed separately",
+            "use a codec of levels, such as 4bit",
+        )
 
 
 def feedback_of(written: Feedback, codec: Codec) -> str:

@@ -56,7 +56,9 @@ def with_leading_mean(statements: tuple[Statement, ...]) -> tuple[Statement, ...
     position = next((n for n, s in enumerate(flat) if _updates(s) and not _keeps_gradient(s, flat[:n])), None)
     if position is None:
         return statements
-    before, update, after = [s for s in flat[:position] if not _updates(s)], flat[position], flat[position + 1 :]
+    before = [s for s in flat[:position] if not _updates(s)]
+    update = flat[position]
+    after = flat[position + 1 :]
     lets = _simplified_lets(before, {})
     mean = _assigned_value(update, lets)
     if mean is None or not is_mean_of_gradient(mean):

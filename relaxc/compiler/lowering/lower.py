@@ -116,8 +116,12 @@ class Statements:
     def common_delay(self, delayed: list[DelayedValue]) -> int | Async:
         for other in delayed[1:]:
             if other.delay != delayed[0].delay:
-                self.expressions.report.error("RX0321", "two delays of different length in one statement", other.span,
-                                              help="write a statement for each delay")  # fmt: skip
+                self.expressions.report.error(
+                    "RX0321",
+                    "two delays of different length in one statement",
+                    other.span,
+                    help="write a statement for each delay",
+                )
         return delayed[0].delay
 
     def every(self, s: tree.Every) -> Iterator[Statement]:
@@ -191,7 +195,8 @@ class _PhaseBlockTimes:
 
 def lower_uses(uses: Sequence[Use], report: Collector) -> Program:
     """Return a program with a body for each use. If `report` has an error, the program is incomplete."""
-    encoding_ids, codecs = EncodingIds(), Codecs(report)
+    encoding_ids = EncodingIds()
+    codecs = Codecs(report)
     return Program(tuple(_body(use, encoding_ids, codecs, report) for use in uses))
 
 
@@ -239,8 +244,13 @@ def _gamma(use: Use, gamma: Argument, lowered: Callable[[CodecUse], Codec | None
         label = f"the compression error of {codec.text} can be larger than the value"
         if kept is None:
             label = f"the compression error of {codec.text} does not depend on the value"
-        report.error("RX0372", message, _span(use, codecs[0], gamma), label,
-                     WRITE_A_NUMBER if kept is None else USE_ANOTHER_CODEC)  # fmt: skip
+        report.error(
+            "RX0372",
+            message,
+            _span(use, codecs[0], gamma),
+            label,
+            WRITE_A_NUMBER if kept is None else USE_ANOTHER_CODEC,
+        )
     return GAMMA_SHARE * (kept or 1.0)
 
 

@@ -115,7 +115,8 @@ def positions_to_bytes(indices: Array, items: int) -> Array:
 
 def positions_from_bytes(message: Array, count: int, items: int) -> Array:
     """Return the `count` indices of each block. This is the inverse of `positions_to_bytes`."""
-    bits, (low_bytes, high_bytes) = low_bits(count, items), position_bytes(count, items)
+    bits = low_bits(count, items)
+    low_bytes, high_bytes = position_bytes(count, items)
     low = np.unpackbits(message[:, :low_bytes], axis=1, count=count * bits, bitorder="little")
     high = np.unpackbits(message[:, low_bytes : low_bytes + high_bytes], axis=1, bitorder="little")
     upper = np.nonzero(high)[1].reshape(-1, count) - np.arange(count)
@@ -130,7 +131,8 @@ def _pack(levels: Array, bits: int) -> Array:
     stored in byte i at bit offset `k * p`.
     """
     blocks, items = levels.shape
-    out, shift = [], 0
+    out = []
+    shift = 0
     for part in parts(bits):
         stride = -(-items * part // 8)
         padded = np.zeros((blocks, 8 // part * stride), np.int64)
@@ -229,16 +231,21 @@ def _coefficients(length: int, dtype: Any) -> Array:
 
 
 def encode(
-    codec: Codec, value: Array, keys: Keys = NO_KEYS, first: int = 0, states: States | None = None,
+    codec: Codec,
+    value: Array,
+    keys: Keys = NO_KEYS,
+    first: int = 0,
+    states: States | None = None,
     shared: Keys = NO_KEYS,
-) -> bytes:  # fmt: skip
+) -> bytes:
     """Return the message of `value`, an array of f32 or f64 with one dimension.
 
     `value` is the part of a parameter that starts at offset `first`, which must be a block boundary. For codecs
     with `per tensor` or `per chunk` it is one block. `keys` seed stochastic rounding, and `shared` the shared random
     mask (see protocol/random_numbers.parameter_keys). `states` are the encoder's, by default their initial values.
     """
-    message, block = b"", codec.layout.block_of(value.size)
+    message = b""
+    block = codec.layout.block_of(value.size)
     with np.errstate(all="ignore"):
         for rows, start in cut_blocks(value, block):
             blocks = Blocks(codec, rows.shape, value.dtype, keys, first + start, shared)
@@ -247,9 +254,14 @@ def encode(
 
 
 def decode(
-    codec: Codec, message: bytes, elements: int, real: Any, near: Array | None = None, first: int = 0,
+    codec: Codec,
+    message: bytes,
+    elements: int,
+    real: Any,
+    near: Array | None = None,
+    first: int = 0,
     shared: Keys = NO_KEYS,
-) -> Array:  # fmt: skip
+) -> Array:
     """Return the decoded `message`, an array of `elements` elements of dtype `real` (numpy's float32 or float64).
 
     `near` is the decode reference, an array of the same size, for a codec with `receive near`.
@@ -301,7 +313,8 @@ def update_states(codec: Codec, message: bytes, near: Array, states: States) -> 
 def _states_of_blocks(codec: Codec, states: States | None, first: int, rows: Array) -> States:
     """Views of the states of the blocks `rows`, starting at block index `first`. New blocks are added
     with their initial values."""
-    states, count = {} if states is None else states, rows.shape[0]
+    states = {} if states is None else states
+    count = rows.shape[0]
     for name, initial in codec.states:
         known = states.get(name, np.zeros(0, rows.dtype))
         if known.size < first + count:
@@ -314,7 +327,9 @@ def _blocks_of_message(
 ) -> Iterator[tuple[Blocks, Array, Array | None]]:
     """The blocks of a message, their bytes and their decode references, one block in each row. The decoded message has
     the size and dtype of `like`."""
-    received, block, size = np.frombuffer(message, np.uint8), codec.layout.block_of(like.size), like.itemsize
+    received = np.frombuffer(message, np.uint8)
+    block = codec.layout.block_of(like.size)
+    size = like.itemsize
     for rows, start in cut_blocks(like, block):
         begin = start // block * codec.layout.block_bytes(block, size)
         end = begin + codec.layout.block_bytes(rows.shape[1], size) * rows.shape[0]
@@ -431,7 +446,8 @@ class Blocks:
         if wire.kind != "top":
             return field_from_bytes(message, wire, items, self.real)
         count = wire.kept(items)
-        values, begin = np.empty((len(message), count), self.real), sum(position_bytes(count, items))
+        values = np.empty((len(message), count), self.real)
+        begin = sum(position_bytes(count, items))
         for part, blocks in self.blocks_of_values(values, wire):
             end = begin + blocks.codec.layout.block_bytes(part.shape[1], self.real.itemsize)
             part[:] = blocks.decode(message[:, begin:end], None)
@@ -445,10 +461,9 @@ class Blocks:
         block = codec.layout.block_of(values.shape[1])
         for start in range(0, values.shape[1], block):
             part = values[:, start : start + block]
-            yield part, Blocks(
-                codec, part.shape, self.real, self.keys, self.first + start, self.shared, self.encoders,
-                self.stride or self.shape[1],
-            )  # fmt: skip
+            stride = self.stride or self.shape[1]
+            first = self.first + start
+            yield part, Blocks(codec, part.shape, self.real, self.keys, first, self.shared, self.encoders, stride)
 
     def broadcast(self, value: Array, per_element: bool) -> Array:
         shape = (self.shape[0], self.shape[1] if per_element else 1)
@@ -477,14 +492,16 @@ class Blocks:
 
     def random_mask(self) -> Array:
         """1 for the chosen element of each block, else 0."""
-        block, count = self.codec.layout.block, self.shape[0] // self.encoders
+        block = self.codec.layout.block
+        count = self.shape[0] // self.encoders
         numbers = np.arange(count, dtype=np.uint64) + np.uint64(self.first // block)
         indices = np.tile(chosen(numbers, self.shared, block), self.encoders)
         return np.asarray((np.arange(self.shape[1], dtype=np.uint64) == indices[:, None]).astype(self.real))
 
     def uniform(self) -> Array:
         """Random numbers in [0, 1) with 24 bits, one for each element."""
-        count, items = self.shape[0] // self.encoders, self.shape[1]
+        count = self.shape[0] // self.encoders
+        items = self.shape[1]
         starts = np.arange(count, dtype=np.uint64) * np.uint64(self.stride or items) + np.uint64(self.first)
         index = starts[:, None] + np.arange(items, dtype=np.uint64)
         index = np.tile(index, (self.encoders, 1))
@@ -495,7 +512,10 @@ class Blocks:
 
 # --- how far apart workers may be for a codec with `receive near`
 
-ELEMENTS, SMALLEST, LARGEST, BISECTIONS = 512, 2.0**-24, 2.0**24, 20
+ELEMENTS = 512
+SMALLEST = 2.0**-24
+LARGEST = 2.0**24
+BISECTIONS = 20
 
 
 @cache

@@ -176,7 +176,8 @@ def _first_exchange(body: PathBody, path: PathPlan) -> _FirstExchange | None:
 
 def _obstacle(body: PathBody, path: PathPlan, number: int) -> str:
     """The reason why transfer `number` can't start during the backward pass, or "" if it can."""
-    stage, first = _stage_of(path, OperationKind.START, number), _first_exchange(body, path)
+    stage = _stage_of(path, OperationKind.START, number)
+    first = _first_exchange(body, path)
     if stage == Stage.START:
         return "another exchange needs its result before the forward pass"
     if path.steps and stage in (Stage.POST_STEP, Stage.DEFERRED):
@@ -293,7 +294,8 @@ class _BodyBuilder:
 
     def schedule(self, predicate_values: tuple[bool, ...], line: StraightLine) -> PathPlan:
         entries = rematerialize(line, self.transfers, fuse(line, self.normal.exchanges, self.transfers))
-        available, saved = AvailableValues(line, self.transfers, entries), self.saved_operands(line, entries)
+        available = AvailableValues(line, self.transfers, entries)
+        saved = self.saved_operands(line, entries)
         stages: dict[Stage, tuple[OperationPlan, ...]] = {}
         scalars: set[str] = set()
         for stage, entry in assign_stages(line, entries):

@@ -60,7 +60,9 @@ class AvailableValues:
     """The values that memory holds before each entry of a schedule."""
 
     def __init__(self, line: StraightLine, transfers: tuple[Transfer, ...], schedule: list[Entry]) -> None:
-        self.line, self.transfers, self.schedule = line, transfers, schedule
+        self.line = line
+        self.transfers = transfers
+        self.schedule = schedule
 
     def operands(self, group: FusionGroup) -> Locations:
         """The values that the kernel of `group` can read."""
@@ -102,7 +104,8 @@ class AvailableValues:
         A buffer has one name for the value of this iteration and for the value of an earlier iteration. So the group
         can use only one of the two values.
         """
-        targets, inputs = {t for t, _ in group.stores}, self.line.inputs
+        targets = {t for t, _ in group.stores}
+        inputs = self.line.inputs
         readable = {
             value: operand
             for value, operand in operands.items()
@@ -147,7 +150,8 @@ class Rematerializer:
     """Adds saves to `schedule`, in place."""
 
     def __init__(self, line: StraightLine, transfers: tuple[Transfer, ...], schedule: list[Entry]) -> None:
-        self.line, self.schedule = line, schedule
+        self.line = line
+        self.schedule = schedule
         self.available = AvailableValues(line, transfers, schedule)
 
     def run(self) -> None:
@@ -168,7 +172,8 @@ class Rematerializer:
     def missing(self, group: FusionGroup, value: str, operands: Locations) -> list[str]:
         """The values that `value` is computed from and that `group` can neither read nor compute."""
         missing: set[str] = set()
-        seen, pending = {value}, [value]
+        seen = {value}
+        pending = [value]
         while pending:
             name = pending.pop()
             if name in operands:
@@ -281,9 +286,15 @@ class _KernelWriter:
         stores = [FusedStore(target, self.stored_value(v)) for target, v in group.stores]
         stores += [FusedStore(self.saved[v], self.value(v)) for v in group.saves]
         return FusedKernel(
-            tuple(self.lets), tuple(stores), group.encodes, encoded, group.decodes, tuple(sorted(self.delayed)),
-            group.writes_scalars, near,
-        )  # fmt: skip
+            tuple(self.lets),
+            tuple(stores),
+            group.encodes,
+            encoded,
+            group.decodes,
+            tuple(sorted(self.delayed)),
+            group.writes_scalars,
+            near,
+        )
 
     def definition(self, value: str) -> Expression | None:
         return None if value in self.operands else self.line.definition(value)
@@ -311,7 +322,8 @@ class _KernelWriter:
             self.lets.append(let)
             self.written[value] = Read(let.name)
         else:
-            self.written[value], self.depths[value] = expression, depth
+            self.written[value] = expression
+            self.depths[value] = depth
 
     def store_converts(self, value: str, e: Expression) -> bool:
         """Whether `e` is a conversion that the store of `value` does by itself: each store rounds to the dtype of its

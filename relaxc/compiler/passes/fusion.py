@@ -108,7 +108,9 @@ def fuse(line: StraightLine, exchanges: list[ExchangeUse], transfers: tuple[Tran
 
 class _Fuser:
     def __init__(self, line: StraightLine, exchanges: list[ExchangeUse], transfers: tuple[Transfer, ...]) -> None:
-        self.line, self.exchanges, self.transfers = line, exchanges, transfers
+        self.line = line
+        self.exchanges = exchanges
+        self.transfers = transfers
         self.schedule: list[Entry] = []
         self.current: FusionGroup | None = None
         self.started: set[int] = set()
@@ -198,7 +200,8 @@ class _Fuser:
 
     def is_initial(self, value: str) -> bool:
         """Whether `value` depends only on weights, states and host scalars that are known when the iteration begins."""
-        line, initial = self.line, self.line.inputs[Origin.INITIAL]
+        line = self.line
+        initial = self.line.inputs[Origin.INITIAL]
         kinds = {initial[v].kind if v in initial else None for v in self.external_operands(value)}
         known_later = line.settings.keys() | line.delayed_numbers
         return kinds <= {OperandKind.WEIGHT, OperandKind.STATE} and known_later.isdisjoint(line.scalar_closure(value))
@@ -223,7 +226,8 @@ class _Fuser:
         both.
         """
         self.await_operands(value)
-        group, delayed_operands = self.open_group(), self.line.operands(value, Origin.DELAYED)
+        group = self.open_group()
+        delayed_operands = self.line.operands(value, Origin.DELAYED)
         targets = {t for t, _ in group.stores} | {target}
         if targets & (delayed_operands | group.delayed_operands):
             self.close_group()
@@ -268,7 +272,9 @@ class _Fuser:
 
     def start(self, event: StartExchange) -> None:
         """Encode or store the value that is sent, and start the exchange after this kernel."""
-        number, value, target = event.number, event.value, Operand.buffer(event.number)
+        number = event.number
+        value = event.value
+        target = Operand.buffer(event.number)
         if number in self.started:
             return
         transfer = self.transfers[number]
@@ -283,7 +289,9 @@ class _Fuser:
             self.close_group()
             group = self.group_for(value, target)
         if encodes:
-            group.encodes, group.value, group.message = number, value, event.message
+            group.encodes = number
+            group.value = value
+            group.message = event.message
             if event.message is not None:
                 self.encoders.setdefault(event.message, group)
         if not encodes or needs_reference_buffer(transfer):

@@ -276,7 +276,8 @@ class _Normalizer:
         outer, self.items = self.items, []
         for statement in statements:
             self.statement(statement, scope)
-        items, self.items = tuple(self.items), outer
+        items = tuple(self.items)
+        self.items = outer
         return items
 
     # --- statements
@@ -384,7 +385,8 @@ class _Normalizer:
             if name in self.normal.results:
                 number = self.normal.results[name]
                 use = self.normal.exchanges[number]
-                use.after, use.copies = after.block, copies
+                use.after = after.block
+                use.copies = copies
                 return replace(captured, exchanges=(*captured.exchanges, number))
             value = self.normal.lets[name]
             for operand in sorted(reads(value), key=_text_order(self.depths)):
@@ -393,7 +395,8 @@ class _Normalizer:
         if self.normal.shapes[name] == Shape.HOST_SCALAR:
             return replace(captured, numbers=(*captured.numbers, name))
         block = self.normal.block_of(scope.predicate)
-        shape, definition = self.normal.shapes[name], self.normal.lets.get(name)
+        shape = self.normal.shapes[name]
+        definition = self.normal.lets.get(name)
         is_f8 = shape == Shape.TENSOR and isinstance(definition, Apply) and definition.function == "round8"
         self.normal.saved.append(SavedValuePlan(shape, copies, after.block, block, is_f8))
         return replace(captured, saved=(*captured.saved, (name, len(self.normal.saved) - 1)))

@@ -296,7 +296,8 @@ class StraightLine:
 
     def closure(self, name: str) -> Iterator[str]:
         """`name` and all values that it is computed from."""
-        pending, seen = [name], {name}
+        pending = [name]
+        seen = {name}
         while pending:
             value = pending.pop()
             yield value
@@ -335,7 +336,9 @@ class ScalarNames:
 
 class Specializer:
     def __init__(self, normal: NormalForm, predicate_values: tuple[bool, ...], names: ScalarNames) -> None:
-        self.normal, self.predicate_values, self.names = normal, predicate_values, names
+        self.normal = normal
+        self.predicate_values = predicate_values
+        self.names = names
         shapes: dict[str, Shape] = {n: s for n, s in normal.shapes.items() if s != Shape.HOST_SCALAR}
         self.line = StraightLine(shapes=shapes, decoded=normal.decoded)
         self.line.inputs[Origin.INITIAL] = {str(operand): operand for operand in normal.assignable}
@@ -433,7 +436,8 @@ class Specializer:
         return name
 
     def assign(self, item: Assign) -> None:
-        name, old = item.name, Read(self.current[item.name])
+        name = item.name
+        old = Read(self.current[item.name])
         self.has_gradient = self.has_gradient or name == "grad"
         self.versions[name] = self.versions.get(name, 0) + 1
         new = self.version(name, self.versions[name])
@@ -442,7 +446,8 @@ class Specializer:
             self.line.numbers[new] = _keep_if_nonfinite(old, self.renamed(item.value))
             self.line.last[name] = new
         else:
-            value, target = self.convert(item.value), self.line.inputs[Origin.INITIAL][name]
+            value = self.convert(item.value)
+            target = self.line.inputs[Origin.INITIAL][name]
             if target in (WEIGHT, GRAD):
                 value = Apply(STORED, (value,))
             elif not _is_finite_constant(value):
@@ -511,7 +516,8 @@ class Specializer:
 
     def run_after(self, block: BlockStep) -> None:
         """Run the content of an `after`. Captured names mean the values of the iteration that started it."""
-        outer, captured = dict(self.current), block.captured
+        outer = dict(self.current)
+        captured = block.captured
         awaited = tuple(n for n in captured.exchanges if not self.normal.exchanges[n].used_at_once)
         self.line.events.append(EnterDelayed(awaited))
         for name in captured.numbers:
@@ -546,7 +552,8 @@ class Specializer:
         value, origin = (
             (f"{operand}@after_step", Origin.AFTER_STEP) if self.line.steps else (str(operand), Origin.INITIAL)
         )
-        self.line.inputs[origin][value], self.line.shapes[value] = operand, Shape.TENSOR
+        self.line.inputs[origin][value] = operand
+        self.line.shapes[value] = Shape.TENSOR
         return value
 
     def scalar(self, e: Expression) -> Expression:

@@ -42,7 +42,8 @@ def _verify_kernel(body: PathBody, kernel: FusedKernel) -> None:
         require(not later & reads(let.value), f"let {let.name} reads a later let")
         seen.add(let.name)
     targets = [store.target for store in kernel.stores]
-    delayed, operands = set(kernel.delayed_operands), _operands(body, kernel)
+    delayed = set(kernel.delayed_operands)
+    operands = _operands(body, kernel)
     require(len(set(targets)) == len(targets), "a kernel stores to one target twice")
     require(not delayed & set(targets), "a kernel uses one buffer for this and for an earlier iteration")
     require(delayed <= operands, "a delayed operand is not read")
@@ -86,13 +87,15 @@ class _PathVerifier:
         self.scalars()
 
     def compute(self, stage: Stage, kernel: FusedKernel) -> None:
-        delayed, operands = set(kernel.delayed_operands), _operands(self.body, kernel)
+        delayed = set(kernel.delayed_operands)
+        operands = _operands(self.body, kernel)
         for name in operands - delayed:
             if name.is_temporary:
                 available = name in self.written if name.kind == OperandKind.SAVED else name.number in self.finished
                 require(available, f"{name} is read before it is written")
         for name in delayed:
-            number, saved = name.number, name.kind == OperandKind.SAVED
+            number = name.number
+            saved = name.kind == OperandKind.SAVED
             after = self.body.saved_values[number].after if saved else self.body.transfers[number].after
             require(self.runs_after(after), f"{name} is read where its `after` doesn't run")
             available = saved or number in self.finished_delayed or number not in self.awaited_delayed
@@ -123,7 +126,8 @@ class _PathVerifier:
         self.started.add(number)
 
     def finish(self, operation: OperationPlan) -> None:
-        number, finished = operation.number, self.finished_delayed if operation.delayed else self.finished
+        number = operation.number
+        finished = self.finished_delayed if operation.delayed else self.finished
         require(number not in finished, f"transfer {number} is finished twice")
         require(operation.delayed or number in self.started, f"transfer {number} is finished before it starts")
         finished.add(number)

@@ -165,8 +165,13 @@ def _read(
     use = read_codec(e, names, report)
     if use is not None and (use.definition is LOWRANK_DEFINITION or any(map(_unfit_for_values, use.definition.body))):
         label = "the values of a `top` field are numbers in a row, which each receiver decodes alone"
-        report.error("RX0236", f"`{use.name}` can't encode the values of a `top` field", e.span, label,
-                     "use a codec such as 2bit, 4bit or fp16")  # fmt: skip
+        report.error(
+            "RX0236",
+            f"`{use.name}` can't encode the values of a `top` field",
+            e.span,
+            label,
+            "use a codec such as 2bit, 4bit or fp16",
+        )
     return use
 
 
@@ -200,9 +205,11 @@ def _bind(
     if len(positional) > len(names):
         takes = f"takes {join_words(names, 'and')}" if names else "takes no arguments"
         report.error(
-            "RX0107", f"too many arguments for {definition.name}", positional[len(names)].span,
+            "RX0107",
+            f"too many arguments for {definition.name}",
+            positional[len(names)].span,
             f"{definition.name} {takes}",
-        )  # fmt: skip
+        )
     yield from zip(names, positional, strict=False)
     bound = set(names[: len(positional)])
     for keyword in keywords:
@@ -272,9 +279,12 @@ def _width(codec_name: str, e: tree.Expression, report: Collector) -> Value | No
         if e.value.is_integer() and 1 <= e.value <= MAX_FIELD_BITS:
             return int(e.value)
         report.error(
-            "RX0201", f"`{codec_name}` can't use {formatter.number(e.value)} bits", e.span,
-            f"a field has 1 to {MAX_FIELD_BITS} bits", f"use a whole number from 1 to {MAX_FIELD_BITS}",
-        )  # fmt: skip
+            "RX0201",
+            f"`{codec_name}` can't use {formatter.number(e.value)} bits",
+            e.span,
+            f"a field has 1 to {MAX_FIELD_BITS} bits",
+            f"use a whole number from 1 to {MAX_FIELD_BITS}",
+        )
     else:
         report.error("RX0201", f"`{short_text(e)}` is not a width", e.span, help="write it as 8 or 8bit")
     return None

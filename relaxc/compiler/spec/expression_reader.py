@@ -96,8 +96,12 @@ def _read_file(kind: str, name: tree.String, source: Source, report: Collector) 
         reason = "not a file"  # reading a device may never end
     except (OSError, ValueError) as error:
         reason = (error.strerror if isinstance(error, OSError) and error.strerror else str(error)).lower()
-    report.error("RX0213", f"can't read the {kind} in {truncated(name.value)!r}: {reason}", name.span,
-                 help="the name is relative to the folder of the spec")  # fmt: skip
+    report.error(
+        "RX0213",
+        f"can't read the {kind} in {truncated(name.value)!r}: {reason}",
+        name.span,
+        help="the name is relative to the folder of the spec",
+    )
     return None
 
 
@@ -189,7 +193,8 @@ class ValueReader:
             message = f"`{short_text(e)}` needs a topology for the nodes, and the number of workers on a node"
             self.report.error("RX0360", message, e.span, help=f"write {example}")
             return None
-        local_size, nodes = self._local_size(e.keywords[0].value, example), self.topology(e.arguments[0])
+        local_size = self._local_size(e.keywords[0].value, example)
+        nodes = self.topology(e.arguments[0])
         if nodes is None or local_size is None:
             return None
         if nodes.name == HIERARCHY:
@@ -267,8 +272,13 @@ class ValueReader:
             report_condition(text, span, self.report)
         elif number is None:
             label = "this is a topology" if text in TOPOLOGIES else ""
-            self.report.error("RX0211", f"`{text}` is not a period", span, label,
-                              "write a number of iterations, geometric(n) or staggered(n)")  # fmt: skip
+            self.report.error(
+                "RX0211",
+                f"`{text}` is not a period",
+                span,
+                label,
+                "write a number of iterations, geometric(n) or staggered(n)",
+            )
         elif (problem := wrong_period(how, number)) is not None:
             self.report.error("RX0211", f"a period can't be {text} iterations", span, *problem)
         else:
@@ -325,8 +335,13 @@ class ValueReader:
         number = number_of(value)
         if number is None or not number.is_integer() or not 0 <= number <= MAX_PERIOD:
             message = f"a phase can't last {short_text(value)} iterations"
-            self.report.error("RX0214", message, value.span, f"not a whole number from 0 to {MAX_PERIOD}",
-                              "write a number of iterations: for 1000")  # fmt: skip
+            self.report.error(
+                "RX0214",
+                message,
+                value.span,
+                f"not a whole number from 0 to {MAX_PERIOD}",
+                "write a number of iterations: for 1000",
+            )
             return None
         return int(number)
 
@@ -384,8 +399,13 @@ def is_condition(e: tree.Expression) -> bool:
 
 def report_condition(text: str, span: Span, report: Collector) -> None:
     """Report a condition that stands where a period should."""
-    report.error("RX0211", f"`{text}` is a condition, not a period", span, "a period is a number of iterations",
-                 "to run statements only for some time, write phases: phase NAME for n { ... }")  # fmt: skip
+    report.error(
+        "RX0211",
+        f"`{text}` is a condition, not a period",
+        span,
+        "a period is a number of iterations",
+        "to run statements only for some time, write phases: phase NAME for n { ... }",
+    )
 
 
 def _as_number(argument: Argument) -> tree.Expression | None:

@@ -138,7 +138,13 @@ def check_parameter_kinds(definition: tree.Algorithm, report: Collector) -> None
         earlier, first = kinds.setdefault(name, (kind, span))
         common = _common_kind(earlier, kind)
         if common is None:
-            report.error("RX0119", f"`{name}` is used as a {earlier} and as a {kind}", span, f"a {kind} here",
-                         "make it two parameters", [Label(first, f"a {earlier} here")])  # fmt: skip
+            report.error(
+                "RX0119",
+                f"`{name}` is used as a {earlier} and as a {kind}",
+                span,
+                f"a {kind} here",
+                "make it two parameters",
+                [Label(first, f"a {earlier} here")],
+            )
             return
         kinds[name] = common, first

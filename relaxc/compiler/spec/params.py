@@ -158,8 +158,13 @@ def _report_not_a_number(e: tree.Expression, params: ParamValues, report: Collec
     elif text in SCOPE:
         report.error("RX0209", f"`{text}` is not known before training", e.span, help="use constants and params")
     elif isinstance(e, tree.Name):
-        report.error("RX0105", f"no param `{text}`", e.span, "arithmetic takes numbers and params",
-                     did_you_mean(text, params) or f"define it above: param {text} = ...")  # fmt: skip
+        report.error(
+            "RX0105",
+            f"no param `{text}`",
+            e.span,
+            "arithmetic takes numbers and params",
+            did_you_mean(text, params) or f"define it above: param {text} = ...",
+        )
     else:
         report.error("RX0209", f"`{text}` is not a plain number", e.span, "arithmetic takes numbers without a unit")
 
@@ -259,8 +264,12 @@ def _value(e: tree.Expression, table: ParamTable, names: Sequence[str], report: 
     """The value of a param. It may name params above it only, so that no param depends on itself."""
     not_yet_defined = [name for name in names_in(e) if name in names and name not in table.values]
     for name in not_yet_defined:
-        report.error("RX0105", f"`{name}` is used before its definition ends", e.span,
-                     help="a param can only use params above it")  # fmt: skip
+        report.error(
+            "RX0105",
+            f"`{name}` is used before its definition ends",
+            e.span,
+            help="a param can only use params above it",
+        )
     if not_yet_defined:
         return None
     with report.with_notes(table.mark_used(e)):
@@ -293,8 +302,12 @@ def _overrides(settings: Mapping[str, str], names: list[str], report: Collector)
             overrides[name] = _parse_setting(source, len(name) + 1, report)
             continue
         known = f"its params are {join_words(names, 'and')}" if names else "it has no params"
-        report.error("RX0109", f"the spec has no param `{name}`", Span(source, 0, len(name)),
-                     help=did_you_mean(name, names) or known)  # fmt: skip
+        report.error(
+            "RX0109",
+            f"the spec has no param `{name}`",
+            Span(source, 0, len(name)),
+            help=did_you_mean(name, names) or known,
+        )
     return overrides
 
 
@@ -321,7 +334,8 @@ def read_cluster(file: tree.File, params: ParamTable, report: Collector) -> tupl
     """Return the counts in the file's `cluster` by their keys, and its bandwidth. Wrong values are reported."""
     items = [item for item in file.items if isinstance(item, tree.Cluster)]
     for again in items[1:]:
-        span, first = again.span.first_word("cluster"), items[0].span.first_word("cluster")
+        span = again.span.first_word("cluster")
+        first = items[0].span.first_word("cluster")
         also = [Label(first, "first described here")]
         report.error("RX0106", "the cluster is described twice", span, "again", "delete one", also)
     clauses = _clauses_by_key(items[0], report) if items else {}
@@ -337,8 +351,14 @@ def _clauses_by_key(item: tree.Cluster, report: Collector) -> dict[str, tree.Cla
             report.error("RX0101", f"`{clause.key}` is not a property of a cluster", clause.key_span, help=help_)
         elif clause.key in clauses:
             first = Label(clauses[clause.key].key_span, "first given here")
-            report.error("RX0102", f"`{clause.key}` is given twice", clause.key_span, "given again",
-                         "delete one of the two", [first])  # fmt: skip
+            report.error(
+                "RX0102",
+                f"`{clause.key}` is given twice",
+                clause.key_span,
+                "given again",
+                "delete one of the two",
+                [first],
+            )
         else:
             clauses[clause.key] = clause
     return clauses

@@ -167,9 +167,15 @@ def _json_label(label: Label) -> dict[str, object]:
     line, column = span.source.position(span.start)
     end_line, end_column = span.source.position(span.end)
     return {
-        "file": span.source.name, "start": span.start, "end": span.end, "line": line, "column": column,
-        "end_line": end_line, "end_column": end_column, "text": label.text,
-    }  # fmt: skip
+        "file": span.source.name,
+        "start": span.start,
+        "end": span.end,
+        "line": line,
+        "column": column,
+        "end_line": end_line,
+        "end_column": end_column,
+        "text": label.text,
+    }
 
 
 # --- text
@@ -277,7 +283,8 @@ def _line_start(source: Source, number: int) -> int:
 
 def _end_of_width(line: str, first: int) -> int:
     """The end of the longest part of `line` from `first` on that fits into MAX_WIDTH."""
-    width, last = 0, first
+    width = 0
+    last = first
     while last < len(line) and width < MAX_WIDTH:
         width += display_width(line[last], width)
         last += 1
@@ -320,7 +327,8 @@ def _escaped(character: str) -> str:
 
 def visible(text: str) -> str:
     """`text` as it is printed: tabs as blanks, control characters escaped."""
-    parts, column = [], 0
+    parts = []
+    column = 0
     for character in text:
         width = display_width(character, column)
         parts.append(" " * width if character == "\t" else _escaped(character))
@@ -344,8 +352,9 @@ class Collector:
     """The number of errors, including repeated errors. A check has failed if it has increased this number."""
     _seen: set[tuple[str, str, str, int, int]] = field(default_factory=set)
 
-    def error(self, code: str, message: str, span: Span, label: str = "", help: str | None = None,
-              also: Sequence[Label] = ()) -> None:  # fmt: skip
+    def error(
+        self, code: str, message: str, span: Span, label: str = "", help: str | None = None, also: Sequence[Label] = ()
+    ) -> None:
         """Add an error at `span`. `label` is shown beside it; `also` are further places."""
         self.add_error(Diagnostic(code, message, (Label(span, label), *also), self.notes, help))
 

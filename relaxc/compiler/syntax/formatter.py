@@ -20,8 +20,11 @@ INDENT = "  "
 Comments = Sequence[tree.Comment]
 Block = tree.Every | tree.After | tree.PhaseBlock
 Simple = tree.State | tree.Let | tree.Assign | tree.Step
-MIN_PRECEDENCE, MAX_PRECEDENCE = 1, 9
-NOT_PRECEDENCE, COMPARISON_PRECEDENCE, NEGATION_PRECEDENCE = 3, 4, 7
+MIN_PRECEDENCE = 1
+MAX_PRECEDENCE = 9
+NOT_PRECEDENCE = 3
+COMPARISON_PRECEDENCE = 4
+NEGATION_PRECEDENCE = 7
 COMPARISONS = ("<", "<=", ">", ">=", "==", "!=")
 PRECEDENCE = {"or": 1, "and": 2, "+": 5, "-": 5, "*": 6, "/": 6, "^": 8}
 PRECEDENCE |= dict.fromkeys(COMPARISONS, COMPARISON_PRECEDENCE)

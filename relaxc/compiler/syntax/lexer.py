@@ -89,7 +89,8 @@ def tokenize(
     """The tokens from offset `start` on. Malformed tokens are reported in `errors`; comments go to `comments`."""
     result = []
     for match in vocabulary.pattern.finditer(source.text, start):
-        type_, text = str(match.lastgroup), match[0]
+        type_ = str(match.lastgroup)
+        text = match[0]
         if type_ == "COMMENT":
             comments.append(_comment(source, match))
         elif type_ not in vocabulary.ignored:
@@ -107,7 +108,8 @@ def _comment(source: Source, match: re.Match[str]) -> Comment:
 
 
 def _errors_of(token: Token, span: Span) -> Iterator[Diagnostic]:
-    text, labels = token.text, (Label(span),)
+    text = token.text
+    labels = (Label(span),)
     if token.type in ("NUMBER", "QUANTITY") and isinf(split_quantity(text)[0]):
         yield Diagnostic("RX0005", "the number is too large", labels, help="write a number below 1e308")
     elif token.type == "UNCLOSED":

@@ -172,7 +172,8 @@ class Forecast:
 
     def __init__(self, manifest: Manifest, profile: Profile, workers: int, per_machine: int = 1) -> None:
         manifest = msgspec.structs.replace(manifest, trace=trace_of(profile))
-        self.manifest, self._profile = manifest, profile
+        self.manifest = manifest
+        self._profile = profile
         count = planned_workers(manifest, workers, per_machine, profile.shards).count
         self._hosts_are_workers = count < workers
         self.schedule = _schedule(encode(manifest), parameters_of(profile), count)
@@ -190,11 +191,14 @@ class Forecast:
         return (starts[-1] - starts[self._iterations.warm_up]) / self._iterations.counted
 
     def simulate(self, network: Network, iterations: int, processor: Processor | None = None) -> Simulation:
-        profile, processor = self._profile, processor or processor_of(self._profile, network)
+        profile = self._profile
+        processor = processor or processor_of(self._profile, network)
         network = network.of_one_rank(profile.shards, self.manifest.connections)
         if self._hosts_are_workers:
-            profile, network = _with_host_mean(profile, network), replace(network, per_machine=1)
-        simulator, costs = Simulator(processor.cores), KernelCosts(processor, network.offload)
+            profile = _with_host_mean(profile, network)
+            network = replace(network, per_machine=1)
+        simulator = Simulator(processor.cores)
+        costs = KernelCosts(processor, network.offload)
         links = Links(simulator, network, self.schedule.workers, processor.message)
 
         def make_queue() -> Queue:

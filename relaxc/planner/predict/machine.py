@@ -225,7 +225,10 @@ class Links:
     """
 
     def __init__(self, simulator: Simulator, network: Network, workers: int, message: LinearCost) -> None:
-        self._simulator, self.network, self._workers, self._message = simulator, network, workers, message
+        self._simulator = simulator
+        self.network = network
+        self._workers = workers
+        self._message = message
         rate = network.rate if network.link.each else DEFAULT_BANDWIDTH
         self.window = window_bytes(rate, network.cost(workers <= network.per_machine).fixed)
         self._shared: dict[int, SharedLinks] = {}
@@ -347,7 +350,9 @@ class Queue:
     """Executes work in the order in which it is added."""
 
     def __init__(self, simulator: Simulator, links: Links, costs: KernelCosts) -> None:
-        self._simulator, self._links, self._costs = simulator, links, costs
+        self._simulator = simulator
+        self._links = links
+        self._costs = costs
         self._waiting: deque[Work] = deque()
         self._added = SimulatedEvent()
         simulator.start(self._run())
@@ -376,7 +381,10 @@ class _Execution:
     """
 
     def __init__(self, work: Work, simulator: Simulator, links: Links, costs: KernelCosts) -> None:
-        self._work, self._simulator, self._links, self._costs = work, simulator, links, costs
+        self._work = work
+        self._simulator = simulator
+        self._links = links
+        self._costs = costs
         self._pieces = work.pieces
         self._depth = pipeline_depth(links.window, [p.piece.size if p.piece else 0 for p in work.pieces])
         self._phase = [0] * len(self._pieces)
@@ -430,7 +438,8 @@ class _Execution:
             self._simulator.set(self._work.completed[queued.bucket])
 
     def _actions(self, number: int, queued: QueuedPiece, piece: Piece, actions: Iterable[Action]) -> Thread:
-        shared, per_machine = self._links.shared(queued.exchange), self._links.network.per_machine
+        shared = self._links.shared(queued.exchange)
+        per_machine = self._links.network.per_machine
         for (kind, tag, within_node), alike in groupby(actions, lambda a: (a.kind, a.tag, a.peer < per_machine)):
             if kind in (ActionKind.RUN, ActionKind.CHECK):
                 yield from self._kernels(queued, alike)

@@ -61,7 +61,8 @@ class SimulatedAsyncExchange:
         self.applying = None
         current = self.in_flight
         if current is not None and current.work and (current.is_completed or 0 < max_staleness <= t - current.t):
-            self.applying, self.in_flight = current, None
+            self.applying = current
+            self.in_flight = None
         return self.applying is not None
 
     @property
@@ -84,8 +85,12 @@ class SimulatedGroup:
         exchanges: Mapping[int, SimulatedAsyncExchange],
         seed: int,
     ) -> None:
-        program, workers, rank = buckets[0].program, buckets[0].workers, buckets[0].rank
-        self.program, self.buckets, self.async_exchanges = program, tuple(buckets), exchanges
+        program = buckets[0].program
+        workers = buckets[0].workers
+        rank = buckets[0].rank
+        self.program = program
+        self.buckets = tuple(buckets)
+        self.async_exchanges = exchanges
         self.peer_schedules = [PeerSchedule(t.exchange, workers, rank, seed) for t in program.transfers]
         self._constants = {"workers": float(workers), "rank": float(rank)}
         self._states: dict[str, float] = {}
@@ -121,7 +126,8 @@ class SimulatedGroup:
 
     def peers(self, number: int) -> Peers:
         """The peers of a transfer in this iteration. With `ready_pairs`, any neighbour will do."""
-        schedule, round = self.peer_schedules[number], self.flow.rounds.get(self.program.transfers[number].block, 0)
+        schedule = self.peer_schedules[number]
+        round = self.flow.rounds.get(self.program.transfers[number].block, 0)
         pair = schedule.candidates and schedule.peers_among(round, schedule.candidates[:1])
         return pair or schedule.peers_at(round)
 
@@ -168,10 +174,17 @@ class Programs:
     """Runs the stages of all lockstep groups, as training/execution/executor.py does."""
 
     def __init__(
-        self, simulator: Simulator, costs: KernelCosts, queue: Queue, schedules: Schedules,
+        self,
+        simulator: Simulator,
+        costs: KernelCosts,
+        queue: Queue,
+        schedules: Schedules,
         groups: Sequence[SimulatedGroup],
-    ) -> None:  # fmt: skip
-        self._simulator, self._costs, self._queue, self._schedules = simulator, costs, queue, schedules
+    ) -> None:
+        self._simulator = simulator
+        self._costs = costs
+        self._queue = queue
+        self._schedules = schedules
         self.groups = tuple(groups)
         self._in_flight: dict[tuple[int, int], deque[Work]] = defaultdict(deque)
         """By bucket and transfer."""
@@ -208,7 +221,8 @@ class Programs:
 
     def _exchange_key(self, group: SimulatedGroup, number: int) -> Hashable:
         """Return a key that is equal for the transfers of several groups that are sent as one exchange."""
-        transfer, bucket = group.program.transfers[number], group.buckets[0]
+        transfer = group.program.transfers[number]
+        bucket = group.buckets[0]
         if transfer.asynchronous:  # each group has its own
             return bucket.number, number
         round = group.flow.rounds[transfer.block]

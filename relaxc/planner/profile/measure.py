@@ -181,9 +181,15 @@ def profile_model(model: nn.Module, sample: Any, *, runs: int = 7) -> Profile:
     )
     is_compiled = "_orig_mod" in dict(model.named_children()) or model.__dict__.get("_compiled_call_impl") is not None
     return Profile(
-        forward, backward, step, times, estimated=device.type == "meta", device=device.type,
-        late_gradients=is_compiled, trace_failure=trace.failure,
-    )  # fmt: skip
+        forward,
+        backward,
+        step,
+        times,
+        estimated=device.type == "meta",
+        device=device.type,
+        late_gradients=is_compiled,
+        trace_failure=trace.failure,
+    )
 
 
 def _trained_weights(model: nn.Module) -> dict[str, nn.Parameter]:
@@ -222,10 +228,11 @@ def _median_seconds(model: nn.Module, sample: Sample, device: torch.device, runs
         raise
     except (Exception, SystemExit) as error:
         raise ModelError(
-            "RX0422", f"the model failed on the sample: {describe(error)}",
+            "RX0422",
+            f"the model failed on the sample: {describe(error)}",
             "check that forward and backward run on the sample. It holds the arguments of forward, as a tuple or as a "
             "mapping of keyword arguments, without the target",
-        ) from error  # fmt: skip
+        ) from error
 
 
 @torch.no_grad()

@@ -80,9 +80,12 @@ def with_shards(profile: Profile, shards: int) -> Profile:
 
 
 def estimated_profile(
-    parameters: Sequence[Parameter], seconds: float, device: str = "cpu", trace: ModelTrace | None = None,
+    parameters: Sequence[Parameter],
+    seconds: float,
+    device: str = "cpu",
+    trace: ModelTrace | None = None,
     backward: float | None = None,
-) -> Profile:  # fmt: skip
+) -> Profile:
     """Make a profile from the shapes of the parameters and the time of a step.
 
     Args:

@@ -23,8 +23,10 @@ from relaxc.protocol.topology.topology import Topology
 if TYPE_CHECKING:
     from numpy.typing import NDArray
 
-EIGENVALUE_TOLERANCE, EIGENVALUE_MARGIN = 1e-5, 1e-4
-"""An eigenvalue within the tolerance of a bound counts as equal to it. Beyond the margin it certainly differs."""
+EIGENVALUE_TOLERANCE = 1e-5
+"""An eigenvalue within this distance of a bound counts as equal to the bound."""
+EIGENVALUE_MARGIN = 1e-4
+"""An eigenvalue beyond this distance certainly differs from the bound."""
 ROUNDING = 1e-12
 """A smaller disagreement is only a rounding error."""
 LARGEST_GRAPH = 1024
@@ -157,7 +159,8 @@ def reachable(start: int, arrows: Iterable[tuple[int, int]]) -> set[int]:
     neighbours: dict[int, set[int]] = {}
     for i, j in arrows:
         neighbours.setdefault(i, set()).add(j)
-    reached, waiting = {start}, [start]
+    reached = {start}
+    waiting = [start]
     while waiting:
         new = neighbours.get(waiting.pop(), set()) - reached
         reached |= new

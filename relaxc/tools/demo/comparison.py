@@ -53,7 +53,8 @@ def compare(network: str, steps: int | None) -> None:
         relaxed = ["relaxc", "run", "--spec", SPEC_WITHOUT_LINKS, "--", *plain]
     else:
         on_hosts = ["relaxc", "hosts", "--network", network, "--"]
-        plain, relaxed = [*on_hosts, "python", *script], [*on_hosts, "relaxc", "run", "--", "python", *script]
+        plain = [*on_hosts, "python", *script]
+        relaxed = [*on_hosts, "relaxc", "run", "--", "python", *script]
     with loopback_hosts(1) as background:  # The runtime is built while the first run waits for the link.
         build = background.spawn(0, BUILD, stderr=subprocess.DEVNULL)
         with _low_priority(build.pid):
@@ -95,7 +96,8 @@ def _train(command: list[str]) -> list[Evaluation]:
 
 def summary(plain: Sequence[Evaluation], relaxed: Sequence[Evaluation], has_links: bool) -> list[str]:
     """Return a table and a conclusion. The runs are compared at the higher final loss, since both have reached it."""
-    runs, loss = (plain, relaxed), max(plain[-1].loss, relaxed[-1].loss)
+    runs = (plain, relaxed)
+    loss = max(plain[-1].loss, relaxed[-1].loss)
     seconds = [_seconds_to(loss, run) for run in runs]
     rows = {
         "": ["DDP", "relaxc run"],

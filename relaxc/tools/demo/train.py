@@ -13,9 +13,16 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-VOCABULARY, CONTEXT, WIDTH, HEADS, LAYERS = 128, 32, 128, 4, 2
-BATCH, HELD_OUT_BATCH = 8, 64
-LEARNING_RATE, WARM_UP_STEPS, EVALUATE_EVERY = 3e-3, 20, 40
+VOCABULARY = 128
+CONTEXT = 32
+WIDTH = 128
+HEADS = 4
+LAYERS = 2
+BATCH = 8
+HELD_OUT_BATCH = 64
+LEARNING_RATE = 3e-3
+WARM_UP_STEPS = 20
+EVALUATE_EVERY = 40
 
 
 class GPT(nn.Module):

@@ -108,7 +108,8 @@ class _Place:
     items: list[tree.Item]
 
     def names(self) -> Iterator[Suggestion]:
-        item, last = self.tokens[0].text, self.tokens[-1].text
+        item = self.tokens[0].text
+        last = self.tokens[-1].text
         if last == "with":
             yield from self._algorithms()
         elif last in WORDS_AFTER:
@@ -194,7 +195,9 @@ class _Place:
 
     def _kind(self, keys: Mapping[str, str]) -> str | None:
         """The kind of value that the key or the function before this position takes. `keys` maps keys to kinds."""
-        key, last, call = self.tokens[-2].text, self.tokens[-1].text, self._call()
+        key = self.tokens[-2].text
+        last = self.tokens[-1].text
+        call = self._call()
         if last == "=":
             fallback = None if call is None else "number"
             return keys.get(key, key if key in WORDS_OF_KINDS else fallback)

@@ -42,7 +42,8 @@ def rules() -> tuple[tuple[Highlight | None, str], ...]:
     and in Oniguruma, the engine of TextMate grammars.
     """
     vocabulary = grammar_vocabulary()
-    patterns, name = vocabulary.patterns, vocabulary.patterns["NAME"]
+    patterns = vocabulary.patterns
+    name = vocabulary.patterns["NAME"]
     keywords = [text for text in vocabulary.literals if text.isidentifier()]
     operators = [text for text in vocabulary.literals if text not in keywords and text not in PUNCTUATION]
     return (

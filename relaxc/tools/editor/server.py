@@ -36,7 +36,8 @@ class Positions:
     """Converts between offsets in a text and positions of the protocol. Columns count units of `codec`, like UTF-16."""
 
     def __init__(self, text: str, codec: PositionCodec) -> None:
-        self._text, self._codec = text, codec
+        self._text = text
+        self._codec = codec
         self._line_starts = [0, *(found.end() for found in LINE_END.finditer(text))]
 
     def position(self, offset: int) -> Position:
@@ -50,7 +51,8 @@ class Positions:
         """Return the offset of a position. A position beyond the end of its line or of the text stands for that end."""
         if position.line >= len(self._line_starts):
             return len(self._text)
-        offset, units = self._line_starts[position.line], 0
+        offset = self._line_starts[position.line]
+        units = 0
         while units < position.character and offset < len(self._text) and self._text[offset] not in "\r\n":
             units += self._codec.client_num_units(self._text[offset])
             offset += 1
@@ -73,7 +75,8 @@ def _read(uri: str) -> tuple[Source, Positions]:
 @server.feature(types.TEXT_DOCUMENT_DID_CHANGE)
 async def check(params: types.DidOpenTextDocumentParams | types.DidChangeTextDocumentParams) -> None:
     """Publish the errors and warnings of a text, unless the text changes again or is closed during the pause."""
-    uri, version = params.text_document.uri, params.text_document.version
+    uri = params.text_document.uri
+    version = params.text_document.version
     await asyncio.sleep(PAUSE)
     if server.workspace.get_text_document(uri).version == version:
         source, positions = _read(uri)
@@ -103,7 +106,8 @@ def _diagnostic(diagnostic: Diagnostic, uri: str, positions: Positions) -> types
 
 def _related(label: Label, edited: Source, uri: str) -> types.DiagnosticRelatedInformation:
     """A further place of a diagnostic, in the edited file or in the library."""
-    span, is_own = label.span, label.span.source is edited
+    span = label.span
+    is_own = label.span.source is edited
     if not is_own:
         uri = from_fs_path(str(resources.folder("specs").parent / span.source.name)) or uri
     place = Positions(span.source.text, server.workspace.position_codec).range(span.start, span.end)

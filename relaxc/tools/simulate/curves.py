@@ -145,11 +145,14 @@ def _numbers(curves: Sequence[Curve], lines: Sequence[str], title: str) -> dict[
         "title": title,
         "said": list(lines),
         "curves": [
-            {"name": c.name, "seconds_of_an_iteration": c.seconds,
-             "seeds": [[[p.iterations, p.loss, p.spread] for p in t] for t in c.trainings]}
+            {
+                "name": c.name,
+                "seconds_of_an_iteration": c.seconds,
+                "seeds": [[[p.iterations, p.loss, p.spread] for p in t] for t in c.trainings],
+            }
             for c in curves
         ],
-    }  # fmt: skip
+    }
 
 
 def _matplotlib() -> Any:

@@ -25,8 +25,10 @@ MakeOptimizer = Callable[[Mapping[str, nn.Parameter]], torch.optim.Optimizer]
 ELEMENTWISE = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 """Optimizers that update each element independently. One instance steps all workers, with a row for each worker."""
 LEARNING_RATE = 0.006
-WARM_UP, FINAL_FACTOR = 0.1, 0.05
-"""The default schedule: the share of the run in which the learning rate rises, and the last factor of the rate."""
+WARM_UP = 0.1
+"""The share of the run in which the default schedule raises the learning rate."""
+FINAL_FACTOR = 0.05
+"""The last factor of the learning rate in the default schedule."""
 
 SHIPPED = {"text": "relaxc.tools.simulate.text:Text", "quadratic": "relaxc.tools.simulate.quadratic:Quadratic"}
 DTYPES = {"float64": "f64", "float32": "f32", "float16": "f16"}
@@ -110,9 +112,10 @@ class TorchOptimizer:
 
     def _missing(self, name: str) -> ModelError:
         return ModelError(
-            "RX0450", f"the task's optimizer, {type(self._shared.optimizer).__name__}, has no `optimizer.{name}`",
+            "RX0450",
+            f"the task's optimizer, {type(self._shared.optimizer).__name__}, has no `optimizer.{name}`",
             "give the task a method optimizer(parameters) that returns the optimizer which the spec is written for",
-        )  # fmt: skip
+        )
 
 
 class _Instance:
@@ -125,14 +128,18 @@ class _Instance:
         group_of = {id(tensor): group for group in groups for tensor in group["params"]}
         for parameter, tensor in zip(parameters, self.tensors, strict=True):
             if id(tensor) not in group_of:
-                raise ModelError("RX0452", f"the task has no optimizer for {parameter.name}",
-                                 "return a torch.optim.Optimizer of all parameters.values()")  # fmt: skip
+                raise ModelError(
+                    "RX0452",
+                    f"the task has no optimizer for {parameter.name}",
+                    "return a torch.optim.Optimizer of all parameters.values()",
+                )
         self.groups = [group_of[id(tensor)] for tensor in self.tensors]
         self.rates = [float(group["lr"]) if rate is None else rate for group in self.groups]
 
     def step(self, parameter: Parameter, weight: Array, grad: Array, factor: float) -> Array:
         """Update `weight` in place and return it. The optimizer skips the other parameters, which have no `.grad`."""
-        tensor, shape = self.tensors[parameter.number], (*weight.shape[:-1], *parameter.shape)
+        tensor = self.tensors[parameter.number]
+        shape = (*weight.shape[:-1], *parameter.shape)
         tensor.data = torch.from_numpy(weight).view(shape)
         tensor.grad = torch.from_numpy(grad).view(shape)
         self.groups[parameter.number]["lr"] = factor * self.rates[parameter.number]
@@ -225,9 +232,10 @@ class LoadedTask:
         if array is None or array.shape != (*leading_shape, *parameter.shape):
             has = "none" if array is None else f"one of shape {array.shape}"
             raise ModelError(
-                "RX0452", f"{self.name} has no gradient of {parameter.name}, but {has}",
+                "RX0452",
+                f"{self.name} has no gradient of {parameter.name}, but {has}",
                 f"return a dictionary with an array of shape {(*leading_shape, *parameter.shape)} for it",
-            )  # fmt: skip
+            )
         return array.reshape(*leading_shape, parameter.elements)
 
     def _call(self, method: str, call: Callable[[], T]) -> T:
@@ -245,8 +253,11 @@ def load_task(option: str, workers: int, seed: int) -> LoadedTask:
     task: Task = call_user_code(option, lambda: _make(module, name, workers, seed))
     missing = [part for part in ("weights", "gradient", "loss") if not callable(getattr(task, part, None))]
     if missing:
-        raise ModelError("RX0451", f"{option} gives a {type(task).__name__} without {missing[0]}()",
-                         "a task has weights(), gradient(worker, iteration, weights) and loss(weights)")  # fmt: skip
+        raise ModelError(
+            "RX0451",
+            f"{option} gives a {type(task).__name__} without {missing[0]}()",
+            "a task has weights(), gradient(worker, iteration, weights) and loss(weights)",
+        )
     named: Any = call_user_code(f"weights of {option}", task.weights)
     if not isinstance(named, Mapping) or not named:
         raise ModelError("RX0452", f"{option} has no weights", "return a dictionary of numpy arrays by name")
@@ -276,7 +287,8 @@ def call_user_code(what: str, call: Callable[[], T]) -> T:
         raise ModelError("RX0451", f"{what} failed: {describe(error)}", "simulate fewer workers") from error
     except (Exception, SystemExit) as error:
         raise ModelError(
-            "RX0451", f"{what} failed: {describe(error)}",
+            "RX0451",
+            f"{what} failed: {describe(error)}",
             "a task is made by a callable of (workers, seed), and has weights(), gradient(worker, iteration, weights) "
             "and loss(weights)",
-        ) from error  # fmt: skip
+        ) from error

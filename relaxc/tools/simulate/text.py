@@ -15,8 +15,10 @@ from relaxc.compiler.numerics.functions import Array
 from relaxc.tools.simulate.transformer import CharTransformer, Size
 
 SIZE = Size(context=32, width=48, layers=2)
-BATCH, HELD_OUT = 8, 128
-"""The numbers of sequences in the batch of one worker, and in the held-out loss."""
+BATCH = 8
+"""The number of sequences in the batch of one worker."""
+HELD_OUT = 128
+"""The number of sequences in the held-out loss."""
 VOCABULARY = "\n" + "".join(map(chr, range(32, 127)))
 """Newline and printable ASCII. Tabs become spaces, and other characters are left out."""
 HELD_OUT_EVERY = 10

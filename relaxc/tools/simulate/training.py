@@ -19,8 +19,10 @@ from relaxc.tools.simulate.tasks import LoadedTask, TorchOptimizer
 
 LOSS_POINTS = 60
 """The approximate number of points of a loss curve."""
-SLOWEST, FASTEST, VARIATION = 1.3, 0.7, 0.1
-"""Iteration times of workers that are not in lockstep, and how much they vary, as parts of the mean time."""
+SLOWEST, FASTEST = 1.3, 0.7
+"""The iteration times of workers that are not in lockstep, as multiples of the mean time."""
+VARIATION = 0.1
+"""How much these times vary, as a part of the mean time."""
 
 Progress = Callable[[int], None]
 """Called with the number of finished iterations."""
@@ -43,9 +45,14 @@ Training = tuple[LossPoint, ...]
 
 
 def train(
-    program: Program, task: LoadedTask, workers: int, iterations: int, seed: int, rate: float | None = None,
+    program: Program,
+    task: LoadedTask,
+    workers: int,
+    iterations: int,
+    seed: int,
+    rate: float | None = None,
     progress: Progress = lambda done: None,
-) -> Training:  # fmt: skip
+) -> Training:
     """Train `task` for a number of iterations, or until the loss is not finite.
 
     `rate` replaces the task's learning rate. Raises ModelError (RX0450, RX0451, RX0452).
@@ -63,8 +70,13 @@ def train(
 
 
 def weights_by_iteration(
-    program: Program, task: LoadedTask, workers: int, iterations: int, seed: int, rate: float | None = None,
-) -> Iterator[list[Array]]:  # fmt: skip
+    program: Program,
+    task: LoadedTask,
+    workers: int,
+    iterations: int,
+    seed: int,
+    rate: float | None = None,
+) -> Iterator[list[Array]]:
     """Yield the weights after each iteration: for each parameter an array of shape (workers, elements)."""
     optimizer = task.optimizer(rate)
     if runs_in_lockstep(program):
@@ -84,8 +96,13 @@ def _loss_point(task: LoadedTask, done: int, weights: list[Array]) -> LossPoint:
 
 
 def _run_vectorized(
-    program: Program, task: LoadedTask, workers: int, iterations: int, seed: int, optimizer: TorchOptimizer,
-) -> Iterator[list[Array]]:  # fmt: skip
+    program: Program,
+    task: LoadedTask,
+    workers: int,
+    iterations: int,
+    seed: int,
+    optimizer: TorchOptimizer,
+) -> Iterator[list[Array]]:
     """Yield the weights of all workers after each iteration."""
     world = VectorizedInterpreter(program, task.parameters, workers, seed, task.initial, optimizer, task.max_norm)
     for iteration in range(iterations):
@@ -96,8 +113,13 @@ def _run_vectorized(
 
 
 def _run_in_lockstep(
-    program: Program, task: LoadedTask, workers: int, iterations: int, seed: int, optimizer: TorchOptimizer,
-) -> Iterator[list[Array]]:  # fmt: skip
+    program: Program,
+    task: LoadedTask,
+    workers: int,
+    iterations: int,
+    seed: int,
+    optimizer: TorchOptimizer,
+) -> Iterator[list[Array]]:
     """Run programs with synchronous and asynchronous exchanges. An asynchronous result arrives one iteration later."""
     world = Interpreter(
         program, task.parameters, workers, seed, task.initial, optimizer, arrivals=FixedDelay(), max_norm=task.max_norm
