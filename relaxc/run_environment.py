@@ -12,6 +12,9 @@ removes it so that the run chooses its plan."""
 SOURCE = "RELAXC_RUN_SOURCE"
 """The text of the plan's spec. A worker compiles this text if its machine lacks the plan's folder."""
 
+UP_TO = "RELAXC_UP_TO"
+"""The default `up_to` of `relaxc.DistributedDataParallel`. `relaxc run` sets it to the value of `--up-to`."""
+
 ATTACH = "RELAXC_RUN_ATTACH"
 """Keyword arguments of `Plan.attach` as JSON. The arguments that a script gives to the wrapper take precedence."""
 

@@ -15,7 +15,7 @@ from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "fine_tune.py"
 LINE = re.compile(r"step (\d+): ([\d.]+) s, peak memory ([\d.]+) GB(?:, held-out loss (\S+))?")
 COMPUTING = re.compile(r"relaxc: iteration (\d+): a step computes for ([\d.]+) (m?s)")
-SWITCH = re.compile(r"relaxc: the run switches to (.*?), which sends")
+SWITCH = re.compile(r"relaxc: the run switches to .*`--spec '?(.*?)'?` repeats this choice")
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "TOKENIZERS_PARALLELISM": "false",
@@ -56,7 +56,7 @@ def fine_tune(method: str, model: str, text: Path, target: float) -> Row:
     The lists `seconds` and `megabytes` of the result have the totals after each step, from step 0 on. The megabytes
     are the traffic that host 0 has sent, with all headers. Raises RuntimeError if the script ends too early.
     """
-    launcher = [] if method == DDP else [sys.executable, "-m", "relaxc", "run", "--"]
+    launcher = [] if method == DDP else [sys.executable, "-m", "relaxc", "run", "--up-to", "fastest", "--"]
     script = [str(EXAMPLE), model, str(text), "--steps", str(MOST_STEPS), "--output", str(text.parent / "model")]
     row: Row = {"seconds": [], "megabytes": [], "losses": []}
     log: list[str] = []

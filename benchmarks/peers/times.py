@@ -89,7 +89,7 @@ def time_relaxc(cluster: Cluster, scale: int) -> Row:
     slowed down by one factor, and the time of a step is divided by the same factor.
     """
     small = replace(cluster, per_host=PROCESSES // cluster.hosts)
-    launcher = [sys.executable, "-m", "relaxc", "run", "--"]
+    launcher = [sys.executable, "-m", "relaxc", "run", "--up-to", "fastest", "--"]
     row = in_new_process("relaxc", __name__, {"cluster": asdict(small), "scale": scale}, launcher)
     if small == cluster:
         return row
@@ -114,7 +114,7 @@ def time_spec(spec: str, cluster: Cluster, layers: Layers, scale: int) -> float:
 
 def compile_rungs() -> None:
     """Put the kernels of all rungs into the cache, so that no measurement waits for the compiler."""
-    timing.prepare({spec: timing.Method(spec) for spec in ladder.shipped().rungs}, 1)
+    timing.prepare({spec: timing.Method(spec) for spec in ladder.shipped().specs}, 1)
 
 
 def _main(cluster: Row, scale: int, job: Row | None = None) -> Row:

@@ -121,7 +121,7 @@ def under(columns: dict[str, dict[str, object]], specs: Sequence[str]) -> str:
 
 
 def suggested() -> str:
-    specs = [*ladder.shipped().rungs, ALONE]
+    specs = [*ladder.shipped().specs, ALONE]
     return f"{under(TASK_COLUMNS, specs)}\n\nThe GPT under other conditions:\n\n{under(CONDITIONS, specs)}"
 
 

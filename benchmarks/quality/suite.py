@@ -11,7 +11,7 @@ from relaxc.planner import ladder
 from relaxc.resources import folder
 
 ROUNDS = {late: f"relax with late_rounds {{ late = {late} }}" for late in (4, 8, 16)}
-RUNGS = (*ladder.shipped().rungs, ROUNDS[16])
+RUNGS = (*ladder.shipped().specs, ROUNDS[16])
 """The rungs, and one spec that shows the cost of a longer delay than any rung has."""
 LATE = RUNGS[RUNGS.index("late_embeddings") :]
 """The rungs that change how the optimizer works. The rungs before them only round the gradients."""

@@ -1,4 +1,4 @@
-"""Measures `relaxc run` without a spec against DDP and against the rungs that may be the best on each cluster.
+"""Measures `relaxc run --up-to fastest` against DDP and against the rungs that may be the best on each cluster.
 
 The plans are scaled down as in timing.py. The ladder is asked about GPT-2's real shapes on a GPU, since the measured
 times are the times of the real model on the real link. The kernels are in the cache, and only one
@@ -91,12 +91,12 @@ def time_choice(cluster: Cluster, scale: int) -> Row:
     first = mean_seconds(step, 1, 1)  # No run switches before its third step.
     mean_seconds(step, 0, FIRST_TIMED_STEP - 2)
     seconds = mean_seconds(step, 0, timed_steps(period_of(model.plan.manifest, cluster.hosts), cluster.seconds))
-    chosen = ladder.shipped().rungs[rungs[-1]]
+    chosen = ladder.shipped().specs[rungs[-1]]
     low, since = ladder.efficiency_of(chosen, cluster.hosts).low, rungs.index(rungs[-1])
     return {"step": seconds, "chosen": chosen, "since": since, "efficiency": low, "first_rung": first}
 
 
-def rivals(cluster: Cluster, run: Row, alone: float) -> list[ladder.Rung]:
+def rivals(cluster: Cluster, run: Row, alone: float) -> list[ladder.Prediction]:
     """Return the rungs that may reach a loss sooner than a run without a spec.
 
     No step is shorter than the computing `alone`. So a rung with a low efficiency needs no measurement, and neither
@@ -131,9 +131,10 @@ def measure_others(cluster: Cluster) -> None:
 
 
 def measure() -> None:
-    prepare({spec: Method(spec) for spec in ladder.shipped().rungs}, 1)
+    prepare({spec: Method(spec) for spec in ladder.shipped().specs}, 1)
     if len(RESULTS.rows(method=CHOSEN)) < len(CLUSTERS):
-        subprocess.run([sys.executable, "-m", "relaxc", "run", "--", sys.executable, "-m", __name__], check=True)
+        launcher = [sys.executable, "-m", "relaxc", "run", "--up-to", "fastest", "--"]
+        subprocess.run([*launcher, sys.executable, "-m", __name__], check=True)
     for cluster in CLUSTERS:
         measure_others(cluster)
 

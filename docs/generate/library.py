@@ -113,7 +113,7 @@ def _row(entry: Entry) -> tuple[str, ...]:
     link, measured = f"[`{entry.name}`](#{entry.name})", entry.measured
     return (
         link
-        + "&nbsp;★" * any(entry.name in rung.split() for rung in ladder.shipped().rungs)
+        + "&nbsp;★" * any(entry.name in rung.split() for rung in ladder.shipped().specs)
         + "¹" * entry.has_other_settings,
         "≤" * entry.has_unknown_period + f"{100 * measured.bytes:.3g}&nbsp;%" if measured else "",
         f"{entry.memory:.1f}",

@@ -23,9 +23,9 @@ from relaxc.build.kernels import Targets
 from relaxc.build.plan_directory import is_plan, read_plan
 from relaxc.cli import spec_commands
 from relaxc.errors import RelaxError, UsageError
-from relaxc.planner import inquiry
+from relaxc.planner import inquiry, ladder
 from relaxc.resources import PACKAGE, PLAN_SPEC
-from relaxc.run_environment import ATTACH, MARKER, SHARDS, SOURCE, SPEC
+from relaxc.run_environment import ATTACH, MARKER, SHARDS, SOURCE, SPEC, UP_TO
 
 STARTUP = PACKAGE / "ddp" / "startup"
 """The folder with the sitecustomize.py that replaces torch's class."""
@@ -50,17 +50,24 @@ WITNESS = """import os, signal
 while number := os.read(0, 1): os.write(1, b"y" if signal.sigtimedwait(number, 0) else b"n")"""
 
 
-def run(spec: str | None, settings: dict[str, str], command: list[str], shards: str, **attach_arguments: object) -> int:
+def run(
+    spec: str | None, up_to: str | None, settings: dict[str, str], command: list[str], shards: str,
+    **attach_arguments: object,
+) -> int:  # fmt: skip
     """Compile the spec, run the command, and return its exit status. The other options are for attach.
 
-    Without a spec, the workers choose the plan.
+    Without a spec, the workers choose the plan among the rungs up to `up_to`.
 
     Raises:
         UsageError: The command can't be started.
         SpecError: The spec has a mistake.
         BuildError: (RX05) The plan can't be built or read.
     """
-    environment = {name: value for name, value in os.environ.items() if name not in (SPEC, SOURCE)}
+    environment = {name: value for name, value in os.environ.items() if name not in (SPEC, SOURCE, UP_TO)}
+    if spec is not None and up_to is not None:
+        raise UsageError("--spec names the plan, and --up-to limits the run's own choice of a plan: give one of them")
+    if up_to is not None:
+        environment[UP_TO] = up_to
     if spec is not None:
         plan = _plan_folder(spec, settings)
         environment |= {SPEC: str(plan), SOURCE: (plan / PLAN_SPEC).read_text()}
@@ -109,7 +116,8 @@ def answer_inquiry(parent: int) -> None:
     question = msgspec.json.decode(sys.stdin.buffer.read(), type=inquiry.Question)
     answer = inquiry.answer(question)
     if question.rung not in (None, answer.rung):
-        source, targets = spec_commands.read_spec(answer.spec), Targets(architectures=question.architectures)
+        source = spec_commands.read_spec(ladder.shipped().specs[answer.rung])
+        targets = Targets(architectures=question.architectures)
         try:
             built = plan_builder.compile_plan(source, {}, Path(source.name).name, targets=targets)
             answer = msgspec.structs.replace(answer, folder=str(built.folder))

@@ -10,7 +10,7 @@ from rich.table import Table
 from relaxc.cli import predict as prediction
 from relaxc.errors import UsageError
 from relaxc.planner import ladder
-from relaxc.planner.ladder import Choice, Rung, Target
+from relaxc.planner.ladder import Choice, Prediction, Target
 from relaxc.planner.network_text import parse_network
 from relaxc.planner.profile.profile import Profile, estimated_profile, with_shards
 from relaxc.units import format_bytes, format_seconds
@@ -20,7 +20,7 @@ TEXT_WIDTH = 100
 
 def tune(
     model: str | None, sample: str | None, computation: float | None, network: str | None, workers: int | None,
-    shards: int,
+    shards: int, up_to: str | None,
 ) -> int:  # fmt: skip
     """Print the prediction for each rung of the ladder, and the choice. Return the exit status.
 
@@ -38,9 +38,13 @@ def tune(
         profile = prediction.profile_of(model, sample, shards)
         for note in prediction.notes(profile):
             print(f"note: {note}")
-    choice = ladder.choose(Target(profile, link, workers))
-    _print_table(choice)
-    print(textwrap.fill(" ".join(_verdict(choice)), TEXT_WIDTH, break_on_hyphens=False))
+    limit = ladder.shipped().limit(up_to)
+    choice = ladder.choose(Target(profile, link, workers), limit=limit)
+    _print_table(choice, limit)
+    _print_paragraph(" ".join(_verdict(choice, limit)))
+    if (faster := choice.much_faster_than(choice.best.time_to_loss)) is not None:
+        print()
+        _print_paragraph(f"{faster.offer}.")
     print(f"\n    relaxc run {choice.best.option} -- COMMAND")
     return 0
 
@@ -54,30 +58,38 @@ def _on_a_gpu(model: str, seconds: float, shards: int) -> Profile:
     return with_shards(estimated_profile(parameters, seconds, "cuda"), shards)
 
 
-def _print_table(choice: Choice) -> None:
+def _print_paragraph(text: str) -> None:
+    print(textwrap.fill(text, TEXT_WIDTH, break_on_hyphens=False))
+
+
+def _print_table(choice: Choice, limit: int) -> None:
     table = Table(box=None, padding=(0, 1), pad_edge=False)
     for number, name in enumerate(("", "plan", "time to a loss", "step", "efficiency", "bytes", "memory")):
         table.add_column(name, justify="left" if number < 2 else "right", no_wrap=number != 1)
-    for rung in choice.rungs:
-        table.add_row("->" if rung is choice.best else "", rung.spec, *_figures(rung, choice))
+    for position, predicted in enumerate(choice.rungs):
+        mark = "->" if predicted is choice.best else "+" if position > limit else ""
+        table.add_row(mark, predicted.rung.name, *_figures(predicted, choice))
     if choice.alone.efficiency is not None:
         table.add_row("", "one machine alone", *_figures(choice.alone, choice))
     prediction.console().print(table, "")
 
 
-def _figures(rung: Rung, choice: Choice) -> list[str]:
+def _figures(rung: Prediction, choice: Choice) -> list[str]:
     time = f"{choice.time_ratio(rung):.3f}" if rung.efficiency else ""
     efficiency = f"~{rung.efficiency}" if rung.is_extrapolated else str(rung.efficiency or "not measured")
     return [time, format_seconds(rung.step), efficiency, f"{100 * rung.share:.3g} %", format_bytes(rung.memory)]
 
 
-def _verdict(choice: Choice) -> Iterator[str]:
+def _verdict(choice: Choice, limit: int) -> Iterator[str]:
     yield "The time to a loss and the bytes are shares of DDP's. The time is the step divided by the lowest efficiency."
     yield "The efficiencies were measured on small tasks."
     if any(rung.is_extrapolated for rung in (*choice.rungs, choice.alone)):
         yield "An efficiency marked with ~ is extrapolated, since it was measured only with fewer workers."
-    yield f"The arrow marks the most exact plan within {ladder.shipped().tolerance:.0%} of the shortest time."
+    if limit < len(choice.rungs) - 1:
+        yield "A plan marked with + is allowed only if --up-to names this plan or a later one."
+    yield f"The arrow marks the most exact allowed plan within {ladder.shipped().tolerance:.0%} of the shortest time:"
+    yield f"{choice.best.rung.change}."
     if choice.best is choice.rungs[0]:
-        yield "No plan is clearly faster than DDP."
+        yield "No allowed plan is clearly faster than DDP."
     if choice.alone_is_faster:
-        yield "One machine alone is faster than each plan."
+        yield "One machine alone is faster than each allowed plan."

@@ -152,17 +152,15 @@ class _PassReached(BaseException):
 
 
 class Attacher:
-    """Attaches `plan` as late as possible, and again when the script changes its optimizers or its scaler.
-
-    Without a plan, the run chooses its plan while it trains (choice.py).
+    """Attaches the plan of `chooser` as late as possible, and again when the script changes its optimizers or scaler.
 
     `arguments` are the keyword arguments of `Plan.attach`. If they name an optimizer or a scaler, that object is not
     searched for. With `advises`, the first attach warns if the workers will evaluate different weights.
     """
 
-    def __init__(self, module: nn.Module, plan: Plan | None, arguments: Mapping[str, Any], advises: bool) -> None:
+    def __init__(self, module: nn.Module, chooser: Chooser, arguments: Mapping[str, Any], advises: bool) -> None:
         self._module = module
-        self._chooser = Chooser(plan)
+        self._chooser = chooser
         self._arguments = dict(arguments)
         self._advises = advises
         self._trainable_at_wrap = {id(p) for p in module.parameters() if p.requires_grad}

@@ -1,9 +1,11 @@
 """Chooses the plan of a run without a spec. If a run with a spec waits for the network, it logs a better spec.
 
-A run begins with rung 0 of specs/ladder.toml, and switches only to later rungs, which are more relaxed. From time to
-time each process sends a `StepReport` to all others, and reads their reports one *span* later. The plan itself waits
-for all workers within a span, so the reports have arrived by then. For `allreduce` a span is one step. All processes
-read the same reports before the same step, and so make the same decision:
+A run begins with rung 0 of specs/ladder.toml, and switches only to later rungs, which are more relaxed. It never goes
+beyond its limit, which by default allows only changes to the precision of gradients.
+
+From time to time each process sends a `StepReport` to all others, and reads their reports one *span* later. The plan
+itself waits for all workers within a span, so the reports have arrived by then. For `allreduce` a span is one step. All
+processes read the same reports before the same step, and so make the same decision:
 
     before step 2   Ranks 0 and 1 both report 0.5 s of computing. Rank 0 has waited 2 s, and rank 1 has waited 1 s.
     before step 3   Both read the reports, take the shorter wait of 1 s as the cost of the link, and start an `Inquiry`.
@@ -29,11 +31,11 @@ import torch
 import torch.distributed as dist
 
 import relaxc
-from relaxc.ddp.observation import SAMPLES, HabitFinder, ScriptHabit, StepTimer
+from relaxc.ddp.observation import SAMPLES, HabitFinder, MemoryMeter, ScriptHabit, StepTimer
 from relaxc.errors import ExchangeError, ModelError, RelaxError
 from relaxc.log import logger
 from relaxc.manifest import Manifest
-from relaxc.planner.inquiry import FAILED, FASTEST_LINK, BestRung, Inquiry, Question
+from relaxc.planner.inquiry import FAILED, FASTEST_LINK, NOTABLE_FACTOR, BestRung, Inquiry, Question
 from relaxc.planner.predict.programs import periods
 from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.training.attach_results import CheckedModel, ScheduledPlan
@@ -47,18 +49,14 @@ from relaxc.training.session import AttachedPlan
 from relaxc.training.setup.checks import check_arguments
 from relaxc.training.setup.consistency import OptimizerStatesError
 from relaxc.training.setup.kernels import KernelFiles
-from relaxc.training.setup.memory_check import spare_memory
+from relaxc.training.setup.next_plan import PlanChangeError, reason_of
 from relaxc.training.setup.steps import check_plan, prepare
 from relaxc.training.state.checkpoint import RUNG
 from relaxc.units import format_rate, format_seconds
 
 FIRST_RUNG = "allreduce"
-TOLERATED_SLOWDOWN = 1.03
-"""No other plan is considered while a step takes at most this many times as long as its computing."""
 TOLERATED_ERROR = 1.07
 """After a switch, no other plan is considered while a step exceeds its prediction by at most this factor."""
-NOTABLE_FACTOR = 1.15
-"""A step's time must change by this factor before an inquiry is repeated. Advice needs such a slowdown and gain."""
 SAMPLES_TO_ASK, SAMPLES_TO_SWITCH = 2, 3
 """A run that waits longer than it computes needs only these samples. The first one often includes a compilation."""
 LONG_WAIT = 3.0
@@ -103,23 +101,49 @@ def typical_step(reports: list[StepReport]) -> tuple[float, float]:
 
 
 class Chooser:
-    """Holds a model's current `plan`. Without a given plan, `chooses` is True, and `rung` and `spec` name the plan."""
+    """Holds a model's current `plan`.
 
-    def __init__(self, given: Plan | None) -> None:
-        self.plan, self.chooses = given or relaxc.compile(FIRST_RUNG), given is None
-        self.rung, self.spec, self.started = 0, FIRST_RUNG, time.monotonic()
-        self.writes_log = self.has_explained = False
+    Without a given plan, `chooses` is True. `rung` and `name` then identify the plan, and `limit` is the position of
+    the last rung that `up_to` allows.
+
+    Raises:
+        ModelError: (RX0457) `up_to` is not the name of a rung.
+    """
+
+    def __init__(self, given: Plan | None, up_to: str | None) -> None:
+        self.chooses = given is None
+        self.limit = _limit_of(up_to) if self.chooses else None
+        self.plan = given or relaxc.compile(FIRST_RUNG)
+        self.rung, self.name = 0, FIRST_RUNG
+        self.refused: tuple[int, ...] = ()
+        """The rungs that a worker could not build, attach or switch to."""
+        self.started = time.monotonic()
+        self.writes_log = self.has_explained = self.has_offered = False
         self._observer: _Observer | None = None
         self._unread: list[dist.Work] = []
         self.local_passes = 0  # the passes of the current plan within no_sync()
 
     def take_rung(self, rung: int) -> None:
-        """Make a rung the current plan. This blocks while it compiles, so only an attach or a resume calls it."""
+        """Make a rung the current plan. This blocks while it compiles, so only an attach or a resume calls it.
+
+        Raises:
+            ExchangeError: (RX0606) The rung of a saved state is unknown, or beyond the limit.
+        """
         from relaxc.planner import ladder
 
-        if not 0 <= rung < len(specs := ladder.shipped().rungs):
+        if not 0 <= rung < len(rungs := ladder.shipped().rungs):
             raise ExchangeError("RX0606", f"the state has the unknown rung {rung}", "resume with its version of relaxc")
-        self.plan, self.rung, self.spec = relaxc.compile(specs[rung]), rung, specs[rung]
+        name = rungs[rung].name
+        if not self.allows(rung):
+            raise ExchangeError(
+                "RX0606", f"the state was saved with {name}, which this run may not take", _allow_help(name)
+            )
+        self.plan = relaxc.compile(rungs[rung].spec)
+        self.rung, self.name = rung, name
+
+    def allows(self, rung: int) -> bool:
+        """Whether the run chooses its plan, and may take this rung."""
+        return self.limit is not None and rung <= self.limit
 
     def attach(self, module: torch.nn.Module, arguments: Mapping[str, Any]) -> AttachedPlan:
         """Attach the current plan. If the workers' optimizers have different states, take a rung with local steps."""
@@ -128,15 +152,25 @@ class Chooser:
         except OptimizerStatesError as error:  # on all workers
             if not self.chooses:
                 raise
-            from relaxc.planner import ladder
-
-            manifests = map(ladder.manifest_of, ladder.shipped().rungs)
-            self.take_rung(next(rung for rung, manifest in enumerate(manifests) if not manifest.keeps_replicas_equal))
-            if dist.get_rank() == 0:
-                logger.warning("the run takes the local steps of %s, since %s", self.spec, error.message)
+            self._take_local_steps(error)
             relaxed = self.plan.attach(module, **arguments)
         self._observe(relaxed._attachment)  # noqa: SLF001
         return relaxed
+
+    def _take_local_steps(self, error: OptimizerStatesError) -> None:
+        """Take the first rung with local steps. Raises ExchangeError (RX0601) if the limit doesn't allow this rung."""
+        from relaxc.planner import ladder
+
+        manifests = map(ladder.manifest_of, ladder.shipped().specs)
+        rung = next(rung for rung, manifest in enumerate(manifests) if not manifest.keeps_replicas_equal)
+        if not self.allows(rung):
+            allow = _allow_help(ladder.shipped().names[rung])
+            help = f"load the same optimizer state on all workers. If the states come from local steps, {allow}"
+            raise ExchangeError(error.code, error.message, help) from None
+        self.take_rung(rung)
+        if dist.get_rank() == 0:
+            change = ladder.shipped().rungs[rung].change
+            logger.warning("the run takes %s, since %s. With this plan, %s", self.name, error.message, change)
 
     def suits(self, attachment: Attachment, optimizers: Sequence[torch.optim.Optimizer]) -> bool:
         """Whether the current plan may go on with other optimizers."""
@@ -152,15 +186,16 @@ class Chooser:
     def _observe(self, attachment: Attachment) -> None:
         """Observe the steps of the current plan, which has just been attached or switched to."""
         self.stop()
-        scheduled, (shard, shards) = attachment.scheduled, shard_of(attachment.scheduled.parameters)
+        scheduled = attachment.scheduled
+        shard, shards = shard_of(scheduled.parameters)
         self.writes_log = scheduled.hosts.rank == shard == 0
         if self.chooses:
             attachment.choice, attachment.on_saved_rung = {RUNG: self.rung}, self._resume
         if scheduled.hosts.count == 1:
-            self.explain(f"the run stays with {self.spec}, since it has only one machine", self.chooses)
+            self.explain(f"the run stays with {self.name}, since it has only one machine", self.chooses)
         elif self.chooses and len(scheduled.hosts.by_rank) * shards < dist.get_world_size():
             # Another group could choose another plan, and weights that both groups hold would then drift apart.
-            self.explain(f"the run stays with {self.spec}, since the model's group lacks some ranks. Give it a spec")
+            self.explain(f"the run stays with {self.name}, since the model's group lacks some ranks. Give it a spec")
         elif attachment.options.membership is None and not scheduled.manifest.has_asynchronous_exchanges:
             self._observer, self._unread, self.local_passes = _Observer(self, attachment), [], 0
 
@@ -168,22 +203,28 @@ class Chooser:
         if self._observer is not None:
             self._observer.timer.remove()
             self._observer.habits.remove()
+            self._observer.memory.remove()
             self._unread, self._observer = self._observer.messages, None  # Messages in flight must stay alive.
 
     def _resume(self, attachment: Attachment, rung: int) -> None:
         """Change to the rung of a checkpoint that is about to be loaded. Collective."""
         if self._observer is not None and self._observer.messages:
             self._observer.wait_for_reports()
+        running = self.plan, self.rung, self.name
         self.take_rung(rung)
-        self._change_plan(attachment, _prepare(self.plan, attachment), keeps_unsent=False)
-        self.explain(f"the run goes on with {self.spec}, as its checkpoint has chosen", again=True)
+        try:
+            _change_plan(attachment, _prepare(self.plan, attachment), keeps_unsent=False)
+        except RelaxError:
+            self.plan, self.rung, self.name = running
+            raise
+        self._observe_new_plan(attachment)
+        self.explain(f"the run goes on with {self.name}, as its checkpoint has chosen", again=True)
 
-    def _change_plan(self, attachment: Attachment, prepared: Prepared, keeps_unsent: bool) -> None:
-        self.stop()
-        checked, scheduled = prepared
-        with unfrozen(checked.parameters.tensors):
-            attachment.change_plan(checked, scheduled, keeps_unsent)
+    def _observe_new_plan(self, attachment: Attachment, tolerated_slowdown: float = 1.0) -> None:
+        with unfrozen(attachment.checked.parameters.tensors):
             self._observe(attachment)
+        if self._observer is not None:
+            self._observer.tolerated = max(NOTABLE_FACTOR, tolerated_slowdown)
         gc.collect()  # Reference cycles hold the buffers of the old plan.
 
     def before_step(self, has_closure: bool = False) -> None:
@@ -198,12 +239,26 @@ class Chooser:
             if switch is None and self._observer is not None:  # A failed inquiry stops the observer.
                 self._observer.send_report()
                 switch = self._observer.read_reports() if self._observer.reads_at_once else None
-            if switch is not None:
-                answer, self.plan, prepared = switch
-                self.rung, self.spec = answer.rung, answer.spec
-                self._change_plan(attachment, prepared, keeps_unsent=True)
-                self._observer.tolerated = TOLERATED_ERROR * answer.slowdown
+            if switch is not None and self._try_switch(self._observer, switch):
                 self.before_step(has_closure)  # This step is the first one of the new plan.
+
+    def _try_switch(self, observer: _Observer, switch: Switch) -> bool:
+        """Change the plan, and return True. If that fails on any worker, all keep their plan and rule the rung out."""
+        answer, plan, prepared = switch
+        try:
+            _change_plan(observer.attachment, prepared, keeps_unsent=True)
+        except PlanChangeError as error:
+            if self.writes_log:
+                logger.warning("the run stays with %s, and %s is ruled out: %s", self.name, answer.name, error.message)
+        else:
+            self.plan, self.rung, self.name = plan, answer.rung, answer.name
+            observer.explain_choice(answer, f"the run switches to {answer.name}: {answer.description}")
+            self._observe_new_plan(observer.attachment, TOLERATED_ERROR * answer.slowdown)
+            return True
+        self.refused += (answer.rung,)
+        observer.drop_inquiry()
+        gc.collect()  # Reference cycles hold the buffers of the plan that has failed.
+        return False
 
     def explain(self, line: str, applies: bool = True, again: bool = False) -> None:
         """Log `line` if it `applies`. Once a run has logged a line, further lines need `again`."""
@@ -220,11 +275,17 @@ class _Observer:
         self._chooser, self.attachment = chooser, attachment
         self._span = span_of(attachment.scheduled.manifest, attachment.scheduled.schedule.workers)
         self.timer, self.habits = StepTimer(attachment), HabitFinder(attachment)
-        self._step, self._next_span, self._next_report = -1, 0, 1
-        self.messages, self._reports = list[dist.Work](), torch.empty(0, device="cpu")  # a row for each worker
-        self.tolerated, self._last_fast_time, self.reads_at_once = TOLERATED_SLOWDOWN, 0.0, False
+        self.memory = MemoryMeter(attachment)
+        self._step = -1
+        self._next_span = 0
+        self._next_report = 1
+        self.messages: list[dist.Work] = []
+        self._reports = torch.empty(0, device="cpu")  # a row for each worker
+        self.tolerated = NOTABLE_FACTOR
+        """No other plan is considered while a step takes at most this many times as long as its computing."""
+        self._last_fast_time = 0.0
+        self.reads_at_once = False
         self._habit: ScriptHabit | None = None
-        self._refused: tuple[int, ...] = ()
         self._inquiry: Inquiry | None = None
         self._switch: Switch | None = None
         self._refusal = ""  # why this process can't run the plan of its inquiry's answer
@@ -246,16 +307,22 @@ class _Observer:
     def send_report(self) -> None:
         if self._step < self._next_report or not (samples := self.timer.samples()):
             return
-        attachment, chooser, answer = self.attachment, self._chooser, self._inquiry and self._inquiry.answer
+        attachment, chooser = self.attachment, self._chooser
+        answer = None if self._inquiry is None else self._inquiry.answer
         if answer and chooser.chooses and answer.rung != chooser.rung and not (self._switch or self._refusal):
             self._load_answer(answer)
         groups = attachment.connection.groups
         report = StepReport(
-            samples, 1 + chooser.local_passes / self._step, time.monotonic() - chooser.started, groups.latency,
-            spare_memory(attachment.checked.device, len(attachment.scheduled.hosts.local)), self.habits.habit,
-            answer.rung if answer and self.habits.has_seen_enough_steps else None,
-            answer.slowdown if answer else 1.0, bool(self._refusal),
-        )  # fmt: skip
+            samples=samples,
+            passes=1 + chooser.local_passes / self._step,
+            elapsed=time.monotonic() - chooser.started,
+            latency=groups.latency,
+            spare_memory=self.memory.spare_bytes(),
+            habit=self.habits.habit,
+            answered_rung=answer.rung if answer and self.habits.has_seen_enough_steps else None,
+            predicted_slowdown=answer.slowdown if answer else 1.0,
+            refuses_answer=bool(self._refusal),
+        )
         of_shards = gather_over_replica(report, attachment.checked.parameters)  # All shards must decide alike.
         own = bytearray(msgspec.json.encode(of_shards).ljust(REPORT_BYTES * len(of_shards)))
         self._reports = torch.frombuffer(own, dtype=torch.uint8).repeat(groups.workers, 1)
@@ -270,8 +337,8 @@ class _Observer:
                 plan = open_plan(Path(answer.folder))
                 self._switch = answer, plan, _prepare(plan, self.attachment)
             self._refusal = answer.error
-        except RelaxError as error:
-            self._refusal = error.message
+        except Exception as error:  # noqa: BLE001 - the running plan is healthy, so no error of another plan ends it
+            self._refusal = reason_of(error)
 
     def wait_for_reports(self) -> list[StepReport]:
         with self.attachment.collective():
@@ -285,17 +352,19 @@ class _Observer:
         if not self.messages:
             return None
         chooser, reports = self._chooser, self.wait_for_reports()
-        (computing, waiting), count, elapsed = typical_step(reports), len(reports[0].samples), reports[0].elapsed
+        computing, waiting = typical_step(reports)
+        count, elapsed = len(reports[0].samples), reports[0].elapsed
         if (habit := next((report.habit for report in reports if report.habit), None)) != self._habit:
-            self._habit, self.tolerated = habit, TOLERATED_SLOWDOWN
-            self._set_inquiry(None)
-        slowdown, is_first_rung = 1 + waiting / computing, chooser.chooses and chooser.rung == 0
+            self._habit, self.tolerated = habit, NOTABLE_FACTOR
+            self.drop_inquiry()
+        slowdown = 1 + waiting / computing
+        is_first_rung = chooser.chooses and chooser.rung == 0
         self.reads_at_once = is_first_rung and waiting > LONG_WAIT and slowdown > self.tolerated
         if count < (SAMPLES if waiting < computing else SAMPLES_TO_ASK):
             return None
         if slowdown <= self.tolerated:
             self._last_fast_time = elapsed
-            self._set_inquiry(None)
+            self.drop_inquiry()
             chooser.explain(f"{_measured(computing, waiting)}, so the run stays with {FIRST_RUNG}", is_first_rung)
         elif not chooser.chooses:
             is_due = elapsed >= SECONDS_BEFORE_ADVICE and slowdown >= NOTABLE_FACTOR
@@ -313,52 +382,62 @@ class _Observer:
             self._next_report = self._step + max(SAMPLES, len(reports), pause)
         return None
 
-    def _set_inquiry(self, question: Question | None) -> None:
-        self._inquiry, self._switch, self._refusal = None, None, ""  # ends the old process before a new one starts
-        self._inquiry = None if question is None else Inquiry(question)
+    def drop_inquiry(self) -> None:
+        """End the process of the inquiry, and forget its answer."""
+        self._inquiry, self._switch, self._refusal = None, None, ""
 
     def _ask(self, reports: list[StepReport], left_out: tuple[int, ...] = ()) -> None:
-        attachment, rung = self.attachment, self._chooser.rung if self._chooser.chooses else None
-        checked, hosts, (computing, waiting) = attachment.checked, attachment.scheduled.hosts, typical_step(reports)
+        chooser, checked, hosts = self._chooser, self.attachment.checked, self.attachment.scheduled.hosts
+        computing, waiting = typical_step(reports)
         groups = [(optimizer, group) for optimizer in checked.training.optimizers for group in optimizer.param_groups]
         gpus = [torch.cuda.get_device_capability(checked.device)] if checked.device.type == "cuda" else []
         question = Question(
-            manifest=checked.compiled, rung=rung, parameters=tuple(checked.parameters.parameters),
-            device=checked.parameters.device.type, offloads=attachment.options.offload, hosts=hosts.count,
-            per_host=math.ceil(len(hosts.by_rank) / hosts.count), computing=computing, waiting=waiting,
-            latency=max(report.latency for report in reports), passes=reports[0].passes,
+            manifest=checked.compiled,
+            rung=chooser.rung if chooser.chooses else None,
+            limit=chooser.limit,
+            parameters=tuple(checked.parameters.parameters),
+            device=checked.parameters.device.type,
+            offloads=self.attachment.options.offload,
+            hosts=hosts.count,
+            per_host=math.ceil(len(hosts.by_rank) / hosts.count),
+            computing=computing,
+            waiting=waiting,
+            passes=reports[0].passes,
+            latency=max(report.latency for report in reports),
             spare_memory=min((r.spare_memory for r in reports if r.spare_memory is not None), default=None),
-            allows_programs=self._habit is None, has_momentum=not momentum_warnings(groups),
-            refused=left_out or self._refused, architectures=tuple(f"sm_{major}{minor}" for major, minor in gpus),
-        )  # fmt: skip
-        self._set_inquiry(question)
+            allows_programs=self._habit is None,
+            has_momentum=not momentum_warnings(groups),
+            refused=(*chooser.refused, *left_out),
+            architectures=tuple(f"sm_{major}{minor}" for major, minor in gpus),
+        )
+        self.drop_inquiry()  # ends the old process before the new one starts
+        self._inquiry = Inquiry(question)
 
     def _decide(self, reports: list[StepReport], step: float) -> bool:
         """Stay, ask again, or return True for a switch. Called when the inquiries of all processes have an answer."""
-        chooser, answer = self._chooser, None if self._inquiry is None else self._inquiry.answer
-        assert self._inquiry is not None and answer is not None
+        assert self._inquiry is not None and self._inquiry.answer is not None
+        chooser, answer = self._chooser, self._inquiry.answer
         patience = min(PATIENCE_SHARE * self._last_fast_time, LONGEST_PATIENCE)
         if FAILED in (rungs := {report.answered_rung or 0 for report in reports}):
             reason = answer.error or "another worker has failed to predict the plans"
             if answer.error or chooser.writes_log:
-                logger.warning("the run stays with %s, since no plan could be chosen: %s", chooser.spec, reason)
+                logger.warning("the run stays with %s, since no plan could be chosen: %s", chooser.name, reason)
             chooser.stop()
         elif len(rungs) > 1:  # Two rungs are nearly equal in the processes' predictions, so prefer the more exact one.
             self._ask(reports, left_out=(*self._inquiry.question.refused, max(rungs)))
         elif any(refusals := [report.refuses_answer for report in reports]):
             shard, shards = shard_of(self.attachment.checked.parameters)
             if refusals.index(True) == self.attachment.scheduled.hosts.rank * shards + shard:
-                logger.warning("%s is ruled out: %s", answer.spec, self._refusal)
-            self._refused += (answer.rung,)
+                logger.warning("%s is ruled out: %s", answer.name, self._refusal)
+            self._chooser.refused += (answer.rung,)
             self._ask(reports)
         elif answer.rung == chooser.rung:
             self.tolerated = NOTABLE_FACTOR * self._inquiry.question.slowdown
-            self._explain_choice(answer, "stays with")
-            self._set_inquiry(None)
+            self.explain_choice(answer, f"the run stays with {answer.name}, since no allowed plan is clearly faster")
+            self.drop_inquiry()
         elif NOTABLE_FACTOR * step < self._inquiry.question.computing + self._inquiry.question.waiting:
             self._ask(reports)  # The steps have become faster since the question, so its answer is stale.
         elif len(reports[0].samples) >= SAMPLES_TO_SWITCH and reports[0].elapsed >= self._last_fast_time + patience:
-            self._explain_choice(answer, "switches to")
             return True
         return False
 
@@ -369,10 +448,10 @@ class _Observer:
         elif (answer := self._inquiry.answer) is not None:
             self._chooser.explain(
                 f"{self._describe_link(answer)}. `{answer.option}` should reach a loss {answer.gain:.1f} times as "
-                f"fast: it {answer.description}{_alone_note(answer)}", answer.gain > NOTABLE_FACTOR,
+                f"fast: {answer.description}{_alone_note(answer)}", answer.gain > NOTABLE_FACTOR,
             )  # fmt: skip
             self.tolerated = NOTABLE_FACTOR * slowdown
-            self._set_inquiry(None)
+            self.drop_inquiry()
 
     def _describe_link(self, answer: BestRung) -> str:
         assert self._inquiry is not None
@@ -381,11 +460,31 @@ class _Observer:
         measured = _measured(question.computing, question.waiting)
         return f"iteration {iteration}: {measured} on {link} with a delay of {format_seconds(question.latency)}"
 
-    def _explain_choice(self, answer: BestRung, verb: str) -> None:
-        habit = f". Plans with a delay or local steps are ruled out, since {self._habit}" if self._habit else ""
-        self._chooser.explain(self._describe_link(answer) + habit, again=True)
-        choice = f"the run {verb} {answer.spec}, which {answer.description}"
-        self._chooser.explain(f"{choice}. `{answer.option}` repeats this choice{_alone_note(answer)}", again=True)
+    def explain_choice(self, answer: BestRung, decision: str) -> None:
+        """Log the measurement and the decision. Only once in a run, also log a much faster rung beyond the limit."""
+        from relaxc.planner import ladder
+
+        chooser, measurement = self._chooser, self._describe_link(answer)
+        if self._habit and chooser.allows(ladder.shipped().limit() + 1):
+            measurement += f". Plans with a delay or local steps are ruled out, since {self._habit}"
+        chooser.explain(measurement, again=True)
+        chooser.explain(f"{decision}. `{answer.option}` repeats this choice{_alone_note(answer)}", again=True)
+        if answer.offer and not chooser.has_offered:
+            chooser.has_offered = True
+            chooser.explain(answer.offer, again=True)
+
+
+def _limit_of(up_to: str | None) -> int:
+    from relaxc.planner import ladder
+
+    try:
+        return ladder.shipped().limit(up_to)
+    except ValueError as error:
+        raise ModelError("RX0457", f"the wrapper has a wrong `up_to`: {error}") from None
+
+
+def _allow_help(name: str) -> str:
+    return f'allow the plan with `relaxc run --up-to {name}`, or with up_to="{name}" in the wrapper'
 
 
 def _measured(computing: float, waiting: float) -> str:
@@ -412,3 +511,9 @@ def _prepare(plan: Plan, attachment: Attachment, training: TrainingObjects | Non
     if warning := next(filter(None, of_model), checked.kernels.warning):
         raise ModelError("RX0457", warning, "give the run a spec")
     return checked, prepare(checked, options, attachment.scheduled.hosts)
+
+
+def _change_plan(attachment: Attachment, prepared: Prepared, keeps_unsent: bool) -> None:
+    checked, scheduled = prepared
+    with unfrozen(checked.parameters.tensors):
+        attachment.change_plan(checked, scheduled, keeps_unsent)

@@ -1,4 +1,4 @@
-"""Observes a training loop for choice.py: how long its steps wait for the network, and which plans can train it."""
+"""Observes a training loop for choice.py: the waits of its steps, its spare memory, and the plans that suit it."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from relaxc.training.comm.collectives import count_user_calls
 from relaxc.training.loop.attachment import Attachment
 from relaxc.training.loop.hooks import Step, weak_call
 from relaxc.training.loop.misuse import WATCHED_ITERATIONS, MasterWeights
+from relaxc.training.setup import memory_check
 
 SAMPLES = 8
 """The number of recent samples that a decision is based on. A sample has the times of one span (choice.py)."""
@@ -94,6 +95,39 @@ def _seconds_of_pauses(events: list[Any]) -> float:
     if events:
         events[-1].synchronize()
     return float(sum(start.elapsed_time(end) for start, end in zip(events[::2], events[1::2], strict=False))) / 1000
+
+
+class MemoryMeter:
+    """Measures the memory that stays free at the peak of a step.
+
+    Scripts call `torch.cuda.reset_peak_memory_stats()` when they log, after which torch's peak lacks the activations.
+    So the peak is read at the end of each step, and the highest value counts.
+    """
+
+    def __init__(self, attachment: Attachment) -> None:
+        self._device = attachment.checked.device
+        self._processes = len(attachment.scheduled.hosts.local)
+        self._peak = 0
+        optimizers = attachment.checked.training.optimizers if self._device.type == "cuda" else ()
+        self._handles = [optimizer.register_step_post_hook(weak_call(self._read_peak)) for optimizer in optimizers]
+
+    def remove(self) -> None:
+        while self._handles:
+            self._handles.pop().remove()
+
+    def spare_bytes(self) -> int | None:
+        """Return the bytes that this process can take in addition, or None if they are unknown."""
+        if self._device.type != "cuda":
+            available = memory_check.available_bytes()
+            return None if available is None else available // self._processes
+        self._read_peak()
+        free, _ = torch.cuda.mem_get_info(self._device)
+        return free + torch.cuda.memory_reserved(self._device) - self._peak
+
+    @_disable_dynamo
+    def _read_peak(self, *_: Any) -> None:
+        stats = torch.cuda.memory_stats_as_nested_dict(self._device)  # max_memory_allocated() also flattens and sorts
+        self._peak = max(self._peak, stats["allocated_bytes"]["all"]["peak"])
 
 
 class ScriptHabit(StrEnum):

@@ -24,7 +24,7 @@ from relaxc import log
 from relaxc.ddp import optimizers  # noqa: F401 - its import starts to note optimizers
 from relaxc.ddp.arguments import ignored_names, sort_arguments
 from relaxc.errors import ModelError
-from relaxc.run_environment import ATTACH, SHARDS, SOURCE, SPEC, lacks_plan
+from relaxc.run_environment import ATTACH, SHARDS, SOURCE, SPEC, UP_TO, lacks_plan
 
 if TYPE_CHECKING:
     from relaxc.ddp.attacher import Attacher
@@ -50,7 +50,10 @@ class DistributedDataParallel(TorchDDP):
         *args: The positional arguments of DDP.
         spec: A plan, or an argument for `relaxc.compile`, such as the name of a spec. Default: the spec of `relaxc
             run`. Without any spec, the run starts as DDP does, measures its steps and its link, and switches to the
-            plan that reaches a loss soonest.
+            plan that reaches a loss soonest among the plans that `up_to` allows.
+        up_to: The last rung of the ladder that a run without a spec may take, such as "late_updates", or "fastest" for
+            all rungs. Default: the `--up-to` of `relaxc run`. Without any limit given, the run takes only plans that
+            change nothing but the precision of gradients.
         settings: Values for the params of the spec.
         advise: Warn once if the workers have different weights and the spec has no result.
         **kwargs: The keyword arguments of DDP and of `Plan.attach`. DDP's arguments about buckets and unused parameters
@@ -88,6 +91,7 @@ class DistributedDataParallel(TorchDDP):
         module: nn.Module,
         *args: Any,
         spec: str | Path | relaxc.Plan | None = None,
+        up_to: str | None = None,
         settings: Mapping[str, Any] | None = None,
         advise: bool = True,
         **kwargs: Any,
@@ -96,7 +100,10 @@ class DistributedDataParallel(TorchDDP):
         Joinable.__init__(self)
         arguments = sort_arguments(_TORCH_INIT, module, args, json.loads(os.environ.get(ATTACH, "{}")) | kwargs)
         self.module = module
-        self._given_plan = plan_of(spec, settings)
+        if spec is not None and up_to is not None:
+            message = "the wrapper has a spec, and `up_to` limits only the run's own choice of a plan"
+            raise ModelError("RX0457", message, "pass one of them")
+        self._given_plan, self._up_to = plan_of(spec, settings), up_to
         self.device = next(module.parameters(), torch.empty(0)).device
         self.device_type = self.device.type
         self.device_ids = self.output_device = None
@@ -109,7 +116,7 @@ class DistributedDataParallel(TorchDDP):
         self.parameters_to_ignore = ignored_names(module)
         self.gradient_as_bucket_view = arguments.attach_arguments.get("gradient_as_bucket_view", False)
         self._join: ExitStack | None = None
-        self._attacher = new_attacher(module, self._given_plan, arguments.attach_arguments, advise)
+        self._attacher = new_attacher(module, self._given_plan, arguments.attach_arguments, advise, up_to)
         self._attacher.take_model(arguments.init_sync, arguments.init_sync_buffers)
         advise_unused_shards("a model of DistributedDataParallel")
 
@@ -326,7 +333,7 @@ class DistributedDataParallel(TorchDDP):
     def __setstate__(self, state: dict[str, Any]) -> None:
         nn.Module.__setstate__(self, state)  # type: ignore[no-untyped-call]
         self.require_forward_param_sync = False
-        self._attacher = new_attacher(self.module, self._given_plan, {}, advise=False)
+        self._attacher = new_attacher(self.module, self._given_plan, {}, advise=False, up_to=self._up_to)
 
 
 class _EndOfJoin(JoinHook):
@@ -354,11 +361,15 @@ def advise_unused_shards(subject: str) -> None:
         log.advise(f"--shards doesn't change {subject}: it only cuts a flat mesh of fully_shard into replicas")
 
 
-def new_attacher(module: nn.Module, plan: relaxc.Plan | None, arguments: Mapping[str, Any], advise: bool) -> Attacher:
+def new_attacher(
+    module: nn.Module, plan: relaxc.Plan | None, arguments: Mapping[str, Any], advise: bool, up_to: str | None = None
+) -> Attacher:
     # Under `relaxc run` each process with torch imports this module. Only processes that wrap a model need the runtime.
     from relaxc.ddp.attacher import Attacher
+    from relaxc.ddp.choice import Chooser
 
-    return Attacher(module, plan, arguments, advise)
+    chooser = Chooser(plan, os.environ.get(UP_TO) if up_to is None else up_to)
+    return Attacher(module, chooser, arguments, advise)
 
 
 def plan_of(spec: str | Path | relaxc.Plan | None, settings: Mapping[str, Any] | None) -> relaxc.Plan | None:

@@ -13,15 +13,21 @@ import sys
 import weakref
 from dataclasses import replace
 from tempfile import TemporaryFile
-from typing import IO
+from typing import IO, TYPE_CHECKING
 
 import msgspec
 
 from relaxc.manifest import Manifest
 from relaxc.protocol.parameters import Parameter
 
+if TYPE_CHECKING:
+    from relaxc.planner.ladder import Target
+
 PROGRAM = "from relaxc.cli.run import answer_inquiry; answer_inquiry({parent})"
 FAILED = -1
+NOTABLE_FACTOR = 1.15
+"""A smaller factor between two times may be noise, or an error of a prediction. So the run leaves its plan only if
+another plan is predicted to reach a loss this many times as fast as the measured steps do."""
 FASTEST_LINK = 400e9
 """The highest rate that is inferred for a link, in bits per second. The log doesn't print this rate."""
 COPY_RATE = 100e9
@@ -37,6 +43,8 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     manifest: Manifest
     rung: int | None
     """The position of the running plan in the ladder, or None if the user has given the spec."""
+    limit: int | None
+    """The position of the last rung that the run may take, or None if the user has given the spec."""
     parameters: tuple[Parameter, ...]
     device: str
     offloads: bool
@@ -66,16 +74,18 @@ class BestRung(msgspec.Struct, frozen=True, kw_only=True):
     """The answer to a `Question`. If the process of the inquiry has failed, `rung` is `FAILED`."""
 
     rung: int
-    spec: str = ""
+    name: str = ""
     description: str = ""
-    """The rung's bytes, efficiency and step time, as a part of a sentence in the log."""
+    """What the rung changes, and what it gains and costs, as sentences for the log."""
+    offer: str = ""
+    """Sentences for the log about a rung beyond the limit, if that rung would be much faster."""
     option: str = ""
     rate: float = 0.0
     """The rate of the link in bits per second, as inferred from the measured wait."""
     slowdown: float = 1.0
     """The predicted time of a step with this rung, divided by the time of computing."""
     gain: float = 1.0
-    """The running plan's time to a loss, divided by the rung's time."""
+    """The running plan's time to a loss by its measured step, divided by the rung's predicted time."""
     alone_is_faster: bool = False
     folder: str = ""
     """The folder of the compiled plan, if the run is going to switch to it."""
@@ -86,39 +96,54 @@ def answer(question: Question) -> BestRung:
     """Choose a rung. Workers that ask the same question get the same answer."""
     # The training process imports this module too, and may lack the dependencies of the compiler.
     from relaxc.planner import ladder
+
+    specs = ladder.shipped().specs
+    target, rate = _infer_target(question)
+    spec = question.manifest.spec.removesuffix(".relax") if question.rung is None else specs[question.rung]
+    running = ladder.predict_rung(spec, question.manifest, target)
+    if question.spare_memory is not None:
+        target = replace(target, free_memory=running.memory + max(question.spare_memory, 0))
+    barred = [each for rung, each in enumerate(specs) if not _is_allowed(question, rung, ladder.manifest_of(each))]
+    choice = ladder.choose(target, dict.fromkeys(barred, "the run can't switch to it"), question.limit)
+
+    # The prediction for the running plan may be far too long, for example with NCCL. So the measured step counts.
+    running = replace(running, step=question.computing + question.waiting)
+    measured = running.time_to_loss if running.efficiency else running.step
+    best = choice.best
+    gain = 1.0 if best.spec == spec else measured / best.time_to_loss
+    if question.rung is not None and (best.ruled_out or gain < NOTABLE_FACTOR):
+        best, gain = running, 1.0
+    faster = choice.much_faster_than(best.time_to_loss)
+    return BestRung(
+        rung=specs.index(best.spec),
+        name=best.rung.name,
+        description=best.description,
+        offer="" if faster is None else faster.offer,
+        option=best.option,
+        rate=rate,
+        slowdown=best.step / question.computing,
+        gain=gain,
+        alone_is_faster=replace(choice, best=best).alone_is_faster,
+    )
+
+
+def _infer_target(question: Question) -> tuple[Target, float]:
+    """Return the model and the cluster that explain the measured times, and the link's rate in bits per second."""
+    from relaxc.planner import ladder
     from relaxc.planner.network import network_from_rates
     from relaxc.planner.profile.profile import BACKWARD_SHARE, estimated_profile
-    from relaxc.units import format_seconds
 
-    q, specs = question, ladder.shipped().rungs
-    backward = BACKWARD_SHARE * q.computing / q.passes
-    profile = estimated_profile(q.parameters, q.computing, q.device, q.manifest.trace, backward)
-    network = network_from_rates(1.0, q.latency, q.per_host, offload=COPY_RATE if q.offloads else None)
-    target = ladder.Target(profile, network, q.hosts * q.per_host)
-    rate = min(ladder.link_rate(q.manifest, target, q.waiting), FASTEST_LINK)
-    fastest = replace(target, network=network.with_rate(FASTEST_LINK))
-    if q.rung == 0 and ladder.predict_rung(specs[0], q.manifest, fastest).step - q.computing > q.waiting / 2:
+    manifest, computing = question.manifest, question.computing
+    backward = BACKWARD_SHARE * computing / question.passes
+    profile = estimated_profile(question.parameters, computing, question.device, manifest.trace, backward)
+    offload = COPY_RATE if question.offloads else None
+    network = network_from_rates(FASTEST_LINK, question.latency, question.per_host, offload=offload)
+    fastest = ladder.Target(profile, network, question.hosts * question.per_host)
+    if question.rung == 0 and ladder.predict_rung("", manifest, fastest).step - computing > question.waiting / 2:
         # The latency explains most of the wait, so the rate is unknown. If it is lower, the run can switch again.
-        rate = FASTEST_LINK
-    target = replace(target, network=network.with_rate(rate))
-    name = q.manifest.spec.removesuffix(".relax") if q.rung is None else specs[q.rung]
-    running = ladder.predict_rung(name, q.manifest, target)
-    if q.spare_memory is not None:
-        target = replace(target, free_memory=running.memory + max(q.spare_memory, 0))
-    barred = [spec for rung, spec in enumerate(specs) if not _is_allowed(q, rung, ladder.manifest_of(spec))]
-    choice = ladder.choose(target, dict.fromkeys(barred, "the run can't switch to it"))
-    best = choice.rungs[q.rung] if choice.best.ruled_out and q.rung is not None else choice.best
-    efficiency = "an extrapolated efficiency" if best.is_extrapolated else "an efficiency"
-    description = (
-        f"sends {100 * best.share:.3g} % of DDP's bytes, has {efficiency} of {best.efficiency}, and should take "
-        f"{format_seconds(best.step)} for a step"
-    )
-    gain = (q.computing + q.waiting) / (running.efficiency.low if running.efficiency else 1.0) / best.time_to_loss
-    return BestRung(
-        rung=specs.index(best.spec), spec=best.spec, description=description, option=best.option, rate=rate,
-        slowdown=best.step / q.computing, gain=1.0 if best.spec == name else gain,
-        alone_is_faster=choice.alone_is_faster,
-    )  # fmt: skip
+        return fastest, FASTEST_LINK
+    rate = min(ladder.link_rate(manifest, fastest, question.waiting), FASTEST_LINK)
+    return replace(fastest, network=network.with_rate(rate)), rate
 
 
 def _is_allowed(question: Question, rung: int, manifest: Manifest) -> bool:

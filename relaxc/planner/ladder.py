@@ -2,15 +2,17 @@
 
 The candidates are the *rungs* of specs/ladder.toml, from the most exact plan to the most relaxed one. The time to a
 loss is the predicted time of a step divided by the lowest measured efficiency: 0.4 s at an efficiency of 0.8 count as
-0.5 s. Equal arguments give equal results, and no function needs torch or a C++ compiler.
+0.5 s. A *limit* is the last rung that may be chosen; the user sets it with `--up-to`. Equal arguments give equal
+results, and no function needs torch or a C++ compiler.
 """
 
 from __future__ import annotations
 
 import math
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from difflib import get_close_matches
 from functools import cache, lru_cache
 from typing import NamedTuple
 
@@ -30,19 +32,54 @@ from relaxc.schedule.buckets import BUCKETS_IN_A_MODEL, GROWTH_WITH_THE_MODEL
 from relaxc.schedule.mean_bytes import ddp_bytes, host_mean_bytes
 from relaxc.schedule.memory_use import count_memory
 from relaxc.schedule.routes import full_bytes
-from relaxc.units import format_bytes
+from relaxc.units import format_bytes, format_seconds
 
+FASTEST = "fastest"
+"""The value of `--up-to` that allows all rungs."""
+MUCH_FASTER = 1.25
+"""A rung beyond the limit is named to the user if it reaches a loss this many times as fast as the choice."""
 RATE_RANGE, BISECTIONS = 4096, 10
 """`link_rate` searches rates that differ by up to this factor. The bisections leave an error below 1 %."""
 
 
-@dataclass(frozen=True)
-class Ladder:
+class Rung(msgspec.Struct, frozen=True):
+    """A plan of the ladder. The comments of specs/ladder.toml describe the fields."""
+
+    name: str
+    spec: str
+    change: str
+
+
+class Ladder(msgspec.Struct, frozen=True):
     """The content of specs/ladder.toml, whose comments describe the fields."""
 
-    rungs: tuple[str, ...]
+    rungs: tuple[Rung, ...] = msgspec.field(name="rung")
+    default_limit: str
     tolerance: float
     noise: float
+
+    @property
+    def names(self) -> list[str]:
+        return [rung.name for rung in self.rungs]
+
+    @property
+    def specs(self) -> list[str]:
+        return [rung.spec for rung in self.rungs]
+
+    def limit(self, up_to: str | None = None) -> int:
+        """Return the position of the last rung that `up_to` allows. None allows the default tier.
+
+        Raises:
+            ValueError: `up_to` is neither the name of a rung nor `fastest`.
+        """
+        if up_to == FASTEST:
+            return len(self.rungs) - 1
+        name = self.default_limit if up_to is None else up_to
+        if name not in self.names:
+            similar = get_close_matches(str(name), [*self.names, FASTEST], n=1)
+            guess = f" (did you mean {similar[0]}?)" if similar else ""
+            raise ValueError(f"{name!r} is not a rung{guess}. Give one of {', '.join(self.names)}, or {FASTEST}")
+        return self.names.index(name)
 
 
 @dataclass(frozen=True)
@@ -76,7 +113,7 @@ class Efficiency(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Rung:
+class Prediction:
     """The prediction for one plan."""
 
     spec: str
@@ -111,22 +148,57 @@ class Rung:
         """The option of `relaxc run` that trains with this plan."""
         return f"--spec {shlex.quote(self.spec)}"
 
+    @property
+    def rung(self) -> Rung:
+        """The rung of the ladder that has this spec."""
+        return shipped().rungs[shipped().specs.index(self.spec)]
+
+    @property
+    def description(self) -> str:
+        """Sentences that say what this rung changes, and what it gains and costs. The first one is in lower case."""
+        text = (
+            f"{self.rung.change}. The plan sends {100 * self.share:.3g} % of DDP's bytes, and a step is predicted to "
+            f"take {format_seconds(self.step)}"
+        )
+        if shipped().rungs.index(self.rung) <= shipped().limit():
+            return text
+        note = ", extrapolated from fewer workers" if self.is_extrapolated else ""
+        return (
+            f"{text}. On relaxc's small test tasks, one such step was worth {self.efficiency} steps of DDP (the "
+            f"efficiency{note}). Your training may lose more, and end with a higher loss than with DDP"
+        )
+
+    @property
+    def offer(self) -> str:
+        """Sentences that offer this rung to a user whose limit excludes it."""
+        name = self.rung.name
+        return f"`--up-to {name}` allows a faster plan, in which {self.description}"
+
 
 @dataclass(frozen=True)
 class Choice:
     """The result of `choose`."""
 
-    rungs: tuple[Rung, ...]
+    rungs: tuple[Prediction, ...]
     """All rungs in the order of the ladder. The first one computes the same results as DDP, in the same time."""
-    best: Rung
-    alone: Rung
+    best: Prediction
+    """The choice among the rungs up to the limit."""
+    best_without_limit: Prediction
+    alone: Prediction
     """One host that trains with its own batches and without a network."""
 
     @property
     def alone_is_faster(self) -> bool:
         return self.alone.time_to_loss * (1 + shipped().tolerance) < self.best.time_to_loss
 
-    def time_ratio(self, rung: Rung) -> float:
+    def much_faster_than(self, time_to_loss: float) -> Prediction | None:
+        """Return the best rung beyond the limit, if its time to a loss is much shorter than `time_to_loss`."""
+        beyond = self.best_without_limit
+        is_later = self.rungs.index(beyond) > self.rungs.index(self.best)
+        is_much_faster = MUCH_FASTER * beyond.time_to_loss <= time_to_loss
+        return beyond if is_later and is_much_faster and not beyond.ruled_out else None
+
+    def time_ratio(self, rung: Prediction) -> float:
         """Return the time to a loss of a plan as a share of DDP's time."""
         return rung.time_to_loss / self.rungs[0].time_to_loss
 
@@ -143,32 +215,39 @@ def manifest_of(spec: str) -> Manifest:
     return pipeline.manifest_of(source_of(spec), {}, "rung")
 
 
-def choose(target: Target, left_out: Mapping[str, str] | None = None) -> Choice:
+def choose(target: Target, left_out: Mapping[str, str] | None = None, limit: int | None = None) -> Choice:
     """Predict each rung, and choose the most exact one that comes close to the shortest time to a loss.
 
     If no rung fits into the memory, the choice is the smallest rung that is not left out, and `attach` gives advice.
 
     Args:
         target: The model and the cluster.
-        left_out: The rungs that must not be chosen, each with the reason. At least one rung must remain.
+        left_out: The rungs that must not be chosen, each with the reason. A rung up to the limit must remain.
+        limit: The position of the last rung that may be chosen, from `Ladder.limit`. None allows all rungs.
 
     Example:
         >>> profile = estimated_profile(parameters, seconds=0.5, device="cuda")
         >>> network = network_from_rates(1e9, latency=200e-6, per_machine=4)
         >>> choose(Target(profile, network, workers=8, free_memory=4 << 30)).best.option
     """
-    ladder, left_out = shipped(), left_out or {}
-    predicted = [predict_rung(spec, manifest_of(spec), target) for spec in ladder.rungs]
+    left_out = left_out or {}
+    predicted = [predict_rung(spec, manifest_of(spec), target) for spec in shipped().specs]
     rungs = tuple(replace(rung, ruled_out=left_out.get(rung.spec, rung.ruled_out)) for rung in predicted)
-    possible = [rung for rung in rungs if not rung.ruled_out]
-    possible = possible or [min((rung for rung in rungs if rung.spec not in left_out), key=lambda rung: rung.memory)]
-    limit = (1 + ladder.tolerance) * min(rung.time_to_loss for rung in possible)
+    allowed = rungs if limit is None else rungs[: limit + 1]
     of_one_host = efficiency_of(ALONE, target.hosts) if target.hosts > 1 else None
-    alone = Rung(ALONE, target.profile.iteration, 0.0, 0.0, 0, target.hosts, of_one_host)
-    return Choice(rungs, next(rung for rung in possible if rung.time_to_loss <= limit), alone)
+    alone = Prediction(ALONE, target.profile.iteration, 0.0, 0.0, 0, target.hosts, of_one_host)
+    return Choice(rungs, _best_of(allowed, left_out), _best_of(rungs, left_out), alone)
 
 
-def predict_rung(spec: str, manifest: Manifest, target: Target) -> Rung:
+def _best_of(rungs: Sequence[Prediction], left_out: Mapping[str, str]) -> Prediction:
+    possible = [rung for rung in rungs if not rung.ruled_out]
+    if not possible:
+        return min((rung for rung in rungs if rung.spec not in left_out), key=lambda rung: rung.memory)
+    longest = (1 + shipped().tolerance) * min(rung.time_to_loss for rung in possible)
+    return next(rung for rung in possible if rung.time_to_loss <= longest)
+
+
+def predict_rung(spec: str, manifest: Manifest, target: Target) -> Prediction:
     """Predict any plan as `choose` predicts a rung. `spec` is the plan's name in the table of efficiencies.
 
     Raises:
@@ -182,7 +261,7 @@ def predict_rung(spec: str, manifest: Manifest, target: Target) -> Rung:
     if target.free_memory is not None and memory > target.free_memory:
         reason = f"it needs {format_bytes(memory)}, and {format_bytes(target.free_memory)} are free"
     share = sent / (target.profile.shards * ddp_bytes(parameters, target.workers) or 1)
-    return Rung(spec, _seconds(forecast, target), sent, share, memory, workers, efficiency, reason)
+    return Prediction(spec, _seconds(forecast, target), sent, share, memory, workers, efficiency, reason)
 
 
 def link_rate(manifest: Manifest, target: Target, seconds: float) -> float:

@@ -16,7 +16,7 @@ from string import Template
 from typing import Any, NamedTuple
 
 from relaxc.planner import ladder
-from relaxc.planner.ladder import Choice, Rung
+from relaxc.planner.ladder import Choice, Prediction
 from relaxc.planner.profile.profile import ParameterTimes
 from relaxc.planner.report import BucketRow, summary
 from relaxc.schedule.timeline import LANES, Activity, Timeline, busy, merge_spans, while_idle
@@ -123,7 +123,7 @@ class PageContent:
     """Limits of the predicted times."""
 
 
-def ratios_to_ddp(own: Rung, choice: Choice) -> Iterator[Figure]:
+def ratios_to_ddp(own: Prediction, choice: Choice) -> Iterator[Figure]:
     """Yield the plan's time of an iteration and its time to a loss, each as a multiple of DDP's time."""
     ddp = choice.rungs[0].step
     times = f"{format_seconds(own.step)} an iteration, against {format_seconds(ddp)} with DDP."
@@ -140,8 +140,8 @@ def _ratio(share: float) -> str:
     return f"{share:.{2 if share >= 0.1 else 3}f} × DDP"
 
 
-def advice_for(own: Rung, choice: Choice) -> Advice:
-    """Compare the user's plan with the choice of `relaxc tune`, and say which plan to use or to try next."""
+def advice_for(own: Prediction, choice: Choice) -> Advice:
+    """Compare the user's plan with the best rung of the whole ladder, and say which plan to use or to try next."""
     best, margin = choice.best, 1 + ladder.shipped().tolerance
     command = f"relaxc run {best.option} -- torchrun ... train.py"
     note = f" One machine alone is faster: {_ratio(choice.time_ratio(choice.alone))}." if choice.alone_is_faster else ""
@@ -155,7 +155,9 @@ def advice_for(own: Rung, choice: Choice) -> Advice:
     if own.time_to_loss <= best.time_to_loss * margin:
         return Advice("Keep this plan", none_faster)
     times = f"{format_seconds(best.step)} an iteration, and {_ratio(choice.time_ratio(best))} to a loss"
-    return Advice(f"Try `{best.spec}`", f"It is the choice of `relaxc tune`, and takes {times}.{note}", command)
+    return Advice(
+        f"Try `{best.spec}`", f"It is the choice of `relaxc tune --up-to fastest`, and takes {times}.{note}", command
+    )
 
 
 def page(report: PageContent) -> str:

@@ -181,7 +181,7 @@ class Plan:
                 checked = self._check_model(build_error, training, options)
                 scheduled = prepare(checked, options, hosts_of(groups))
             except RelaxError as error:
-                report_refusal(groups, error)
+                report_refusal(groups, str(error))
                 raise
             try:
                 return checked, scheduled, connect(checked, scheduled, options, groups)

@@ -66,7 +66,7 @@ def test_a_training_moves_down_the_ladder_when_its_link_falls_to_a_tenth(capfd: 
         patterns = documented_lines(page)
         assert len(patterns) >= 2 and not [pattern for pattern in patterns if not re.search(pattern, output)], page
     options = re.findall(rf"{SWITCH} .* of DDP's bytes, has an efficiency of .* `(.*)` repeats this choice", output)
-    rungs = [ladder.shipped().rungs.index(shlex.split(option)[1]) for option in options]
+    rungs = [ladder.shipped().specs.index(shlex.split(option)[1]) for option in options]
     assert 0 < rungs[0] < rungs[1], output
     assert "no process on this machine" not in capfd.readouterr().err
     assert status(["run", *shlex.split(options[-1]), "--", "true"]) == 0

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
 
+import msgspec
 import pytest
 
 from relaxc.planner import inquiry, ladder, measurements
@@ -36,13 +37,17 @@ def invent(
     """Replace the ladder by `rungs`, and the efficiencies of 4 workers by BY_SPEC, `changed` and `more`."""
     rows = [measurement(spec, value) for spec, values in {**BY_SPEC, **changed}.items() for value in values]
     monkeypatch.setattr(measurements, "shipped", lambda: replace(_TABLE, measurements=(*rows, *more)))
-    monkeypatch.setattr(ladder, "shipped", lambda: replace(_LADDER, rungs=rungs))
+    known = {rung.spec: rung for rung in _LADDER.rungs}
+    invented = tuple(known.get(spec, ladder.Rung(spec, spec, "something changes")) for spec in rungs)
+    exact = [rung.name for rung in invented if rung in _LADDER.rungs[: _LADDER.limit() + 1]]
+    short = msgspec.structs.replace(_LADDER, rungs=invented, default_limit=exact[-1] if exact else invented[0].name)
+    monkeypatch.setattr(ladder, "shipped", lambda: short)
 
 
 def invent_for_shipped_ladder(monkeypatch: pytest.MonkeyPatch | None = None) -> None:
     """Give the shipped rungs the low ends OF_SHIPPED_RUNGS. Without `monkeypatch`, the change is never undone."""
-    changed = {spec: (value, 1.0) for spec, value in zip(_LADDER.rungs, OF_SHIPPED_RUNGS, strict=True)}
-    invent(monkeypatch or pytest.MonkeyPatch(), rungs=_LADDER.rungs, **changed)
+    changed = {spec: (value, 1.0) for spec, value in zip(_LADDER.specs, OF_SHIPPED_RUNGS, strict=True)}
+    invent(monkeypatch or pytest.MonkeyPatch(), rungs=tuple(_LADDER.specs), **changed)
 
 
 def invented_in_inquiries() -> Any:

@@ -7,6 +7,7 @@ the number of groups in this process, which can differ between workers and repea
 from __future__ import annotations
 
 import hashlib
+import itertools
 import json
 import os
 import threading
@@ -111,6 +112,8 @@ class ProcessGroups:
     """Like `gradients`, for plans that spread each message over several connections."""
     more_programs: Sequence[dist.ProcessGroup] = ()
     traffic: ControlTraffic = field(default_factory=ControlTraffic)
+    _next_plans: Iterator[int] = field(default_factory=itertools.count)
+    """Numbers the calls of `for_next_plan`, since a change of the plan that has failed leaves its keys in the store."""
 
     def close(self) -> None:
         """Close the connections, if nothing else uses the groups. Other objects may still refer to this one."""
@@ -175,7 +178,7 @@ class ProcessGroups:
 
         The next plan may send gradients or the values of programs, but not both, since they would share connections.
         """
-        store = PrefixStore("next", self.store)
+        store = PrefixStore(f"next/{next(self._next_plans)}", self.store)
         traffic = ControlTraffic()
         return replace(self, programs=self.gradients, more_programs=self.more_gradients, store=store, traffic=traffic)
 

@@ -28,6 +28,8 @@ TRANSPORTS = ("auto", "nccl", "gloo")
 MEMBERSHIP = "the run has a membership"
 ASKED_FOR_GLOO = 'attach got transport="gloo"'
 
+FAILED = "nccl/failed"
+"""The key with the first error of a worker that could not connect. The other workers then stop waiting for it."""
 POLL_INTERVAL = 0.002
 """The seconds between two checks whether NCCL has connected."""
 TORCH_SETTINGS = {
@@ -124,6 +126,8 @@ def nccl_channels(schedule: Schedule | None, groups: ProcessGroups, device: torc
                 channel("programs", groups.programs, programs_send),
             )
     except RuntimeError as error:
+        with suppress(RuntimeError):  # The store may have ended with a lost worker.
+            groups.store.compare_set(FAILED, "", f"rank {groups.rank} has failed: {first_line(str(error))}")
         raise ExchangeError(
             "RX0691",
             f"rank {groups.rank}: NCCL can't connect the workers ({first_line(str(error))})",
@@ -171,13 +175,15 @@ def _connect(name: str, groups: ProcessGroups, device: torch.device) -> dist.Pro
 
 
 def _wait_until(condition: Callable[[], bool], groups: ProcessGroups) -> None:
-    """Wait until `condition` holds. Raises RuntimeError if a worker is lost, or the timeout passes first."""
+    """Wait until `condition` holds. Raises RuntimeError if a worker fails or is lost, or at the timeout."""
     seconds = groups.timeout.total_seconds()
     end = time.monotonic() + seconds
     while not condition():
         if verdicts := groups.detector.take_verdicts():
             rank = [process.name for process in groups.detector.processes].index(verdicts[0].member)
             raise RuntimeError(f"rank {rank} is lost: {verdicts[0].reason}")
+        if groups.store.check([FAILED]):
+            raise RuntimeError(groups.store.get(FAILED).decode())
         if time.monotonic() > end:
             raise RuntimeError(f"no sum over all workers within {seconds:g} s")
         time.sleep(POLL_INTERVAL)

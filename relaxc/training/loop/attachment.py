@@ -38,8 +38,8 @@ from relaxc.training.membership.protocol import Progress
 from relaxc.training.model.parameters import register, unregister
 from relaxc.training.model.sharded_parameter import drop_gathered_weights
 from relaxc.training.setup.checks import AttachOptions
+from relaxc.training.setup.next_plan import connect_next_plan
 from relaxc.training.setup.next_view import join_next_view
-from relaxc.training.setup.steps import connect
 from relaxc.training.state.carried_state import CarriedState, collect
 from relaxc.training.state.checkpoint import RUNG
 
@@ -167,11 +167,16 @@ class Attachment:
         """Go on with another plan over the same connections. All workers call it between the same two iterations.
 
         The new plan starts from the result. With `keeps_unsent`, it also sends the old plan's unsent values.
+
+        Raises:
+            PlanChangeError: (RX0601) The new plan could not be connected on some worker. The old plan goes on.
         """
-        iteration, groups, failures = self.iteration, self.connection.groups.for_next_plan(), self._failures
+        iteration = self.iteration
         iteration.settle_loads()
         with self.collective():
             self._drain()
+        connection = connect_next_plan(checked, scheduled, self.options, self.connection)
+        with self.collective():
             if keeps_unsent:
                 iteration.unsent.take(self.scheduled, self.connection)
             else:
@@ -182,12 +187,10 @@ class Attachment:
         _stop(reducer, queues)
         for handle in self._handles:
             handle.remove()
-        try:
-            self.connection = connect(checked, scheduled, self.options, groups, running=failures)
-        except BaseException:
-            failures.stop()
-            raise
-        self.checked, self.scheduled = checked, scheduled
+        self.checked, self.scheduled, self.connection = checked, scheduled, connection
+        with torch.no_grad():
+            for programs in self._programs.per_optimizer:
+                programs.initialize(keeps_counters=False)  # Only now does the model hold the old plan's last result.
         iteration.unsent.give(self.connection)
         drop_gathered_weights(checked.training.model)
         iteration.connect(scheduled, self.connection)

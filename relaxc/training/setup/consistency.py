@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from relaxc import version
-from relaxc.errors import ExchangeError, RelaxError, WorkerLost
+from relaxc.errors import ExchangeError, WorkerLost
 from relaxc.kinds import ActionKind
 from relaxc.manifest import Manifest
 from relaxc.schedule.routes import DEFAULT_BANDWIDTH, window_bytes
@@ -49,6 +49,10 @@ class OptimizerStatesError(ExchangeError):
     """The optimizers of the workers have different states. A plan with local steps can go on with them."""
 
 
+class RefusedError(ExchangeError):
+    """A step of attach has failed on some worker, which has told all other workers."""
+
+
 def compare_workers(
     checked: CheckedModel,
     scheduled: ScheduledPlan,
@@ -77,8 +81,8 @@ def compare_workers(
     answer["bandwidth"] = options.bandwidth or interface_speed(DEFAULT_BANDWIDTH)
     answer["trace"] = trace_facts(scheduled.manifest)
     answers = _gather(groups, answer | messages | {"vote": vote})
-    if refused := next((other for other in answers if "refusal" in other), None):
-        raise ExchangeError("RX0601", f"attach was refused on rank {refused['rank']}: {refused['refusal']}")
+    if refusal := _first_refusal(answers):
+        raise refusal
     compare_traces([answer["trace"] for answer in answers])
     if is_handed_over:
         _exclude_minority(answers, groups.rank)
@@ -92,9 +96,27 @@ def compare_workers(
     return all(a["values"] == values for a in answers), window, transport
 
 
-def report_refusal(groups: ProcessGroups, error: RelaxError) -> None:
-    """Tell the other workers that attach has failed here: it then fails on all of them."""
-    _gather(groups, {"refusal": str(error), "rank": groups.rank})
+def report_refusal(groups: ProcessGroups, reason: str) -> RefusedError:
+    """Tell the other workers that attach has failed here, and return the error that they get.
+
+    The other workers receive the report in their next call of `compare_workers`, `confirm_success` or this function.
+    """
+    refusal = _first_refusal(_gather(groups, {"refusal": reason}))
+    assert refusal is not None
+    return refusal
+
+
+def confirm_success(groups: ProcessGroups) -> None:
+    """Raises RefusedError (RX0601) if another worker calls `report_refusal` in place of this function. Collective."""
+    if refusal := _first_refusal(_gather(groups, {})):
+        raise refusal
+
+
+def _first_refusal(answers: Sequence[Mapping[str, Any]]) -> RefusedError | None:
+    for rank, answer in enumerate(answers):
+        if "refusal" in answer:
+            return RefusedError("RX0601", f"attach was refused on rank {rank}: {answer['refusal']}")
+    return None
 
 
 def _gather(groups: ProcessGroups, answer: Mapping[str, Any]) -> list[Any]:

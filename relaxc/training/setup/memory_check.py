@@ -89,12 +89,3 @@ def require_free_memory(needed: int, device: torch.device) -> None:
             "keep this memory on the host (offload=True, `relaxc run --offload`), or take a spec that stores less: "
             "`relaxc explain` shows the bytes of each parameter",
         )
-
-
-def spare_memory(device: torch.device, processes: int) -> int | None:
-    """Return the bytes that stay free at the peak of a step, for one of the `processes` of this host."""
-    if device.type != "cuda":
-        available = available_bytes()
-        return None if available is None else available // processes
-    free, _ = torch.cuda.mem_get_info(device)
-    return free + torch.cuda.memory_reserved(device) - torch.cuda.max_memory_allocated(device)

@@ -45,7 +45,7 @@ from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.remedies import WORKER_PER_PROCESS
 from relaxc.training.setup.binding import bind_bucket, make_engine, make_programs
 from relaxc.training.setup.checks import AttachOptions, check_optimizers, check_sharding
-from relaxc.training.setup.consistency import compare_workers, transport_vote
+from relaxc.training.setup.consistency import compare_workers, confirm_success, transport_vote
 from relaxc.training.setup.hosts import add_host_mean, connect_host, worker_hosts_obstacle
 from relaxc.training.setup.kernels import KernelFiles, large_block_warnings, load_kernels
 from relaxc.training.setup.memory_check import check_host_memory, check_memory
@@ -216,6 +216,8 @@ def connect(
     failures = running or (FailureMonitor(groups) if membership is None else ViewMonitor(groups, membership))
     sources = _sources(checked.training.model, parameters, options.gradient_as_bucket_view)
     schedule, worker_hosts = scheduled.schedule, scheduled.worker_hosts
+    if running is not None and worker_hosts is not None:
+        confirm_success(groups)  # A process that has failed above would not arrive in `connect_host`.
     host = None if worker_hosts is None else connect_host(checked, scheduled, options, groups, failures)
     engine = make_engine(checked, groups, failures, channels.gradients, hosts=worker_hosts)
     buckets = [bind_bucket(checked, bucket, sources, engine) for bucket in schedule.gradient_buckets]

@@ -93,7 +93,7 @@ def test_the_page_of_each_family_on_each_link(explain: Explain, family: str, net
 
 
 def test_the_ratio_and_the_advice_agree_with_tune(explain: Explain, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.status(["tune", *MODEL, "--network", SLOW, "--workers", "4"]) == 0
+    assert main.status(["tune", *MODEL, "--network", SLOW, "--workers", "4", "--up-to", "fastest"]) == 0
     found = re.search(r"-> +(\w+) +([\d.]+)", capsys.readouterr().out)
     assert found is not None
     assert explain("allreduce", SLOW).action == f"Try {found[1]}"

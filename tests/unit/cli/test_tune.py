@@ -31,9 +31,7 @@ def tune(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) ->
 
 
 def rows_of(out: str) -> dict[str, list[str]]:
-    lines = [
-        re.split(r"\s{2,}", line.removeprefix("->").strip()) for line in out.split("\n\n", maxsplit=1)[0].splitlines()
-    ]
+    lines = [re.split(r"\s{2,}", line.lstrip("->+").strip()) for line in out.split("\n\n", maxsplit=1)[0].splitlines()]
     return {name: figures for name, *figures in lines}
 
 
@@ -42,7 +40,7 @@ def prose(out: str) -> str:
 
 
 def test_each_rung_stands_beside_ddp_and_one_machine(tune: Tune) -> None:
-    out = tune("--network", "20Mbps, 1ms")
+    out = tune("--network", "20Mbps, 1ms", "--up-to", "fastest")
     rows = rows_of(out)
     assert rows.pop("plan") == ["time to a loss", "step", "efficiency", "bytes", "memory"]
     assert list(rows) == [*RUNGS, "one machine alone"]
@@ -52,8 +50,26 @@ def test_each_rung_stands_beside_ddp_and_one_machine(tune: Tune) -> None:
     assert out.endswith("relaxc run --spec local_sgd -- COMMAND\n") and "One machine" not in out
 
 
+def test_without_an_option_tune_stays_in_the_default_tier_and_offers_a_faster_rung(tune: Tune) -> None:
+    out = tune("--network", "5Mbps, 1ms")
+    assert re.findall(r"^(->|\+) +(\w+)", out, re.MULTILINE) == [("->", "bf16"), ("+", "relax"), ("+", "local_sgd")]
+    assert "`--up-to local_sgd` allows a faster plan" in prose(out)
+    assert out.endswith("relaxc run --spec bf16 -- COMMAND\n")
+
+
+@pytest.mark.parametrize("command", [["tune"], ["run", "--", "true"]])
+def test_a_misspelt_rung_is_refused_with_the_names(command: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.status([command[0], "--up-to", "late_update", *command[1:]]) == 2
+    assert "(did you mean late_updates?). Give one of allreduce, bf16, quickstart, " in capsys.readouterr().err
+
+
+def test_a_spec_and_a_limit_exclude_each_other(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.status(["run", "--spec", "bf16", "--up-to", "fastest", "--", "true"]) == 2
+    assert "give one of them" in capsys.readouterr().err
+
+
 def test_ddp_or_one_machine_alone_can_be_fastest(tune: Tune) -> None:
-    assert "No plan is clearly faster than DDP" in prose(tune("--network", "1000Gbps, 1us"))
+    assert "No allowed plan is clearly faster than DDP" in prose(tune("--network", "1000Gbps, 1us"))
     assert "One machine alone is faster" in prose(tune("--network", "1Mbps, 1ms"))
 
 

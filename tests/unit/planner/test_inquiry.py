@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -13,6 +14,7 @@ import pytest
 from efficiencies import invent
 from waiting import HANG, until
 
+from relaxc.planner import ladder
 from relaxc.planner.inquiry import PROGRAM, Inquiry, Question, answer
 from relaxc.planner.ladder import Target, manifest_of, predict_rung
 from relaxc.planner.network import network_from_rates
@@ -24,7 +26,7 @@ LAYERS = tuple(Parameter(number, f"layer{number}", (2048, 2048), "f32") for numb
 
 def question(**changed: Any) -> Question:
     usual = {
-        "manifest": manifest_of("allreduce"), "rung": None, "parameters": LAYERS, "device": "cuda", "offloads": False,
+        "manifest": manifest_of("allreduce"), "rung": None, "limit": None, "parameters": LAYERS, "device": "cuda", "offloads": False,
         "hosts": 2, "per_host": 1, "computing": 1.0, "waiting": 1.0, "latency": 1e-4, "spare_memory": None,
         "allows_programs": True, "has_momentum": True, "refused": (), "architectures": (), "passes": 1.0,
     }  # fmt: skip
@@ -39,18 +41,43 @@ def test_passes_within_no_sync_do_not_lower_the_inferred_rate() -> None:
     assert answer(question(waiting=step - 1.0, passes=8.0)).rate == pytest.approx(1e9, rel=0.02)
 
 
-@pytest.mark.parametrize(("hosts", "words"), [(4, "has an efficiency of"), (17, "has an extrapolated efficiency of")])
+@pytest.mark.parametrize(("hosts", "words"), [(4, "(the efficiency)"), (17, "extrapolated from fewer workers")])
 def test_the_log_says_if_an_efficiency_was_measured_only_with_fewer_workers(hosts: int, words: str) -> None:
     assert words in answer(question(hosts=hosts, waiting=5.0)).description
 
 
-@pytest.mark.parametrize(("spec", "words"), [("local_sgd", "has an efficiency"), ("moniqua", "has an extrapolated")])
+@pytest.mark.parametrize(("spec", "words"), [("local_sgd", "(the efficiency)"), ("moniqua", "extrapolated")])
 def test_the_log_counts_the_processes_if_a_host_is_not_one_worker(
     monkeypatch: pytest.MonkeyPatch, spec: str, words: str
 ) -> None:
     """The efficiencies are for 4 workers. The codec of `moniqua` makes each of the 8 processes a worker."""
-    invent(monkeypatch, rungs=(spec,), moniqua=(0.8,))
-    assert words in answer(question(hosts=2, per_host=4)).description
+    invent(monkeypatch, rungs=("allreduce", spec), moniqua=(0.8,))
+    assert words in answer(question(hosts=2, per_host=4, waiting=50.0)).description
+
+
+def test_the_default_tier_ends_at_four_bits_and_offers_a_much_faster_rung() -> None:
+    best = answer(question(rung=0, limit=ladder.shipped().limit(), waiting=30.0))
+    assert best.name == "quickstart"
+    assert best.description.startswith("gradients are sent in 4 bits") and "efficiency" not in best.description
+    name = re.match(r"`--up-to (\w+)` allows a faster plan, in which each worker steps with its own", best.offer)[1]
+    assert re.search(r"a step is predicted to take .* worth 0\.\d+ to [\d.]+ steps of DDP", best.offer)
+    allowed = answer(question(rung=0, limit=ladder.shipped().limit(name), waiting=30.0))
+    assert allowed.name == name and not allowed.offer and allowed.description in best.offer
+
+
+def test_a_rung_beyond_the_limit_is_not_offered_for_a_small_gain_or_to_a_script_that_it_cannot_train() -> None:
+    default = {"rung": 0, "limit": ladder.shipped().limit()}
+    assert not answer(question(**default, waiting=0.5)).offer
+    assert not answer(question(**default, waiting=30.0, allows_programs=False)).offer
+
+
+@pytest.mark.parametrize(("hosts", "computing", "waiting"), [(4, 0.3, 0.015), (2, 0.1, 0.01)])
+def test_the_run_switches_only_for_a_gain_over_its_measured_step(hosts: int, computing: float, waiting: float) -> None:
+    """NCCL is much faster than the planner's model of an all-reduce, so that model makes each rung look like a gain."""
+    large = tuple(Parameter(number, f"layer{number}", (8192, 8192), "f32") for number in range(12))
+    asked = question(rung=0, parameters=large, hosts=hosts, per_host=8, computing=computing, waiting=waiting)
+    best = answer(asked)
+    assert (best.name, best.gain, best.offer) == ("allreduce", 1.0, "")
 
 
 @pytest.mark.slow

@@ -45,12 +45,39 @@ def test_the_choice_is_the_most_exact_rung_near_the_shortest_time(
 
 
 def test_the_shipped_ladder_is_measured_and_goes_down_with_the_link(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert all(efficiency_of(spec, 4) for spec in ladder.shipped().rungs)
+    assert all(efficiency_of(spec, 4) for spec in ladder.shipped().specs)
     invent_for_shipped_ladder(monkeypatch)
     choices = [choose(target(network)) for network in ("400Gbps, 5us", "20Gbps", "1Gbps", "100Mbps, 25ms")]
     assert not [rung for rung in choices[0].rungs if rung.ruled_out]
     places = [choice.rungs.index(choice.best) for choice in choices]
     assert places[0] == 0 and places == sorted(set(places))
+
+
+def changes_only_precision(spec: str) -> bool:
+    """Whether each step gets the mean of its own batch's gradients, and no program can write to a weight."""
+    return all(
+        body.gradient is not None
+        and body.gradient.delay == body.staleness == 0
+        and body.gradient.exchange.topology is None
+        and body.replication == "replicated"
+        and body.program is None
+        and body.result is None
+        for body in manifest_of(spec).bodies
+    )
+
+
+def test_the_default_tier_has_exactly_the_rungs_that_change_only_the_precision_of_gradients() -> None:
+    shipped = ladder.shipped()
+    tier = shipped.specs[: shipped.limit() + 1]
+    assert tier == list(filter(changes_only_precision, shipped.specs)) == ["allreduce", "bf16", "quickstart"]
+
+
+@pytest.mark.parametrize("up_to", [None, "allreduce", "bf16", "late_updates", "fastest"])
+def test_no_rung_beyond_the_limit_is_chosen(up_to: str | None) -> None:
+    choice = choose(target("100Mbps, 25ms"), limit=ladder.shipped().limit(up_to))
+    assert choice.best.rung.name == {None: "quickstart", "fastest": choice.best_without_limit.rung.name}.get(
+        up_to, up_to
+    )
 
 
 def test_the_embedding_gets_a_delay_if_only_its_exchange_takes_time() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import itertools
+import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
@@ -34,13 +35,15 @@ from relaxc.ddp.observation import SAMPLES, StepTimer
 from relaxc.integrations.training_run import load_worker, save_worker
 from relaxc.planner import ladder
 from relaxc.planner.inquiry import FASTEST_LINK, BestRung, Question, answer
+from relaxc.run_environment import UP_TO
+from relaxc.training.model.sharded_parameter import local_part
 
 SIZE, MOMENTUM = 96, 0.75
 UPDATES = "relax with late_updates { boost = 1 }"
 SIGNS = "relax with late_updates { period = 4, compress = 1bit, boost = 1 }"
 EXACT_UPDATES = "relax with late_updates { compress = none, boost = 1 }"
 ROUNDS = [f"relax with late_rounds {{ late = {late}, period = 4, rate = 1, momentum = 0 }}" for late in (2, 4)]
-LATE_RUNG = ladder.shipped().rungs.index("late_gradients")
+LATE_RUNG = ladder.shipped().specs.index("late_gradients")
 SLOW_LINK = (0.01, 5.0)
 """The seconds of computing and of waiting in a step."""
 
@@ -59,8 +62,10 @@ def measuring(times: Times) -> AbstractContextManager[Any]:
 
 
 @contextmanager
-def answering(choose: Callable[[Question], BestRung], delay: int = 0) -> Iterator[list[Question]]:
-    """Answer each question in this process, after it has been looked at `delay` times."""
+def answering(
+    choose: Callable[[Question], BestRung], delay: int = 0, up_to: str | None = "fastest"
+) -> Iterator[list[Question]]:
+    """Answer each question in this process, after it has been looked at `delay` times. `up_to` is the run's option."""
     questions = []
 
     class Inquiry:
@@ -72,12 +77,12 @@ def answering(choose: Callable[[Question], BestRung], delay: int = 0) -> Iterato
         def answer(self) -> BestRung | None:
             return self._answer if next(self._looks) >= delay else None
 
-    with patch("relaxc.ddp.choice.Inquiry", Inquiry):
+    with patch("relaxc.ddp.choice.Inquiry", Inquiry), patch.dict(os.environ, {UP_TO: up_to} if up_to else {}):
         yield questions
 
 
 def built(rung: int, spec: str) -> BestRung:
-    return BestRung(rung=rung, spec=spec, folder=str(loops.plan(spec).folder))
+    return BestRung(rung=rung, name=spec, folder=str(loops.plan(spec).folder))
 
 
 def in_turn(specs: Sequence[str]) -> Callable[[Question], BestRung]:
@@ -86,7 +91,7 @@ def in_turn(specs: Sequence[str]) -> Callable[[Question], BestRung]:
 
 
 def rung_of_ladder(spec: str) -> Callable[[Question], BestRung]:
-    return lambda _question: built(ladder.shipped().rungs.index(spec), spec)
+    return lambda _question: built(ladder.shipped().specs.index(spec), spec)
 
 
 def gradient(rank: int, step: int) -> torch.Tensor:
@@ -106,15 +111,19 @@ def linear_step(model: nn.Module, optimizer: torch.optim.Optimizer, of_weight: t
     optimizer.zero_grad()
 
 
+def sharded_if(shards: int, module: nn.Module, workers: int) -> tuple[nn.Module, dict[str, Any]]:
+    """Return the module, sharded if `shards` exceeds 1, and the options of its wrapper."""
+    if shards == 1:
+        return module, {}
+    from torch.distributed.fsdp import fully_shard
+
+    mesh = dist.init_device_mesh("cpu", (workers // shards, shards), mesh_dim_names=("replicate", "shard"))
+    return fully_shard(nn.Sequential(module), mesh=mesh["shard"]), {"group": mesh["replicate"]}
+
+
 def go_down(rank: int, workers: int, hosts: str, specs: list[str], shards: int) -> tuple[list[int], float]:
     """Return the steps of the switches, and the error of the final weights, relative to one step."""
-    module, options = linear_model(), {}
-    if shards > 1:
-        from torch.distributed.fsdp import fully_shard
-
-        mesh = dist.init_device_mesh("cpu", (workers // shards, shards), mesh_dim_names=("replicate", "shard"))
-        module = fully_shard(nn.Sequential(module), mesh=mesh["shard"])
-        options = {"group": mesh["replicate"]}
+    module, options = sharded_if(shards, linear_model(), workers)
     with on_host(hosts, rank), measuring(lambda _: SLOW_LINK), answering(in_turn(specs), delay=rank):
         model = relaxc.DistributedDataParallel(module, check_every=5, **options)
         optimizer = torch.optim.SGD(model.parameters(), lr=1 - MOMENTUM, momentum=MOMENTUM)
@@ -342,7 +351,7 @@ def test_a_script_gets_only_plans_that_it_can_bear(pool: Pool, habit: str) -> No
     assert question.allows_programs == (habit in ("closure", "no momentum"))
     assert question.has_momentum == (habit not in ("lbfgs", "no momentum"))
     if habit == "zero":
-        assert answer(question).spec == "quickstart"
+        assert answer(question).name == "quickstart"
 
 
 def with_early_overflows(rank: int, workers: int) -> str:
@@ -377,7 +386,7 @@ def with_memory(rank: int, workers: int, available: int) -> Question:
 @pytest.mark.slow
 def test_a_plan_must_fit_into_the_memory_of_each_worker(pool: Pool) -> None:
     tight, ample = (answer(pool.run(with_memory, 2, available)[0]) for available in (0, 1 << 30))
-    assert tight.rung < ladder.shipped().rungs.index("late_gradients") < ample.rung
+    assert tight.rung < ladder.shipped().specs.index("late_gradients") < ample.rung
 
 
 @pytest.mark.slow
@@ -390,7 +399,7 @@ def test_the_round_trips_of_an_all_reduce_are_not_taken_for_a_low_rate(pool: Poo
 def with_real_inquiries(rank: int, workers: int) -> tuple[str, list[str]]:
     """Train until the log names a choice."""
     with on_host("ab", rank), measuring(lambda _: (0.1, 1.0)), invented_in_inquiries(), logged() as lines:
-        model = relaxc.DistributedDataParallel(linear_model())
+        model = relaxc.DistributedDataParallel(linear_model(), up_to="fastest")
         model.module.register_parameter("without_optimizer", nn.Parameter(torch.ones(2)))
         optimizer, first = torch.optim.AdamW([model.module.weight]), model.plan
         model.attach()
@@ -412,11 +421,112 @@ def test_a_rung_that_attach_would_refuse_is_ruled_out(pool: Pool) -> None:
     assert spec.startswith("quickstart") and any("`--spec quickstart` repeats" in line for line in lines)
 
 
+def build_real_answer(question: Question) -> BestRung:
+    best = answer(question)
+    return msgspec.structs.replace(best, folder=str(loops.plan(ladder.shipped().specs[best.rung]).folder))
+
+
+def with_limit(rank: int, workers: int, limits: list[str | None]) -> tuple[str, list[str]]:
+    """Train on a link that gets slower after the switch, so that the run asks again. Return the plan and the log."""
+    waits = [1.0]
+    times = measuring(lambda _: (0.05, waits[-1]))
+    with on_host("ab", rank), times, answering(build_real_answer, up_to=None) as questions, logged() as lines:
+        model = relaxc.DistributedDataParallel(linear_model(), up_to=limits[rank])
+        optimizer = loops.sgd(model)
+        for step in range(5 * SAMPLES):
+            linear_step(model, optimizer, gradient(rank, step))
+            waits.append(1.0 if step < 2 * SAMPLES else 10.0)
+    assert questions[-1].waiting == 10.0
+    model.detach()
+    return model.plan.manifest.spec.removesuffix(".relax"), lines
+
+
+@pytest.mark.parametrize(
+    ("limits", "last"),
+    [
+        ([None, None], "quickstart"),
+        pytest.param(["allreduce", "allreduce"], "allreduce", marks=SLOW),
+        pytest.param(["bf16", "bf16"], "bf16", marks=SLOW),
+        pytest.param([None, "late_updates"], "quickstart", marks=SLOW),
+    ],
+)
+def test_a_run_stays_within_its_limit_and_offers_a_faster_rung_once(pool: Pool, limits: list, last: str) -> None:
+    (plan, lines), (other_plan, _) = pool.run(with_limit, 2, limits)
+    assert plan == other_plan == last
+    assert sum(line.startswith("`--up-to late_") for line in lines) == 1, lines
+    if last == "quickstart":
+        (switch,) = (line for line in lines if "switches" in line)
+        assert switch.startswith("the run switches to quickstart: gradients are sent in 4 bits.")
+        assert "is predicted to take" in switch and "efficiency" not in switch
+
+
+def test_the_wrapper_refuses_a_wrong_limit() -> None:
+    wrap = partial(relaxc.DistributedDataParallel, nn.Linear(4, 2))
+    assert "did you mean fastest?" in loops.refused("RX0457", lambda: wrap(up_to="fast"))
+    assert "pass one of them" in loops.refused("RX0457", lambda: wrap(spec="allreduce", up_to="fastest"))
+
+
+def with_different_optimizers(rank: int, workers: int) -> str:
+    model = relaxc.DistributedDataParallel(loops.mlp())
+    optimizer = loops.sgd(model)
+    for parameter in model.parameters():
+        optimizer.state[parameter]["momentum_buffer"] = torch.full_like(parameter, rank)
+    return loops.refused("RX0601", lambda: loops.step(model, optimizer, rank, 0))
+
+
+def test_different_optimizer_states_lead_to_no_local_steps_without_the_option(pool: Pool) -> None:
+    assert all("--up-to late_updates" in error for error in pool.run(with_different_optimizers, 2))
+
+
+def with_failed_switch(rank: int, workers: int, hosts: str, old: str, failing: str, shards: int) -> list[str]:
+    """Let a function fail on the last rank in the switch from `old`. The run must go on as if it had not tried."""
+
+    def choose(question: Question) -> BestRung:
+        is_due = tries and question.rung == 1 and not question.refused
+        return built(2, UPDATES) if is_due else built(1, old)
+
+    found, error = [], torch.OutOfMemoryError("CUDA out of memory")
+    for tries in (False, True):  # noqa: B007 - `choose` reads it
+        module, options = sharded_if(shards, linear_model(), workers)
+        with on_host(hosts, rank), measuring(lambda _: SLOW_LINK), answering(choose), logged() as lines:
+            model = relaxc.DistributedDataParallel(module, **options)
+            optimizer, first = loops.sgd(model), model.plan
+            for step in range(4 * SAMPLES):
+                fails = model.plan is not first and rank == workers - 1
+                with patch(f"relaxc.training.setup.{failing}", side_effect=error) if fails else nullcontext():
+                    linear_step(model, optimizer, gradient(rank, step))
+        assert model.plan.manifest.hash == loops.plan(old).manifest.hash
+        model.detach()
+        found.append([local_part(weight).detach().clone() for weight in module.parameters()])
+    loops.same(*found)
+    return lines
+
+
+@pytest.mark.parametrize(
+    ("hosts", "old", "failing", "shards"),
+    [
+        ("ab", "late_gradients", "steps.make_programs", 1),
+        pytest.param("ab", "quickstart", "steps.transport_vote", 1, marks=SLOW),
+        pytest.param("abc", ROUNDS[0], "binding.make_memory", 1, marks=SLOW),
+        pytest.param("aabb", SIGNS, "steps.gloo_channels", 1, marks=SLOW),
+        pytest.param("aabb", "quickstart", "steps.make_reducer", 1, marks=SLOW),
+        pytest.param("aabb", "quickstart", "steps.make_reducer", 2, marks=SLOW),
+    ],
+)
+def test_a_switch_that_fails_on_one_worker_leaves_all_on_the_old_plan(
+    pool: Pool, hosts: str, old: str, failing: str, shards: int
+) -> None:
+    lines = pool.run(with_failed_switch, len(hosts), hosts, old, failing, shards)[0]
+    (line,) = (line for line in lines if "is ruled out" in line)
+    assert line.startswith(f"the run stays with {old}, and") and line.endswith("OutOfMemoryError: CUDA out of memory")
+    assert sum("switches to" in line for line in lines) == 1
+
+
 def with_failed_build(rank: int, workers: int) -> list[str]:
     def choose(question: Question) -> BestRung:
         if question.refused:
             return built(2, "late_gradients")
-        return BestRung(rung=1, spec="bf16", error="its kernels can't be built") if rank else built(1, "allreduce")
+        return BestRung(rung=1, name="bf16", error="its kernels can't be built") if rank else built(1, "allreduce")
 
     with on_host("ab", rank), measuring(lambda _: SLOW_LINK), answering(choose), logged() as lines:
         model = relaxc.DistributedDataParallel(loops.mlp())

@@ -1,0 +1,56 @@
+"""Connects the next plan of a run while the old plan can still go on, so that a failure costs nothing.
+
+A worker on which a step fails sends its error in place of its next answer to the other workers. So all workers learn
+of the failure at the same point, and all of them keep the old plan.
+"""
+
+from __future__ import annotations
+
+import torch
+
+from relaxc.errors import ExchangeError, RelaxError, WorkerLost
+from relaxc.training.attach_results import CheckedModel, Connection, ScheduledPlan
+from relaxc.training.comm.failure import first_line
+from relaxc.training.model.parameters import gather_over_replica
+from relaxc.training.setup.checks import AttachOptions
+from relaxc.training.setup.consistency import RefusedError, confirm_success, report_refusal
+from relaxc.training.setup.steps import connect
+
+
+class PlanChangeError(ExchangeError):
+    """The next plan could not be connected on some worker. All workers get this error, and still have the old plan."""
+
+
+def connect_next_plan(
+    checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, running: Connection
+) -> Connection:
+    """Return the connection of the next plan. No message of the `running` plan may be in flight. Collective.
+
+    Raises:
+        PlanChangeError: (RX0601) Connecting has failed on some worker, for example for lack of memory.
+        WorkerLost: (RX0602) Another worker is lost.
+    """
+    if checked.device.type == "cuda":
+        torch.cuda.empty_cache()  # NCCL allocates outside of torch's cache, which may fill the device.
+    groups = running.groups.for_next_plan()
+    connection, failure = None, ""
+    try:
+        connection = connect(checked, scheduled, options, groups, running=running.failures)
+        confirm_success(groups)
+    except RefusedError as error:
+        failure = error.message
+    except WorkerLost:
+        raise
+    except Exception as error:  # noqa: BLE001 - the old plan is healthy, so no error of the next plan ends the run
+        failure = report_refusal(groups, reason_of(error)).message
+    # Each shard of a replica has its own groups, and all shards must have the same plan.
+    failure = next(filter(None, gather_over_replica(failure, checked.parameters)), "")
+    if failure:
+        raise PlanChangeError("RX0601", failure)  # The threads of the new connection end when it is freed.
+    assert connection is not None
+    return connection
+
+
+def reason_of(error: Exception) -> str:
+    """Return one line about an error, for the log."""
+    return error.message if isinstance(error, RelaxError) else f"{type(error).__name__}: {first_line(str(error))}"
