@@ -124,7 +124,7 @@ def example() -> str:
     megabytes, seconds = (min(increments(ddp, total).values()) for total in ("megabytes", "seconds"))
     return (
         f"For example, DDP [fine-tunes distilgpt2](docs/studies/fine-tuning.md) on two hosts at 100 Mbit/s with "
-        f"{megabytes:.0f} MB and {seconds:.0f} s for each step. Under `relaxc run`, the same Trainer script reaches "
+        f"{megabytes:.0f} MB and {seconds:.0f} s for each step. Under `{RELAXC}`, the same Trainer script reaches "
         f"the same held-out loss {speed_up():.1f} times as fast. This is wall-clock time, and includes the steps "
         "before relaxc chooses its plan."
     )
@@ -135,7 +135,7 @@ def summary() -> str:
     step = min(later_increments(ddp, "seconds")) / mean(later_increments(real, "seconds"))
     return (
         f"DDP lowers the held-out loss from {ddp['losses'][0][1]:.3f} to {target_loss():.3f} in {STEPS} steps. Under "
-        f"`relaxc run`, the same script reaches this target **{speed_up():.1f} times as fast**. This factor includes "
+        f"`{RELAXC}`, the same script reaches this target **{speed_up():.1f} times as fast**. This factor includes "
         f"[two corrections](#how-the-time-is-counted) in favour of DDP. relaxc switches after {real['since']} steps. "
         f"It ends with `{real['chosen']}`, whose steps are {step:.0f} times as fast as the steps of DDP."
     )

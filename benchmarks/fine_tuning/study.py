@@ -7,7 +7,7 @@ from benchmarks.support.results import Results
 MODEL = "distilbert/distilgpt2"
 MBIT = 100
 HOSTS = 2
-DDP, RELAXC = "DDP", "relaxc run"
+DDP, RELAXC = "DDP", "relaxc run --up-to fastest"
 METHODS = (DDP, RELAXC)
 """DDP comes first, because its final held-out loss is the target of relaxc."""
 ESTIMATE = "estimate"

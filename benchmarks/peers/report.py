@@ -142,7 +142,7 @@ def draw_bars(axes: Axes, network: Network) -> None:
         weight = "bold" if value == min(values.values()) else "normal"
         axes.text(tip + 0.1, row, format_ratio(value), va="center", fontweight=weight)
     axes.axvline(1, color="black", linestyle="--", linewidth=0.7)
-    axes.set_yticks(range(len(values)), values)
+    axes.set_yticks(range(len(values)), [peer.replace(" --", "\n--") for peer in values])
     axes.set(title=network.name, xlim=(0, 1.3 * LONGEST_BAR), xticks=[], ylim=(len(values) - 0.4, -0.6))
     axes.spines["bottom"].set_visible(False)
     axes.tick_params(left=False)

@@ -11,7 +11,7 @@ LOSSES, TIMES = Results.of_scripts(__file__, "steps", "times")
 RUNS, SEEDS = (1, 2), (0, 1, 2)
 COMPUTE_SECONDS = 0.5
 """The seconds for which a step computes on the emulated accelerator."""
-RELAXC, DDP, HOOK, ALONE = "relaxc run", "DDP", "DDP, best hook", "computing alone"
+RELAXC, DDP, HOOK, ALONE = "relaxc run --up-to fastest", "DDP", "DDP, best hook", "computing alone"
 
 
 @dataclass(frozen=True)

@@ -82,7 +82,7 @@ def time_method(method: Method, network: Network) -> Row:
 
 
 def time_relaxc(cluster: Cluster, scale: int) -> Row:
-    """Time `relaxc run` without a spec.
+    """Time `relaxc run --up-to fastest`.
 
     More than PROCESSES processes would wait for a core, and relaxc would count that wait as computation. So on a
     larger cluster, fewer processes choose the rung. All processes then run the rung, with the computation and the link

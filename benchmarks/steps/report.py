@@ -8,7 +8,7 @@ from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 
 LINKS, TRACING, PROCESSOR, CHOICE = Results.of_scripts(__file__, "links", "tracing", "processor_time", "choice")
-CHOSEN, FIRST_TIMED_STEP = "relaxc run", 30
+CHOSEN, FIRST_TIMED_STEP = "relaxc run --up-to fastest", 30
 HIDDEN, NEAR_BEST = 1.1, 1.1
 """The bounds of a step relative to its computing, and of a time to a loss relative to the best rung's time."""
 SLOW_MBIT = 1000

@@ -53,7 +53,7 @@ while number := os.read(0, 1): os.write(1, b"y" if signal.sigtimedwait(number, 0
 def run(
     spec: str | None, up_to: str | None, settings: dict[str, str], command: list[str], shards: str,
     **attach_arguments: object,
-) -> int:  # fmt: skip
+) -> int:
     """Compile the spec, run the command, and return its exit status. The other options are for attach.
 
     Without a spec, the workers choose the plan among the rungs up to `up_to`.

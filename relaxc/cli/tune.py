@@ -21,7 +21,7 @@ TEXT_WIDTH = 100
 def tune(
     model: str | None, sample: str | None, computation: float | None, network: str | None, workers: int | None,
     shards: int, up_to: str | None,
-) -> int:  # fmt: skip
+) -> int:
     """Print the prediction for each rung of the ladder, and the choice. Return the exit status.
 
     relaxc/cli/commands.py describes the arguments. Raises UsageError and ModelError (RX04).

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore  # not exported to type checkers
+from torch._compile import _disable_dynamo
 from torch.distributed.rendezvous import rendezvous
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
@@ -50,6 +51,7 @@ def _rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
         yield store, rank, workers
 
 
+@_disable_dynamo
 def _check_effect(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
     """Warn of a step without the plan. `relaxc run` itself can warn only when the command ends, perhaps after days."""
     if MARKER not in os.environ or not dist.is_initialized() or dist.get_rank() != 0 or flat_mesh.has_advised:

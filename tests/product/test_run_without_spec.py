@@ -23,21 +23,28 @@ pytestmark = pytest.mark.slow
 SCRIPTS = Path(__file__).with_name("ddp_scripts")
 SWITCH = "the run switches to"
 ROOT = Path(__file__).resolve().parents[2]
-VALUE = re.compile(r"\d[\d.]*(?: ms| Mbit/s)?|(?<=switches to )\w+|(?<=--spec )\w+|\.\.\.")
+VALUE = re.compile(
+    r"\d[\d.]*(?: ms| Mbit/s)?|(?<=switches to )\w+|(?<=--spec )\w+|(?<=--up-to )\w+|(?<=averaged in )\d bits?|\.\.\."
+)
 
 
 def documented_lines(page: str) -> list[str]:
     """Return a pattern for each line of the log that a page shows about the choice. Figures and specs may differ."""
     text = (ROOT / page).read_text().replace("\n  ", " ")
-    lines = re.findall(rf"^relaxc: ((?:iteration|{SWITCH}) .*)", text, re.MULTILINE)
+    lines = re.findall(rf"^relaxc: ((?:iteration|{SWITCH}|`--up-to) .*)", text, re.MULTILINE)
     return [".+".join(map(re.escape, VALUE.split(line))) for line in lines]
 
 
-def run_on_hosts(options: list[str], script: list[str], on_line: Callable[[Hosts, str], None] = lambda *_: None) -> str:
+def run_on_hosts(
+    options: list[str],
+    script: list[str],
+    on_line: Callable[[Hosts, str], None] = lambda *_: None,
+    link: str = "20Mbps, 1ms",
+) -> str:
     """Run a script with its arguments under `relaxc run` on two hosts, and return the output of rank 0."""
     python = [sys.executable, str(SCRIPTS / script[0]), *script[1:]]
     command = [sys.executable, "-m", "relaxc", "run", *options, "--", *python]
-    with hosts_or_loopback(2, Link.parse("20Mbps, 1ms")) as hosts:
+    with hosts_or_loopback(2, Link.parse(link)) as hosts:
         if hosts.link is None:
             pytest.skip(hosts.reason)
         port, output = hosts.free_port(), ""
@@ -56,16 +63,22 @@ def run_on_hosts(options: list[str], script: list[str], on_line: Callable[[Hosts
     return output
 
 
+def test_without_an_option_a_training_sends_4_bits_and_logs_the_lines_of_the_documents() -> None:
+    output = run_on_hosts([], ["until_lines.py", SWITCH, "allows a faster plan", "of the time"], link="5Mbps, 1ms")
+    assert re.findall(rf"{SWITCH} (\w+)", output) == ["quickstart"]
+    assert output.count("allows a faster plan") == 1
+    for page in ("README.md", "docs/tutorial.md", "docs/how-to/run.md"):
+        patterns = documented_lines(page)
+        assert len(patterns) >= 2 and not [pattern for pattern in patterns if not re.search(pattern, output)], page
+
+
 def test_a_training_moves_down_the_ladder_when_its_link_falls_to_a_tenth(capfd: pytest.CaptureFixture[str]) -> None:
     def slow_down(hosts: Hosts, line: str) -> None:
         if SWITCH in line:
             print(2e6, file=hosts.switch.stdin, flush=True)  # the new rate of all links
 
-    output = run_on_hosts([], ["until_lines.py", SWITCH, SWITCH, "of the time"], slow_down)
-    for page in ("README.md", "docs/tutorial.md", "docs/how-to/run.md"):
-        patterns = documented_lines(page)
-        assert len(patterns) >= 2 and not [pattern for pattern in patterns if not re.search(pattern, output)], page
-    options = re.findall(rf"{SWITCH} .* of DDP's bytes, has an efficiency of .* `(.*)` repeats this choice", output)
+    output = run_on_hosts(["--up-to", "fastest"], ["until_lines.py", SWITCH, SWITCH], slow_down)
+    options = re.findall(rf"{SWITCH} .* of DDP's bytes.* `(.*)` repeats this choice", output)
     rungs = [ladder.shipped().specs.index(shlex.split(option)[1]) for option in options]
     assert 0 < rungs[0] < rungs[1], output
     assert "no process on this machine" not in capfd.readouterr().err
@@ -84,7 +97,7 @@ def test_a_trainer_switches_evaluates_saves_and_resumes(tmp_path: Path) -> None:
     output = run_on_hosts([], ["resuming_trainer.py", str(tmp_path)])
     plain, plain_resumed, relaxed, relaxed_resumed = output.split("a new run\n")[1:]
     assert SWITCH in plain and "attached allreduce" in plain_resumed and "goes on with" not in plain_resumed
-    chosen = re.findall(f"{SWITCH} (.*), which sends", relaxed)[-1]
+    chosen = re.findall(f"{SWITCH} (\\w+):", relaxed)[-1]
     assert f"the run goes on with {chosen}, as its checkpoint has chosen" in relaxed_resumed
     for first, second in ((plain, plain_resumed), (relaxed, relaxed_resumed)):
         saved, loaded = re.search("last evaluation: (.*)", first), re.search("first evaluation: (.*)", second)

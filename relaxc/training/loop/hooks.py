@@ -6,6 +6,7 @@ A GradScaler has no hooks, so two of its methods are wrapped. They report the op
 from __future__ import annotations
 
 import sys
+import traceback
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
@@ -15,6 +16,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch._compile import _disable_dynamo
 from torch.amp.grad_scaler import OptState
 from torch.optim import Optimizer
 
@@ -85,6 +87,7 @@ class ScalerHooks:
             *(optimizer.register_step_post_hook(self._post_step) for optimizer in optimizers),
         ]
 
+    @_disable_dynamo
     def _post_step(self, *_: Any) -> None:
         self._optimizer_stepped = True
 
@@ -194,6 +197,7 @@ class StepHooks:
         self._step: FrameType | None = None
         self._inner_steps = 0
 
+    @_disable_dynamo  # A script may compile the step of its optimizer.
     def before(self, _optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step | None:
         iteration = self._iteration()
         if iteration is None:
@@ -203,7 +207,7 @@ class StepHooks:
             return None
         if self._step is not None:
             iteration.passes.unhide(self._number)
-        self._step = sys._getframe(1)  # noqa: SLF001 - torch's wrapper, which calls the hooks
+        self._step = _frame_of_step()
         self._inner_steps = 0
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         replaced = iteration.pre_step(self._number, closure)
@@ -211,6 +215,7 @@ class StepHooks:
             return None
         return (args[0], replaced, *args[2:]), {k: v for k, v in kwargs.items() if k != "closure"}
 
+    @_disable_dynamo
     def after(self, *_: Any) -> None:
         if self._inner_steps:
             self._inner_steps -= 1
@@ -232,6 +237,12 @@ class StepHooks:
                 return True
             frame = frame.f_back
         return False
+
+
+def _frame_of_step() -> FrameType | None:
+    """Return the frame of torch's wrapper around `step`, which calls the hooks."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))  # noqa: SLF001
+    return next((frame for frame in frames if frame.f_globals.get("__name__") == Optimizer.__module__), None)
 
 
 def register_hooks(checked: CheckedModel, programs: PlanPrograms, iteration: Iteration) -> list[Any]:

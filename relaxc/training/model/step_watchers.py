@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any
 
+from torch._compile import _disable_dynamo
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
@@ -32,6 +33,7 @@ def _register_hook() -> None:
     register_optimizer_step_pre_hook(_call_watchers)
 
 
+@_disable_dynamo  # A script may compile the step of its optimizer.
 def _call_watchers(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     for key in list(_watchers):
         if key in _watchers:

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import warnings
+
 import loops
 import pytest
 import torch
 from cases import pairs
+from families import FAMILIES
 from pool import Pool
 from torch import nn
+
+import relaxc
 
 pytestmark = pytest.mark.slow
 
@@ -113,3 +118,29 @@ def reentrant_twice(rank: int, workers: int) -> None:
 
 def test_reentrant_checkpointing_of_a_module_used_twice(pool: Pool) -> None:
     pool.run(reentrant_twice, 1)
+
+
+def with_compiled_step(rank: int, workers: int, spec: str) -> None:
+    found = []
+    for compiles in (False, True):
+        torch._dynamo.reset()
+        model = relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan(spec), advise=False)
+        optimizer = loops.sgd(model)
+        update = torch.compile(lambda o=optimizer: o.step(), backend="aot_eager", disable=not compiles)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            for t in range(6):
+                loops.backward(model, rank, t)
+                update()
+                optimizer.zero_grad()
+        assert not [str(each.message) for each in caught if "dynamo" in str(each.message).lower()]
+        assert model.relaxed.iterations == 6
+        model.detach()
+        found.append(loops.weights(model))
+    if not model.plan.manifest.has_asynchronous_exchanges:
+        loops.close(*found)
+
+
+@pytest.mark.parametrize("spec", FAMILIES.values(), ids=FAMILIES)
+def test_a_compiled_step_of_the_optimizer_trains_as_a_plain_step_does(pool: Pool, spec: str) -> None:
+    pool.run(with_compiled_step, 2, spec)

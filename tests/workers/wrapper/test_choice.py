@@ -491,7 +491,7 @@ def with_failed_switch(rank: int, workers: int, hosts: str, old: str, failing: s
         with on_host(hosts, rank), measuring(lambda _: SLOW_LINK), answering(choose), logged() as lines:
             model = relaxc.DistributedDataParallel(module, **options)
             optimizer, first = loops.sgd(model), model.plan
-            for step in range(4 * SAMPLES):
+            for step in range(12 * SAMPLES):
                 fails = model.plan is not first and rank == workers - 1
                 with patch(f"relaxc.training.setup.{failing}", side_effect=error) if fails else nullcontext():
                     linear_step(model, optimizer, gradient(rank, step))
