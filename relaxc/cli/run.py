@@ -51,7 +51,11 @@ while number := os.read(0, 1): os.write(1, b"y" if signal.sigtimedwait(number, 0
 
 
 def run(
-    spec: str | None, up_to: str | None, settings: dict[str, str], command: list[str], shards: str,
+    spec: str | None,
+    up_to: str | None,
+    settings: dict[str, str],
+    command: list[str],
+    shards: str,
     **attach_arguments: object,
 ) -> int:
     """Compile the spec, run the command, and return its exit status. The other options are for attach.

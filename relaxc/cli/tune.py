@@ -19,8 +19,13 @@ TEXT_WIDTH = 100
 
 
 def tune(
-    model: str | None, sample: str | None, computation: float | None, network: str | None, workers: int | None,
-    shards: int, up_to: str | None,
+    model: str | None,
+    sample: str | None,
+    computation: float | None,
+    network: str | None,
+    workers: int | None,
+    shards: int,
+    up_to: str | None,
 ) -> int:
     """Print the prediction for each rung of the ladder, and the choice. Return the exit status.
 

@@ -65,7 +65,7 @@ def test_only_the_docstring_of_the_example_mentions_relaxc() -> None:
 
 def test_the_choice_is_read_from_a_log_as_the_readme_shows_it() -> None:
     readme = (EXAMPLE.parents[1] / "README.md").read_text()
-    choice = choice_in(readme)
+    choice = choice_in(readme.replace("\n  ", " "))  # the README wraps long lines
     assert f"`--spec {choice['chosen']}` repeats" in readme and f"iteration {choice['since']}:" in readme
     assert f"computes for {format_seconds(choice['computing'])} " in readme
 

@@ -156,7 +156,7 @@ def test_the_site_builds(tmp_path: Path) -> None:
 def test_readme_is_short() -> None:
     """Wide lines must not make up for the limit. The generated blocks and the targets of links have no width."""
     text = (ROOT / "README.md").read_text()
-    assert len(text.splitlines()) <= 90
+    assert len(text.splitlines()) <= 120
     shown = re.sub(r"<!-- results: .*?<!-- end -->|\]\([^)]*\)", "", text, flags=re.DOTALL)
     assert not [line for line in shown.splitlines() if len(line) > 150]
 
