@@ -63,9 +63,13 @@ def _rung_names(**_context: Any) -> list[str]:
 
 def add_settings(parser: ArgumentParser) -> None:
     parser.add_argument(
-        "--set", dest="settings", action=_Settings, default={}, metavar="NAME=VALUE",
+        "--set",
+        dest="settings",
+        action=_Settings,
+        default={},
+        metavar="NAME=VALUE",
         help="replace the value of a param of the spec; repeatable",
-    )  # fmt: skip
+    )
 
 
 class _Settings(Action):
@@ -94,9 +98,10 @@ def add_model(parser: ArgumentParser, help: str) -> None:
     """Add --model and --sample."""
     parser.add_argument("--model", metavar="PACKAGE.MODULE:FACTORY", help=help)
     parser.add_argument(
-        "--sample", metavar="SHAPES|PACKAGE.MODULE:BATCH",
+        "--sample",
+        metavar="SHAPES|PACKAGE.MODULE:BATCH",
         help='measure the model on this input: "f32[8,3,32,32]", "i64[8,128]<1000" (integers below 1000), or an object',
-    )  # fmt: skip
+    )
 
 
 def add_network(parser: ArgumentParser, help: str) -> None:
@@ -148,13 +153,18 @@ def _run(parser: ArgumentParser) -> None:
     parser.add_argument("--transport", choices=("auto", "nccl", "gloo"), default="auto", help="how GPUs exchange")
     parser.add_argument("--offload", action="store_true", help="keep the plan's memory and kernels on the host")
     parser.add_argument(
-        "--worker-per", choices=("auto", "host", "process"), default="auto",
+        "--worker-per",
+        choices=("auto", "host", "process"),
+        default="auto",
         help="what a worker of the spec is, on several hosts; auto: a host, except with allreduce",
-    )  # fmt: skip
+    )
     parser.add_argument(
-        "--shards", type=_shards, default="", metavar="N|host",
+        "--shards",
+        type=_shards,
+        default="",
+        metavar="N|host",
         help="cut the flat mesh of fully_shard into replicas of N ranks, or of one host",
-    )  # fmt: skip
+    )
     add_command(parser, "the command that starts the workers, such as torchrun or accelerate launch")
 
 
@@ -285,9 +295,11 @@ def _simulate(parser: ArgumentParser) -> None:
     )
     parser.add_argument("--lr", dest="rate", type=float, help="learning rate (default: the task's)")
     parser.add_argument(
-        "--computation", type=float, metavar="SECONDS",
+        "--computation",
+        type=float,
+        metavar="SECONDS",
         help="time of an iteration without exchange (default: the task's, or 0.1)",
-    )  # fmt: skip
+    )
     parser.add_argument("-o", "--output", type=Path, metavar="FILE", help="a .png, .svg, .pdf, .html or .json")
 
 
@@ -375,9 +387,11 @@ def make_parser(only: str | None = None) -> ArgumentParser:
     )
     parser.add_argument("--version", action="version", version=f"relaxc {__version__}", help="print the version")
     parser.add_argument(
-        "--completion", choices=("bash", "zsh", "fish"), action=_PrintCompletion,
+        "--completion",
+        choices=("bash", "zsh", "fish"),
+        action=_PrintCompletion,
         help='print the completion for a shell; in ~/.bashrc: eval "$(relaxc --completion bash)"',
-    )  # fmt: skip
+    )
     subparsers = parser.add_subparsers(
         prog="relaxc", metavar="COMMAND", required=True, help="one of the commands above"
     )

@@ -137,7 +137,8 @@ def with_overlap(body: PathBody, path: PathPlan) -> PathPlan:
 
 def describe_overlap(body: PathBody, path: PathPlan, number: int) -> str:
     """Say with which computation transfer `number` overlaps on this path, or why it can't, without naming it."""
-    transfer, obstacle = body.transfers[number], _obstacle(body, path, number)
+    transfer = body.transfers[number]
+    obstacle = _obstacle(body, path, number)
     started, finished = (_stage_of(path, kind, number) for kind in (OperationKind.START, OperationKind.FINISH))
     if finished is None or transfer.asynchronous:
         return "overlaps with the iterations until its result is applied"

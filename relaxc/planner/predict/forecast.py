@@ -57,11 +57,20 @@ class TrainingLoop:
     """Simulates the training thread. `starts` records when each iteration starts, and when the last one ends."""
 
     def __init__(
-        self, simulator: Simulator, costs: KernelCosts, profile: Profile, queue: Queue, schedule: Schedule,
+        self,
+        simulator: Simulator,
+        costs: KernelCosts,
+        profile: Profile,
+        queue: Queue,
+        schedule: Schedule,
         programs: Programs,
-    ) -> None:  # fmt: skip
-        self._simulator, self._costs, self._profile, self._queue = simulator, costs, profile, queue
-        self._schedule, self._programs = schedule, programs
+    ) -> None:
+        self._simulator = simulator
+        self._costs = costs
+        self._profile = profile
+        self._queue = queue
+        self._schedule = schedule
+        self._programs = programs
         self._in_flight: deque[Work] = deque()
         """The gradient exchanges of the last iterations."""
         self.starts: list[float] = []

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from enum import Enum, auto
-from operator import attrgetter
 
 from relaxc.build import native
 from relaxc.errors import ExchangeError, ModelError
@@ -79,8 +78,7 @@ class OptimizerPrograms:
 
     def has_work(self, stage: Stage) -> bool:
         """Whether this iteration has operations in a stage."""
-        by_group = [group.path.stages.get(stage) for group in self.lockstep_groups]
-        return any(by_group)
+        return any(group.stage(stage) for group in self.lockstep_groups)
 
     @property
     def only_saves_in_backward(self) -> bool:
@@ -268,7 +266,7 @@ class OptimizerPrograms:
 
     def _current_versions(self) -> list[int]:
         """Return torch's counters of in-place changes. They miss changes through `.data`."""
-        return list(map(attrgetter("_version"), self._weights))
+        return [weight._version for weight in self._weights]  # noqa: SLF001 - it has no public name
 
     @property
     def changed_since_backward(self) -> bool:

@@ -142,8 +142,7 @@ class PlanPrograms:
     def waits_in_step(self) -> bool:
         """Whether the end of this iteration's step waits for other workers."""
         synchronous = [group for group in self.lockstep_groups if not group.async_exchanges]
-        deferred = [group.path.stages.get(Stage.DEFERRED) for group in synchronous]
-        return any(deferred)
+        return any(group.stage(Stage.DEFERRED) for group in synchronous)
 
     def complete(self) -> None:
         """Complete a step that an error has interrupted, and show a result that is due."""
