@@ -16,6 +16,7 @@ from relaxc.training.comm.collectives import count_user_calls
 from relaxc.training.loop.attachment import Attachment
 from relaxc.training.loop.hooks import Step, weak_call
 from relaxc.training.loop.misuse import WATCHED_ITERATIONS, MasterWeights
+from relaxc.training.loop.writes import take_sample
 from relaxc.training.setup import memory_check
 
 SAMPLES = 8
@@ -188,7 +189,7 @@ class HabitFinder:
     def _take_fingerprint(self) -> tuple[list[int], torch.Tensor]:
         """Return the weights' version counters, and some elements, since the counters miss changes through `.data`."""
         versions = [weight._version for weight in self._attachment.checked.parameters.local]  # noqa: SLF001
-        return versions, self._attachment.iteration.loads.take_sample()
+        return versions, take_sample(self._attachment.checked.parameters.local)
 
     @_disable_dynamo
     def _pre_step(self, _optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step | None:

@@ -149,7 +149,7 @@ class AttachedPlan:
                 iteration.finish_skipped_step()
                 with iteration.within(Phase.SHADOWING):
                     join.leave()
-                iteration.loads.accept()  # the plan itself has replaced weights
+                iteration.writes.accept()  # the plan itself has replaced weights
                 attachment.take_longest_progress()
         finally:
             iteration.join = None

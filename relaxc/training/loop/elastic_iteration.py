@@ -203,7 +203,7 @@ class ShardedIteration(ElasticIteration):
 
     def _must_change_view(self) -> bool:
         if self._changes_view:
-            drop_gathered_weights(self._model)  # a handover may replace the weights
+            drop_gathered_weights(self._training.model)  # a handover may replace the weights
         return self._changes_view
 
     @_disable_dynamo

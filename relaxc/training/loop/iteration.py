@@ -6,6 +6,7 @@ The reducer (runtime/engine/reducer/) calls `pre_accumulate` and `buckets_ready`
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from enum import Enum, auto
@@ -17,12 +18,12 @@ from torch._compile import _disable_dynamo
 
 from relaxc.errors import ExchangeError
 from relaxc.kinds import Stage
+from relaxc.log import logger
 from relaxc.training.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.training.detection import own_socket
 from relaxc.training.loop.consensus import Consensus
 from relaxc.training.loop.host_processes import HostProcesses
 from relaxc.training.loop.join import UnevenInputs
-from relaxc.training.loop.loads import Loads
 from relaxc.training.loop.metrics import LOG_INTERVAL
 from relaxc.training.loop.misuse import (
     WATCHED_ITERATIONS,
@@ -37,10 +38,12 @@ from relaxc.training.loop.pace import PacedIteration
 from relaxc.training.loop.passes import Passes
 from relaxc.training.loop.replica_checks import EqualReplicas, FiniteValues, ResumedReplica, can_drop_rounds
 from relaxc.training.loop.replicated_gradients import ReplicatedGradients
+from relaxc.training.loop.writes import Write, Writes
 from relaxc.training.membership.protocol import Progress
 from relaxc.training.model.sharded_parameter import drop_gathered_weights
 from relaxc.training.setup.checks import AttachOptions
 from relaxc.training.state.carried_state import Unsent
+from relaxc.training.state.initial_state import drop_own_updates, reset_state
 
 
 class Phase(Enum):
@@ -117,11 +120,12 @@ class Iteration:
         """Use the engines and the workers of `connection`. Called first, and after each change of the members."""
         training, has_membership = self._training, self._options.membership is not None
         self._connection, self._reducer, self._programs = connection, connection.reducer, connection.programs
-        self._sources, self._model = connection.sources, training.model
+        self._sources = connection.sources
         self.replicated_gradients = ReplicatedGradients(training, scheduled, connection)
         self.consensus = Consensus(training.model, scheduled, connection.host)
         self.host_processes = None if connection.host is None else HostProcesses(self._options, scheduled, connection)
-        self.loads = Loads(scheduled, connection, self._options, is_new=not self._progress.iterations)
+        self._scheduled = scheduled
+        self.writes = Writes(scheduled, connection, self._options, is_new=not self._progress.iterations)
         self.passes = Passes(training, scheduled, connection)
         self._lacks_scaler = training.scaler is None and needs_scaler(scheduled, connection, has_membership)
         self._step_checks = [StepChecks(training, scheduled, connection, n) for n in range(len(training.optimizers))]
@@ -173,12 +177,12 @@ class Iteration:
         if not was_paused:
             self.finish_skipped_step()
             self.complete_deferred()
-        drop_gathered_weights(self._model)
+        drop_gathered_weights(self._training.model)
         try:
             with self.within(self.phase if was_paused else Phase.SWAPPED):
                 yield
         finally:
-            drop_gathered_weights(self._model)
+            drop_gathered_weights(self._training.model)
             if not was_paused:
                 self._programs.accept_weights()
 
@@ -228,13 +232,13 @@ class Iteration:
         self.finish_skipped_step()
         if training:
             self.begin(whole)
-        elif whole and not self._model.training:
+        elif whole and not self._training.model.training:
             self._programs.allow_changes()  # an evaluation between two passes of a step may swap weights in and out
         if self.join and torch.is_grad_enabled() and self._reducer.enabled:
             self.join.pre_forward()
         # The weights may change here. In the middle of a forward, FSDP still needs its gathered weights.
         if whole and not self._programs.reads_are_safe:
-            drop_gathered_weights(self._model)
+            drop_gathered_weights(self._training.model)
         if not self.paused:
             with torch.no_grad():
                 self._programs.pre_forward(training, whole)
@@ -244,7 +248,7 @@ class Iteration:
                 elif self._interrupts_training():
                     self.phase = Phase.EVALUATING
                     self._programs.show_result()
-            self.loads.renew_sample()
+            self.writes.sample.renew()
 
     def _interrupts_training(self) -> bool:
         """Whether this forward is an evaluation after a pass that no step has followed, such as a saliency map.
@@ -253,10 +257,10 @@ class Iteration:
         """
         if torch.is_grad_enabled():
             return False
-        if self._model.training and all(source.parameter.grad is None for source in self._sources):
+        if self._training.model.training and all(source.parameter.grad is None for source in self._sources):
             return False  # a part of the step, such as the targets of a loss
         is_sending = any(each.has_work(Stage.START) for each in self._programs.per_optimizer)
-        return self._progress.iterations > 0 and not is_sending and self.loads.are_weights_untouched
+        return self._progress.iterations > 0 and not is_sending and self.writes.sample.is_untouched
 
     @_disable_dynamo
     def post_forward(self, *_: Any) -> None:
@@ -266,24 +270,26 @@ class Iteration:
         elif self.phase is Phase.EVALUATING:
             self.phase = Phase.TRAINING
             self._programs.hide_result()
-            drop_gathered_weights(self._model)
+            drop_gathered_weights(self._training.model)
         if not self.paused:
-            self.loads.renew_sample()
+            self.writes.sample.renew()
 
     @property
     def is_training_pass(self) -> bool:
         """Whether a forward that begins now trains. An evaluation may lack no_grad(), and must still see the result."""
-        is_evaluation = self._trains_in_train_mode and not self._model.training and self._programs.result_buckets
+        is_evaluation = (
+            self._trains_in_train_mode and not self._training.model.training and self._programs.result_buckets
+        )
         return torch.is_grad_enabled() and not is_evaluation
 
     @property
     def is_in_training_mode(self) -> bool:
         """Whether the model has the mode of its last backward pass, or is in train() mode."""
-        return self._model.training or not self._trains_in_train_mode
+        return self._training.model.training or not self._trains_in_train_mode
 
     def start(self) -> None:
         """Complete the weights and start the next iteration now, since a paced loop may skip its forward."""
-        drop_gathered_weights(self._model)
+        drop_gathered_weights(self._training.model)
         self._trains_in_train_mode = False  # the loop's body may not have called train() yet
         with torch.enable_grad():
             self.pre_module_forward()
@@ -299,7 +305,7 @@ class Iteration:
     def begin(self, whole: bool = True, in_backward: bool = False) -> None:
         """Handle loaded weights, and enter the phase TRAINING. `whole` is True for a forward of the whole model."""
         is_first = self.phase is Phase.BETWEEN or self.phase is Phase.OPEN
-        if not self.paused and (is_first or whole or self.loads.calls):
+        if not self.paused and (is_first or whole or self.writes.calls):
             self.settle_loads(in_backward, is_pass=True)
         if is_first:
             self.phase = Phase.TRAINING
@@ -327,7 +333,7 @@ class Iteration:
         if self.passes.has_skipped_late:
             self._skip_all_steps()
         self.begin(whole=False, in_backward=True)  # a loop may compute its loss from the parameters, without a forward
-        self._trains_in_train_mode = self._model.training
+        self._trains_in_train_mode = self._training.model.training
         if self.unsent.gradients:
             self.unsent.add_to_gradients(self._connection)
         if self.join:
@@ -338,7 +344,7 @@ class Iteration:
         if self._training.scaler is not None:
             self.replicated_gradients.share_overflows(self._programs.waits_in_step and not (self.join or self.paced))
         self.passes.backward_done(expects_step=self.phase in AFTER_BEGIN)
-        self.loads.renew_sample()
+        self.writes.sample.renew()
 
     # --- step
 
@@ -356,8 +362,10 @@ class Iteration:
                 closure = self._step_checks[number].run_once(closure)
             if self.host_processes is not None:
                 self.host_processes.pre_step()
-            if not self.paused and self.loads.before_step(programs.t):
-                self.settle_loads()
+            if not self.paused:
+                self.writes.put_backs.check(programs.t)
+                if self.writes.has_loaded_before_step():
+                    self.settle_loads()
             with torch.no_grad():
                 self._announce_step(number)
                 programs.pre_step()
@@ -391,7 +399,7 @@ class Iteration:
         def run() -> Any:
             self.passes.unhide(number)
             if self.phase in AFTER_BEGIN:
-                self.loads.accept()  # LBFGS changes the weights between two calls
+                self.writes.accept()  # LBFGS changes the weights between two calls
             loss = closure()
             self._step_without_program(number)
             self._hide_gradients(number)
@@ -462,7 +470,7 @@ class Iteration:
     def _step_ended(self, number: int) -> None:
         """Called when the plan has done its part of a step that was made or skipped."""
         self._begin_again()
-        self.loads.step_ended()
+        self.writes.step_ended()
         if self._is_last(number):
             self.equal_replicas.end_iteration(self.complete_deferred)
 
@@ -495,7 +503,7 @@ class Iteration:
     def complete_deferred(self) -> None:
         self._programs.complete()
         if not self.paused:
-            self.loads.renew_sample()
+            self.writes.sample.renew()
 
     def before_state_dict(self, *_: Any) -> None:
         self.finish_skipped_step()
@@ -505,10 +513,10 @@ class Iteration:
 
     def leave_result(self) -> None:
         """Put the result into the model at a detach, unless the script has loaded weights since the last step."""
-        if not self.loads.has_loaded:
+        if not self.writes.has_loaded:
             self._programs.show_result()
             self.warn_of_old_result()
-            drop_gathered_weights(self._model)
+            drop_gathered_weights(self._training.model)
 
     def warn_of_old_result(self) -> None:
         """Warn once if the model holds a result that lacks a noticeable part of the run."""
@@ -521,27 +529,46 @@ class Iteration:
         self.finish_skipped_step()
         self.complete_deferred()
         # Weights that were loaded are this worker's own, unless the script is going to swap them out again.
-        with nullcontext() if self.loads.has_loaded else self._programs.own_weights(keep_replicated):
+        with nullcontext() if self.writes.has_loaded else self._programs.own_weights(keep_replicated):
             yield
-        self.loads.renew_sample()
+        self.writes.sample.renew()
 
-    def before_load(self, module: nn.Module, *_: Any) -> None:
+    def before_load(self, module: nn.Module, state: Mapping[str, Any], prefix: str, *_: Any) -> None:
         """Before other weights are loaded into a module."""
         if not self.paused:
             self.finish_skipped_step()
-            self.loads.before_load(module)
+            if not self.writes.calls:
+                self.complete_deferred()
+            self.writes.before_load(module, state, prefix)
             self._programs.allow_changes()
 
     def settle_loads(self, in_backward: bool = False, is_pass: bool = False) -> None:
-        """Start the plan anew if the script has loaded other weights."""
-        if self.loads.settle(self.phase in AFTER_BEGIN, in_backward, is_pass):
+        """Restart the plan if the script has loaded other weights."""
+        write = self.writes.judge(follows_pass=self.phase in AFTER_BEGIN)
+        level = logging.INFO if self._connection.groups.rank == 0 else logging.DEBUG
+        if write is Write.LOAD:
+            logger.log(
+                level,
+                "iteration %d: the plan restarts from weights that the script has written",
+                self._progress.iterations,
+            )
+            reset_state(self._scheduled, self._connection, in_backward)
             self.passes.forget()
+        elif self.writes.calls:
+            if write is Write.RELOAD and drop_own_updates(self._connection):
+                logger.log(
+                    level,
+                    "iteration %d: the script has loaded the result again, so its unsent updates are dropped",
+                    self._progress.iterations,
+                )
+            self._programs.accept_weights()
+        self.writes.settled(is_pass)
 
     def state_loaded(self, state: Mapping[str, Any]) -> None:
         """Called when the plan has loaded `state` from a checkpoint."""
         self._begin_again()
         self.unsent = Unsent()
-        self.loads.accept(has_states=True)
+        self.writes.accept(has_states=True)
         self.passes.forget()
         self.resumed_replica.expect(state)
         self.equal_replicas.was_loaded = True

@@ -20,7 +20,7 @@ from waiting import repeat_until_all, time_out
 
 import relaxc
 from relaxc.errors import ExchangeError
-from relaxc.training.loop import loads
+from relaxc.training.loop import writes
 
 SPECS = {
     **FAMILIES, "updates": "late_updates", "late outer step": "relax updates { every = 2, delay = 3 }",
@@ -247,7 +247,7 @@ def loaded_alone(rank: int, _workers: int, family: str) -> str:
     optimizer = loops.sgd(model)
     relaxed = loops.plan(SPECS[family]).attach(model, optimizer, check_every=8)
     try:
-        with patch.object(loads, "SILENT", 0.1):
+        with patch.object(writes, "SILENT", 0.1):
             for t in range(16):
                 if (rank, t) == (0, 5):
                     model.load_state_dict(loops.mlp(1).state_dict())
@@ -415,7 +415,7 @@ def train_on_changed_weights(rank: int, _workers: int, family: str, how: str) ->
             parameter.data.mul_(64).round_().div_(64)
 
     def run() -> None:
-        for t in range(2 * loads.STEPS_BETWEEN_LOOKS):
+        for t in range(2 * writes.STEPS_BETWEEN_LOOKS):
             optimizer.zero_grad()
             if how == "before the pass":
                 quantize()
