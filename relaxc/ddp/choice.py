@@ -65,9 +65,11 @@ That adds a short wait, but saves slow steps before the switch."""
 PATIENCE_SHARE, LONGEST_PATIENCE = 0.05, 60.0
 """A switch is never undone, so the link must stay slow for this share of the earlier training, up to these seconds.
 If it becomes slow after 100 s, it must stay slow for 5 s. After an hour, it must stay slow for 60 s."""
-SECONDS_BEFORE_ADVICE, SECONDS_BETWEEN_REPORTS = 10.0, 1.0
-REPORT_BYTES, REPORT_TAG = 768, 17
-"""The size of a report, and a tag that no other message of the group `control` has."""
+SECONDS_BEFORE_ADVICE = 10.0
+SECONDS_BETWEEN_REPORTS = 1.0
+REPORT_BYTES = 768
+REPORT_TAG = 17
+"""No other message of the group `control` has this tag."""
 OUT_OF_MEMORY = "RX0425"
 Prepared = tuple[CheckedModel, ScheduledPlan]
 Switch = tuple[BestRung, Plan, Prepared]
@@ -197,14 +199,17 @@ class Chooser:
             # Another group could choose another plan, and weights that both groups hold would then drift apart.
             self.explain(f"the run stays with {self.name}, since the model's group lacks some ranks. Give it a spec")
         elif attachment.options.membership is None and not scheduled.manifest.has_asynchronous_exchanges:
-            self._observer, self._unread, self.local_passes = _Observer(self, attachment), [], 0
+            self._observer = _Observer(self, attachment)
+            self._unread = []
+            self.local_passes = 0
 
     def stop(self) -> None:
         if self._observer is not None:
             self._observer.timer.remove()
             self._observer.habits.remove()
             self._observer.memory.remove()
-            self._unread, self._observer = self._observer.messages, None  # Messages in flight must stay alive.
+            self._unread = self._observer.messages  # Messages in flight must stay alive.
+            self._observer = None
 
     def _resume(self, attachment: Attachment, rung: int) -> None:
         """Change to the rung of a checkpoint that is about to be loaded. Collective."""
@@ -272,9 +277,11 @@ class _Observer:
     """Measures the steps of one plan, exchanges the reports, and decides when the chooser must switch."""
 
     def __init__(self, chooser: Chooser, attachment: Attachment) -> None:
-        self._chooser, self.attachment = chooser, attachment
+        self._chooser = chooser
+        self.attachment = attachment
         self._span = span_of(attachment.scheduled.manifest, attachment.scheduled.schedule.workers)
-        self.timer, self.habits = StepTimer(attachment), HabitFinder(attachment)
+        self.timer = StepTimer(attachment)
+        self.habits = HabitFinder(attachment)
         self.memory = MemoryMeter(attachment)
         self._step = -1
         self._next_span = 0
@@ -355,7 +362,8 @@ class _Observer:
         computing, waiting = typical_step(reports)
         count, elapsed = len(reports[0].samples), reports[0].elapsed
         if (habit := next((report.habit for report in reports if report.habit), None)) != self._habit:
-            self._habit, self.tolerated = habit, NOTABLE_FACTOR
+            self._habit = habit
+            self.tolerated = NOTABLE_FACTOR
             self.drop_inquiry()
         slowdown = 1 + waiting / computing
         is_first_rung = chooser.chooses and chooser.rung == 0
@@ -446,10 +454,9 @@ class _Observer:
         if self._inquiry is None:
             self._ask(reports)
         elif (answer := self._inquiry.answer) is not None:
-            self._chooser.explain(
-                f"{self._describe_link(answer)}. `{answer.option}` should reach a loss {answer.gain:.1f} times as "
-                f"fast: {answer.description}{_alone_note(answer)}", answer.gain > NOTABLE_FACTOR,
-            )  # fmt: skip
+            advice = f"`{answer.option}` is predicted to reach a loss {answer.gain:.1f} times as fast"
+            line = f"{self._describe_link(answer)}. {advice}: {answer.description}{_alone_note(answer)}"
+            self._chooser.explain(line, applies=answer.gain > NOTABLE_FACTOR)
             self.tolerated = NOTABLE_FACTOR * slowdown
             self.drop_inquiry()
 

@@ -163,7 +163,8 @@ class Inquiry:
     """
 
     def __init__(self, question: Question) -> None:
-        self.question, self._output = question, TemporaryFile()  # noqa: SIM115 - `_end` closes it
+        self.question = question
+        self._output = TemporaryFile()  # noqa: SIM115 - `_end` closes it
         self._answer: BestRung | None = None
         program = [sys.executable, "-P", "-c", PROGRAM.format(parent=os.getpid())]
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, sys.path))}

@@ -87,7 +87,7 @@ def test_a_training_moves_down_the_ladder_when_its_link_falls_to_a_tenth(capfd: 
 
 def test_a_run_that_waits_with_its_own_spec_names_a_better_one_once() -> None:
     output = run_on_hosts(["--spec", "allreduce"], ["until_lines.py", "times as fast"])
-    assert len(re.findall(r"`--spec .*` should reach a loss .* times as fast", output)) == 1, output
+    assert len(re.findall(r"`--spec .*` is predicted to reach a loss .* times as fast", output)) == 1, output
     assert SWITCH not in output
 
 
