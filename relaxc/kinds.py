@@ -115,6 +115,8 @@ class OperandKind(StrEnum):
     """The kinds of values that a kernel reads or writes."""
 
     WEIGHT = auto()
+    OWN_WEIGHT = auto()
+    """The copy of a worker's own weights, while the model holds the spec's result."""
     GRAD = auto()
     STATE = auto()
     """A state of the program."""
@@ -153,6 +155,10 @@ class ResultPlan:
     """Whether each iteration ends with `weight = weight - state + state`. Repeating this assignment changes no bit
     (Knuth, The Art of Computer Programming, 4.2.2, Theorem D), so `weight - state` and `state` determine the weight."""
 
-    def needs_copy(self, dtype: str) -> bool:
-        """Whether the own weights need a copy while the model holds the result. 16-bit weights round the result."""
-        return not self.is_reversible or dtype not in ("f32", "f64")
+    def needs_copy(self, dtype: str, offloads: bool = False) -> bool:
+        """Whether the own weights need a copy while the model holds the result.
+
+        16-bit weights round the result. With offload a lead is seldom shown, so the script may have edited the own
+        weights since they were rounded.
+        """
+        return not self.is_reversible or dtype not in ("f32", "f64") or (self.is_lead and offloads)

@@ -10,7 +10,7 @@ import msgspec
 from relaxc.kinds import ControlKind, Endpoint, ExchangeKind, OperandKind, OperationKind, ResultPlan, Shape, Stage
 from relaxc.protocol.message_layout import EXACT, Field, Layout
 
-FORMAT = 11
+FORMAT = 12
 """The version of the plan's folder. relaxc refuses plans of other versions."""
 
 Number = Any
@@ -49,14 +49,14 @@ class Operand(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
 
 
 WEIGHT, GRAD, RESIDUAL = Operand(OperandKind.WEIGHT), Operand(OperandKind.GRAD), Operand(OperandKind.RESIDUAL)
-VALUE = Operand(OperandKind.VALUE)
+VALUE, OWN_WEIGHT = Operand(OperandKind.VALUE), Operand(OperandKind.OWN_WEIGHT)
 SQUARES = Operand(OperandKind.SQUARED_ERROR), Operand(OperandKind.SQUARED_VALUE)
 
 
 class KernelPlan(msgspec.Struct, frozen=True):
     """A generated function for tensors of one dtype (f32, f16, bf16 or f64).
 
-    `kernel` is its name in protocol/routes.py, or `fused` for a fused kernel. It gets `operands` for each segment, in
+    `kernel` is its name in protocol/routes.py, or `fused`, `show` or `hide`. It gets `operands` for each segment, in
     order. `measure` is the kernel that measures the compression error of this kernel's message.
     """
 
@@ -226,6 +226,23 @@ class FusedKernelPlan(msgspec.Struct, frozen=True):
         return all(operand.kind == OperandKind.SAVED for operand in self.writes)
 
 
+class SwapPlan(msgspec.Struct, frozen=True):
+    """The kernels that put the spec's result into the model, and the own weights back, for parameters of one dtype.
+
+    `moved_bytes` is the memory traffic of both kernels for each element that the script doesn't edit.
+    """
+
+    show: KernelPlan
+    hide: KernelPlan
+    has_copy: bool
+    moved_bytes: int
+
+    def follows_each_step(self, offloads: bool) -> bool:
+        """Whether each step shows the result. With offload, that copies all weights in both directions, so it is done
+        only for specs whose kernels need the weights in each step anyway."""
+        return not (offloads and self.has_copy)
+
+
 class OperationPlan(msgspec.Struct, frozen=True):
     """An operation of a stage. `number` is the fused kernel that it runs, or the transfer that it starts or finishes.
 
@@ -333,6 +350,8 @@ class ProgramPlan(msgspec.Struct, frozen=True):
     settings: dict[str, str] = {}
     self_weights: dict[str, tuple[Any, int]] = {}
     async_applies: tuple[PathPlan, ...] = ()
+    swaps: tuple[SwapPlan, ...] = ()
+    """Empty unless the body has a result."""
 
     def starts_exchange(self, path: PathPlan) -> bool:
         """Return whether a path starts a synchronous exchange."""
@@ -376,6 +395,13 @@ class BodyPlan(msgspec.Struct, frozen=True):
         """Whether this is `relax gradients` with a program that compensates for its delay."""
         return self.statement.startswith("relax gradients") and self.staleness > 0 and self.program is not None
 
+    def swap(self, dtype: str, offloads: bool) -> SwapPlan | None:
+        """Return the swap for parameters of `dtype`, or None if the model always holds the own weights."""
+        if self.result is None or self.program is None:
+            return None
+        has_copy = self.result.needs_copy(dtype, offloads)
+        return next(swap for swap in self.program.swaps if (swap.show.dtype, swap.has_copy) == (dtype, has_copy))
+
     @property
     def exchanges(self) -> tuple[ExchangePlan, ...]:
         """The gradient exchange and the exchanges of the program."""
@@ -384,8 +410,10 @@ class BodyPlan(msgspec.Struct, frozen=True):
 
     @property
     def kernels(self) -> tuple[KernelPlan, ...]:
-        fused = () if self.program is None else self.program.fused_kernels
-        kernels = [k for exchange in self.exchanges for k in exchange.kernels] + [k for f in fused for k in f.kernels]
+        kernels = [k for exchange in self.exchanges for k in exchange.kernels]
+        if self.program is not None:
+            kernels += [k for fused in self.program.fused_kernels for k in fused.kernels]
+            kernels += [k for swap in self.program.swaps for k in (swap.show, swap.hide)]
         return (*kernels, *(k.measure for k in kernels if k.measure is not None))
 
 

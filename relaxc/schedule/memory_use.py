@@ -19,6 +19,7 @@ from relaxc.kinds import OperandKind, OperationKind, ResultPlan, Shape, Stage
 from relaxc.manifest import (
     GRAD,
     SCRATCH_LIMIT,
+    WEIGHT,
     FusedKernelPlan,
     Manifest,
     Operand,
@@ -210,18 +211,9 @@ class _ProgramCounter:
         return total + max(moments, key=lambda use: use.total)
 
     def _between_iterations(self, result: ResultPlan | None) -> MemoryUse:
-        """Count the copy of the own weights while the model holds the result, and the temporaries of one bucket."""
-        if result is None:
-            return MemoryUse()
-        copies, temporaries = [], [0]
-        for members, tensor in zip(self.members, self._tensor, strict=True):
-            if result.needs_copy(members[0].dtype):
-                own = sum(p.bytes for p in members)
-                copies.append(own)
-                temporaries.append((own if own != tensor else 0) + (tensor if result.is_lead else 0))
-            elif not result.is_lead:
-                temporaries.append(tensor)
-        return MemoryUse(saved=sum(copies), workspace=max(temporaries))
+        """Count the copy of the own weights while the model holds the result."""
+        copied = (members for members in self.members if result is not None and result.needs_copy(members[0].dtype))
+        return MemoryUse(saved=sum(p.bytes for members in copied for p in members))
 
     def _permanent(self, transfer: TransferPlan, parameter: Parameter) -> MemoryUse:
         """Count the residuals, states of the codec, low-rank factors and the sums of compression errors."""
@@ -362,7 +354,8 @@ def bucket_operands(bucket: ScheduledBucket) -> list[Operand]:
     """Return the operands of a bucket that need a copy in host memory."""
     if bucket.holds_gradients:
         return [GRAD]
-    return kernel_operands(bucket.program, range(len(bucket.program.fused_kernels)))
+    operands = kernel_operands(bucket.program, range(len(bucket.program.fused_kernels)))
+    return [*operands, WEIGHT] if bucket.program.swaps and WEIGHT not in operands else operands
 
 
 def early_operands(group: LockstepParameters) -> list[Operand]:

@@ -22,6 +22,7 @@ from jinja2.bccache import Bucket
 from relaxc import checked_files, resources
 from relaxc.compiler.codegen.exchange_kernels import value_kernels
 from relaxc.compiler.codegen.kernel_ir import (
+    INCREMENT,
     SCALAR_TYPES,
     BlockKernel,
     LoopNest,
@@ -239,6 +240,7 @@ def _array(kernel: BlockKernel, number: int) -> Array:
     operand = kernel.operands[number]
     kinds = {OperandType.TENSOR: kernel.dtype, OperandType.BF16: "bf16", OperandType.F8: "f8"}
     loaded = any(v.op == "operand" and v.detail == number for s in sections(kernel) for v in s.values)
-    stored = any(s.target == "operand" and s.number == number for section in sections(kernel) for s in section.stores)
+    stores = (store for section in sections(kernel) for store in section.stores)
+    stored = any(store.target in ("operand", INCREMENT) and store.number == number for store in stores)
     name = f"{re.sub(r'[^A-Za-z0-9]', '_', operand.name)}_p{number}"
     return Array(number, operand, kinds.get(operand.type, kernel.real), name, loaded, stored)

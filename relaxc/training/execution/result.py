@@ -1,174 +1,111 @@
 """Puts the result of a program into the model between two iterations, and this worker's own weights back for training.
 
-The host waits for a device only with offload. The weights are written through `.data`, so these writes don't count as
-changes by the script.
+Generated kernels swap the two, and relaxc/reference/swap.py defines how. The host waits for a device only with offload.
 """
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from contextlib import nullcontext
+from dataclasses import replace
+from operator import attrgetter
 
 import torch
 
-from relaxc.kinds import OperationKind, ResultPlan
+from relaxc.build import native
+from relaxc.errors import ModelError
+from relaxc.kinds import OperationKind
 from relaxc.manifest import BodyPlan, Operand
-from relaxc.training.exchange.kernel_calls import BoundBucket
+from relaxc.training.exchange.buffers import allocate, release
+from relaxc.training.exchange.kernel_calls import BoundBucket, swap_call
 from relaxc.training.execution.lockstep_group import LockstepGroup
 
+TYPE_AND_DEVICE = attrgetter("dtype", "device")
 NOTICEABLE_STEPS = 4
 NOTICEABLE_SHARE = 0.05
 """A result is old if it lacks more than NOTICEABLE_STEPS steps, and more than this share of all steps."""
 
 
-class BucketResult(ABC):
-    """The result of one bucket. Flat tensors have the layout of the bucket's states."""
+class BucketResult:
+    """The result of one bucket. Flat tensors have the layout of the bucket's states, and are on their device."""
 
-    def __init__(self, bucket: BoundBucket, plan: ResultPlan) -> None:
-        self.bucket, self.plan = bucket, plan
-        self.weights = [bucket.sources[p.number].local for p in bucket.members]
-        self.sizes = [p.elements for p in bucket.members]
-        self._state = bucket.memory.states[plan.state].tensor
-        self._views: list[torch.Tensor] = []
+    def __init__(self, bucket: BoundBucket, body: BodyPlan) -> None:
+        swap = body.swap(bucket.dtype, offloads=bucket.offloaded is not None)
+        assert body.result is not None and swap is not None
+        self.bucket, self.plan, self._has_copy = bucket, body.result, swap.has_copy
+        self.follows_each_step = swap.follows_each_step(offloads=bucket.offloaded is not None)
         self.is_shown = False
-        self.follows_each_step = bucket.offloaded is None
-        """Whether each step shows the result. With offload, that would copy all weights in both directions."""
+        self.sizes = [p.elements for p in bucket.members]
+        self._weights = [bucket.sources[p.number].local for p in bucket.members]
+        self._types = list(map(TYPE_AND_DEVICE, self._weights))
+        state = bucket.memory.states[self.plan.state]
+        self._state = state.tensor
+        self._copy = release(self._state.new_empty(sum(self.sizes) if swap.has_copy else 0, dtype=self._types[0][0]))
+        """The own weights. The tensor has memory only while the result is shown."""
+        copy = replace(state, tensor=self._copy)
+        self._show, self._hide = swap_call(bucket, swap.show, copy), swap_call(bucket, swap.hide, copy)
+        self._lost: torch.Tensor | None = None
+        """The rounding error of a swap without a copy. Only own weights that the script has edited have such an error."""
 
-    @abstractmethod
     def show(self, may_be_edited: bool) -> None:
         """Put the result into the model. `may_be_edited` says that the script may have changed the own weights."""
-
-    @abstractmethod
-    def hide(self) -> None:
-        """Put the own weights back, plus the changes that the script has made to the result.
-
-        For example, the result is 1.2, and the own weights of ranks 0 and 1 are 1.1 and 1.3. If the script clamps the
-        result to 1.0, the ranks train on with 0.9 and 1.1.
-        """
-
-    @abstractmethod
-    def own_weights(self) -> torch.Tensor:
-        """Return the own weights as a flat tensor, while the result is shown."""
-
-    @abstractmethod
-    def load(self, own: torch.Tensor) -> None:
-        """Take the own weights of a checkpoint that was saved while the result was shown. The states are loaded."""
-
-    def forget(self) -> None:
-        """Let the weights in the model be the own weights. The caller writes the states anew."""
-        self.is_shown = False
-
-    def states_in_model(self) -> dict[int, torch.Tensor]:
-        """Return the values of the result's state by parameter, if only the model has them at the moment."""
-        return {}
-
-    def _flat_weights(self) -> list[torch.Tensor]:
-        """Return a flat view of each parameter. The views are reused until the script assigns to `.data`."""
-        if list(map(torch.Tensor.data_ptr, self.weights)) != list(map(torch.Tensor.data_ptr, self._views)):
-            self._views = [w.data.as_strided((n,), (1,)) for w, n in zip(self.weights, self.sizes, strict=True)]
-        return self._views
-
-    def _copy_of_weights(self) -> torch.Tensor:
-        return torch.cat([weight.to(self.bucket.device) for weight in self._flat_weights()])
-
-
-class ResultWithCopy(BucketResult):
-    """Keeps the own weights in a copy, on the device of the states."""
-
-    _own: torch.Tensor
-
-    def show(self, may_be_edited: bool) -> None:
-        self.load(self._copy_of_weights())
-        torch._foreach_copy_(self._flat_weights(), self._value())
-
-    def hide(self) -> None:
-        weights = self._flat_weights()
-        changes = [weight.to(self.bucket.device) for weight in weights]  # the weights' own memory, unless offloaded
-        torch._foreach_sub_(changes, self._value())
-        for name in self.plan.copies:
-            state = self.bucket.memory.states[name].tensor
-            torch._foreach_add_(torch.split(state, self.sizes), changes)
-        torch._foreach_add_(changes, torch.split(self._own, self.sizes))
-        if self.bucket.offloaded is not None:
-            torch._foreach_copy_(weights, changes)
-        self.forget()
-
-    def own_weights(self) -> torch.Tensor:
-        return self._own
-
-    def load(self, own: torch.Tensor) -> None:
-        self._own, self.is_shown = own.to(self.bucket.device, self.weights[0].dtype), True
-
-    def forget(self) -> None:
-        self._own, self.is_shown = self._state.new_empty(0), False
-
-    def _value(self) -> tuple[torch.Tensor, ...]:
-        """Return the result of each parameter, with the dtype of the weights."""
-        value = self._own - self._state if self.plan.is_lead else self._state
-        return torch.split(value.to(self._own.dtype), self.sizes)
-
-
-class ResultInPlace(BucketResult):
-    """Needs no copy: while the model holds the result, the memory of the state holds the own weights minus the result.
-
-    A lead is this difference already. Any other state is the result itself. For example, the own weight is 1.3 and the
-    state is 1.2. While the result is shown, the model holds 1.2, and the memory of the state holds 0.1.
-    """
-
-    def __init__(self, bucket: BoundBucket, plan: ResultPlan) -> None:
-        super().__init__(bucket, plan)
-        self._parts = torch.split(self._state, self.sizes)
-        self.follows_each_step = True  # its kernels need the weights in each step anyway
-        self._lost: torch.Tensor | None = None
-        """The rounding error of the difference. Only weights that the script has edited have such an error."""
-
-    def show(self, may_be_edited: bool) -> None:
-        self._lost = None
-        if may_be_edited:
+        if self._has_copy:
+            allocate(self._copy)
+        elif may_be_edited:
             lost = self._copy_of_weights()
             lost.sub_((lost - self._state).add_(self._state))
             self._lost = lost if lost.any() else None
-        weights = self._flat_weights()
-        if self.plan.is_lead:
-            torch._foreach_sub_(weights, self._parts)
-        else:
-            own = self._copy_of_weights() if self.bucket.offloaded else torch.cat(weights)
-            difference = own.sub_(self._state)
-            torch._foreach_copy_(weights, self._parts)
-            self._state.copy_(difference)
+        self._run(self._show)
         self.is_shown = True
 
     def hide(self) -> None:
-        weights = self._flat_weights()
-        if self.plan.is_lead:
-            torch._foreach_add_(weights, self._parts)
-        else:
-            result = self._copy_of_weights() if self.bucket.offloaded else torch.cat(weights)
-            self._state.add_(result)
-            torch._foreach_copy_(weights, self._parts)
-            self._state.copy_(result)
+        """Put the own weights back, plus the changes that the script has made to the result."""
+        self._run(self._hide)
         if self._lost is not None:
-            torch._foreach_add_(weights, torch.split(self._lost.to(self.weights[0].device), self.sizes))
+            torch._foreach_add_(self._flat_weights(), torch.split(self._lost.to(self._weights[0].device), self.sizes))
+        self.forget()
+
+    def forget(self) -> None:
+        """Let the weights in the model be the own weights. The caller writes the states anew."""
         self.is_shown, self._lost = False, None
+        if self._has_copy:
+            release(self._copy)
 
     def own_weights(self) -> torch.Tensor:
-        return self._copy_of_weights().add_(self._state)
+        """Return the own weights as a flat tensor, while the result is shown. It is valid until `hide` or `forget`."""
+        return self._copy if self._has_copy else self._copy_of_weights().add_(self._state)
 
     def load(self, own: torch.Tensor) -> None:
-        if not self.plan.is_lead:
+        """Take the own weights of a checkpoint that was saved while the result was shown. The states are loaded."""
+        if self._has_copy:
+            allocate(self._copy)
+            self._copy.copy_(own)
+        elif not self.plan.is_lead:
             torch.sub(own.to(self._state), self._state, out=self._state)
         self.is_shown, self._lost = True, None
 
     def states_in_model(self) -> dict[int, torch.Tensor]:
-        if self.plan.is_lead or not self.is_shown:
+        """Return the values of the result's state by parameter, if only the model has them at the moment."""
+        if self._has_copy or self.plan.is_lead or not self.is_shown:
             return {}
         return {p.number: weight for p, weight in zip(self.bucket.members, self._flat_weights(), strict=True)}
 
+    def _run(self, call: native.Call) -> None:
+        """Run a kernel. Raises ModelError (RX0409) if the weights no longer suit it, as after `model.cpu()`."""
+        if list(map(TYPE_AND_DEVICE, self._weights)) != self._types:
+            raise ModelError(
+                "RX0409", "the model was moved or converted to another dtype after training began",
+                "convert the model (to(), half()) before training begins, or convert a copy of the model",
+            )  # fmt: skip
+        with nullcontext() if self.bucket.offloaded is None else self.bucket.offloaded.weights_on_host():
+            self.bucket.engine.run([call], 0, [])
 
-def _result_of(bucket: BoundBucket, plan: ResultPlan) -> BucketResult:
-    # With offload a lead is seldom shown, so the script may have edited the own weights since they were rounded.
-    needs_copy = plan.needs_copy(bucket.dtype) or (plan.is_lead and bucket.offloaded is not None)
-    return ResultWithCopy(bucket, plan) if needs_copy else ResultInPlace(bucket, plan)
+    def _flat_weights(self) -> list[torch.Tensor]:
+        """Return a flat view of each parameter. A write to a view doesn't count as a change by the script."""
+        return [weight.data.as_strided((n,), (1,)) for weight, n in zip(self._weights, self.sizes, strict=True)]
+
+    def _copy_of_weights(self) -> torch.Tensor:
+        return torch.cat([weight.to(self.bucket.device) for weight in self._flat_weights()])
 
 
 class Result:
@@ -176,7 +113,7 @@ class Result:
 
     def __init__(self, groups: Sequence[LockstepGroup], bodies: Sequence[BodyPlan]) -> None:
         plans = {g: plan for g in groups if (plan := bodies[g.buckets[0].bucket.body].result) is not None}
-        self.buckets = [_result_of(bucket, plan) for group, plan in plans.items() for bucket in group.buckets]
+        self.buckets = [BucketResult(bucket, bodies[bucket.bucket.body]) for group in plans for bucket in group.buckets]
         self.is_due = False
         """Whether the model is to hold the result as soon as the weights are complete."""
         self._changing_paths = {group: _paths_that_write(group, plan.state) for group, plan in plans.items()}

@@ -79,6 +79,7 @@ def kernels_of(plan: manifest.Manifest) -> list[manifest.KernelPlan]:
         exchanges += [t.exchange for t in part.program.transfers] if part.program else []
         found += [k for e in exchanges for k in e.kernels]
         found += [k for f in part.program.fused_kernels for k in f.kernels] if part.program else []
+        found += [k for swap in part.program.swaps for k in (swap.show, swap.hide)] if part.program else []
     return found + [kernel.measure for kernel in found if kernel.measure]
 
 
