@@ -395,13 +395,6 @@ class BodyPlan(msgspec.Struct, frozen=True):
         """Whether this is `relax gradients` with a program that compensates for its delay."""
         return self.statement.startswith("relax gradients") and self.staleness > 0 and self.program is not None
 
-    def swap(self, dtype: str, offloads: bool) -> SwapPlan | None:
-        """Return the swap for parameters of `dtype`, or None if the model always holds the own weights."""
-        if self.result is None or self.program is None:
-            return None
-        has_copy = self.result.needs_copy(dtype, offloads)
-        return next(swap for swap in self.program.swaps if (swap.show.dtype, swap.has_copy) == (dtype, has_copy))
-
     @property
     def exchanges(self) -> tuple[ExchangePlan, ...]:
         """The gradient exchange and the exchanges of the program."""

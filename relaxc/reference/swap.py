@@ -4,9 +4,9 @@
 example, the result is 1.2, and the own weights of ranks 0 and 1 are 1.1 and 1.3. If the script clamps the result to
 1.0, the ranks train on with 0.9 and 1.1. The states that started as the weights follow the edit too.
 
-With a copy, the own weights wait in the copy while the result is shown. Without a copy, the memory of the result's state
-holds the own weights minus the result. A lead is this difference already. Any other state is the result itself: for the
-own weight 1.3 and the state 1.2, the model holds 1.2, and the memory of the state holds 0.1.
+With a copy, the own weights wait in the copy while the result is shown. Without a copy, the memory of the result's
+state holds the own weights minus the result. A lead is this difference already. Any other state is the result itself:
+for the own weight 1.3 and the state 1.2, the model holds 1.2, and the memory of the state holds 0.1.
 """
 
 from __future__ import annotations
@@ -41,7 +41,9 @@ def hide(result: ResultPlan, dtype: str, has_copy: bool, memory: Memory) -> Memo
         hidden = {**memory, WEIGHT: memory[WEIGHT] + memory[state]}
         return hidden if result.is_lead else {**hidden, state: memory[WEIGHT]}
     edit = memory[WEIGHT] - _result_of(result, dtype, memory[OWN_WEIGHT], memory[state])
-    copies = {copy: np.where(edit != 0, memory[copy] + edit, memory[copy]) for copy in map(Operand.state, result.copies)}
+    copies = {
+        copy: np.where(edit != 0, memory[copy] + edit, memory[copy]) for copy in map(Operand.state, result.copies)
+    }
     return {**memory, **copies, WEIGHT: round_to(memory[OWN_WEIGHT] + edit, dtype)}
 
 

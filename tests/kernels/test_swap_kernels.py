@@ -64,13 +64,20 @@ def drawn(dtype: str, elements: int) -> swap.Memory:
     random = np.random.default_rng(elements)
     weight, own, a, b = random.standard_normal((4, elements)).astype(real_of(dtype))
     weight[5:8], a[9::10], b[9::10] = [np.nan, np.inf, -0.0][: len(weight[5:8])], -0.0, -0.0
-    return {WEIGHT: round_to(weight, dtype), OWN_WEIGHT: round_to(own, dtype), Operand.state("a"): a, Operand.state("b"): b}
+    return {
+        WEIGHT: round_to(weight, dtype),
+        OWN_WEIGHT: round_to(own, dtype),
+        Operand.state("a"): a,
+        Operand.state("b"): b,
+    }
 
 
 def after(kernel: BlockKernel, run: Run, memories: list[swap.Memory]) -> list[swap.Memory]:
     """Return the memory of each parameter after one call of a kernel."""
     types = {each.operand: element_type(each, kernel.dtype) for each in kernel.operands}
-    arrays = [{operand: unaligned(to_bits(memory[operand], types[operand])) for operand in types} for memory in memories]
+    arrays = [
+        {operand: unaligned(to_bits(memory[operand], types[operand])) for operand in types} for memory in memories
+    ]
     run([Part(list(each.values()), len(each[WEIGHT])) for each in arrays])
     changed = ({operand: from_bits(array, types[operand]) for operand, array in each.items()} for each in arrays)
     return [{**memory, **new} for memory, new in zip(memories, changed, strict=True)]
@@ -101,7 +108,8 @@ def accessed_bytes(kernel: BlockKernel) -> int:
 @pytest.mark.parametrize("spec", WITH_RESULT)
 def test_a_swap_moves_at_most_32_bytes_for_an_f32_parameter(spec: str) -> None:
     (body,) = manifest_of(spec).bodies
-    plan = body.swap("f32", offloads=False)
-    assert plan is not None and body.result is not None
-    moved = sum(map(accessed_bytes, build_swap(body.result, "f32", plan.has_copy)))
-    assert moved == plan.moved_bytes == (24 if spec == "late_gradients" else 32)
+    assert body.result is not None and body.program is not None
+    plans = [plan for plan in body.program.swaps if plan.show.dtype == "f32"]
+    moved = [sum(map(accessed_bytes, build_swap(body.result, "f32", plan.has_copy))) for plan in plans]
+    assert moved == [plan.moved_bytes for plan in plans]
+    assert moved == ([24, 32] if spec == "late_gradients" else [32])  # with offload, a lead has a copy

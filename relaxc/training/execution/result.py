@@ -14,7 +14,7 @@ import torch
 
 from relaxc.build import native
 from relaxc.errors import ModelError
-from relaxc.kinds import OperationKind
+from relaxc.kinds import OperationKind, ResultPlan
 from relaxc.manifest import BodyPlan, Operand
 from relaxc.training.exchange.buffers import allocate, release
 from relaxc.training.exchange.kernel_calls import BoundBucket, swap_call
@@ -29,10 +29,10 @@ NOTICEABLE_SHARE = 0.05
 class BucketResult:
     """The result of one bucket. Flat tensors have the layout of the bucket's states, and are on their device."""
 
-    def __init__(self, bucket: BoundBucket, body: BodyPlan) -> None:
-        swap = body.swap(bucket.dtype, offloads=bucket.offloaded is not None)
-        assert body.result is not None and swap is not None
-        self.bucket, self.plan, self._has_copy = bucket, body.result, swap.has_copy
+    def __init__(self, bucket: BoundBucket, plan: ResultPlan) -> None:
+        swap = bucket.bucket.swap(offloads=bucket.offloaded is not None)
+        assert swap is not None
+        self.bucket, self.plan, self._has_copy = bucket, plan, swap.has_copy
         self.follows_each_step = swap.follows_each_step(offloads=bucket.offloaded is not None)
         self.is_shown = False
         self.sizes = [p.elements for p in bucket.members]
@@ -45,7 +45,7 @@ class BucketResult:
         copy = replace(state, tensor=self._copy)
         self._show, self._hide = swap_call(bucket, swap.show, copy), swap_call(bucket, swap.hide, copy)
         self._lost: torch.Tensor | None = None
-        """The rounding error of a swap without a copy. Only own weights that the script has edited have such an error."""
+        """The rounding error of a swap without a copy. Only weights that the script has edited have such an error."""
 
     def show(self, may_be_edited: bool) -> None:
         """Put the result into the model. `may_be_edited` says that the script may have changed the own weights."""
@@ -113,7 +113,7 @@ class Result:
 
     def __init__(self, groups: Sequence[LockstepGroup], bodies: Sequence[BodyPlan]) -> None:
         plans = {g: plan for g in groups if (plan := bodies[g.buckets[0].bucket.body].result) is not None}
-        self.buckets = [BucketResult(bucket, bodies[bucket.bucket.body]) for group in plans for bucket in group.buckets]
+        self.buckets = [BucketResult(bucket, plan) for group, plan in plans.items() for bucket in group.buckets]
         self.is_due = False
         """Whether the model is to hold the result as soon as the weights are complete."""
         self._changing_paths = {group: _paths_that_write(group, plan.state) for group, plan in plans.items()}

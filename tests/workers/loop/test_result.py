@@ -79,6 +79,39 @@ def test_all_workers_see_the_result_and_train_on_with_the_same_bits(pool: Pool, 
     pool.run(one_model, 2, family)
 
 
+def swaps_of_a_step(rank: int, _workers: int, family: str) -> None:
+    model, optimizer, relaxed = attached(family)
+    loops.step(model, optimizer, rank, 0)
+    programs = relaxed._attachment.connection.programs
+    with torch.profiler.profile() as swap:
+        programs.hide_result()
+        programs.complete_step(programs.per_optimizer[0])
+    with torch.profiler.profile() as step:
+        loops.step(model, optimizer, rank, 1)
+    relaxed.detach()
+    kernels = [f"relaxc::{name}/bucket{r.bucket.number}" for name in ("hide", "show") for r in programs.result_buckets]
+    assert [event.name for event in swap.events()] == kernels
+    assert [event.name for event in step.events() if event.name in kernels] == kernels
+
+
+@pytest.mark.parametrize("family", ["delayed", "diloco", "updates"])
+def test_a_step_swaps_once_with_generated_kernels_alone(pool: Pool, family: str) -> None:
+    """tests/kernels/test_swap_kernels.py counts the bytes of these kernels."""
+    pool.run(swaps_of_a_step, 2, family)
+
+
+def converted(rank: int, _workers: int) -> None:
+    model, optimizer, relaxed = attached("updates")
+    loops.step(model, optimizer, rank, 0)
+    model.double()
+    loops.refused("RX0409", lambda: model(torch.ones(6).double()))
+    relaxed.detach()
+
+
+def test_a_converted_model_is_refused_before_a_kernel_writes_to_it(pool: Pool) -> None:
+    pool.run(converted, 2)
+
+
 def without_lead(rank: int, _workers: int) -> None:
     model = nn.Linear(1, 1, bias=False)
     nn.init.zeros_(model.weight)
