@@ -32,7 +32,9 @@ class BucketResult:
     def __init__(self, bucket: BoundBucket, plan: ResultPlan) -> None:
         swap = bucket.bucket.swap(offloads=bucket.offloaded is not None)
         assert swap is not None
-        self.bucket, self.plan, self._has_copy = bucket, plan, swap.has_copy
+        self.bucket = bucket
+        self.plan = plan
+        self._has_copy = swap.has_copy
         self.follows_each_step = swap.follows_each_step(offloads=bucket.offloaded is not None)
         self.is_shown = False
         self.sizes = [p.elements for p in bucket.members]
@@ -43,7 +45,8 @@ class BucketResult:
         self._copy = release(self._state.new_empty(sum(self.sizes) if swap.has_copy else 0, dtype=self._types[0][0]))
         """The own weights. The tensor has memory only while the result is shown."""
         copy = replace(state, tensor=self._copy)
-        self._show, self._hide = swap_call(bucket, swap.show, copy), swap_call(bucket, swap.hide, copy)
+        self._show = swap_call(bucket, swap.show, copy)
+        self._hide = swap_call(bucket, swap.hide, copy)
         self._lost: torch.Tensor | None = None
         """The rounding error of a swap without a copy. Only weights that the script has edited have such an error."""
 
@@ -67,7 +70,8 @@ class BucketResult:
 
     def forget(self) -> None:
         """Let the weights in the model be the own weights. The caller writes the states anew."""
-        self.is_shown, self._lost = False, None
+        self.is_shown = False
+        self._lost = None
         if self._has_copy:
             release(self._copy)
 
@@ -82,7 +86,8 @@ class BucketResult:
             self._copy.copy_(own)
         elif not self.plan.is_lead:
             torch.sub(own.to(self._state), self._state, out=self._state)
-        self.is_shown, self._lost = True, None
+        self.is_shown = True
+        self._lost = None
 
     def states_in_model(self) -> dict[int, torch.Tensor]:
         """Return the values of the result's state by parameter, if only the model has them at the moment."""
@@ -94,9 +99,10 @@ class BucketResult:
         """Run a kernel. Raises ModelError (RX0409) if the weights no longer suit it, as after `model.cpu()`."""
         if list(map(TYPE_AND_DEVICE, self._weights)) != self._types:
             raise ModelError(
-                "RX0409", "the model was moved or converted to another dtype after training began",
+                "RX0409",
+                "the model was moved or converted to another dtype after training began",
                 "convert the model (to(), half()) before training begins, or convert a copy of the model",
-            )  # fmt: skip
+            )
         with nullcontext() if self.bucket.offloaded is None else self.bucket.offloaded.weights_on_host():
             self.bucket.engine.run([call], 0, [])
 
