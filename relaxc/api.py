@@ -29,9 +29,9 @@ def compile(
     all workers.
 
     Args:
-        spec: The name of a spec of the library such as "bytegrad", the path of a file, the text of a spec (a string
-            with a space or a line end), or the folder of a plan. A plan is loaded as it is, unless `settings`,
-            `sample` or `target` is given: then its spec is compiled again.
+        spec: The name of a spec of the library such as "bytegrad", the path of a file, the text of a spec such as
+            "compress=8bit, delay=1", or the folder of a plan. A plan is loaded as it is, unless `settings`, `sample` or
+            `target` is given: then its spec is compiled again.
         model: The model to compile for. The plan then has kernels for this model's dtypes, and fits no other model.
         sample: An input of the model: a tensor, a tuple of positional arguments, or a mapping of named arguments.
         settings: Values that replace the defaults of the spec's params, by name.

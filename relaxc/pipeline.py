@@ -10,6 +10,7 @@ text are SpecErrors.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -39,7 +40,8 @@ def read_spec(spec: str | Path) -> Source:
 
     Args:
         spec: In the order in which they are tried: a file, the folder of a plan, the name of a spec of the library, or
-            the text of a spec. A string is text if it has a space, a line end or a brace, and doesn't end in `.relax`.
+            the text of a spec. A string is text if it has a space, a line end or a brace, or starts with a clause such
+            as `delay=2`. A string that ends in `.relax` is never text.
 
     Raises:
         RelaxError: RX0112 for a name that is neither a file nor in the library.
@@ -57,7 +59,7 @@ def read_spec(spec: str | Path) -> Source:
     if name.isidentifier():
         message = f"there is no file {name!r}, and the library has no spec of that name"
         raise RelaxError("RX0112", message, did_you_mean(name, library.specs()) or "`relaxc specs` lists the library")
-    if isinstance(spec, str) and any(character in spec for character in " \n{") and not spec.endswith(".relax"):
+    if isinstance(spec, str) and re.search(r"[ \n{]|^\w+=", spec) and not spec.endswith(".relax"):
         return Source(TEXT, spec)
     return Source.read(path)  # raises the error that describes the problem with the path
 

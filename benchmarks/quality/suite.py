@@ -19,9 +19,10 @@ LATE = RUNGS[RUNGS.index("late_embeddings") :]
 DELAY = "relax gradients { delay = 1 }"
 FOUR_BITS = "relax gradients { compress = 4bit }"
 UPDATES = "relax updates"
-STATEMENTS = ("relax gradients { compress = 8bit }", FOUR_BITS, DELAY, UPDATES)
+RING = "compress=8bit, topology=ring, delay=2"
+STATEMENTS = ("relax gradients { compress = 8bit }", FOUR_BITS, DELAY, UPDATES, RING)
 """Short forms that run on all tasks, because the documents compare them."""
-SHORT_FORMS = ("relax weights", UPDATES)
+SHORT_FORMS = ("relax weights", UPDATES, RING)
 """With their defaults, `relax gradients` is DDP, and so is `relax momentum` during its warm-up of 1000 steps."""
 
 LONG = 4 * STEPS

@@ -14,9 +14,11 @@ from relaxc.compiler.ir.paths import PathBody, Paths
 from relaxc.compiler.ir.printer import print_program, print_selector, print_topology
 from relaxc.compiler.ir.program import Body, Program, State, exchanges
 from relaxc.compiler.passes.build_paths import BY_BUCKET, describe_overlap
+from relaxc.compiler.spec.spec import Spec
 from relaxc.kinds import ExchangeKind, OperationKind, Shape, Stage
 from relaxc.manifest import Manifest
-from relaxc.planner import traffic
+from relaxc.planner import measurements, traffic
+from relaxc.planner.ladder import Efficiency
 from relaxc.planner.traffic import (
     MATRIX,
     Sent,
@@ -63,6 +65,8 @@ unlike `relax gradients`, this program converts 16-bit gradients to f32, also fo
 ONE_QUEUE = """\
 overlap: the exchanges of several statements that start during backward are sent one after the other, so the first
   can delay the others. The gradient exchange is sent at the same time as they are."""
+
+EFFICIENCY = "the steps that DDP needs to reach a loss, divided by the steps of this spec, as measured on small tasks"
 
 ASYNCHRONOUS = "each worker starts it when its previous one has been applied, and trains on until the result arrives"
 
@@ -114,12 +118,21 @@ def explain_memory(
     return f"\n{describe_memory(manifest, parameters, possible)}"
 
 
+def explain_efficiency(spec: Spec) -> str:
+    """The measured efficiency of a spec with the same algorithms and arguments."""
+    table = measurements.shipped()
+    ranges = table.ranges(table.name_of(spec))
+    if not ranges:
+        return "\nefficiency: not measured for these settings\n"
+    values = ", ".join(f"{Efficiency(*extremes)} with {workers} workers" for workers, extremes in ranges.items())
+    return f"\nefficiency: {values}\n  {EFFICIENCY}\n"
+
+
 def _statement(
     program: Program, manifest: Manifest, body: Body, paths: PathBody, summary: BodySummary, number: int,
     workers: Sequence[int], analyzed: Sequence[int],
 ) -> Iterator[str]:  # fmt: skip
-    text = "" if body.span is None else " ".join(body.span.text.split())
-    yield f"statement {number}: {text}"
+    yield f"statement {number}: {body.text}"
     others = "all other parameters" if number > 1 else "all parameters"
     yield f"  governs {others if body.selector is None else f'parameters that match {print_selector(body.selector)}'}"
     yield ""

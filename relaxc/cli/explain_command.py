@@ -66,8 +66,9 @@ def explain(
 
 def _print_program(program: CheckedProgram, counts: list[int], parameters: Sequence[Parameter] | None) -> None:
     from relaxc import pipeline
-    from relaxc.cli.explain import explain, explain_memory
+    from relaxc.cli.explain import explain, explain_efficiency, explain_memory
 
     paths = pipeline.to_paths(program.program)
     print(explain(program.program, paths, program.facts, counts or [2, 4, 8], counts), end="")
     print(explain_memory(program.program, paths, program.facts, counts or [2, 4, 8], parameters), end="")
+    print(explain_efficiency(program.spec), end="")

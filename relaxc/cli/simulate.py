@@ -130,7 +130,7 @@ def _curves(
 
 def _optimizer_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
     """Warn as `attach` does if the task's optimizer has too little momentum for a compensated delay."""
-    from relaxc.compiler.check.statements import COMPENSATED_DELAY
+    from relaxc.compiler.check.knobs import COMPENSATED_DELAY
     from relaxc.protocol.parameters import assign
     from relaxc.protocol.weight_prediction import momentum_warnings
 

@@ -66,6 +66,13 @@ class Table:
         ddp = (m for m in self.of(DDP) if m == replace(measurement, spec=DDP, efficiency=m.efficiency, bytes=m.bytes))
         return measurement.efficiency / next((m.efficiency for m in ddp), 1.0)
 
+    def ranges(self, name: str) -> dict[int, tuple[float, float]]:
+        """Return the lowest and the highest efficiency of a spec for each number of workers that was measured."""
+        values: dict[int, list[float]] = {}
+        for each in self.of(name):
+            values.setdefault(each.workers, []).append(min(self.relative_to_ddp(each), 1.0))
+        return {workers: (min(found), max(found)) for workers, found in sorted(values.items())}
+
     def name_of(self, spec: Spec) -> str:
         """Return the measured spec with the same algorithms and arguments as `spec`, or "" if there is none."""
         names = dict.fromkeys(each.spec for each in self.measurements if each.spec not in (ALONE, ACCUMULATION))

@@ -29,7 +29,7 @@ from waiting import HANG
 
 from relaxc import pipeline
 from relaxc.cli.main import status
-from relaxc.compiler.check.statements import KNOBS
+from relaxc.compiler.check.knobs import KNOBS
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.builtins import FUNCTIONS, Where, arity
 from relaxc.compiler.syntax.diagnostics import Source

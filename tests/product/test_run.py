@@ -142,6 +142,13 @@ def test_each_family_trains_on_two_hosts_with_a_trace(family: str, monkeypatch: 
     assert all(map(torch.equal, torch.load("model.pt").values(), ranks[0]["weights"]))
 
 
+@pytest.mark.slow
+def test_bare_clauses_are_a_spec() -> None:
+    output = forked("compress=8bit,topology=ring,delay=2", SCRIPTS / "gpt.py")
+    assert "relax weights { compress = 8bit, topology = ring, delay = 2 }" in output, output
+    assert losses(output)[-1] < losses(output)[0] and NO_EFFECT not in output, output
+
+
 def test_a_bad_spec_is_refused_before_the_command_starts(capfd: pytest.CaptureFixture[str]) -> None:
     assert status(["run", "--spec", "relax gradients { compress = 9bit }", "--", "touch", "started"]) == 1
     assert "RX0201" in capfd.readouterr().err and not Path("started").exists()

@@ -120,7 +120,7 @@ def library_texts() -> list[str]:
         for c in map(library.codec, library.codecs())
         if c
     ]
-    return [*specs, *forms, *codecs]
+    return [*specs, *forms, *codecs, "compress=8bit, topology=ring, delay=2"]
 
 
 def mutated(text: str, draw: Random) -> str:
@@ -188,6 +188,7 @@ CODECS = (
     "mine",
     "2bit",
 )
+KNOBS = ("compress", "feedback", "delay", "route", "topology", "every", "gamma", "rate", "warmup")
 OPERATORS = ("+", "-", "*", "/", "^", "<", "<=", "==", "!=", "and", "or")
 ALGORITHM_FUNCTIONS = [name for name, f in FUNCTIONS.items() if Where.ALGORITHM in f.arities]
 CODEC_FUNCTIONS = [name for name, f in FUNCTIONS.items() if Where.CODEC in f.arities]
@@ -205,7 +206,11 @@ class Writer:
 
     def spec(self) -> str:
         items = [self.algorithm() if self.chance(0.8) else self.codec() for _ in range(self.draw.randint(1, 2))]
-        return "\n".join([self.param(), *items, *(self.relax() for _ in range(self.draw.randint(1, 3)))]) + "\n"
+        if self.chance(0.1):
+            statements = [self.clauses(KNOBS).strip("{ }")]  # bare clauses
+        else:
+            statements = [self.relax() for _ in range(self.draw.randint(1, 3))]
+        return "\n".join([self.param(), *items, *statements]) + "\n"
 
     def param(self) -> str:
         return f"param p = {self.draw.choice([*CODECS, *TOPOLOGIES, *VALUES])}" if self.chance(0.3) else ""
@@ -214,8 +219,7 @@ class Writer:
         selector = self.draw.choice(["", "", ' for "a.*"', " for ndim < 2", " for not numel >= 10 or dtype == f32"])
         if self.chance(0.5):
             return f"relax with a{selector}" + self.clauses(("b", "c", "g", "k"))
-        known = ("compress", "feedback", "delay", "route", "topology", "every", "gamma", "rate", "warmup")
-        return f"relax {self.draw.choice(QUANTITIES)}{selector}" + self.clauses(known)
+        return f"relax {self.draw.choice(QUANTITIES)}{selector}" + self.clauses(KNOBS)
 
     def clauses(self, known: Sequence[str]) -> str:
         keys = [key for key in known if self.chance(0.25)]

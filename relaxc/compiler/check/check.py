@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from relaxc.compiler.check.algorithm_bodies import Definitions, check_body, collect_definitions
 from relaxc.compiler.check.codec_bodies import check_codec
+from relaxc.compiler.check.placement import ALL_KEYS
 from relaxc.compiler.check.statements import StatementChecker
 from relaxc.compiler.spec.codecs import with_defaults
-from relaxc.compiler.spec.params import param_values, read_cluster, read_params, warn_unused
+from relaxc.compiler.spec.params import KEYS, param_values, read_cluster, read_params, warn_unused
 from relaxc.compiler.spec.spec import CodecUse, Spec, Use
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.diagnostics import Collector, Label, Span, join_words
+from relaxc.compiler.syntax.diagnostics import Collector, Label, Span, did_you_mean, join_words
 
 CAUTION_CODE = "RX0334"
 CAUTION_MARK = "Caution:"
@@ -78,7 +80,9 @@ def check(file: tree.File, settings: Mapping[str, str] | None = None) -> Spec:
     faulty = frozenset(name for name, a in definitions.algorithms.items() if not check_body(a, definitions, report))
     checker = StatementChecker(definitions, faulty, report)
     statements = [item for item in file.items if isinstance(item, tree.Relax)]
-    uses = tuple(use for item in statements if (use := checker.use(item)) is not None)
+    uses = _uses(statements, checker)
+    for cluster in (item for item in file.items if isinstance(item, tree.Cluster)):
+        _check_cluster_keys(cluster, checker)
     counts, bandwidth = read_cluster(file, params, report)
     unused = _unused_algorithms(statements, checker)
     codec_uses = _check_codecs(definitions, report)
@@ -105,6 +109,47 @@ def check(file: tree.File, settings: Mapping[str, str] | None = None) -> Spec:
         counts.get("connections", 1),
         bandwidth,
     )
+
+
+def _uses(statements: Sequence[tree.Relax], checker: StatementChecker) -> tuple[Use, ...]:
+    uses = []
+    for item in statements:
+        if item.is_bare and len(statements) > 1:
+            _report_bare_clauses(item, statements, checker)
+        elif use := checker.use(item):
+            uses.append(use)
+    return tuple(uses)
+
+
+def _report_bare_clauses(bare: tree.Relax, statements: Sequence[tree.Relax], checker: StatementChecker) -> None:
+    """Report bare clauses beside other statements, since it is not clear whether they belong to one of these."""
+    for clause in bare.clauses or ():
+        checker.params.mark_used(clause.value)
+    help_ = f"{checker.placement(bare).advice} as the last statement"
+    if owner := _likely_owner(bare, statements):
+        joined = checker.placement(replace(owner, clauses=(*(owner.clauses or ()), *(bare.clauses or ()))))
+        if joined.keys:
+            help_ = f"{joined.advice} in place of both"
+    label = "clauses can stand alone only if the spec has no other statement"
+    checker.report.error("RX0118", "clauses outside of a statement", bare.span.first_line, label, help_)
+
+
+def _likely_owner(bare: tree.Relax, statements: Sequence[tree.Relax]) -> tree.Relax | None:
+    """Return the statement that the clauses follow in the same line, or else a statement for all parameters."""
+    line_start = bare.span.source.text.rfind("\n", 0, bare.span.start)
+    in_line = [item for item in statements if line_start < item.span.end <= bare.span.start]
+    for_all = (item for item in statements if item is not bare and item.selector is None)
+    return in_line[-1] if in_line else next(for_all, None)
+
+
+def _check_cluster_keys(cluster: tree.Cluster, checker: StatementChecker) -> None:
+    as_bare_clauses = tree.Relax(cluster.span, None, None, cluster.span, None, cluster.clauses)
+    for clause in (clause for clause in cluster.clauses if clause.key not in KEYS):
+        if clause.key in ALL_KEYS:
+            help_ = checker.placement(as_bare_clauses).advice
+        else:
+            help_ = did_you_mean(clause.key, KEYS) or f"a cluster has {join_words(KEYS, 'and')}"
+        checker.report.error("RX0101", f"`{clause.key}` is not a property of a cluster", clause.key_span, help=help_)
 
 
 def _unused_algorithms(statements: Sequence[tree.Relax], checker: StatementChecker) -> tuple[Use, ...]:

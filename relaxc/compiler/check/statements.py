@@ -2,20 +2,19 @@
 
 The algorithm's body is then checked with these arguments: whether its codecs, periods, delays and numbers are valid.
 
-The statements `relax gradients`, `weights`, `updates` and `momentum` each run an algorithm of specs/knobs/. A statement
-has knobs (`compress`, `every`, ...). They choose the algorithm, and set its parameters.
+knobs.py describes the statements that name no algorithm, such as `relax gradients`.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 
 from relaxc.compiler.check.algorithm_bodies import AlgorithmDefinition, Definitions
+from relaxc.compiler.check.knobs import KNOBS, NOT_IN_ALGORITHM, Clauses, Knobs
+from relaxc.compiler.check.placement import Placement
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.builtins import PERIODS, QUANTITIES, Where, arity
-from relaxc.compiler.spec.codecs import decodes_near
 from relaxc.compiler.spec.expression_reader import ValueReader
 from relaxc.compiler.spec.parameter_kinds import Site, expected_kinds, parameter_kinds, sites
 from relaxc.compiler.spec.params import ARITHMETIC, ParamTable, names_in, number_of, subexpressions
@@ -24,11 +23,6 @@ from relaxc.compiler.spec.spec import Argument, Async, Feedback, FileNames, Peri
 from relaxc.compiler.syntax import formatter, tree
 from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic, Label, Span, did_you_mean, join_words, truncated
 from relaxc.compiler.syntax.formatter import short_text
-
-Clauses = Mapping[str, tree.Clause]
-"""The clauses of a statement by the name of the parameter that they set."""
-COMPENSATED_DELAY = "gradients_late"
-"""The algorithm of `relax gradients` with a delay and weight prediction."""
 
 
 def check_values(use: Use, report: Collector) -> None:
@@ -105,147 +99,6 @@ def _is_constant(part: tree.Expression, reader: ValueReader) -> bool:
 
 
 @dataclass(frozen=True)
-class Interval:
-    """The numbers from `least` up to, but not including, `below`. If `open_`, `least` is not included either.
-    `reason` describes the effect of a number outside the range."""
-
-    least: float
-    below: float
-    reason: str
-    open_: bool = False
-
-    def __contains__(self, value: float) -> bool:
-        return (self.least < value if self.open_ else self.least <= value) and value < self.below
-
-    def __str__(self) -> str:
-        first = f"{'above' if self.open_ else 'from'} {self.least:g}"
-        return first if self.below == math.inf else f"{first}, below {self.below:g}"
-
-
-@dataclass(frozen=True)
-class Switch:
-    """A knob whose value is one of `words`; the first word is the default. `why_idle` returns the reason why the knob
-    has no effect beside the other clauses, or None if it has an effect."""
-
-    words: tuple[str, ...]
-    why_idle: Callable[[Clauses, FileNames], str | None]
-
-
-@dataclass(frozen=True)
-class Knobs:
-    """The knobs of one statement."""
-
-    parameters: Mapping[str, str]
-    """The parameter that each knob sets."""
-    choose_algorithm: Callable[[Clauses, FileNames], str]
-    """Returns the name of a file in specs/knobs/. Its algorithm may lack some of the parameters."""
-    ignored: Mapping[str, str] = field(default_factory=dict)
-    """Knobs without effect, each with the reason."""
-    synchronous_only: Mapping[str, str] = field(default_factory=dict)
-    """Algorithms that can't be asynchronous, each with the reason."""
-    ranges: Mapping[str, Interval] = field(default_factory=dict)
-    switches: Mapping[str, Switch] = field(default_factory=dict)
-    """Knobs that only choose the algorithm, and are no parameters of it."""
-
-    @property
-    def names(self) -> tuple[str, ...]:
-        """One knob for each parameter."""
-        by_parameter: dict[str, str] = {}
-        for knob, parameter in self.parameters.items():
-            by_parameter.setdefault(parameter, knob)
-        return tuple(by_parameter.values())
-
-
-def _gradients(clauses: Clauses, names: FileNames) -> str:
-    """Choose the algorithm of `relax gradients`. A delay is compensated, unless `compensate = none` is given."""
-    is_compensated = _delay_suffix(clauses, names) == "_late" and not _is_none(clauses.get("compensate"), names)
-    return COMPENSATED_DELAY if is_compensated else "gradients"
-
-
-def _without_delay(clauses: Clauses, names: FileNames) -> str | None:
-    return "there is no delay to compensate for" if _delay(clauses, names) == 0 else None
-
-
-def _weights(clauses: Clauses, names: FileNames) -> str:
-    """Choose the algorithm of `relax weights`. A direct mix of compressed weights would keep the compression error for
-    ever. So with a codec, workers send their changes, unless the codec decodes near the receiver's own value."""
-    clause = clauses.get("compress")
-    if clause is None or _is_none(clause, names):
-        return f"weights{_delay_suffix(clauses, names)}"
-    codec = ValueReader(names, {}, Collector()).codec(clause.value)
-    if codec is None or not decodes_near(codec):
-        return "weights_compressed"
-    return "weights_near_async" if is_asynchronous(clauses, names) else "weights_near"
-
-
-def _is_none(clause: tree.Clause | None, names: FileNames) -> bool:
-    """Whether the clause is given and its value is `none`, directly or through a param."""
-    if clause is None or not isinstance(clause.value, tree.Name):
-        return False
-    value = names.params.get(clause.value.name, clause.value)
-    return isinstance(value, tree.Name) and value.name == "none"
-
-
-def _updates(clauses: Clauses, names: FileNames) -> str:
-    return f"updates{_delay_suffix(clauses, names)}"
-
-
-def _delay_suffix(clauses: Clauses, names: FileNames) -> str:
-    delay = _delay(clauses, names)
-    if isinstance(delay, Async):
-        return "_async"
-    return "" if delay == 0 else "_late"
-
-
-def _delay(clauses: Clauses, names: FileNames) -> int | Async | None:
-    """The delay of a statement. None after an error, which is reported when the argument is read again."""
-    clause = clauses.get("late")
-    return 0 if clause is None else ValueReader(names, {}, Collector()).delay(clause.value)
-
-
-def is_asynchronous(clauses: Clauses, names: FileNames) -> bool:
-    return isinstance(_delay(clauses, names), Async)
-
-
-MOMENTUM = Interval(0.0, 1.0, "the momentum would grow without bound, or change its sign in each step")
-NO_TOPOLOGY = "only a mix of weights has a topology; this is the mean of all workers"
-KNOBS = {
-    "gradients": Knobs(
-        {"compress": "compress", "feedback": "feedback", "delay": "late", "compensate": "compensate",
-         "route": "route", "topology": "route"},
-        _gradients,
-        switches={"compensate": Switch(("auto", "none"), _without_delay)},
-    ),
-    "weights": Knobs(
-        {"topology": "topology", "every": "period", "delay": "late", "compress": "compress", "gamma": "gamma"},
-        _weights,
-        {"route": "weights are sent to the neighbours in `topology`",
-         "feedback": "the algorithm corrects the compression error itself"},
-        {"weights_compressed": "each change builds on all earlier ones, so they must arrive in order"},
-    ),
-    "updates": Knobs(
-        {"every": "period", "compress": "compress", "rate": "rate", "momentum": "momentum", "ramp": "ramp",
-         "delay": "late", "feedback": "feedback", "route": "route"},
-        _updates,
-        {"topology": NO_TOPOLOGY},
-        ranges={"rate": Interval(0.0, math.inf, "the weights would not follow the mean update, or move away from it",
-                              open_=True),
-                "momentum": MOMENTUM,
-                "ramp": Interval(0.0, math.inf, "the momentum of the first rounds would be negative or undefined")},
-    ),
-    "momentum": Knobs(
-        {"warmup": "warmup", "compress": "compress", "feedback": "feedback", "b1": "b1", "b2": "b2", "eps": "eps"},
-        lambda clauses, names: "momentum",
-        {"topology": NO_TOPOLOGY},
-        ranges={"b1": MOMENTUM, "b2": MOMENTUM, "eps": Interval(0.0, math.inf, "Adam divides by the root plus eps")},
-    ),
-}  # fmt: skip
-
-NOT_IN_ALGORITHM = {"gamma": "only a compressed mix of weights uses gamma"}
-"""Why a knob has no effect if the chosen algorithm lacks its parameter."""
-
-
-@dataclass(frozen=True)
 class StatementChecker:
     """Checks the statements of one file. `faulty` are the names of its algorithms whose bodies have errors.
 
@@ -260,8 +113,16 @@ class StatementChecker:
     def params(self) -> ParamTable:
         return self.definitions.params
 
+    def placement(self, item: tree.Relax) -> Placement:
+        """Return the placement of the clauses of a statement. Errors in the statement are not reported."""
+        algorithm = item.algorithm and self.definitions.algorithm(item.algorithm, item.target_span, Collector())
+        parameters = tuple(p.name for p in algorithm.definition.parameters) if algorithm else ()
+        return Placement.of(item, parameters, self.definitions.names)
+
     def use(self, item: tree.Relax) -> Use | None:
         before = self.report.error_count
+        if item.is_bare:
+            item = self.placement(item).statement
         selector = None if item.selector is None else self._selector(item.selector)
         for clause in item.clauses or ():
             self.params.mark_used(clause.value)
@@ -292,29 +153,22 @@ class StatementChecker:
         algorithm = self.definitions.algorithm(item.algorithm or "", item.target_span, self.report)
         if algorithm is None:
             return None
-        definition = algorithm.definition
-        clauses = self._clauses(item.clauses or (), {p.name: p.name for p in definition.parameters}, definition.name)
+        clauses = self._clauses(item, {p.name: p.name for p in algorithm.definition.parameters})
         return self._use(item, selector, algorithm, clauses)
 
-    def _clauses(self, clauses: Sequence[tree.Clause], parameters: Mapping[str, str], subject: str) -> Clauses:
-        """The clauses by parameter. `parameters` maps the keys that `subject` has to its parameters."""
+    def _clauses(self, item: tree.Relax, parameters: Mapping[str, str]) -> Clauses:
+        """The clauses that fit the statement, by parameter. `parameters` maps the statement's keys to parameters."""
+        placement = Placement(item, tuple(parameters), self.definitions.names)
         by_parameter: dict[str, tree.Clause] = {}
-        for clause in clauses:
-            parameter = parameters.get(clause.key)
-            if parameter is None:
-                self._report_unknown(clause, tuple(parameters), subject)
-            elif parameter in by_parameter:
-                first = by_parameter[parameter]
+        for clause in item.clauses or ():
+            if error := placement.error_of(clause):
+                self.report.add_error(error)
+            elif first := by_parameter.get(parameters[clause.key]):
                 self.report.error("RX0102", f"`{first.key}` is given twice", clause.key_span, "given again",
                                   "delete one of the two", [Label(first.key_span, "first given here")])  # fmt: skip
             else:
-                by_parameter[parameter] = clause
+                by_parameter[parameters[clause.key]] = clause
         return by_parameter
-
-    def _report_unknown(self, clause: tree.Clause, known: Sequence[str], subject: str) -> None:
-        parameters = f"its parameters are {join_words(known, 'and')}" if known else "it has no parameters"
-        help_ = did_you_mean(clause.key, known) or parameters
-        self.report.error("RX0101", f"`{clause.key}` is not a parameter of `{subject}`", clause.key_span, help=help_)
 
     # --- relax QUANTITY
 
@@ -325,14 +179,9 @@ class StatementChecker:
             self.report.error("RX0103", f"`{truncated(quantity)}` can't be relaxed", item.target_span, help=help_)
             return None
         knobs = KNOBS[quantity]
-        clauses = self._knobs(item.clauses or (), knobs, quantity)
+        clauses = self._clauses(item, knobs.parameters)
         self._check_switches(clauses, knobs)
         name = knobs.choose_algorithm(clauses, self.definitions.names)
-        if name in knobs.synchronous_only and is_asynchronous(clauses, self.definitions.names):
-            help_ = "use modulo(8bit), which decodes near the receiver's own value, or a delay in iterations"
-            message = f"{quantity} with this codec can't be exchanged asynchronously"
-            self.report.error("RX0203", message, clauses["late"].span, knobs.synchronous_only[name], help_)
-            return None
         (definition,) = [i for i in library.knobs(name).items if isinstance(i, tree.Algorithm)]
         clauses = self._without_missing_parameters(clauses, definition)
         use = self._use(item, selector, AlgorithmDefinition(definition, FileNames({}, {})), clauses)
@@ -358,28 +207,6 @@ class StatementChecker:
             if valid is not None and isinstance(value, int | float) and value not in valid:
                 message = f"`{argument.name}` can't be {value:g} here"
                 self.report.error("RX0243", message, argument.span, valid.reason, f"write a number {valid}")
-
-    def _knobs(self, clauses: Sequence[tree.Clause], knobs: Knobs, quantity: str) -> Clauses:
-        for clause in clauses:
-            if clause.key in knobs.ignored:
-                self._warn_no_effect(clause, knobs.ignored[clause.key])
-            elif clause.key not in knobs.parameters:
-                self._report_unknown_knob(clause, knobs, quantity)
-        known = [clause for clause in clauses if clause.key in knobs.parameters]
-        return self._clauses(known, knobs.parameters, quantity)
-
-    def _report_unknown_knob(self, clause: tree.Clause, knobs: Knobs, quantity: str) -> None:
-        key, span = clause.key, clause.key_span
-        if key == "every" and quantity == "gradients":
-            message = "gradients are exchanged in every iteration"
-            help_ = "accumulate with relaxed.no_sync(), or exchange the sum of updates with `relax updates`"
-            self.report.error("RX0111", message, span, "gradients have no `every`", help_)
-        elif key == "phase":
-            help_ = "write an algorithm with phases, and run it by `relax with`"
-            self.report.error("RX0190", f"`relax {quantity}` can't have a phase", span, help=help_)
-        else:
-            help_ = did_you_mean(key, knobs.parameters) or f"its knobs are {join_words(knobs.names, 'and')}"
-            self.report.error("RX0101", f"`{key}` is not a knob of {quantity}", span, help=help_)
 
     def _without_missing_parameters(self, clauses: Clauses, definition: tree.Algorithm) -> Clauses:
         """The clauses whose parameters the chosen algorithm has. Warn of the others."""

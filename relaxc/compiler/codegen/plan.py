@@ -243,10 +243,9 @@ def _without_reasons(value: Any) -> Any:
 
 
 def _body(body: PathBody, facts: BodySummary, kernels: Kernels) -> BodyPlan:
-    statement = body.span.text if body.span else ""
     return BodyPlan(
         selector=body.selector,
-        statement=" ".join(statement.split()),
+        statement=body.text,
         gradient=None if body.gradient is None else _gradient(body.gradient, kernels),
         program=program_plan(body, kernels, facts.result) if body.paths else None,
         replication=facts.replication,

@@ -24,7 +24,6 @@ from functools import cached_property
 from typing import Any
 
 from relaxc.compiler.ir.program import Exchange, Expression, GradientExchange, Let, Selector, State
-from relaxc.compiler.syntax.diagnostics import Span
 from relaxc.kinds import OperandKind, Shape
 from relaxc.manifest import GRAD, WEIGHT, ControlPlan, Operand, PathPlan, SavedValuePlan, TransferOf
 
@@ -95,7 +94,8 @@ class PathBody:
     fused_kernels: tuple[FusedKernel, ...]
     start: tuple[int, ...]
     paths: tuple[PathPlan, ...]
-    span: Span | None = None
+    text: str = ""
+    """The `relax` statement on one line."""
     async_applies: tuple[PathPlan, ...] = ()
     settings: dict[str, str] = field(default_factory=dict)
     """The host scalars that are settings of the optimizer, each with its key in the optimizer's parameter group."""

@@ -45,7 +45,7 @@ from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Collector, Span
 from relaxc.kinds import Shape
 
-GAMMA_SHARE = 0.5
+GAMMA_SHARE = 0.75
 """`gamma = auto` is this share of the codec's contraction."""
 WRITE_A_NUMBER = "write a number, such as 0.4"
 USE_ANOTHER_CODEC = "use another codec, such as 4bit, or one whose levels follow the values of a block"
@@ -210,15 +210,16 @@ def _body(use: Use, encoding_ids: EncodingIds, codecs: Codecs, report: Collector
     selector = None if use.selector is None else lower_selector(use.selector)
     is_own = use.definition.span.source is use.span.source
     title = name_span(use.definition, "algorithm") if is_own else None
-    return with_state_shapes(Body(selector, states, statements, use.span, title, result))
+    return with_state_shapes(Body(selector, states, statements, use.span, title, result, use.title))
 
 
 def _with_automatic_numbers(use: Use, lowered: Callable[[CodecUse], Codec | None], report: Collector) -> Use:
     """`use` with a number in place of each argument `auto`. `lowered` gives the codec of an argument.
 
-    `gamma = auto` is half of the share of a value that the codec keeps (numerics/contraction.py). gamma is the factor
-    by which an algorithm such as CHOCO-SGD moves towards the neighbours' weights. Half of the contraction comes close
-    to the values that the authors of CHOCO-SGD use. At twice the contraction training diverges.
+    gamma is the factor by which an algorithm such as CHOCO-SGD moves towards the neighbours' weights. `gamma = auto` is
+    three quarters of the share of a value that the codec keeps (numerics/contraction.py). With an exact codec, 3/4 is
+    the largest step that never overshoots on a ring, whose mixing matrix has eigenvalues down to -1/3. A coarser codec
+    needs a step that is smaller in proportion (Koloskova et al. 2019). At twice the contraction training diverges.
     """
     automatic = [a for a in use.arguments if a.kind == "number" and a.value == AUTO]
     if not automatic:

@@ -207,7 +207,7 @@ def to_paths(program: Program) -> Paths:
 def _build_body(body: Body) -> PathBody:
     gradient, rest = split_gradient_exchange(body.statements)
     if all(isinstance(statement, Step) for statement in rest):
-        return PathBody(body.selector, gradient, body.states, (), (), (), (), (), (), body.span)
+        return PathBody(body.selector, gradient, body.states, (), (), (), (), (), (), body.text)
     built = replace(_BodyBuilder(body, normalize(body, rest)).build(), gradient=gradient)
     return replace(built, paths=tuple(with_overlap(built, path) for path in built.paths))
 
@@ -274,7 +274,7 @@ class _BodyBuilder:
             fused_kernels=tuple(self.kernels),
             start=start,
             paths=paths,
-            span=body.span,
+            text=body.text,
             settings=self.settings,
             self_weights=normal.self_weights,
             async_applies=async_applies,

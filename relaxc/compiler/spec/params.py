@@ -345,11 +345,8 @@ def read_cluster(file: tree.File, params: ParamTable, report: Collector) -> tupl
 
 def _clauses_by_key(item: tree.Cluster, report: Collector) -> dict[str, tree.Clause]:
     clauses: dict[str, tree.Clause] = {}
-    for clause in item.clauses:
-        if clause.key not in KEYS:
-            help_ = did_you_mean(clause.key, KEYS) or f"a cluster has {join_words(KEYS, 'and')}"
-            report.error("RX0101", f"`{clause.key}` is not a property of a cluster", clause.key_span, help=help_)
-        elif clause.key in clauses:
+    for clause in (clause for clause in item.clauses if clause.key in KEYS):  # check.py reports the other keys
+        if clause.key in clauses:
             first = Label(clauses[clause.key].key_span, "first given here")
             report.error(
                 "RX0102",

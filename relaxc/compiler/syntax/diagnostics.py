@@ -404,13 +404,19 @@ def join_words(words: Sequence[str], last: str = "or") -> str:
     return f" {last} ".join(part for part in (", ".join(words[:-1]), "".join(words[-1:])) if part)
 
 
-def did_you_mean(word: str, known: Iterable[str], cutoff: float = 0.6, prefix: str = "") -> str | None:
-    """The help "did you mean `{prefix}{match}`?" if `known` has a close match for `word`, else None."""
+def closest(word: str, known: Iterable[str], cutoff: float = 0.6) -> str | None:
+    """The word of `known` that is most like `word`, or None if none is close."""
     from difflib import get_close_matches  # imported here, since a correct spec doesn't need it
 
     spellings = {each.lower(): each for each in sorted(known)}
     close = get_close_matches(word.lower(), spellings, n=1, cutoff=cutoff)
-    return f"did you mean `{prefix}{spellings[close[0]]}`?" if close else None
+    return spellings[close[0]] if close else None
+
+
+def did_you_mean(word: str, known: Iterable[str], cutoff: float = 0.6, prefix: str = "") -> str | None:
+    """The help "did you mean `{prefix}{match}`?" if `known` has a close match for `word`, else None."""
+    match = closest(word, known, cutoff)
+    return f"did you mean `{prefix}{match}`?" if match else None
 
 
 def did_you_mean_unit(text: str, units: Iterable[str]) -> str | None:

@@ -44,6 +44,11 @@ def statement(item: tree.Relax) -> str:
     return _one_line(header, [_clause(clause) for clause in item.clauses])
 
 
+def cluster(clauses: Sequence[tree.Clause]) -> str:
+    """A `cluster` on one line."""
+    return _one_line("cluster", [_clause(clause) for clause in clauses])
+
+
 # --- expressions
 
 
@@ -140,6 +145,8 @@ def _item(item: tree.Item, comments: Comments) -> list[Row]:
             return [_row(0, item, f"param {item.name} = {expression(item.value)}")]
         case tree.Cluster():
             return _with_clauses(item, "cluster", item.span.start + len("cluster"), item.clauses, comments)
+        case tree.Relax(is_bare=True):
+            return _bare_clauses(item, comments)
         case tree.Relax():
             return _relax(item, comments)
         case tree.Algorithm():
@@ -158,6 +165,15 @@ def _relax(item: tree.Relax, comments: Comments) -> list[Row]:
     if item.clauses is None:
         return [_row(0, item, header)]
     return _with_clauses(item, header, end, item.clauses, comments)
+
+
+def _bare_clauses(item: tree.Relax, comments: Comments) -> list[Row]:
+    """One row if the clauses are short and have no comment between them, else a row for each clause."""
+    clauses = item.clauses or ()
+    line = ", ".join(map(_clause, clauses))
+    if len(line) <= WIDTH and not _has_comment(comments, item.span.start, clauses[-1].span.end):
+        return [_row(0, item, line)]
+    return [_row(0, clause, _clause(clause)) for clause in clauses]
 
 
 def _header(item: tree.Relax) -> str:

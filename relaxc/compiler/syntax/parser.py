@@ -1,8 +1,8 @@
 """Parses a spec into a syntax tree with lark's LALR(1) parser for grammar/relax.lark, and explains syntax errors.
 
-Each item of a file is parsed by itself. Items start with reserved keywords, so an error in one item hides no error in
-the next. The tables of the parser are stored in the user's cache, because building them takes ten times as long as
-reading them. Only this module imports lark.
+Each item of a file is parsed by itself. Items start with reserved keywords, and bare clauses with `key =`, so an error
+in one item hides no error in the next. The tables of the parser are stored in the user's cache, because building them
+takes ten times as long as reading them. Only this module imports lark.
 """
 
 from __future__ import annotations
@@ -46,10 +46,15 @@ from relaxc.compiler.syntax.lexer import (
 from relaxc.compiler.syntax.tree import Comment, Expression, File, Item
 
 OPTIONS: dict[str, Any] = {
-    "parser": "lalr", "lexer": "basic", "start": ["item", "expr"], "keep_all_tokens": True, "maybe_placeholders": False,
+    "parser": "lalr", "lexer": "basic", "start": ["item", "bare", "expr"], "keep_all_tokens": True,
+    "maybe_placeholders": False,
 }  # fmt: skip
 ITEMS = {"RELAX": "relax", "PARAM": "param", "CLUSTER": "cluster", "ALGORITHM": "algorithm", "CODEC": "codec"}
 OPENING, CLOSING = ("LBRACE", "LPAR"), ("RBRACE", "RPAR")
+KEYS = ("NAME", "EVERY", "PHASE", "STEP")
+"""The types of the tokens that can be the key of a clause."""
+VALUE_ENDS = ("NAME", "NUMBER", "QUANTITY", "STRING", "RPAR")
+"""The types of the tokens with which a value can end."""
 NESTING = dict.fromkeys(OPENING, 1) | dict.fromkeys(CLOSING, -1)
 
 
@@ -231,6 +236,10 @@ class TreeBuilder:
             clauses=self.build(parts["clauses"]) if "clauses" in parts else None,
         )
 
+    def bare(self, node: Concrete) -> syntax.Relax:
+        clauses = self.built_children(node)
+        return syntax.Relax(self.span(node), None, None, clauses[0].key_span, None, clauses)
+
     def algorithm(self, node: Concrete) -> syntax.Algorithm:
         *parameters, body = self.built_children(node)
         return syntax.Algorithm(self.span(node), node.children[1].text, parameters[0] if parameters else (), body)
@@ -261,7 +270,7 @@ def parse(source: Source) -> File:
     tokens = tokenize(source, _parser().vocabulary, 0, errors, comments)
     items = []
     for item in _split_into_items(source, tokens):
-        items.append(_parse_item("item", source, item, errors))
+        items.append(_parse_item(_rule_of(item.tokens), source, item, errors))
         if len(errors) > 2 * MAX_SHOWN:
             break
     _raise_errors(errors)
@@ -300,7 +309,8 @@ def correct_items(source: Source) -> list[Item]:
     well_formed = (
         item for item in _split_into_items(source, tokens) if starts.isdisjoint(t.start for t in item.tokens)
     )
-    return [parsed for item in well_formed if (parsed := _parse_item("item", source, item, [])) is not None]
+    parsed = (_parse_item(_rule_of(item.tokens), source, item, []) for item in well_formed)
+    return [item for item in parsed if item is not None]
 
 
 def last_item(source: Source) -> tuple[list[Token], set[str]]:
@@ -310,7 +320,7 @@ def last_item(source: Source) -> tuple[list[Token], set[str]]:
     """
     items = list(_split_into_items(source, tokenize(source, _parser().vocabulary, 0, [], [])))
     tokens = items[-1].tokens if items else []
-    parser = _parser().lark.parse_interactive(start="item")
+    parser = _parser().lark.parse_interactive(start=_rule_of(tokens))
     try:
         for token in tokens:
             parser.feed_token(token)  # type: ignore[arg-type]  # lark reads only the type of a token
@@ -388,17 +398,38 @@ def _split_into_items(source: Source, tokens: list[Token]) -> Iterator[ItemToken
 
 
 def _item_starts(source: Source, tokens: list[Token]) -> Iterator[int]:
-    """The indices of the keywords that start an item. Within brackets, only the first word of a line can start an
-    item, since the closing bracket may be missing."""
-    level = 0
+    """The indices of the tokens that start an item: a keyword, or the first of some bare clauses.
+
+    Within brackets, only a keyword at the start of a line can start an item, since the closing bracket may be missing.
+    """
+    level, in_bare_clauses = 0, starts_with_clause(tokens)
     for index, token in enumerate(tokens):
         if token.type in OPENING:
             level += 1
         elif token.type in CLOSING:
             level = max(level - 1, 0)
         elif token.type in ITEMS and (level == 0 or _is_first_of_line(source, tokens, index)):
-            level = 0
+            level, in_bare_clauses = 0, False
             yield index
+        elif level == 0 and not in_bare_clauses and _is_clause_after_item(tokens, index):
+            in_bare_clauses = True
+            yield index
+
+
+def starts_with_clause(tokens: list[Token]) -> bool:
+    """Whether the first two tokens are a key and `=`."""
+    return len(tokens) > 1 and tokens[0].type in KEYS and tokens[1].text == "="
+
+
+def _is_clause_after_item(tokens: list[Token], index: int) -> bool:
+    """Whether a clause starts at `index`, after a token with which an item can end."""
+    follows_item = index > 0 and tokens[index - 1].type in (*VALUE_ENDS, "RBRACE")
+    return follows_item and starts_with_clause(tokens[index : index + 2])
+
+
+def _rule_of(tokens: list[Token]) -> str:
+    """The rule of the grammar for the tokens of one item."""
+    return "bare" if starts_with_clause(tokens) else "item"
 
 
 def _is_first_of_line(source: Source, tokens: list[Token], index: int) -> bool:
@@ -516,7 +547,12 @@ def _nothing_to_close(item: ItemTokens, token: Token, accepted: set[str], span: 
 def _misspelt_item(item: ItemTokens, token: Token, accepted: set[str], span: Span) -> Diagnostic | None:
     if not accepted >= set(ITEMS):
         return None
-    help_ = did_you_mean(token.text, ITEMS.values()) or f"statements start with {join_words(list(ITEMS.values()))}"
+    if token.type == "LBRACE":
+        help_ = "write the clauses without the braces, or write a statement such as `relax gradients` before them"
+    else:
+        help_ = did_you_mean(token.text, ITEMS.values()) or (
+            f"statements start with {join_words(list(ITEMS.values()))}, and clauses are written as `compress = 8bit`"
+        )
     label = Label(span, "no statement starts like this")
     return Diagnostic("RX0002", f"{_found(token)}, expected a statement", (label,), help=help_)
 

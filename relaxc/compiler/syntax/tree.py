@@ -210,7 +210,8 @@ class Cluster(Node):
 class Relax(Node):
     """`relax gradients for ... { ... }` (algorithm is None) or `relax with choco { ... }` (quantity is None).
 
-    `clauses` is None for a statement without braces.
+    `clauses` is None for a statement without braces. Bare clauses, which stand without `relax` and braces, have neither
+    a quantity nor an algorithm.
     """
 
     quantity: str | None
@@ -218,6 +219,10 @@ class Relax(Node):
     target_span: Span = field(compare=False, repr=False)
     selector: Expression | None
     clauses: tuple[Clause, ...] | None
+
+    @property
+    def is_bare(self) -> bool:
+        return self.quantity is None and self.algorithm is None
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from relaxc.compiler.check.codec_bodies import INTEGER_TYPES, NUMBER_TYPES
-from relaxc.compiler.check.statements import KNOBS
+from relaxc.compiler.check.knobs import KNOBS, Knobs
 from relaxc.compiler.lowering.expressions import OPTIMIZER_SETTINGS, OPTIMIZER_TENSORS
 from relaxc.compiler.spec import builtins, library, params
 from relaxc.compiler.spec.builtins import Where
@@ -24,7 +24,15 @@ from relaxc.compiler.spec.parameter_kinds import KEYWORD_KINDS, argument_kind, p
 from relaxc.compiler.syntax import formatter, tree
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.compiler.syntax.lexer import Token
-from relaxc.compiler.syntax.parser import CLOSING, OPENING, correct_items, grammar_vocabulary, last_item
+from relaxc.compiler.syntax.parser import (
+    CLOSING,
+    OPENING,
+    VALUE_ENDS,
+    correct_items,
+    grammar_vocabulary,
+    last_item,
+    starts_with_clause,
+)
 
 UNFINISHED_WORD = re.compile(r"(?<!\w)\w*\Z")
 IN_COMMENT_OR_STRING = re.compile(r'(?:[^"#]|"[^"]*")*(?:#.*|"[^"]*)')
@@ -76,6 +84,8 @@ def suggest(source: Source, offset: int) -> list[Suggestion]:
     before = source.text[: offset - len(line)] + UNFINISHED_WORD.sub("", line)
     tokens, accepted = last_item(Source(source.name, before))
     names = list(_Place(tokens, correct_items(source)).names()) if "NAME" in accepted else []
+    if not tokens:  # a spec may begin with bare clauses
+        names = list(_all(_kinds_of_knobs(KNOBS.values()), Role.SETTING))
     literals = grammar_vocabulary().literals
     keywords = {text for text, type_ in literals.items() if type_ in accepted and text.isidentifier()}
     # Where no statement can start, the grammar accepts keywords such as `every` only as the names of settings.
@@ -87,6 +97,15 @@ def suggest(source: Source, offset: int) -> list[Suggestion]:
 
 def _all(words: Iterable[str], role: Role) -> Iterator[Suggestion]:
     return (Suggestion(word, role) for word in words)
+
+
+def _kinds_of_knobs(statements: Iterable[Knobs]) -> dict[str, str]:
+    """The knobs of some statements, each with the kind of its value."""
+    return {
+        knob: knob if knob in knobs.switches else KINDS_OF_SETTINGS.get(parameter, "number")
+        for knobs in statements
+        for knob, parameter in knobs.parameters.items()
+    }
 
 
 class _Bracket(NamedTuple):
@@ -118,7 +137,7 @@ class _Place:
             yield from self._in_definition(Where.ALGORITHM if item == "algorithm" else Where.CODEC)
         elif item == "param":
             yield from self._values(self._kind({}) or "codec")
-        elif any(token.text == "{" for token in self.tokens):
+        elif starts_with_clause(self.tokens) or any(token.text == "{" for token in self.tokens):
             yield from self._in_clauses()
         else:
             yield Suggestion("not", Role.KEYWORD)
@@ -138,21 +157,19 @@ class _Place:
     def _starts_clause(self) -> bool:
         """Whether a clause can start here. Clauses need no separators, so a clause can follow a complete value."""
         last = self.tokens[-1]
-        ends_value = last.type in ("NAME", "NUMBER", "QUANTITY", "STRING", "RPAR")
-        return not self._call() and (ends_value or last.text in ("{", ",", ";"))
+        return not self._call() and (last.type in VALUE_ENDS or last.text in ("{", ",", ";"))
 
     def _settings(self) -> Mapping[str, str]:
         """The keys of the statement or the cluster, each with the kind of its value."""
+        if starts_with_clause(self.tokens):
+            return _kinds_of_knobs(KNOBS.values())
         item, target, *rest = (token.text for token in self.tokens)
         if item == "cluster":
             return dict.fromkeys(params.KEYS, "number")
         if target == "with":
             algorithm = self._algorithm(rest[0])
             return {} if algorithm is None else parameter_kinds(algorithm)
-        if (knobs := KNOBS.get(target)) is None:
-            return {}
-        kinds = {knob: KINDS_OF_SETTINGS.get(knobs.parameters[knob], "number") for knob in knobs.names}
-        return kinds | {knob: knob for knob in knobs.switches}
+        return _kinds_of_knobs([KNOBS[target]] if target in KNOBS else [])
 
     # --- algorithms and codecs
 

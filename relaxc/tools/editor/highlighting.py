@@ -12,7 +12,7 @@ from enum import StrEnum
 from functools import cache
 
 from relaxc.compiler.check.codec_bodies import INTEGER_TYPES, NUMBER_TYPES
-from relaxc.compiler.check.statements import KNOBS
+from relaxc.compiler.check.knobs import KNOBS
 from relaxc.compiler.spec import builtins, library, params
 from relaxc.compiler.syntax.parser import grammar_vocabulary
 

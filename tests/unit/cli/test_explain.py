@@ -12,6 +12,7 @@ from relaxc.cli.explain import explain
 from relaxc.cli.main import status
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source
+from relaxc.planner import measurements
 
 
 def explained(text: str, workers: tuple[int, ...] = (4,), analyzed: tuple[int, ...] = ()) -> str:
@@ -25,6 +26,22 @@ def test_each_shipped_spec(name: str) -> None:
     assert spec is not None
     shown = explained(spec.source.text, workers=(1, 2, 4, 8))
     assert shown.startswith("statement 1: relax ") and "times encoded\n" in shown and "nan" not in shown
+
+
+@pytest.mark.parametrize(
+    "spec", ["compress=8bit,topology=ring,delay=2", "relax weights { delay = 2, compress = 8bit }"]
+)
+def test_the_measured_efficiency_is_shown(spec: str, capsys: pytest.CaptureFixture[str]) -> None:
+    values = [each.efficiency for each in measurements.shipped().of("compress=8bit, topology=ring, delay=2")]
+    assert status(["explain", spec]) == 0
+    shown = capsys.readouterr().out
+    assert f"\nefficiency: {min(values):.2f} to {max(values):.2f} with 4 workers\n" in shown
+    assert shown.startswith("statement 1: relax weights { ") and "consensus()" in shown
+
+
+def test_other_settings_have_no_measured_efficiency(capsys: pytest.CaptureFixture[str]) -> None:
+    assert status(["explain", "compress=8bit, topology=ring, delay=3"]) == 0
+    assert "\nefficiency: not measured" in capsys.readouterr().out
 
 
 def test_replication_is_explained() -> None:

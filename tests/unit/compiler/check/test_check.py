@@ -70,7 +70,6 @@ def test_delay_and_route() -> None:
     written = ("0", "2", "2steps", "1step", "2 ^ 3", "100")
     assert [arguments_of_gradients(f"delay = {d}")["late"] for d in written] == [0, 2, 2, 1, 8, 100]
     assert arguments_of_gradients("route = gather")["route"] == "gather"
-    assert arguments_of_gradients("topology = gather")["route"] == "gather"
     assert arguments_of_gradients("compress = none, route = all")["route"] == "all"
 
 

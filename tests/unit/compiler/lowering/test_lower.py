@@ -46,7 +46,7 @@ MINMAX = "minmax(bits = 8, block = 512, rounding = nearest)"
 EXPANSIONS = {
     "relax gradients": "  grad = mean(grad, compress = none, feedback = none, route = all)\n  step\n",
     "relax gradients { compress = 8bit }": f"  grad = mean(grad, compress = {MINMAX}, feedback = auto, route = auto)\n  step\n",
-    "relax gradients { compress = bf16, topology = gather }": "  grad = mean(grad, compress = bf16, feedback = none, route = gather)\n  step\n",
+    "relax gradients { compress = bf16, route = gather }": "  grad = mean(grad, compress = bf16, feedback = none, route = gather)\n  step\n",
     "relax gradients { route = gather }": "  grad = mean(grad, compress = exact, feedback = none, route = gather)\n  step\n",
     "relax gradients { delay = 2, compensate = none }": "  let fresh = mean(grad, compress = none, feedback = none, route = all)\n"
     "  after 2 {\n    grad = fresh\n  }\n  step\n",
@@ -56,7 +56,7 @@ EXPANSIONS = {
     "    after 3 {\n      weight += fresh\n    }\n  }\n",
     "relax weights { compress = 8bit }": f"  state seen = 0\n  state around = 0\n  step\n  let change = encode(weight - seen, {MINMAX})\n"
     "  let heard = mix(change, ring)\n  seen += decode(change)\n  around += heard\n"
-    "  weight += 0.4 * (around - seen)\n",
+    "  weight += 0.75 * (around - seen)\n",
 }
 
 

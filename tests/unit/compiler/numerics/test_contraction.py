@@ -71,13 +71,21 @@ def test_the_contraction_is_rounded_to_three_digits() -> None:
         assert kept is not None and float(f"{kept:.3g}") == kept
 
 
-@pytest.mark.parametrize(("compress", "half"), [("1bit", 0.3185), ("none", 0.5), ("8bit", 0.5)])
-def test_automatic_gamma_is_half_of_the_contraction(compress: str, half: float) -> None:
-    made = program(f"relax with choco {{ compress = {compress}, gamma = auto }}")
+@pytest.mark.parametrize(
+    ("statement", "gamma"),
+    [
+        ("relax with choco { compress = none, gamma = auto }", 0.75),
+        ("relax weights { compress = 8bit }", 0.75),
+        ("relax weights { compress = 1bit }", 0.478),
+        ("relax weights { compress = topk(1%) }", 0.063),
+    ],
+)
+def test_automatic_gamma_is_three_quarters_of_the_contraction(statement: str, gamma: float) -> None:
+    made = program(statement)
     moves = next(s for s in made.bodies[0].statements if isinstance(s, Assign) and s.name == "weight")
     assert isinstance(moves.value, Apply) and isinstance(moves.value.arguments[1], Apply)
     factor = moves.value.arguments[1].arguments[0]
-    assert isinstance(factor, Constant) and factor.value == pytest.approx(half, abs=2e-3)
+    assert isinstance(factor, Constant) and factor.value == pytest.approx(gamma, abs=2e-3)
 
 
 SPARSE = """codec sparse(part = 0.3) {

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from relaxc.compiler.check.knobs import KNOBS
 from relaxc.compiler.spec import builtins, library, params
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.tools.editor.analysis import diagnose
 from relaxc.tools.editor.completion import suggest
 
+ALL_KNOBS = {knob for knobs in KNOBS.values() for knob in knobs.names}
 OWN = "algorithm mine(graph = ring, n = 2) { every n { weight = mix(weight, graph) } step }\n"
 
 
@@ -19,7 +21,10 @@ def words(text: str) -> set[str]:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("|", {"relax", "param", "cluster", "algorithm", "codec"}),
+        ("|", {"relax", "param", "cluster", "algorithm", "codec", *ALL_KNOBS}),
+        ("compress=8bit, topology=ring, |", ALL_KNOBS - {"compress", "topology"}),
+        ("compress=8bit, topology=r|", {*builtins.TOPOLOGIES}),
+        ("param late = 2\ndelay = |", {"async", "late"}),
         ("relax gr|", {"with", *builtins.QUANTITIES}),
         ("relax gradients { compress = 4bit, |", {"feedback", "delay", "compensate", "route"}),
         ("relax weights {\n  every = 2\n  |\n}", {"topology", "delay", "compress", "gamma"}),
@@ -67,7 +72,7 @@ def test_each_beginning_of_a_spec_has_diagnostics_and_completions() -> None:
     text = (
         'param w = 4bit\nrelax gradients for "é" or ndim < 2 { compress = minmax(w, block = 1e2) }\n'
         "codec c(b = 1) { send v: uint(b) = x receive near y = (v) }\n"
-        "algorithm a(g = lazy(ring)) { after 1 { weight -= optimizer.lr } }\nrelax with a { g = ring }"
+        "algorithm a(g = lazy(ring)) { after 1 { weight -= optimizer.lr } }\nrelax with a { g = ring } every=2; b=f(1)"
     )
     for end in range(len(text) + 1):
         source = Source("my.relax", text[:end])

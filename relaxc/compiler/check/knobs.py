@@ -1,0 +1,153 @@
+"""The knobs of the statements `relax gradients`, `weights`, `updates` and `momentum`.
+
+Each of these statements runs an algorithm of specs/knobs/. Its knobs (`compress`, `every`, ...) choose the algorithm,
+and set its parameters.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+from relaxc.compiler.spec.codecs import decodes_near
+from relaxc.compiler.spec.expression_reader import ValueReader
+from relaxc.compiler.spec.spec import Async, FileNames
+from relaxc.compiler.syntax import tree
+from relaxc.compiler.syntax.diagnostics import Collector
+
+Clauses = Mapping[str, tree.Clause]
+"""The clauses of a statement by the name of the parameter that they set."""
+COMPENSATED_DELAY = "gradients_late"
+"""The algorithm of `relax gradients` with a delay and weight prediction."""
+
+
+@dataclass(frozen=True)
+class Interval:
+    """The numbers from `least` up to, but not including, `below`. If `open_`, `least` is not included either.
+    `reason` describes the effect of a number outside the range."""
+
+    least: float
+    below: float
+    reason: str
+    open_: bool = False
+
+    def __contains__(self, value: float) -> bool:
+        return (self.least < value if self.open_ else self.least <= value) and value < self.below
+
+    def __str__(self) -> str:
+        first = f"{'above' if self.open_ else 'from'} {self.least:g}"
+        return first if self.below == math.inf else f"{first}, below {self.below:g}"
+
+
+@dataclass(frozen=True)
+class Switch:
+    """A knob whose value is one of `words`; the first word is the default. `why_idle` returns the reason why the knob
+    has no effect beside the other clauses, or None if it has an effect."""
+
+    words: tuple[str, ...]
+    why_idle: Callable[[Clauses, FileNames], str | None]
+
+
+@dataclass(frozen=True)
+class Knobs:
+    """The knobs of one statement."""
+
+    parameters: Mapping[str, str]
+    """The parameter that each knob sets."""
+    choose_algorithm: Callable[[Clauses, FileNames], str]
+    """Returns the name of a file in specs/knobs/. Its algorithm may lack some of the parameters."""
+    lacks: Mapping[str, str] = field(default_factory=dict)
+    """Knobs of other statements, each with the reason why this statement doesn't have it."""
+    ranges: Mapping[str, Interval] = field(default_factory=dict)
+    switches: Mapping[str, Switch] = field(default_factory=dict)
+    """Knobs that only choose the algorithm, and are no parameters of it."""
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return tuple(self.parameters)
+
+
+def _gradients(clauses: Clauses, names: FileNames) -> str:
+    """Choose the algorithm of `relax gradients`. A delay is compensated, unless `compensate = none` is given."""
+    is_compensated = _delay_suffix(clauses, names) == "_late" and not _is_none(clauses.get("compensate"), names)
+    return COMPENSATED_DELAY if is_compensated else "gradients"
+
+
+def _without_delay(clauses: Clauses, names: FileNames) -> str | None:
+    return "there is no delay to compensate for" if _delay(clauses, names) == 0 else None
+
+
+def _weights(clauses: Clauses, names: FileNames) -> str:
+    """Choose the algorithm of `relax weights`. A direct mix of compressed weights would keep the compression error for
+    ever. So with a codec, workers send their changes, unless the codec decodes near the receiver's own value."""
+    clause = clauses.get("compress")
+    if clause is None or _is_none(clause, names):
+        return f"weights{_delay_suffix(clauses, names)}"
+    codec = ValueReader(names, {}, Collector()).codec(clause.value)
+    if codec is None or not decodes_near(codec):
+        return "weights_compressed"
+    return "weights_near_async" if isinstance(_delay(clauses, names), Async) else "weights_near"
+
+
+def _is_none(clause: tree.Clause | None, names: FileNames) -> bool:
+    """Whether the clause is given and its value is `none`, directly or through a param."""
+    if clause is None or not isinstance(clause.value, tree.Name):
+        return False
+    value = names.params.get(clause.value.name, clause.value)
+    return isinstance(value, tree.Name) and value.name == "none"
+
+
+def _updates(clauses: Clauses, names: FileNames) -> str:
+    return f"updates{_delay_suffix(clauses, names)}"
+
+
+def _delay_suffix(clauses: Clauses, names: FileNames) -> str:
+    delay = _delay(clauses, names)
+    if isinstance(delay, Async):
+        return "_async"
+    return "" if delay == 0 else "_late"
+
+
+def _delay(clauses: Clauses, names: FileNames) -> int | Async | None:
+    """The delay of a statement. None after an error, which is reported when the argument is read again."""
+    clause = clauses.get("late")
+    return 0 if clause is None else ValueReader(names, {}, Collector()).delay(clause.value)
+
+
+MOMENTUM = Interval(0.0, 1.0, "the momentum would grow without bound, or change its sign in each step")
+NO_TOPOLOGY = "only a mix of weights has a topology; this is the mean of all workers"
+KNOBS = {
+    "gradients": Knobs(
+        {"compress": "compress", "feedback": "feedback", "delay": "late", "compensate": "compensate",
+         "route": "route"},
+        _gradients,
+        {"topology": NO_TOPOLOGY},
+        switches={"compensate": Switch(("auto", "none"), _without_delay)},
+    ),
+    "weights": Knobs(
+        {"topology": "topology", "every": "period", "delay": "late", "compress": "compress", "gamma": "gamma"},
+        _weights,
+        {"route": "weights are sent to the neighbours in `topology`",
+         "feedback": "the algorithm corrects the compression error itself"},
+    ),
+    "updates": Knobs(
+        {"every": "period", "compress": "compress", "rate": "rate", "momentum": "momentum", "ramp": "ramp",
+         "delay": "late", "feedback": "feedback", "route": "route"},
+        _updates,
+        {"topology": NO_TOPOLOGY},
+        ranges={"rate": Interval(0.0, math.inf, "the weights would not follow the mean update, or move away from it",
+                              open_=True),
+                "momentum": MOMENTUM,
+                "ramp": Interval(0.0, math.inf, "the momentum of the first rounds would be negative or undefined")},
+    ),
+    "momentum": Knobs(
+        {"warmup": "warmup", "compress": "compress", "feedback": "feedback", "b1": "b1", "b2": "b2", "eps": "eps"},
+        lambda clauses, names: "momentum",
+        {"topology": NO_TOPOLOGY},
+        ranges={"b1": MOMENTUM, "b2": MOMENTUM, "eps": Interval(0.0, math.inf, "Adam divides by the root plus eps")},
+    ),
+}  # fmt: skip
+
+NOT_IN_ALGORITHM = {"gamma": "only a compressed mix of weights uses gamma"}
+"""Why a knob has no effect if the chosen algorithm lacks its parameter."""

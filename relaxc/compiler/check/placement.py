@@ -1,0 +1,192 @@
+"""Decides which statement a clause belongs to.
+
+Bare clauses stand for the statement that they fit best. A clause in the wrong statement is an error, and its help
+offers whole statements with the user's clauses: the statement that has the clause, and the user's own without it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import NamedTuple
+
+from relaxc.compiler.check.knobs import KNOBS
+from relaxc.compiler.spec import params
+from relaxc.compiler.spec.builtins import ROUTE_NAMES, TOPOLOGIES
+from relaxc.compiler.spec.codecs import LOWRANK_DEFINITION, decodes_near
+from relaxc.compiler.spec.expression_reader import ValueReader, name_of
+from relaxc.compiler.spec.spec import Async, CodecUse, FileNames
+from relaxc.compiler.syntax import formatter, tree
+from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic, Label, Span, closest, join_words
+from relaxc.compiler.syntax.formatter import short_text
+
+PREFERENCE = ("gradients", "updates", "weights", "momentum")
+"""Of several statements that fit equally well, the first one is taken."""
+ALL_KEYS = frozenset({*params.KEYS, *(knob for knobs in KNOBS.values() for knob in knobs.parameters)})
+SYNONYMS = {"every": "period", "period": "every", "delay": "late", "late": "delay"}
+"""`every` and `delay` are words of the language, so algorithms have other names for these parameters."""
+
+
+class Offer(NamedTuple):
+    """The text of a right statement, and the keys of the user's clauses that it doesn't have."""
+
+    text: str
+    left_out: tuple[str, ...]
+
+    def __str__(self) -> str:
+        keys = join_words([f"`{key}`" for key in self.left_out], "and")
+        return f"`{self.text}` (without {keys})" if keys else f"`{self.text}`"
+
+
+@dataclass(frozen=True)
+class Placement:
+    """Some clauses in a statement. `keys` are the knobs of the statement, or the parameters of its algorithm."""
+
+    statement: tree.Relax
+    keys: tuple[str, ...]
+    names: FileNames
+
+    @classmethod
+    def of(cls, item: tree.Relax, parameters: tuple[str, ...], names: FileNames) -> Placement:
+        """Place the clauses of `item` in its own statement, or in the best statement if they are bare.
+
+        `parameters` are the parameters of the algorithm of `relax with`.
+        """
+        if item.is_bare:
+            return min(cls(item, (), names).in_each_quantity(), key=Placement.count_misfits)
+        knobs = KNOBS.get(item.quantity or "")
+        return cls(item, knobs.names if knobs else parameters, names)
+
+    @property
+    def clauses(self) -> tuple[tree.Clause, ...]:
+        return self.statement.clauses or ()
+
+    def in_each_quantity(self) -> list[Placement]:
+        """Place the clauses in each statement of PREFERENCE."""
+        statements = {quantity: replace(self.statement, quantity=quantity, algorithm=None) for quantity in PREFERENCE}
+        return [Placement(item, KNOBS[quantity].names, self.names) for quantity, item in statements.items()]
+
+    def count_misfits(self) -> tuple[int, int]:
+        """Count the keys that the statement lacks, and the values that it refuses."""
+        meant = [self._meant(clause) for clause in self.clauses]
+        return sum(c.key not in self.keys for c in meant), sum(self._refused_value(c) is not None for c in meant)
+
+    def _meant(self, clause: tree.Clause) -> tree.Clause:
+        """Return the clause with the key that the user probably means."""
+        key = clause.key
+        if key not in self.keys and SYNONYMS.get(key) in self.keys:
+            key = SYNONYMS[key]
+        elif key not in (*self.keys, *ALL_KEYS):
+            key = SYNONYMS.get(key) or closest(key, self.keys) or closest(key, ALL_KEYS) or key
+        if self.statement.quantity and key in ("route", "topology") and isinstance(clause.value, tree.Name | tree.Call):
+            word = name_of(clause.value)
+            key = "topology" if word in TOPOLOGIES else "route" if word in ROUTE_NAMES else key
+        return replace(clause, key=key)
+
+    # --- the statements that would be right
+
+    @cached_property
+    def advice(self) -> str:
+        """A help with the user's own statement, and with another one if that keeps a misplaced clause."""
+        own, others = self.offer(), [placement.offer() for placement in self.in_each_quantity()]
+        misplaced = set(own.left_out)
+        other = min(others, key=lambda offer: (len(misplaced.intersection(offer.left_out)), len(offer.left_out)))
+        return f"write {other} or {own}" if misplaced.difference(other.left_out) else f"write {own}"
+
+    def offer(self) -> Offer:
+        """Write the statement with the clauses that fit it, after a `cluster` for the clauses of a cluster."""
+        own: dict[str, tree.Clause] = {}
+        of_cluster: dict[str, tree.Clause] = {}
+        left_out = []
+        for clause in self.clauses:
+            meant = self._meant(clause)
+            if meant.key in self.keys and self._refused_value(meant) is None:
+                own[meant.key] = meant
+            elif meant.key in params.KEYS:
+                of_cluster[meant.key] = meant
+            else:
+                left_out.append(clause.key)
+        text = formatter.statement(replace(self.statement, clauses=tuple(own.values()) or None))
+        cluster = f"{formatter.cluster(tuple(of_cluster.values()))} " if of_cluster else ""
+        return Offer(cluster + text, tuple(dict.fromkeys(left_out)))
+
+    # --- errors
+
+    def error_of(self, clause: tree.Clause) -> Diagnostic | None:
+        """Return the error for a clause that doesn't fit the statement, or None if it fits."""
+        if clause.key not in self.keys:
+            return self._unknown_key(clause)
+        error = self._route_or_topology(clause) or self._refused_value(clause)
+        return None if error is None else replace(error, help=self.advice)
+
+    def _unknown_key(self, clause: tree.Clause) -> Diagnostic:
+        key, span, quantity = clause.key, clause.key_span, self.statement.quantity
+        if quantity is None:
+            message, noun = f"`{key}` is not a parameter of `{self.statement.algorithm}`", "parameters"
+            return _error("RX0101", message, span, help=self._help_for_key(clause, noun))
+        if key == "phase":
+            help_ = "write an algorithm with phases, and run it by `relax with`"
+            return _error("RX0190", f"`relax {quantity}` can't have a phase", span, help=help_)
+        if key == "every" and quantity == "gradients":
+            error = _error("RX0111", "gradients are exchanged in every iteration", span, "gradients have no `every`")
+            return replace(error, notes=("a script can accumulate gradients with no_sync()",), help=self.advice)
+        reason = KNOBS[quantity].lacks.get(key, "")
+        return _error(
+            "RX0101", f"`{key}` is not a knob of {quantity}", span, reason, self._help_for_key(clause, "knobs")
+        )
+
+    def _help_for_key(self, clause: tree.Clause, noun: str) -> str:
+        meant = self._meant(clause).key
+        if meant in self.keys and clause.key not in (*ALL_KEYS, *SYNONYMS):
+            return f"did you mean `{meant}`?"
+        if meant in (*self.keys, *ALL_KEYS):
+            return self.advice
+        return f"its {noun} are {join_words(self.keys, 'and')}" if self.keys else f"it has no {noun}"
+
+    def _route_or_topology(self, clause: tree.Clause) -> Diagnostic | None:
+        """Return the error for a topology that is given as a route, or for a route that is given as a topology."""
+        if self._meant(clause).key == clause.key:
+            return None
+        text, span = short_text(clause.value), clause.value.span
+        if clause.key == "route":
+            return _error("RX0206", f"no route `{text}`", span, "this is a topology, for mixing weights")
+        return _error("RX0212", f"no topology `{text}`", span, "this is a route, for a mean over all workers")
+
+    def _refused_value(self, clause: tree.Clause) -> Diagnostic | None:
+        """Return the error for a codec or a delay that only other statements take."""
+        if self.statement.quantity is None:
+            return None
+        if clause.key == "compress" and (codec := self._reader().codec(clause.value)):
+            return self._refused_codec(codec, clause.value.span)
+        if clause.key == "delay" and isinstance(self._reader().delay(clause.value), Async):
+            return self._refused_async(clause.value.span)
+        return None
+
+    def _refused_codec(self, codec: CodecUse, span: Span) -> Diagnostic | None:
+        is_mix = self.statement.quantity == "weights"
+        if is_mix and codec.definition is LOWRANK_DEFINITION:
+            reason = "it works in a mean or a sum of a tensor, whose two factors are summed separately"
+            return _error("RX0380", "`lowrank` can't encode a mix of weights", span, reason)
+        if not is_mix and decodes_near(codec):
+            reason = f"{codec.name} decodes near the receiver's own value"
+            return _error("RX0318", "a mean of messages that each receiver decodes differently", span, reason)
+        return None
+
+    def _refused_async(self, span: Span) -> Diagnostic | None:
+        if self.statement.quantity == "gradients":
+            reason = "the gradients of the iterations in between would be lost"
+            return _error("RX0352", "gradients can't be exchanged asynchronously", span, reason)
+        codecs = (self._reader().codec(c.value) for c in map(self._meant, self.clauses) if c.key == "compress")
+        if self.statement.quantity == "weights" and any(codec and not decodes_near(codec) for codec in codecs):
+            reason = "each change builds on all earlier ones, so they must arrive in order"
+            error = _error("RX0203", "weights with this codec can't be exchanged asynchronously", span, reason)
+            return replace(error, notes=("`compress = modulo(8bit)` or a delay in iterations would work",))
+        return None
+
+    def _reader(self) -> ValueReader:
+        """Return a reader that reports no errors. The arguments of the statement are checked later."""
+        return ValueReader(self.names, {}, Collector())
+
+
+def _error(code: str, message: str, span: Span, label: str = "", help: str | None = None) -> Diagnostic:
+    return Diagnostic(code, message, (Label(span, label),), help=help)

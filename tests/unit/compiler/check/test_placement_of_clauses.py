@@ -1,0 +1,117 @@
+"""Bare clauses stand for a statement, and a clause in the wrong statement gets an offer of a right statement."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from relaxc import pipeline
+from relaxc.compiler.check.knobs import KNOBS
+from relaxc.compiler.spec.spec import Spec
+from relaxc.compiler.syntax.diagnostics import Source, SpecError
+from relaxc.compiler.syntax.formatter import format
+from relaxc.compiler.syntax.parser import parse
+
+RING = "relax weights { compress = 8bit, topology = ring, delay = 2 }"
+CLAUSES = (
+    "compress = 4bit", "compress = modulo(8bit)", "compress = lowrank(2)", "feedback = worker", "delay = 2",
+    "delay = async", "compensate = none", "route = gather", "route = torus", "topology = ring", "topology = all",
+    "every = 4", "gamma = 0.3", "rate = 0.5", "momentum = 0.5", "ramp = 5", "warmup = 10", "b1 = 0.8", "b2 = 0.9",
+    "eps = 1e-6", "period = 4", "late = 1", "workers = 4",
+)  # fmt: skip
+
+
+def compiled(text: str) -> Spec:
+    return pipeline.to_accepted(pipeline.to_spec(pipeline.read_spec(text), {})).spec
+
+
+def offers(text: str) -> list[str]:
+    """Return the statements that the errors of a spec offer, after checking that each error offers one."""
+    try:
+        compiled(text)
+    except SpecError as error:
+        helps = [str(each.help) for each in error.diagnostics if each.severity == "error"]
+        found = [re.findall(r"`((?:relax|cluster) [^`]*)`", help_) for help_ in helps]
+        assert all(found), error
+        return list(dict.fromkeys(line for lines in found for line in lines))
+    return []
+
+
+@pytest.mark.parametrize(
+    ("text", "statement"),
+    [
+        ("compress=8bit, topology=ring, delay=2", RING),
+        ("compress=8bit,topology=ring,delay=2", RING),
+        ("# gossip\ncompress = 8bit  # a quarter of the bytes\ntopology = ring;\n\ndelay = 2,\n", RING),
+        ("cluster { workers = 4 }\ncompress=8bit topology=ring delay=2", RING),
+        ("param width = 4bit\ncompress = width", "relax gradients { compress = width }"),
+        ("compress = width\nparam width = 4bit", "relax gradients { compress = width }"),
+        ("compress=8bit", "relax gradients { compress = 8bit }"),
+        ("delay=1", "relax gradients { delay = 1 }"),
+        ("every=8", "relax updates { every = 8 }"),
+        ("delay=async", "relax updates { delay = async }"),
+        ("topology=ring", "relax weights { topology = ring }"),
+        ("every=8, topology=ring", "relax weights { every = 8, topology = ring }"),
+        ("compress=modulo(8bit)", "relax weights { compress = modulo(8bit) }"),
+        ("warmup=100", "relax momentum { warmup = 100 }"),
+    ],
+)
+def test_bare_clauses_stand_for_a_statement(text: str, statement: str) -> None:
+    (use,) = compiled(text).uses
+    assert use.title == statement
+
+
+def test_the_plan_of_bare_clauses_names_their_statement() -> None:
+    (body,) = pipeline.manifest_of(pipeline.read_spec("delay=1"), {}, "plan").bodies
+    assert body.statement == "relax gradients { delay = 1 }"
+
+
+@pytest.mark.parametrize(
+    ("text", "formatted"),
+    [
+        ("compress=8bit topology=ring;delay=2,  # late", "compress = 8bit, topology = ring, delay = 2  # late\n"),
+        ("# top\ncompress=8bit, # small\n# next\ndelay=2", "# top\ncompress = 8bit  # small\n# next\ndelay = 2\n"),
+        ("param n=2 delay=n", "param n = 2\ndelay = n\n"),
+    ],
+)
+def test_the_formatter_keeps_clauses_bare(text: str, formatted: str) -> None:
+    assert format(parse(Source("", text))) == formatted == format(parse(Source("", formatted)))
+
+
+@pytest.mark.parametrize(
+    ("text", "first_offer"),
+    [
+        ("relax gradients { compress=8bit, topology=ring, delay=2 }", RING),
+        ("relax updates { compress=8bit, topology=ring, delay=2 }", RING),
+        ("relax momentum { compress=8bit, topology=ring, delay=2 }", RING),
+        ("relax gradients { compress=8bit, route=ring, delay=2 }", RING),
+        ("relax gradients { compress=8bit, topolgy=ring, late=2 }", RING),
+        ("relax with choco { compress=8bit, topology=ring, delay=2 }", RING),
+        ("relax weights compress=8bit, topology=ring, delay=2", RING),
+        ("relax gradients { compress=8bit }\ntopology=ring, delay=2", RING),
+        ("relax gradients for ndim < 2\ncompress=8bit, topology=ring, delay=2", RING),
+        ("compress=8bit, topology=ring, delay=2\nrelax gradients for ndim < 2", RING),
+        ("relax gradients for ndim < 2 delay=1", "relax gradients for ndim < 2 { delay = 1 }"),
+        ('relax gradients for "a.*" { every=4 }', 'relax updates for "a.*" { every = 4 }'),
+        ("relax with diloco { every=4 }", "relax with diloco { period = 4 }"),
+        ("workers=4, every=8", "cluster { workers = 4 } relax updates { every = 8 }"),
+        ("cluster { workers=4, every=8 } relax updates", "cluster { workers = 4 } relax updates { every = 8 }"),
+        ("compress=8bit, topology=ring, delay=async", "relax updates { compress = 8bit, delay = async }"),
+    ],
+)
+def test_the_first_offer_keeps_the_misplaced_clause(text: str, first_offer: str) -> None:
+    lines = offers(text)
+    assert lines[0] == first_offer
+    assert all(map(compiled, lines))
+
+
+def test_the_clauses_of_these_tests_have_each_knob() -> None:
+    assert {clause.split()[0] for clause in CLAUSES} >= {knob for knobs in KNOBS.values() for knob in knobs.names}
+
+
+@pytest.mark.parametrize("target", KNOBS)
+def test_each_clause_compiles_in_a_statement_or_gets_offers_that_compile(target: str) -> None:
+    for clause in CLAUSES:
+        other = "delay = 1" if clause.startswith("compress") else "compress = 8bit"
+        assert all(map(compiled, offers(f"relax {target} {{ {other}, {clause} }}"))), clause

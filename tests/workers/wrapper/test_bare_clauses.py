@@ -1,0 +1,45 @@
+"""A file with the bare clauses of the README trains on real workers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import loops
+import torch
+from pool import Pool
+from torch import nn
+
+import relaxc
+
+WORKERS, STEPS = 4, 60
+
+
+def train_on_a_ring(rank: int, workers: int, path: str) -> tuple[float, float, float]:
+    """Return the loss before training, and afterwards with the own and with the average weights.
+
+    Each worker sees only one of the inputs, and the loss is over all inputs. So a worker can't lower the loss much
+    unless it also learns from the worker that is not its neighbour.
+    """
+    inputs, targets = torch.eye(workers), torch.arange(1.0, workers + 1)[:, None]
+    bare = nn.Linear(workers, 1, bias=False)
+    nn.init.zeros_(bare.weight)
+    before = nn.functional.mse_loss(bare(inputs), targets).item()
+    model = relaxc.DistributedDataParallel(bare, spec=path, advise=False)
+    optimizer = torch.optim.SGD(model.parameters(), 0.2)
+    for _ in range(STEPS):
+        loops.loss(model, (inputs[rank], targets[rank])).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    own = nn.functional.mse_loss(inputs @ bare.weight.T, targets).item()
+    with model.relaxed.consensus():
+        common = nn.functional.mse_loss(inputs @ bare.weight.T, targets).item()
+    model.detach()
+    return before, own, common
+
+
+def test_a_file_of_bare_clauses_trains(pool: Pool, tmp_path: Path) -> None:
+    path = tmp_path / "ring.relax"
+    path.write_text("compress=8bit, topology=ring, delay=2\n")
+    before, own, common = zip(*pool.run(train_on_a_ring, WORKERS, str(path)), strict=True)
+    assert len(set(own)) == WORKERS and len(set(common)) == 1
+    assert max(*own, *common) < 0.02 * before[0]
