@@ -66,10 +66,14 @@ class Placement:
         statements = {quantity: replace(self.statement, quantity=quantity, algorithm=None) for quantity in PREFERENCE}
         return [Placement(item, KNOBS[quantity].names, self.names) for quantity, item in statements.items()]
 
-    def count_misfits(self) -> tuple[int, int]:
-        """Count the keys that the statement lacks, and the values that it refuses."""
+    def count_misfits(self) -> tuple[bool, int, int]:
+        """Return whether the statement lacks a given `topology`, and count the keys and the values that it refuses.
+
+        A topology comes first, since no other clause says as much about the statement that the user means.
+        """
         meant = [self._meant(clause) for clause in self.clauses]
-        return sum(c.key not in self.keys for c in meant), sum(self._refused_value(c) is not None for c in meant)
+        lacked = [clause.key for clause in meant if clause.key not in self.keys]
+        return "topology" in lacked, len(lacked), sum(self._refused_value(clause) is not None for clause in meant)
 
     def _meant(self, clause: tree.Clause) -> tree.Clause:
         """Return the clause with the key that the user probably means."""

@@ -164,7 +164,7 @@ def test_specs_of_the_library_have_no_warnings_but_their_cautions(name: str) -> 
 def test_codecs_of_the_library_are_named_after_their_files(name: str) -> None:
     codec = library.codec(name)
     assert isinstance(codec, tree.Codec) and codec.name == name
-    use = values(spec(f"relax gradients {{ compress = {name} }}").uses[0])["compress"]
+    use = values(spec(f"compress = {name}").uses[0])["compress"]
     assert isinstance(use, CodecUse) and use.definition is codec
 
 

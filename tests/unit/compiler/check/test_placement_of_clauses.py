@@ -9,7 +9,7 @@ import pytest
 from relaxc import pipeline
 from relaxc.compiler.check.knobs import KNOBS
 from relaxc.compiler.spec.spec import Spec
-from relaxc.compiler.syntax.diagnostics import Source, SpecError
+from relaxc.compiler.syntax.diagnostics import Diagnostic, Source, SpecError
 from relaxc.compiler.syntax.formatter import format
 from relaxc.compiler.syntax.parser import parse
 
@@ -26,16 +26,19 @@ def compiled(text: str) -> Spec:
     return pipeline.to_accepted(pipeline.to_spec(pipeline.read_spec(text), {})).spec
 
 
-def offers(text: str) -> list[str]:
-    """Return the statements that the errors of a spec offer, after checking that each error offers one."""
+def errors(text: str) -> list[Diagnostic]:
     try:
         compiled(text)
     except SpecError as error:
-        helps = [str(each.help) for each in error.diagnostics if each.severity == "error"]
-        found = [re.findall(r"`((?:relax|cluster) [^`]*)`", help_) for help_ in helps]
-        assert all(found), error
-        return list(dict.fromkeys(line for lines in found for line in lines))
+        return [each for each in error.diagnostics if each.severity == "error"]
     return []
+
+
+def offers(text: str) -> list[str]:
+    """Return the statements that the errors of a spec offer, after checking that each error offers one."""
+    found = [re.findall(r"`((?:relax|cluster) [^`]*)`", str(error.help)) for error in errors(text)]
+    assert all(found), text
+    return list(dict.fromkeys(line for lines in found for line in lines))
 
 
 @pytest.mark.parametrize(
@@ -113,5 +116,5 @@ def test_the_clauses_of_these_tests_have_each_knob() -> None:
 @pytest.mark.parametrize("target", KNOBS)
 def test_each_clause_compiles_in_a_statement_or_gets_offers_that_compile(target: str) -> None:
     for clause in CLAUSES:
-        other = "delay = 1" if clause.startswith("compress") else "compress = 8bit"
-        assert all(map(compiled, offers(f"relax {target} {{ {other}, {clause} }}"))), clause
+        clauses = clause if clause.startswith("compress") else f"compress = 8bit, {clause}"
+        assert all(map(compiled, offers(f"relax {target} {{ {clauses} }}"))), clause

@@ -19,7 +19,7 @@ from relaxc.compiler.ir.paths import (
     Paths,
 )
 from relaxc.compiler.ir.program import Exchange, GradientExchange, Optimizer, Program, Read, State
-from relaxc.compiler.syntax.diagnostics import Source, Span
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.manifest import ControlPlan, OperationPlan, PathPlan, SavedValuePlan
 from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.topology.topology import Topology
@@ -85,8 +85,9 @@ def kernels_of(plan: manifest.Manifest) -> list[manifest.KernelPlan]:
 
 def test_gradient_kernels_work_in_the_dtype_of_the_parameter():
     exchange = Exchange("mean", G, codecs.minmax(8), "both", "all", None, 0)
-    span = Span(Source("spec", "relax  gradients"), 0, 16)
-    made = replace(body(FusedKernel((), ())), fused_kernels=(), gradient=GradientExchange(exchange, 3), span=span)
+    made = replace(
+        body(FusedKernel((), ())), fused_kernels=(), gradient=GradientExchange(exchange, 3), text="relax gradients"
+    )
     plan = emitted(made).manifest.bodies[0]
     assert plan.gradient is not None and plan.program is None
     assert (plan.statement, plan.gradient.delay, plan.replication, plan.staleness) == ("relax gradients", 3, "local", 2)
