@@ -39,7 +39,7 @@ class Offer(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Placement:
+class ClausePlacement:
     """Some clauses in a statement. `keys` are the knobs of the statement, or the parameters of its algorithm."""
 
     statement: tree.Relax
@@ -47,13 +47,13 @@ class Placement:
     names: FileNames
 
     @classmethod
-    def of(cls, item: tree.Relax, parameters: tuple[str, ...], names: FileNames) -> Placement:
+    def of(cls, item: tree.Relax, parameters: tuple[str, ...], names: FileNames) -> ClausePlacement:
         """Place the clauses of `item` in its own statement, or in the best statement if they are bare.
 
         `parameters` are the parameters of the algorithm of `relax with`.
         """
         if item.is_bare:
-            return min(cls(item, (), names).in_each_quantity(), key=Placement.count_misfits)
+            return min(cls(item, (), names).in_each_quantity(), key=ClausePlacement.count_misfits)
         knobs = KNOBS.get(item.quantity or "")
         return cls(item, knobs.names if knobs else parameters, names)
 
@@ -61,10 +61,10 @@ class Placement:
     def clauses(self) -> tuple[tree.Clause, ...]:
         return self.statement.clauses or ()
 
-    def in_each_quantity(self) -> list[Placement]:
+    def in_each_quantity(self) -> list[ClausePlacement]:
         """Place the clauses in each statement of PREFERENCE."""
         statements = {quantity: replace(self.statement, quantity=quantity, algorithm=None) for quantity in PREFERENCE}
-        return [Placement(item, KNOBS[quantity].names, self.names) for quantity, item in statements.items()]
+        return [ClausePlacement(item, KNOBS[quantity].names, self.names) for quantity, item in statements.items()]
 
     def count_misfits(self) -> tuple[bool, int, int]:
         """Return whether the statement lacks a given `topology`, and count the keys and the values that it refuses.

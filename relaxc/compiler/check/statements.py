@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 from relaxc.compiler.check.algorithm_bodies import AlgorithmDefinition, Definitions
 from relaxc.compiler.check.knobs import KNOBS, NOT_IN_ALGORITHM, Clauses, Knobs
-from relaxc.compiler.check.placement import Placement
+from relaxc.compiler.check.placement import ClausePlacement
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.builtins import PERIODS, QUANTITIES, Where, arity
 from relaxc.compiler.spec.expression_reader import ValueReader
@@ -113,11 +113,11 @@ class StatementChecker:
     def params(self) -> ParamTable:
         return self.definitions.params
 
-    def placement(self, item: tree.Relax) -> Placement:
+    def placement(self, item: tree.Relax) -> ClausePlacement:
         """Return the placement of the clauses of a statement. Errors in the statement are not reported."""
         algorithm = item.algorithm and self.definitions.algorithm(item.algorithm, item.target_span, Collector())
         parameters = tuple(p.name for p in algorithm.definition.parameters) if algorithm else ()
-        return Placement.of(item, parameters, self.definitions.names)
+        return ClausePlacement.of(item, parameters, self.definitions.names)
 
     def use(self, item: tree.Relax) -> Use | None:
         before = self.report.error_count
@@ -158,7 +158,7 @@ class StatementChecker:
 
     def _clauses(self, item: tree.Relax, parameters: Mapping[str, str]) -> Clauses:
         """The clauses that fit the statement, by parameter. `parameters` maps the statement's keys to parameters."""
-        placement = Placement(item, tuple(parameters), self.definitions.names)
+        placement = ClausePlacement(item, tuple(parameters), self.definitions.names)
         by_parameter: dict[str, tree.Clause] = {}
         for clause in item.clauses or ():
             if error := placement.error_of(clause):
