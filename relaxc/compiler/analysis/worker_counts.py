@@ -166,7 +166,7 @@ def check_gamma(typed: TypedBody, report: Collector) -> None:
         if gamma is None or kept is None or gamma <= 2 * kept:
             continue
         update = next(s for s in typed.statements if assigns(s, "weight"))
-        help_ = "use gamma = auto, which is 3/4 of the share that the codec keeps" if kept else USE_ANOTHER_CODEC
+        help_ = "use gamma = auto, which follows the share that the codec keeps" if kept else USE_ANOTHER_CODEC
         report.warn("RX0371", f"gamma = {gamma:g} is too large for {codec.text}, which keeps {kept:g} of a value",
                     span_of(update), f"above twice this share, {2 * kept:.3g}, weights may diverge", help_)  # fmt: skip
 

@@ -45,8 +45,12 @@ from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Collector, Span
 from relaxc.kinds import Shape
 
-GAMMA_SHARE = 0.75
-"""`gamma = auto` is this share of the codec's contraction."""
+EXACT_GAMMA = 0.75
+"""`gamma = auto` without compression errors. It is the largest step that never overshoots on a ring, whose mixing
+matrix has eigenvalues down to -1/3."""
+COARSE_GAMMA_SHARE = 0.5
+"""`gamma = auto` is this share of the contraction of a very coarse codec. With three quarters, the weights of 8 workers
+with topk(1%) drift apart within some thousand steps."""
 WRITE_A_NUMBER = "write a number, such as 0.4"
 USE_ANOTHER_CODEC = "use another codec, such as 4bit, or one whose levels follow the values of a block"
 
@@ -217,9 +221,8 @@ def _with_automatic_numbers(use: Use, lowered: Callable[[CodecUse], Codec | None
     """`use` with a number in place of each argument `auto`. `lowered` gives the codec of an argument.
 
     gamma is the factor by which an algorithm such as CHOCO-SGD moves towards the neighbours' weights. `gamma = auto` is
-    three quarters of the share of a value that the codec keeps (numerics/contraction.py). With an exact codec, 3/4 is
-    the largest step that never overshoots on a ring, whose mixing matrix has eigenvalues down to -1/3. A coarser codec
-    needs a step that is smaller in proportion (Koloskova et al. 2019). At twice the contraction training diverges.
+    a share of the codec's contraction (numerics/contraction.py), since a coarser codec needs a smaller step (Koloskova
+    et al. 2019). The share rises with the contraction, from COARSE_GAMMA_SHARE to EXACT_GAMMA.
     """
     automatic = [a for a in use.arguments if a.kind == "number" and a.value == AUTO]
     if not automatic:
@@ -235,11 +238,11 @@ def _gamma(use: Use, gamma: Argument, lowered: Callable[[CodecUse], Codec | None
     if len(codecs) != 1:
         label = f"it follows from the codec of the algorithm, which has {'several' if codecs else 'none'}"
         report.error("RX0372", message, _span(use, gamma, gamma), label, WRITE_A_NUMBER)
-        return GAMMA_SHARE
+        return EXACT_GAMMA
     value = codecs[0].value
     codec = lowered(value) if isinstance(value, CodecUse) else None
     if codec is None:
-        return GAMMA_SHARE
+        return EXACT_GAMMA
     kept = contraction(codec)
     if not kept:
         label = f"the compression error of {codec.text} can be larger than the value"
@@ -252,7 +255,8 @@ def _gamma(use: Use, gamma: Argument, lowered: Callable[[CodecUse], Codec | None
             label,
             WRITE_A_NUMBER if kept is None else USE_ANOTHER_CODEC,
         )
-    return GAMMA_SHARE * (kept or 1.0)
+        return EXACT_GAMMA
+    return kept * (COARSE_GAMMA_SHARE + kept * (EXACT_GAMMA - COARSE_GAMMA_SHARE))
 
 
 def _span(use: Use, *arguments: Argument) -> Span:

@@ -76,11 +76,11 @@ def test_the_contraction_is_rounded_to_three_digits() -> None:
     [
         ("relax with choco { compress = none, gamma = auto }", 0.75),
         ("relax weights { compress = 8bit }", 0.75),
-        ("relax weights { compress = 1bit }", 0.478),
-        ("relax weights { compress = topk(1%) }", 0.063),
+        ("relax weights { compress = 1bit }", 0.42),
+        ("relax weights { compress = topk(1%) }", 0.044),
     ],
 )
-def test_automatic_gamma_is_three_quarters_of_the_contraction(statement: str, gamma: float) -> None:
+def test_automatic_gamma_follows_the_contraction(statement: str, gamma: float) -> None:
     made = program(statement)
     moves = next(s for s in made.bodies[0].statements if isinstance(s, Assign) and s.name == "weight")
     assert isinstance(moves.value, Apply) and isinstance(moves.value.arguments[1], Apply)
