@@ -70,5 +70,5 @@ def _print_program(program: CheckedProgram, counts: list[int], parameters: Seque
 
     paths = pipeline.to_paths(program.program)
     print(explain(program.program, paths, program.facts, counts or [2, 4, 8], counts), end="")
-    print(explain_memory(program.program, paths, program.facts, counts or [2, 4, 8], parameters), end="")
     print(explain_efficiency(program.spec), end="")
+    print(explain_memory(program.program, paths, program.facts, counts or [2, 4, 8], parameters), end="")

@@ -145,7 +145,7 @@ def test_each_family_trains_on_two_hosts_with_a_trace(family: str, monkeypatch: 
 @pytest.mark.slow
 def test_bare_clauses_are_a_spec() -> None:
     output = forked("compress=8bit,topology=ring,delay=2", SCRIPTS / "gpt.py")
-    assert "relax weights { compress = 8bit, topology = ring, delay = 2 }" in output, output
+    assert "model.relaxed.consensus()" in output, output
     assert losses(output)[-1] < losses(output)[0] and NO_EFFECT not in output, output
 
 

@@ -81,14 +81,7 @@ def test_the_range_of_a_modulo_codec_is_explained() -> None:
 def test_the_command_shows_the_memory(capsys: pytest.CaptureFixture[str]) -> None:
     """DiLoCo has two states, and a buffer while it exchanges."""
     assert status(["explain", "diloco", "--workers", "2"]) == 0
-    assert capsys.readouterr().out.split("\nefficiency: ")[0].splitlines()[-1].split() == [
-        "2",
-        "8.0",
-        "4.0",
-        "0.0",
-        "0.0",
-        "12.0",
-    ]
+    assert capsys.readouterr().out.splitlines()[-1].split() == ["2", "8.0", "4.0", "0.0", "0.0", "12.0"]
 
 
 def test_figures_of_a_ring() -> None:
