@@ -7,12 +7,14 @@ nothing from it. If the process has ended, its host refuses the connection at on
 
 from __future__ import annotations
 
+import atexit
 import errno
 import os
 import re
 import secrets
 import selectors
 import socket
+import sys
 import threading
 import time
 from collections import defaultdict
@@ -52,6 +54,8 @@ INTERVAL = 0.25
 """Seconds between two checks of the current waits."""
 ASK_AFTER = 0.5
 """Seconds of waiting after which the awaited ranks are asked."""
+EXIT_TIMEOUT = 20.0
+"""The seconds for which the exit of Python waits for a thread whose store doesn't answer."""
 
 
 class Poller:
@@ -81,7 +85,9 @@ class Poller:
         self._stopped = True
         self.wake()
         if self.is_alive() and self._thread is not threading.current_thread():
-            self._thread.join(seconds)  # a thread that returns from torch while Python exits would abort the process
+            self._thread.join(seconds)
+            if self.is_alive():
+                _join_before_exit(self._thread)
 
     def _run(self) -> None:
         while not self._stopped and (poll := self._poll()) is not None:
@@ -101,6 +107,22 @@ class Poller:
         if not self._stopped and type(error) not in self._logged:
             self._logged.add(type(error))
             logger.warning("the thread `%s` has failed, and tries again: %r", self._thread.name, error)
+
+
+def _join_before_exit(thread: threading.Thread) -> None:
+    """Let the exit of Python wait for a thread that is still in a call to the store, as it may be on a long link.
+
+    A thread that returns from torch while Python exits aborts the process, and a launcher takes that for a failed job.
+    """
+
+    def join() -> None:
+        if not hasattr(sys, "last_value"):  # Python sets it if an exception ends the process, which has failed anyway.
+            thread.join(EXIT_TIMEOUT)
+
+    if threading.main_thread().is_alive():
+        atexit.register(join)
+    else:  # Python is running its exit functions, and would ignore a new one.
+        join()
 
 
 class Process(NamedTuple):

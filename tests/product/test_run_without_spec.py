@@ -24,7 +24,7 @@ SCRIPTS = Path(__file__).with_name("ddp_scripts")
 SWITCH = "the run switches to"
 ROOT = Path(__file__).resolve().parents[2]
 VALUE = re.compile(
-    r"\d[\d.]*(?: ms| Mbit/s)?|(?<=switches to )\w+|(?<=--spec )\w+|(?<=--up-to )\w+|(?<=averaged in )\d bits?|\.\.\."
+    r"\d[\d.]*(?: m?s\b| Mbit/s| steps?| bits?)?|(?<=switches to )\w+|(?<=--spec )\w+|(?<=--up-to )\w+|\.\.\."
 )
 
 
@@ -83,6 +83,11 @@ def test_a_training_moves_down_the_ladder_when_its_link_falls_to_a_tenth(capfd: 
     assert 0 < rungs[0] < rungs[1], output
     assert "no process on this machine" not in capfd.readouterr().err
     assert status(["run", *shlex.split(options[-1]), "--", "true"]) == 0
+
+
+@pytest.mark.parametrize("options", [[], ["--spec", "late_updates"]])
+def test_a_run_on_a_link_with_a_long_delay_ends_with_the_status_0(options: list[str]) -> None:
+    run_on_hosts(options, ["short.py"], link="20Mbps, 400ms")
 
 
 def test_a_run_that_waits_with_its_own_spec_names_a_better_one_once() -> None:
