@@ -11,6 +11,7 @@ import ctypes.util
 import os
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -106,6 +107,7 @@ def _open(path: str) -> Nvrtc | None:
 
 def compile_source(nvrtc: Nvrtc, source: str, name: str, options: Sequence[str]) -> Compiled:
     """Compile `source`. Messages of the compiler call it `name`. Raises CompileError."""
+    _load_builtins(nvrtc)
     library = ctypes.CDLL(nvrtc.path)
     program = ctypes.c_void_p()
     status = library.nvrtcCreateProgram(ctypes.byref(program), source.encode(), name.encode(), 0, None, None)
@@ -121,6 +123,17 @@ def compile_source(nvrtc: Nvrtc, source: str, name: str, options: Sequence[str])
         return Compiled(cubin, ptx.decode().rstrip("\0"), log)
     finally:
         library.nvrtcDestroyProgram(ctypes.byref(program))
+
+
+def _load_builtins(nvrtc: Nvrtc) -> None:
+    """Load the library that NVRTC opens by its name when it compiles.
+
+    NVRTC 13.0 doesn't look for this library in its own folder. `import torch` loads it too, but the commands and the
+    background process of a run import no torch.
+    """
+    major, minor = nvrtc.version
+    with suppress(OSError):  # NVRTC may find the library elsewhere. If it doesn't, its log says so.
+        ctypes.CDLL(str(Path(nvrtc.path).with_name(f"libnvrtc-builtins.so.{major}.{minor}")))
 
 
 def _output(library: ctypes.CDLL, program: ctypes.c_void_p, kind: str) -> bytes:

@@ -193,7 +193,7 @@ def test_an_editable_install_works(tmp_path: Path) -> None:
 def test_the_changelog_has_the_version_and_torch_is_pinned() -> None:
     assert f"\n## {__version__}\n" in (ROOT / "CHANGELOG.md").read_text()
     pins = (ROOT / "constraints.txt").read_text()
-    assert "\ntorch==2.13.0\n" in pins
+    assert "\ntorch==2.13.0\n" in pins and "\nnvidia-cuda-nvrtc==13.0.88 " in pins, "pin the NVRTC of the pinned torch"
 
 
 def test_the_citation_has_the_version_and_the_two_papers() -> None:

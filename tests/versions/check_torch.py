@@ -12,6 +12,7 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+from nvrtc_of_torch import check_compiling_without_torch
 from ports import free_port
 from versions.environments import NEWEST, OLDEST, ROOT, Environment, program, with_conda, with_pip
 
@@ -86,6 +87,13 @@ def test_a_build_for_cuda_has_what_the_gpu_path_needs(name: str, tmp_path: Path)
         print(*relaxc.compile("quickstart", target="cuda").manifest.architectures)
     """
     assert "sm_80 sm_90" in run(built(name), "-c", script)
+
+
+@pytest.mark.parametrize("name", ["oldest", "newest"])
+def test_the_nvrtc_of_a_build_for_cuda_compiles_in_a_process_without_torch(name: str, tmp_path: Path) -> None:
+    """The builds of conda-forge are for the CPU, and bring no NVRTC."""
+    environment = ENVIRONMENTS[name]()
+    check_compiling_without_torch(environment.python, environment.variables(), tmp_path)
 
 
 def test_the_oldest_torch_refuses_a_membership() -> None:

@@ -3,14 +3,17 @@ contraction, and IEEE division and square root."""
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
 import nvcc
 import pytest
 from cases import pairs
+from nvrtc_of_torch import check_compiling_without_torch
 from waiting import HANG
 
 from relaxc import pipeline
@@ -160,6 +163,11 @@ def test_an_unknown_architecture(own_cache: Path) -> None:
         assert error.code == "RX0531"
         assert f"does not compile for {name}" in error.message
         assert "sm_80" in (error.help or "") and "sm_100" in (error.help or "")
+
+
+def test_the_nvrtc_of_the_pinned_torch_compiles_in_a_process_without_torch(tmp_path: Path) -> None:
+    """constraints.txt pins this NVRTC, so the test also has it with a build of torch for the CPU."""
+    check_compiling_without_torch(sys.executable, os.environ, tmp_path)
 
 
 def test_without_nvrtc(own_cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
