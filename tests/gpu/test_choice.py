@@ -22,7 +22,9 @@ from relaxc.training.comm import transport
 ACTIVATION_BYTES = 64 << 20
 
 
-def switch(rank: int, _workers: int, fails_once: bool) -> tuple[list[torch.Tensor], list[str]]:
+def switch(
+    rank: int, _workers: int, fails_once: bool, up_to: str | None = None
+) -> tuple[list[torch.Tensor], list[str]]:
     device, measure = gpu.use_nccl(), StepTimer.samples
 
     def on_slow_link(timer: StepTimer) -> list[tuple[float, float]]:
@@ -43,14 +45,15 @@ def switch(rank: int, _workers: int, fails_once: bool) -> tuple[list[torch.Tenso
 
     errors = [RuntimeError("NCCL error: out of memory")] if fails_once and rank == 1 else []
     with on_host("ab", rank), patch.object(StepTimer, "samples", on_slow_link), logged() as lines:
-        model = relaxc.DistributedDataParallel(loops.mlp(width=256).to(device))
+        model = relaxc.DistributedDataParallel(loops.mlp(width=256).to(device), up_to=up_to)
         optimizer, first = loops.sgd(model, 0.01), model.plan
         step()
         with patch.object(transport, "_make_group", make_group):
             until(lambda: step() or model.plan is not first)
         for _ in range(10):
             step()
-    assert model.plan.manifest.architectures and model.relaxed.stats()["transport"] == "nccl"
+    assert model.plan.manifest.architectures
+    assert model.relaxed.stats()["transport"] == ("gloo" if up_to == "fastest" else "nccl")
     model.detach()
     return [weight.cpu() for weight in loops.weights(model)], lines
 
@@ -61,6 +64,12 @@ def test_a_run_over_nccl_switches_its_plan_also_after_a_failed_switch(pool: Pool
     (weights, lines), (others, _) = pool.run(switch, 2, fails_once)
     loops.same(weights, others)
     assert any("the run stays with allreduce, and" in line and "out of memory" in line for line in lines) == fails_once
+
+
+def test_a_run_that_switches_to_a_plan_with_a_delay_changes_from_nccl_to_gloo(pool: Pool) -> None:
+    gpu.needs_devices(2)
+    (weights, _), (others, _) = pool.run(switch, 2, False, "fastest")
+    loops.same(weights, others)
 
 
 def with_reset_peak(rank: int, _workers: int) -> tuple[int, int]:

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from fixed_gradients import backward, model_of, plan_of
 from pool import Pool
 from pretended_hosts import on_host
-from waiting import drain
+from waiting import drain, until
 
 from relaxc.errors import ExchangeError
 from relaxc.training.comm import transport as nccl
@@ -100,6 +100,61 @@ def test_all_workers_take_the_transport_that_the_log_names(
     for transport, _, nccl_launches in results:
         assert transport == said[:4].lower()
         assert not gpu.IS_STAND_IN or (nccl_launches > 0) == (transport == "nccl")
+
+
+HIDING = {
+    "delayed": DELAYED,
+    "delayed and exact": "relax gradients { delay = 1, compensate = none }",
+    "DiLoCo": FAMILIES["DiLoCo"],
+    "late updates": "late_updates",
+    "gossip": "relax weights { topology = ring, delay = 1 }",
+    "asynchronous": "swarm",
+}
+"""Specs whose messages travel during the next step."""
+
+
+def synchronize_before_the_peer_sends(rank: int, _workers: int, spec: str) -> None:
+    """Host b begins each step only after both processes of host a have returned from synchronize() in this step."""
+    device = gpu.use_nccl()
+    store = dist.distributed_c10d._get_default_store()
+    with on_host("aab", rank), log_lines() as lines:
+        model, optimizer, relaxed = attach(spec, device)
+    for iteration in range(4):  # NCCL would connect two peers in their first exchange, and wait there.
+        step(model, optimizer, iteration)
+    with gpu.counting() as counts:
+        for iteration in range(4, 8):
+            if rank == 2:
+                until(lambda: store.check([f"synchronized/{iteration}/{r}" for r in (0, 1)]))  # noqa: B023
+            step(model, optimizer, iteration)
+            torch.cuda.synchronize()
+            store.set(f"synchronized/{iteration}/{rank}", "")
+    relaxed.detach()
+    if spec != "swarm":  # Its processes don't act as one worker.
+        assert rank > 0 or "over Gloo, since torch.cuda.synchronize() would wait" in lines[0].getMessage()
+        assert not gpu.IS_STAND_IN or (counts.nccl_launches > 0) == (rank < 2), "the mean within a host keeps NCCL"
+
+
+@pytest.mark.parametrize("family", HIDING)
+def test_synchronize_does_not_wait_for_an_exchange_that_the_plan_hides(pool: Pool, family: str) -> None:
+    gpu.needs_devices(3)
+    pool.run(synchronize_before_the_peer_sends, 3, HIDING[family])
+
+
+def transport_on(rank: int, _workers: int, hosts: str, spec: str) -> str:
+    device = gpu.use_nccl()
+    with on_host(hosts, rank), patch("timeit.Timer.timeit", return_value=0.0001):
+        _, _, relaxed = attach(spec, device)
+    relaxed.detach()
+    return relaxed.stats()["transport"]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "family"),
+    [("ab", "exact"), ("ab", "compressed"), ("ab", "local steps"), ("ab", "gossip"), ("aa", "delayed")],
+)
+def test_nccl_stays_without_a_delay_and_within_a_host(pool: Pool, hosts: str, family: str) -> None:
+    gpu.needs_devices(2)
+    assert pool.run(transport_on, 2, hosts, FAMILIES[family]) == ["nccl"] * 2
 
 
 def refused(_rank: int, _workers: int) -> None:

@@ -244,13 +244,18 @@ def _unequal_messages(answers: Sequence[Mapping[str, Any]]) -> Iterator[tuple[in
                 yield sender, receiver
 
 
-def transport_vote(checked: CheckedModel, manifest: Manifest, options: AttachOptions, groups: ProcessGroups) -> Vote:
+def transport_vote(
+    checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups
+) -> Vote:
     """Return this worker's vote. This is not a collective call."""
-    obstacle = _worker_obstacle(checked, options) or plan_obstacle(manifest)
+    obstacle = _worker_obstacle(checked, options) or plan_obstacle(scheduled.manifest)
     if obstacle or options.transport != "auto":
         return Vote(options.transport, obstacle)
     if not _has_nccl(options.group, checked.parameters.device):
         return Vote("auto", drawback="the process group has no NCCL")
+    if scheduled.hosts.count > 1 and any(body.staleness for body in scheduled.manifest.bodies):
+        # NCCL's kernels run until their bytes have arrived, and torch.cuda.synchronize() waits for all kernels.
+        return Vote("auto", drawback="torch.cuda.synchronize() would wait for the plan's delayed exchanges over NCCL")
     delay = _shortest_delay(groups)
     return Vote("auto", drawback=f"the link has a delay of {1e3 * delay:.0f} ms" if delay > LONG_DELAY else "")
 

@@ -203,7 +203,7 @@ def connect(
     """
     parameters, membership = checked.parameters, options.membership
     drop_gathered_weights(checked.training.model)  # A change of the plan may follow an evaluation.
-    vote = transport_vote(checked, scheduled.manifest, options, groups)
+    vote = transport_vote(checked, scheduled, options, groups)
     models_are_equal, window, transport = compare_workers(checked, scheduled, options, groups, vote, bool(running))
     handover = None if start_handover is None else start_handover()
     if not models_are_equal:
