@@ -16,7 +16,7 @@ import pytest
 
 BUDGETS = {
     "codegen": 815,
-    "relaxc": 927,
+    "relaxc": 1086,
     "relaxc/build": 1138,
     "relaxc/cli": 1873,
     "relaxc/compiler": 11557,

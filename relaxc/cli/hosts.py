@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 import time
 from typing import TYPE_CHECKING
 
 from relaxc.errors import UsageError
+from relaxc.supervisor import ENDING_SIGNALS, exit_status, passing_signals, supervised
 
 if TYPE_CHECKING:
     from relaxc.tools.hosts.hosts import Hosts
@@ -45,22 +47,25 @@ def hosts(command: list[str], network: str, count: int, congestion: str) -> int:
 def _run(emulated: Hosts, command: list[str]) -> int:
     """Run the command on all hosts until all have ended. Return the first status that is not 0, or 0."""
     port = emulated.free_port()
-    running = {
-        rank: emulated.spawn(rank, command, env=_environment(emulated, rank, port), stdin=None)
-        for rank in range(emulated.count)
-    }
-    status = 0
-    while running:
-        time.sleep(POLL_INTERVAL)
-        for rank, process in list(running.items()):
-            if process.poll() is None:
-                continue
-            del running[rank]
-            if process.returncode and running:
-                ended = f"host {rank} ended with status {process.returncode}"
-                sys.stderr.write(f"relaxc: {ended}; the others go on, and Ctrl-C ends them\n")
-            status = status or process.returncode
-    return status if status >= 0 else 128 - status
+
+    def start() -> list[subprocess.Popen[bytes]]:
+        environments = (_environment(emulated, rank, port) for rank in range(emulated.count))
+        return [emulated.spawn(rank, supervised(command), env=own, stdin=None) for rank, own in enumerate(environments)]
+
+    # Ctrl-C kills, since a worker that waits for a failed host within torch would not react to SIGINT for minutes.
+    with passing_signals(start, {signal.SIGINT: signal.SIGKILL}) as (supervisors, received):
+        running, status = dict(enumerate(supervisors)), 0
+        while running:
+            time.sleep(POLL_INTERVAL)
+            for rank, process in list(running.items()):
+                if process.poll() is None:
+                    continue
+                del running[rank]
+                if process.returncode and running and set(received).isdisjoint(ENDING_SIGNALS):
+                    ended = f"host {rank} ended with status {process.returncode}"
+                    sys.stderr.write(f"relaxc: {ended}; the others go on, and Ctrl-C ends them\n")
+                status = status or process.returncode
+    return exit_status(-signal.SIGINT if signal.SIGINT in received else status)
 
 
 def _environment(emulated: Hosts, rank: int, port: int) -> dict[str, str]:

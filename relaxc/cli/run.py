@@ -11,7 +11,6 @@ import tempfile
 import threading
 import time
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -26,28 +25,18 @@ from relaxc.errors import RelaxError, UsageError
 from relaxc.planner import inquiry, ladder
 from relaxc.resources import PACKAGE, PLAN_SPEC
 from relaxc.run_environment import ATTACH, MARKER, SHARDS, SOURCE, SPEC, UP_TO
+from relaxc.supervisor import exit_status, passing_signals, supervised
 
 STARTUP = PACKAGE / "ddp" / "startup"
 """The folder with the sitecustomize.py that replaces torch's class."""
 
-SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
-"""The signals by which users and job schedulers end a run, or ask it for a checkpoint."""
-
-COMMAND_HELP = "Write the whole command without quotes, such as: -- torchrun --nproc-per-node 4 train.py"
-
 NOTHING_ATTACHED = (
-    "relaxc: no process on this machine has trained with the spec\n"
-    "  = help: unless the workers ran on other machines, the spec had no effect. Start several workers, for example "
-    "with torchrun, and let the command keep PYTHONPATH. `relaxc run` reaches only forward passes through "
-    "DistributedDataParallel, or through a model of fully_shard that has replicas, in a script that names "
-    "no spec itself.\n"
+    "relaxc: no process on this machine has trained with a plan\n"
+    "  = help: unless the workers ran on other machines, `relaxc run` had no effect. Start several workers, for "
+    "example with torchrun, and let the command keep PYTHONPATH. `relaxc run` reaches only forward passes through "
+    "DistributedDataParallel, or through a model of fully_shard that has replicas (see --shards), in a script that "
+    "names no spec itself.\n"
 )
-
-SAME_SIGNAL = 0.5
-"""The seconds that a terminal or a job scheduler may take to signal all processes of a job."""
-
-WITNESS = """import os, signal
-while number := os.read(0, 1): os.write(1, b"y" if signal.sigtimedwait(number, 0) else b"n")"""
 
 
 def run(
@@ -63,7 +52,7 @@ def run(
     Without a spec, the workers choose the plan among the rungs up to `up_to`.
 
     Raises:
-        UsageError: The command can't be started.
+        UsageError: There are settings, but no spec.
         SpecError: The spec has a mistake.
         BuildError: (RX05) The plan can't be built or read.
     """
@@ -136,62 +125,11 @@ def _only_submits_job(command: list[str]) -> bool:
     return name in ("sbatch", "ray") or (name == "srun" and "SLURMD_NODENAME" not in os.environ)
 
 
-class _Witness(subprocess.Popen[bytes]):
-    """A second child process, which shows whether a signal was sent to the whole job or only to `relaxc run`.
-
-    A terminal, Slurm and systemd signal each process of a job, so the command gets the signal too. Such a signal must
-    not be passed on, since a second signal may end a script at once. The witness has the command as its arguments, so
-    `pkill -f` signals the witness exactly if it signals the command.
-    """
-
-    def __init__(self, command: list[str]) -> None:
-        # The witness inherits the blocked signals. They stay pending until it is asked, however late it starts or runs.
-        mask, pipe = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS), subprocess.PIPE
-        try:
-            super().__init__([sys.executable, "-I", "-S", "-c", WITNESS, *command], bufsize=0, stdin=pipe, stdout=pipe)
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-
-    def gets(self, number: int) -> bool:
-        """Whether the witness also gets the signal that this process has just got."""
-        assert self.stdin is not None and self.stdout is not None
-        time.sleep(SAME_SIGNAL)
-        with suppress(BrokenPipeError):
-            self.stdin.write(bytes([number]))
-        return self.stdout.read(1) == b"y"
-
-
 def _run(command: list[str], environment: Mapping[str, str]) -> int:
     """Run the command as a child, and pass signals on to it. After an exec, no process could check the marker."""
-    process: subprocess.Popen[bytes] | None = None
-    early: list[int] = []
-    queued: list[int] = []
 
-    def pass_on(number: int, _frame: object) -> None:
-        if process is None:
-            early.append(number)
-            return
-        queued.append(number)
-        if len(queued) > 1:  # This call has interrupted another call, which passes the signal on.
-            return
-        while queued:
-            with suppress(ProcessLookupError):  # A command in a process group of its own may have missed the signal.
-                if os.getpgid(process.pid) != os.getpgrp() or not witness.gets(queued[0]):
-                    process.send_signal(queued[0])
-            del queued[0]
+    def start() -> list[subprocess.Popen[bytes]]:
+        return [subprocess.Popen(supervised(command), env=environment, close_fds=False)]
 
-    with _Witness(command) as witness:
-        # A signal that is ignored, as under nohup, gets no handler: the command then ignores it, too.
-        handlers = {n: signal.signal(n, pass_on) for n in SIGNALS if signal.getsignal(n) != signal.SIG_IGN}
-        try:
-            process = subprocess.Popen(command, env=environment, close_fds=False)
-            for number in early:
-                process.send_signal(number)
-            status = process.wait()
-        except OSError as error:
-            reason = (error.strerror or str(error)).lower()
-            raise UsageError(f"can't start {command[0]!r}: {reason}. {COMMAND_HELP}") from error
-        finally:
-            for number, handler in handlers.items():
-                signal.signal(number, handler)
-    return status if status >= 0 else 128 - status
+    with passing_signals(start) as ([supervisor], _):
+        return exit_status(supervisor.wait())

@@ -444,7 +444,7 @@ class Attacher:
             relaxed.detach()
 
     def _advise(self) -> None:
-        is_first_of_several = self.group.rank() == 0 and self.group.size() > 1
+        is_first_of_several = self._chooser.writes_log and self.group.size() > 1
         if self._advises and is_first_of_several and not self.plan.manifest.shows_one_model:
             advise(
                 "with this spec the workers have different weights, so each evaluates and saves its own, and they may "

@@ -15,7 +15,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-import relaxc
 from relaxc.ddp.wrapper import advise_unused_shards, plan_of
 from relaxc.errors import ModelError, RelaxError
 from relaxc.log import advise
@@ -24,6 +23,8 @@ from relaxc.training.model.sharded_parameter import fsdp_groups
 from relaxc.units import format_bytes
 
 NAMES = ("relaxc_replicate", "relaxc_shard")
+LIKELY_SPEC = "quickstart"
+"""The plan that a run without options takes on a slow link."""
 OWN_MESH = "give the script a mesh with replicas, such as data_parallel_replicate_degree in torchtitan"
 
 has_advised = False
@@ -116,6 +117,7 @@ def advise_replicas(model: nn.Module) -> None:
 
 def _gain_and_memory(model: nn.Module, ranks: int, shards: int) -> str:
     """Compare a replica of `shards` ranks on each host with one replica of all `ranks`."""
+    from relaxc.planner import ladder
     from relaxc.schedule.mean_bytes import own_mean_bytes
     from relaxc.schedule.memory_use import count_memory
     from relaxc.schedule.plan_schedule import schedule_plan
@@ -126,19 +128,20 @@ def _gain_and_memory(model: nn.Module, ranks: int, shards: int) -> str:
     parts = [(p, p.to_local().numel(), groups[id(p)]) for p in model.parameters() if id(p) in groups]  # type: ignore[attr-defined]
     sent = (ranks - 1) * sum(elements * _bytes_of_fsdp(p, group) for p, elements, group in parts)
     memory = sum(elements * p.element_size() * (4 if p.requires_grad else 1) for p, elements, _ in parts)
-    plan = plan_of(None, None)  # A run that chooses its plan begins with allreduce.
+    plan = plan_of(None, None)
     try:
-        manifest = (plan or relaxc.compile("allreduce")).manifest
+        manifest = ladder.manifest_of(LIKELY_SPEC) if plan is None else plan.manifest
         larger = [replace(p, shape=(hosts * p.shape[0], *p.shape[1:])) for p in read_parameters(model).parameters]
         relaxed = shards * own_mean_bytes(schedule_plan(manifest, larger, hosts, 0)).size
         plan_memory = count_memory(manifest, larger, hosts).total
     except (RelaxError, ValueError, IndexError) as error:
         return f"`--shards host` makes a replica on each host, but the spec can't serve these replicas: {error}"
+    likely = "" if plan else f", if the run takes {LIKELY_SPEC} as it does on a slow link"
     return (
-        f"With `--shards host`, each of the {hosts} hosts holds a replica, and sends {'' if plan else 'at most '}"
-        f"{format_bytes(relaxed)} per iteration instead of at least {format_bytes(sent)}. A rank then needs "
-        f"{format_bytes(hosts * memory)} instead of {format_bytes(memory)} for its weights, gradients and Adam's "
-        f"states, and {format_bytes(plan_memory)} for {'the' if plan else 'its first'} plan"
+        f"With `--shards host`, each of the {hosts} hosts holds a replica, and sends {format_bytes(relaxed)} per "
+        f"iteration instead of at least {format_bytes(sent)}{likely}. A rank then needs {format_bytes(hosts * memory)} "
+        f"instead of {format_bytes(memory)} for its weights, gradients and Adam's states, and "
+        f"{format_bytes(plan_memory)} for the plan"
     )
 
 

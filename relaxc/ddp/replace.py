@@ -43,11 +43,14 @@ def replace_ddp(_torch: object) -> None:
 
 def _rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
     """Reach the store for init_process_group, and choose the network interface for the script's own Gloo groups."""
-    from relaxc.training.comm.process_groups import Rendezvous, find_interface
+    from relaxc.training.comm.process_groups import START, Rendezvous, find_interface, wait_for_start
 
     for store, rank, workers in rendezvous(*args, **kwargs):
+        start = Rendezvous(PrefixStore("relaxc/start", store), rank, workers)
         with suppress(ExchangeError):
-            find_interface(Rendezvous(PrefixStore("relaxc/start", store), rank, workers), START_WAIT)
+            find_interface(start, START_WAIT, START)
+        with suppress(ExchangeError):  # A worker may only be slow, so the script's own timeout decides.
+            wait_for_start(start, START_WAIT)
         yield store, rank, workers
 
 
@@ -59,7 +62,7 @@ def _check_effect(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
     # torch makes a step with a learning rate of 0 to create the optimizer's state for a checkpoint.
     if any(group.get("lr", 1) for group in optimizer.param_groups):
         advise(
-            f"the spec of `relaxc run` has no effect so far: {_other_exchange(optimizer)}. The guide "
+            f"`relaxc run` has no effect so far: {_other_exchange(optimizer)}. The guide "
             '"Migrate from other libraries" shows the smallest change'
         )
 
@@ -72,6 +75,6 @@ def _other_exchange(optimizer: Optimizer) -> str:
     if any(hasattr(p, "_is_flat_param") or hasattr(p, "_fsdp_flattened") for p in parameters_of(optimizer)):
         return "the script trains with the old FullyShardedDataParallel"
     return (
-        "no forward pass has gone through DistributedDataParallel or the outermost module of fully_shard with this "
-        "spec, so the script probably exchanges its gradients by hand"
+        "no forward pass has gone through DistributedDataParallel or the outermost module of fully_shard with its "
+        "plan, so the script probably exchanges its gradients by hand"
     )

@@ -22,6 +22,7 @@ from relaxc.training.comm.transport import check_transport
 from relaxc.training.loop.attachment import Attachment
 from relaxc.training.membership.membership import Membership
 from relaxc.training.membership.protocol import Progress
+from relaxc.training.model.parameters import is_first_process
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.session import AttachedPlan
 from relaxc.training.setup.checks import AttachOptions, bits_per_second, check_arguments, process_group
@@ -98,6 +99,7 @@ class Plan:
                 `zero_grad(set_to_none=True)`. Hooks must not read `.grad` during backward().
             transport: How exchanges travel. "nccl" sends from GPU to GPU, and "gloo" through the memory of the host.
                 "auto" takes NCCL if the process group has it, the plan can use it, and the link has a short delay.
+                Between hosts, it takes Gloo for a plan with a delay.
             offload: Keep the plan's states, residuals and buffers in host memory, and run its kernels on the CPU. The
                 result has the same bits, so only some workers may offload. It has no effect for a model on the CPU.
                 A worker whose device can't run the kernels, or fails their self-test, warns and offloads by itself.
@@ -152,12 +154,13 @@ class Plan:
         else:
             checked = self._check_model(build_error, training, options)
             scheduled, connection = join_run(checked, options, progress)
-        if connection.groups.rank == 0:
+        writes_log = is_first_process(connection.groups.rank, checked.parameters)
+        if writes_log:
             for message in (*checked.warnings, *scheduled.warnings):
                 advise(message)
         if checked.kernels.warning:
             advise(f"rank {connection.groups.rank}: {checked.kernels.warning}")
-        if connection.groups.rank == 0:
+        if writes_log:
             logger.info(summary(scheduled, connection.transport))
             if scheduled.manifest.trace is not None:
                 logger.info("%s", scheduled.manifest.trace)

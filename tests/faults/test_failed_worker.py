@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from worker_processes import NEVER, Worker, WorkerProcesses
 from relaxc.training.detection import SILENT
 
 FAILURE = "relaxc.training.comm.failure"
+GUIDE = Path(__file__).parents[2] / "docs" / "how-to" / "failed-worker.md"
 TIMEOUT = 3
 """The timeout of exchanges in seconds, from the moment when all workers have made three steps."""
 
@@ -41,6 +43,7 @@ def check_that_the_last_rank_is_named(processes: WorkerProcesses, workers: list[
     for rank, error in enumerate(errors):
         assert error["text"].startswith(f"RX0603: rank {rank}: the exchange failed at ")
         assert f"; missing: rank {lost} (" in error["text"]
+        assert f'The guide "{GUIDE.read_text().splitlines()[0].removeprefix("# ")}" shows' in error["text"]
     assert workers[0].stderr.count(f"relaxc: rank {lost} is lost: ") == 1
     return errors
 

@@ -97,15 +97,19 @@ def processes_with(variable: str) -> list[list[str]]:
 
 
 @pytest.mark.slow
-def test_ctrl_c_ends_the_training_and_the_build_of_the_runtime(tmp_path: Path) -> None:
+@pytest.mark.parametrize("ctrl_c", [True, False], ids=["Ctrl-C", "SIGTERM"])
+def test_a_signal_ends_the_training_and_the_build_of_the_runtime(ctrl_c: bool, tmp_path: Path) -> None:
     program = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler); from relaxc.cli.main import main; main()"
     command = [sys.executable, "-c", program, "demo", "--steps", "100000"]
     environment, variable = os.environ | {"RELAXC_CACHE": str(tmp_path)}, f"RELAXC_CACHE={tmp_path}"
     with subprocess.Popen(command, env=environment, process_group=0) as demo:
         try:
-            until(lambda: any(str(SCRIPT) in words and "-m" not in words for words in processes_with(variable)))
+            until(lambda: any(words[1:2] == [str(SCRIPT)] for words in processes_with(variable)))
             until(lambda: any(words[1:3] == comparison.BUILD[1:] for words in processes_with(variable)))
         finally:
-            os.killpg(demo.pid, signal.SIGINT)  # as a terminal does
-        assert demo.wait(timeout=HANG) == 130
+            if ctrl_c:
+                os.killpg(demo.pid, signal.SIGINT)  # as a terminal does
+            else:
+                demo.terminate()
+        assert demo.wait(timeout=HANG) == (130 if ctrl_c else -signal.SIGTERM)
     assert until(lambda: not processes_with(variable))

@@ -72,6 +72,27 @@ def train(hosts: Hosts, folder: Path, kind: str) -> list[str]:
     return [worker.communicate(timeout=HANG)[0].decode() for worker in workers]
 
 
+STARTS = """
+import torch.distributed as dist
+import relaxc.training.detection
+
+relaxc.training.detection.LONG_WAIT = 0
+dist.init_process_group("gloo")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lacking", [0, 1], ids=["on the host of the store", "on the other host"])
+def test_a_host_that_lacks_relaxc_run_is_named_with_this_cause(hosts: Hosts, lacking: int) -> None:
+    script, rank = [sys.executable, "-c", STARTS], 1 - lacking
+    hosts.spawn(lacking, script, env=hosts.rendezvous(lacking, hosts.free_port()))
+    command = [sys.executable, "-m", "relaxc", "run", "--", *script]
+    worker = hosts.spawn(rank, command, env=hosts.rendezvous(rank, hosts.free_port()), stderr=subprocess.PIPE)
+    with worker.stderr:
+        line = next(line for line in map(bytes.decode, worker.stderr) if "has waited" in line)
+    assert f"in init_process_group for rank {lacking}. " in line and "lacks `relaxc run`" in line
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["unchanged", "wrapper", "membership"])
 def test_two_hosts_train_without_any_variable(hosts: Hosts, tmp_path: Path, kind: str) -> None:

@@ -32,7 +32,7 @@ IMPORTS = {"gpt": ["torch._dynamo"], "with_trainer": ["transformers.trainer"], "
 STEPS = 7
 DILOCO = "relax with diloco { period = 2 }"
 FROM_FX = "the buckets follow the FX graph of the model"
-NO_EFFECT = "relaxc: no process on this machine has trained with the spec"
+NO_EFFECT = "relaxc: no process on this machine has trained with a plan"
 
 
 @pytest.fixture(autouse=True)
@@ -295,7 +295,6 @@ import os, signal, time
 signals = []
 for number in (signal.SIGTERM, signal.SIGUSR1):
     signal.signal(number, lambda number, _: signals.append(number))
-signal.signal(signal.SIGUSR2, lambda *_: os.write(1, b"ready\\n"))
 os.write(1, b"started\\n")
 while signal.SIGUSR1 not in signals:
     time.sleep(0.01)
@@ -307,7 +306,6 @@ print("terminated", signals.count(signal.SIGTERM))
 SHELL_COUNTS_SIGNALS = """
 trap 'count=$((count + 1))' TERM
 trap 'asked=yes' USR1
-trap 'echo ready' USR2
 echo started
 until [ "$asked" ]; do sleep 0.01; done
 sleep 1
@@ -329,9 +327,6 @@ echo terminated $count
 def test_a_signal_to_the_whole_job_reaches_the_command_once(command: tuple[str, ...]) -> None:
     process = start("-m", "relaxc", "run", "--spec", "allreduce", "--", *command)
     assert "started\n" in iter(process.stdout.readline, "")
-    # While `relaxc run` starts the command, it passes on each signal, so that none is lost. Wait until that has ended.
-    process.send_signal(signal.SIGUSR2)
-    assert "ready\n" in iter(process.stdout.readline, "")
     os.killpg(process.pid, signal.SIGTERM)
     process.send_signal(signal.SIGUSR1)
     assert "terminated 1" in output_of(process)

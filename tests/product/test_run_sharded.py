@@ -35,7 +35,7 @@ AGAINST_HSDP = (*WITH_BITS_OF_HSDP, "each_pass")
 
 @cache
 def run(options: str | None, script: str, *cases: str, network: str = "") -> dict[str, Any]:
-    """Return the result of each case, with the `log` before it. Without `options`, relaxc has no part in the run."""
+    """Return the result of each case, with the `log` before it and the whole `output`. Without `options`, relaxc has no part."""
     command = [str(SCRIPTS / "launch.py"), IMPORTS[script], str(SCRIPTS / f"{script}.py"), *cases]
     if options is not None:
         command = ["-m", "relaxc", "run", *options.split(), "--", sys.executable, *command]
@@ -50,7 +50,7 @@ def run(options: str | None, script: str, *cases: str, network: str = "") -> dic
         output = output_of(start(*command))
     found = re.findall(r"(.*?)^case (\w+) ([^\n]*)$", output, re.MULTILINE | re.DOTALL)
     assert found, output
-    return {name: {**json.loads(result), "log": log} for log, name, result in found}
+    return {name: {**json.loads(result), "log": log, "output": output} for log, name, result in found}
 
 
 def with_allreduce(case: str) -> dict[str, Any]:
@@ -115,6 +115,18 @@ def test_without_the_option_the_log_has_its_gain_and_its_memory() -> None:
     assert log.count("has no effect") == 1 and "With `--shards host`, each of the 2 hosts" in log, log
     assert re.search(r"sends 0\.1\d MB per iteration instead of at least 1\.6\d* MB", log), log
     assert re.search(r"needs 2\.[12]\d* MB instead of 1\.[01]\d* MB", log), log
+
+
+def test_without_a_spec_the_advice_has_the_bytes_of_the_likely_plan() -> None:
+    found = run("", "plain", "flat_and_wide")["flat_and_wide"]
+    assert re.search(r"sends 0\.1\d MB per iteration instead of at least 1\.6\d* MB, if .* quickstart", found["log"])
+    assert "has trained with a plan" in found["output"] and "the spec" not in found["output"], found["output"]
+
+
+def test_only_one_shard_logs() -> None:
+    log = run("--spec dpsgd", "plain", "until_metrics")["until_metrics"]["log"]
+    lines = ("attached dpsgd", FROM_FX, "the workers have different weights", "iteration 100: waited")
+    assert [log.count(line) for line in lines] == [1] * len(lines), log
 
 
 @pytest.mark.parametrize("spec", ["late_updates", "late_gradients", "late_embeddings"])

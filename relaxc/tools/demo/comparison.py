@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from relaxc.build.runtime_library import build_runtime
+from relaxc.supervisor import supervised
 from relaxc.tools.hosts.hosts import Link, hosts_or_loopback, loopback_hosts
 from relaxc.units import format_seconds
 
@@ -56,7 +57,7 @@ def compare(network: str, steps: int | None) -> None:
         plain = [*on_hosts, "python", *script]
         relaxed = [*on_hosts, "relaxc", "run", "--", "python", *script]
     with loopback_hosts(1) as background:  # The runtime is built while the first run waits for the link.
-        build = background.spawn(0, BUILD, stderr=subprocess.DEVNULL)
+        build = background.spawn(0, supervised(BUILD), stderr=subprocess.DEVNULL)
         with _low_priority(build.pid):
             first = _train(plain)
         if build.poll() != 0:
@@ -82,7 +83,7 @@ def _low_priority(process: int) -> Iterator[None]:
 def _train(command: list[str]) -> list[Evaluation]:
     """Print a command, run it, show its output, and return its evaluations."""
     print(f"\n$ {shlex.join(command)}", flush=True)
-    words = [part for word in command for part in PROGRAMS.get(word, [word])]
+    words = supervised([part for word in command for part in PROGRAMS.get(word, [word])])
     evaluations = []
     with subprocess.Popen(words, env=os.environ | ENVIRONMENT, stdout=subprocess.PIPE, text=True) as process:
         for line in process.stdout or ():

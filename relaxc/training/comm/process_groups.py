@@ -47,6 +47,9 @@ POLL_INTERVAL = 0.02
 """The seconds between two checks of the store."""
 SHORT_ROUND_TRIP = 0.02
 """A round trip of fewer seconds is measured more often."""
+START = "init_process_group"
+"""The place at which the workers of `relaxc run` first wait for each other."""
+LACKS_RELAXC_RUN = ". Either it starts slowly, or its command lacks `relaxc run`, which each machine needs"
 ABSENT = "absent"
 """The key with the ranks that did not call attach in time. The first worker that gives up writes it."""
 REMOTE = "remote"
@@ -264,12 +267,12 @@ def rendezvous_of(group: dist.ProcessGroup | None) -> Rendezvous:
     return Rendezvous(store, rank, workers)
 
 
-def find_interface(rendezvous: Rendezvous, limit: timedelta) -> None:
+def find_interface(rendezvous: Rendezvous, limit: timedelta, place: str = "attach") -> None:
     """Choose the network interface that leads to the store. All workers of `rendezvous` call this.
 
     The store's own host has no such interface. For example, rank 1 reaches the store from 10.0.0.2, and writes this
     address to the store. Rank 0, on the store's host, waits for the address and takes the interface that leads to it.
-    If all workers are on the store's host, Gloo's default stays.
+    If all workers are on the store's host, Gloo's default stays. The log of a long wait names the `place`.
 
     Raises ExchangeError RX0602 if a worker does not call this within `limit`.
     """
@@ -285,9 +288,23 @@ def find_interface(rendezvous: Rendezvous, limit: timedelta) -> None:
             store.delete_key(ABSENT)  # This rank was there when the key was written, so torchrun has restarted it.
         store.set(REMOTE if is_remote else keys[rank], own)
         if not is_remote:
-            _wait_for_all(store, rank, limit, keys, lambda: [REMOTE] if store.check([REMOTE]) else keys)
+            _wait_for_all(store, rank, limit, keys, lambda: [REMOTE] if store.check([REMOTE]) else keys, place)
             host = store.get(REMOTE).decode() if store.check([REMOTE]) else ""
     use_interface(host)
+
+
+def wait_for_start(rendezvous: Rendezvous, limit: timedelta) -> None:
+    """Wait until all workers have reached init_process_group under `relaxc run`, and log the missing workers.
+
+    A worker without `relaxc run` would later hang or crash in a collective call, with no hint of the cause.
+
+    Raises ExchangeError RX0602 if a worker does not call this within `limit`.
+    """
+    store, rank, workers, _ = rendezvous
+    keys = [f"started/{r}" for r in range(workers)]
+    with during_attach(rank):
+        store.set(keys[rank], "")
+    _wait_for_all(store, rank, limit, keys, place=START)
 
 
 def make_groups(
@@ -391,7 +408,12 @@ def to_timedelta(timeout: timedelta | float | None) -> timedelta:
 
 
 def _wait_for_all(
-    store: Store, rank: int, limit: timedelta, keys: list[str], renew: Callable[[], list[str]] | None = None
+    store: Store,
+    rank: int,
+    limit: timedelta,
+    keys: list[str],
+    renew: Callable[[], list[str]] | None = None,
+    place: str = "attach",
 ) -> None:
     """Wait until each rank has written its key. Connecting would also wait, but its error would not name a rank.
 
@@ -399,13 +421,14 @@ def _wait_for_all(
     """
     started = time.monotonic()
     log = WaitLog(f"rank {rank}")
+    cause = LACKS_RELAXC_RUN if place == START else ""
 
     def absent() -> list[int]:
         return [r for r, key in enumerate(keys) if not store.check([key])]
 
     with during_attach(rank):
         while not store.check(keys):
-            log.update("attach", started, lambda: f"rank {', '.join(map(str, absent()))}")
+            log.update(place, started, lambda: f"rank {', '.join(map(str, absent()))}{cause}")
             missing = absent() if time.monotonic() - started > limit.total_seconds() else []
             if time.monotonic() - started > CHECK_INTERVAL and store.check([ABSENT]):  # it costs a round trip
                 missing = json.loads(store.get(ABSENT))

@@ -35,7 +35,7 @@ from relaxc.training.loop.metrics import (
 )
 from relaxc.training.membership.member import announce_detach, finish
 from relaxc.training.membership.protocol import Progress
-from relaxc.training.model.parameters import register, unregister
+from relaxc.training.model.parameters import is_first_process, register, unregister
 from relaxc.training.model.sharded_parameter import drop_gathered_weights
 from relaxc.training.setup.checks import AttachOptions
 from relaxc.training.setup.next_plan import connect_next_plan
@@ -285,7 +285,7 @@ class Attachment:
 
     def _log_metrics(self) -> None:
         metrics = self.metrics(LOG_READER)  # on all workers, since another one may become rank 0
-        if self.connection.groups.rank == 0:
+        if is_first_process(self.connection.groups.rank, self.checked.parameters):
             logger.info("%s", log_line(self.progress.iterations, metrics))
 
     def detach(self) -> None:

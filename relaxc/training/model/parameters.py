@@ -107,6 +107,11 @@ def shard_of(parameters: ModelParameters) -> tuple[int, int]:
     return position, count
 
 
+def is_first_process(rank: int, parameters: ModelParameters) -> bool:
+    """Return whether this process, which belongs to worker `rank`, logs the lines that concern the whole run."""
+    return rank == 0 and shard_of(parameters)[0] == 0
+
+
 def _groups_of(parameters: ModelParameters) -> list[dist.ProcessGroup]:
     """Return a process group for each dimension of the model's mesh that stays within this worker."""
     meshes = [tensor.device_mesh for tensor in parameters.tensors if is_sharded(tensor)]  # type: ignore[attr-defined]

@@ -280,6 +280,7 @@ def unfinished():
 BF16 = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.float32)
 CASES = {
     "hsdp": lambda: train(make()),
+    "until_metrics": lambda: train(make(), steps=range(100)),
     "gradient_sync": lambda: train(make(), accumulating("set_requires_gradient_sync")),
     "all_reduce": lambda: train(make(), accumulating("set_requires_all_reduce")),
     "each_pass": lambda: train(make(), accumulating(None)),

@@ -1,0 +1,255 @@
+"""Runs a command below a supervisor, so that a signal which ends the command leaves none of its processes behind.
+
+The supervisor is a process between relaxc and the command. It is a *subreaper* (prctl(2)): if a process below it loses
+its parent, the supervisor adopts this *orphan*, whatever its session or process group is.
+
+    `relaxc run -- sh -c "python train.py; echo done"` gets SIGTERM, and asks the supervisor to pass the signal on.
+    The shell ends at once, and Python becomes an orphan.
+    The supervisor sends SIGTERM to Python, and waits until the script has saved its checkpoint and has ended.
+
+If relaxc itself is killed, the supervisor kills all processes below it.
+
+A terminal, Slurm and systemd signal each process of a job. Such a signal must not be passed on, since a second signal
+may end a script at once. So the supervisor blocks all signals, and passes a signal on only if it has not got this
+signal itself. The supervisor has the command as its arguments, so `pkill -f` signals both or neither.
+
+The supervisor runs this file by its path, and imports only the standard library, so it starts in milliseconds.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, NamedTuple, NoReturn
+
+ENDING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+SIGNALS = (*ENDING_SIGNALS, signal.SIGUSR1, signal.SIGUSR2)
+"""The signals by which users and job schedulers end a run, or ask it for a checkpoint."""
+SAME_SIGNAL = 0.5
+"""The seconds that a terminal or a job scheduler may take to signal all processes of a job."""
+LONG_WAIT = 5.0
+"""After these seconds, the supervisor names the orphans that it waits for."""
+PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
+USAGE_ERROR = 2
+COMMAND_HELP = "Write the whole command without quotes, such as: -- torchrun --nproc-per-node 4 train.py"
+
+
+# --- in the process of relaxc
+
+
+def supervised(command: Sequence[str]) -> list[str]:
+    """Return a command that runs `command` below a supervisor, and has its exit status. This process must start it."""
+    return [sys.executable, "-I", "-S", __file__, str(os.getpid()), *command]
+
+
+@contextmanager
+def passing_signals(
+    start: Callable[[], list[subprocess.Popen[Any]]], replacements: Mapping[int, int] | None = None
+) -> Iterator[tuple[list[subprocess.Popen[Any]], list[int]]]:
+    """Start supervisors, and pass the signals of this process on to their commands while the block runs.
+
+    Args:
+        start: Starts commands of `supervised`, and returns their processes.
+        replacements: The signals to pass on in place of others. SIGKILL kills all processes of the commands.
+
+    Yields:
+        The supervisors, and a list to which each signal is appended when it arrives.
+    """
+    received: list[int] = []
+
+    def pass_on(number: int, _frame: object) -> None:
+        received.append(number)
+        for supervisor in supervisors:
+            supervisor.send_signal(_request_for((replacements or {}).get(number, number)))
+
+    # The supervisors inherit the blocked signals, so a signal stays pending however slowly they start.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    try:
+        supervisors = start()
+        handlers = {number: signal.signal(number, pass_on) for number in _not_ignored(SIGNALS)}
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    try:
+        yield supervisors, received
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+
+
+def exit_status(returncode: int) -> int:
+    """Return the status that a shell reports: 128 + N for a process that signal N has ended."""
+    return returncode if returncode >= 0 else 128 - returncode
+
+
+def _request_for(number: int) -> int:
+    """Return the real-time signal that asks the supervisor to pass on the signal `number`."""
+    return signal.SIGRTMIN + number
+
+
+def _not_ignored(numbers: Sequence[int]) -> list[int]:
+    """Leave out the signals that this process ignores, as under nohup. The command then ignores them, too."""
+    return [number for number in numbers if signal.getsignal(number) != signal.SIG_IGN]
+
+
+# --- in the supervisor
+
+
+class SignalRequest(NamedTuple):
+    """A signal to pass on. `reached_job` says whether its sender has also signalled the other processes of the job."""
+
+    number: int
+    reached_job: bool
+
+    def is_new_to(self, pid: int) -> bool:
+        """Whether the process lacks the signal. A process in another process group may have missed a job's signal."""
+        return not self.reached_job or os.getpgid(pid) != os.getpgrp()
+
+
+def supervise(parent: int, command: Sequence[str]) -> int:
+    """Run the command until it has ended, and return its exit status. After a signal, also wait for its orphans."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If this signal is ignored, the kernel discards the exit status.
+    prctl = ctypes.CDLL(None).prctl
+    prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    prctl(PR_SET_PDEATHSIG, _request_for(signal.SIGKILL), 0, 0, 0)
+    if os.getppid() != parent:  # The parent has ended before the call of prctl.
+        return exit_status(-signal.SIGKILL)
+    status, ending = _wait_for_command(_start(command))
+    if ending is not None:
+        _end_orphans(ending)
+    return status
+
+
+def _start(command: Sequence[str]) -> int:
+    """Start the command, and return its process id. From then on, each pending signal has reached the command too."""
+    reader, writer = os.pipe()
+    if not (pid := os.fork()):
+        os.close(writer)
+        os.read(reader, 1)  # returns when the supervisor has closed the pipe
+        _execute(command)
+    for number in SIGNALS:
+        _take_pending(number)
+    os.close(reader)
+    os.close(writer)
+    return pid
+
+
+def _execute(command: Sequence[str]) -> NoReturn:
+    """Undo the signal settings of Python and of the supervisor, and replace this process by the command."""
+    for number in (signal.SIGPIPE, signal.SIGXFSZ, *_not_ignored([signal.SIGINT])):
+        signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    try:
+        os.execvp(command[0], list(command))
+    except OSError as error:
+        reason = (error.strerror or str(error)).lower()
+        sys.stderr.write(f"relaxc: can't start {command[0]!r}: {reason}. {COMMAND_HELP}\n")
+        sys.exit(USAGE_ERROR)
+
+
+def _wait_for_command(pid: int) -> tuple[int, SignalRequest | None]:
+    """Pass signals on until the command has ended. Return its status, and the last signal that has asked it to end."""
+    ending = None
+    while pid not in (statuses := _reap()):
+        if (request := _next_request()) is not None:
+            if request.is_new_to(pid):
+                _send(pid, request.number)
+            if request.number in (*ENDING_SIGNALS, signal.SIGKILL):
+                ending = request
+    # A signal to the whole job may have ended the command before the parent's request has arrived.
+    pending = [number for number in _not_ignored(ENDING_SIGNALS) if number in signal.sigpending()]
+    if pending and ending is None:
+        ending = SignalRequest(pending[0], reached_job=True)
+    return statuses[pid], ending
+
+
+def _end_orphans(request: SignalRequest) -> None:
+    """Send the signal to each orphan once, and wait until all have ended.
+
+    The children of an orphan get the signal only when they are orphans themselves. So a script that saves a checkpoint
+    keeps its helper processes. There is no time limit, since only the sender knows how long a checkpoint may take.
+    """
+    signalled: set[int] = set()
+    started, has_reported = time.monotonic(), False
+    while orphans := _children():
+        for pid in orphans - signalled:
+            if _ignores(pid, request.number):  # A shell's background jobs ignore SIGINT.
+                _send(pid, signal.SIGTERM)
+            elif request.is_new_to(pid):
+                _send(pid, request.number)
+        signalled = orphans
+        if time.monotonic() - started > LONG_WAIT and not has_reported:
+            has_reported = True
+            _report_wait(orphans)
+        if (later := _next_request()) is not None and not later.reached_job:
+            request, signalled = later, set()
+        _reap()
+
+
+def _report_wait(orphans: set[int]) -> None:
+    names = ", ".join(f"{pid} ({_status_of(pid).get('Name')})" for pid in sorted(orphans))
+    with suppress(OSError):  # The terminal may have been closed.
+        sys.stderr.write(f"relaxc: waiting for process {names} to end; `kill -9 {os.getppid()}` ends all at once\n")
+
+
+def _next_request() -> SignalRequest | None:
+    """Wait for a request of the parent. Return None as soon as a child has ended, or after `LONG_WAIT` seconds."""
+    numbers = {_request_for(number): number for number in (*SIGNALS, signal.SIGKILL)}
+    arrived = signal.sigtimedwait([signal.SIGCHLD, *numbers], LONG_WAIT)
+    if arrived is None or (number := numbers.get(arrived.si_signo)) is None:
+        return None
+    if number != signal.SIGKILL:
+        time.sleep(SAME_SIGNAL)
+        _take_pending(arrived.si_signo)  # `timeout` signals its child and then the whole job, which is one signal.
+    return SignalRequest(number, reached_job=_take_pending(number))
+
+
+def _take_pending(number: int) -> bool:
+    """Discard a blocked signal, and return whether it was pending."""
+    was_pending = False
+    while signal.sigtimedwait([number], 0) is not None:
+        was_pending = True
+    return was_pending
+
+
+def _send(pid: int, number: int) -> None:
+    with suppress(PermissionError):  # The process may belong to another user, as under sudo.
+        os.kill(pid, number)
+
+
+def _reap() -> dict[int, int]:
+    """Return the exit status of each child that has ended since the last call."""
+    statuses = {}
+    with suppress(ChildProcessError):
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            statuses[ended[0]] = exit_status(os.waitstatus_to_exitcode(ended[1]))
+    return statuses
+
+
+def _children() -> set[int]:
+    pids = (int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdecimal())
+    return {pid for pid in pids if _status_of(pid).get("PPid") == str(os.getpid())}
+
+
+def _ignores(pid: int, number: int) -> bool:
+    return bool(int(_status_of(pid).get("SigIgn", "0"), 16) >> (number - 1) & 1)
+
+
+def _status_of(pid: int) -> dict[str, str]:
+    """Return the fields of /proc/PID/status, or no fields if the process has ended."""
+    try:
+        lines = Path(f"/proc/{pid}/status").read_text(errors="replace").splitlines()
+    except OSError:
+        return {}
+    return {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
+
+
+if __name__ == "__main__":
+    sys.exit(supervise(int(sys.argv[1]), sys.argv[2:]))

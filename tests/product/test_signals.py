@@ -1,0 +1,181 @@
+"""A signal that ends `relaxc run` or `relaxc hosts` leaves no process behind."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+from waiting import HANG, until
+
+from relaxc.tools.hosts.hosts import Link, Unavailable, linked_hosts
+
+RELAXC = [sys.executable, "-m", "relaxc"]
+RUN, HOSTS = [*RELAXC, "run", "--"], [*RELAXC, "hosts", "--network", "100Mbps", "--"]
+PREFIXES = {"run": RUN, "hosts": HOSTS, "nested": [*HOSTS, *RUN]}
+SLEEP = ["sleep", "3000"]
+COMMANDS = {
+    "plain": SLEEP,
+    "shell": ["sh", "-c", "sleep 3000; sleep 3001"],
+    "own session": ["sh", "-c", "setsid sh -c 'sleep 3000; sleep 3001' & wait"],
+}
+TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--no-python", "--nproc-per-node", "1"]
+
+
+class Job:
+    """A command in a session of its own. A variable in the environment marks all processes that it starts."""
+
+    def __init__(self, command: Sequence[str]) -> None:
+        self._mark, self.copies = uuid4().hex, 2 if "hosts" in command else 1
+        command = ["env", "--default-signal=INT,HUP", f"TEST_JOB={self._mark}", *command]  # pytest may ignore them
+        self.process = subprocess.Popen(command, start_new_session=True)
+
+    def processes(self) -> dict[int, list[str]]:
+        """Return the arguments of each process. A namespace of `relaxc hosts` ends with the last of its processes."""
+        found = {}
+        for folder in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                if self._mark.encode() in (folder / "environ").read_bytes():
+                    found[int(folder.name)] = (folder / "cmdline").read_text().split("\0")[:-1]
+        return found
+
+    def wait_for(self, arguments: list[str]) -> None:
+        until(
+            lambda: self.process.poll() is not None or list(self.processes().values()).count(arguments) >= self.copies
+        )
+        assert self.process.poll() is None
+
+    def send(self, number: int, to_group: bool) -> None:
+        (os.killpg if to_group else os.kill)(self.process.pid, number)
+
+
+@contextmanager
+def started(command: Sequence[str]) -> Iterator[Job]:
+    if "hosts" in command:
+        try:
+            with linked_hosts(2, Link(100)):
+                pass
+        except Unavailable as error:
+            pytest.skip(f"hosts cannot be made here: {error}")
+    job = Job(command)
+    try:
+        yield job
+    finally:
+        for pid in job.processes():
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        job.process.wait()
+
+
+@pytest.mark.parametrize(
+    ("prefix", "command", "name", "to_group"),
+    [
+        ("nested", "own session", "SIGTERM", False),
+        *(
+            pytest.param(*case, marks=pytest.mark.slow)
+            for case in [
+                *((prefix, "shell", "SIGTERM", False) for prefix in PREFIXES),
+                ("run", "own session", "SIGTERM", True),
+                ("run", "own session", "SIGINT", True),  # The shell lets its background job ignore SIGINT.
+                ("run", "own session", "SIGHUP", False),
+                ("hosts", "own session", "SIGINT", True),
+                ("hosts", "own session", "SIGHUP", True),
+                ("nested", "plain", "SIGTERM", True),
+                ("nested", "own session", "SIGINT", False),
+            ]
+        ),
+    ],
+)
+def test_all_processes_have_ended_when_relaxc_ends(prefix: str, command: str, name: str, to_group: bool) -> None:
+    with started([*PREFIXES[prefix], *COMMANDS[command]]) as job:
+        job.wait_for(SLEEP)
+        job.send(signal.Signals[name], to_group)
+        assert job.process.wait(HANG) == 128 + signal.Signals[name]
+        assert not job.processes()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("prefix", "to_group"), [("run", False), ("hosts", True), ("nested", False)])
+def test_all_processes_are_killed_with_relaxc(prefix: str, to_group: bool) -> None:
+    with started([*PREFIXES[prefix], "env", "--ignore-signal=TERM", *COMMANDS["own session"]]) as job:
+        job.wait_for(SLEEP)
+        job.send(signal.SIGKILL, to_group)
+        until(lambda: not job.processes())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGINT"], ids=["timeout", "Ctrl-C"])
+def test_the_workers_of_torchrun_end_although_they_have_their_own_sessions(name: str) -> None:
+    with started(["timeout", "3000", *PREFIXES["nested"], *TORCHRUN, *COMMANDS["shell"]]) as job:
+        job.wait_for(SLEEP)
+        job.send(signal.Signals[name], to_group=False)  # timeout passes it on as it does when its time is over
+        job.process.wait(HANG)
+        assert not job.processes()
+
+
+SAVES = """
+import os, signal, subprocess, sys, time
+from pathlib import Path
+
+folder, signals = Path(sys.argv[1]), []
+signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+helper = subprocess.Popen(["sleep", "3000"], process_group=0)
+while not signals:
+    time.sleep(0.01)
+(folder / f"{os.getpid()}.saving").touch()
+while not (folder / "go on").exists():
+    time.sleep(0.01)
+time.sleep(1)  # lets a second signal arrive
+(folder / f"{os.getpid()}.saved").write_text(f"{len(signals)} signal, helper has status {helper.poll()}")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("prefix", "to_group"), [("run", False), ("run", True), ("hosts", True), ("nested", True)])
+def test_a_script_below_a_shell_gets_one_signal_and_its_time_to_save(
+    prefix: str, to_group: bool, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    script = shlex.join([sys.executable, "-c", SAVES, str(tmp_path)])
+    with started([*PREFIXES[prefix], "sh", "-c", f"{script}; sleep 3001"]) as job:
+        job.wait_for(SLEEP)
+        job.send(signal.SIGTERM, to_group)
+        until(lambda: len(list(tmp_path.glob("*.saving"))) == job.copies)
+        if not to_group:
+            until(lambda: "relaxc: waiting for process" in capfd.readouterr().err)
+        (tmp_path / "go on").touch()
+        job.process.wait(HANG)
+        saved = [file.read_text() for file in tmp_path.glob("*.saved")]
+        assert saved == ["1 signal, helper has status None"] * job.copies and not job.processes()
+
+
+ASKS = """
+import time
+from relaxc.planner import inquiry
+
+inquiry.PROGRAM = "import subprocess; subprocess.run(['sleep', '3000'])"  # an inquiry that waits for its compiler
+asked = inquiry.Inquiry(None)
+time.sleep(3000)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("to_group", [False, True])
+def test_the_background_process_of_a_worker_has_ended_with_its_compiler(to_group: bool) -> None:
+    with started([*RUN, sys.executable, "-c", ASKS]) as job:
+        job.wait_for(SLEEP)
+        job.send(signal.SIGTERM, to_group)
+        job.process.wait(HANG)
+        assert not job.processes()
+
+
+def test_a_command_that_ends_by_itself_keeps_its_background_job() -> None:
+    with started([*RUN, "sh", "-c", "sleep 3000 &"]) as job:
+        assert job.process.wait(HANG) == 0
+        until(lambda: list(job.processes().values()) == [SLEEP])
