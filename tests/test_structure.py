@@ -21,7 +21,6 @@ BUDGETS = {
     "relaxc/cli": 1873,
     "relaxc/compiler": 11557,
     "relaxc/ddp": 1743,
-    "relaxc/integrations": 366,
     "relaxc/planner": 1925,
     "relaxc/protocol": 1100,
     "relaxc/reference": 1580,
@@ -64,7 +63,6 @@ MAY_NAME_THE_MEMBERSHIP = {
     "loop/writes.py",
     "loop/misuse.py",
     "loop/replica_checks.py",
-    "loop/save_and_resume.py",
     "setup/binding.py",
     "setup/checks.py",
     "setup/consistency.py",
@@ -85,13 +83,9 @@ MAY_NAME_SHARDS = {
     "loop/iteration.py",
     "loop/misuse.py",
     "loop/replica_checks.py",
-    "loop/save_and_resume.py",
     "state/carried_state.py",
     "state/checkpoint.py",
-    "state/checkpoint_folder.py",
-    "state/distributed_checkpoint.py",
     "state/handover_messages.py",
-    "state/training_state.py",
 }
 """The rest of the core works on flat local tensors, and need not know that they are shards."""
 

@@ -40,6 +40,7 @@ from relaxc.training.plan import Plan
 from relaxc.training.remedies import WRAPPER_KEY
 from relaxc.training.session import AttachedPlan
 from relaxc.training.setup.checks import process_group
+from relaxc.training.state.in_optimizer import loaded_entry
 
 BROADCAST_BUCKET_BYTES = 250 << 20
 """The size of the buckets in which DDP broadcasts tensors."""
@@ -233,9 +234,15 @@ class Attacher:
         if self._stops_at_pass:
             raise _PassReached(Sample(args, kwargs))
         self._update(lambda: Sample(args, kwargs))
+        self._restart_if_loaded()
         if not is_in_join:  # Within torch's `Join`, another worker may have no batch for this pass.
             self._chooser.before_step()
             self._chooser.local_passes += is_local
+
+    def _restart_if_loaded(self) -> None:
+        """Restart from a loaded optimizer before the model is called, since its checkpoint may name another plan."""
+        if (relaxed := self.relaxed) is not None:
+            relaxed._attachment.resumer.before_pass(allows_rung=self._chooser.allows)  # noqa: SLF001
 
     def _update(self, get_sample: Callable[[], Sample] | None = None) -> None:
         """Attach if the model has an optimizer that the plan doesn't know. The first attach traces the sample."""
@@ -327,6 +334,7 @@ class Attacher:
         if closure is not None and not self.is_current() and self.updates_model(optimizer):
             self._update(lambda: self._batch_of(closure))
         if closure is not None and optimizer in self._optimizers and self.relaxed is not None:
+            self._restart_if_loaded()
             self._chooser.before_step(has_closure=True)
 
     def _batch_of(self, closure: Callable[[], Any]) -> Sample:
@@ -379,11 +387,12 @@ class Attacher:
         previous = self.relaxed
         state = None
         kept = [] if self._has_membership else [part for b in self._module.buffers() for part in plain_parts(b)]
-        if previous is not None and not self._chooser.suits(previous._attachment, optimizers):  # noqa: SLF001
+        running = None if previous is None else previous._attachment  # noqa: SLF001
+        if running is not None and not self._chooser.suits(running, optimizers):
             self._chooser.take_rung(0)
-        elif previous is not None and _trained_ids_by_plan[previous] == list(map(id, trained)):
+        elif previous is not None and running is not None and _trained_ids_by_plan[previous] == list(map(id, trained)):
             previous.complete()
-            iteration = previous._attachment.iteration  # noqa: SLF001
+            iteration = running.iteration
             iteration.warns_of_old_result = False  # the run goes on
             iteration.settle_loads()
             iteration.leave_result()  # as detach() does, so that the state belongs to the weights in the model
@@ -413,7 +422,7 @@ class Attacher:
         self._uncounted_broadcasts = 0
         if kept:
             _restore(self._relaxed, kept, values)
-        if state is not None:
+        if state is not None and not loaded_entry(optimizers):  # else the script goes back to a checkpoint
             self._relaxed.load_state_dict(state)
         self._advise()
 

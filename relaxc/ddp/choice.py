@@ -52,6 +52,7 @@ from relaxc.training.setup.kernels import KernelFiles
 from relaxc.training.setup.next_plan import PlanChangeError, reason_of
 from relaxc.training.setup.steps import check_plan, prepare
 from relaxc.training.state.checkpoint import RUNG
+from relaxc.training.state.in_optimizer import loaded_entry
 from relaxc.units import format_rate, format_seconds
 
 FIRST_RUNG = "allreduce"
@@ -154,7 +155,11 @@ class Chooser:
         except OptimizerStatesError as error:  # on all workers
             if not self.chooses:
                 raise
-            self._take_local_steps(error)
+            saved_rung = (loaded_entry(arguments["optimizer"]) or {}).get(RUNG)
+            if saved_rung is not None and self.allows(saved_rung):
+                self.take_rung(saved_rung)
+            else:
+                self._take_local_steps(error)
             relaxed = self.plan.attach(module, **arguments)
         self._observe(relaxed._attachment)  # noqa: SLF001
         return relaxed

@@ -18,6 +18,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from relaxc.training.model.training_objects import inner_optimizers, parameters_of
+from relaxc.training.state import in_optimizer  # noqa: F401 - its import starts to note loads
 
 _numbers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 """The optimizers and scalers that exist, numbered in the order of their construction.

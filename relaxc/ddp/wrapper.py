@@ -41,7 +41,7 @@ class DistributedDataParallel(TorchDDP):
     the GradScaler itself. If the script replaces them, the plan goes on with the new ones and keeps its state.
 
     The batch of this pass is traced with torch.export, and the buckets follow the FX graph. If the script needs the
-    plan earlier, for example for `model.relaxed.resume()`, pass `sample=`.
+    plan earlier, for example for `model.relaxed.load_state_dict()`, pass `sample=`.
 
     `module`, `no_sync()`, `require_backward_grad_sync`, `join()` and the keys of `state_dict()` are the same as in DDP.
 
@@ -163,18 +163,6 @@ class DistributedDataParallel(TorchDDP):
             False
         """
         return self._attacher.relaxed is not None
-
-    def trained_parameters(self) -> list[nn.Parameter]:
-        """Return the parameters that training may have changed.
-
-        Returns:
-            The parameters that require gradients now, or required them at the wrap.
-
-        Example:
-            >>> len(relaxc.DistributedDataParallel(torch.nn.Linear(4, 2), spec="quickstart").trained_parameters())
-            2
-        """
-        return self._attacher.trainable()
 
     def attach(self, optimizer: Any = None, **arguments: Any) -> relaxc.AttachedPlan:
         """Attach the plan now, and not in the next training pass. All workers must call it.

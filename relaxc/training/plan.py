@@ -79,7 +79,7 @@ class Plan:
 
         With a `membership`, the run goes on when workers fail, and takes them back. An iteration in which a worker is
         lost is left out: backward() returns, and the optimizer changes nothing. A worker that joins takes over the
-        state of the run here.
+        state of the run here, unless its model and its optimizer have loaded a checkpoint that is ahead of the run.
 
         Args:
             model: The bare model, on a CPU or an accelerator. `fully_shard` may have sharded it.
@@ -164,7 +164,10 @@ class Plan:
             logger.info(summary(scheduled, connection.transport))
             if scheduled.manifest.trace is not None:
                 logger.info("%s", scheduled.manifest.trace)
-        return AttachedPlan(Attachment(checked, scheduled, connection, options, progress))
+        attachment = Attachment(checked, scheduled, connection, options, progress)
+        if progress.iterations:  # The run has trained before, so the model must hold its result.
+            connection.programs.show_result()
+        return AttachedPlan(attachment)
 
     def _check_model(
         self, build_error: BuildError | None, training: TrainingObjects, options: AttachOptions

@@ -20,8 +20,7 @@ from relaxc.training.loop.iteration import Phase
 from relaxc.training.loop.join import UnevenInputs
 from relaxc.training.loop.paced_loop import PacedLoop, share_of
 from relaxc.training.loop.replica_checks import CHECKSUM
-from relaxc.training.loop.save_and_resume import CheckpointReader, CheckpointWriter
-from relaxc.training.state.checkpoint import INCOMPLETE, RUNG, USE_RESUME, PlanState
+from relaxc.training.state.checkpoint import INCOMPLETE, RUNG, USE_OPTIMIZER, PlanState
 from relaxc.training.state.entries import Key
 
 
@@ -182,6 +181,7 @@ class AttachedPlan:
             20
         """
         self._attachment.has_uneven_loops = True
+        self._attachment.resumer.before_pass()
         return PacedLoop(self._attachment, schedulers).iterations(iterations)
 
     def share(self, samples: float | torch.Tensor) -> float:
@@ -213,12 +213,13 @@ class AttachedPlan:
         Returns:
             How many iterations the run has finished, including the iterations before this worker joined, and the
             iterations that it has skipped in `paced()`. An iteration counts even if a GradScaler has skipped its step.
+            After `optimizer.load_state_dict()` it is the number of the checkpoint.
 
         Example:
             >>> while relaxed.iterations < 3:
             ...     train_step()
         """
-        return self._attachment.progress.iterations
+        return self._attachment.resumer.iterations
 
     def every(self, period: int) -> bool:
         """Tell all workers when to do periodic work, such as an evaluation.
@@ -275,70 +276,11 @@ class AttachedPlan:
         """
         self._attachment.iteration.complete_deferred()
 
-    def save(self, folder: str | Path, *, keep: int | None = 2, **extra: Any) -> bool:
-        """Save the model, the optimizers, the plan's state, the iteration and torch's random state.
-
-        All workers must call it after the same step; with a membership, under `if relaxed.every(period):`. Each process
-        writes its own files with torch.distributed.checkpoint, so the hosts need not share a file system. Older
-        checkpoints are deleted only after all processes have written the new one. Interrupted saves are deleted first.
-
-        Args:
-            folder: The folder for the checkpoints of this run: a path, or a URL of fsspec such as "s3://bucket/run".
-            keep: How many checkpoints stay in the folder, including the new one. None keeps all.
-            **extra: Further objects with `state_dict()` and `load_state_dict()`, such as `scheduler=scheduler`. The
-                `scaler` and the objects of `state=` that attach was given are saved anyway.
-
-        Returns:
-            True, unless the members of the run have changed during the call. The previous checkpoint then stays, and
-            the log has a warning.
-
-        Raises:
-            ExchangeError: (RX0704) The files can't be written. (RX0605) The replicas differ. (RX0701) The values of a
-                worker aren't finite. (RX0617) The call is within `consensus()`, `swap()` or `join()`.
-
-        Example:
-            >>> train_step()
-            >>> relaxed.save("checkpoints")
-            True
-        """
-        writer = CheckpointWriter(self._attachment, folder, extra, "save()")
-        self._attachment.iteration.settle_loads()
-        with self._attachment.iteration.own_weights():
-            return writer.run(keep)
-
-    def resume(self, folder: str | Path, **extra: Any) -> int:
-        """Continue from the newest checkpoint that `save()` has written. All workers must call it, after attach.
-
-        With the same numbers of workers and shards, a synchronous plan continues with the same bits. With a membership
-        the checkpoint is used only if it is ahead of the run, and all members then receive its state.
-
-        A worker that lacks its files receives a state from another worker. If the newest checkpoint can't be used, an
-        older one is taken. The log has a warning whenever saved values are lost.
-
-        Args:
-            folder: The folder of `save()`. It need not exist. Its files are unpickled, so you must trust them.
-            **extra: The objects that `save()` was given, under the same names.
-
-        Returns:
-            The number of iterations that the run has finished: 0 for a new run whose folder has no checkpoint.
-
-        Raises:
-            ExchangeError: No checkpoint can be used, since (RX0702) files are damaged or (RX0703) missing. (RX0606)
-                The checkpoint belongs to another model, optimizer or plan.
-
-        Example:
-            >>> for t in range(relaxed.resume("new_run"), 3):
-            ...     train_step()
-            ...     _ = relaxed.save("new_run")
-            >>> relaxed.resume("new_run")
-            3
-        """
-        return CheckpointReader(self._attachment, folder, extra, "resume()").run()
-
     def state_dict(self) -> dict[str, Any]:
         """Return the plan's state for a checkpoint: residuals, states of algorithms, and results in flight.
 
-        Use it to add the plan to the checkpoints of another library. `save()` saves it with everything else.
+        `optimizer.state_dict()` has the same state. Use this method with torch.distributed.checkpoint, whose
+        `get_state_dict` leaves that entry out, and to share the residuals among another number of workers.
 
         While the members of a run change, the plan has no complete state. The method then warns, and returns a
         dictionary that `load_state_dict` refuses.
@@ -387,7 +329,7 @@ class AttachedPlan:
         # A restarted worker would return to the checkpoint while the other members train on.
         if self._attachment.options.membership is not None and self.iterations:
             message = "with a membership, load_state_dict() can't be called after the run has begun to train"
-            raise ExchangeError("RX0606", message, USE_RESUME)
+            raise ExchangeError("RX0606", message, USE_OPTIMIZER)
         # torch.distributed.checkpoint loads only the keys of the current plan. The saved plan then starts anew.
         if self._attachment.take_saved_rung(state.get(RUNG, -1)) and all(Key.parse(key).rank is None for key in state):
             return
@@ -395,6 +337,7 @@ class AttachedPlan:
         without_checksums = {key: value for key, value in state.items() if not key.startswith(CHECKSUM)}
         PlanState(scheduled, connection).load(without_checksums)
         self._attachment.iteration.state_loaded(state)
+        self._attachment.resumer.has_other_state = True
 
     def metrics(self, reader: str = "") -> dict[str, float | str]:
         """Return figures that show whether the plan works, for the interval since the last call.

@@ -19,13 +19,15 @@ def train(spec: str, mesh: DeviceMesh, folder: Path | None = None) -> list[torch
         model, optimizer = sharded.make(sharded.Setting(), mesh["shard"])
         relaxed = loops.plan(spec).attach(model, optimizer, group=mesh["replicate"])
         assert relaxed.stats()["transport"] == "gloo", "NCCL is left to FSDP2"
-        assert not folder or relaxed.resume(folder) == iterations.start
+        if folder:
+            loops.load(folder / f"{mesh.get_rank()}.pt", model, optimizer)
+        assert relaxed.iterations == iterations.start
         for iteration in iterations:
             optimizer.zero_grad()
             sharded.loss(model, sharded.batch(mesh.get_rank(), iteration).to(mesh.device_type)).backward()
             optimizer.step()
         if folder and iterations.start == 0:
-            relaxed.save(folder)
+            loops.save(folder / f"{mesh.get_rank()}.pt", model, optimizer)
         relaxed.detach()
     return [weight.cpu() for weight in sharded.full_weights(model)]
 

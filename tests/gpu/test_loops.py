@@ -69,10 +69,11 @@ def on_gpu(spec: str, habit: str, device: torch.device, transport: str, folder: 
     stream.wait_stream(torch.cuda.current_stream())
     if habit == "checkpoint":
         loop.run(range(3))
-        loop.relaxed.save(folder)
+        loops.save(folder / f"{dist.get_rank()}.pt", loop.model, loop.optimizer)
         loop.finish()
         loop = Loop(spec, habit, device, transport)
-        assert loop.relaxed.resume(folder) == 3
+        loops.load(folder / f"{dist.get_rank()}.pt", loop.model, loop.optimizer)
+        assert loop.relaxed.iterations == 3
     with torch.cuda.stream(stream):
         loop.run(range(3 * (habit == "checkpoint"), ITERATIONS))
     torch.cuda.current_stream().wait_stream(stream)

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
-from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import gpu
 import loops
@@ -22,8 +20,6 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 import relaxc
-from relaxc.training.comm import collectives
-from relaxc.training.comm.collectives import checksums
 from relaxc.training.loop.drift import make_sketch
 
 SHAPES = {"a": (9, 37), "b": (1,), "images": (4, 3, 2, 2), "empty": (0,), "sometimes": (130,)}
@@ -191,14 +187,20 @@ def added_bytes(rank: int, _workers: int, spec: str, folder: Path) -> dict[str, 
         with plans[0].consensus():
             pass
 
+    def resume() -> None:
+        steps()
+        for item, state in zip((model, optimizer), torch.load(folder / f"{rank}.pt", map_location="cpu"), strict=True):
+            item.load_state_dict(state)
+        steps()
+
     plans = []
     uses: dict[str, Callable[[], object]] = {
         "attach": lambda: plans.append(plan_of(spec, shapes).attach(model, optimizer, offload=True)),
         "steps": steps,
         "consensus": consensus,
         "metrics": lambda: (make_sketch(list(model.values()), 0), plans[0].metrics()),
-        "save": lambda: plans[0].save(folder),
-        "resume": lambda: plans[0].resume(folder),
+        "save": lambda: loops.save(folder / f"{rank}.pt", model, optimizer),
+        "resume": resume,
     }
     steps()  # makes the gradients
     at_rest = torch.cuda.memory_allocated()
@@ -228,9 +230,12 @@ def sharded_replicas(rank: int, _workers: int, spec: str, folder: Path) -> None:
             optimizer.step()
             if offload and iteration == 2:
                 assert all(value.is_cpu for value in relaxed.state_dict().values() if isinstance(value, torch.Tensor))
-                relaxed.save(folder)
-                with patch.object(collectives, "checksums", lambda tensors: checksums([t.cpu() for t in tensors])):
-                    assert peak_of(partial(relaxed.resume, folder)) <= torch.cuda.memory_allocated() + 4 * BLOCK
+                loops.save(folder / f"{rank}.pt", model, optimizer)
+        loops.load(folder / f"{rank}.pt", model, optimizer)
+        for iteration in range(3, 5) if offload else ():  # These steps are made again.
+            optimizer.zero_grad()
+            sharded.loss(model, sharded.batch(rank, iteration).to(device)).backward()
+            optimizer.step()
         relaxed.detach()
         weights.append(sharded.full_weights(model))
     loops.same(*weights)

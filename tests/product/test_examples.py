@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import re
 import signal
@@ -27,25 +26,13 @@ LOOPS = {
     "accumulate_amp_clip.py": ("--spec", "choco"),
     "muloco.py": (),
     "plain.py": ("--spec", "local_sgd"),
-    "with_accelerate.py": (),  # test_integrations.py trains with accelerate, Trainer and Lightning, too
-    "with_trainer.py": (),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", list(LOOPS))
 def test_an_example_under_torchrun(name: str) -> None:
-    for package in ("accelerate", "transformers"):
-        if name.startswith("with_") and importlib.util.find_spec(package) is None:
-            pytest.skip(f"{package} is not installed")
     assert_trained(torchrun(EXAMPLES / name, "--steps", "40", *LOOPS[name], imports=["sklearn.datasets"]))
-
-
-@pytest.mark.slow
-def test_lightning() -> None:
-    if importlib.util.find_spec("lightning") is None:
-        pytest.skip("lightning is not installed")
-    assert_trained(output_of(start(str(EXAMPLES / "with_lightning.py"), "--steps", "40", "--spec", "dpsgd_atc")))
 
 
 @pytest.mark.slow

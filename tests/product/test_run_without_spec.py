@@ -98,12 +98,10 @@ def test_a_run_that_waits_with_its_own_spec_names_a_better_one_once() -> None:
 
 @pytest.mark.skipif(importlib.util.find_spec("transformers") is None, reason="transformers is not installed")
 def test_a_trainer_switches_evaluates_saves_and_resumes(tmp_path: Path) -> None:
-    """The checkpoint of a plain Trainer has no place for the choice, so its resumed run starts with `allreduce`."""
     output = run_on_hosts([], ["resuming_trainer.py", str(tmp_path)])
-    plain, plain_resumed, relaxed, relaxed_resumed = output.split("a new run\n")[1:]
-    assert SWITCH in plain and "attached allreduce" in plain_resumed and "goes on with" not in plain_resumed
-    chosen = re.findall(f"{SWITCH} (\\w+):", relaxed)[-1]
-    assert f"the run goes on with {chosen}, as its checkpoint has chosen" in relaxed_resumed
-    for first, second in ((plain, plain_resumed), (relaxed, relaxed_resumed)):
-        saved, loaded = re.search("last evaluation: (.*)", first), re.search("first evaluation: (.*)", second)
-        assert float(loaded[1]) == pytest.approx(float(saved[1]), rel=0.01)
+    first, resumed = output.split("a new run\n")[1:]
+    chosen = re.findall(f"{SWITCH} (\\w+):", first)[-1]
+    assert f"the run goes on with {chosen}, as its checkpoint has chosen" in resumed
+    assert "the plan resumes at iteration" in resumed
+    saved, loaded = re.search("last evaluation: (.*)", first), re.search("first evaluation: (.*)", resumed)
+    assert float(loaded[1]) == pytest.approx(float(saved[1]), rel=0.01)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -41,16 +42,22 @@ def join(rank: int, workers: int, port: int, run: str = "") -> relaxc.Membership
 
 
 class Training:
-    """A model with AdamW and a scheduler, and an attached plan. The data depend on the rank and the iteration."""
+    """A model with AdamW and a scheduler, and an attached plan. The data depend on the rank and the iteration.
+
+    If the file `checkpoint` exists, it is loaded before attach.
+    """
 
     def __init__(
         self, family: str, membership: relaxc.Membership | None = None, seed: int = 0, device: str = "cpu",
-        **options: Any,
+        checkpoint: Path | None = None, **options: Any,
     ) -> None:  # fmt: skip
         self.model, self.membership, self._device = loops.mlp(seed).to(device), membership, device
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.01)
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.99)
         self.scaler = options.get("scaler") or torch.amp.GradScaler("cpu", enabled=False)
+        self._saved = self.model, self.optimizer, self.scheduler, self.scaler
+        if checkpoint is not None:
+            self.load(checkpoint)
         if membership is not None:
             options |= {"membership": membership, "state": [self.scheduler]}
         with patch.object(agreement, "RETURN_TIME", 0):  # no earlier run can return to the store of a test
@@ -60,9 +67,16 @@ class Training:
     def rank(self) -> int:
         return dist.get_rank() if self.membership is None else self.membership.rank
 
+    def save(self, file: Path) -> None:
+        loops.save(file, *self._saved)
+
+    def load(self, file: Path) -> None:
+        loops.load(file, *self._saved)
+
     def step(self, iteration: int, loss_factor: float = 1.0) -> None:
         x, y = loops.batch(self.rank, iteration)
         self.optimizer.zero_grad()
+        torch.default_generator.manual_seed(1000 * self.rank + iteration)  # for the dropout
         loss = loops.loss(self.model, (torch.nn.functional.dropout(x, 0.1).to(self._device), y.to(self._device)))
         self.scaler.scale(loss * loss_factor).backward()
         self.scaler.step(self.optimizer)

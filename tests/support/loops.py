@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import copy
 import functools
+import os
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -82,6 +84,19 @@ def step(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, iteratio
     optimizer.zero_grad()
     backward(model, rank, iteration)
     optimizer.step()
+
+
+def save(file: Path, *objects: Any) -> None:
+    """Save the states of a model, its optimizer and other objects, as a script for DDP does."""
+    file.parent.mkdir(parents=True, exist_ok=True)
+    torch.save([item.state_dict() for item in objects], partial := file.with_suffix(f".{os.getpid()}"))
+    partial.replace(file)
+
+
+def load(file: Path, *objects: Any) -> None:
+    """Load the file of `save`, if it exists."""
+    for item, state in zip(objects, torch.load(file, weights_only=True), strict=True) if file.exists() else ():
+        item.load_state_dict(state)
 
 
 def gradients(model: nn.Module) -> Gradients:

@@ -105,8 +105,26 @@ class Worker:
         plan = relaxc.compile("bytegrad" if settings.difference == "spec" else settings.case.spec)
         if settings.first_order:
             self._carry_out(*settings.first_order)
+        self._saved = self._model, self._optimizer, self._scheduler
+        if not settings.difference:
+            self._load()
         self._relaxed = plan.attach(self._model, self._optimizer, membership=self._membership, state=[self._scheduler])
-        self._relaxed.resume(settings.folder / "checkpoint")
+
+    def _load(self) -> None:
+        """Load the newest checkpoint that all shards of this host have written."""
+        settings = self._settings
+        folders = sorted(settings.folder.glob(f"checkpoint.{settings.host}.*"))
+        if complete := [folder for folder in folders if len(list(folder.glob("*.pt"))) == settings.case.shards]:
+            for item, state in zip(self._saved, torch.load(complete[-1] / f"{settings.shard}.pt"), strict=True):
+                item.load_state_dict(state)
+
+    def _save(self) -> None:
+        """Write this process's file under another name first, since the process may be killed at any time."""
+        settings = self._settings
+        folder = settings.folder / f"checkpoint.{settings.host}.{self._relaxed.iterations:09d}"
+        folder.mkdir(exist_ok=True)
+        torch.save([item.state_dict() for item in self._saved], partial := folder / f"{settings.shard}.partial")
+        partial.replace(partial.with_suffix(".pt"))
 
     def train(self) -> None:
         folder, relaxed = self._settings.folder, self._relaxed
@@ -122,7 +140,7 @@ class Worker:
                 if self._membership.left_out_count == left_out:
                     log.write(json.dumps(self._observe()) + "\n")
                 if relaxed.every(SAVE_EVERY):
-                    relaxed.save(folder / "checkpoint")
+                    self._save()
         relaxed.detach()
 
     def _step(self) -> None:

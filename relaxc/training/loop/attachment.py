@@ -6,6 +6,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
+from functools import cached_property
 from operator import itemgetter
 from typing import Any
 
@@ -33,6 +34,7 @@ from relaxc.training.loop.metrics import (
     metrics_of,
     stats_of,
 )
+from relaxc.training.loop.resume import Resumer
 from relaxc.training.membership.member import announce_detach, finish
 from relaxc.training.membership.protocol import Progress
 from relaxc.training.model.parameters import is_first_process, register, unregister
@@ -40,7 +42,7 @@ from relaxc.training.model.sharded_parameter import drop_gathered_weights
 from relaxc.training.setup.checks import AttachOptions
 from relaxc.training.setup.next_plan import connect_next_plan
 from relaxc.training.setup.next_view import join_next_view
-from relaxc.training.state.carried_state import CarriedState, collect
+from relaxc.training.state.carried_state import collect
 from relaxc.training.state.checkpoint import RUNG
 
 
@@ -78,6 +80,7 @@ class Attachment:
             self.iteration = kind(checked, options, progress, self.change_view)
         self.iteration.connect(scheduled, connection)
         self.iteration.log_metrics = weak_call(self._log_metrics)
+        self.iteration.restart_if_loaded = weak_call(self.resumer.before_pass)
         self._intervals = Intervals(self.stats())
         self._handles = register_hooks(checked, connection.programs, self.iteration)
         self._keep_alive = register(self, training.model, checked.parameters.tensors)
@@ -87,6 +90,10 @@ class Attachment:
         except BaseException:
             self._remove_hooks()
             raise
+
+    @cached_property
+    def resumer(self) -> Resumer:
+        return Resumer(weakref.proxy(self), restarts=self.options.membership is None)
 
     @property
     def _programs(self) -> PlanPrograms:
@@ -131,11 +138,8 @@ class Attachment:
         with torch.no_grad(), self.collective():
             programs.start()
 
-    def change_view(self, load: Callable[[], CarriedState] | None = None) -> None:
-        """Leave the view of the members, and go on with the next one. Called between two iterations.
-
-        `load` replaces the state of this worker by a checkpoint, while no exchange runs.
-        """
+    def change_view(self) -> None:
+        """Leave the view of the members, and go on with the next one. Called between two iterations."""
         membership, counters = self.options.membership, self.stats()
         assert membership is not None
         self._earlier_stats = carried_over(counters, self.connection)
@@ -153,8 +157,6 @@ class Attachment:
             is_outvoted=self.iteration.equal_replicas.is_outvoted,
         )  # fmt: skip
         self.connection.groups.close()
-        if load is not None:
-            carried = load()
         for source in self.connection.sources:  # an exchange that was given up may still write to the gradients
             source.grad = None
         self.scheduled, self.connection = join_next_view(self.checked, self.options, self.progress, carried)
@@ -209,6 +211,7 @@ class Attachment:
         return True
 
     def _remove_hooks(self) -> None:
+        self.resumer.remove()
         unregister(self._keep_alive, self.checked.training.model, self.checked.parameters.tensors)
         for handle in self._handles:
             handle.remove()
@@ -258,7 +261,7 @@ class Attachment:
         return self._failures.collective(name, lambda: self._reducer.iterations)
 
     def take_longest_progress(self) -> None:
-        """After join(), take the largest iteration count, so that `every` and `resume` agree. Collective."""
+        """After join(), take the largest iteration count, so that `every` agrees on all workers. Collective."""
         by_worker = self.remaining_groups.gather([self.progress.iterations, self.progress.asked])
         self.iteration.continue_from(*max(by_worker, key=itemgetter(0)))
 

@@ -100,6 +100,9 @@ class Iteration:
     two calls the model holds the spec's result. Code of relaxc that needs the own weights runs within `own_weights`.
     """
 
+    restart_if_loaded: Callable[[bool], None]
+    """`Resumer.before_pass`, which the attachment sets."""
+
     def __init__(self, checked: CheckedModel, options: AttachOptions, progress: Progress) -> None:
         self._training, self._options, self._progress = checked.training, options, progress
         self.phase, self._sync = Phase.BETWEEN, Sync.ALL
@@ -304,6 +307,8 @@ class Iteration:
 
     def begin(self, whole: bool = True, in_backward: bool = False) -> None:
         """Handle loaded weights, and enter the phase TRAINING. `whole` is True for a forward of the whole model."""
+        if not (in_backward and self.phase in AFTER_BEGIN):
+            self.restart_if_loaded(in_backward)
         is_first = self.phase is Phase.BETWEEN or self.phase is Phase.OPEN
         if not self.paused and (is_first or whole or self.writes.calls):
             self.settle_loads(in_backward, is_pass=True)

@@ -43,7 +43,7 @@ REMEDY = "look at the data and the hardware of this worker, or lower the learnin
 
 CHECKSUM = "checksum/"
 """The start of the keys that `ResumedReplica` adds to the state of a plan."""
-OWN_FILE = "use relaxed.save() and relaxed.resume(), or save the model and the optimizer of each worker in its own file"
+OWN_FILE = "save the model and the optimizer of each worker in its own file"
 
 
 @dataclass
@@ -308,18 +308,6 @@ class FiniteValues:
 
 def _is_summable(tensor: torch.Tensor) -> bool:
     return is_plain(tensor) and tensor.is_floating_point() and tensor.element_size() > 1
-
-
-def plan_is_finite(state: Mapping[str, Any], training: TrainingObjects) -> bool:
-    """Whether the saved state of a plan is finite. A GradScaler expects overflows in the results in flight."""
-    is_scaled = training.scaler is not None and training.scaler.is_enabled()
-    values = [value for key, value in state.items() if not (is_scaled and key.startswith(("buffer/", "saved/")))]
-    return all(_are_finite(others=_summable(values)))
-
-
-def has_nan(state: Any) -> bool:
-    """Whether a tensor in the state of a user's object has a NaN. Infinity is usual for the best loss so far."""
-    return any(map(math.isnan, _norms(others=_summable(state))))
 
 
 def _summable(state: Any) -> list[torch.Tensor]:

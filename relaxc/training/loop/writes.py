@@ -133,6 +133,11 @@ class Writes:
             return Write.LOAD if self._vote.has_any_loaded(write is Write.LOAD) else write
         return write
 
+    def announce_load(self) -> None:
+        """Note a load that no write shows. For a spec that can't restart on one worker alone, this is collective."""
+        if not self._restarts_alone:
+            self._vote.has_any_loaded(True)
+
     def _judge_alone(self, follows_pass: bool) -> Write:
         # Reading a GPU's weights makes the host wait, so it needs a sign of a load. A collective call is such a sign,
         # since workers must communicate before they all go back to a checkpoint after a spike of the loss.

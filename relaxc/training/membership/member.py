@@ -74,7 +74,9 @@ def wait_for_weights(membership: Membership, change_view: Callable[[], None]) ->
             time.sleep(POLL_INTERVAL)
         if membership.replica.any(time.monotonic() >= end):
             membership.close(message)
-            help = "call relaxed.resume() after attach, or begin a new run with another `run=`"
+            help = (
+                "load the model and the optimizer of a checkpoint before attach, or begin a new run with another `run=`"
+            )
             raise ExchangeError("RX0651", message, help)
         change_view()
 

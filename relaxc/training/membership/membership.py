@@ -190,8 +190,8 @@ class Membership:
         """How many iterations this worker has finished. The attached plan sets it after each iteration.
 
         Returns:
-            The number, which `relaxed.resume()` sets too. Set it before attach only if you have loaded the weights of
-            a later iteration yourself: all members then take them over.
+            The number. attach takes it from a loaded optimizer. Set it before attach only if you have loaded the
+            weights of a later iteration without an optimizer: all members then take them over.
 
         Example:
             >>> membership.iteration

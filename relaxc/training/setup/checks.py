@@ -28,7 +28,7 @@ from relaxc.training.membership.membership import Membership
 from relaxc.training.membership.replica import Replica
 from relaxc.training.model.parameters import ModelParameters, is_plain, plain_parts
 from relaxc.training.model.sharded_parameter import fsdp_groups, has_replicas, is_sharded, part_of, uses_fsdp
-from relaxc.training.model.training_objects import optimizer_settings, parameters_of
+from relaxc.training.model.training_objects import inner_optimizers, optimizer_settings, parameters_of
 from relaxc.training.remedies import or_plain_delay
 
 PASS_REPLICAS = 'give all calls of fully_shard the same replicas, and with attach pass group=mesh["replicate"]'
@@ -268,7 +268,8 @@ def optimizer_facts(
         return {}
     names = {id(t): p.name for p, t in zip(model.parameters, model.tensors, strict=True)}
     states = []
-    for optimizer in optimizers:
+    # After a load, ZeroRedundancyOptimizer has only this rank's share of the states.
+    for optimizer in (optimizer for optimizer in optimizers if not inner_optimizers(optimizer)):
         for parameter, state in optimizer.state.items():
             if id(parameter) in names:
                 states.append(f"{names[id(parameter)]}: {_summary(state)}")

@@ -30,6 +30,7 @@ from relaxc.training.membership.protocol import Facts, difference, hash_of
 from relaxc.training.network_interface import interface_speed
 from relaxc.training.setup.checks import OPTIMIZER_STATE, PASS_REPLICAS, AttachOptions, optimizer_facts, part_facts
 from relaxc.training.setup.scheduling import compare_traces, trace_facts
+from relaxc.training.state.in_optimizer import forget_loads, loaded_entry
 
 PART = "their part of a parameter"
 LOW_RANK_DEVICE = "the device of low-rank exchanges"
@@ -80,6 +81,7 @@ def compare_workers(
     answer = {"facts": facts, "spec": scheduled.manifest.spec, "values": values, "latency": groups.latency}
     answer["bandwidth"] = options.bandwidth or interface_speed(DEFAULT_BANDWIDTH)
     answer["trace"] = trace_facts(scheduled.manifest)
+    answer["resumes"] = bool(loaded_entry(checked.training.optimizers))
     answers = _gather(groups, answer | messages | {"vote": vote})
     if refusal := _first_refusal(answers):
         raise refusal
@@ -91,6 +93,8 @@ def compare_workers(
     if unequal := next(_unequal_messages([answers[rank] for rank in ranks]), None):
         sender, receiver = (ranks[worker] for worker in unequal)
         raise ExchangeError("RX0601", f"ranks {sender} and {receiver} differ in the sizes of their messages")
+    if is_start and not all(a["resumes"] for a in answers):  # a restart from a loaded state needs all workers
+        forget_loads(checked.training.optimizers)
     transport = choose_transport([Vote(*a["vote"]) for a in answers])
     window = window_bytes(max(a["bandwidth"] for a in answers), max(a["latency"] for a in answers))
     return all(a["values"] == values for a in answers), window, transport

@@ -25,9 +25,10 @@ from relaxc.training.setup.consistency import run_facts
 from relaxc.training.setup.hosts import hosts_of
 from relaxc.training.setup.scheduling import TracesDifferError, refuse_worker_counts
 from relaxc.training.setup.steps import connect, join_members, prepare
-from relaxc.training.state.carried_state import CarriedState, collect
+from relaxc.training.state.carried_state import CarriedState, carry_saved, collect
 from relaxc.training.state.handover import Handover
 from relaxc.training.state.handover_messages import align_shards
+from relaxc.training.state.in_optimizer import forget_loads, loaded_entry
 
 MAX_FAILURES = 3
 """How often connecting may fail again with the same members before a process without the state of the run ends.
@@ -41,6 +42,8 @@ def join_run(checked: CheckedModel, options: AttachOptions, progress: Progress) 
     """Attach this process to a run that may have begun without it.
 
     All steps that need no other worker come first, because the members wait while a process joins.
+
+    If the script has loaded a checkpoint that is ahead of the run, all members take it over.
     """
     membership = options.membership
     assert membership is not None
@@ -50,8 +53,28 @@ def join_run(checked: CheckedModel, options: AttachOptions, progress: Progress) 
         hosts = Placement.of_size(membership.min_workers, 1)
         scheduled = prepare(untraced, options, hosts)  # a mistake ends this process alone
         encode(checked.training.copy_settings())  # refuses values that can't be sent to another worker
+    carried = _take_checkpoint(checked, scheduled, membership, progress)
     membership.facts = run_facts(checked, scheduled, options)
-    return join_next_view(checked, options, progress, None)
+    return join_next_view(checked, options, progress, carried)
+
+
+def _take_checkpoint(
+    checked: CheckedModel, scheduled: ScheduledPlan, membership: Membership, progress: Progress
+) -> CarriedState | None:
+    """Continue from the iteration of a loaded optimizer, and return the plan's state in it, if any.
+
+    Raises ExchangeError (RX0606) if the shards of this member have loaded different iterations.
+    """
+    saved = loaded_entry(checked.training.optimizers)
+    forget_loads(checked.training.optimizers)
+    if len(iterations := set(membership.replica.gather(saved["iterations"] if saved else 0))) > 1:
+        message = f"the shards of this member have loaded the iterations {min(iterations)} and {max(iterations)}"
+        raise ExchangeError("RX0606", message, "load the files of one step on all shards")
+    if not saved:
+        return None
+    progress.take_over(Progress(saved["iterations"], asked=dict(saved["asked"])))
+    membership.iteration = progress.iterations
+    return carry_saved(saved, scheduled)
 
 
 def join_next_view(
@@ -111,7 +134,7 @@ def _connect_in_next_view(
             has_new_state = connection is not None and progress.iterations != membership.iteration
             if membership.replica.any(has_new_state and carried is None):
                 membership.iteration = 0  # the weights that were loaded before attach are partly replaced
-            if connection is not None and carried is not None and (has_new_state or carried.saved is None):
+            if connection is not None and carried is not None and (has_new_state or not carried.is_loaded):
                 carried = collect(scheduled, connection)
         else:
             align_shards(membership.replica, checked.training, progress, connection)

@@ -7,10 +7,10 @@ of these exchanges count as unsent, so the next round sends them again.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import product
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
@@ -25,8 +25,9 @@ from relaxc.training.exchange import buffers
 from relaxc.training.exchange.buffers import real_type
 from relaxc.training.execution.lockstep_group import LockstepGroup, flatten, restore, take_snapshot
 from relaxc.training.execution.optimizer_programs import OptimizerPrograms
-from relaxc.training.state.checkpoint import PlanState, another_plan, control_prefix
-from relaxc.training.state.entries import KINDS, Entry, Key, entries, replicated_values, values_of_rank
+from relaxc.training.state.checkpoint import OWN, control_prefix, copy_into_weights, flat_weights
+from relaxc.training.state.entries import KINDS, Entry, Key, entries, replicated_values
+from relaxc.training.state.in_optimizer import Saved
 
 IN_FLIGHT = ("saved", "buffer")
 """The kinds of entries that only exchanges in flight need."""
@@ -37,15 +38,6 @@ LEADER_TAG = 18
 """No other message of the group `control` has this tag."""
 Owed = dict[int, torch.Tensor]
 """By the number of a parameter, a flat tensor in host memory, in the memory order of the parameter."""
-
-
-class SavedPart(NamedTuple):
-    """The plan's `state` that worker `rank` of `workers` saved in the checkpoint `name`."""
-
-    name: str
-    rank: int
-    workers: int
-    state: Mapping[str, Any]
 
 
 @dataclass(frozen=True)
@@ -66,8 +58,8 @@ class CarriedState:
     is_finite: bool = True
     is_outvoted: bool = False
     """`MemberStatus` (handover.py) explains these three fields."""
-    saved: SavedPart | None = None
-    """Set if the state comes from a checkpoint."""
+    is_loaded: bool = False
+    """Whether the state comes from a checkpoint, and this worker has not trained in the run."""
 
     def without(self, kinds: Collection[str]) -> dict[str, Any]:
         return {key: value for key, value in self.values.items() if Key(key).kind not in kinds}
@@ -110,18 +102,20 @@ def _free_device(connection: Connection) -> None:
                 buffers.release(buffer.flat.tensor)
 
 
-def carry_saved(saved: SavedPart, scheduled: ScheduledPlan, connection: Connection) -> CarriedState:
-    """Convert a saved part into the state that its worker would have after a change of the members.
+def carry_saved(saved: Saved, scheduled: ScheduledPlan) -> CarriedState | None:
+    """Convert the entry of an optimizer into the state that its worker would have after a change of the members.
 
-    Raises ExchangeError (RX0606) if it belongs to another plan.
+    The model gets the worker's own weights. Return None if the entry has no state for this plan and these weights.
     """
-    local, _ = PlanState(scheduled, connection).sharding.to_local(saved.state)
-    values = values_of_rank(local, saved.rank)
-    needed = {entry.key for entry in entries(connection) if entry.buffer.kind == "state" and entry.elements}
-    if differing := sorted(needed ^ {key for key in values if key.startswith("state/")}):
-        raise another_plan(f"no {differing[0]}" if differing[0] in needed else differing[0])
+    of_weights = int(checksum(scheduled.parameters.local))
+    if saved["plan"] != scheduled.manifest.hash or saved.get("checksum") != of_weights:
+        return None
+    values = saved["state"]["values"]
+    own_weights = {key.removeprefix(OWN): value for key, value in values.items() if key.startswith(OWN)}
+    copy_into_weights({**saved["weights"], **own_weights}, scheduled.parameters)
     kept = {key: value for key, value in values.items() if Key(key).kind in {*KINDS, "control"} - {*IN_FLIGHT, "owner"}}
-    return _drop_rounds(CarriedState(kept, backwards=local["iterations"], saved=saved), scheduled)
+    state = CarriedState(kept, backwards=saved["state"]["iterations"], checksum=of_weights, is_loaded=True)
+    return _drop_rounds(state, scheduled)
 
 
 def _drop_rounds(state: CarriedState, scheduled: ScheduledPlan) -> CarriedState:
@@ -223,7 +217,7 @@ class Unsent:
         programs.hide_result()
         for number, body in enumerate(scheduled.schedule.bodies):
             if scheduled.manifest.bodies[body].replication != "replicated":
-                self._own_weights[number] = _flat(parameters.local[number]).to("cpu", copy=True)
+                self._own_weights[number] = flat_weights(parameters.local[number]).to("cpu", copy=True)
         programs.show_result()
         self._scalars = {name: value for group in programs.lockstep_groups for name, value in group.scalars.items()}
         of_result = {name for result in programs.result_buckets for name in (result.plan.state, *result.plan.copies)}
@@ -246,7 +240,7 @@ class Unsent:
                 for number, mean in reducer.results(bucket.number, age).items():
                     if mean.isfinite().all():  # A GradScaler would have skipped the step.
                         owed = _owed_for(self.gradients, scheduled.parameters.parameters[number])
-                        owed.add_(_flat(mean).cpu(), alpha=1 / float(scales[number]))
+                        owed.add_(flat_weights(mean).cpu(), alpha=1 / float(scales[number]))
 
     def _take_from_leader(self, host: list[int], groups: ProcessGroups) -> None:
         """Give all processes of a host the same values. Only the leader has the owner's residuals."""
@@ -267,7 +261,7 @@ class Unsent:
         for group in connection.programs.lockstep_groups:
             group.scalars |= {name: value for name, value in self._scalars.items() if name in group.scalars}
         for number, weights in self._own_weights.items():
-            _flat(connection.sources[number].local).copy_(weights + self._updates.get(number, 0))
+            flat_weights(connection.sources[number].local).copy_(weights + self._updates.get(number, 0))
         self._own_weights, self._updates, self._states, self._scalars = {}, {}, {}, {}
 
     @torch.no_grad()
@@ -291,7 +285,3 @@ def _owed_for(owed: Owed, parameter: Parameter) -> torch.Tensor:
     if parameter.number not in owed:
         owed[parameter.number] = torch.zeros(parameter.elements, dtype=real_type(parameter.dtype), device="cpu")
     return owed[parameter.number]
-
-
-def _flat(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.data.as_strided((tensor.numel(),), (1,))

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from math import prod
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -33,6 +33,7 @@ from relaxc.training.exchange.buffers import real_type
 from relaxc.training.execution.lockstep_group import LockstepGroup, flatten, restore, take_snapshot
 from relaxc.training.execution.optimizer_programs import OptimizerPrograms, Reached, within_iteration
 from relaxc.training.execution.result import BucketResult
+from relaxc.training.model.parameters import ModelParameters, shard_of
 from relaxc.training.model.sharded_parameter import as_dtensor, is_sharded, local_part, part_of
 from relaxc.training.state.entries import KINDS, RESIDUAL_KINDS, Entry, Key, entries, release_unused, values_of_rank
 
@@ -51,7 +52,7 @@ RUNG = "rung"
 State = dict[str, Any]
 INCOMPLETE = "incomplete"
 """The only key of a state that was saved while the members of a run changed."""
-USE_RESUME = "with a membership, use relaxed.save() and relaxed.resume()"
+USE_OPTIMIZER = "with a membership, load the model and the optimizer before attach"
 
 
 class SavedState:
@@ -71,8 +72,6 @@ class SavedState:
         self.workers = self._saved.count
         """The number of workers that saved the state."""
         self.same_workers = self._saved.by_rank == workers.by_rank
-        self.stand_ins: Mapping[int, int] = {}
-        """For each saved rank whose keys are lost, the rank whose values take their place. Its residuals are zero."""
         self._rank, self._worker, self._new_workers = workers.rank, workers.number, workers.count
 
     def own(self, key: str, elements: int) -> torch.Tensor:
@@ -80,9 +79,7 @@ class SavedState:
         return self.of_rank(key, self._rank, elements)
 
     def of_rank(self, key: str, rank: int, elements: int) -> torch.Tensor:
-        if rank in self.stand_ins and Key(key).kind in RESIDUAL_KINDS:
-            return torch.zeros(elements, dtype=torch.float32, device="cpu")
-        tensor = self.state.get(f"{key}/rank{self.stand_ins.get(rank, rank)}")
+        tensor = self.state.get(f"{key}/rank{rank}")
         if tensor is None:
             if not any(saved.startswith(f"{key}/rank") for saved in self.state):
                 raise another_plan(f"no {key}, which this plan needs")
@@ -239,7 +236,7 @@ class ShardedState:
         if shards and shards != set(self._shard):
             raise ExchangeError(
                 "RX0606", "the state has the values of other shards than this rank's",
-                "use relaxed.save() and relaxed.resume(), or pass only the files of ranks with this shard",
+                "use torch.distributed.checkpoint, or pass only the files of ranks with this shard",
             )  # fmt: skip
         local, others = {}, set()
         for key, value in ((Key.parse(text), value) for text, value in state.items() if text not in shards):
@@ -278,11 +275,31 @@ def _part_of_whole(parameter: Any, value: torch.Tensor) -> torch.Tensor:
     return value.view(parameter.shape)[tuple(slice(o, o + n) for o, n in zip(offsets, shape, strict=True))]
 
 
-def renumbered(state: Mapping[str, Any], old_rank: int, rank: int, workers: int) -> State:
-    """Return the state of an asynchronous plan that has lost workers, with the ranks of the remaining `workers`."""
-    keys = ((Key.parse(text), value) for text, value in state.items())
-    renamed = {str(key._replace(rank=rank) if key.rank == old_rank else key): value for key, value in keys}
-    return renamed | {"workers": workers}
+def flat_weights(weights: torch.Tensor) -> torch.Tensor:
+    """Return a flat view of a parameter, in its memory order. Autograd doesn't see a write to the view."""
+    return weights.data.as_strided((weights.numel(),), (1,))
+
+
+def copy_into_weights(values: Mapping[str, torch.Tensor], parameters: ModelParameters) -> None:
+    """Copy flat values into the parameters that have their names."""
+    for parameter, weights in zip(parameters.parameters, parameters.local, strict=True):
+        if parameter.name in values:
+            flat_weights(weights).copy_(values[parameter.name])
+
+
+class LoadedValues(NamedTuple):
+    """This worker's part of a state, which has been found to fit the plan."""
+
+    values: State
+    """The entries, host scalars and counters, by the stems of their keys."""
+    own_weights: list[torch.Tensor | None]
+    """For each bucket with a result, the own weights, or None if the result was not shown at the save."""
+    passes: int
+    delayed: list[torch.Tensor]
+
+    def without_residuals(self) -> LoadedValues:
+        zeros = {key: torch.zeros_like(value) for key, value in self.values.items() if Key(key).kind in RESIDUAL_KINDS}
+        return self._replace(values=self.values | zeros)
 
 
 def load_values(
@@ -333,14 +350,60 @@ class PlanState:
             programs.resume_async()
         return self.sharding.to_distributed(state)
 
+    def flat_state(self) -> State:
+        """Return this worker's state with flat tensors, by the stems of their keys. One worker may call it alone.
+
+        It waits for the synchronous exchanges in flight, and leaves out the asynchronous rounds in flight.
+        """
+        self._connection.reducer.drain()
+        self._programs.end_interrupted_steps()
+        self._programs.complete()
+        self._programs.drain()
+        state = self._current()
+        values = values_of_rank(state, self._rank)
+        # The workers are in different asynchronous rounds, and must agree on the number of the next one.
+        values |= {f"{control_prefix(g)}runs/{block}": 0.0 for g in self._groups for block in g.async_exchanges}
+        head = {key: state[key] for key in ("format", "iterations", "delayed")}
+        return head | {"place": self._place, "shard": self._shard, "values": values}
+
+    @property
+    def _place(self) -> list[int]:
+        """This rank, and then the worker of each rank."""
+        return [self._rank, *self._scheduled.workers.by_rank]
+
+    @property
+    def _shard(self) -> list[int]:
+        return list(shard_of(self._scheduled.parameters))
+
+    def is_own(self, flat: Mapping[str, Any]) -> bool:
+        """Whether this rank has saved a `flat_state()`, in a run with the same workers."""
+        return bool(flat["place"] == self._place)
+
+    def read_flat(self, flat: Mapping[str, Any]) -> LoadedValues:
+        """Check a `flat_state()`. The state of another rank serves too, without its residuals.
+
+        Raises ExchangeError RX0606 if the state belongs to another plan, model or shard.
+        """
+        if flat["format"] != FORMAT or flat["shard"] != self._shard:
+            raise ExchangeError("RX0606", "the state belongs to another shard or version of relaxc")
+        values = dict(flat["values"])
+        if not self.is_own(flat):
+            values = {key: value for key, value in values.items() if Key(key).kind not in RESIDUAL_KINDS}
+            residuals = (entry for entry in entries(self._connection) if entry.is_residual)
+            values |= {entry.key: torch.zeros((), device="cpu").expand(entry.elements) for entry in residuals}
+        state = self._with_rank(values, flat["iterations"], flat["delayed"])
+        return self._read(SavedState(state, self._scheduled.workers))
+
+    def _with_rank(self, values: Mapping[str, Any], passes: int, delayed: int) -> State:
+        """Return a state that has `values` as the values of this rank."""
+        common: State = {"format": FORMAT, "workers": self._processes, "iterations": passes, "delayed": delayed}
+        if (hosts := self._scheduled.worker_hosts) is not None:
+            common[HOSTS] = torch.tensor(hosts.by_rank, device="cpu")
+        return common | {str(Key(key, self._rank)): value for key, value in values.items()}
+
     def _current(self) -> State:
         reducer = self._connection.reducer
         delayed = reducer.in_flight()
-        common: State = {
-            "format": FORMAT, "workers": self._processes, "iterations": reducer.iterations, "delayed": len(delayed),
-        }  # fmt: skip
-        if (hosts := self._scheduled.worker_hosts) is not None:
-            common[HOSTS] = torch.tensor(hosts.by_rank, device="cpu")
         # The copies are on the host, since a device may have no room for a second set of states.
         own: State = {entry.key: entry.host_copy() for entry in entries(self._connection) if entry.elements}
         for result in self._programs.result_buckets:
@@ -351,17 +414,17 @@ class PlanState:
         for programs in self._programs.per_optimizer:
             for group, scalars in zip(programs.lockstep_groups, current_scalars(programs), strict=True):
                 own |= {f"{control_prefix(group)}{key}": value for key, value in scalars.items()}
-        return common | {str(Key(key, self._rank)): value for key, value in own.items()}
+        return self._with_rank(own, reducer.iterations, len(delayed))
 
-    def load(self, state: Mapping[str, Any], stand_ins: Mapping[int, int] | None = None) -> None:
-        """Continue from `state`. Collective if some exchanges are asynchronous.
-
-        `stand_ins` has, for each saved rank whose keys are lost, the rank whose values take their place.
+    def load(self, state: Mapping[str, Any]) -> None:
+        """Continue from a result of `state()`. Collective if some exchanges are asynchronous.
 
         Raises ExchangeError RX0606 if the state belongs to another plan or model; then nothing has changed.
         """
-        saved, own = self._open(state), list(entries(self._connection))
-        saved.stand_ins = stand_ins or {}
+        self.write(self._read(self._open(state)))
+
+    def _read(self, saved: SavedState) -> LoadedValues:
+        state, own = saved.state, list(entries(self._connection))
         self._refuse_unknown_keys(saved, own)
         loaded = [entry for entry in own if entry.elements and entry.key not in saved.other_parts]
         if saved.other_parts:  # with other shards this worker owns other blocks, for which the state may have no key
@@ -371,9 +434,13 @@ class PlanState:
         own_weights = [self._own_weights(saved, result) for result in self._programs.result_buckets]
         count = len(self._connection.sources)
         delayed = [saved.of_any_rank(f"delayed/{back}/scales", count) for back in range(state["delayed"])]
+        return LoadedValues(values, own_weights, state["iterations"], delayed)
+
+    def write(self, loaded: LoadedValues) -> None:
+        """Replace the state of the plan. Collective if some exchanges are asynchronous."""
         self._programs.discard_iteration()
-        load_values(self._connection, values, state["iterations"], delayed)
-        for result, weights in zip(self._programs.result_buckets, own_weights, strict=True):
+        load_values(self._connection, loaded.values, loaded.passes, loaded.delayed)
+        for result, weights in zip(self._programs.result_buckets, loaded.own_weights, strict=True):
             if weights is not None:
                 result.load(weights)
         for programs in self._programs.per_optimizer:
@@ -391,7 +458,7 @@ class PlanState:
 
     def _open(self, state: Mapping[str, Any]) -> SavedState:
         if INCOMPLETE in state:
-            raise ExchangeError("RX0606", "this state was saved while the members of a run changed", USE_RESUME)
+            raise ExchangeError("RX0606", "this state was saved while the members of a run changed", USE_OPTIMIZER)
         numbers = [state.get(key) for key in ("workers", "iterations", "delayed")]
         if state.get("format") != FORMAT or not all(isinstance(n, int) for n in numbers) or state["workers"] < 1:
             raise ExchangeError("RX0606", "this is not the state of a plan", STATE_DICT)

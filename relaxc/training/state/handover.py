@@ -28,7 +28,7 @@ from relaxc.training.membership.membership import Membership
 from relaxc.training.membership.protocol import Progress
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.state.carried_state import CarriedState, skip_iterations
-from relaxc.training.state.checkpoint import PlanState, load_values
+from relaxc.training.state.checkpoint import load_values
 from relaxc.training.state.entries import KINDS, Key, majority
 from relaxc.training.state.handover_messages import StateSender, copy_state, receive_state
 
@@ -43,23 +43,18 @@ class MemberStatus(NamedTuple):
     iterations: int
     has_lost_a_round: bool = False
     checksum: int = 0
-    """The checksum of the values that must be equal on all workers."""
+    """The checksum of the values that must be equal on all workers, or of the weights of a checkpoint with a state."""
     is_finite: bool = True
     is_outvoted: bool = False
     """Whether the worker has found that its values differ from the values of the majority."""
-    checkpoint: str = ""
-    """The name of the checkpoint that the worker has loaded."""
-    place: list[int] = []  # noqa: RUF012 - a tuple would arrive as a list
-    """The rank that saved this worker's files of the checkpoint, and the number of workers at that time."""
 
 
 def member_status(carried: CarriedState | None, progress: Progress, iterations: int) -> MemberStatus:
     """Return the status of this worker. `carried` is None if the worker has just joined."""
     if carried is None:
         return MemberStatus(False, [0, 0], iterations)
-    if (saved := carried.saved) is not None:
-        place = [saved.rank, saved.workers]
-        return MemberStatus(False, [0, 0], iterations, carried.has_lost_a_round, checkpoint=saved.name, place=place)
+    if carried.is_loaded:
+        return MemberStatus(False, [0, 0], iterations, carried.has_lost_a_round, carried.checksum)
     return MemberStatus(
         True, list(progress.last_result), iterations, carried.has_lost_a_round, carried.checksum, carried.is_finite,
         carried.is_outvoted,
@@ -72,8 +67,6 @@ class DonorChoice(NamedTuple):
     """The ranks that take over the donor's state."""
     differing: Sequence[int] = ()
     """The ranks that have finished as many iterations as the donor, but have other values."""
-    is_exact: bool = False
-    """Whether each member has loaded the files that its rank saved, so that the run continues with the same bits."""
 
 
 def choose_donor(statuses: Sequence[MemberStatus]) -> DonorChoice:
@@ -92,7 +85,7 @@ def choose_donor(statuses: Sequence[MemberStatus]) -> DonorChoice:
             "RX0701", "no member of the run has finite weights and optimizer states any more",
             "resume from the last checkpoint, perhaps with a lower learning rate",
         )  # fmt: skip
-    if any(status.has_lost_a_round for status in statuses) and not choice.is_exact:
+    if any(status.has_lost_a_round for status in statuses):
         return DonorChoice(choice.donor, [rank for rank in range(len(statuses)) if rank != choice.donor])
     return choice
 
@@ -100,11 +93,10 @@ def choose_donor(statuses: Sequence[MemberStatus]) -> DonorChoice:
 def _begin_run(statuses: Sequence[MemberStatus], iterations: int) -> DonorChoice:
     """Choose the first member with a checkpoint of `iterations` iterations, or rank 0 for a new run."""
     donor = next(rank for rank, s in enumerate(statuses) if not s.has_state and s.iterations == iterations)
-    name = statuses[donor].checkpoint
-    has_same_checkpoint = [bool(name) and status.checkpoint == name for status in statuses]
+    best = statuses[donor]
+    has_same_checkpoint = [bool(best.checksum) and status == best for status in statuses]
     behind = [rank for rank, is_same in enumerate(has_same_checkpoint) if iterations and rank != donor and not is_same]
-    is_exact = not behind and all(s.place == [rank, len(statuses)] for rank, s in enumerate(statuses))
-    return DonorChoice(donor, behind, is_exact=is_exact)
+    return DonorChoice(donor, behind)
 
 
 def _continue_run(statuses: Sequence[MemberStatus], trained: Sequence[int]) -> DonorChoice:
@@ -166,13 +158,9 @@ class Handover:
         self._carried = None if groups.rank in behind else carried
         self._latest: dict[str, Any] | None = None
         """The values that the donor has changed while this worker received its state."""
-        is_exact = choice.is_exact and not scheduled.manifest.has_asynchronous_exchanges
-        self._saved = carried.saved if carried is not None and is_exact else None
-        """The plan's state in a checkpoint, if the run continues exactly as it was saved."""
         if not best.has_state:
             self._complete()  # the donor may have no states of programs, which then start from its weights
-        if self._saved is None:
-            self._restart_mixes()
+        self._restart_mixes()
 
     def _common_state(self, carried: CarriedState) -> dict[str, Any]:
         """Return the donor's counters and settings, which all workers take over."""
@@ -183,8 +171,6 @@ class Handover:
         """Put the state of the run into the new engines of `connection`, and return the connection to train with."""
         carried = self._complete()
         load_values(connection, carried.values_for(connection), carried.backwards)
-        if self._saved is not None:
-            PlanState(self._scheduled, connection).load(self._saved.state)
         if not connection.programs:
             return connection
         self._catch_up(connection.programs)

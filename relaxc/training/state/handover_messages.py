@@ -44,6 +44,7 @@ from relaxc.training.model.sharded_parameter import is_sharded, local_part
 from relaxc.training.model.training_objects import TrainingObjects, parameters_of
 from relaxc.training.state.carried_state import CarriedState
 from relaxc.training.state.entries import RESIDUAL_KINDS
+from relaxc.training.state.in_optimizer import KEY, own_load
 from relaxc.units import format_bytes
 
 PART = "part of a DTensor"
@@ -117,15 +118,9 @@ def copy_state(
         # Residuals are the errors of this worker's own messages. Nothing else uses the old engine's memory.
         "plan": carried.without({*RESIDUAL_KINDS, "control"}),
     }
-    refuse_unsafe(state)  # an error in the thread would only make the receiver wait
+    encode(_without_data(state))  # raises RX0653 now, since an error in the thread would only make the receiver wait
     changing = sum(t.nbytes for key in ("trained", "optimizers", "plan") for t in _tensors(state[key]))
     logger.info("sending the state of the run to rank %s: %s", ", ".join(map(str, ranks)), format_bytes(changing))
-    return state
-
-
-def refuse_unsafe(state: dict[str, Any]) -> dict[str, Any]:
-    """Return `state`. Raises ExchangeError (RX0653) if another worker would refuse to load it."""
-    encode(_without_data(tree_map(unwrap, state)))
     return state
 
 
@@ -255,7 +250,8 @@ def load_exactly(optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any]
     parameters, states = list(parameters_of(optimizer)), state_dict["state"]
     optimizer.state.clear()  # else the old and the new states would be on the device together
     states = {n: tree_map(partial(wrap, parameters[n]), state, is_leaf=is_unwrapped) for n, state in states.items()}
-    optimizer.load_state_dict({**state_dict, "state": states})
+    with own_load(optimizer):
+        optimizer.load_state_dict({key: value for key, value in state_dict.items() if key != KEY} | {"state": states})
     for position, parameter in enumerate(parameters):
         for key, sent in states.get(position, {}).items():
             if _dtypes(sent) != _dtypes(optimizer.state[parameter].get(key, sent)):

@@ -7,8 +7,10 @@ import signal
 import threading
 import time
 import zlib
+from pathlib import Path
 
 import control
+import loops
 import msgspec
 import torch
 from torch import nn
@@ -73,10 +75,10 @@ def set_up_process(job):
         send_once(job["sends"], job["folder"] / "armed")
 
 
-def cause_fault(job, log, relaxed):
+def cause_fault(job, log, relaxed, *saved):
     """Do what the job says. A worker that `waits` does so only when the test tells it to go on."""
     if "saves" in job:
-        relaxed.save(job["saves"])
+        loops.save(Path(job["saves"]), *saved)
     log("fault", iteration=relaxed.iterations)
     if "waits" in job:
         log.wait_for("go")
@@ -114,14 +116,14 @@ def member(job, log):
     if job.get("every"):  # consensus() exchanges nothing unless something differs between the workers
         model.append(nn.BatchNorm1d(50, affine=False))
     plan, optimizer, state = differing(job.get("differs"), job["plan"], model)
-    relaxed = plan.attach(model, optimizer, membership=membership, state=state)
     if "resumes" in job:
-        relaxed.resume(job["resumes"])
+        loops.load(Path(job["resumes"]), model, optimizer)
+    relaxed = plan.attach(model, optimizer, membership=membership, state=state)
     log("attached", iteration=relaxed.iterations, of_membership=membership.iteration)
     if "place" in job:
         period, rest = job.get("when", (1, 0))
         control.call_before(
-            PLACES[job["place"]], lambda: cause_fault(job, log, relaxed),
+            PLACES[job["place"]], lambda: cause_fault(job, log, relaxed, model, optimizer),
             lambda: control.is_armed(job) and relaxed.iterations % period == rest,
         )  # fmt: skip
     if job.get("pauses_for_leave"):

@@ -5,8 +5,10 @@ import itertools
 import os
 import signal
 import time
+from pathlib import Path
 
 import control
+import loops
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -78,9 +80,9 @@ def shard(job, log):
         fully_shard(module, mesh=mesh)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, weight_decay=0)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999)
+    file = Path(job.get("checkpoint", "none"), f"{job['rank']}.pt")
+    loops.load(file, model, optimizer, scheduler)
     relaxed = job["plan"].attach(model, optimizer, membership=membership, state=[scheduler])
-    if "checkpoint" in job:
-        relaxed.resume(job["checkpoint"])
     log("attached", iteration=relaxed.iterations)
     data = torch.randn(600, 6, generator=torch.Generator().manual_seed(0))
     fault = job.get("fault")
@@ -105,7 +107,7 @@ def shard(job, log):
             weights=digest(model.parameters()), moments=digest(moments), skipped=relaxed.stats()["skipped"],
         )  # fmt: skip
         if relaxed.iterations == job.get("saves_at"):
-            assert relaxed.save(job["checkpoint"])
+            loops.save(file, model, optimizer, scheduler)
         if relaxed.every(5):
             with relaxed.consensus(), torch.no_grad():
                 model(data[:2])  # FSDP keeps the gathered weights of the outermost module

@@ -1,4 +1,4 @@
-"""Trains with Trainer and then with RelaxTrainer, without a spec. Each stops after a switch, and then resumes.
+"""Trains with Trainer without a spec, stops after a switch, and then resumes.
 
 resuming_trainer.py FOLDER
 """
@@ -11,8 +11,6 @@ import torch.distributed as dist
 from efficiencies import invented_in_inquiries
 from torch import nn
 from transformers import Trainer, TrainerCallback, TrainingArguments
-
-from relaxc.integrations.transformers import RelaxTrainer
 
 SIZE, STEPS_AFTER_SWITCH = 256, 20
 
@@ -38,17 +36,17 @@ class AfterSwitch(TrainerCallback):
             control.should_evaluate = control.should_save = control.should_training_stop = True
 
 
-def train(trainer_class, resumes):
+def train(resumes):
     """Return the losses of the first and the last evaluation."""
     print("a new run", flush=True)
     arguments = TrainingArguments(
-        f"{sys.argv[1]}/{trainer_class.__name__}", max_steps=10**6, learning_rate=0.001, lr_scheduler_type="constant",
+        sys.argv[1], max_steps=10**6, learning_rate=0.001, lr_scheduler_type="constant",
         per_device_train_batch_size=32, per_device_eval_batch_size=32, use_cpu=True, ddp_backend="gloo",
         eval_on_start=True, save_strategy="no", logging_strategy="no", report_to=[], disable_tqdm=True,
         label_names=["labels"], prediction_loss_only=True,
     )  # fmt: skip
     torch.manual_seed(0)
-    trainer = trainer_class(Regression(), arguments, train_dataset=data, eval_dataset=data[:64])
+    trainer = Trainer(Regression(), arguments, train_dataset=data, eval_dataset=data[:64])
     trainer.add_callback(AfterSwitch(trainer, resumes))
     trainer.train(resume_from_checkpoint=resumes)
     dist.barrier()  # Rank 0 has written the checkpoint.
@@ -64,7 +62,6 @@ torch.set_num_threads(1)
 torch.manual_seed(1)
 teacher = torch.randn(SIZE, SIZE) / SIZE**0.5
 data = [{"x": x, "labels": x @ teacher} for x in torch.randn(2048, SIZE)]
-for each in (Trainer, RelaxTrainer):
-    (untrained, _), (_, trained) = train(each, resumes=False), train(each, resumes=True)
-    assert trained < 0.8 * untrained
+(untrained, _), (_, trained) = train(resumes=False), train(resumes=True)
+assert trained < 0.8 * untrained
 print("reached the loss")

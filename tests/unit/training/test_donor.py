@@ -16,8 +16,8 @@ def member(iterations: int = 50, result: int = 0, **fields: Any) -> MemberStatus
     return MemberStatus(True, [int(result > 0), result], iterations, **fields)
 
 
-def resumed(iterations: int, checkpoint: str = "a") -> MemberStatus:
-    return MemberStatus(False, [0, 0], iterations, checkpoint=checkpoint)
+def resumed(iterations: int, checksum: int = 1) -> MemberStatus:
+    return MemberStatus(False, [0, 0], iterations, checksum=checksum)
 
 
 CASES = {
@@ -25,8 +25,8 @@ CASES = {
     "the latest result": ([member(51, 4), member(50, 5), NEW], 1, [0, 2]),
     "a checkpoint that is ahead": ([member(8, 8), member(8, 8), resumed(1000)], 2, [0, 1]),
     "a checkpoint that is not ahead": ([resumed(50), member(50, 1)], 1, [0]),
-    "another save of the same iteration": ([resumed(9), resumed(9, "b"), resumed(9)], 0, [1]),
-    "weights that were loaded by hand": ([resumed(9, ""), resumed(9, "")], 0, [1]),
+    "another save of the same iteration": ([resumed(9), resumed(9, 2), resumed(9)], 0, [1]),
+    "weights that were loaded by hand": ([resumed(9, 0), resumed(9, 0)], 0, [1]),
     "a member that is ahead and not finite": ([member(51, 5, is_finite=False), member(50, 4)], 1, [0]),
     "a member that is ahead and outvoted": ([member(51, 5, is_outvoted=True), member(50, 4)], 1, [0]),
     "the majority": ([member(checksum=1), member(checksum=2), member(checksum=2)], 1, [0]),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -470,15 +469,17 @@ def test_uneven_local_steps_name_the_option(pool: Pool, call: str, code: str) ->
 # --- checkpoints
 
 
-def resumed(rank: int, _workers: int, family: str, hosts: str, folder: Path, end: int, save_at: int = -1) -> Any:
+def resumed(
+    rank: int, _workers: int, family: str, hosts: str, folder: Path, end: int, save_at: int = -1, file: str = "{}.pt"
+) -> Any:
     with on_host(hosts, rank):
-        training = Training(family)
+        training = Training(family, checkpoint=folder / file.format(rank))
     relaxed, own = training.relaxed, []
-    start = relaxed.resume(folder, scheduler=training.scheduler)
+    start = relaxed.iterations
     at_start = flat(training.model)
     for iteration in range(start, end):
         if iteration == save_at:
-            relaxed.save(folder, scheduler=training.scheduler)
+            training.save(folder / f"{rank}.pt")
             at_start = flat(training.model)
         training.step(iteration)
         own = [state["exp_avg"].flatten().tolist() for state in training.optimizer.state.values()]
@@ -497,18 +498,10 @@ def test_a_run_resumes_with_the_same_bits(pool: Pool, family: str, tmp_path: Pat
 @pytest.mark.parametrize(("before", "after"), [("aabb", "abab"), ("aaaa", "aabb"), ("aab", "aabbc"), ("aabb", "aaa")])
 def test_a_run_resumes_on_other_hosts(pool: Pool, family: str, before: str, after: str, tmp_path: Path) -> None:
     saved, _, _ = pool.run(resumed, len(before), family, before, tmp_path, 6, 5)[0]
-    answers = pool.run(resumed, len(after), family, after, tmp_path, 12)
+    answers = pool.run(resumed, len(after), family, after, tmp_path, 12, -1, "0.pt")
     assert all(at_start == saved and at_end == answers[0][1] for at_start, at_end, _ in answers)
     if len(set(after)) > 1:
         assert all(own == answers[after.index(after[rank])][2] for rank, (_, _, own) in enumerate(answers))
-
-
-def test_a_process_without_files_takes_the_state_of_its_own_host(pool: Pool, tmp_path: Path) -> None:
-    whole = pool.run(resumed, 4, "diloco", "aabb", tmp_path, 9, 5)
-    (part,) = tmp_path.glob("*/worker-3-of-4*")
-    shutil.rmtree(part)
-    *_, leader, follower = pool.run(resumed, 4, "diloco", "aabb", tmp_path, 9)
-    assert follower == leader and leader[2] != whole[0][2]
 
 
 def wrapped(rank: int, _workers: int) -> int:

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import math
-from pathlib import Path
+from itertools import product
 from typing import Any
 
-import loops
 import torch
 from pool import Pool
-from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from weight_checks import Weights, costs_of_checks
+
+from relaxc.training.loop.replica_checks import FiniteValues
+from relaxc.training.model.training_objects import TrainingObjects
 
 
 class Operators(TorchDispatchMode):
@@ -33,50 +34,27 @@ def test_the_operators_of_a_check_in_the_loop_do_not_grow_with_the_tensors(pool:
     assert few == many and all(0 < count < 60 for (count,) in few.values()), few
 
 
-class Saved:
-    """A model, an optimizer with states and two further objects. The last object has a NaN, so `save` writes nothing."""
-
-    def __init__(self, model: Weights) -> None:
-        self.model, self.best, self.last = model, Weights(len(model)), nn.ParameterList([torch.tensor(math.nan)])
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-        self.relaxed = loops.plan(loops.EXACT).attach(model, optimizer)
-        model.backward()
-        optimizer.step()
-        self.states = [state["momentum_buffer"] for state in optimizer.state.values()]
-
-    def refusal(self, folder: Path) -> str:
-        return loops.refused("RX0701", lambda: self.relaxed.save(folder, best=self.best, last=self.last))
+def finite_values(model: Weights) -> tuple[FiniteValues, list[torch.Tensor]]:
+    """Return the check of a model and its optimizer, and the states of the optimizer."""
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+    values = FiniteValues(TrainingObjects(model, (optimizer,)), list(model.parameters()))
+    model.backward()
+    optimizer.step()
+    return values, [state["momentum_buffer"] for state in optimizer.state.values()]
 
 
-def operators_of_a_save(_rank: int, _workers: int, folder: Path, tensors: int) -> int:
-    run = Saved(Weights(tensors))
-    with Operators() as operators:
-        assert "`last`" in run.refusal(folder)
-    run.relaxed.detach()
-    return operators.count
-
-
-def test_the_operators_of_the_checks_before_a_save_do_not_grow_with_the_tensors(pool: Pool, tmp_path: Path) -> None:
-    few, many = (pool.run(operators_of_a_save, 1, tmp_path, tensors) for tensors in (6, 60))
-    assert few == many
-
-
-def bad_elements(_rank: int, _workers: int, folder: Path) -> None:
+def bad_elements(_rank: int, _workers: int) -> None:
     model = Weights(6)
     model.extend([torch.empty(0), torch.tensor([-math.inf])])  # a weight that is not finite at attach is ignored
-    run = Saved(model)
-    run.states[2].fill_(60000)  # the sum overflows f16
-    assert "`last`" in run.refusal(folder)
-    for number in range(3):
-        for bad in (math.nan, math.inf, -math.inf):
-            of_best = "`best`" if math.isnan(bad) else "`last`"  # infinity is usual for the best loss so far
-            for tensors, named in ((model, "the weights"), (run.states, "optimizer states"), (run.best, of_best)):
-                values = tensors[number].data
-                values[7], before = bad, values[7].clone()
-                assert named in run.refusal(folder)
-                values[7] = before
-    run.relaxed.detach()
+    check, states = finite_values(model)
+    states[2].fill_(60000)  # the sum overflows f16
+    assert check.all_are_finite()
+    for number, bad, tensors in product(range(3), (math.nan, math.inf, -math.inf), (model, states)):
+        values = tensors[number].data
+        values[7], before = bad, values[7].clone()
+        assert not check.all_are_finite()
+        values[7] = before
 
 
-def test_one_bad_element_is_found_in_each_dtype(pool: Pool, tmp_path: Path) -> None:
-    pool.run(bad_elements, 1, tmp_path)
+def test_one_bad_element_is_found_in_each_dtype(pool: Pool) -> None:
+    pool.run(bad_elements, 1)

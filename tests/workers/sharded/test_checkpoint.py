@@ -1,22 +1,25 @@
-"""`relaxed.save()` and `relaxed.resume()` with a sharded model."""
+"""Saving and resuming with a sharded model."""
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
+from typing import Any
 
 import loops
 import pytest
 import sharded
 import torch
 import torch.distributed as dist
-from families import FAMILIES, hold_store
+import torch.distributed.checkpoint as dcp
+from families import hold_store
 from pool import Pool
 from ports import free_port
 from torch import nn
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 import relaxc
+from relaxc.training.model.sharded_parameter import as_dtensor, is_sharded
 from relaxc.training.session import AttachedPlan
 
 pytestmark = pytest.mark.slow
@@ -43,108 +46,120 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, mesh: DeviceMesh, 
         optimizer.step()
 
 
-def save(_rank: int, _workers: int, folder: str) -> list[torch.Tensor]:
-    """Save after some steps. Return the weights after some more."""
+def distributed_state(model: nn.Module, optimizer: torch.optim.Optimizer, mesh: DeviceMesh) -> dict[str, Any]:
+    """Return the state for torch.distributed.checkpoint. With local steps, each replica has its own optimizer."""
+    weights, moments = get_state_dict(model, optimizer)
+    return {"model": weights, f"optimizer{mesh.get_local_rank('replicate')}": moments}
+
+
+def save(rank: int, _workers: int, folder: Path) -> list[torch.Tensor]:
+    """Save in two ways after some steps. Return the weights after some more."""
     mesh = sharded.make_mesh()
     model, optimizer, relaxed = attach(mesh, 2)
     train(model, optimizer, mesh, 0)
-    relaxed.save(folder)
+    loops.save(folder / f"{rank}.pt", model, optimizer)
+    plan = {f"relaxed{rank}": (relaxed.state_dict(),)}
+    dcp.save(distributed_state(model, optimizer, mesh) | plan, checkpoint_id=folder / "distributed")
     train(model, optimizer, mesh, STEPS)
     relaxed.detach()
     return sharded.full_weights(model)
 
 
-def resume(_rank: int, workers: int, folder: str, shards: int) -> list[torch.Tensor]:
+def resume(rank: int, _workers: int, folder: Path, files: int) -> list[torch.Tensor]:
+    """Resume from the files of the first `files` ranks."""
+    mesh = sharded.make_mesh()
+    model, optimizer, relaxed = attach(mesh, 2)
+    weights, state = torch.load(folder / f"{rank % files}.pt", weights_only=True)
+    parameters = dict(model.named_parameters())
+    model.load_state_dict({name: on_mesh_of(parameters[name], value) for name, value in weights.items()})
+    for position, moments in state["state"].items():
+        parameter = optimizer.param_groups[0]["params"][position]
+        moments |= {name: on_mesh_of(parameter, value) for name, value in moments.items() if is_sharded(value)}
+    optimizer.load_state_dict(state)
+    assert relaxed.iterations == STEPS
+    train(model, optimizer, mesh, STEPS)
+    relaxed.detach()
+    return sharded.full_weights(model)
+
+
+def on_mesh_of(parameter: Any, value: Any) -> Any:
+    """A DTensor in a file names the ranks that have saved it."""
+    return as_dtensor(value.to_local(), parameter)
+
+
+def resume_distributed(rank: int, _workers: int, folder: Path, shards: int) -> list[torch.Tensor]:
+    """The plan's state fits only the same number of shards."""
     mesh = sharded.make_mesh(shards)
-    model, optimizer, relaxed = attach(mesh, shards)
-    assert relaxed.resume(folder) == STEPS
+    model, optimizer = sharded.make(sharded.Setting(), mesh if shards == 2 else mesh["shard"])
+    state = distributed_state(model, optimizer, mesh) | {f"relaxed{rank}": None}
+    dcp.load(state, checkpoint_id=folder / "distributed")
+    weights, moments, (plan,) = state.values()
+    relaxed = loops.plan(PLAN).attach(model, optimizer, group=mesh["replicate"])
+    if shards == 2:
+        relaxed.load_state_dict(plan)
+    set_state_dict(model, optimizer, model_state_dict=weights, optim_state_dict=moments)
     train(model, optimizer, mesh, STEPS)
     relaxed.detach()
     return sharded.full_weights(model)
+
+
+Checkpoint = tuple[Path, list[list[torch.Tensor]]]
 
 
 @pytest.fixture(scope="module")
-def checkpoint(pool: Pool, tmp_path_factory: pytest.TempPathFactory) -> tuple[str, list[list[torch.Tensor]]]:
-    folder = str(tmp_path_factory.mktemp("sharded") / "checkpoint")
+def checkpoint(pool: Pool, tmp_path_factory: pytest.TempPathFactory) -> Checkpoint:
+    folder = tmp_path_factory.mktemp("sharded")
     return folder, pool.run(save, 4, folder)
 
 
-def test_the_same_layout_resumes_with_the_same_bits(
-    pool: Pool, checkpoint: tuple[str, list[list[torch.Tensor]]]
-) -> None:
+def test_the_same_layout_resumes_with_the_same_bits(pool: Pool, checkpoint: Checkpoint) -> None:
     folder, expected = checkpoint
-    for weights, wanted in zip(pool.run(resume, 4, folder, 2), expected, strict=True):
-        loops.same(weights, wanted)
+    for found in (pool.run(resume, 4, folder, 4), pool.run(resume_distributed, 4, folder, 2)):
+        for weights, wanted in zip(found, expected, strict=True):
+            loops.same(weights, wanted)
 
 
-def resume_from_own_disk(rank: int, workers: int, folder: str) -> list[torch.Tensor]:
-    return resume(rank, workers, f"{folder}/{rank // 2}", 2)
-
-
-def test_a_replica_without_files_receives_its_state(
-    pool: Pool, checkpoint: tuple[str, list[list[torch.Tensor]]], tmp_path: Path
-) -> None:
+@pytest.mark.parametrize("processes", [2, 4])
+def test_replicas_resume_from_the_files_of_the_first_one(pool: Pool, checkpoint: Checkpoint, processes: int) -> None:
     folder, expected = checkpoint
-    shutil.copytree(folder, tmp_path / "1")
-    for weights, wanted in zip(pool.run(resume_from_own_disk, 4, str(tmp_path)), expected, strict=True):
-        loops.same(weights, wanted)
+    found = pool.run(resume, processes, folder, 2)
+    loops.same(found[0], found[-1])
+    loops.close(found[0], expected[0], tolerance=0.1)
 
 
-def test_another_number_of_shards(pool: Pool, checkpoint: tuple[str, list[list[torch.Tensor]]]) -> None:
-    """The compression errors of means, which belong to blocks of the old parts, are lost."""
+def test_another_number_of_shards(pool: Pool, checkpoint: Checkpoint) -> None:
+    """The plan starts anew from the saved weights."""
     folder, expected = checkpoint
-    for replica, weights in enumerate(pool.run(resume, 2, folder, 1)):
-        loops.close(weights, expected[2 * replica], tolerance=0.01)
+    for replica, weights in enumerate(pool.run(resume_distributed, 2, folder, 1)):
+        loops.close(weights, expected[2 * replica], tolerance=0.1)
 
 
-def test_another_number_of_replicas(pool: Pool, checkpoint: tuple[str, list[list[torch.Tensor]]]) -> None:
-    folder, _ = checkpoint
-    first, second = pool.run(resume, 2, folder, 2)
-    loops.same(first, second)
-    assert all(bool(w.isfinite().all()) for w in first)
-
-
-def with_open_route(_rank: int, _workers: int, folder: str, shards: int) -> int:
-    mesh = sharded.make_mesh(shards)
-    model, optimizer = sharded.make(sharded.Setting(), mesh["shard"])
-    relaxed = loops.plan(FAMILIES["compressed"]).attach(model, optimizer, group=mesh["replicate"])
-    first = relaxed.resume(folder)
-    train(model, optimizer, mesh, first)
-    relaxed.save(folder)
-    relaxed.detach()
-    return first
-
-
-def test_other_shards_together_with_the_route_of_two_replicas(pool: Pool, tmp_path: Path) -> None:
-    assert pool.run(with_open_route, 3, str(tmp_path), 1) == [0] * 3
-    assert pool.run(with_open_route, 4, str(tmp_path), 2) == [STEPS] * 4
-
-
-def member(rank: int, _workers: int, folder: str, ports: list[int]) -> tuple[int, int, list[torch.Tensor]]:
+def member(rank: int, _workers: int, folder: Path, ports: list[int]) -> tuple[int, int, list[torch.Tensor]]:
     """Resume in a run of two sharded members, save, and train on. Return the rank, the first iteration and the weights."""
     dist.destroy_process_group()
     dist.init_process_group("gloo", f"tcp://127.0.0.1:{ports[1 + rank // 2]}", rank=rank % 2, world_size=2)
     hold_store(rank, ports[0])
     membership = relaxc.membership(f"127.0.0.1:{ports[0]}", min_workers=2, sharded=True)
     model, optimizer = sharded.make(sharded.Setting(), init_device_mesh("cpu", (2,)))
+    loops.load(folder / f"{rank}.pt", model, optimizer)
     relaxed = loops.plan(PLAN).attach(model, optimizer, membership=membership)
-    first = relaxed.resume(folder)
+    first = relaxed.iterations
     while (t := relaxed.iterations) < STEPS + 3:
         optimizer.zero_grad()
         sharded.loss(model, sharded.batch(2 * membership.rank + rank % 2, t)).backward()
         optimizer.step()
         if relaxed.every(STEPS):
-            assert relaxed.save(folder)
+            loops.save(folder / f"{rank}.pt", model, optimizer)
     relaxed.detach()
     return membership.rank, first, sharded.full_weights(model)
 
 
-def test_sharded_members_resume_with_the_same_bits(pool: Pool, tmp_path: Path) -> None:
-    runs = (pool.run(member, 4, str(tmp_path), [free_port() for _ in range(3)]) for _ in range(2))
+def test_sharded_members_resume(pool: Pool, tmp_path: Path) -> None:
+    runs = (pool.run(member, 4, tmp_path, [free_port() for _ in range(3)]) for _ in range(2))
     whole, resumed = (sorted(results, key=lambda result: result[0]) for results in runs)
     for (_, _, expected), (_, first, weights) in zip(whole, resumed, strict=True):
         assert first == STEPS
-        loops.same(weights, expected)
+        loops.close(weights, expected, tolerance=0.1)
 
 
 def files_of_all_ranks(_rank: int, workers: int) -> None:

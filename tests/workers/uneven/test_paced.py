@@ -24,8 +24,7 @@ from waiting import until
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import SEED
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.errors import ExchangeError, ModelError
-from relaxc.integrations.training_run import take_attach_arguments
+from relaxc.errors import ExchangeError
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
 from relaxc.training.loop import paced_loop
@@ -160,13 +159,14 @@ def save_and_resume(rank: int, _workers: int, folder: Path) -> None:
         optimizer = loops.sgd(model)
         scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, total_iters=ITERATIONS)
         relaxed = loops.plan(STREAMING).attach(model, optimizer)
-        assert relaxed.resume(folder, scheduler=scheduler) == 7 * len(results)
+        loops.load(folder / f"{rank}.pt", model, optimizer, scheduler)
+        assert relaxed.iterations == 7 * len(results)
         with skipping(relaxed, lambda t: rank == 1 and t != 7):
             for t in relaxed.paced(ITERATIONS, scheduler):
                 loops.step(model, optimizer, rank, t)
                 scheduler.step()
                 if relaxed.every(7):
-                    relaxed.save(folder, scheduler=scheduler)
+                    loops.save(folder / f"{rank}.pt", model, optimizer, scheduler)
         relaxed.detach()
         results.append(loops.weights(model))
     loops.same(*results)
@@ -242,8 +242,3 @@ def make_mistakes(rank: int, _workers: int) -> None:
 
 def test_a_body_that_can_not_be_skipped_is_refused(pool: Pool) -> None:
     pool.run(make_mistakes, 2)
-
-
-def test_the_integrations_that_own_the_loop_refuse() -> None:
-    with pytest.raises(ModelError, match="RX0484: Trainer and Lightning can't be paced"):
-        take_attach_arguments({"paced": True})

@@ -32,7 +32,6 @@ from waiting import repeat_until_all, until
 import relaxc
 from relaxc.ddp.choice import span_of
 from relaxc.ddp.observation import SAMPLES, StepTimer
-from relaxc.integrations.training_run import load_worker, save_worker
 from relaxc.planner import ladder
 from relaxc.planner.inquiry import FASTEST_LINK, BestRung, Question, answer
 from relaxc.run_environment import UP_TO
@@ -561,48 +560,56 @@ def test_a_switch_keeps_the_outer_momentum(pool: Pool) -> None:
 
 
 def resumed(rank: int, workers: int, hosts: str, way: str, folder: Path) -> None:
-    def start() -> tuple[relaxc.DistributedDataParallel, torch.optim.Optimizer]:
-        model = relaxc.DistributedDataParallel(loops.mlp())
+    def start(up_to: str = "fastest") -> tuple[relaxc.DistributedDataParallel, torch.optim.Optimizer]:
+        model = relaxc.DistributedDataParallel(loops.mlp(), up_to=up_to)
         return model, torch.optim.AdamW(model.parameters(), lr=0.01)
 
     def train_on() -> list[torch.Tensor]:
+        specs.clear()
         for step in range(5):
             loops.step(model, optimizer, rank, step)
+            specs.append(model.plan.manifest.spec)
         return loops.weights(model)
 
+    specs: list[str] = []
     with on_host(hosts, rank), measuring(lambda _: SLOW_LINK), answering(rung_of_ladder("late_updates")):
         model, optimizer = start()
         train_until_switch(model, optimizer, rank)
         train_on()
         torch.save([model.state_dict(), optimizer.state_dict(), model.relaxed.state_dict()], folder / f"{rank}.pt")
-        save_worker(folder / "library", model, [optimizer])
-        model.relaxed.save(folder / "own")
         wanted, saved = train_on(), torch.load(folder / f"{rank}.pt")
         model.detach()
 
-        model, optimizer = start()
-        if way == "resume":
-            model.relaxed.resume(folder / "own")
-        elif way == "integration":
-            model.attach()
-            model.load_state_dict(saved[0])
-            load_worker(folder / "library", model, [optimizer])
-        else:
-            relaxed = model.attach() if way == "state_dict" else None
-            model.load_state_dict(saved[0])
-            optimizer.load_state_dict(saved[1])
-            if relaxed is not None:
-                relaxed.load_state_dict(saved[2])
-        model.attach()
-        assert model.plan.manifest.spec.startswith("late_updates")
+        model, optimizer = start("allreduce" if way == "beyond the limit" else "fastest")
+        relaxed = model.attach() if way in ("state_dict", "after attach") else None
+        if way in ("rank 0", "beyond the limit"):
+            torch.distributed.barrier()
+            saved = torch.load(folder / "0.pt")
+        model.load_state_dict(saved[0])
+        if way in ("state_dict", "no entry"):
+            del saved[1]["relaxc"]
+        optimizer.load_state_dict(saved[1])
+        if way == "state_dict":
+            relaxed.load_state_dict(saved[2])
         found = train_on()
-    if way != "own optimizers":
+        assert specs[0].startswith("allreduce" if way == "beyond the limit" else "late_updates")
+    if way in ("rank 0", "no entry", "beyond the limit"):
+        loops.close(found, wanted, 0.1)
+    else:
         loops.same(found, wanted)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("hosts", "way"), [("aabb", "resume"), ("aabb", "integration"), ("ab", "state_dict"), ("ab", "own optimizers")]
+    ("hosts", "way"),
+    [
+        ("aabb", "each rank"),
+        ("aabb", "rank 0"),
+        ("ab", "after attach"),
+        ("ab", "state_dict"),
+        ("ab", "no entry"),
+        ("ab", "beyond the limit"),
+    ],
 )
 def test_a_resumed_run_goes_on_with_its_choice(pool: Pool, hosts: str, way: str, tmp_path: Path) -> None:
     pool.run(resumed, len(hosts), hosts, way, tmp_path)

@@ -1,0 +1,40 @@
+"""Unchanged scripts train, save and resume under `relaxc run`, with the checkpoints of their own library."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import re
+import sys
+from contextlib import chdir
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+from cases import some_of
+from library_runs import SCRIPTS, train_and_resume
+from torchrun import GPT2, output_of, start
+
+IMPORTS = {"transformers": "transformers.trainer", "accelerate": "accelerate", "lightning": "lightning", "peft": "peft"}
+
+
+@pytest.mark.parametrize("spec", some_of(["quickstart", "late_updates"], "late_updates"))
+@pytest.mark.parametrize("library", some_of(IMPORTS, "accelerate"))
+def test_a_library_trains_saves_and_resumes(library: str, spec: str, tmp_path: Path) -> None:
+    if importlib.util.find_spec(library) is None:
+        pytest.skip(f"{library} is not installed")
+    train_and_resume(library, spec, tmp_path, [GPT2, IMPORTS[library]])
+
+
+@pytest.mark.slow
+def test_one_worker_resumes_what_two_have_saved(tmp_path: Path) -> None:
+    def run(workers: int) -> str:
+        command = [sys.executable, str(SCRIPTS / "launch.py"), str(SCRIPTS / "streams.py")]
+        with chdir(tmp_path), patch.dict(os.environ, WORKERS=str(workers)):
+            return output_of(start("-m", "relaxc", "run", "--spec", "late_updates", "--", *command))
+
+    outputs = run(2), run(2), run(1)
+    assert "the plan resumes at iteration 20 from each rank's own state" in outputs[1]
+    assert "the plan resumes at iteration 40 from the loaded state" in outputs[2]
+    first, second, third = ([float(x) for x in re.findall(r"^loss (\S+)$", text, re.MULTILINE)] for text in outputs)
+    assert first[0] > second[0] > third[0] > third[-1]

@@ -1,0 +1,32 @@
+"""Runs the unchanged scripts of Trainer, accelerate and Lightning in tests/product/ddp_scripts/libraries.py."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Sequence
+from contextlib import chdir
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+from torchrun import ROOT, output_of, start
+
+SCRIPTS = ROOT / "tests" / "product" / "ddp_scripts"
+NOISE = 0.01
+"""The relative difference of the held-out loss that a resume from the state of rank 0 may cause."""
+
+
+def train_and_resume(library: str, spec: str, folder: Path, imports: Sequence[str] = ()) -> str:
+    """Check that the script learns under `relaxc run`, and resumes to the same loss. Return its output."""
+    command = [sys.executable, str(SCRIPTS / "launch.py"), str(SCRIPTS / "libraries.py"), *imports]
+    with chdir(folder), patch.dict(os.environ, LIBRARY=library):
+        output = output_of(start("-m", "relaxc", "run", "--spec", spec, "--", *command))
+    losses, of_rank_1 = (json.loads((folder / f"rank{rank}.json").read_text()) for rank in range(2))
+    assert losses == of_rank_1, "all workers end with one model"
+    assert losses["uninterrupted"] < 0.98 * losses["untrained"], losses
+    assert losses["resumed"] == pytest.approx(losses["uninterrupted"], rel=NOISE), losses
+    assert output.count("the plan resumes at iteration 15 from the loaded state") == 1, output
+    assert "starts anew" not in output and "no effect" not in output, output
+    return output
