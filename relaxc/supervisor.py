@@ -10,8 +10,10 @@ its parent, the supervisor adopts this *orphan*, whatever its session or process
 If relaxc itself is killed, the supervisor kills all processes below it.
 
 A terminal, Slurm and systemd signal each process of a job. Such a signal must not be passed on, since a second signal
-may end a script at once. So the supervisor blocks all signals, and passes a signal on only if it has not got this
-signal itself. The supervisor has the command as its arguments, so `pkill -f` signals both or neither.
+may end a script at once. So the supervisor blocks all signals. If the signal that relaxc asks it to pass on is also
+pending in the supervisor, the sender has signalled the whole job, and the supervisor passes it only to processes in
+other process groups. The supervisor's arguments contain the command, so a `pkill -f` that matches the command also
+signals the supervisor.
 
 The supervisor runs this file by its path, and imports only the standard library, so it starts in milliseconds.
 """
@@ -32,9 +34,9 @@ from typing import Any, NamedTuple, NoReturn
 ENDING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 SIGNALS = (*ENDING_SIGNALS, signal.SIGUSR1, signal.SIGUSR2)
 """The signals by which users and job schedulers end a run, or ask it for a checkpoint."""
-SAME_SIGNAL = 0.5
+SECONDS_TO_SIGNAL_JOB = 0.5
 """The seconds that a terminal or a job scheduler may take to signal all processes of a job."""
-LONG_WAIT = 5.0
+SECONDS_BEFORE_WAIT_MESSAGE = 5.0
 """After these seconds, the supervisor names the orphans that it waits for."""
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 USAGE_ERROR = 2
@@ -45,7 +47,10 @@ COMMAND_HELP = "Write the whole command without quotes, such as: -- torchrun --n
 
 
 def supervised(command: Sequence[str]) -> list[str]:
-    """Return a command that runs `command` below a supervisor, and has its exit status. This process must start it."""
+    """Return the arguments that run `command` below a supervisor, which exits with the command's status.
+
+    The caller must start the supervisor as its own child.
+    """
     return [sys.executable, "-I", "-S", __file__, str(os.getpid()), *command]
 
 
@@ -56,8 +61,9 @@ def passing_signals(
     """Start supervisors, and pass the signals of this process on to their commands while the block runs.
 
     Args:
-        start: Starts commands of `supervised`, and returns their processes.
-        replacements: The signals to pass on in place of others. SIGKILL kills all processes of the commands.
+        start: A function that starts the supervisors with arguments from `supervised`, and returns their processes.
+        replacements: Maps a received signal to the signal that is passed on in its place. SIGKILL kills all processes
+            of the commands.
 
     Yields:
         The supervisors, and a list to which each signal is appended when it arrives.
@@ -108,7 +114,10 @@ class SignalRequest(NamedTuple):
     reached_job: bool
 
     def is_new_to(self, pid: int) -> bool:
-        """Whether the process lacks the signal. A process in another process group may have missed a job's signal."""
+        """Return whether the process may not have received the signal.
+
+        A signal to the job may miss other process groups.
+        """
         return not self.reached_job or os.getpgid(pid) != os.getpgrp()
 
 
@@ -128,14 +137,17 @@ def supervise(parent: int, command: Sequence[str]) -> int:
 
 
 def _start(command: Sequence[str]) -> int:
-    """Start the command, and return its process id. From then on, each pending signal has reached the command too."""
+    """Start the command, and return its process id.
+
+    Earlier signals are discarded, so that a signal which is pending later was sent while the command existed.
+    """
     reader, writer = os.pipe()
     if not (pid := os.fork()):
         os.close(writer)
         os.read(reader, 1)  # returns when the supervisor has closed the pipe
         _execute(command)
     for number in SIGNALS:
-        _take_pending(number)
+        _discard_pending(number)
     os.close(reader)
     os.close(writer)
     return pid
@@ -185,7 +197,7 @@ def _end_orphans(request: SignalRequest) -> None:
             elif request.is_new_to(pid):
                 _send(pid, request.number)
         signalled = orphans
-        if time.monotonic() - started > LONG_WAIT and not has_reported:
+        if time.monotonic() - started > SECONDS_BEFORE_WAIT_MESSAGE and not has_reported:
             has_reported = True
             _report_wait(orphans)
         if (later := _next_request()) is not None and not later.reached_job:
@@ -200,18 +212,22 @@ def _report_wait(orphans: set[int]) -> None:
 
 
 def _next_request() -> SignalRequest | None:
-    """Wait for a request of the parent. Return None as soon as a child has ended, or after `LONG_WAIT` seconds."""
+    """Wait for a request of the parent.
+
+    Return None as soon as a child has ended, or after `SECONDS_BEFORE_WAIT_MESSAGE` seconds.
+    """
     numbers = {_request_for(number): number for number in (*SIGNALS, signal.SIGKILL)}
-    arrived = signal.sigtimedwait([signal.SIGCHLD, *numbers], LONG_WAIT)
+    arrived = signal.sigtimedwait([signal.SIGCHLD, *numbers], SECONDS_BEFORE_WAIT_MESSAGE)
     if arrived is None or (number := numbers.get(arrived.si_signo)) is None:
         return None
     if number != signal.SIGKILL:
-        time.sleep(SAME_SIGNAL)
-        _take_pending(arrived.si_signo)  # `timeout` signals its child and then the whole job, which is one signal.
-    return SignalRequest(number, reached_job=_take_pending(number))
+        time.sleep(SECONDS_TO_SIGNAL_JOB)
+        # `timeout` signals relaxc and then the whole job, so relaxc may send the same request twice.
+        _discard_pending(arrived.si_signo)
+    return SignalRequest(number, reached_job=_discard_pending(number))
 
 
-def _take_pending(number: int) -> bool:
+def _discard_pending(number: int) -> bool:
     """Discard a blocked signal, and return whether it was pending."""
     was_pending = False
     while signal.sigtimedwait([number], 0) is not None:

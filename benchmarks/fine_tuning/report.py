@@ -123,10 +123,10 @@ def example() -> str:
     ddp = runs()[0]
     megabytes, seconds = (min(increments(ddp, total).values()) for total in ("megabytes", "seconds"))
     return (
-        f"For example, DDP [fine-tunes distilgpt2](docs/studies/fine-tuning.md) on two hosts at 100 Mbit/s with "
-        f"{megabytes:.0f} MB and {seconds:.0f} s for each step. Under `{RELAXC}`, the same Trainer script reaches "
-        f"the same held-out loss {speed_up():.1f} times as fast. This is wall-clock time, and includes the steps "
-        "before relaxc chooses its plan."
+        f"For example, DDP [fine-tunes distilgpt2](docs/studies/fine-tuning.md) on two hosts at 100 Mbit/s. "
+        f"Each step sends {megabytes:.0f} MB and takes {seconds:.0f} s. Under `{RELAXC}`, the same Trainer "
+        f"script reaches the same held-out loss {speed_up():.1f} times as fast. This is wall-clock time, and includes "
+        "the steps before relaxc chooses its plan."
     )
 
 

@@ -38,7 +38,7 @@ CONDITIONS = {
 RECOMMENDED = {
     "bf16": "gradients in 16 bits",
     "quickstart": "gradients in 4 bits",
-    "late_embeddings": "gradients in 4 bits, for embeddings during the next step",
+    "late_embeddings": "gradients in 4 bits; the embeddings' gradients during the next step",
     "late_gradients": "gradients in 4 bits, during the next step",
     "late_updates": "half of its updates in 2 bits, during the next step",
     "late_signs": "a quarter of its updates in 1 bit, during the next step",
@@ -92,7 +92,8 @@ def recommended() -> str:
     return f"""{table(header, rows)}
 
 ¹ The range of [our runs](benchmarks/quality/RESULTS.md) with 4 workers, small models and 1 or 2 times DDP's best
-learning rate, against DDP at its best rate. One worker alone has {efficiency_range(ALONE)}.{accumulation()}
+learning rate, against DDP at its best rate.
+One worker alone has an efficiency of {efficiency_range(ALONE)}.{accumulation()}
 More workers lower the efficiency of most `late_*` specs{f". With 16 workers: {many}" if many else ""}.{progress()}
 
 ² The bytes per parameter that the plan adds on a GPU. DDP adds 4, and weights, gradients and AdamW take 16."""

@@ -107,7 +107,7 @@ def rivals(cluster: Cluster, run: Row, alone: float) -> list[ladder.Prediction]:
     predicted = ladder.choose(ladder.Target(profile, network, cluster.hosts * cluster.per_host))
     possible = [
         rung
-        for rung in predicted.rungs[1:]
+        for rung in predicted.predictions[1:]
         if (HIDDEN if rung.spec == run["chosen"] else 1) * alone / rung.efficiency.low < to_loss(run)
         and rung.time_to_loss <= PLAUSIBLE * predicted.best.time_to_loss
     ]

@@ -39,8 +39,9 @@ def _specs_and_files(prefix: str, **context: Any) -> list[str]:
 def add_up_to(parser: ArgumentParser) -> None:
     action = parser.add_argument(
         "--up-to", type=_rung, metavar="RUNG",
-        help="the last plan of the ladder that may be chosen, such as late_updates, or `fastest` for all. These plans "
-        "can cost quality (default: only plans that change nothing but the precision of gradients)",
+        help="the last plan of the ladder that may be chosen, such as late_updates, or `fastest` for all. Plans "
+        "with a delay or local steps can end with a higher loss (default: only plans that change nothing but the "
+        "precision of gradients)",
     )  # fmt: skip
     action.completer = _rung_names  # type: ignore[attr-defined]
 

@@ -58,7 +58,7 @@ def run(
     """
     environment = {name: value for name, value in os.environ.items() if name not in (SPEC, SOURCE, UP_TO)}
     if spec is not None and up_to is not None:
-        raise UsageError("--spec names the plan, and --up-to limits the run's own choice of a plan: give one of them")
+        raise UsageError("--spec and --up-to can't be combined, since --up-to applies only if the run chooses its plan")
     if up_to is not None:
         environment[UP_TO] = up_to
     if spec is not None:

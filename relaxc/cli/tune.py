@@ -71,7 +71,7 @@ def _print_table(choice: Choice, limit: int) -> None:
     table = Table(box=None, padding=(0, 1), pad_edge=False)
     for number, name in enumerate(("", "plan", "time to a loss", "step", "efficiency", "bytes", "memory")):
         table.add_column(name, justify="left" if number < 2 else "right", no_wrap=number != 1)
-    for position, predicted in enumerate(choice.rungs):
+    for position, predicted in enumerate(choice.predictions):
         mark = "->" if predicted is choice.best else "+" if position > limit else ""
         table.add_row(mark, predicted.rung.name, *_figures(predicted, choice))
     if choice.alone.efficiency is not None:
@@ -88,13 +88,14 @@ def _figures(rung: Prediction, choice: Choice) -> list[str]:
 def _verdict(choice: Choice, limit: int) -> Iterator[str]:
     yield "The time to a loss and the bytes are shares of DDP's. The time is the step divided by the lowest efficiency."
     yield "The efficiencies were measured on small tasks."
-    if any(rung.is_extrapolated for rung in (*choice.rungs, choice.alone)):
+    if any(rung.is_extrapolated for rung in (*choice.predictions, choice.alone)):
         yield "An efficiency marked with ~ is extrapolated, since it was measured only with fewer workers."
-    if limit < len(choice.rungs) - 1:
+    if limit < len(choice.predictions) - 1:
         yield "A plan marked with + is allowed only if --up-to names this plan or a later one."
-    yield f"The arrow marks the most exact allowed plan within {ladder.shipped().tolerance:.0%} of the shortest time:"
-    yield f"{choice.best.rung.change}."
-    if choice.best is choice.rungs[0]:
+    tolerance = ladder.shipped().tolerance
+    yield f"The arrow marks the most exact plan that is within {tolerance:.0%} of the fastest allowed plan."
+    yield f"With this plan, {choice.best.rung.change}."
+    if choice.best is choice.predictions[0]:
         yield "No allowed plan is clearly faster than DDP."
     if choice.alone_is_faster:
         yield "One machine alone is faster than each allowed plan."

@@ -9,9 +9,9 @@ processes read the same reports before the same step, and so make the same decis
 
     before step 2   Ranks 0 and 1 both report 0.5 s of computing. Rank 0 has waited 2 s, and rank 1 has waited 1 s.
     before step 3   Both read the reports, take the shorter wait of 1 s as the cost of the link, and start an `Inquiry`.
-    before step 4   Rank 0 reports that its inquiry has compiled rung 4. Rank 1's inquiry still compiles.
-    before step 5   Both report rung 4.
-    before step 6   Both read these reports, and switch to rung 4.
+    before step 4   Rank 0 reports that its inquiry has compiled rung 2. Rank 1's inquiry still compiles.
+    before step 5   Both report rung 2.
+    before step 6   Both read these reports, and switch to rung 2.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class Chooser:
         name = rungs[rung].name
         if not self.allows(rung):
             raise ExchangeError(
-                "RX0606", f"the state was saved with {name}, which this run may not take", _allow_help(name)
+                "RX0606", f"the checkpoint was saved with {name}, which is beyond this run's limit", _allow_help(name)
             )
         self.plan = relaxc.compile(rungs[rung].spec)
         self.rung, self.name = rung, name
@@ -228,7 +228,7 @@ class Chooser:
             self.plan, self.rung, self.name = running
             raise
         self._observe_new_plan(attachment)
-        self.explain(f"the run goes on with {self.name}, as its checkpoint has chosen", again=True)
+        self.explain(f"the run goes on with {self.name}, since its checkpoint was saved with this plan", again=True)
 
     def _observe_new_plan(self, attachment: Attachment, tolerated_slowdown: float = 1.0) -> None:
         with unfrozen(attachment.checked.parameters.tensors):
@@ -470,7 +470,7 @@ class _Observer:
         question, iteration = self._inquiry.question, self.attachment.progress.iterations
         link = f"a link of about {format_rate(answer.rate)}" if answer.rate < FASTEST_LINK else "a link"
         measured = _measured(question.computing, question.waiting)
-        return f"iteration {iteration}: {measured} on {link} with a delay of {format_seconds(question.latency)}"
+        return f"iteration {iteration}: {measured} on {link} with a latency of {format_seconds(question.latency)}"
 
     def explain_choice(self, answer: BestRung, decision: str) -> None:
         """Log the measurement and the decision. Only once in a run, also log a much faster rung beyond the limit."""
@@ -492,11 +492,13 @@ def _limit_of(up_to: str | None) -> int:
     try:
         return ladder.shipped().limit(up_to)
     except ValueError as error:
-        raise ModelError("RX0457", f"the wrapper has a wrong `up_to`: {error}") from None
+        raise ModelError("RX0457", f"`up_to` of relaxc.DistributedDataParallel is invalid: {error}") from None
 
 
 def _allow_help(name: str) -> str:
-    return f'allow the plan with `relaxc run --up-to {name}`, or with up_to="{name}" in the wrapper'
+    return (
+        f'allow the plan with `relaxc run --up-to {name}`, or with relaxc.DistributedDataParallel(..., up_to="{name}")'
+    )
 
 
 def _measured(computing: float, waiting: float) -> str:

@@ -136,7 +136,7 @@ def _gain_and_memory(model: nn.Module, ranks: int, shards: int) -> str:
         plan_memory = count_memory(manifest, larger, hosts).total
     except (RelaxError, ValueError, IndexError) as error:
         return f"`--shards host` makes a replica on each host, but the spec can't serve these replicas: {error}"
-    likely = "" if plan else f", if the run takes {LIKELY_SPEC} as it does on a slow link"
+    likely = "" if plan else f". This assumes {LIKELY_SPEC}, which the run chooses on a slow link"
     return (
         f"With `--shards host`, each of the {hosts} hosts holds a replica, and sends {format_bytes(relaxed)} per "
         f"iteration instead of at least {format_bytes(sent)}{likely}. A rank then needs {format_bytes(hosts * memory)} "

@@ -75,6 +75,6 @@ def _other_exchange(optimizer: Optimizer) -> str:
     if any(hasattr(p, "_is_flat_param") or hasattr(p, "_fsdp_flattened") for p in parameters_of(optimizer)):
         return "the script trains with the old FullyShardedDataParallel"
     return (
-        "no forward pass has gone through DistributedDataParallel or the outermost module of fully_shard with its "
-        "plan, so the script probably exchanges its gradients by hand"
+        "no forward pass has used a plan, either through DistributedDataParallel or through the outermost module of "
+        "fully_shard. The script probably exchanges its gradients by hand"
     )

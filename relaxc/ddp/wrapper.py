@@ -52,7 +52,7 @@ class DistributedDataParallel(TorchDDP):
             run`. Without any spec, the run starts as DDP does, measures its steps and its link, and switches to the
             plan that reaches a loss soonest among the plans that `up_to` allows.
         up_to: The last rung of the ladder that a run without a spec may take, such as "late_updates", or "fastest" for
-            all rungs. Default: the `--up-to` of `relaxc run`. Without any limit given, the run takes only plans that
+            all rungs. Default: the `--up-to` of `relaxc run`. If neither is given, the run takes only plans that
             change nothing but the precision of gradients.
         settings: Values for the params of the spec.
         advise: Warn once if the workers have different weights and the spec has no result.
@@ -101,8 +101,8 @@ class DistributedDataParallel(TorchDDP):
         arguments = sort_arguments(_TORCH_INIT, module, args, json.loads(os.environ.get(ATTACH, "{}")) | kwargs)
         self.module = module
         if spec is not None and up_to is not None:
-            message = "the wrapper has a spec, and `up_to` limits only the run's own choice of a plan"
-            raise ModelError("RX0457", message, "pass one of them")
+            message = "`spec` and `up_to` can't be combined, since `up_to` applies only if the run chooses its plan"
+            raise ModelError("RX0457", message, "pass only one of them")
         self._given_plan, self._up_to = plan_of(spec, settings), up_to
         self.device = next(module.parameters(), torch.empty(0)).device
         self.device_type = self.device.type

@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 PROGRAM = "from relaxc.cli.run import answer_inquiry; answer_inquiry({parent})"
 FAILED = -1
 NOTABLE_FACTOR = 1.15
-"""A smaller factor between two times may be noise, or an error of a prediction. So the run leaves its plan only if
-another plan is predicted to reach a loss this many times as fast as the measured steps do."""
+"""The smallest ratio of two times that counts as a difference. A smaller ratio may be noise or an error of a
+prediction. The run switches only if a rung is predicted to reach a loss this many times as fast as the running plan."""
 FASTEST_LINK = 400e9
 """The highest rate that is inferred for a link, in bits per second. The log doesn't print this rate."""
 COPY_RATE = 100e9
@@ -85,7 +85,7 @@ class BestRung(msgspec.Struct, frozen=True, kw_only=True):
     slowdown: float = 1.0
     """The predicted time of a step with this rung, divided by the time of computing."""
     gain: float = 1.0
-    """The running plan's time to a loss by its measured step, divided by the rung's predicted time."""
+    """How many times as fast the rung is predicted to reach a loss as the running plan, whose step is measured."""
     alone_is_faster: bool = False
     folder: str = ""
     """The folder of the compiled plan, if the run is going to switch to it."""
@@ -103,14 +103,14 @@ def answer(question: Question) -> BestRung:
     running = ladder.predict_rung(spec, question.manifest, target)
     if question.spare_memory is not None:
         target = replace(target, free_memory=running.memory + max(question.spare_memory, 0))
-    barred = [each for rung, each in enumerate(specs) if not _is_allowed(question, rung, ladder.manifest_of(each))]
+    barred = [each for rung, each in enumerate(specs) if not _suits_run(question, rung, ladder.manifest_of(each))]
     choice = ladder.choose(target, dict.fromkeys(barred, "the run can't switch to it"), question.limit)
 
-    # The prediction for the running plan may be far too long, for example with NCCL. So the measured step counts.
+    # The planner may overestimate the running plan's step, for example with NCCL. So use the measured step.
     running = replace(running, step=question.computing + question.waiting)
-    measured = running.time_to_loss if running.efficiency else running.step
+    running_time_to_loss = running.time_to_loss if running.efficiency else running.step
     best = choice.best
-    gain = 1.0 if best.spec == spec else measured / best.time_to_loss
+    gain = 1.0 if best.spec == spec else running_time_to_loss / best.time_to_loss
     if question.rung is not None and (best.ruled_out or gain < NOTABLE_FACTOR):
         best, gain = running, 1.0
     faster = choice.much_faster_than(best.time_to_loss)
@@ -138,15 +138,18 @@ def _infer_target(question: Question) -> tuple[Target, float]:
     profile = estimated_profile(question.parameters, computing, question.device, manifest.trace, backward)
     offload = COPY_RATE if question.offloads else None
     network = network_from_rates(FASTEST_LINK, question.latency, question.per_host, offload=offload)
-    fastest = ladder.Target(profile, network, question.hosts * question.per_host)
-    if question.rung == 0 and ladder.predict_rung("", manifest, fastest).step - computing > question.waiting / 2:
+    on_fastest_link = ladder.Target(profile, network, question.hosts * question.per_host)
+    if (
+        question.rung == 0
+        and ladder.predict_rung("", manifest, on_fastest_link).step - computing > question.waiting / 2
+    ):
         # The latency explains most of the wait, so the rate is unknown. If it is lower, the run can switch again.
-        return fastest, FASTEST_LINK
-    rate = min(ladder.link_rate(manifest, fastest, question.waiting), FASTEST_LINK)
-    return replace(fastest, network=network.with_rate(rate)), rate
+        return on_fastest_link, FASTEST_LINK
+    rate = min(ladder.link_rate(manifest, on_fastest_link, question.waiting), FASTEST_LINK)
+    return replace(on_fastest_link, network=network.with_rate(rate)), rate
 
 
-def _is_allowed(question: Question, rung: int, manifest: Manifest) -> bool:
+def _suits_run(question: Question, rung: int, manifest: Manifest) -> bool:
     """Whether the run may stay on a rung or switch to it. It never returns to an earlier rung."""
     if question.rung is not None and rung <= question.rung:
         return rung == question.rung

@@ -37,7 +37,7 @@ from relaxc.units import format_bytes, format_seconds
 FASTEST = "fastest"
 """The value of `--up-to` that allows all rungs."""
 MUCH_FASTER = 1.25
-"""A rung beyond the limit is named to the user if it reaches a loss this many times as fast as the choice."""
+"""A rung beyond the limit is offered if it reaches a loss this many times as fast as the chosen rung."""
 RATE_RANGE, BISECTIONS = 4096, 10
 """`link_rate` searches rates that differ by up to this factor. The bisections leave an error below 1 %."""
 
@@ -164,8 +164,9 @@ class Prediction:
             return text
         note = ", extrapolated from fewer workers" if self.is_extrapolated else ""
         return (
-            f"{text}. On relaxc's small test tasks, one such step was worth {self.efficiency} steps of DDP (the "
-            f"efficiency{note}). Your training may lose more, and end with a higher loss than with DDP"
+            f"{text}. On relaxc's small test tasks, the plan's efficiency (DDP's steps to a loss, divided by the "
+            f"plan's steps) was {self.efficiency}{note}. Your training may have a lower efficiency, and end with a "
+            "higher loss than with DDP"
         )
 
     @property
@@ -179,7 +180,7 @@ class Prediction:
 class Choice:
     """The result of `choose`."""
 
-    rungs: tuple[Prediction, ...]
+    predictions: tuple[Prediction, ...]
     """All rungs in the order of the ladder. The first one computes the same results as DDP, in the same time."""
     best: Prediction
     """The choice among the rungs up to the limit."""
@@ -194,13 +195,13 @@ class Choice:
     def much_faster_than(self, time_to_loss: float) -> Prediction | None:
         """Return the best rung beyond the limit, if its time to a loss is much shorter than `time_to_loss`."""
         beyond = self.best_without_limit
-        is_later = self.rungs.index(beyond) > self.rungs.index(self.best)
+        is_later = self.predictions.index(beyond) > self.predictions.index(self.best)
         is_much_faster = MUCH_FASTER * beyond.time_to_loss <= time_to_loss
         return beyond if is_later and is_much_faster and not beyond.ruled_out else None
 
     def time_ratio(self, rung: Prediction) -> float:
         """Return the time to a loss of a plan as a share of DDP's time."""
-        return rung.time_to_loss / self.rungs[0].time_to_loss
+        return rung.time_to_loss / self.predictions[0].time_to_loss
 
 
 @cache
@@ -222,7 +223,8 @@ def choose(target: Target, left_out: Mapping[str, str] | None = None, limit: int
 
     Args:
         target: The model and the cluster.
-        left_out: The rungs that must not be chosen, each with the reason. A rung up to the limit must remain.
+        left_out: The rungs that must not be chosen, each with the reason. At least one rung up to the limit must not be
+            among them.
         limit: The position of the last rung that may be chosen, from `Ladder.limit`. None allows all rungs.
 
     Example:

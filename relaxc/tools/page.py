@@ -125,7 +125,7 @@ class PageContent:
 
 def ratios_to_ddp(own: Prediction, choice: Choice) -> Iterator[Figure]:
     """Yield the plan's time of an iteration and its time to a loss, each as a multiple of DDP's time."""
-    ddp = choice.rungs[0].step
+    ddp = choice.predictions[0].step
     times = f"{format_seconds(own.step)} an iteration, against {format_seconds(ddp)} with DDP."
     yield Figure("Iteration", _ratio(own.step / ddp), times)
     if own.efficiency is None:
@@ -150,7 +150,7 @@ def advice_for(own: Prediction, choice: Choice) -> Advice:
         reason = f"This plan reaches a loss sooner only if its efficiency on your model is above {least:.2f}."
         return Advice(f"Compare this plan with `{best.spec}`", reason, command)
     none_faster = f"No plan that `relaxc tune` compares reaches a loss clearly sooner.{note}"
-    if best is choice.rungs[0] and best.time_to_loss <= own.time_to_loss * margin:
+    if best is choice.predictions[0] and best.time_to_loss <= own.time_to_loss * margin:
         return Advice("Stay with DDP", none_faster)
     if own.time_to_loss <= best.time_to_loss * margin:
         return Advice("Keep this plan", none_faster)

@@ -55,7 +55,7 @@ INTERVAL = 0.25
 ASK_AFTER = 0.5
 """Seconds of waiting after which the awaited ranks are asked."""
 EXIT_TIMEOUT = 20.0
-"""The seconds for which the exit of Python waits for a thread whose store doesn't answer."""
+"""The longest time, in seconds, that Python waits at its exit for a thread that is in a call to the store."""
 
 
 class Poller:
@@ -110,7 +110,9 @@ class Poller:
 
 
 def _join_before_exit(thread: threading.Thread) -> None:
-    """Let the exit of Python wait for a thread that is still in a call to the store, as it may be on a long link.
+    """Make Python wait at its exit for a thread that is still in a call to the store.
+
+    Such a call takes long if the latency is high.
 
     A thread that returns from torch while Python exits aborts the process, and a launcher takes that for a failed job.
     """

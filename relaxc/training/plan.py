@@ -98,8 +98,8 @@ class Plan:
                 memory and avoids a copy. It applies to gradients without a codec or a delay, and requires
                 `zero_grad(set_to_none=True)`. Hooks must not read `.grad` during backward().
             transport: How exchanges travel. "nccl" sends from GPU to GPU, and "gloo" through the memory of the host.
-                "auto" takes NCCL if the process group has it, the plan can use it, and the link has a short delay.
-                Between hosts, it takes Gloo for a plan with a delay.
+                "auto" takes NCCL if the process group has it, the plan can use it, and the link has a low latency. If
+                the run has several hosts and the plan has a delay, "auto" takes Gloo.
             offload: Keep the plan's states, residuals and buffers in host memory, and run its kernels on the CPU. The
                 result has the same bits, so only some workers may offload. It has no effect for a model on the CPU.
                 A worker whose device can't run the kernels, or fails their self-test, warns and offloads by itself.

@@ -192,7 +192,9 @@ def test_a_refusal_on_one_worker_ends_attach_on_all(differing: Any) -> None:
     assert kinds == ["ExchangeError", "ExchangeError", "ModelError"]
     assert differing[2]["sparse"][1].startswith("RX0406: module 3 makes sparse gradients")
     for answers in differing[:2]:
-        assert answers["sparse"][1].startswith("RX0601: attach was refused on rank 2: RX0406: module 3 makes sparse")
+        assert answers["sparse"][1].startswith(
+            "RX0601: the plan could not be attached on rank 2: RX0406: module 3 makes sparse"
+        )
 
 
 # --- absent workers

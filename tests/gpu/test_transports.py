@@ -80,12 +80,12 @@ def chosen(rank: int, _workers: int, backend: str, spec: str, of_last_rank: dict
 @pytest.mark.parametrize(
     ("backend", "spec", "of_last_rank", "said"),
     [
-        ("nccl", COMPRESSED, {}, "NCCL, since the process group has it and the link has a short delay"),
+        ("nccl", COMPRESSED, {}, "NCCL, since the process group has it and the link has a low latency"),
         ("cpu:gloo,cuda:nccl", COMPRESSED, {}, "NCCL, since the process group has it"),
         ("gloo", COMPRESSED, {}, "Gloo, since the process group has no NCCL"),
         ("gloo", COMPRESSED, {"transport": "nccl"}, 'NCCL, since attach got transport="nccl"'),
         ("nccl", COMPRESSED, {"transport": "gloo"}, 'Gloo, since attach got transport="gloo" on rank 1'),
-        ("nccl", COMPRESSED, {"far": True}, "Gloo, since the link has a delay of 10 ms on rank 1"),
+        ("nccl", COMPRESSED, {"far": True}, "Gloo, since the link has a latency of 10 ms on rank 1"),
         ("nccl", COMPRESSED, {"offload": True}, "Gloo, since the plan is offloaded to the host on rank 1"),
         ("nccl", "swarm", {}, "Gloo, since the plan has asynchronous exchanges"),
     ],

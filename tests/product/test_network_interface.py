@@ -90,7 +90,7 @@ def test_a_host_that_lacks_relaxc_run_is_named_with_this_cause(hosts: Hosts, lac
     worker = hosts.spawn(rank, command, env=hosts.rendezvous(rank, hosts.free_port()), stderr=subprocess.PIPE)
     with worker.stderr:
         line = next(line for line in map(bytes.decode, worker.stderr) if "has waited" in line)
-    assert f"in init_process_group for rank {lacking}. " in line and "lacks `relaxc run`" in line
+    assert f"in init_process_group for rank {lacking}. " in line and "without `relaxc run`" in line
 
 
 @pytest.mark.slow

@@ -101,7 +101,7 @@ def test_a_trainer_switches_evaluates_saves_and_resumes(tmp_path: Path) -> None:
     output = run_on_hosts([], ["resuming_trainer.py", str(tmp_path)])
     first, resumed = output.split("a new run\n")[1:]
     chosen = re.findall(f"{SWITCH} (\\w+):", first)[-1]
-    assert f"the run goes on with {chosen}, as its checkpoint has chosen" in resumed
+    assert f"the run goes on with {chosen}, since its checkpoint was saved with this plan" in resumed
     assert "the plan resumes at iteration" in resumed
     saved, loaded = re.search("last evaluation: (.*)", first), re.search("first evaluation: (.*)", resumed)
     assert float(loaded[1]) == pytest.approx(float(saved[1]), rel=0.01)

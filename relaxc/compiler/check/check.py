@@ -129,7 +129,7 @@ def _report_bare_clauses(bare: tree.Relax, statements: Sequence[tree.Relax], che
     if owner := _likely_owner(bare, statements):
         joined = checker.placement(replace(owner, clauses=(*(owner.clauses or ()), *(bare.clauses or ()))))
         if joined.keys:
-            help_ = f"{joined.advice} in place of both"
+            help_ = f"{joined.advice} in place of the statement and these clauses"
     label = "clauses can stand alone only if the spec has no other statement"
     checker.report.error("RX0118", "clauses outside of a statement", bare.span.first_line, label, help_)
 

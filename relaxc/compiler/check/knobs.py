@@ -42,11 +42,13 @@ class Interval:
 
 @dataclass(frozen=True)
 class Switch:
-    """A knob whose value is one of `words`; the first word is the default. `why_idle` returns the reason why the knob
-    has no effect beside the other clauses, or None if it has an effect."""
+    """A knob whose value is one of `words`; the first word is the default.
+
+    `why_no_effect` returns the reason why the knob has no effect beside the other clauses, or None if it has an effect.
+    """
 
     words: tuple[str, ...]
-    why_idle: Callable[[Clauses, FileNames], str | None]
+    why_no_effect: Callable[[Clauses, FileNames], str | None]
 
 
 @dataclass(frozen=True)
@@ -61,7 +63,7 @@ class Knobs:
     """Knobs of other statements, each with the reason why this statement doesn't have it."""
     ranges: Mapping[str, Interval] = field(default_factory=dict)
     switches: Mapping[str, Switch] = field(default_factory=dict)
-    """Knobs that only choose the algorithm, and are no parameters of it."""
+    """Knobs that only choose the algorithm, and set none of its parameters."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -116,7 +118,7 @@ def _delay(clauses: Clauses, names: FileNames) -> int | Async | None:
 
 
 MOMENTUM = Interval(0.0, 1.0, "the momentum would grow without bound, or change its sign in each step")
-NO_TOPOLOGY = "only a mix of weights has a topology; this is the mean of all workers"
+NO_TOPOLOGY = "only a mix of weights has a topology; this statement takes the mean over all workers"
 KNOBS = {
     "gradients": Knobs(
         {"compress": "compress", "feedback": "feedback", "delay": "late", "compensate": "compensate",

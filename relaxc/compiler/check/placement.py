@@ -1,7 +1,8 @@
 """Decides which statement a clause belongs to.
 
 Bare clauses stand for the statement that they fit best. A clause in the wrong statement is an error, and its help
-offers whole statements with the user's clauses: the statement that has the clause, and the user's own without it.
+offers whole statements with the user's clauses: a statement that accepts the clause, and the user's statement without
+the clause.
 """
 
 from __future__ import annotations
@@ -40,7 +41,10 @@ class Offer(NamedTuple):
 
 @dataclass(frozen=True)
 class ClausePlacement:
-    """Some clauses in a statement. `keys` are the knobs of the statement, or the parameters of its algorithm."""
+    """Checks whether clauses fit a statement, and offers the right statement.
+
+    `keys` are the knobs of the statement, or the parameters of its algorithm.
+    """
 
     statement: tree.Relax
     keys: tuple[str, ...]
@@ -53,7 +57,7 @@ class ClausePlacement:
         `parameters` are the parameters of the algorithm of `relax with`.
         """
         if item.is_bare:
-            return min(cls(item, (), names).in_each_quantity(), key=ClausePlacement.count_misfits)
+            return min(cls(item, (), names).in_each_quantity(), key=ClausePlacement.misfit_key)
         knobs = KNOBS.get(item.quantity or "")
         return cls(item, knobs.names if knobs else parameters, names)
 
@@ -66,16 +70,16 @@ class ClausePlacement:
         statements = {quantity: replace(self.statement, quantity=quantity, algorithm=None) for quantity in PREFERENCE}
         return [ClausePlacement(item, KNOBS[quantity].names, self.names) for quantity, item in statements.items()]
 
-    def count_misfits(self) -> tuple[bool, int, int]:
+    def misfit_key(self) -> tuple[bool, int, int]:
         """Return whether the statement lacks a given `topology`, and count the keys and the values that it refuses.
 
         A topology comes first, since no other clause says as much about the statement that the user means.
         """
-        meant = [self._meant(clause) for clause in self.clauses]
+        meant = [self._with_intended_key(clause) for clause in self.clauses]
         lacked = [clause.key for clause in meant if clause.key not in self.keys]
         return "topology" in lacked, len(lacked), sum(self._refused_value(clause) is not None for clause in meant)
 
-    def _meant(self, clause: tree.Clause) -> tree.Clause:
+    def _with_intended_key(self, clause: tree.Clause) -> tree.Clause:
         """Return the clause with the key that the user probably means."""
         key = clause.key
         if key not in self.keys and SYNONYMS.get(key) in self.keys:
@@ -91,19 +95,26 @@ class ClausePlacement:
 
     @cached_property
     def advice(self) -> str:
-        """A help with the user's own statement, and with another one if that keeps a misplaced clause."""
+        """The help text.
+
+        It offers the user's statement without the misplaced clauses. If another statement accepts a misplaced clause,
+        the text offers that statement first.
+        """
         own, others = self.offer(), [placement.offer() for placement in self.in_each_quantity()]
         misplaced = set(own.left_out)
         other = min(others, key=lambda offer: (len(misplaced.intersection(offer.left_out)), len(offer.left_out)))
         return f"write {other} or {own}" if misplaced.difference(other.left_out) else f"write {own}"
 
     def offer(self) -> Offer:
-        """Write the statement with the clauses that fit it, after a `cluster` for the clauses of a cluster."""
+        """Return the statement with only the clauses that fit it.
+
+        Clauses that describe a cluster go into a `cluster` before the statement.
+        """
         own: dict[str, tree.Clause] = {}
         of_cluster: dict[str, tree.Clause] = {}
         left_out = []
         for clause in self.clauses:
-            meant = self._meant(clause)
+            meant = self._with_intended_key(clause)
             if meant.key in self.keys and self._refused_value(meant) is None:
                 own[meant.key] = meant
             elif meant.key in params.KEYS:
@@ -140,7 +151,7 @@ class ClausePlacement:
         )
 
     def _help_for_key(self, clause: tree.Clause, noun: str) -> str:
-        meant = self._meant(clause).key
+        meant = self._with_intended_key(clause).key
         if meant in self.keys and clause.key not in (*ALL_KEYS, *SYNONYMS):
             return f"did you mean `{meant}`?"
         if meant in (*self.keys, *ALL_KEYS):
@@ -149,7 +160,7 @@ class ClausePlacement:
 
     def _route_or_topology(self, clause: tree.Clause) -> Diagnostic | None:
         """Return the error for a topology that is given as a route, or for a route that is given as a topology."""
-        if self._meant(clause).key == clause.key:
+        if self._with_intended_key(clause).key == clause.key:
             return None
         text, span = short_text(clause.value), clause.value.span
         if clause.key == "route":
@@ -180,7 +191,9 @@ class ClausePlacement:
         if self.statement.quantity == "gradients":
             reason = "the gradients of the iterations in between would be lost"
             return _error("RX0352", "gradients can't be exchanged asynchronously", span, reason)
-        codecs = (self._reader().codec(c.value) for c in map(self._meant, self.clauses) if c.key == "compress")
+        codecs = (
+            self._reader().codec(c.value) for c in map(self._with_intended_key, self.clauses) if c.key == "compress"
+        )
         if self.statement.quantity == "weights" and any(codec and not decodes_near(codec) for codec in codecs):
             reason = "each change builds on all earlier ones, so they must arrive in order"
             error = _error("RX0203", "weights with this codec can't be exchanged asynchronously", span, reason)

@@ -197,7 +197,7 @@ class StatementChecker:
                 continue
             with self.report.with_notes(self.params.mark_used(clause.value)):
                 word = ValueReader(names, {}, self.report).switch(clause.value, knob, switch.words)
-            if word is not None and (reason := switch.why_idle(clauses, names)) is not None:
+            if word is not None and (reason := switch.why_no_effect(clauses, names)) is not None:
                 self._warn_no_effect(clause, reason)
 
     def _check_ranges(self, use: Use, knobs: Knobs) -> None:

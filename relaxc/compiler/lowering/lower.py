@@ -46,11 +46,11 @@ from relaxc.compiler.syntax.diagnostics import Collector, Span
 from relaxc.kinds import Shape
 
 EXACT_GAMMA = 0.75
-"""`gamma = auto` without compression errors. It is the largest step that never overshoots on a ring, whose mixing
-matrix has eigenvalues down to -1/3."""
+"""The value of `gamma = auto` for a codec without error. It is the largest gamma that never overshoots on a ring, whose
+mixing matrix has eigenvalues down to -1/3."""
 COARSE_GAMMA_SHARE = 0.5
-"""`gamma = auto` is this share of the contraction of a very coarse codec. With three quarters, the weights of 8 workers
-with topk(1%) drift apart within some thousand steps."""
+"""For a very coarse codec, `gamma = auto` is the contraction times this factor. With a factor of 0.75, the weights of 8
+workers with topk(1%) drift apart within some thousand steps."""
 WRITE_A_NUMBER = "write a number, such as 0.4"
 USE_ANOTHER_CODEC = "use another codec, such as 4bit, or one whose levels follow the values of a block"
 
@@ -221,8 +221,9 @@ def _with_automatic_numbers(use: Use, lowered: Callable[[CodecUse], Codec | None
     """`use` with a number in place of each argument `auto`. `lowered` gives the codec of an argument.
 
     gamma is the factor by which an algorithm such as CHOCO-SGD moves towards the neighbours' weights. `gamma = auto` is
-    a share of the codec's contraction (numerics/contraction.py), since a coarser codec needs a smaller step (Koloskova
-    et al. 2019). The share rises with the contraction, from COARSE_GAMMA_SHARE to EXACT_GAMMA.
+    a share of the codec's contraction (numerics/contraction.py), since a coarser codec needs a smaller gamma (Koloskova
+    et al. 2019). For a contraction d, gamma is d * (2 + d) / 4: about d / 2 for a coarse codec, and 0.75 for an exact
+    codec.
     """
     automatic = [a for a in use.arguments if a.kind == "number" and a.value == AUTO]
     if not automatic:

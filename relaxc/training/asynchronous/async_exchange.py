@@ -27,7 +27,7 @@ from relaxc.kinds import ExchangeKind, OperationKind, Stage
 from relaxc.manifest import OperationPlan, PathPlan, ProgramPlan
 from relaxc.schedule.routes import Peers, PeerSchedule
 from relaxc.training.asynchronous.matchmaking import Match, Matchmaker, MatchRequest
-from relaxc.training.comm.failure import AFTER_A_LOSS, FailureMonitor, first_line
+from relaxc.training.comm.failure import LOST_WORKER_HELP, FailureMonitor, first_line
 from relaxc.training.detection import SILENT, Wait
 from relaxc.training.exchange.kernel_calls import BoundBucket
 from relaxc.training.exchange.transfers import MAX_CACHED_JOBS, TransferCache
@@ -388,7 +388,7 @@ class AsyncExchange:
             ranks = ", ".join(map(str, sorted(self.matchmaker.detector.lost)))
             failed = f"rank {ranks} has failed" if ranks else f"an unknown rank has failed ({first_line(work.error)})"
             message = f"rank {self._rank}: asynchronous {kind} {work.number} (block {self.block}) needs all ranks, and"
-            raise WorkerLost("RX0622", f"{message} {failed}", AFTER_A_LOSS)
+            raise WorkerLost("RX0622", f"{message} {failed}", LOST_WORKER_HELP)
 
     def kind_for_all_ranks(self) -> str | None:
         """Return `mean` or `sum` if the block has such an exchange, which needs all ranks, and otherwise None."""
@@ -444,7 +444,7 @@ class AsyncExchange:
                     f"rank {self._rank}: asynchronous exchange {work.number} (block {self.block}) reached its "
                     f"staleness limit and timed out waiting for rank {', '.join(map(str, peers))}"
                 )
-                raise WorkerLost("RX0623", message, AFTER_A_LOSS)
+                raise WorkerLost("RX0623", message, LOST_WORKER_HELP)
 
     def _wait_a_moment(self) -> None:
         self._monitor.raise_if_failed()

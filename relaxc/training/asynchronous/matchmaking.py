@@ -30,7 +30,7 @@ from typing import Any
 import msgspec
 
 from relaxc.errors import ExchangeError, WorkerLost
-from relaxc.training.comm.failure import AFTER_A_LOSS, STORE_HOST
+from relaxc.training.comm.failure import LOST_WORKER_HELP, STORE_HOST
 from relaxc.training.detection import FailureDetector, Poller
 from relaxc.training.membership.store import StaleViewError, ViewStore
 
@@ -369,7 +369,7 @@ class Matchmaker:
 
 def store_lost(rank: int, state: str) -> ExchangeError:
     """Return the error for a lost store. `state` says whether its host has ended or does not answer."""
-    return ExchangeError("RX0604", f"rank {rank}: no peers can be found, since {STORE_HOST} {state}", AFTER_A_LOSS)
+    return ExchangeError("RX0604", f"rank {rank}: no peers can be found, since {STORE_HOST} {state}", LOST_WORKER_HELP)
 
 
 def _rotate(ranks: list[int], round: int) -> list[int]:

@@ -43,7 +43,9 @@ INTERRUPTED = "an exception interrupted backward()"
 NOT_FINITE = "the weights aren't finite"
 STORE_HOST = "the process that hosts the TCPStore (rank 0 or torchrun's agent)"
 RESTART = "restart the run from the last checkpoint"
-AFTER_A_LOSS = f'{RESTART}. The guide "When a worker fails" shows how a run restarts or goes on by itself'
+LOST_WORKER_HELP = (
+    f'{RESTART}. The guide "When a worker fails" shows how a run can restart automatically, or go on without the worker'
+)
 UNEVEN_LOOPS = "if the workers' loops differ in length, put them into a block of join(), as with DDP"
 SAME_CALLS = f"call it after the same iteration on all workers; {UNEVEN_LOOPS}"
 
@@ -310,7 +312,7 @@ class FailureMonitor:
             return ExchangeError(
                 "RX0604",
                 f"{failed}{_connection(own)}, and {STORE_HOST} {state} ({first_line(own.error)})",
-                AFTER_A_LOSS,
+                LOST_WORKER_HELP,
             )
         if sick := [rank for rank, report in reports.items() if report.error == NOT_FINITE]:
             return ExchangeError("RX0701", f"rank {self._rank}: {NOT_FINITE} on rank {_list(sick)}", RESTART)
@@ -323,7 +325,7 @@ class FailureMonitor:
             )
             return WorkerLost("RX0603", message, SAME_CALLS)
         interrupted = any(report.error == INTERRUPTED for report in reports.values())
-        advice = RESTART if interrupted else f"{AFTER_A_LOSS}; {UNEVEN_LOOPS}"
+        advice = RESTART if interrupted else f"{LOST_WORKER_HELP}; {UNEVEN_LOOPS}"
         return WorkerLost("RX0603", self._describe(own, reports, missing), advice)
 
     def _describe(self, own: FailureReport, reports: Mapping[int, FailureReport], missing: list[int]) -> str:

@@ -49,7 +49,9 @@ SHORT_ROUND_TRIP = 0.02
 """A round trip of fewer seconds is measured more often."""
 START = "init_process_group"
 """The place at which the workers of `relaxc run` first wait for each other."""
-LACKS_RELAXC_RUN = ". Either it starts slowly, or its command lacks `relaxc run`, which each machine needs"
+LACKS_RELAXC_RUN = (
+    ". Either it starts slowly, or it was started without `relaxc run`. Use `relaxc run` on every machine"
+)
 ABSENT = "absent"
 """The key with the ranks that did not call attach in time. The first worker that gives up writes it."""
 REMOTE = "remote"
@@ -116,7 +118,7 @@ class ProcessGroups:
     more_programs: Sequence[dist.ProcessGroup] = ()
     traffic: ControlTraffic = field(default_factory=ControlTraffic)
     _next_plans: Iterator[int] = field(default_factory=itertools.count)
-    """Numbers the calls of `for_next_plan`, since a change of the plan that has failed leaves its keys in the store."""
+    """Gives each call of `for_next_plan` its own prefix in the store, since a failed switch leaves its keys there."""
 
     def close(self) -> None:
         """Close the connections, if nothing else uses the groups. Other objects may still refer to this one."""
@@ -272,7 +274,8 @@ def find_interface(rendezvous: Rendezvous, limit: timedelta, place: str = "attac
 
     The store's own host has no such interface. For example, rank 1 reaches the store from 10.0.0.2, and writes this
     address to the store. Rank 0, on the store's host, waits for the address and takes the interface that leads to it.
-    If all workers are on the store's host, Gloo's default stays. The log of a long wait names the `place`.
+    If all workers are on the store's host, Gloo's default stays. If the wait is long, the log says that the worker
+    waits in the function `place`.
 
     Raises ExchangeError RX0602 if a worker does not call this within `limit`.
     """

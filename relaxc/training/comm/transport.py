@@ -86,7 +86,7 @@ def choose_transport(votes: Sequence[Vote]) -> TransportChoice:
         return TransportChoice("nccl", 'attach got transport="nccl"')
     if reason := obstacle or _first([vote.drawback for vote in votes]):
         return TransportChoice("gloo", reason)
-    return TransportChoice("nccl", "the process group has it and the link has a short delay")
+    return TransportChoice("nccl", "the process group has it and the link has a low latency")
 
 
 def _first(reasons: Sequence[str]) -> str:

@@ -51,7 +51,7 @@ class OptimizerStatesError(ExchangeError):
 
 
 class RefusedError(ExchangeError):
-    """A step of attach has failed on some worker, which has told all other workers."""
+    """Attaching the plan has failed on one worker, which has reported the failure to all other workers."""
 
 
 def compare_workers(
@@ -119,7 +119,7 @@ def confirm_success(groups: ProcessGroups) -> None:
 def _first_refusal(answers: Sequence[Mapping[str, Any]]) -> RefusedError | None:
     for rank, answer in enumerate(answers):
         if "refusal" in answer:
-            return RefusedError("RX0601", f"attach was refused on rank {rank}: {answer['refusal']}")
+            return RefusedError("RX0601", f"the plan could not be attached on rank {rank}: {answer['refusal']}")
     return None
 
 
@@ -261,7 +261,7 @@ def transport_vote(
         # NCCL's kernels run until their bytes have arrived, and torch.cuda.synchronize() waits for all kernels.
         return Vote("auto", drawback="torch.cuda.synchronize() would wait for the plan's delayed exchanges over NCCL")
     delay = _shortest_delay(groups)
-    return Vote("auto", drawback=f"the link has a delay of {1e3 * delay:.0f} ms" if delay > LONG_DELAY else "")
+    return Vote("auto", drawback=f"the link has a latency of {1e3 * delay:.0f} ms" if delay > LONG_DELAY else "")
 
 
 def prefers_nccl_within_host(checked: CheckedModel, options: AttachOptions) -> bool:

@@ -1,7 +1,8 @@
-"""Connects the next plan of a run while the old plan can still go on, so that a failure costs nothing.
+"""Connects the next plan of a run while the old plan can still go on, so that a failure doesn't end the run.
 
-A worker on which a step fails sends its error in place of its next answer to the other workers. So all workers learn
-of the failure at the same point, and all of them keep the old plan.
+While they connect, the workers gather messages from each other several times. A worker that fails to connect sends its
+error in the next of these gathers. So all workers learn of the failure at the same point, and all of them keep the old
+plan.
 """
 
 from __future__ import annotations

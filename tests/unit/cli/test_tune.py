@@ -65,7 +65,7 @@ def test_a_misspelt_rung_is_refused_with_the_names(command: list[str], capsys: p
 
 def test_a_spec_and_a_limit_exclude_each_other(capsys: pytest.CaptureFixture[str]) -> None:
     assert main.status(["run", "--spec", "bf16", "--up-to", "fastest", "--", "true"]) == 2
-    assert "give one of them" in capsys.readouterr().err
+    assert "can't be combined" in capsys.readouterr().err
 
 
 def test_ddp_or_one_machine_alone_can_be_fastest(tune: Tune) -> None:

@@ -41,12 +41,14 @@ def test_passes_within_no_sync_do_not_lower_the_inferred_rate() -> None:
     assert answer(question(waiting=step - 1.0, passes=8.0)).rate == pytest.approx(1e9, rel=0.02)
 
 
-@pytest.mark.parametrize(("hosts", "words"), [(4, "(the efficiency)"), (17, "extrapolated from fewer workers")])
-def test_the_log_says_if_an_efficiency_was_measured_only_with_fewer_workers(hosts: int, words: str) -> None:
-    assert words in answer(question(hosts=hosts, waiting=5.0)).description
+@pytest.mark.parametrize(("hosts", "is_extrapolated"), [(4, False), (17, True)])
+def test_the_log_says_if_an_efficiency_was_measured_only_with_fewer_workers(hosts: int, is_extrapolated: bool) -> None:
+    assert (
+        "extrapolated from fewer workers" in answer(question(hosts=hosts, waiting=5.0)).description
+    ) == is_extrapolated
 
 
-@pytest.mark.parametrize(("spec", "words"), [("local_sgd", "(the efficiency)"), ("moniqua", "extrapolated")])
+@pytest.mark.parametrize(("spec", "words"), [("local_sgd", "was 0.70 to 0.80. Your"), ("moniqua", "extrapolated")])
 def test_the_log_counts_the_processes_if_a_host_is_not_one_worker(
     monkeypatch: pytest.MonkeyPatch, spec: str, words: str
 ) -> None:
@@ -60,7 +62,7 @@ def test_the_default_tier_ends_at_four_bits_and_offers_a_much_faster_rung() -> N
     assert best.name == "quickstart"
     assert best.description.startswith("gradients are sent in 4 bits") and "efficiency" not in best.description
     name = re.match(r"`--up-to (\w+)` allows a faster plan, in which each worker steps with its own", best.offer)[1]
-    assert re.search(r"a step is predicted to take .* worth 0\.\d+ to [\d.]+ steps of DDP", best.offer)
+    assert re.search(r"a step is predicted to take .* efficiency .* was 0\.\d+ to [\d.]+", best.offer)
     allowed = answer(question(rung=0, limit=ladder.shipped().limit(name), waiting=30.0))
     assert allowed.name == name and not allowed.offer and allowed.description in best.offer
 

@@ -39,8 +39,8 @@ def test_the_choice_is_the_most_exact_rung_near_the_shortest_time(
 ) -> None:
     invent(monkeypatch, bf16=(1.0,), local_sgd=(0.7, 1.0))
     choice = choose(target(network))
-    shortest = min(rung.step / rung.efficiency.low for rung in choice.rungs)
-    assert choice.best is next(rung for rung in choice.rungs if rung.time_to_loss <= 1.03 * shortest)
+    shortest = min(rung.step / rung.efficiency.low for rung in choice.predictions)
+    assert choice.best is next(rung for rung in choice.predictions if rung.time_to_loss <= 1.03 * shortest)
     assert choice.best.spec == spec
 
 
@@ -48,8 +48,8 @@ def test_the_shipped_ladder_is_measured_and_goes_down_with_the_link(monkeypatch:
     assert all(efficiency_of(spec, 4) for spec in ladder.shipped().specs)
     invent_for_shipped_ladder(monkeypatch)
     choices = [choose(target(network)) for network in ("400Gbps, 5us", "20Gbps", "1Gbps", "100Mbps, 25ms")]
-    assert not [rung for rung in choices[0].rungs if rung.ruled_out]
-    places = [choice.rungs.index(choice.best) for choice in choices]
+    assert not [rung for rung in choices[0].predictions if rung.ruled_out]
+    places = [choice.predictions.index(choice.best) for choice in choices]
     assert places[0] == 0 and places == sorted(set(places))
 
 
@@ -92,11 +92,11 @@ def test_rungs_that_are_left_out_or_too_large_are_not_chosen(monkeypatch: pytest
     invent(monkeypatch, **{DELAYED: (0.9,)}, rungs=("allreduce", DELAYED, "local_sgd", "bytegrad"))
     choice = choose(target("10Gbps"), {"local_sgd": "the script shards its optimizer"})
     reasons = ["", "", "the script shards its optimizer", "its efficiency was not measured"]
-    assert [rung.ruled_out for rung in choice.rungs] == reasons
+    assert [rung.ruled_out for rung in choice.predictions] == reasons
     assert choice.best.option == f"--spec '{DELAYED}'"
     tight = choose(target("10Gbps", free_memory=choice.best.memory - 1), {"local_sgd": "no"})
-    assert tight.best.spec == "allreduce" and "are free" in tight.rungs[1].ruled_out
-    assert choose(target("10Gbps", free_memory=-1)).best.memory == min(rung.memory for rung in choice.rungs)
+    assert tight.best.spec == "allreduce" and "are free" in tight.predictions[1].ruled_out
+    assert choose(target("10Gbps", free_memory=-1)).best.memory == min(rung.memory for rung in choice.predictions)
 
 
 def test_one_machine_alone_can_be_faster(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ FAR, OFFLOADED = Vote("auto", drawback="the link is long"), Vote("auto", "the pl
 @pytest.mark.parametrize(
     ("votes", "choice"),
     [
-        ([AUTO, AUTO], "NCCL, since the process group has it and the link has a short delay"),
+        ([AUTO, AUTO], "NCCL, since the process group has it and the link has a low latency"),
         ([FAR, FAR], "Gloo, since the link is long"),
         ([AUTO, FAR, AUTO], "Gloo, since the link is long on rank 1"),
         ([FAR, OFFLOADED], "Gloo, since the plan is offloaded on rank 1"),

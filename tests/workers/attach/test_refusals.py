@@ -106,7 +106,7 @@ def on_one_only(rank: int, workers: int) -> None:
     code = "RX0601" if rank == 0 else "RX0402"
     sentence = loops.refused(code, lambda: loops.attach(loops.EXACT, model))
     if rank == 0:
-        assert "attach was refused on rank 1" in sentence and "no parameter" in sentence
+        assert "the plan could not be attached on rank 1" in sentence and "no parameter" in sentence
 
 
 def test_a_refusal_on_one_worker_ends_all(pool: Pool) -> None:

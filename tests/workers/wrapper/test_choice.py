@@ -462,7 +462,7 @@ def test_a_run_stays_within_its_limit_and_offers_a_faster_rung_once(pool: Pool, 
 def test_the_wrapper_refuses_a_wrong_limit() -> None:
     wrap = partial(relaxc.DistributedDataParallel, nn.Linear(4, 2))
     assert "did you mean fastest?" in loops.refused("RX0457", lambda: wrap(up_to="fast"))
-    assert "pass one of them" in loops.refused("RX0457", lambda: wrap(spec="allreduce", up_to="fastest"))
+    assert "pass only one of them" in loops.refused("RX0457", lambda: wrap(spec="allreduce", up_to="fastest"))
 
 
 def with_different_optimizers(rank: int, workers: int) -> str:
