@@ -413,7 +413,7 @@ def drifting(rank: int, workers: int) -> None:
     loops.step(model, optimizer, rank, 0)
     relaxed.complete()
     with torch.no_grad():
-        model[0].bias += rank
+        model[0].bias *= 1 - rank / 2  # a move toward zero is an edit, and restarts nothing
     assert "0.bias" in loops.refused("RX0605", lambda: loops.step(model, optimizer, rank, 1))
     relaxed.detach()
 
