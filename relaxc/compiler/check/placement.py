@@ -28,7 +28,7 @@ SYNONYMS = {"every": "period", "period": "every", "delay": "late", "late": "dela
 """`every` and `delay` are words of the language, so algorithms have other names for these parameters."""
 
 
-class Offer(NamedTuple):
+class OfferedLine(NamedTuple):
     """The text of a right statement, and the keys of the user's clauses that it doesn't have."""
 
     text: str
@@ -105,7 +105,7 @@ class ClausePlacement:
         other = min(others, key=lambda offer: (len(misplaced.intersection(offer.left_out)), len(offer.left_out)))
         return f"write {other} or {own}" if misplaced.difference(other.left_out) else f"write {own}"
 
-    def offer(self) -> Offer:
+    def offer(self) -> OfferedLine:
         """Return the statement with only the clauses that fit it.
 
         Clauses that describe a cluster go into a `cluster` before the statement.
@@ -123,7 +123,7 @@ class ClausePlacement:
                 left_out.append(clause.key)
         text = formatter.statement(replace(self.statement, clauses=tuple(own.values()) or None))
         cluster = f"{formatter.cluster(tuple(of_cluster.values()))} " if of_cluster else ""
-        return Offer(cluster + text, tuple(dict.fromkeys(left_out)))
+        return OfferedLine(cluster + text, tuple(dict.fromkeys(left_out)))
 
     # --- errors
 
