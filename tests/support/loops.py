@@ -99,6 +99,11 @@ def load(file: Path, *objects: Any) -> None:
         item.load_state_dict(state)
 
 
+def before_the_program(optimizer: Any, hook: Callable[..., object]) -> None:
+    """Call `hook` after the optimizer's update, and before the rest of the program of a plan that is attached."""
+    optimizer._optimizer_step_post_hooks.move_to_end(optimizer.register_step_post_hook(hook).id, last=False)
+
+
 def gradients(model: nn.Module) -> Gradients:
     return [None if p.grad is None else p.grad.detach().clone() for p in model.parameters()]
 

@@ -214,7 +214,8 @@ def _body(use: Use, encoding_ids: EncodingIds, codecs: Codecs, report: Collector
     selector = None if use.selector is None else lower_selector(use.selector)
     is_own = use.definition.span.source is use.span.source
     title = name_span(use.definition, "algorithm") if is_own else None
-    return with_state_shapes(Body(selector, states, statements, use.span, title, result, use.title))
+    kept_result = result if use.has_result else None
+    return with_state_shapes(Body(selector, states, statements, use.span, title, kept_result, use.title))
 
 
 def _with_automatic_numbers(use: Use, lowered: Callable[[CodecUse], Codec | None], report: Collector) -> Use:

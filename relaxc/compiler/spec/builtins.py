@@ -115,6 +115,8 @@ TOP = "top"
 """The type of a message field that holds the largest elements of a block."""
 CHOSEN = "chosen"
 """In a codec: 1 at one random element of each block, the same one on all workers, and 0 elsewhere."""
+RESULT_WORDS = ("auto", "none")
+"""The values of the clause `result` of a `relax` statement."""
 SCOPE = (*READABLE, RESULT, "optimizer", "x", "index")
 BLOCK_UNITS = ("block", "tensor", "chunk")
 """The units that can follow `per` in a codec."""

@@ -171,17 +171,18 @@ class PlanPrograms:
         for programs in self.per_optimizer:
             programs.result.hide()
 
-    def warn_if_result_is_old(self) -> bool:
-        """Warn if the result in the model lacks many of the last steps. Return whether a warning was logged."""
-        steps = max((p.result.missing_steps for p in self.per_optimizer if p.result.is_due), default=0)
-        if steps:
+    def warn_if_result_is_old(self, steps: int) -> bool:
+        """Warn if the result in the model lacks many of the run's `steps`. Return whether a warning was logged."""
+        missing = max((p.result.missing_steps(steps) for p in self.per_optimizer if p.result.is_due), default=0)
+        if missing:
             logger.warning(
-                "the model holds the weights of the spec's last exchange, which lack the last %d of %d steps. Save and "
-                "end after an exchange, shorten the spec's period, or save the newest average within consensus()",
+                "the model holds the weights of the spec's last exchange, which lack the last %d of %d steps. With "
+                "`relaxc run --up-to late_updates` or `--spec late_updates`, they lack at most 2 steps. Or shorten the "
+                "spec's period, or save the newest average within consensus()",
+                missing,
                 steps,
-                max(group.t for group in self.lockstep_groups),
             )
-        return steps > 0
+        return missing > 0
 
     @contextmanager
     def own_weights(self, keep_replicated: bool = False) -> Iterator[None]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import replace
+from itertools import compress
 from operator import attrgetter
 
 import torch
@@ -15,7 +16,7 @@ import torch
 from relaxc.build import native
 from relaxc.errors import ModelError
 from relaxc.kinds import OperationKind, ResultPlan
-from relaxc.manifest import BodyPlan, Operand
+from relaxc.manifest import BodyPlan, Operand, ProgramPlan, predicates_of
 from relaxc.training.exchange.buffers import allocate, release
 from relaxc.training.exchange.kernel_calls import BoundBucket, swap_call
 from relaxc.training.execution.lockstep_group import LockstepGroup
@@ -122,9 +123,9 @@ class Result:
         self.buckets = [BucketResult(bucket, plan) for group, plan in plans.items() for bucket in group.buckets]
         self.is_due = False
         """Whether the model is to hold the result as soon as the weights are complete."""
-        self._changing_paths = {group: _paths_that_write(group, plan.state) for group, plan in plans.items()}
+        self._delays = {group: _delays_of_writes(group.program, plan.state) for group, plan in plans.items()}
         self._ages = dict.fromkeys(plans, 0)
-        """By lockstep group, the steps since its result last changed."""
+        """By lockstep group, the number of steps that its result lacks."""
         self._has_exchanged = False
 
     def __bool__(self) -> bool:
@@ -152,19 +153,23 @@ class Result:
             bucket.forget()
 
     def count_step(self) -> None:
-        for group, paths in self._changing_paths.items():
-            self._ages[group] = 0 if group.path.predicate_values in paths else self._ages[group] + 1
+        for group, delays in self._delays.items():
+            self._ages[group] = delays.get(group.path.predicate_values, self._ages[group] + 1)
             self._has_exchanged = self._has_exchanged or group.starts_exchange
 
-    @property
-    def missing_steps(self) -> int:
-        """The number of steps that the result lacks, or 0 if they are no noticeable part of the run."""
-        age, steps = max(((age, group.t) for group, age in self._ages.items()), default=(0, 0))
+    def missing_steps(self, steps: int) -> int:
+        """Return how many steps the result lacks, or 0 if they are no noticeable part of the run's `steps`."""
+        age = max(self._ages.values(), default=0)
         is_untrained = age == steps and not self._has_exchanged
         return age if is_untrained or age > max(NOTICEABLE_STEPS, NOTICEABLE_SHARE * steps) else 0
 
 
-def _paths_that_write(group: LockstepGroup, state: str) -> set[tuple[bool, ...]]:
-    kernels = {n for n, kernel in enumerate(group.program.fused_kernels) if Operand.state(state) in kernel.writes}
-    writing = (path for path in group.program.paths if kernels.intersection(path.numbers_of(OperationKind.COMPUTE)))
-    return {path.predicate_values for path in writing}
+def _delays_of_writes(program: ProgramPlan, state: str) -> dict[tuple[bool, ...], int]:
+    """Return the paths that write a state, each with the number of steps since the exchange that it applies started."""
+    kernels = {n for n, kernel in enumerate(program.fused_kernels) if Operand.state(state) in kernel.writes}
+    delays = [predicate.delay for predicate in predicates_of(program.control)]
+    return {
+        path.predicate_values: max([0, *compress(delays, path.predicate_values)])
+        for path in program.paths
+        if kernels.intersection(path.numbers_of(OperationKind.COMPUTE))
+    }

@@ -21,11 +21,13 @@ from torch.amp.grad_scaler import OptState
 from torch.optim import Optimizer
 
 from relaxc.errors import ExchangeError, ModelError
+from relaxc.kinds import Stage
 from relaxc.training.attach_results import CheckedModel
 from relaxc.training.execution.plan_programs import PlanPrograms
 from relaxc.training.loop.elastic_iteration import ElasticIteration, ShardedIteration
-from relaxc.training.loop.iteration import Iteration
+from relaxc.training.loop.iteration import AFTER_BEGIN, Iteration
 from relaxc.training.loop.misuse import refuse_step_in_backward
+from relaxc.training.loop.repeated_batches import RepeatedBatches
 from relaxc.training.model.step_watchers import watch_steps
 from relaxc.training.model.training_objects import inner_optimizers, parameters_of
 from relaxc.training.remedies import begin_again, change_the_optimizer
@@ -268,6 +270,10 @@ def register_hooks(checked: CheckedModel, programs: PlanPrograms, iteration: Ite
         handles += [p.register_post_accumulate_grad_hook(guard) for p in checked.parameters.tensors]  # type: ignore[no-untyped-call]
     if follows_all_steps:
         handles += register_module_hooks(model, iteration)
+    if programs.result_buckets:
+        layer = next((m for m in model.modules() if m is not model and _owns_parameters(m)), model)
+        batches = RepeatedBatches(is_training=lambda: iteration.phase in AFTER_BEGIN)
+        handles.append(layer.register_forward_pre_hook(ModuleHook(batches.pre_forward)))
     handles.append(model.register_forward_pre_hook(ModuleHook(iteration.pre_forward), prepend=True))
     if isinstance(iteration, ShardedIteration):
         ready = after_backward(weak_call(iteration.end_backward))
@@ -276,12 +282,36 @@ def register_hooks(checked: CheckedModel, programs: PlanPrograms, iteration: Ite
     for hooks, optimizer in zip(step_hooks, training.optimizers, strict=True):
         handles.append(optimizer.register_step_pre_hook(hooks.before))
         handles.append(optimizer.register_step_post_hook(hooks.after))
+        if not _sends_within_step(programs):
+            _move_before_other_hooks(optimizer)
     if training.scaler is not None:
         on_skip = weak_call(iteration.scaler_skipped_step)
         handles += ScalerHooks(training.scaler, training.optimizers, on_skip, follows_all_steps).handles
     has_delay = any(body.gradient is not None and body.gradient.delay for body in checked.compiled.bodies)
     handles.append(_refuse_other_optimizers(checked, step_hooks, bool(programs) or has_delay, iteration))
     return handles + [_refuse_unfrozen(n, p, model) for n, p in checked.parameters.frozen if p.is_floating_point()]
+
+
+def _sends_within_step(programs: PlanPrograms) -> bool:
+    """Whether a step may end by starting an exchange of the next iteration, after which no hook may edit weights."""
+    paths = (path for group in programs.lockstep_groups for path in group.program.paths)
+    return not programs.result_buckets and any(p.stage(Stage.START) and not p.stage(Stage.DEFERRED) for p in paths)
+
+
+def _move_before_other_hooks(optimizer: Optimizer) -> None:
+    """Let the newest post-hook run before the script's hooks, which then see the weights of a complete step.
+
+    The hooks of several plans keep their order, since a worker that skips the step runs the plans in this order too.
+    """
+    hooks: Any = optimizer._optimizer_step_post_hooks  # noqa: SLF001 - torch can't prepend such a hook
+    older = list(hooks)[:-1]
+    of_plans = [n for n, key in enumerate(older) if isinstance(getattr(hooks[key], "__self__", None), StepHooks)]
+    for key in older[max(of_plans, default=-1) + 1 :]:
+        hooks.move_to_end(key)
+
+
+def _owns_parameters(module: nn.Module) -> bool:
+    return any(True for _ in module.parameters(recurse=False))
 
 
 def _refuse_other_optimizers(
@@ -355,7 +385,7 @@ def after_backward(callback: Callable[[], None]) -> Callable[[torch.Tensor], Non
 
 def register_module_hooks(model: nn.Module, iteration: Iteration) -> list[Any]:
     """Register a forward pre-hook on each submodule that owns parameters, because a loop may call it directly."""
-    modules = [m for m in model.modules() if m is not model and any(True for _ in m.parameters(recurse=False))]
+    modules = [m for m in model.modules() if m is not model and _owns_parameters(m)]
     return [m.register_forward_pre_hook(ModuleHook(iteration.pre_module_forward), prepend=True) for m in modules]
 
 

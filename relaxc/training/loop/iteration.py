@@ -525,7 +525,7 @@ class Iteration:
 
     def warn_of_old_result(self) -> None:
         """Warn once if the model holds a result that lacks a noticeable part of the run."""
-        if self.warns_of_old_result and self._programs.warn_if_result_is_old():
+        if self.warns_of_old_result and self._programs.warn_if_result_is_old(self._progress.iterations):
             self.warns_of_old_result = False
 
     @contextmanager

@@ -86,8 +86,8 @@ def in_bf16(rank: int, workers: int) -> None:
         for each, weight in zip(total, loops.weights(model), strict=True):
             each.add_(weight.double(), alpha=sign)
 
-    optimizer.register_step_post_hook(lambda *_: add_weights(1))  # before attach, so it runs before the program
     relaxed = loops.plan(SPEC).attach(model, optimizer)
+    loops.before_the_program(optimizer, lambda *_: add_weights(1))
     optimizer.register_step_pre_hook(lambda *_: add_weights(-1))  # after the program has removed the lead
     for t in range(150):
         optimizer.param_groups[0]["lr"] = 0.1 if t < 100 else 0.0

@@ -32,8 +32,8 @@ class Run:
         self.optimizer = loops.sgd(self.model, lr=0.01)
         self.stepped: list[torch.Tensor] = []
         """The weights after the last step of the optimizer, before the program went on."""
-        self.optimizer.register_step_post_hook(lambda *_: setattr(self, "stepped", loops.weights(self.model)))
         self.relaxed = loops.plan(spec).attach(self.model, self.optimizer, **settings)
+        loops.before_the_program(self.optimizer, lambda *_: setattr(self, "stepped", loops.weights(self.model)))
 
     def train(self, steps: int) -> None:
         for _ in range(steps):
