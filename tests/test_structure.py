@@ -20,7 +20,7 @@ BUDGETS = {
     "relaxc/build": 1138,
     "relaxc/cli": 1873,
     "relaxc/compiler": 11557,
-    "relaxc/ddp": 1743,
+    "relaxc/ddp": 1835,
     "relaxc/planner": 1925,
     "relaxc/protocol": 1100,
     "relaxc/reference": 1580,

@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from relaxc.ddp.arguments import ignored_names
 from relaxc.ddp.choice import Chooser
 from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers, newest_number
+from relaxc.ddp.scalers import NewScalers
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.log import advise
 from relaxc.manifest import ModelTrace
@@ -28,8 +29,9 @@ from relaxc.run_environment import note_attached
 from relaxc.trace.graph import Sample
 from relaxc.trace.tracer import trace_model
 from relaxc.training.comm.collectives import checksum, checksums, differing, own_calls
+from relaxc.training.loop.attachment import Attachment
 from relaxc.training.loop.hooks import after_backward, unfrozen, weak_call
-from relaxc.training.loop.iteration import Sync
+from relaxc.training.loop.iteration import Phase, Sync
 from relaxc.training.loop.misuse import group_sizes
 from relaxc.training.loop.replica_checks import CHECKSUM
 from relaxc.training.model.parameters import KeepAlive, plain_parts
@@ -169,6 +171,7 @@ class Attacher:
         self._plain_average: PlainAverage | None = None
         self._optimizers: Sequence[Optimizer] = ()
         self._scaler: Any = None
+        self._new_scalers: NewScalers | None = None
         self._group_sizes: list[int] = []
         self._newest_number = 0
         self._uncounted_broadcasts = 0
@@ -196,6 +199,10 @@ class Attacher:
     def relaxed(self) -> AttachedPlan | None:
         """The attached plan. None before the first attach, and after another wrapper has taken the model."""
         return self._relaxed if self._relaxed is not None and self._relaxed in _trained_ids_by_plan else None
+
+    @property
+    def _attachment(self) -> Attachment | None:
+        return None if (relaxed := self.relaxed) is None else relaxed._attachment  # noqa: SLF001
 
     @property
     def group(self) -> dist.ProcessGroup:
@@ -256,7 +263,7 @@ class Attacher:
                     self._plain_average = PlainAverage(self._module, self.group)
             return
         scaler = self._find_scaler()
-        same_objects = optimizers == self._optimizers and scaler is self._scaler
+        same_objects = optimizers == self._optimizers and not self._has_other_scaler()
         if self.relaxed is None or not same_objects or self._group_sizes != group_sizes(*optimizers):
             if self._trace is None and get_sample is not None and "sample" not in self._arguments:
                 self._trace = trace_model(self._module, get_sample)
@@ -287,9 +294,11 @@ class Attacher:
 
     def set_sync(self, exchanges: bool, once: bool = True) -> None:
         """Set whether the next backward pass exchanges gradients. With `once`, a further pass needs a new call."""
-        if (relaxed := self.relaxed) is not None:
+        if (attachment := self._attachment) is not None:
             permitted = Sync.NEXT if once else Sync.ALL
-            relaxed._attachment.iteration.set_sync(permitted if exchanges else Sync.NONE)  # noqa: SLF001
+            attachment.iteration.set_sync(permitted if exchanges else Sync.NONE)
+            if self._new_scalers is not None and self._new_scalers.watched:
+                attachment.connection.reducer.set_loss_scale(self._new_scalers.loss_scale)
         elif self._plain_average is not None:
             self._plain_average.require_backward_grad_sync = exchanges
 
@@ -353,9 +362,14 @@ class Attacher:
 
     def is_current(self) -> bool:
         """Whether the plan is attached, and the script has no new optimizer, scaler or parameter since then."""
-        if self.relaxed is None:
+        if self.relaxed is None or self._has_other_scaler():
             return False
         return newest_number() <= self._newest_number and group_sizes(*self._optimizers) == self._group_sizes
+
+    def _has_other_scaler(self) -> bool:
+        """Whether a new scaler has served the model, in an iteration that has ended."""
+        is_used = self._new_scalers is not None and self._new_scalers.followed is not self._scaler
+        return is_used and self._attachment is not None and self._attachment.iteration.phase is Phase.BETWEEN
 
     def _find_optimizers(self) -> list[Optimizer]:
         given = self._arguments.get("optimizer")
@@ -369,8 +383,11 @@ class Attacher:
     def _find_scaler(self) -> Any:
         if "scaler" in self._arguments:
             return self._arguments["scaler"]
+        if self._new_scalers is not None and self.relaxed is not None:
+            self._new_scalers.watch()
+            return self._new_scalers.followed
         scalers = find_scalers()
-        if sum(scaler is not self._scaler for scaler in scalers) > 1:
+        if len(scalers) > 1:
             advise(
                 "the script has several GradScalers, and relaxc follows the newest one. If this model uses another "
                 "one, create its scaler last"
@@ -416,6 +433,8 @@ class Attacher:
         self._module.__dict__[WRAPPER_KEY] = KeepAlive(self._relaxed)  # for a later wrapper to detach
         self._optimizers = optimizers
         self._scaler = scaler
+        if previous is None or "scaler" in self._arguments:
+            self._new_scalers = None if "scaler" in self._arguments else NewScalers(scaler)
         self._group_sizes = group_sizes(*optimizers)
         groups = self._relaxed._attachment.connection.groups  # noqa: SLF001
         groups.traffic.bytes_sent += averaged + self._uncounted_broadcasts * groups.copies_in_broadcast(0)

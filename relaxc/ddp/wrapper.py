@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch._compile import _disable_dynamo
-from torch.distributed.algorithms.join import Joinable, JoinHook
+from torch.distributed.algorithms.join import Join, Joinable, JoinHook
 from torch.distributed.utils import _to_kwargs
 from torch.nn.parallel.distributed import DistributedDataParallel as TorchDDP
 
@@ -332,6 +332,28 @@ class _EndOfJoin(JoinHook):
     def post_hook(self, is_last_joiner: bool) -> None:
         self._enter()  # A worker without any batch has not entered yet.
         self._leave()
+
+
+_TORCH_EXTRACT = Join._extract_dist_info  # noqa: SLF001
+
+
+def _leave_waiting_to_plan(join: Any) -> None:
+    """Let `Join([model, optimizer])` work like `Join([model])`. The plan's join() makes the optimizer's steps itself.
+
+    Raises ModelError (RX0457) if `Join` has the wrapper together with an object that is no optimizer.
+    """
+    joinables = join._joinables  # noqa: SLF001
+    if wrapper := next((joinable for joinable in joinables if hasattr(joinable, "_attacher")), None):
+        for other in (joinable for joinable in joinables if joinable is not wrapper):
+            if not isinstance(other, torch.optim.Optimizer):
+                message = f"Join has a {type(other).__name__} beside the model, and a plan shadows only its own model"
+                raise ModelError("RX0457", message, "give Join only one model and its optimizers")
+            Joinable.__init__(other)  # type: ignore[arg-type]  # It then sends no notifications.
+        join._joinables = [wrapper]  # noqa: SLF001
+    _TORCH_EXTRACT(join)
+
+
+Join._extract_dist_info = _leave_waiting_to_plan  # type: ignore[method-assign, assignment]  # noqa: SLF001
 
 
 def _refuse_join_options(divide_by_initial_world_size: bool, throw_on_early_termination: bool) -> None:

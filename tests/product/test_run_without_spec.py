@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import torch
 from waiting import HANG
 
 from relaxc.cli.main import status
@@ -105,3 +106,9 @@ def test_a_trainer_switches_evaluates_saves_and_resumes(tmp_path: Path) -> None:
     assert "the plan resumes at iteration" in resumed
     saved, loaded = re.search("last evaluation: (.*)", first), re.search("first evaluation: (.*)", resumed)
     assert float(loaded[1]) == pytest.approx(float(saved[1]), rel=0.01)
+
+
+def test_a_worker_that_ends_delivers_the_round_that_rank_0_saves(tmp_path: Path) -> None:
+    file = tmp_path / "optimizer.pt"
+    run_on_hosts(["--spec", "late_updates"], ["short.py", str(file)], link="100kbps, 100ms")
+    assert "state" in torch.load(file, weights_only=True)["relaxc"]

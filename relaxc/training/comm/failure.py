@@ -13,7 +13,8 @@ import textwrap
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from math import inf
 from typing import Any, NoReturn
 
 import msgspec
@@ -201,6 +202,7 @@ class FailureMonitor:
         self._wait: Wait | None = None
         """The last wait in the C++ runtime."""
         self._wait_seen = 0.0
+        self._exit_deadline = inf
         self._detector.wait_sources.append(self._current_wait)
 
     @property
@@ -221,6 +223,16 @@ class FailureMonitor:
     def stop(self) -> None:
         self._detector.stop()
         self._log.stop()
+
+    def deliver_at_exit(self, drain: Callable[[], None]) -> None:
+        """After a successful run, let `drain` complete the exchanges in flight, for DELIVERY_TIMEOUT at most.
+
+        The other workers may need them: rank 0 saves the optimizer, with the mean in flight, while the others end.
+        """
+        if not (self.has_failed or self._survivable or hasattr(sys, "last_value")):
+            self._exit_deadline = min(self._exit_deadline, time.monotonic() + DELIVERY_TIMEOUT)
+            with suppress(ExchangeError, TimeoutError):
+                drain()
 
     @contextmanager
     def collective(
@@ -280,6 +292,8 @@ class FailureMonitor:
         """Called many times during any wait. Raises an error if the exchange of another worker has failed."""
         own_socket().record_wait()
         self._log.last_wait = time.monotonic()
+        if self._log.last_wait > self._exit_deadline:
+            raise TimeoutError
         if self._log.reports:
             self.on_failure(-1, -1, -1, OTHER_FAILED)
 
@@ -288,6 +302,8 @@ class FailureMonitor:
 
         Raises ExchangeError: RX0603, or RX0604 if the store is lost too.
         """
+        if self._exit_deadline < inf:  # This worker has finished, so a report would only end the others.
+            raise TimeoutError
         if self._failure is None:
             self._failure = self._diagnose(FailureReport(self._rank, error, iteration, bucket, peer))
         raise self._failure

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -328,6 +329,9 @@ class Attachment:
 
 
 def _stop(reducer: native.GradientReducer, queues: Sequence[Any], failures: FailureMonitor | None = None) -> None:
+    if failures is not None and not threading.main_thread().is_alive():  # A script for DDP never calls detach().
+        for drain in (reducer.drain, *(queue.drain for queue in queues if isinstance(queue, native.Engine))):
+            failures.deliver_at_exit(drain)
     reducer.set_on_backward(None)
     reducer.set_on_program_buckets(None)
     reducer.stop()

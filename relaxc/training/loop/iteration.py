@@ -392,7 +392,7 @@ class Iteration:
             self.replicated_gradients.pre_step(number)
 
     def _step_without_program(self, number: int) -> None:
-        if self.replicated_gradients.active:
+        if self.replicated_gradients.active or (self.join and self.join.needs_all_workers(number)):
             self._announce_step(number)
 
     def _hide_gradients(self, number: int) -> None:

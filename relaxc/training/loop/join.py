@@ -9,6 +9,7 @@ worker has a batch left. torch.distributed.algorithms.Join calls this shadowing.
 from __future__ import annotations
 
 import torch
+from torch.distributed.algorithms.join import Joinable
 
 from relaxc.errors import ExchangeError
 from relaxc.training.attach_results import Connection, ScheduledPlan
@@ -50,6 +51,7 @@ class UnevenInputs:
         waits = self._exchanges_gradients or not self._programs or self._programs.is_synchronous
         self.is_synchronous = waits and self._groups.workers > 1
         self.has_announced_backward = False
+        self._has_left = False
         self._last_rank = -1
         """A worker that still had a batch when another had none."""
 
@@ -61,8 +63,13 @@ class UnevenInputs:
             self.has_announced_backward = True
             self._announce(BACKWARD)
 
+    def needs_all_workers(self, optimizer: int) -> bool:
+        """Whether the step of an optimizer is itself collective, as the step of ZeroRedundancyOptimizer is."""
+        return isinstance(self._optimizers[optimizer], Joinable)
+
     def pre_step(self, optimizer: int) -> None:
-        self._announce(STEP + optimizer)
+        if not self._has_left:
+            self._announce(STEP + optimizer)
 
     # --- the end of the block
 
@@ -72,6 +79,7 @@ class UnevenInputs:
             self._programs.quiesce()
             self._programs.resume_async()
             return
+        self._has_left = True
         if self.has_announced_backward:
             self._shadow_backward()
         while (event := self._announce(DONE)) != DONE:
@@ -91,7 +99,7 @@ class UnevenInputs:
         broadcast(list(replicated_values(scheduled, self._connection).values()), self._last_rank, self._groups)
         bodies = zip(scheduled.parameters.tensors, scheduled.schedule.bodies, strict=True)
         replicated = {id(p) for p, body in bodies if scheduled.manifest.bodies[body].replication == "replicated"}
-        for optimizer in self._optimizers:
+        for optimizer in (optimizer for optimizer in self._optimizers if not isinstance(optimizer, Joinable)):
             if positions := {n for n, p in enumerate(parameters_of(optimizer)) if id(p) in replicated}:
                 broadcast_optimizer_states(optimizer, positions, self._last_rank, self._groups)
 
@@ -136,6 +144,9 @@ class UnevenInputs:
             self._replicated_gradients.share_overflows()
 
     def _shadow_step(self, optimizer: int) -> None:
+        if self.needs_all_workers(optimizer):  # This worker updates its share with the mean of the shadowed pass.
+            self._optimizers[optimizer].step()
+            return
         self._drop_gradients()
         self._replicated_gradients.pre_step(optimizer, has_batch=False)
         if (programs := self._programs.for_optimizer(optimizer)) is not None:

@@ -30,12 +30,15 @@ from relaxc.training.loop.hooks import weak_call
 from relaxc.training.loop.iteration import Phase
 from relaxc.training.model.parameters import gather_over_replica
 from relaxc.training.state.checkpoint import RUNG, LoadedValues, PlanState, copy_into_weights, flat_weights
+from relaxc.training.state.entries import entries
 from relaxc.training.state.handover import depends_on_neighbours
 from relaxc.training.state.in_optimizer import LazyEntry, Saved, carrier_of, forget_loads, loaded_entry
 from relaxc.training.state.initial_state import reset_state
 
 if TYPE_CHECKING:
     from relaxc.training.attach_results import Connection, ScheduledPlan
+
+OTHER_WEIGHTS = "the model had other weights when the optimizer was saved"
 
 
 class Offer(NamedTuple):
@@ -105,7 +108,7 @@ class Resumer:
     # --- restarting
 
     def before_pass(self, in_backward: bool = False, allows_rung: Callable[[int], bool] | None = None) -> None:
-        """Restart the plan if an optimizer was loaded. Collective if the entry is of another iteration or model.
+        """Restart the plan if an optimizer was loaded. Collective if the workers share a part of its state.
 
         With `allows_rung`, a run that chooses its plan changes to the saved rung, if that rung is allowed.
         """
@@ -125,6 +128,8 @@ class Resumer:
             self._start_anew("the loaded optimizer has no state of the plan", in_backward)
         elif self._is_current(saved):
             self._keep_state()
+        elif self._attachment.iteration.steps and _has_only_residuals(self._attachment.connection):
+            self._restart_alone(saved, in_backward)
         else:
             self._restart(saved, in_backward, allows_rung)
 
@@ -144,6 +149,22 @@ class Resumer:
     def _take_progress(self, saved: Saved) -> None:
         if saved:
             self._attachment.iteration.continue_from(saved["iterations"], dict(saved["asked"]))
+
+    def _restart_alone(self, saved: Saved, in_backward: bool) -> None:
+        """Load the residuals, and keep the count of the exchanges, which the workers share.
+
+        So rank 0 may go back to a checkpoint alone, and then broadcast its tensors, as it may with DDP.
+        """
+        attachment, scheduled = self._attachment, self._attachment.scheduled
+        state = PlanState(scheduled, attachment.connection)
+        values, problem = _read_values(saved, state, scheduled, in_backward)
+        self._take_progress(saved)
+        if values is None or saved["checksum"] != int(checksum(scheduled.parameters.local)):
+            self._start_anew(problem or OTHER_WEIGHTS, in_backward)
+            return
+        state.write(values._replace(passes=attachment.connection.reducer.iterations))
+        attachment.iteration.writes.accept()
+        attachment.iteration.passes.forget()
 
     def _restart(self, saved: Saved, in_backward: bool, allows_rung: Callable[[int], bool] | None) -> None:
         attachment = self._attachment
@@ -189,6 +210,10 @@ class Resumer:
             logger.info("the plan starts anew from the weights in the model, since %s", reason)
 
 
+def _has_only_residuals(connection: Connection) -> bool:
+    return not connection.programs and all(entry.is_residual for entry in entries(connection))
+
+
 def _state_with_weights(scheduled: ScheduledPlan, connection: Connection) -> dict[str, Any]:
     state, parameters = PlanState(scheduled, connection).flat_state(), scheduled.parameters
     shown = {
@@ -230,7 +255,7 @@ def find_obstacle(offers: Sequence[Offer], scheduled: ScheduledPlan) -> str:
         return "the ranks have loaded optimizers of different steps"
     # A script may save the model only on rank 0, and an optimizer on each rank.
     if not {offer.checksum for offer in offers} <= {offer.saved_checksum for offer in offers}:
-        return "the model had other weights when the optimizer was saved"
+        return OTHER_WEIGHTS
     # With choco, rank 0 has a copy of rank 1's weights. The copy is wrong if rank 1 continues from another state.
     is_exact = all(offer.is_own for offer in offers) and not is_asynchronous
     if not is_exact and any(map(depends_on_neighbours, scheduled.manifest.bodies)):

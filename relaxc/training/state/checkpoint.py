@@ -183,11 +183,24 @@ def current_scalars(programs: OptimizerPrograms) -> list[dict[str, float]]:
     return all_scalars
 
 
-def saved_scalars(saved: SavedState, group: LockstepGroup) -> dict[str, float]:
-    """Return the saved host scalars and counters of a lockstep group, by the stems of their keys."""
-    start = control_prefix(group)
-    of_group = {key: value for key, value in saved.state.items() if key.startswith(start)}
-    scalars = values_of_rank(of_group, saved.find_rank(f"{start}t"))
+def saved_scalars(saved: SavedState, group: LockstepGroup, scheduled: ScheduledPlan) -> dict[str, float]:
+    """Return the saved host scalars and counters of a lockstep group, by the stems of their keys.
+
+    The lockstep groups follow the groups of the optimizers, which may have changed since the save. A new group takes
+    the values of a saved group that has the same body and the same staggered offsets, and so has taken the same paths.
+    """
+    start, bodies, groups = control_prefix(group), scheduled.schedule.bodies, scheduled.optimizer_groups
+    first = group.buckets[0].members[0].number
+    alike = (
+        f"control/{p.name}/"
+        for p in scheduled.parameters.parameters
+        if (bodies[p.number], groups[p.number].stagger_offsets) == (bodies[first], groups[first].stagger_offsets)
+    )
+    stems = {Key.parse(key).stem for key in saved.state}
+    source = next((prefix for prefix in (start, *alike) if f"{prefix}t" in stems), start)
+    of_group = {key: value for key, value in saved.state.items() if key.startswith(source)}
+    values = values_of_rank(of_group, saved.find_rank(f"{source}t"))
+    scalars = {start + key.removeprefix(source): value for key, value in values.items()}
     if missing := [name for name in group.scalars if f"{start}number/{name}" not in scalars]:
         raise another_plan(f"no host scalar {missing[0]}")
     return scalars
@@ -430,7 +443,8 @@ class PlanState:
         if saved.other_parts:  # with other shards this worker owns other blocks, for which the state may have no key
             loaded = [entry for entry in loaded if entry.buffer.kind != "owner"]
         values: State = {entry.key: self._value(saved, entry) for entry in loaded}
-        values |= {key: value for group in self._groups for key, value in saved_scalars(saved, group).items()}
+        for group in self._groups:
+            values |= saved_scalars(saved, group, self._scheduled)
         own_weights = [self._own_weights(saved, result) for result in self._programs.result_buckets]
         count = len(self._connection.sources)
         delayed = [saved.of_any_rank(f"delayed/{back}/scales", count) for back in range(state["delayed"])]
@@ -468,7 +482,7 @@ class PlanState:
     def _refuse_unknown_keys(self, saved: SavedState, own: list[Entry]) -> None:
         """Raises ExchangeError RX0606 if the state has something that this plan would ignore."""
         known = {entry.key for entry in own}
-        control = tuple(control_prefix(group) for group in self._groups)
+        control = tuple(f"control/{p.name}/" for programs in self._programs.per_optimizer for p in programs.parameters)
         for key in map(Key.parse, saved.state):
             if key.kind in {*KINDS, "control"} and key.stem not in known and not key.stem.startswith(control):
                 raise another_plan(f"{key}, which this plan does not use")

@@ -1,4 +1,6 @@
-"""Makes a few steps with DDP, and ends as most scripts do."""
+"""Makes a few steps with DDP, and ends as most scripts do. Rank 0 then saves its optimizer: short.py [FILE]"""
+
+import sys
 
 import torch
 import torch.distributed as dist
@@ -12,4 +14,7 @@ for _ in range(6):
     optimizer.step()
     optimizer.zero_grad()
 print(f"reached the loss {loss.item():.3f}")
+rank = dist.get_rank()
 dist.destroy_process_group()
+if rank == 0 and sys.argv[1:]:
+    torch.save(optimizer.state_dict(), sys.argv[1])

@@ -275,6 +275,25 @@ def test_a_run_in_which_only_rank_0_has_loaded_starts_from_its_weights(pool: Poo
     pool.run(only_rank_0_loads, 2)
 
 
+def rank_0_goes_back(rank: int, workers: int, family: str) -> None:
+    script = Script(FAMILIES[family])
+    script.train(0, 3)
+    snapshot = script.snapshot()
+    script.train(3, 5)
+    if rank == 0:
+        script.load(snapshot)
+    states = (tensor for state in script.optimizers[0].state.values() for tensor in state.values())
+    for tensor in (*script.model.parameters(), *states):
+        dist.broadcast(tensor.detach(), 0)
+    loops.same(*loops.everywhere(script.train(3, 6), workers))
+    script.model.detach()
+
+
+@pytest.mark.parametrize("family", ["exact", "compressed"])
+def test_rank_0_alone_goes_back_and_broadcasts_if_the_plan_only_rounds(pool: Pool, family: str) -> None:
+    pool.run(rank_0_goes_back, 2, family)
+
+
 def incomplete(rank: int, _workers: int) -> None:
     script = Script(FAMILIES["delayed"])
     (optimizer,) = script.optimizers

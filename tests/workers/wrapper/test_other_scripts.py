@@ -1,0 +1,105 @@
+"""Scripts that train with DDP, and make new scalers or optimizers, or join with an optimizer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import loops
+import pytest
+import torch
+import torch.distributed as dist
+from cases import pairs, some_of
+from families import FAMILIES
+from pool import Pool
+from torch.distributed.algorithms.join import Join
+
+import relaxc
+
+SPECS = {**FAMILIES, "late updates": "late_updates"}
+
+
+def wrap(family: str) -> relaxc.DistributedDataParallel:
+    return relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan(SPECS[family]), advise=False, timeout=60)
+
+
+def scaled_step(model: Any, optimizer: Any, scaler: Any, batch: loops.Batch) -> None:
+    optimizer.zero_grad()
+    scaler.scale(loops.loss(model, batch)).backward()
+    scaler.step(optimizer)
+    scaler.update()
+
+
+def with_probe(rank: int, _workers: int, family: str, has_scaler: bool) -> None:
+    """Rank 0 alone makes a probe with a scaler in step 2, and trains the probe from step 4 on."""
+    results = []
+    for has_probe in (False, True):
+        model = wrap(family)
+        optimizer, scaler = loops.sgd(model), torch.amp.GradScaler("cpu", 8.0, enabled=has_scaler)
+        for t in range(9):
+            if t == 7:
+                optimizer = loops.sgd(model)  # The new attach must not take the probe's scaler.
+            scaled_step(model, optimizer, scaler, loops.batch(rank, t))
+            if has_probe and rank == 0 and t == 2:
+                probe = loops.mlp(1)
+                probe_objects = probe, loops.sgd(probe), torch.amp.GradScaler("cpu")
+            if has_probe and rank == 0 and t >= 4:
+                scaled_step(*probe_objects, loops.batch(9, t))
+        model.detach()
+        results.append(loops.weights(model))
+        del model, scaler
+    if family != "asynchronous":
+        loops.same(*results)
+
+
+@pytest.mark.parametrize(("family", "has_scaler"), pairs(some_of(SPECS, "compressed", "diloco"), [True, False]))
+def test_one_rank_trains_a_probe_with_its_own_scaler(pool: Pool, family: str, has_scaler: bool) -> None:
+    pool.run(with_probe, 2, family, has_scaler)
+
+
+def second_phase(rank: int, _workers: int, family: str) -> None:
+    """Each new optimizer has other groups, and makes the same updates as the first one."""
+    results = []
+    for counts in ([1, 1, 1], [1, 3, 2]):
+        model = wrap(family)
+        parameters = list(model.parameters())
+        for phase, count in enumerate(counts):
+            optimizer = torch.optim.SGD([{"params": parameters[n::count]} for n in reversed(range(count))], lr=0.1)
+            for t in range(5):
+                loops.step(model, optimizer, rank, 5 * phase + t)
+        model.detach()
+        results.append(loops.weights(model))
+    if family != "asynchronous":
+        loops.close(*results)
+
+
+@pytest.mark.parametrize("family", some_of(SPECS, "late updates", "streaming"))
+def test_a_new_optimizer_with_other_groups_continues_the_plan(pool: Pool, family: str) -> None:
+    pool.run(second_phase, 2, family)
+
+
+def join_with_zero(rank: int, workers: int, family: str, batches: tuple[int, int]) -> None:
+    """The share of a rank without batches is updated too, so the weights equal the weights with a plain AdamW."""
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    results = []
+    for is_zero in (False, True):
+        model = wrap(family)
+        if is_zero:
+            optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, lr=0.01)
+        else:
+            optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+        with Join([optimizer, model] if is_zero else [model]):
+            for t in range(batches[rank]):
+                loops.step(model, optimizer, rank, t)
+        loops.step(model, optimizer, rank, 9)
+        model.detach()
+        results.append(loops.weights(model))
+    loops.close(*results)
+    loops.same(*loops.everywhere(results[1], workers))
+    loops.refused("RX0457", lambda: Join([wrap(family), wrap(family)]))
+    dist.barrier()
+
+
+@pytest.mark.parametrize(("family", "batches"), [("exact", (2, 5)), ("compressed", (3, 0))])
+def test_join_takes_a_zero_redundancy_optimizer(pool: Pool, family: str, batches: tuple[int, int]) -> None:
+    pool.run(join_with_zero, 2, family, batches)
