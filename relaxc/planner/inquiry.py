@@ -11,6 +11,7 @@ import signal
 import subprocess
 import sys
 import weakref
+from contextlib import ExitStack
 from dataclasses import replace
 from tempfile import TemporaryFile
 from typing import IO, TYPE_CHECKING
@@ -167,20 +168,23 @@ class Inquiry:
 
     def __init__(self, question: Question) -> None:
         self.question = question
-        self._output = TemporaryFile()  # noqa: SIM115 - `_end` closes it
         self._answer: BestRung | None = None
+        try:
+            self._start()
+        except OSError as error:  # For example, the disk is full. The training can go on without an answer.
+            self._answer = BestRung(rung=FAILED, error=str(error))
+
+    def _start(self) -> None:
         program = [sys.executable, "-P", "-c", PROGRAM.format(parent=os.getpid())]
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, sys.path))}
-        with TemporaryFile() as file:  # A full pipe would make the training loop wait.
-            file.write(msgspec.json.encode(question))
+        with ExitStack() as on_failure, TemporaryFile() as file:  # A full pipe would make the training loop wait.
+            self._output = on_failure.enter_context(TemporaryFile())
+            file.write(msgspec.json.encode(self.question))
             file.seek(0)
-            try:
-                self._process = subprocess.Popen(
-                    program, stdin=file, stdout=self._output, stderr=self._output, env=environment, process_group=0
-                )
-            except OSError as error:
-                self._answer = BestRung(rung=FAILED, error=str(error))
-                return
+            self._process = subprocess.Popen(
+                program, stdin=file, stdout=self._output, stderr=self._output, env=environment, process_group=0
+            )
+            on_failure.pop_all()
         weakref.finalize(self, _end, self._process, self._output, os.getpid())
 
     @property

@@ -162,11 +162,9 @@ class Prediction:
         )
         if shipped().rungs.index(self.rung) <= shipped().limit():
             return text
-        note = ", extrapolated from fewer workers" if self.is_extrapolated else ""
         return (
-            f"{text}. On relaxc's small test tasks, the plan's efficiency (DDP's steps to a loss, divided by the "
-            f"plan's steps) was {self.efficiency}{note}. Your training may have a lower efficiency, and end with a "
-            "higher loss than with DDP"
+            f"{text}. {_measured_efficiency(self.spec, self.workers)}. Your training may have a lower efficiency, and "
+            "end with a higher loss than with DDP"
         )
 
     @property
@@ -331,6 +329,23 @@ def efficiency_of(spec: str, workers: int) -> Efficiency | None:
     # Below the smallest measured number, a plan keeps its efficiency, since its delay remains. Only `ALONE` gains.
     growth = (workers - 1) / (below - 1) if workers > below or spec == ALONE else 1.0
     return Efficiency(*(value / (value + growth * (1 - value)) for value in by_count[below]))
+
+
+def _measured_efficiency(spec: str, workers: int) -> str:
+    """Return a sentence with the measurements that apply to this number of workers, without any interpolation."""
+    rows = measurements.shipped().of(spec)
+    if not rows:
+        return "The plan's efficiency was not measured"
+    fewest = min(row.workers for row in rows)
+    rows = [row for row in rows if row.workers <= max(workers, fewest)]
+    most = max(row.workers for row in rows)
+    counts = f"{fewest} to {most}" if most > fewest else str(most)
+    values = [row.efficiency for row in rows]
+    note = ", and more workers usually lower it" if workers > most else ""
+    return (
+        f"On relaxc's small test tasks with {counts} workers, the plan's efficiency (DDP's steps to a loss, divided by "
+        f"the plan's steps) was {Efficiency(min(values), max(values))}{note}"
+    )
 
 
 def _ranges_by_workers(spec: str) -> dict[int, Efficiency]:

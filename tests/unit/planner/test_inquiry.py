@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from efficiencies import invent
+from efficiencies import invent, measurement
 from waiting import HANG, until
 
 from relaxc.planner import ladder
-from relaxc.planner.inquiry import PROGRAM, Inquiry, Question, answer
+from relaxc.planner.inquiry import FAILED, PROGRAM, Inquiry, Question, answer
 from relaxc.planner.ladder import Target, manifest_of, predict_rung
 from relaxc.planner.network import network_from_rates
 from relaxc.planner.profile.profile import BACKWARD_SHARE, estimated_profile
@@ -41,14 +41,21 @@ def test_passes_within_no_sync_do_not_lower_the_inferred_rate() -> None:
     assert answer(question(waiting=step - 1.0, passes=8.0)).rate == pytest.approx(1e9, rel=0.02)
 
 
-@pytest.mark.parametrize(("hosts", "is_extrapolated"), [(4, False), (17, True)])
-def test_the_log_says_if_an_efficiency_was_measured_only_with_fewer_workers(hosts: int, is_extrapolated: bool) -> None:
-    assert (
-        "extrapolated from fewer workers" in answer(question(hosts=hosts, waiting=5.0)).description
-    ) == is_extrapolated
+@pytest.mark.parametrize(
+    ("hosts", "words"),
+    [
+        (2, "with 4 workers, .* was 0.96 to 0.99. Your"),
+        (6, "with 4 workers, .* was 0.96 to 0.99, and more workers usually lower it"),
+        (16, "with 4 to 16 workers, .* was 0.95 to 0.99. Your"),
+    ],
+)
+def test_the_log_gives_only_measured_efficiencies(monkeypatch: pytest.MonkeyPatch, hosts: int, words: str) -> None:
+    """The choice takes these values for 1.00, and interpolates between the numbers of workers."""
+    invent(monkeypatch, measurement("local_sgd", 0.95, workers=16), local_sgd=(0.96, 0.99))
+    assert re.search(words, answer(question(hosts=hosts, waiting=50.0)).description)
 
 
-@pytest.mark.parametrize(("spec", "words"), [("local_sgd", "was 0.70 to 0.80. Your"), ("moniqua", "extrapolated")])
+@pytest.mark.parametrize(("spec", "words"), [("local_sgd", "was 0.70 to 0.80. Your"), ("moniqua", "more workers")])
 def test_the_log_counts_the_processes_if_a_host_is_not_one_worker(
     monkeypatch: pytest.MonkeyPatch, spec: str, words: str
 ) -> None:
@@ -89,6 +96,12 @@ def test_files_in_the_working_directory_hide_no_module(tmp_path: Path, monkeypat
     monkeypatch.chdir(tmp_path)
     inquiry = Inquiry(question())
     assert until(lambda: inquiry.answer) == answer(question())
+
+
+def test_a_full_disk_gives_a_failed_answer_and_no_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("relaxc.planner.inquiry.TemporaryFile", lambda: open("/dev/full", "r+b", buffering=0))  # noqa: PTH123, SIM115
+    failed = Inquiry(question()).answer
+    assert failed.rung == FAILED and "No space left" in failed.error
 
 
 def test_the_process_kills_itself_if_its_worker_is_gone() -> None:
