@@ -205,7 +205,7 @@ class VectorizedExchange:
             return encode_all(codec, np.ascontiguousarray(value), self.keys, at.start, shared)
         residual: Rows = self.residuals.worker[:, at]  # type: ignore[call-overload]
         with np.errstate(all="ignore"):
-            value += residual
+            value = value + residual  # not in place: `value` may be the weights
         messages = encode_all(codec, value, self.keys, at.start, shared)
         with np.errstate(all="ignore"):
             error = value - messages.decoded()

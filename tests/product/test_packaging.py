@@ -209,5 +209,4 @@ def test_security_md_knows_each_place_that_unpickles() -> None:
     package = ROOT / "relaxc"
     assert {path.relative_to(package).as_posix() for path in package.rglob("*.py") if unpickles.search(path.read_text())} == {
         "compiler/syntax/parser.py", "ddp/flat_mesh.py", "training/model/parameters.py",
-        "training/state/distributed_checkpoint.py",
     }  # fmt: skip
