@@ -13,8 +13,8 @@ from relaxc.version import __version__
 if TYPE_CHECKING:
     from relaxc.api import compile, load
     from relaxc.ddp.wrapper import DistributedDataParallel
-    from relaxc.training.membership.membership import Membership, membership
-    from relaxc.training.membership.sampler import ElasticBatchSampler
+    from relaxc.elastic.membership import Membership, membership
+    from relaxc.elastic.sampler import ElasticBatchSampler
     from relaxc.training.plan import Plan
     from relaxc.training.session import AttachedPlan
 
@@ -34,11 +34,11 @@ _MODULES = {
     "compile": "api",
     "load": "api",
     "DistributedDataParallel": "ddp.wrapper",
-    "ElasticBatchSampler": "training.membership.sampler",
-    "Membership": "training.membership.membership",
+    "ElasticBatchSampler": "elastic.sampler",
+    "Membership": "elastic.membership",
     "Plan": "training.plan",
     "AttachedPlan": "training.session",
-    "membership": "training.membership.membership",
+    "membership": "elastic.membership",
 }
 
 

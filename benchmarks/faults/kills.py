@@ -18,8 +18,8 @@ from pathlib import Path
 from benchmarks.faults import kills_worker
 from benchmarks.faults.kills_worker import Step
 from benchmarks.support.results import Results, Row
+from relaxc.elastic.store import serve
 from relaxc.tools.hosts.hosts import Hosts, loopback_hosts
-from relaxc.training.membership.store import serve
 
 RESULTS = Results.beside(__file__)
 WORKERS = 4

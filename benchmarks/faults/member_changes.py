@@ -20,9 +20,9 @@ import torch
 import relaxc
 from benchmarks.support.results import Results, Row
 from relaxc.build.runtime_library import build_runtime
+from relaxc.elastic.store import StoreConnection, serve
 from relaxc.tools.hosts import in_host
 from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
-from relaxc.training.membership.store import StoreConnection, serve
 
 RESULTS = Results.beside(__file__)
 SPEC, WORKERS = "quickstart", (4, 16)

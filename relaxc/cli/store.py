@@ -14,7 +14,7 @@ def store(port: int, bind: str | None = None) -> int:
 
     Raises UsageError if the port is taken, or the address is not one of this host.
     """
-    from relaxc.training.membership.store import serve
+    from relaxc.elastic.store import serve
 
     host = (bind or "").strip("[]")
     try:

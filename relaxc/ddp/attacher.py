@@ -18,8 +18,8 @@ from torch._compile import _disable_dynamo
 from torch.distributed.utils import _verify_param_shape_across_processes
 from torch.optim import Optimizer
 
+from relaxc.choice.chooser import Chooser
 from relaxc.ddp.arguments import ignored_names
-from relaxc.ddp.choice import Chooser
 from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers, newest_number
 from relaxc.ddp.scalers import NewScalers
 from relaxc.errors import ExchangeError, ModelError
@@ -29,20 +29,20 @@ from relaxc.run_environment import note_attached
 from relaxc.trace.graph import Sample
 from relaxc.trace.tracer import trace_model
 from relaxc.training.comm.collectives import checksum, checksums, differing, own_calls
-from relaxc.training.loop.attachment import Attachment
-from relaxc.training.loop.hooks import after_backward, unfrozen, weak_call
-from relaxc.training.loop.iteration import Phase, Sync
-from relaxc.training.loop.misuse import group_sizes
-from relaxc.training.loop.replica_checks import CHECKSUM
 from relaxc.training.model.parameters import KeepAlive, plain_parts
 from relaxc.training.model.sharded_parameter import is_sharded, local_part
 from relaxc.training.model.step_watchers import watch_steps
 from relaxc.training.model.training_objects import parameters_of
 from relaxc.training.plan import Plan
 from relaxc.training.remedies import WRAPPER_KEY
+from relaxc.training.runner.misuse import group_sizes
+from relaxc.training.runner.replica_checks import CHECKSUM
 from relaxc.training.session import AttachedPlan
 from relaxc.training.setup.checks import process_group
 from relaxc.training.state.in_optimizer import loaded_entry
+from relaxc.training.worker.attachment import Attachment
+from relaxc.training.worker.hooks import after_backward, unfrozen, weak_call
+from relaxc.training.worker.iteration import Phase, Sync
 
 BROADCAST_BUCKET_BYTES = 250 << 20
 """The size of the buckets in which DDP broadcasts tensors."""

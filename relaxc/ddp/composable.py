@@ -168,7 +168,7 @@ class ShardedModel:
     """
 
     def __init__(self, module: nn.Module, replicas: Any) -> None:
-        from relaxc.training.loop.hooks import weak_call  # Only processes that train need the runtime.
+        from relaxc.training.worker.hooks import weak_call  # Only processes that train need the runtime.
 
         arguments = {**json.loads(os.environ.get(ATTACH, "{}")), "group": replicas}
         self._module = module

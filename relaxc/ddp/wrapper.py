@@ -375,8 +375,8 @@ def new_attacher(
     module: nn.Module, plan: relaxc.Plan | None, arguments: Mapping[str, Any], advise: bool, up_to: str | None = None
 ) -> Attacher:
     # Under `relaxc run` each process with torch imports this module. Only processes that wrap a model need the runtime.
+    from relaxc.choice.chooser import Chooser
     from relaxc.ddp.attacher import Attacher
-    from relaxc.ddp.choice import Chooser
 
     chooser = Chooser(plan, os.environ.get(UP_TO) if up_to is None else up_to)
     return Attacher(module, chooser, arguments, advise)

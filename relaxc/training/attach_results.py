@@ -137,4 +137,4 @@ class Connection:
     host: HostConnection | None = None
     """None if each process is a worker."""
     pre_iteration_hook: Callable[[], None] | None = None
-    """Called before each iteration. It is set only on the donor of a handover (state/handover.py)."""
+    """Called before each iteration. It is set only on the donor of a handover (relaxc/elastic/handover.py)."""

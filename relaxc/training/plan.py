@@ -14,14 +14,14 @@ from torch import nn
 
 from relaxc.build.plan_directory import MANIFEST, read_plan, usable_library
 from relaxc.build.runtime_library import carried_runtime, load_runtime
+from relaxc.elastic.membership import Membership
+from relaxc.elastic.next_view import join_run
+from relaxc.elastic.protocol import Progress
 from relaxc.errors import BuildError, ExchangeError, RelaxError
 from relaxc.log import advise, logger
 from relaxc.manifest import Manifest, decode
 from relaxc.training.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.training.comm.transport import check_transport
-from relaxc.training.loop.attachment import Attachment
-from relaxc.training.membership.membership import Membership
-from relaxc.training.membership.protocol import Progress
 from relaxc.training.model.parameters import is_first_process
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.session import AttachedPlan
@@ -29,9 +29,9 @@ from relaxc.training.setup.checks import AttachOptions, bits_per_second, check_a
 from relaxc.training.setup.consistency import LowRankDeviceError, report_refusal
 from relaxc.training.setup.hosts import hosts_of
 from relaxc.training.setup.kernels import KernelFiles, has_kernels
-from relaxc.training.setup.next_view import join_run
 from relaxc.training.setup.scheduling import TracesDifferError, trace_sample
 from relaxc.training.setup.steps import check_model, connect, join_workers, prepare, summary
+from relaxc.training.worker.attachment import Attachment
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh

@@ -1,4 +1,4 @@
-"""The public object that `plan.attach` returns. Its `Attachment` (loop/attachment.py) holds all state."""
+"""The public object that `plan.attach` returns. Its `Attachment` (worker/attachment.py) holds all state."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from relaxc.log import logger
 from relaxc.training.asynchronous.async_exchanges import EventLog
 from relaxc.training.comm.failure import FailureMonitor
 from relaxc.training.execution.plan_programs import PlanPrograms
-from relaxc.training.loop.attachment import Attachment
-from relaxc.training.loop.hooks import register_module_hooks
-from relaxc.training.loop.iteration import Phase
-from relaxc.training.loop.join import UnevenInputs
-from relaxc.training.loop.paced_loop import PacedLoop, share_of
-from relaxc.training.loop.replica_checks import CHECKSUM
+from relaxc.training.runner.join import UnevenInputs
+from relaxc.training.runner.replica_checks import CHECKSUM
 from relaxc.training.state.checkpoint import INCOMPLETE, RUNG, USE_OPTIMIZER, PlanState
 from relaxc.training.state.entries import Key
+from relaxc.training.worker.attachment import Attachment
+from relaxc.training.worker.hooks import register_module_hooks
+from relaxc.training.worker.iteration import Phase
+from relaxc.training.worker.paced_loop import PacedLoop, share_of
 
 
 class AttachedPlan:

@@ -25,7 +25,7 @@ def test_training_goes_on_without_the_store_and_an_empty_store_gets_the_run_back
     until_more_steps(run, run.workers)
     third.kill()  # this change of the members has to wait for the store
     iteration = min(last_step(worker)["iteration"] for worker in healthy)
-    newcomer = run.start(patches={"relaxc.training.membership.agreement.RETURN_TIME": NEVER})
+    newcomer = run.start(patches={"relaxc.elastic.agreement.RETURN_TIME": NEVER})
     run.start_store(server.job["port"])
     run.until_members(*healthy, newcomer)
     assert newcomer.event("attached")["iteration"] >= iteration - 1

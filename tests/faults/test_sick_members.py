@@ -11,7 +11,7 @@ from member_runs import Run, last_step, logs
 from waiting import HANG
 
 pytestmark = pytest.mark.slow
-SAYS_GOODBYE = {"relaxc.training.membership.membership.EXIT_TIMEOUT": HANG}
+SAYS_GOODBYE = {"relaxc.elastic.membership.EXIT_TIMEOUT": HANG}
 """With these patches, a worker that ends takes as long as it needs to write its reason to the store."""
 DIFFERENCES = {
     "optimizer": "RX0601: this worker differs in optimizer: the run has Adam with groups of [6] parameters, the worker RAdam",

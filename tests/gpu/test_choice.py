@@ -16,7 +16,7 @@ from pretended_hosts import on_host
 from waiting import until
 
 import relaxc
-from relaxc.ddp.observation import MemoryMeter, StepTimer
+from relaxc.choice.observation import MemoryMeter, StepTimer
 from relaxc.training.comm import transport
 
 ACTIVATION_BYTES = 64 << 20

@@ -18,7 +18,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from waiting import HANG
 
 import relaxc
-from relaxc.training.membership.store import serve
+from relaxc.elastic.store import serve
 
 
 def join_late(rank: int, _workers: int, spec: str, address: str, ports: list[int]) -> list[Any]:

@@ -10,8 +10,8 @@ import loops
 import torch
 from pool import Pool
 
-from relaxc.training.loop import paced_loop
-from relaxc.training.loop.pace import Pace
+from relaxc.training.worker import paced_loop
+from relaxc.training.worker.pace import Pace
 
 
 def train(rank: int, _workers: int) -> tuple[int, list[float]]:

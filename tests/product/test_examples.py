@@ -11,7 +11,7 @@ import pytest
 from ports import free_port
 from torchrun import ROOT, output_of, start, torchrun
 
-from relaxc.training.membership.store import serve
+from relaxc.elastic.store import serve
 
 EXAMPLES = ROOT / "examples"
 

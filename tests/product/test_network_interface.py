@@ -45,7 +45,7 @@ print("weights", model.module.weight.tolist(), flush=True)
 model.detach()
 """
 ON_DEBIAN = 'mount --bind "$0" /etc/hosts && unset GLOO_SOCKET_IFNAME && exec "$@"'
-HOLD_STORE = "import os, relaxc.training.membership.store as s; store = s.serve(int(os.environ['MASTER_PORT']))"
+HOLD_STORE = "import os, relaxc.elastic.store as s; store = s.serve(int(os.environ['MASTER_PORT']))"
 
 
 @pytest.fixture

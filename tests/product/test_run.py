@@ -24,8 +24,8 @@ from waiting import HANG
 
 import relaxc
 from relaxc.build.plan_directory import read_plan
+from relaxc.choice.chooser import REPORT_BYTES
 from relaxc.cli.main import status
-from relaxc.ddp.choice import REPORT_BYTES
 
 SCRIPTS = Path(__file__).with_name("ddp_scripts")
 IMPORTS = {"gpt": ["torch._dynamo"], "with_trainer": ["transformers.trainer"], "with_lightning": ["lightning"]}
@@ -261,7 +261,7 @@ def test_a_script_with_unusual_habits_gets_advice_that_it_can_follow() -> None:
 ENDS_LATE = """
 import os, sys, time, torch, torch.distributed as dist
 import relaxc
-from relaxc.ddp.choice import REPORT_BYTES
+from relaxc.choice.chooser import REPORT_BYTES
 
 rank = int(sys.argv[1])
 dist.init_process_group("gloo", init_method=f"tcp://127.0.0.1:{sys.argv[2]}", rank=rank, world_size=2)

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 import relaxc
-from relaxc.training.membership import agreement
+from relaxc.elastic import agreement
 
 FAMILIES = {
     "exact": "relax gradients",

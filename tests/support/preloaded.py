@@ -7,8 +7,8 @@ import quick_kernels
 
 from relaxc.build.cache import fingerprint
 from relaxc.compiler.syntax.diagnostics import Source
+from relaxc.elastic import agreement
 from relaxc.pipeline import manifest_of
-from relaxc.training.membership import agreement
 
 MODULES = (
     "loops",

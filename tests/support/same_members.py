@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import torch.distributed as dist
 
 import relaxc
-from relaxc.training.membership.store import serve
+from relaxc.elastic.store import serve
 
 
 @contextmanager

@@ -140,7 +140,7 @@ class WorkerProcesses:
 
     def serve(self) -> Any:
         """Return a new TCPStore. A FileStore would block all workers if a stopped worker held its lock."""
-        from relaxc.training.membership.store import serve
+        from relaxc.elastic.store import serve
 
         self._stores.append(serve(0))
         return self._stores[-1]

@@ -32,6 +32,6 @@ def test_a_file_has_priority_over_the_library(tmp_path: Path, monkeypatch: pytes
 
 
 def test_a_membership_is_refused_with_a_torch_that_cannot_clone_a_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("relaxc.training.membership.membership.TCPStore", object)
+    monkeypatch.setattr("relaxc.elastic.membership.TCPStore", object)
     with pytest.raises(RelaxError, match=r"RX0669.*torch 2\.8"):
         relaxc.membership("127.0.0.1:1")

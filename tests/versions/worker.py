@@ -25,7 +25,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import relaxc
-from relaxc.training.membership.store import serve
+from relaxc.elastic.store import serve
 
 RANK, STEPS = int(os.environ["RANK"]), 48
 TIMEOUT = timedelta(minutes=5)

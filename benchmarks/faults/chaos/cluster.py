@@ -19,8 +19,8 @@ from torch.distributed import TCPStore
 
 from benchmarks.faults.chaos import worker
 from benchmarks.faults.chaos.worker import Row, Settings
+from relaxc.elastic.store import serve
 from relaxc.tools.hosts.hosts import Hosts
-from relaxc.training.membership.store import serve
 
 PORT = 29500
 RESTART_AFTER = 1.0

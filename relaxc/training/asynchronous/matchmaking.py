@@ -29,10 +29,10 @@ from typing import Any
 
 import msgspec
 
+from relaxc.elastic.store import StaleViewError, ViewStore
 from relaxc.errors import ExchangeError, WorkerLost
 from relaxc.training.comm.failure import LOST_WORKER_HELP, STORE_HOST
 from relaxc.training.detection import FailureDetector, Poller
-from relaxc.training.membership.store import StaleViewError, ViewStore
 
 POLL_INTERVAL = 0.005
 """Seconds between two checks of a barrier."""

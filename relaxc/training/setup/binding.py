@@ -9,6 +9,8 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore  # torch.distributed doesn't export them to type checkers
 
 from relaxc.build import native
+from relaxc.elastic.membership import Membership
+from relaxc.elastic.store import ViewStore
 from relaxc.schedule.hosts import Placement
 from relaxc.schedule.plan_schedule import ScheduledBucket
 from relaxc.training.asynchronous.async_exchange import AsyncExchange
@@ -26,8 +28,6 @@ from relaxc.training.execution.executor import Executor
 from relaxc.training.execution.lockstep_group import GroupSettings, LockstepGroup, Worker
 from relaxc.training.execution.optimizer_programs import OptimizerPrograms
 from relaxc.training.execution.plan_programs import PlanPrograms
-from relaxc.training.membership.membership import Membership
-from relaxc.training.membership.store import ViewStore
 from relaxc.training.model.training_objects import OptimizerGroup
 
 

@@ -16,6 +16,8 @@ import torch.distributed as dist
 from torch import nn
 
 from relaxc import units
+from relaxc.elastic.membership import Membership
+from relaxc.elastic.replica import Replica
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.kinds import ExchangeKind
 from relaxc.manifest import Manifest, ModelTrace, ProgramPlan
@@ -24,8 +26,6 @@ from relaxc.protocol.topology.registry import has_dynamic_pairs
 from relaxc.protocol.topology.topology import from_plain
 from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.training.comm.collectives import checksums
-from relaxc.training.membership.membership import Membership
-from relaxc.training.membership.replica import Replica
 from relaxc.training.model.parameters import ModelParameters, is_plain, plain_parts
 from relaxc.training.model.sharded_parameter import fsdp_groups, has_replicas, is_sharded, part_of, uses_fsdp
 from relaxc.training.model.training_objects import inner_optimizers, optimizer_settings, parameters_of

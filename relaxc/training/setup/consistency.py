@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 from relaxc import version
+from relaxc.elastic.protocol import Facts, difference, hash_of
 from relaxc.errors import ExchangeError, WorkerLost
 from relaxc.kinds import ActionKind
 from relaxc.manifest import Manifest
@@ -26,7 +27,6 @@ from relaxc.training.attach_results import CheckedModel, ScheduledPlan
 from relaxc.training.comm.collectives import checksum, tensors_of
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups, during_attach
 from relaxc.training.comm.transport import MEMBERSHIP, TransportChoice, Vote, choose_transport
-from relaxc.training.membership.protocol import Facts, difference, hash_of
 from relaxc.training.network_interface import interface_speed
 from relaxc.training.setup.checks import OPTIMIZER_STATE, PASS_REPLICAS, AttachOptions, optimizer_facts, part_facts
 from relaxc.training.setup.scheduling import compare_traces, trace_facts

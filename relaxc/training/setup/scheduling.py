@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from relaxc.elastic.protocol import hash_of
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.kinds import ExchangeKind
 from relaxc.manifest import BodyPlan, Manifest, ModelTrace, ProgramPlan
@@ -21,7 +22,6 @@ from relaxc.protocol.topology.topology import from_plain
 from relaxc.schedule.plan_schedule import Schedule, govern, schedule_plan
 from relaxc.trace.graph import as_sample
 from relaxc.trace.tracer import trace_model
-from relaxc.training.membership.protocol import hash_of
 from relaxc.training.model.parameters import ModelParameters
 from relaxc.training.model.training_objects import OptimizerGroup, find_groups, refuse_settings
 from relaxc.training.remedies import or_plain_delay

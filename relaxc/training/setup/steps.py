@@ -17,6 +17,9 @@ import torch.distributed as dist
 from torch import nn
 
 from relaxc.build import native
+from relaxc.elastic.handover import Handover
+from relaxc.elastic.member import ViewMonitor
+from relaxc.elastic.membership import Membership
 from relaxc.manifest import Manifest
 from relaxc.schedule.hosts import Obstacle, Placement
 from relaxc.schedule.mean_bytes import MeanBytes, ddp_bytes, host_mean_bytes, own_mean_bytes
@@ -37,8 +40,6 @@ from relaxc.training.comm.process_groups import (
 from relaxc.training.comm.transport import TransportChoice, nccl_channels
 from relaxc.training.detection import own_socket
 from relaxc.training.exchange.transfers import TransferCache, make_reducer
-from relaxc.training.membership.member import ViewMonitor
-from relaxc.training.membership.membership import Membership
 from relaxc.training.model.parameters import ModelParameters, read_parameters, refuse_attached, refuse_other_model
 from relaxc.training.model.sharded_parameter import ShardedParameter, drop_gathered_weights, fsdp_groups, is_sharded
 from relaxc.training.model.training_objects import TrainingObjects
@@ -50,7 +51,6 @@ from relaxc.training.setup.hosts import add_host_mean, connect_host, worker_host
 from relaxc.training.setup.kernels import KernelFiles, large_block_warnings, load_kernels
 from relaxc.training.setup.memory_check import check_host_memory, check_memory
 from relaxc.training.setup.scheduling import mixing_warnings, schedule_model
-from relaxc.training.state.handover import Handover
 from relaxc.units import format_bytes
 
 

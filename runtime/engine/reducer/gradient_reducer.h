@@ -7,7 +7,7 @@
 // Delays. Each bucket counts rounds. A round ends when the bucket's optimizer steps, and Python then calls advance().
 // With a delay of 2, the backward pass of round 5 starts exchange 5, and writes the result of exchange 3 (the due
 // result) to .grad. A second backward pass in round 5 replaces exchange 5, and writes the result of exchange 3 again.
-// relaxc/training/loop/passes.py prepares .grad for a second pass.
+// relaxc/training/runner/passes.py prepares .grad for a second pass.
 //
 // Program buckets. The spec's program, which Python runs, may have exchanges of its own. The reducer only reports when
 // the gradients of their buckets are ready, so that Python can start these exchanges during backward().

@@ -35,7 +35,7 @@ class HostMean {
 
   // Called when a backward pass begins. Returns whether buckets may be sent before finish().
   std::function<bool()> may_overlap;
-  // Called before the first bucket of a pass is sent. relaxc/training/loop/host_processes.py explains both calls.
+  // Called before the first bucket of a pass is sent. relaxc/training/runner/host_processes.py explains both calls.
   std::function<void()> before_sending;
 
   void begin(uint64_t iteration);  // at the first gradient of a backward pass

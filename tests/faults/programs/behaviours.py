@@ -29,9 +29,9 @@ from torch import nn
 from waiting import until
 from worker_processes import NEVER
 
+from relaxc.elastic.store import serve
 from relaxc.tools.hosts import in_host
 from relaxc.training.comm import process_groups
-from relaxc.training.membership.store import serve
 
 
 def run(job):
@@ -287,7 +287,7 @@ def elastic(job, log):
     if "fault" in job:
         FAULTS[job["fault"]](log, membership)
     if job.get("holds_state"):
-        control.call_before("relaxc.training.state.handover_messages.send", lambda: log.wait_for("send"), lambda: True)
+        control.call_before("relaxc.elastic.handover_messages.send", lambda: log.wait_for("send"), lambda: True)
     relaxed = job["plan"].attach(model, optimizer, membership=membership, state=[scheduler])
     log("attached", iteration=relaxed.iterations)
     view = 0
@@ -357,8 +357,8 @@ def die_amid_a_round(_log, membership):
 
 def leave_a_round(log, membership):
     """End this worker's wait for the first bucket of one round, as a failure elsewhere may do."""
+    from relaxc.elastic.member import ViewMonitor
     from relaxc.training.exchange.transfers import TransferCache
-    from relaxc.training.membership.member import ViewMonitor
 
     monitors, connect, wait = [], ViewMonitor.__init__, TransferCache.wait
 
@@ -379,7 +379,7 @@ def leave_a_round(log, membership):
 
 def die_as_donor(_log, membership):
     """End when another worker asks for this one's state."""
-    control.call_before("relaxc.training.state.handover_messages._send", die, lambda: membership.workers == 3)
+    control.call_before("relaxc.elastic.handover_messages._send", die, lambda: membership.workers == 3)
 
 
 FAULTS = {"dies amid a round": die_amid_a_round, "leaves a round": leave_a_round, "dies as donor": die_as_donor}

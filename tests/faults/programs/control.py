@@ -120,7 +120,7 @@ class Limits:
 def join_run(job, log, min_workers, **options):
     """Return a membership whose limits follow `Run.limit`."""
     patch(
-        {"relaxc.training.membership.membership.Limits": Limits, "relaxc.training.membership.store.CALL_TIMEOUT": NEVER}
+        {"relaxc.elastic.membership.Limits": Limits, "relaxc.elastic.store.CALL_TIMEOUT": NEVER}
     )
     membership = relaxc.membership(
         job["address"], min_workers=job.get("min_workers", min_workers), silent=NEVER, timeout=NEVER, **options

@@ -22,12 +22,12 @@ from relaxc.training.state.entries import entries
 
 PLACES = {
     "step": "torch.optim.Adam.zero_grad",
-    "agreeing": "relaxc.training.membership.membership.Membership._agree",
+    "agreeing": "relaxc.elastic.membership.Membership._agree",
     "connecting": "relaxc.training.comm.group_addresses._read_all",
-    "handover": "relaxc.training.state.handover.broadcast_object",
+    "handover": "relaxc.elastic.handover.broadcast_object",
     "every": "relaxc.training.session.AttachedPlan.every",
-    "consensus": "relaxc.training.loop.attachment.Attachment.consensus",
-    "clipping": "relaxc.training.loop.replicated_gradients.average",
+    "consensus": "relaxc.training.worker.attachment.Attachment.consensus",
+    "clipping": "relaxc.training.runner.replicated_gradients.average",
     "detach": "relaxc.training.session.AttachedPlan.detach",
 }
 """The functions before which a worker can send itself a signal."""
@@ -48,7 +48,7 @@ def differing(respect, plan, model):
 
 def send_once(what, armed):
     """As a donor, send one bad message in place of the description of the state."""
-    from relaxc.training.state import handover_messages
+    from relaxc.elastic import handover_messages
 
     def send_object(value, rank, groups):
         if not armed.exists() or not isinstance(value, dict):

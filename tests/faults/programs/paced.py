@@ -7,7 +7,7 @@ import time
 import control
 import torch
 
-from relaxc.training.loop.pace import Pace
+from relaxc.training.worker.pace import Pace
 
 
 def paced(job, log):

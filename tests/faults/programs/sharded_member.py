@@ -16,8 +16,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import relaxc
-from relaxc.training.membership.store import StaleViewError
-from relaxc.training.setup import next_view
+from relaxc.elastic import next_view
+from relaxc.elastic.store import StaleViewError
 
 
 class Net(nn.Module):

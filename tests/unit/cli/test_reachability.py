@@ -11,7 +11,7 @@ from waiting import HANG
 
 from relaxc.cli import reachability
 from relaxc.cli.main import status
-from relaxc.training.membership.store import serve
+from relaxc.elastic.store import serve
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from loops import plan
 
-from relaxc.training.membership.protocol import Progress
+from relaxc.elastic.protocol import Progress
 from relaxc.training.state.carried_state import states_changed_at_start
 
 

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from relaxc.elastic.handover import MemberStatus, choose_donor
 from relaxc.errors import ExchangeError
-from relaxc.training.state.handover import MemberStatus, choose_donor
 
 NEW = MemberStatus(False, [0, 0], 0)
 

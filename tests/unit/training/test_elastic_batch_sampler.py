@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 from torch.utils.data import DataLoader
 
+from relaxc.elastic.replica import Replica
+from relaxc.elastic.sampler import ElasticBatchSampler
 from relaxc.errors import ExchangeError
-from relaxc.training.membership.replica import Replica
-from relaxc.training.membership.sampler import ElasticBatchSampler
 
 SAMPLES, BATCH = 1000, 30
 

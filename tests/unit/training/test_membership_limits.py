@@ -12,9 +12,9 @@ import pytest
 from detectors import answering_socket
 from waiting import HANG
 
+from relaxc.elastic import replica
+from relaxc.elastic.replica import Start, count_start, seconds_to_wait
 from relaxc.training.detection import Process
-from relaxc.training.membership import replica
-from relaxc.training.membership.replica import Start, count_start, seconds_to_wait
 
 ENDED = Process("ended", "127.0.0.1", 1)
 LAUNCHER = """
@@ -25,7 +25,7 @@ time.sleep(600)
 WORKER = """
 import time
 from torch._C._distributed_c10d import HashStore
-from relaxc.training.membership.membership import Membership
+from relaxc.elastic.membership import Membership
 membership = Membership(HashStore)
 print("started", flush=True)
 time.sleep(600)

@@ -12,8 +12,7 @@ from cases import examples
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from relaxc.training.detection import Process
-from relaxc.training.membership.protocol import (
+from relaxc.elastic.protocol import (
     LEFT,
     Application,
     Done,
@@ -28,7 +27,8 @@ from relaxc.training.membership.protocol import (
     View,
     preferred_view,
 )
-from relaxc.training.membership.store import parse_log
+from relaxc.elastic.store import parse_log
+from relaxc.training.detection import Process
 
 
 def member(id: str, host: str = "h", min_workers: int = 1, facts: str = "") -> Member:

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from relaxc.training.loop.pace import Pace
+from relaxc.training.worker.pace import Pace
 
 
 def simulate(

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from relaxc.errors import ExchangeError
-from relaxc.training.loop.hooks import ScalerHooks
+from relaxc.training.worker.hooks import ScalerHooks
 
 
 class Loop:

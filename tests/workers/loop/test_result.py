@@ -20,7 +20,7 @@ from waiting import repeat_until_all, time_out
 
 import relaxc
 from relaxc.errors import ExchangeError
-from relaxc.training.loop import writes
+from relaxc.training.runner import writes
 
 SPECS = {
     **FAMILIES, "updates": "late_updates", "late outer step": "relax updates { every = 2, delay = 3 }",

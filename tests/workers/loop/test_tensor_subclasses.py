@@ -11,8 +11,8 @@ from pool import Pool
 from torch import nn
 
 import relaxc
+from relaxc.elastic.handover_messages import _copy, _tensors, _without_data
 from relaxc.training.comm.collectives import decode, encode
-from relaxc.training.state.handover_messages import _copy, _tensors, _without_data
 
 pytestmark = pytest.mark.slow
 

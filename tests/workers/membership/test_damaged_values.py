@@ -15,8 +15,8 @@ from log_lines import warned
 from pool import Pool
 from ports import free_port
 
+from relaxc.elastic import handover_messages
 from relaxc.errors import ExchangeError
-from relaxc.training.state import handover_messages
 from relaxc.training.state.entries import entries
 
 

@@ -19,9 +19,9 @@ from ports import free_port
 from waiting import until
 
 import relaxc
+from relaxc.elastic.agreement import Timers
 from relaxc.errors import ExchangeError, WorkerLost
 from relaxc.training.detection import LivenessSocket
-from relaxc.training.membership.agreement import Timers
 
 CHANGES = 50
 stores: list[Any] = []
@@ -106,7 +106,7 @@ def train_with_a_failed_watcher(rank: int, _workers: int, port: int) -> None:
     membership, model = join(rank, port), loops.mlp()
     optimizer = loops.sgd(model)
     loops.plan(loops.EXACT).attach(model, optimizer, membership=membership)
-    with patch("relaxc.training.membership.agreement.poll_interval", side_effect=RuntimeError("the watcher fails")):
+    with patch("relaxc.elastic.agreement.poll_interval", side_effect=RuntimeError("the watcher fails")):
         until(lambda: membership.watcher.poller.error)
     with pytest.raises(RuntimeError, match="the watcher fails"):
         loops.step(model, optimizer, rank, 0)
@@ -200,7 +200,7 @@ def fail_always(rank: int, workers: int, port: int) -> tuple[str, int]:
     """An error at attach that looks like a lost worker, but repeats in each view. Return its code and the last view."""
     membership = join(rank, port, min_workers=workers)
     model = torch.nn.Linear(2, 1)
-    with patch("relaxc.training.setup.next_view.connect", side_effect=WorkerLost("RX0602", "no connection")):
+    with patch("relaxc.elastic.next_view.connect", side_effect=WorkerLost("RX0602", "no connection")):
         try:
             relaxc.compile("relax gradients").attach(
                 model, torch.optim.SGD(model.parameters(), lr=0.1), membership=membership

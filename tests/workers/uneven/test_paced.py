@@ -27,9 +27,9 @@ from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.errors import ExchangeError
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
-from relaxc.training.loop import paced_loop
-from relaxc.training.loop.pace import Pace, StepTimes
-from relaxc.training.loop.paced_loop import check_plan
+from relaxc.training.worker import paced_loop
+from relaxc.training.worker.pace import Pace, StepTimes
+from relaxc.training.worker.paced_loop import check_plan
 
 UPDATES = "relax updates { every = 3, compress = 8bit, rate = 0.7, momentum = 0.5 }"
 SLOWMO = "relax with slowmo { period = 3 }"

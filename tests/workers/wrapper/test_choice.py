@@ -30,8 +30,8 @@ from torch.distributed.algorithms.join import Join
 from waiting import repeat_until_all, until
 
 import relaxc
-from relaxc.ddp.choice import span_of
-from relaxc.ddp.observation import SAMPLES, StepTimer
+from relaxc.choice.chooser import span_of
+from relaxc.choice.observation import SAMPLES, StepTimer
 from relaxc.planner import ladder
 from relaxc.planner.inquiry import FASTEST_LINK, BestRung, Question, answer
 from relaxc.run_environment import UP_TO
@@ -76,7 +76,7 @@ def answering(
         def answer(self) -> BestRung | None:
             return self._answer if next(self._looks) >= delay else None
 
-    with patch("relaxc.ddp.choice.Inquiry", Inquiry), patch.dict(os.environ, {UP_TO: up_to} if up_to else {}):
+    with patch("relaxc.choice.chooser.Inquiry", Inquiry), patch.dict(os.environ, {UP_TO: up_to} if up_to else {}):
         yield questions
 
 

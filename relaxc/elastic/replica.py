@@ -20,13 +20,13 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore  # not exported to type checkers
 from torch.distributed.rendezvous import rendezvous
 
+from relaxc.elastic.protocol import Member, View
+from relaxc.elastic.store import StaleViewError
 from relaxc.errors import ExchangeError, ModelError, RelaxError, WorkerLost
 from relaxc.log import advise
 from relaxc.training.comm.failure import first_line
 from relaxc.training.comm.process_groups import BACKEND_TIMEOUT_FACTOR, CollectiveError, make_groups, rendezvous_of
 from relaxc.training.detection import Answer, FailureDetector, Lost, Poller, Process, Tracker, ask, own_socket
-from relaxc.training.membership.protocol import Member, View
-from relaxc.training.membership.store import StaleViewError
 
 SHORT_LIFE = 120.0
 """Seconds. A process counts as a failed start if it ends within this time after it has joined."""

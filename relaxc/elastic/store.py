@@ -19,8 +19,8 @@ from typing import Any, TypeVar
 import msgspec
 from torch._C._distributed_c10d import PrefixStore, Store, TCPStore  # not exported to type checkers
 
+from relaxc.elastic.protocol import Record, View
 from relaxc.training.comm.failure import first_line
-from relaxc.training.membership.protocol import Record, View
 
 WAIT_INTERVAL = 0.05
 """Seconds between two checks whether a call has returned."""

@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sized
 import torch
 from torch.utils.data import Sampler
 
+from relaxc.elastic.membership import Membership
 from relaxc.errors import ExchangeError
-from relaxc.training.membership.membership import Membership
 
 
 class ElasticBatchSampler(Sampler[list[int]]):

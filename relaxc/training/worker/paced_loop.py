@@ -20,11 +20,11 @@ from relaxc.log import logger
 from relaxc.manifest import GRAD, BodyPlan, Manifest
 from relaxc.training.attach_results import Connection
 from relaxc.training.comm.collectives import count_user_calls
-from relaxc.training.loop.attachment import Attachment
-from relaxc.training.loop.pace import Pace, PacedIteration, StepTimes
 from relaxc.training.model.parameters import mean_over_replica
 from relaxc.training.model.training_objects import optimizer_settings
 from relaxc.training.remedies import ONE_WORKER_PER_HOST, WORKER_PER_PROCESS
+from relaxc.training.worker.attachment import Attachment
+from relaxc.training.worker.pace import Pace, PacedIteration, StepTimes
 
 
 def check_plan(manifest: Manifest) -> None:

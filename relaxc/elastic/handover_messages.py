@@ -18,6 +18,8 @@ import torch
 from torch import nn
 from torch.utils._pytree import tree_flatten, tree_map, tree_map_only, tree_unflatten
 
+from relaxc.elastic.protocol import Progress
+from relaxc.elastic.replica import Replica
 from relaxc.log import logger
 from relaxc.training.attach_results import Connection
 from relaxc.training.comm.collectives import (
@@ -37,8 +39,6 @@ from relaxc.training.comm.collectives import (
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups
 from relaxc.training.execution.lockstep_group import flatten, restore, take_snapshot
 from relaxc.training.execution.plan_programs import PlanPrograms
-from relaxc.training.membership.protocol import Progress
-from relaxc.training.membership.replica import Replica
 from relaxc.training.model.parameters import ModelParameters, is_plain, plain_parts
 from relaxc.training.model.sharded_parameter import is_sharded, local_part
 from relaxc.training.model.training_objects import TrainingObjects, parameters_of

@@ -20,10 +20,10 @@ from relaxc.manifest import ProgramPlan
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.comm.collectives import checksum, checksums, combined
 from relaxc.training.execution.optimizer_programs import OptimizerPrograms
-from relaxc.training.loop.drift import make_sketch, relative_drift
 from relaxc.training.model.parameters import is_plain
 from relaxc.training.model.sharded_parameter import is_sharded, local_part, part_of
 from relaxc.training.model.training_objects import TrainingObjects, optimizer_settings
+from relaxc.training.runner.drift import make_sketch, relative_drift
 from relaxc.training.setup.checks import AttachOptions
 from relaxc.training.state.entries import majority, replicated_values
 

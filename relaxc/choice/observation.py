@@ -13,11 +13,11 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 from relaxc.training.comm.collectives import count_user_calls
-from relaxc.training.loop.attachment import Attachment
-from relaxc.training.loop.hooks import Step, weak_call
-from relaxc.training.loop.misuse import WATCHED_ITERATIONS, MasterWeights
-from relaxc.training.loop.writes import take_sample
+from relaxc.training.runner.misuse import WATCHED_ITERATIONS, MasterWeights
+from relaxc.training.runner.writes import take_sample
 from relaxc.training.setup import memory_check
+from relaxc.training.worker.attachment import Attachment
+from relaxc.training.worker.hooks import Step, weak_call
 
 SAMPLES = 8
 """The number of recent samples that a decision is based on. A sample has the times of one span (choice.py)."""

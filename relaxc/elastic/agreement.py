@@ -11,10 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from relaxc.errors import ExchangeError
-from relaxc.log import logger
-from relaxc.training.detection import ENDED, FailureDetector, History, Lost, NoAnswer, Poller, Process, Tracker, WaitLog
-from relaxc.training.membership.protocol import (
+from relaxc.elastic.protocol import (
     LEFT,
     Application,
     Done,
@@ -30,7 +27,10 @@ from relaxc.training.membership.protocol import (
     preferred_view,
     refusal,
 )
-from relaxc.training.membership.store import CurrentView, RunStore, StoreLostError, parse_log
+from relaxc.elastic.store import CurrentView, RunStore, StoreLostError, parse_log
+from relaxc.errors import ExchangeError
+from relaxc.log import logger
+from relaxc.training.detection import ENDED, FailureDetector, History, Lost, NoAnswer, Poller, Process, Tracker, WaitLog
 from relaxc.training.network_interface import REACH_EACH_OTHER
 
 LINK_REPORT_TIME = 2.5

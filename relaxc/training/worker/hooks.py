@@ -24,13 +24,13 @@ from relaxc.errors import ExchangeError, ModelError
 from relaxc.kinds import Stage
 from relaxc.training.attach_results import CheckedModel
 from relaxc.training.execution.plan_programs import PlanPrograms
-from relaxc.training.loop.elastic_iteration import ElasticIteration, ShardedIteration
-from relaxc.training.loop.iteration import AFTER_BEGIN, Iteration
-from relaxc.training.loop.misuse import refuse_step_in_backward
-from relaxc.training.loop.repeated_batches import RepeatedBatches
 from relaxc.training.model.step_watchers import watch_steps
 from relaxc.training.model.training_objects import inner_optimizers, parameters_of
 from relaxc.training.remedies import begin_again, change_the_optimizer
+from relaxc.training.runner.misuse import refuse_step_in_backward
+from relaxc.training.worker.elastic_iteration import ElasticIteration, ShardedIteration
+from relaxc.training.worker.iteration import AFTER_BEGIN, Iteration
+from relaxc.training.worker.repeated_batches import RepeatedBatches
 
 FUSED_UNSCALING = "_step_supports_amp_scaling"
 """The attribute by which an optimizer tells a GradScaler that its step unscales gradients and handles overflows."""

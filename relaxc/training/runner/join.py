@@ -11,15 +11,15 @@ from __future__ import annotations
 import torch
 from torch.distributed.algorithms.join import Joinable
 
+from relaxc.elastic.handover_messages import broadcast_optimizer_states
 from relaxc.errors import ExchangeError
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.comm.collectives import broadcast
-from relaxc.training.loop.passes import LastPass, Passes
-from relaxc.training.loop.replicated_gradients import ReplicatedGradients
 from relaxc.training.model.training_objects import TrainingObjects, parameters_of
 from relaxc.training.remedies import ONE_WORKER_PER_HOST, WORKER_PER_PROCESS
+from relaxc.training.runner.passes import LastPass, Passes
+from relaxc.training.runner.replicated_gradients import ReplicatedGradients
 from relaxc.training.state.entries import replicated_values
-from relaxc.training.state.handover_messages import broadcast_optimizer_states
 
 DONE, BACKWARD, STEP = 0, 1, 2
 """The events that a worker announces. STEP + n is a step of optimizer n."""

@@ -14,6 +14,9 @@ from typing import Any
 import torch
 
 from relaxc.build import native
+from relaxc.elastic.member import announce_detach, finish
+from relaxc.elastic.next_view import join_next_view
+from relaxc.elastic.protocol import Progress
 from relaxc.errors import ExchangeError
 from relaxc.log import logger
 from relaxc.schedule.mean_bytes import ddp_bytes
@@ -21,11 +24,17 @@ from relaxc.training.attach_results import CheckedModel, Connection, ScheduledPl
 from relaxc.training.comm.failure import FailureMonitor
 from relaxc.training.comm.process_groups import ProcessGroups
 from relaxc.training.execution.plan_programs import PlanPrograms
-from relaxc.training.loop.consensus import Tensors
-from relaxc.training.loop.elastic_iteration import ElasticIteration, ShardedIteration
-from relaxc.training.loop.hooks import register_hooks, weak_call
-from relaxc.training.loop.iteration import Iteration, Phase
-from relaxc.training.loop.metrics import (
+from relaxc.training.model.parameters import is_first_process, register, unregister
+from relaxc.training.model.sharded_parameter import drop_gathered_weights
+from relaxc.training.runner.consensus import Tensors
+from relaxc.training.setup.checks import AttachOptions
+from relaxc.training.setup.next_plan import connect_next_plan
+from relaxc.training.state.carried_state import collect
+from relaxc.training.state.checkpoint import RUNG
+from relaxc.training.worker.elastic_iteration import ElasticIteration, ShardedIteration
+from relaxc.training.worker.hooks import register_hooks, weak_call
+from relaxc.training.worker.iteration import Iteration, Phase
+from relaxc.training.worker.metrics import (
     LOG_READER,
     Intervals,
     Metrics,
@@ -35,16 +44,7 @@ from relaxc.training.loop.metrics import (
     metrics_of,
     stats_of,
 )
-from relaxc.training.loop.resume import Resumer
-from relaxc.training.membership.member import announce_detach, finish
-from relaxc.training.membership.protocol import Progress
-from relaxc.training.model.parameters import is_first_process, register, unregister
-from relaxc.training.model.sharded_parameter import drop_gathered_weights
-from relaxc.training.setup.checks import AttachOptions
-from relaxc.training.setup.next_plan import connect_next_plan
-from relaxc.training.setup.next_view import join_next_view
-from relaxc.training.state.carried_state import collect
-from relaxc.training.state.checkpoint import RUNG
+from relaxc.training.worker.resume import Resumer
 
 
 class Attachment:
@@ -71,7 +71,7 @@ class Attachment:
         self.has_uneven_loops = False
         """Whether the script has used join() or paced()."""
         self.choice: dict[str, int] = {}
-        """The entry that names the plan in a saved state, if the run chooses its plan (ddp/choice.py)."""
+        """The entry that names the plan in a saved state, if the run chooses its plan (relaxc/choice/chooser.py)."""
         self.on_saved_rung: Callable[[Attachment, int], None] = lambda _attachment, _rung: None
         self.iteration: Iteration
         if options.membership is None:

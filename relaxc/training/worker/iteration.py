@@ -16,16 +16,17 @@ import torch
 from torch import nn
 from torch._compile import _disable_dynamo
 
+from relaxc.elastic.protocol import Progress
 from relaxc.errors import ExchangeError
 from relaxc.kinds import Stage
 from relaxc.log import logger
 from relaxc.training.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.training.detection import own_socket
-from relaxc.training.loop.consensus import Consensus
-from relaxc.training.loop.host_processes import HostProcesses
-from relaxc.training.loop.join import UnevenInputs
-from relaxc.training.loop.metrics import LOG_INTERVAL
-from relaxc.training.loop.misuse import (
+from relaxc.training.model.sharded_parameter import drop_gathered_weights
+from relaxc.training.runner.consensus import Consensus
+from relaxc.training.runner.host_processes import HostProcesses
+from relaxc.training.runner.join import UnevenInputs
+from relaxc.training.runner.misuse import (
     WATCHED_ITERATIONS,
     Closure,
     StepChecks,
@@ -34,16 +35,15 @@ from relaxc.training.loop.misuse import (
     needs_scaler,
     parameter_places,
 )
-from relaxc.training.loop.pace import PacedIteration
-from relaxc.training.loop.passes import Passes
-from relaxc.training.loop.replica_checks import EqualReplicas, FiniteValues, ResumedReplica, can_drop_rounds
-from relaxc.training.loop.replicated_gradients import ReplicatedGradients
-from relaxc.training.loop.writes import Write, Writes
-from relaxc.training.membership.protocol import Progress
-from relaxc.training.model.sharded_parameter import drop_gathered_weights
+from relaxc.training.runner.passes import Passes
+from relaxc.training.runner.replica_checks import EqualReplicas, FiniteValues, ResumedReplica, can_drop_rounds
+from relaxc.training.runner.replicated_gradients import ReplicatedGradients
+from relaxc.training.runner.writes import Write, Writes
 from relaxc.training.setup.checks import AttachOptions
 from relaxc.training.state.carried_state import Unsent
 from relaxc.training.state.initial_state import drop_own_updates, reset_state
+from relaxc.training.worker.metrics import LOG_INTERVAL
+from relaxc.training.worker.pace import PacedIteration
 
 
 class Phase(Enum):

@@ -23,17 +23,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
+from relaxc.elastic.handover import depends_on_neighbours
 from relaxc.errors import ExchangeError, RelaxError
 from relaxc.log import logger
 from relaxc.training.comm.collectives import checksum
-from relaxc.training.loop.hooks import weak_call
-from relaxc.training.loop.iteration import Phase
 from relaxc.training.model.parameters import gather_over_replica
 from relaxc.training.state.checkpoint import RUNG, LoadedValues, PlanState, copy_into_weights, flat_weights
 from relaxc.training.state.entries import entries
-from relaxc.training.state.handover import depends_on_neighbours
 from relaxc.training.state.in_optimizer import LazyEntry, Saved, carrier_of, forget_loads, loaded_entry
 from relaxc.training.state.initial_state import reset_state
+from relaxc.training.worker.hooks import weak_call
+from relaxc.training.worker.iteration import Phase
 
 if TYPE_CHECKING:
     from relaxc.training.attach_results import Connection, ScheduledPlan

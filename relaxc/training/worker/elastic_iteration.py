@@ -11,15 +11,15 @@ import torch
 from torch import nn
 from torch._compile import _disable_dynamo
 
+from relaxc.elastic.member import wait_for_weights
+from relaxc.elastic.protocol import Progress
 from relaxc.errors import ExchangeError
 from relaxc.training.attach_results import CheckedModel, Connection, ScheduledPlan
-from relaxc.training.loop.iteration import Iteration, Phase
-from relaxc.training.loop.misuse import Closure
-from relaxc.training.loop.replica_checks import GradientGuard
-from relaxc.training.membership.member import wait_for_weights
-from relaxc.training.membership.protocol import Progress
 from relaxc.training.model.sharded_parameter import drop_gathered_weights
+from relaxc.training.runner.misuse import Closure
+from relaxc.training.runner.replica_checks import GradientGuard
 from relaxc.training.setup.checks import AttachOptions
+from relaxc.training.worker.iteration import Iteration, Phase
 
 MAX_STEPS_PER_ITERATION = 100
 """The limit on steps of other optimizers before the last optimizer steps. The view can't change until then."""

@@ -7,6 +7,11 @@ from functools import partial
 
 import msgspec
 
+from relaxc.elastic.handover import Handover
+from relaxc.elastic.handover_messages import align_shards
+from relaxc.elastic.membership import Membership
+from relaxc.elastic.protocol import Progress
+from relaxc.elastic.store import StaleViewError
 from relaxc.errors import ExchangeError, WorkerLost
 from relaxc.log import logger
 from relaxc.manifest import ModelTrace
@@ -16,9 +21,6 @@ from relaxc.training.comm.collectives import encode
 from relaxc.training.comm.failure import first_line
 from relaxc.training.comm.group_addresses import lazy_gloo
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups
-from relaxc.training.membership.membership import Membership
-from relaxc.training.membership.protocol import Progress
-from relaxc.training.membership.store import StaleViewError
 from relaxc.training.network_interface import REACH_EACH_OTHER
 from relaxc.training.setup.checks import AttachOptions
 from relaxc.training.setup.consistency import run_facts
@@ -26,8 +28,6 @@ from relaxc.training.setup.hosts import hosts_of
 from relaxc.training.setup.scheduling import TracesDifferError, refuse_worker_counts
 from relaxc.training.setup.steps import connect, join_members, prepare
 from relaxc.training.state.carried_state import CarriedState, carry_saved, collect
-from relaxc.training.state.handover import Handover
-from relaxc.training.state.handover_messages import align_shards
 from relaxc.training.state.in_optimizer import forget_loads, loaded_entry
 
 MAX_FAILURES = 3

@@ -17,6 +17,9 @@ from typing import Any, NamedTuple
 
 import torch
 
+from relaxc.elastic.handover_messages import StateSender, copy_state, receive_state
+from relaxc.elastic.membership import Membership
+from relaxc.elastic.protocol import Progress
 from relaxc.errors import ExchangeError
 from relaxc.log import logger
 from relaxc.manifest import BodyPlan
@@ -24,13 +27,10 @@ from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.comm.collectives import average, broadcast_model, broadcast_object, received_from
 from relaxc.training.comm.process_groups import ProcessGroups
 from relaxc.training.execution.plan_programs import PlanPrograms
-from relaxc.training.membership.membership import Membership
-from relaxc.training.membership.protocol import Progress
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.state.carried_state import CarriedState, skip_iterations
 from relaxc.training.state.checkpoint import load_values
 from relaxc.training.state.entries import KINDS, Key, majority
-from relaxc.training.state.handover_messages import StateSender, copy_state, receive_state
 
 
 class MemberStatus(NamedTuple):

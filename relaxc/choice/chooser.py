@@ -31,7 +31,7 @@ import torch
 import torch.distributed as dist
 
 import relaxc
-from relaxc.ddp.observation import SAMPLES, HabitFinder, MemoryMeter, ScriptHabit, StepTimer
+from relaxc.choice.observation import SAMPLES, HabitFinder, MemoryMeter, ScriptHabit, StepTimer
 from relaxc.errors import ExchangeError, ModelError, RelaxError
 from relaxc.log import logger
 from relaxc.manifest import Manifest
@@ -40,8 +40,6 @@ from relaxc.planner.predict.programs import periods
 from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.training.attach_results import CheckedModel, ScheduledPlan
 from relaxc.training.comm.process_groups import CollectiveError
-from relaxc.training.loop.attachment import Attachment
-from relaxc.training.loop.hooks import unfrozen
 from relaxc.training.model.parameters import gather_over_replica, shard_of
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.plan import Plan, open_plan
@@ -53,6 +51,8 @@ from relaxc.training.setup.next_plan import PlanChangeError, reason_of
 from relaxc.training.setup.steps import check_plan, prepare
 from relaxc.training.state.checkpoint import RUNG
 from relaxc.training.state.in_optimizer import loaded_entry
+from relaxc.training.worker.attachment import Attachment
+from relaxc.training.worker.hooks import unfrozen
 from relaxc.units import format_rate, format_seconds
 
 FIRST_RUNG = "allreduce"

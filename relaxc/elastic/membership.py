@@ -23,12 +23,7 @@ import msgspec
 import torch.distributed as dist
 from torch._C._distributed_c10d import Store, TCPStore  # not exported to type checkers
 
-from relaxc.errors import ExchangeError
-from relaxc.log import logger
-from relaxc.training.comm.group_addresses import lazy_gloo
-from relaxc.training.comm.process_groups import Rendezvous, to_timedelta
-from relaxc.training.detection import SILENT, Answer, FailureDetector, Poller, Tracker, ask, own_socket
-from relaxc.training.membership.agreement import (
+from relaxc.elastic.agreement import (
     EXIT_TIMEOUT,
     Agreement,
     Limits,
@@ -37,9 +32,14 @@ from relaxc.training.membership.agreement import (
     Watcher,
     poll_interval,
 )
-from relaxc.training.membership.protocol import LEFT, Facts, View, hash_of
-from relaxc.training.membership.replica import Replica, ShardedReplica, wait_before_joining
-from relaxc.training.membership.store import CurrentView, RunStore, StoreLostError, ViewStore, open_store, read
+from relaxc.elastic.protocol import LEFT, Facts, View, hash_of
+from relaxc.elastic.replica import Replica, ShardedReplica, wait_before_joining
+from relaxc.elastic.store import CurrentView, RunStore, StoreLostError, ViewStore, open_store, read
+from relaxc.errors import ExchangeError
+from relaxc.log import logger
+from relaxc.training.comm.group_addresses import lazy_gloo
+from relaxc.training.comm.process_groups import Rendezvous, to_timedelta
+from relaxc.training.detection import SILENT, Answer, FailureDetector, Poller, Tracker, ask, own_socket
 from relaxc.training.network_interface import use_interface
 
 INTERVAL = 0.1

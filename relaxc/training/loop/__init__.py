@@ -1,1 +1,0 @@
-"""Follows the user's training loop: hooks, the events of an iteration, and checks for mistakes."""

@@ -1,1 +1,0 @@
-"""Membership: which processes train together, while workers fail and others join."""
