@@ -18,9 +18,11 @@ BUDGETS = {
     "codegen": 815,
     "relaxc": 1086,
     "relaxc/build": 1138,
+    "relaxc/choice": 596,
     "relaxc/cli": 1873,
     "relaxc/compiler": 11557,
-    "relaxc/ddp": 1835,
+    "relaxc/ddp": 1250,
+    "relaxc/elastic": 2365,
     "relaxc/planner": 1925,
     "relaxc/protocol": 1100,
     "relaxc/reference": 1580,
@@ -32,11 +34,11 @@ BUDGETS = {
     "relaxc/training/comm": 1079,
     "relaxc/training/exchange": 1109,
     "relaxc/training/execution": 1264,
-    "relaxc/training/loop": 3583,
-    "relaxc/elastic": 1586,
-    "relaxc/training/model": 553,
+    "relaxc/training/model": 641,
+    "relaxc/training/runner": 1810,
     "relaxc/training/setup": 1383,
-    "relaxc/training/state": 1399,
+    "relaxc/training/state": 897,
+    "relaxc/training/worker": 1527,
     "runtime/binding": 689,
     "runtime/engine": 2285,
     "runtime/kernels": 786,
@@ -51,51 +53,18 @@ ROOM = 0.05
 SPLIT_FOLDERS = ("relaxc", "relaxc/training", "runtime")
 """Each subfolder of these folders needs its own budget."""
 
-# The tables below list the exceptions to a rule. Delete entries and lower numbers, but don't add or raise any.
-# The core is the subfolders of relaxc/training/ other than membership/.
-
-MAY_NAME_THE_MEMBERSHIP = {
-    "asynchronous/matchmaking.py",
-    "comm/transport.py",
-    "worker/attachment.py",
-    "worker/elastic_iteration.py",
-    "worker/iteration.py",
-    "runner/writes.py",
-    "runner/misuse.py",
-    "runner/replica_checks.py",
-    "setup/binding.py",
-    "setup/checks.py",
-    "setup/consistency.py",
-    "setup/hosts.py",
-    "relaxc/elastic/next_view.py",
-    "setup/scheduling.py",
-    "setup/steps.py",
-    "relaxc/elastic/handover.py",
-    "relaxc/elastic/handover_messages.py",
-}
-"""The membership is a layer above the core, so no other file of the core names it."""
-
 HOMES_OF_SHARDS = ("model/", "setup/", "state/sharding.py")
-MAY_NAME_SHARDS = {
-    "worker/attachment.py",
-    "worker/elastic_iteration.py",
-    "worker/hooks.py",
-    "worker/iteration.py",
-    "runner/misuse.py",
-    "runner/replica_checks.py",
-    "state/carried_state.py",
-    "state/checkpoint.py",
-    "relaxc/elastic/handover_messages.py",
-}
 """The rest of the core works on flat local tensors, and need not know that they are shards."""
+
+STATE_WRITERS = {"load_state", "reset_state"}
+"""The functions that replace the state of a plan. Only `PlanRunner` calls them, for `Worker.restart`."""
+
+# The tables below list the exceptions to a rule. Delete entries and lower numbers, but don't add or raise any.
 
 MAX_METHODS = 25
 MAY_HAVE_MORE_METHODS = {
     "AsyncExchange": 27,
-    "Iteration": 51,
     "Matchmaker": 27,
-    "OptimizerPrograms": 34,
-    "PlanPrograms": 27,
     "TransferCache": 26,
 }
 
@@ -103,25 +72,16 @@ MAX_ATTRIBUTES = 15
 MAY_HAVE_MORE_ATTRIBUTES = {
     "Agreement": 20,
     "AsyncExchange": 23,
-    "Iteration": 31,
     "LockstepGroup": 27,
     "Matchmaker": 19,
     "Membership": 18,
-    "OptimizerGradients": 17,
     "Tally": 16,
     "Watcher": 17,
 }
 
-MAY_READ_ATTACHMENT = {
-    "attacher.py": 7,
-    "choice.py": 1,
-    "composable.py": 2,
-}
-"""How often a file of relaxc/ddp/ may read the private `_attachment` of another object."""
-
 ROOT = Path(__file__).resolve().parent.parent
 TRAINING = ROOT / "relaxc" / "training"
-DDP = ROOT / "relaxc" / "ddp"
+LAYERS = [ROOT / "relaxc" / name for name in ("choice", "ddp", "elastic")]
 
 PYTHON_SUFFIXES = {".py", ".pyi"}
 OTHER_SUFFIXES = {".cpp", ".h", ".cu", ".cuh", ".j2", ".html", ".css", ".js"}
@@ -225,9 +185,10 @@ def identifiers(tree: ast.Module) -> set[str]:
 
 
 def core_files_that_name(word: str) -> set[str]:
-    core = {file: tree for file, tree in syntax_trees(TRAINING).items() if "/" in file}
-    found = {file for file, tree in core.items() if any(word in name.lower() for name in identifiers(tree))}
-    return {file for file in found if not file.startswith("membership/")}
+    """The core is the subfolders of relaxc/training/. A file may import the state's conversion without naming shards."""
+    core = {file: identifiers(tree) for file, tree in syntax_trees(TRAINING).items() if "/" in file}
+    converter = {"relaxc.training.state.sharding"}
+    return {file for file, names in core.items() if any(word in name.lower() for name in names - converter)}
 
 
 def misplaced_files_that_name_shards() -> set[str]:
@@ -235,7 +196,7 @@ def misplaced_files_that_name_shards() -> set[str]:
 
 
 def classes_of_training() -> list[ast.ClassDef]:
-    trees = syntax_trees(TRAINING).values()
+    trees = [*syntax_trees(TRAINING).values(), *syntax_trees(ROOT / "relaxc" / "elastic").values()]
     return [node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef)]
 
 
@@ -261,14 +222,16 @@ def classes_with_many_attributes() -> dict[str, int]:
     return {each.name: count for each in classes_of_training() if (count := count_attributes(each)) > MAX_ATTRIBUTES}
 
 
-def reads_of_attachment() -> dict[str, int]:
-    """Count, for each file of relaxc/ddp/, the uses of `_attachment` on an object other than `self`."""
-    reads = Counter[str]()
-    for file, tree in syntax_trees(DDP).items():
-        for node in ast.walk(tree):
-            if isinstance(node, ast.Attribute) and node.attr == "_attachment" and ast.unparse(node.value) != "self":
-                reads[file] += 1
-    return dict(reads)
+def private_reads_of_layers() -> list[str]:
+    """Return each use of a private attribute of a worker or a runner, or of the worker behind an `AttachedPlan`."""
+    nodes = (node for folder in LAYERS for tree in syntax_trees(folder).values() for node in ast.walk(tree))
+    texts = (ast.unparse(node) for node in nodes if isinstance(node, ast.Attribute))
+    return [text for text in texts if re.search(r"(worker|runner|relaxed)\._[a-z]\w*$", text)]
+
+
+def files_that_write_the_state() -> set[str]:
+    trees = {file: tree for folder in (TRAINING, *LAYERS) for file, tree in syntax_trees(folder).items()}
+    return {file for file, tree in trees.items() if STATE_WRITERS & identifiers(tree)}
 
 
 def above(counts: dict[str, int], allowed: dict[str, int]) -> dict[str, int]:
@@ -276,11 +239,11 @@ def above(counts: dict[str, int], allowed: dict[str, int]) -> dict[str, int]:
 
 
 def test_the_core_does_not_name_the_membership() -> None:
-    assert not core_files_that_name("membership").difference(MAY_NAME_THE_MEMBERSHIP)
+    assert not core_files_that_name("membership")
 
 
 def test_shards_stay_in_the_model_the_setup_and_the_conversion_of_the_state() -> None:
-    assert not misplaced_files_that_name_shards().difference(MAY_NAME_SHARDS)
+    assert not misplaced_files_that_name_shards()
 
 
 def test_no_class_of_training_has_too_many_methods() -> None:
@@ -291,8 +254,12 @@ def test_no_class_of_training_has_too_many_attributes() -> None:
     assert not above(classes_with_many_attributes(), MAY_HAVE_MORE_ATTRIBUTES)
 
 
-def test_the_wrapper_does_not_reach_into_an_attached_plan() -> None:
-    assert not above(reads_of_attachment(), MAY_READ_ATTACHMENT)
+def test_the_layers_use_only_the_public_names_of_a_worker() -> None:
+    assert not private_reads_of_layers()
+
+
+def test_only_the_runner_replaces_the_state_of_a_plan() -> None:
+    assert files_that_write_the_state() == {"state/loading.py", "runner/plan_runner.py"}
 
 
 def print_tables() -> None:
@@ -301,11 +268,8 @@ def print_tables() -> None:
     for folder in sorted(BUDGETS.keys() | counts.keys()):
         print(f"{folder:32}{BUDGETS.get(folder, 'none'):>8}{counts[folder]:8}{new_budget(counts[folder]):8}")
     print(f"{'all':32}{sum(BUDGETS.values()):8}{counts.total():8}\n")
-    print("name the membership:", sorted(core_files_that_name("membership")))
-    print("name shards:", sorted(misplaced_files_that_name_shards()))
     print(f"over {MAX_METHODS} methods:", classes_with_many_methods())
     print(f"over {MAX_ATTRIBUTES} attributes:", classes_with_many_attributes())
-    print("reads of `_attachment`:", reads_of_attachment())
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ from benchmarks.support.accelerator import gpt2
 from benchmarks.support.results import Results, Row
 from benchmarks.support.training import DDP, NO_EXCHANGE
 from relaxc import units
-from relaxc.ddp import choice
+from relaxc.choice import chooser
 from relaxc.manifest import Manifest
 from relaxc.planner import ladder
 from relaxc.planner.inquiry import Inquiry, Question
@@ -74,10 +74,10 @@ def ask_about_gpt2(scale: int, question: Question) -> Inquiry:
 
 def time_choice(cluster: Cluster, scale: int) -> Row:
     """Train with torch's class, which `relaxc run` has replaced."""
-    open_plan, compile = choice.open_plan, choice.relaxc.compile
-    choice.open_plan = lambda folder: replace(plan := open_plan(folder), manifest=scaled(plan.manifest, scale))
-    choice.relaxc.compile = lambda spec: replace(plan := compile(spec), manifest=scaled(plan.manifest, scale))
-    choice.Inquiry = partial(ask_about_gpt2, scale)
+    open_plan, compile = chooser.open_plan, chooser.relaxc.compile
+    chooser.open_plan = lambda folder: replace(plan := open_plan(folder), manifest=scaled(plan.manifest, scale))
+    chooser.relaxc.compile = lambda spec: replace(plan := compile(spec), manifest=scaled(plan.manifest, scale))
+    chooser.Inquiry = partial(ask_about_gpt2, scale)
     torch.manual_seed(0)
     model = nn.parallel.DistributedDataParallel(gpt2(scale, cluster.seconds))
     optimizer, rungs = torch.optim.SGD(model.parameters(), lr=1e-6, momentum=0.9, fused=True), []
@@ -86,7 +86,7 @@ def time_choice(cluster: Cluster, scale: int) -> Row:
         model(torch.zeros(())).backward()
         optimizer.step()
         optimizer.zero_grad()
-        rungs.append(model.relaxed._attachment.choice["rung"])  # noqa: SLF001 - plans of a text have no name
+        rungs.append(model.relaxed._worker.choice.rung)  # noqa: SLF001 - plans of a text have no name
 
     first = mean_seconds(step, 1, 1)  # No run switches before its third step.
     mean_seconds(step, 0, FIRST_TIMED_STEP - 2)
@@ -140,7 +140,7 @@ def measure() -> None:
 
 
 if __name__ == "__main__":  # under `relaxc run`
-    prepare({"": Method(choice.FIRST_RUNG)}, 1)
+    prepare({"": Method(chooser.FIRST_RUNG)}, 1)
     for each, divisor in CLUSTERS.items():
         chooses = partial(time_choice, each, divisor)
         RESULTS.measure(partial(on_cluster, each, chooses, divisor), method=CHOSEN, **asdict(each))

@@ -40,7 +40,8 @@ from relaxc.planner.predict.programs import periods
 from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.training.attach_results import CheckedModel, ScheduledPlan
 from relaxc.training.comm.process_groups import CollectiveError
-from relaxc.training.model.parameters import gather_over_replica, shard_of
+from relaxc.training.model.callbacks import unfrozen
+from relaxc.training.model.parameters import gather_over_replica, shard_of, worker_of
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.plan import Plan, open_plan
 from relaxc.training.session import AttachedPlan
@@ -51,8 +52,10 @@ from relaxc.training.setup.next_plan import PlanChangeError, reason_of
 from relaxc.training.setup.steps import check_plan, prepare
 from relaxc.training.state.checkpoint import RUNG
 from relaxc.training.state.in_optimizer import loaded_entry
-from relaxc.training.worker.attachment import Attachment
-from relaxc.training.worker.hooks import unfrozen
+from relaxc.training.state.state import InFlight
+from relaxc.training.worker.model_calls import is_in_training_mode
+from relaxc.training.worker.phase import PAUSED
+from relaxc.training.worker.worker import Worker
 from relaxc.units import format_rate, format_seconds
 
 FIRST_RUNG = "allreduce"
@@ -161,7 +164,7 @@ class Chooser:
             else:
                 self._take_local_steps(error)
             relaxed = self.plan.attach(module, **arguments)
-        self._observe(relaxed._attachment)  # noqa: SLF001
+        self._observe(worker_of(module))
         return relaxed
 
     def _take_local_steps(self, error: OptimizerStatesError) -> None:
@@ -179,32 +182,32 @@ class Chooser:
             change = ladder.shipped().rungs[rung].change
             logger.warning("the run takes %s, since %s. With this plan, %s", self.name, error.message, change)
 
-    def suits(self, attachment: Attachment, optimizers: Sequence[torch.optim.Optimizer]) -> bool:
+    def suits(self, worker: Worker, optimizers: Sequence[torch.optim.Optimizer]) -> bool:
         """Whether the current plan may go on with other optimizers."""
         try:
             if self.rung > 0:
-                training = attachment.checked.training
+                training = worker.training
                 unwrapped = check_arguments(training.model, optimizers, None, 0)
-                _prepare(self.plan, attachment, replace(training, optimizers=unwrapped))
+                _prepare(self.plan, worker, replace(training, optimizers=unwrapped))
         except RelaxError as error:
             return error.code == OUT_OF_MEMORY  # The running plan has allocated that memory already.
         return True
 
-    def _observe(self, attachment: Attachment) -> None:
+    def _observe(self, worker: Worker) -> None:
         """Observe the steps of the current plan, which has just been attached or switched to."""
         self.stop()
-        scheduled = attachment.scheduled
+        scheduled = worker.runner.scheduled
         shard, shards = shard_of(scheduled.parameters)
         self.writes_log = scheduled.hosts.rank == shard == 0
         if self.chooses:
-            attachment.choice, attachment.on_saved_rung = {RUNG: self.rung}, self._resume
+            worker.choice = self
         if scheduled.hosts.count == 1:
             self.explain(f"the run stays with {self.name}, since it has only one machine", self.chooses)
         elif self.chooses and len(scheduled.hosts.by_rank) * shards < dist.get_world_size():
             # Another group could choose another plan, and weights that both groups hold would then drift apart.
             self.explain(f"the run stays with {self.name}, since the model's group lacks some ranks. Give it a spec")
-        elif attachment.options.membership is None and not scheduled.manifest.has_asynchronous_exchanges:
-            self._observer = _Observer(self, attachment)
+        elif not worker.options.is_fault_tolerant and not scheduled.manifest.has_asynchronous_exchanges:
+            self._observer = _Observer(self, worker)
             self._unread = []
             self.local_passes = 0
 
@@ -216,32 +219,32 @@ class Chooser:
             self._unread = self._observer.messages  # Messages in flight must stay alive.
             self._observer = None
 
-    def _resume(self, attachment: Attachment, rung: int) -> None:
+    def resume(self, worker: Worker, rung: int) -> None:
         """Change to the rung of a checkpoint that is about to be loaded. Collective."""
         if self._observer is not None and self._observer.messages:
             self._observer.wait_for_reports()
         running = self.plan, self.rung, self.name
         self.take_rung(rung)
         try:
-            _change_plan(attachment, _prepare(self.plan, attachment), keeps_unsent=False)
+            _change_plan(worker, _prepare(self.plan, worker), keeps_unsent=False)
         except RelaxError:
             self.plan, self.rung, self.name = running
             raise
-        self._observe_new_plan(attachment)
+        self._observe_new_plan(worker)
         self.explain(f"the run goes on with {self.name}, since its checkpoint was saved with this plan", again=True)
 
-    def _observe_new_plan(self, attachment: Attachment, tolerated_slowdown: float = 1.0) -> None:
-        with unfrozen(attachment.checked.parameters.tensors):
-            self._observe(attachment)
+    def _observe_new_plan(self, worker: Worker, tolerated_slowdown: float = 1.0) -> None:
+        with unfrozen(worker.runner.checked.parameters.tensors):
+            self._observe(worker)
         if self._observer is not None:
             self._observer.tolerated = max(NOTABLE_FACTOR, tolerated_slowdown)
         gc.collect()  # Reference cycles hold the buffers of the old plan.
 
     def before_step(self, has_closure: bool = False) -> None:
         """Called before each forward pass that records gradients, and before each step with a closure."""
-        if self._observer is None or (attachment := self._observer.attachment).is_detached:
+        if self._observer is None or (worker := self._observer.worker).runner.is_stopped:
             return
-        if attachment.has_uneven_loops:  # A worker without batches would send no reports.
+        if worker.has_uneven_loops:  # A worker without batches would send no reports.
             self.explain("the plan no longer changes, since the script uses join() or paced()", self.chooses)
             self.stop()
         elif self._observer.begin_step(has_closure):
@@ -256,14 +259,14 @@ class Chooser:
         """Change the plan, and return True. If that fails on any worker, all keep their plan and rule the rung out."""
         answer, plan, prepared = switch
         try:
-            _change_plan(observer.attachment, prepared, keeps_unsent=True)
+            _change_plan(observer.worker, prepared, keeps_unsent=True)
         except PlanChangeError as error:
             if self.writes_log:
                 logger.warning("the run stays with %s, and %s is ruled out: %s", self.name, answer.name, error.message)
         else:
             self.plan, self.rung, self.name = plan, answer.rung, answer.name
             observer.explain_choice(answer, f"the run switches to {answer.name}: {answer.description}")
-            self._observe_new_plan(observer.attachment, TOLERATED_ERROR * answer.slowdown)
+            self._observe_new_plan(observer.worker, TOLERATED_ERROR * answer.slowdown)
             return True
         self.refused += (answer.rung,)
         observer.drop_inquiry()
@@ -281,13 +284,13 @@ class Chooser:
 class _Observer:
     """Measures the steps of one plan, exchanges the reports, and decides when the chooser must switch."""
 
-    def __init__(self, chooser: Chooser, attachment: Attachment) -> None:
+    def __init__(self, chooser: Chooser, worker: Worker) -> None:
         self._chooser = chooser
-        self.attachment = attachment
-        self._span = span_of(attachment.scheduled.manifest, attachment.scheduled.schedule.workers)
-        self.timer = StepTimer(attachment)
-        self.habits = HabitFinder(attachment)
-        self.memory = MemoryMeter(attachment)
+        self.worker = worker
+        self._span = span_of(worker.runner.scheduled.manifest, worker.runner.scheduled.schedule.workers)
+        self.timer = StepTimer(worker)
+        self.habits = HabitFinder(worker)
+        self.memory = MemoryMeter(worker)
         self._step = -1
         self._next_span = 0
         self._next_report = 1
@@ -304,12 +307,12 @@ class _Observer:
 
     def begin_step(self, has_closure: bool) -> bool:
         """Note a forward pass or a step with a closure, and return whether it begins a span."""
-        iteration = self.attachment.iteration
-        if iteration.paused or not (has_closure or iteration.is_in_training_mode):
+        worker = self.worker
+        if worker.phase in PAUSED or not (has_closure or is_in_training_mode(worker)):
             return False  # One worker may evaluate alone.
-        iteration.finish_skipped_step()
-        if iteration.steps != self._step:
-            self._step = iteration.steps
+        worker.finish_skipped_step()
+        if worker.runner.steps != self._step:
+            self._step = worker.runner.steps
             self.habits.begin_step()
         if begins_span := self._step >= self._next_span:
             self._next_span = (self._step // self._span + 1) * self._span
@@ -319,11 +322,11 @@ class _Observer:
     def send_report(self) -> None:
         if self._step < self._next_report or not (samples := self.timer.samples()):
             return
-        attachment, chooser = self.attachment, self._chooser
+        worker, chooser = self.worker, self._chooser
         answer = None if self._inquiry is None else self._inquiry.answer
         if answer and chooser.chooses and answer.rung != chooser.rung and not (self._switch or self._refusal):
             self._load_answer(answer)
-        groups = attachment.connection.groups
+        groups = worker.runner.connection.groups
         report = StepReport(
             samples=samples,
             passes=1 + chooser.local_passes / self._step,
@@ -335,7 +338,7 @@ class _Observer:
             predicted_slowdown=answer.slowdown if answer else 1.0,
             refuses_answer=bool(self._refusal),
         )
-        of_shards = gather_over_replica(report, attachment.checked.parameters)  # All shards must decide alike.
+        of_shards = gather_over_replica(report, worker.runner.checked.parameters)  # All shards must decide alike.
         own = bytearray(msgspec.json.encode(of_shards).ljust(REPORT_BYTES * len(of_shards)))
         self._reports = torch.frombuffer(own, dtype=torch.uint8).repeat(groups.workers, 1)
         # With local steps, a faster worker may have ended already. If it has failed, the next exchange says so.
@@ -347,15 +350,15 @@ class _Observer:
         try:
             if not answer.error:
                 plan = open_plan(Path(answer.folder))
-                self._switch = answer, plan, _prepare(plan, self.attachment)
+                self._switch = answer, plan, _prepare(plan, self.worker)
             self._refusal = answer.error
         except Exception as error:  # noqa: BLE001 - the running plan is healthy, so no error of another plan ends it
             self._refusal = reason_of(error)
 
     def wait_for_reports(self) -> list[StepReport]:
-        with self.attachment.collective():
+        with self.worker.runner.collective():
             while self.messages:
-                self.attachment.connection.groups.collective(self.messages.pop, sent=0)
+                self.worker.runner.connection.groups.collective(self.messages.pop, sent=0)
         rows = (msgspec.json.decode(row.tobytes(), type=list[StepReport]) for row in self._reports.numpy())
         return [report for row in rows for report in row]
 
@@ -400,7 +403,7 @@ class _Observer:
         self._inquiry, self._switch, self._refusal = None, None, ""
 
     def _ask(self, reports: list[StepReport], left_out: tuple[int, ...] = ()) -> None:
-        chooser, checked, hosts = self._chooser, self.attachment.checked, self.attachment.scheduled.hosts
+        chooser, checked, hosts = self._chooser, self.worker.runner.checked, self.worker.runner.scheduled.hosts
         computing, waiting = typical_step(reports)
         groups = [(optimizer, group) for optimizer in checked.training.optimizers for group in optimizer.param_groups]
         gpus = [torch.cuda.get_device_capability(checked.device)] if checked.device.type == "cuda" else []
@@ -410,7 +413,7 @@ class _Observer:
             limit=chooser.limit,
             parameters=tuple(checked.parameters.parameters),
             device=checked.parameters.device.type,
-            offloads=self.attachment.options.offload,
+            offloads=self.worker.options.offload,
             hosts=hosts.count,
             per_host=math.ceil(len(hosts.by_rank) / hosts.count),
             computing=computing,
@@ -439,8 +442,8 @@ class _Observer:
         elif len(rungs) > 1:  # Two rungs are nearly equal in the processes' predictions, so prefer the more exact one.
             self._ask(reports, left_out=(*self._inquiry.question.refused, max(rungs)))
         elif any(refusals := [report.refuses_answer for report in reports]):
-            shard, shards = shard_of(self.attachment.checked.parameters)
-            if refusals.index(True) == self.attachment.scheduled.hosts.rank * shards + shard:
+            shard, shards = shard_of(self.worker.runner.checked.parameters)
+            if refusals.index(True) == self.worker.runner.scheduled.hosts.rank * shards + shard:
                 logger.warning("%s is ruled out: %s", answer.name, self._refusal)
             self._chooser.refused += (answer.rung,)
             self._ask(reports)
@@ -467,7 +470,7 @@ class _Observer:
 
     def _describe_link(self, answer: BestRung) -> str:
         assert self._inquiry is not None
-        question, iteration = self._inquiry.question, self.attachment.progress.iterations
+        question, iteration = self._inquiry.question, self.worker.progress.iterations
         link = f"a link of about {format_rate(answer.rate)}" if answer.rate < FASTEST_LINK else "a link"
         measured = _measured(question.computing, question.waiting)
         return f"iteration {iteration}: {measured} on {link} with a latency of {format_seconds(question.latency)}"
@@ -515,19 +518,21 @@ def span_of(manifest: Manifest, workers: int) -> int:
     return period * (1 + math.ceil(max(body.staleness for body in manifest.bodies) / period))
 
 
-def _prepare(plan: Plan, attachment: Attachment, training: TrainingObjects | None = None) -> Prepared:
+def _prepare(plan: Plan, worker: Worker, training: TrainingObjects | None = None) -> Prepared:
     """Run the steps of attach that need no other worker. A warning about the model or kernels becomes an error."""
-    running = attachment.checked
-    options = replace(attachment.options, trace=running.compiled.trace, offload=running.offloads)
+    running = worker.runner.checked
+    options = replace(worker.options, trace=running.compiled.trace, offload=running.offloads)
     files = KernelFiles(plan.manifest, plan.folder, plan.library)
     checked = check_plan(files, training or running.training, running.parameters, options)
     of_model = checked.warnings[len(plan.manifest.cautions) :]  # The spec's own cautions come first.
     if warning := next(filter(None, of_model), checked.kernels.warning):
         raise ModelError("RX0457", warning, "give the run a spec")
-    return checked, prepare(checked, options, attachment.scheduled.hosts)
+    return checked, prepare(checked, options, worker.runner.scheduled.hosts)
 
 
-def _change_plan(attachment: Attachment, prepared: Prepared, keeps_unsent: bool) -> None:
+def _change_plan(worker: Worker, prepared: Prepared, keeps_unsent: bool) -> None:
+    """Restart from the result of the running plan. With `keeps_unsent`, the new plan also sends its unsent values."""
     checked, scheduled = prepared
     with unfrozen(checked.parameters.tensors):
-        attachment.change_plan(checked, scheduled, keeps_unsent)
+        plan = worker.connect_plan(checked, scheduled)
+        worker.restart(worker.take(InFlight.FINISH) if keeps_unsent else None, plan)

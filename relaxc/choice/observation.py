@@ -1,4 +1,4 @@
-"""Observes a training loop for choice.py: the waits of its steps, its spare memory, and the plans that suit it."""
+"""Observes a training loop for chooser.py: the waits of its steps, its spare memory, and the plans that suit it."""
 
 from __future__ import annotations
 
@@ -13,14 +13,15 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 from relaxc.training.comm.collectives import count_user_calls
+from relaxc.training.model.callbacks import weak_call
 from relaxc.training.runner.misuse import WATCHED_ITERATIONS, MasterWeights
 from relaxc.training.runner.writes import take_sample
 from relaxc.training.setup import memory_check
-from relaxc.training.worker.attachment import Attachment
-from relaxc.training.worker.hooks import Step, weak_call
+from relaxc.training.worker.hooks import Step
+from relaxc.training.worker.worker import Worker
 
 SAMPLES = 8
-"""The number of recent samples that a decision is based on. A sample has the times of one span (choice.py)."""
+"""The number of recent samples that a decision is based on. A sample has the times of one span (chooser.py)."""
 STEPS_FOR_HABITS = 2
 """`HabitFinder` needs this many steps of each optimizer to find a `ScriptHabit`."""
 
@@ -32,8 +33,8 @@ class StepTimer:
     Events therefore measure how long the accelerator pauses at the end of backward() and after an optimizer's step.
     """
 
-    def __init__(self, attachment: Attachment) -> None:
-        connection, checked = attachment.connection, attachment.checked
+    def __init__(self, worker: Worker) -> None:
+        connection, checked = worker.runner.connection, worker.runner.checked
         self._engines = connection.gradient_engine, connection.programs.engine
         self._device = checked.parameters.device
         self._last: tuple[int, float, float] | None = None
@@ -105,11 +106,11 @@ class MemoryMeter:
     So the peak is read at the end of each step, and the highest value counts.
     """
 
-    def __init__(self, attachment: Attachment) -> None:
-        self._device = attachment.checked.device
-        self._processes = len(attachment.scheduled.hosts.local)
+    def __init__(self, worker: Worker) -> None:
+        self._device = worker.runner.checked.device
+        self._processes = len(worker.runner.scheduled.hosts.local)
         self._peak = 0
-        optimizers = attachment.checked.training.optimizers if self._device.type == "cuda" else ()
+        optimizers = worker.training.optimizers if self._device.type == "cuda" else ()
         self._handles = [optimizer.register_step_post_hook(weak_call(self._read_peak)) for optimizer in optimizers]
 
     def remove(self) -> None:
@@ -145,13 +146,13 @@ class ScriptHabit(StrEnum):
 class HabitFinder:
     """Looks for a `ScriptHabit` in the first steps of a plan without a program. A program has its own checks."""
 
-    def __init__(self, attachment: Attachment) -> None:
-        self._attachment = attachment
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
         self._seen: set[ScriptHabit] = set()
         self._fingerprint: tuple[list[int], torch.Tensor] | None = None
         self._calls = self._closures = self._steps = 0
-        self._group = attachment.options.group
-        optimizers = () if attachment.connection.programs else attachment.checked.training.optimizers
+        self._group = worker.options.group
+        optimizers = () if worker.runner.connection.programs else worker.training.optimizers
         self._handles = [o.register_step_pre_hook(weak_call(self._pre_step)) for o in optimizers]
         self._handles += [o.register_step_post_hook(weak_call(self._post_step)) for o in optimizers]
 
@@ -160,7 +161,7 @@ class HabitFinder:
             self._handles.pop().remove()
 
     def begin_step(self) -> None:
-        if self._attachment.iteration.steps >= WATCHED_ITERATIONS and self.has_seen_enough_steps:
+        if self._worker.runner.steps >= WATCHED_ITERATIONS and self.has_seen_enough_steps:
             self.remove()
         elif self._handles:
             self._fingerprint = self._take_fingerprint()
@@ -168,28 +169,30 @@ class HabitFinder:
     @property
     def has_seen_enough_steps(self) -> bool:
         """Whether the optimizers have stepped often enough. A GradScaler usually skips the first steps of a run."""
-        return not self._handles or self._steps >= STEPS_FOR_HABITS * len(self._attachment.checked.training.optimizers)
+        return not self._handles or self._steps >= STEPS_FOR_HABITS * len(self._worker.training.optimizers)
 
     @property
     def habit(self) -> ScriptHabit | None:
-        attachment = self._attachment
-        training = self._attachment.checked.training
-        if attachment.connection.programs:
+        worker = self._worker
+        training = self._worker.training
+        if worker.runner.connection.programs:
             return None
-        if training.scaler is not None and any(p.dtype == torch.float16 for p in attachment.checked.parameters.tensors):
+        if training.scaler is not None and any(
+            p.dtype == torch.float16 for p in worker.runner.checked.parameters.tensors
+        ):
             return ScriptHabit.HALF_WEIGHTS
         if getattr(training.model, "_compiled_call_impl", None) is not None:
             return ScriptHabit.COMPILED
         for optimizer in training.optimizers:
-            sources = [source for source in attachment.connection.sources if source.parameter in optimizer.state]
+            sources = [source for source in worker.runner.connection.sources if source.parameter in optimizer.state]
             if sources and MasterWeights(optimizer, max(sources, key=lambda source: source.local.numel())).copies():
                 return ScriptHabit.MASTER_WEIGHTS
         return next((habit for habit in ScriptHabit if habit in self._seen), None)
 
     def _take_fingerprint(self) -> tuple[list[int], torch.Tensor]:
         """Return the weights' version counters, and some elements, since the counters miss changes through `.data`."""
-        versions = [weight._version for weight in self._attachment.checked.parameters.local]  # noqa: SLF001
-        return versions, take_sample(self._attachment.checked.parameters.local)
+        versions = [weight._version for weight in self._worker.runner.checked.parameters.local]  # noqa: SLF001
+        return versions, take_sample(self._worker.runner.checked.parameters.local)
 
     @_disable_dynamo
     def _pre_step(self, _optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step | None:

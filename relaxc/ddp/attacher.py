@@ -29,7 +29,8 @@ from relaxc.run_environment import note_attached
 from relaxc.trace.graph import Sample
 from relaxc.trace.tracer import trace_model
 from relaxc.training.comm.collectives import checksum, checksums, differing, own_calls
-from relaxc.training.model.parameters import KeepAlive, plain_parts
+from relaxc.training.model.callbacks import after_backward, unfrozen, weak_call
+from relaxc.training.model.parameters import KeepAlive, plain_parts, worker_of
 from relaxc.training.model.sharded_parameter import is_sharded, local_part
 from relaxc.training.model.step_watchers import watch_steps
 from relaxc.training.model.training_objects import parameters_of
@@ -40,9 +41,10 @@ from relaxc.training.runner.replica_checks import CHECKSUM
 from relaxc.training.session import AttachedPlan
 from relaxc.training.setup.checks import process_group
 from relaxc.training.state.in_optimizer import loaded_entry
-from relaxc.training.worker.attachment import Attachment
-from relaxc.training.worker.hooks import after_backward, unfrozen, weak_call
-from relaxc.training.worker.iteration import Phase, Sync
+from relaxc.training.worker.model_calls import is_training_pass
+from relaxc.training.worker.phase import PAUSED, Phase, Sync
+from relaxc.training.worker.resume import restart_if_loaded
+from relaxc.training.worker.worker import Worker
 
 BROADCAST_BUCKET_BYTES = 250 << 20
 """The size of the buckets in which DDP broadcasts tensors."""
@@ -168,6 +170,7 @@ class Attacher:
         self._advises = advises
         self._trainable_at_wrap = {id(p) for p in module.parameters() if p.requires_grad}
         self._relaxed: AttachedPlan | None = None
+        self._worker: Worker | None = None
         self._plain_average: PlainAverage | None = None
         self._optimizers: Sequence[Optimizer] = ()
         self._scaler: Any = None
@@ -201,8 +204,9 @@ class Attacher:
         return self._relaxed if self._relaxed is not None and self._relaxed in _trained_ids_by_plan else None
 
     @property
-    def _attachment(self) -> Attachment | None:
-        return None if (relaxed := self.relaxed) is None else relaxed._attachment  # noqa: SLF001
+    def worker(self) -> Worker | None:
+        """The worker of `relaxed`."""
+        return None if self.relaxed is None else self._worker
 
     @property
     def group(self) -> dist.ProcessGroup:
@@ -248,8 +252,8 @@ class Attacher:
 
     def _restart_if_loaded(self) -> None:
         """Restart from a loaded optimizer before the model is called, since its checkpoint may name another plan."""
-        if (relaxed := self.relaxed) is not None:
-            relaxed._attachment.resumer.before_pass(allows_rung=self._chooser.allows)  # noqa: SLF001
+        if (worker := self.worker) is not None:
+            restart_if_loaded(worker, may_change_plan=True)
 
     def _update(self, get_sample: Callable[[], Sample] | None = None) -> None:
         """Attach if the model has an optimizer that the plan doesn't know. The first attach traces the sample."""
@@ -288,17 +292,18 @@ class Attacher:
         if self._plain_average is not None:
             self._plain_average.detach()
         self._relaxed = None
+        self._worker = None
         self._plain_average = None
         self._optimizers = ()
         self._scaler = None
 
     def set_sync(self, exchanges: bool, once: bool = True) -> None:
         """Set whether the next backward pass exchanges gradients. With `once`, a further pass needs a new call."""
-        if (attachment := self._attachment) is not None:
+        if (worker := self.worker) is not None:
             permitted = Sync.NEXT if once else Sync.ALL
-            attachment.iteration.set_sync(permitted if exchanges else Sync.NONE)
+            worker.sync.set(permitted if exchanges else Sync.NONE)
             if self._new_scalers is not None and self._new_scalers.watched:
-                attachment.connection.reducer.set_loss_scale(self._new_scalers.loss_scale)
+                worker.runner.connection.reducer.set_loss_scale(self._new_scalers.loss_scale)
         elif self._plain_average is not None:
             self._plain_average.require_backward_grad_sync = exchanges
 
@@ -307,22 +312,21 @@ class Attacher:
 
         With local steps a training pass must not wait, so a spec with a result broadcasts only before an evaluation.
         """
-        relaxed = self.relaxed
-        evaluates = False
-        iteration = None if relaxed is None else relaxed._attachment.iteration  # noqa: SLF001
-        if iteration is not None:
-            evaluates = not (self._module.training or iteration.is_training_pass or iteration.paused)
+        worker = self.worker
+        evaluates = worker is not None and not (
+            self._module.training or is_training_pass(worker) or worker.phase in PAUSED
+        )
         is_needed = self.plan.manifest.shows_one_model if evaluates else self.plan.manifest.keeps_replicas_equal
-        if not is_needed or self._has_membership or (iteration is not None and iteration.join):
+        if not is_needed or self._has_membership or (worker is not None and worker.runner.join):
             return
         if not dist.is_initialized():  # A script may evaluate its model after destroy_process_group().
             return
         start = time.perf_counter()
         size = broadcast_buffers(self._module, self.group)
-        if self.relaxed is None:
+        if worker is None:
             self._uncounted_broadcasts += size
         elif size:
-            groups = self.relaxed._attachment.connection.groups  # noqa: SLF001
+            groups = worker.runner.connection.groups
             groups.traffic.bytes_sent += size * groups.copies_in_broadcast(0)
             groups.traffic.exposed_seconds += time.perf_counter() - start
 
@@ -369,7 +373,7 @@ class Attacher:
     def _has_other_scaler(self) -> bool:
         """Whether a new scaler has served the model, in an iteration that has ended."""
         is_used = self._new_scalers is not None and self._new_scalers.followed is not self._scaler
-        return is_used and self._attachment is not None and self._attachment.iteration.phase is Phase.BETWEEN
+        return is_used and self.worker is not None and self.worker.phase is Phase.BETWEEN
 
     def _find_optimizers(self) -> list[Optimizer]:
         given = self._arguments.get("optimizer")
@@ -404,15 +408,14 @@ class Attacher:
         previous = self.relaxed
         state = None
         kept = [] if self._has_membership else [part for b in self._module.buffers() for part in plain_parts(b)]
-        running = None if previous is None else previous._attachment  # noqa: SLF001
+        running = self.worker
         if running is not None and not self._chooser.suits(running, optimizers):
             self._chooser.take_rung(0)
         elif previous is not None and running is not None and _trained_ids_by_plan[previous] == list(map(id, trained)):
-            previous.complete()
-            iteration = running.iteration
-            iteration.warns_of_old_result = False  # the run goes on
-            iteration.settle_loads()
-            iteration.leave_result()  # as detach() does, so that the state belongs to the weights in the model
+            running.metrics.warns_of_old_result = False  # the run goes on
+            running.complete()
+            running.settle_writes()
+            running.runner.leave_result()  # as detach() does, so that the state belongs to the weights in the model
             # The checksums would report the state of the new optimizer as a wrong checkpoint.
             state = {key: value for key, value in previous.state_dict().items() if not key.startswith(CHECKSUM)}
             if not self.plan.manifest.keeps_replicas_equal:
@@ -427,6 +430,7 @@ class Attacher:
         # An evaluation before the first step may attach. Training can't write to tensors of inference mode.
         with unfrozen(trained), torch.inference_mode(False):
             self._relaxed = self._chooser.attach(self._module, arguments)
+            self._worker = worker = worker_of(self._module)
         note_attached(None if self._chooser.chooses else self.plan.folder)
         _trained_ids_by_plan[self._relaxed] = list(map(id, trained))
         self.set_sync(False)  # until a forward pass through the wrapper
@@ -436,11 +440,11 @@ class Attacher:
         if previous is None or "scaler" in self._arguments:
             self._new_scalers = None if "scaler" in self._arguments else NewScalers(scaler)
         self._group_sizes = group_sizes(*optimizers)
-        groups = self._relaxed._attachment.connection.groups  # noqa: SLF001
+        groups = worker.runner.connection.groups
         groups.traffic.bytes_sent += averaged + self._uncounted_broadcasts * groups.copies_in_broadcast(0)
         self._uncounted_broadcasts = 0
         if kept:
-            _restore(self._relaxed, kept, values)
+            _restore(worker, kept, values)
         if state is not None and not loaded_entry(optimizers):  # else the script goes back to a checkpoint
             self._relaxed.load_state_dict(state)
         self._advise()
@@ -482,10 +486,9 @@ class Attacher:
         self._advises = False
 
 
-def _restore(relaxed: AttachedPlan, tensors: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -> None:
+def _restore(worker: Worker, tensors: Sequence[torch.Tensor], values: Sequence[torch.Tensor]) -> None:
     """Give the tensors this worker's own values back. consensus() must learn whether they differ between workers."""
-    attachment = relaxed._attachment  # noqa: SLF001
-    if any(attachment.connection.groups.gather(bool(checksum(tensors) != checksum(values)))):
-        attachment.iteration.consensus.expect_different_buffers()
+    if any(worker.runner.connection.groups.gather(bool(checksum(tensors) != checksum(values)))):
+        worker.runner.consensus.expect_different_buffers()
         for tensor, value in zip(tensors, values, strict=True):
             tensor.data.copy_(value)

@@ -168,7 +168,7 @@ class ShardedModel:
     """
 
     def __init__(self, module: nn.Module, replicas: Any) -> None:
-        from relaxc.training.worker.hooks import weak_call  # Only processes that train need the runtime.
+        from relaxc.training.model.callbacks import weak_call  # Only processes that train need the runtime.
 
         arguments = {**json.loads(os.environ.get(ATTACH, "{}")), "group": replicas}
         self._module = module
@@ -188,10 +188,12 @@ class ShardedModel:
     @contextmanager
     def forward_hooks(self, module: nn.Module) -> Iterator[None]:
         """Run the plan's hooks around a method other than `forward`, since FSDP must gather the own weights."""
+        from relaxc.training.worker import model_calls  # Only processes that train need the runtime.
+
         with ExitStack() as stack:
-            if module is self._module and (relaxed := self._attacher.relaxed) is not None:
-                stack.callback(relaxed._attachment.iteration.post_forward)  # noqa: SLF001
-                relaxed._attachment.iteration.pre_forward(module)  # noqa: SLF001
+            if module is self._module and (worker := self._attacher.worker) is not None:
+                stack.callback(model_calls.after_model, worker)
+                model_calls.before_model(worker, module)
             yield
 
     @_disable_dynamo

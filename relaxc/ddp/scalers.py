@@ -15,7 +15,8 @@ from torch.amp.grad_scaler import GradScaler
 
 from relaxc.ddp.optimizers import find_scalers
 from relaxc.trace.graph import tensors_in
-from relaxc.training.worker.hooks import MethodWrapper, after_backward
+from relaxc.training.model.callbacks import after_backward
+from relaxc.training.worker.hooks import MethodWrapper
 
 _running: list[GradScaler] = []
 """During a backward pass, the watched scaler that has scaled its loss."""

@@ -15,7 +15,6 @@ from relaxc.elastic.protocol import (
     LEFT,
     Application,
     Done,
-    Facts,
     Join,
     Leave,
     LinkReport,
@@ -32,6 +31,7 @@ from relaxc.errors import ExchangeError
 from relaxc.log import logger
 from relaxc.training.detection import ENDED, FailureDetector, History, Lost, NoAnswer, Poller, Process, Tracker, WaitLog
 from relaxc.training.network_interface import REACH_EACH_OTHER
+from relaxc.training.setup.facts import Facts
 
 LINK_REPORT_TIME = 2.5
 """Seconds in which a process that is alive reads that it was named, asks all others and writes its `LinkReport`."""

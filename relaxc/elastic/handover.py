@@ -10,7 +10,7 @@ counters, the settings of its optimizers, and the user's shared objects.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -19,27 +19,44 @@ import torch
 
 from relaxc.elastic.handover_messages import StateSender, copy_state, receive_state
 from relaxc.elastic.membership import Membership
-from relaxc.elastic.protocol import Progress
+from relaxc.elastic.protocol import MemberProgress
 from relaxc.errors import ExchangeError
 from relaxc.log import logger
-from relaxc.manifest import BodyPlan
-from relaxc.training.attach_results import Connection, ScheduledPlan
-from relaxc.training.comm.collectives import average, broadcast_model, broadcast_object, received_from
+from relaxc.training.attach_results import ScheduledPlan
+from relaxc.training.comm.collectives import average, broadcast_model, broadcast_object, checksum, received_from
 from relaxc.training.comm.process_groups import ProcessGroups
 from relaxc.training.execution.plan_programs import PlanPrograms
 from relaxc.training.model.training_objects import TrainingObjects
-from relaxc.training.state.carried_state import CarriedState, skip_iterations
-from relaxc.training.state.checkpoint import load_values
-from relaxc.training.state.entries import KINDS, Key, majority
+from relaxc.training.state.counters import load_counters, stopped_counters
+from relaxc.training.state.entries import majority
+from relaxc.training.state.fitting import depends_on_neighbours, with_all_counters
+from relaxc.training.state.state import State
+
+
+class CarriedState(NamedTuple):
+    """The state that a worker brings to a view, and the facts by which the members choose a donor (`MemberStatus`)."""
+
+    state: State
+    checksum: int = 0
+    is_finite: bool = True
+    is_outvoted: bool = False
+    is_loaded: bool = False
+    """Whether the state comes from a checkpoint, and this worker has not trained in the run."""
+
+
+def replicated_checksum(state: State, scheduled: ScheduledPlan) -> int:
+    """Return the checksum of the weights and states that must be equal on all workers."""
+    states = [value for key, value in sorted(state.shared.items()) if key.startswith("state/")]
+    return int(checksum([*scheduled.weights_with("replicated"), *states]))
 
 
 class MemberStatus(NamedTuple):
-    """The state that a worker brings to a view."""
+    """What a worker tells the other members of a view about its state."""
 
     has_state: bool
     """Whether the worker has trained in the run. False for a new process, and for a worker with a checkpoint."""
     last_result: list[int]
-    """The latest result of an exchange that the worker has applied, as in `Progress`."""
+    """The latest result of an exchange that the worker has applied, as in `MemberProgress`."""
     iterations: int
     has_lost_a_round: bool = False
     checksum: int = 0
@@ -49,16 +66,21 @@ class MemberStatus(NamedTuple):
     """Whether the worker has found that its values differ from the values of the majority."""
 
 
-def member_status(carried: CarriedState | None, progress: Progress, iterations: int) -> MemberStatus:
+def member_status(carried: CarriedState | None, progress: MemberProgress, iterations: int) -> MemberStatus:
     """Return the status of this worker. `carried` is None if the worker has just joined."""
     if carried is None:
         return MemberStatus(False, [0, 0], iterations)
     if carried.is_loaded:
-        return MemberStatus(False, [0, 0], iterations, carried.has_lost_a_round, carried.checksum)
+        return MemberStatus(False, [0, 0], iterations, carried.state.has_lost_a_round, carried.checksum)
     return MemberStatus(
-        True, list(progress.last_result), iterations, carried.has_lost_a_round, carried.checksum, carried.is_finite,
+        True,
+        list(progress.last_result),
+        iterations,
+        carried.state.has_lost_a_round,
+        carried.checksum,
+        carried.is_finite,
         carried.is_outvoted,
-    )  # fmt: skip
+    )
 
 
 class DonorChoice(NamedTuple):
@@ -109,8 +131,8 @@ def _continue_run(statuses: Sequence[MemberStatus], trained: Sequence[int]) -> D
     trusted = [rank for rank in trained if not statuses[rank].is_outvoted] or trained
     latest = max(statuses[rank].last_result for rank in trusted)
     voters = [rank for rank in trusted if statuses[rank].last_result == latest]
-    checksum = majority([statuses[rank].checksum for rank in voters])
-    winners = [rank for rank in voters if statuses[rank].checksum == checksum]
+    common = majority([statuses[rank].checksum for rank in voters])
+    winners = [rank for rank in voters if statuses[rank].checksum == common]
     donor = max(winners, key=lambda rank: statuses[rank].iterations)
     differing = [r for r in voters if r not in winners and statuses[r].iterations == statuses[donor].iterations]
     return DonorChoice(donor, [rank for rank in range(len(statuses)) if rank not in winners], differing)
@@ -125,76 +147,82 @@ class Handover:
         scheduled: ScheduledPlan,
         groups: ProcessGroups,
         membership: Membership,
-        progress: Progress,
+        progress: MemberProgress,
         carried: CarriedState | None,
     ) -> None:
         """`carried` is this worker's state from the previous view, or None if the worker has just joined."""
-        self._training, self._scheduled, self._groups, self._progress = training, scheduled, groups, progress
+        self._training = training
+        self._scheduled = scheduled
+        self._groups = groups
+        self._progress = progress
+        state = None if carried is None else carried.state
+        empty = State(scheduled.manifest.hash)
         status = member_status(carried, progress, membership.iteration)
         statuses = [MemberStatus(*each) for each in groups.gather(status)]
         choice = choose_donor(statuses)
         self._donor, behind, best = choice.donor, choice.behind, statuses[choice.donor]
         _log_choice(choice, statuses, groups.rank)
         if not best.has_state and groups.rank not in behind:  # the run begins, or resumes from a checkpoint
-            carried = carried or CarriedState()
+            state = state or empty
             # A checkpoint counts as a result, so a member that returns later can't replace it by an older state.
             last_result = membership.view.number if best.iterations else 0, 0
-            progress.take_over(Progress(best.iterations, last_result, progress.asked))
+            progress.take_over(MemberProgress(best.iterations, progress.asked, last_result))
             if best.iterations == 0:
                 broadcast_model(training.model, groups)
         is_donor = groups.rank == self._donor
-        sent = self._common_state(carried) if carried is not None and is_donor else None
+        sent = self._common_state(state) if state is not None and is_donor else None
         common = broadcast_object(sent, self._donor, groups)
         with received_from(self._donor):
-            common = {key: common[key] for key in self._common_state(CarriedState())}
-            Progress(**common["progress"])  # fails if the fields are malformed
+            common = {key: common[key] for key in self._common_state(empty)}
+            MemberProgress(**common["progress"])  # fails if the fields are malformed
         self._sender = None
-        if carried is not None and is_donor and behind:
-            state = copy_state(training, scheduled.parameters, carried, behind)
-            self._sender = StateSender(state, behind, groups, training, progress)
+        if state is not None and is_donor and behind:
+            copied = copy_state(training, scheduled.parameters, state, behind)
+            self._sender = StateSender(copied, behind, groups, training, progress)
             self._sender.start()
         training.set_settings(common)
         self._common = common
-        self._carried = None if groups.rank in behind else carried
+        self._state = None if groups.rank in behind else state
         self._latest: dict[str, Any] | None = None
         """The values that the donor has changed while this worker received its state."""
         if not best.has_state:
             self._complete()  # the donor may have no states of programs, which then start from its weights
         self._restart_mixes()
 
-    def _common_state(self, carried: CarriedState) -> dict[str, Any]:
+    def _common_state(self, state: State) -> dict[str, Any]:
         """Return the donor's counters and settings, which all workers take over."""
-        counters = {"progress": vars(self._progress), "control": carried.without(KINDS), "backwards": carried.backwards}
-        return counters | self._training.copy_settings()
+        control = state.where(lambda key: key.kind == "control").values
+        return {
+            "progress": vars(self._progress),
+            "control": control,
+            "passes": state.passes,
+        } | self._training.copy_settings()
 
-    def restore(self, connection: Connection) -> Connection:
-        """Put the state of the run into the new engines of `connection`, and return the connection to train with."""
-        carried = self._complete()
-        load_values(connection, carried.values_for(connection), carried.backwards)
-        if not connection.programs:
-            return connection
-        self._catch_up(connection.programs)
-        if self._sender is None:
-            return connection
-        return replace(connection, pre_iteration_hook=partial(self._sender.record_iterations, connection.programs))
-
-    def _complete(self) -> CarriedState:
-        """Return this worker's part of the plan's state. If it lacks the state of the run, wait for it."""
-        if self._carried is None:
-            parameters = self._scheduled.parameters
-            self._carried, self._latest = receive_state(self._training, parameters, self._donor, self._groups)
-        self._progress.take_over(Progress(**self._common["progress"]))
-        values = self._carried.without({"control"}) | self._common["control"]
-        return replace(self._carried, values=values, backwards=self._common["backwards"])
-
-    def _catch_up(self, programs: PlanPrograms) -> None:
-        """Skip the iterations without an exchange that the donor has made while this worker received its state."""
+    def finish(self, programs: PlanPrograms) -> State:
+        """Return the state from which this worker continues with the new `programs`, which have not started."""
+        state = with_all_counters(self._complete(), programs)
         latest = self._latest
-        if latest is None or self._scheduled.manifest.exchanges_gradients:
-            return
-        if latest["iterations"] and skip_iterations(programs.lockstep_groups, latest["iterations"]):
-            self._progress.iterations += latest["iterations"]
-            self._training.set_settings(latest)
+        if not programs or latest is None or not latest["iterations"] or self._scheduled.manifest.exchanges_gradients:
+            return state
+        # Skip the iterations without an exchange that the donor has made while this worker received its state.
+        load_counters(state, programs)
+        if any(group.skip_iteration() for _ in range(latest["iterations"]) for group in programs.lockstep_groups):
+            return state
+        self._progress.iterations += latest["iterations"]
+        self._training.set_settings(latest)
+        return state.where(lambda key: key.kind != "control").updated(stopped_counters(programs))
+
+    def before_iteration(self, programs: PlanPrograms) -> Callable[[], None] | None:
+        """Return the function that a donor must call before each iteration, or None."""
+        return partial(self._sender.record_iterations, programs) if programs and self._sender is not None else None
+
+    def _complete(self) -> State:
+        """Return this worker's part of the plan's state. If it lacks the state of the run, wait for it."""
+        if self._state is None:
+            self._state, self._latest = receive_state(self._training, self._scheduled, self._donor, self._groups)
+        self._progress.take_over(MemberProgress(**self._common["progress"]))
+        state = self._state.where(lambda key: key.kind != "control").updated(self._common["control"])
+        return replace(state, passes=self._common["passes"], has_lost_a_round=False)
 
     def _restart_mixes(self) -> None:
         """Reset all states of programs that exchange with neighbours, because the neighbours have changed.
@@ -206,11 +234,10 @@ class Handover:
         parameters = zip(scheduled.parameters.parameters, scheduled.parameters.local, bodies, strict=True)
         restarted = {p.name: tensor.data for p, tensor, body in parameters if depends_on_neighbours(body)}
         if restarted:
-            carried = self._complete()
+            state = self._complete()
             with torch.no_grad():
                 average(list(restarted.values()), self._groups)
-            kept = {k: v for k, v in carried.values.items() if Key(k).parameter not in restarted}
-            self._carried = replace(carried, values=kept)
+            self._state = state.where(lambda key: key.parameter not in restarted)
 
 
 def _log_choice(choice: DonorChoice, statuses: Sequence[MemberStatus], own_rank: int) -> None:
@@ -225,12 +252,3 @@ def _log_choice(choice: DonorChoice, statuses: Sequence[MemberStatus], own_rank:
             logger.warning("replicas differ: rank %d takes the state of rank %d", rank, choice.donor)
     if own_rank == choice.donor and donor.iterations and not donor.has_state:
         logger.info("the run continues from iteration %d, the checkpoint of rank %d", donor.iterations, own_rank)
-
-
-def depends_on_neighbours(body: BodyPlan) -> bool:
-    """Whether the states of a program are valid only together with the states of the worker's neighbours."""
-    program = body.program
-    if program is None or all(t.exchange.topology is None for t in program.transfers):
-        return False
-    codecs = any(t.exchange.codec is not None and t.exchange.codec.states for t in program.transfers)
-    return codecs or bool(program.states)

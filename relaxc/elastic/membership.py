@@ -32,7 +32,7 @@ from relaxc.elastic.agreement import (
     Watcher,
     poll_interval,
 )
-from relaxc.elastic.protocol import LEFT, Facts, View, hash_of
+from relaxc.elastic.protocol import LEFT, View
 from relaxc.elastic.replica import Replica, ShardedReplica, wait_before_joining
 from relaxc.elastic.store import CurrentView, RunStore, StoreLostError, ViewStore, open_store, read
 from relaxc.errors import ExchangeError
@@ -41,6 +41,7 @@ from relaxc.training.comm.group_addresses import lazy_gloo
 from relaxc.training.comm.process_groups import Rendezvous, to_timedelta
 from relaxc.training.detection import SILENT, Answer, FailureDetector, Poller, Tracker, ask, own_socket
 from relaxc.training.network_interface import use_interface
+from relaxc.training.setup.facts import Facts, hash_of
 
 INTERVAL = 0.1
 """Seconds between two checks whether the process has to end."""

@@ -2,33 +2,41 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from datetime import timedelta
+from typing import Any, NamedTuple
 
 import msgspec
+from torch import nn
 
-from relaxc.elastic.handover import Handover
+from relaxc.elastic.handover import CarriedState, Handover, replicated_checksum
 from relaxc.elastic.handover_messages import align_shards
+from relaxc.elastic.member import ViewMonitor
 from relaxc.elastic.membership import Membership
-from relaxc.elastic.protocol import Progress
-from relaxc.elastic.store import StaleViewError
-from relaxc.errors import ExchangeError, WorkerLost
+from relaxc.elastic.protocol import MemberProgress
+from relaxc.elastic.store import StaleViewError, ViewStore
+from relaxc.errors import ExchangeError, ModelError, WorkerLost
 from relaxc.log import logger
-from relaxc.manifest import ModelTrace
+from relaxc.manifest import Manifest, ModelTrace
 from relaxc.schedule.hosts import Placement
-from relaxc.training.attach_results import CheckedModel, Connection, ScheduledPlan
-from relaxc.training.comm.collectives import encode
+from relaxc.training.attach_results import CheckedModel, ConnectedPlan, ScheduledPlan
+from relaxc.training.comm.collectives import checksum, encode
 from relaxc.training.comm.failure import first_line
 from relaxc.training.comm.group_addresses import lazy_gloo
-from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups
+from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups, make_groups
+from relaxc.training.model.parameters import copy_into_weights
+from relaxc.training.model.sharded_parameter import drop_gathered_weights, is_sharded, uses_fsdp
 from relaxc.training.network_interface import REACH_EACH_OTHER
 from relaxc.training.setup.checks import AttachOptions
-from relaxc.training.setup.consistency import run_facts
+from relaxc.training.setup.consistency import compare_workers, model_facts, schedule_facts
+from relaxc.training.setup.facts import Facts
 from relaxc.training.setup.hosts import hosts_of
 from relaxc.training.setup.scheduling import TracesDifferError, refuse_worker_counts
-from relaxc.training.setup.steps import connect, join_members, prepare
-from relaxc.training.state.carried_state import CarriedState, carry_saved, collect
-from relaxc.training.state.in_optimizer import forget_loads, loaded_entry
+from relaxc.training.setup.steps import has_programs, make_connection, prepare
+from relaxc.training.state.in_optimizer import Saved, forget_loads, loaded_entry, state_of_entry
+from relaxc.training.state.state import OWN, WEIGHT, State
+from relaxc.training.state.taking import drop_rounds
 
 MAX_FAILURES = 3
 """How often connecting may fail again with the same members before a process without the state of the run ends.
@@ -38,15 +46,44 @@ ranks 0 and 1 have the state, and rank 2 is new. Rank 2 ends after 3 repetitions
 """
 
 
-def join_run(checked: CheckedModel, options: AttachOptions, progress: Progress) -> tuple[ScheduledPlan, Connection]:
+class JoinedView(NamedTuple):
+    """A plan that is connected with the members of a view, and the state of the run for this worker."""
+
+    plan: ConnectedPlan
+    state: State
+    before_iteration: Callable[[], None] | None
+    """See `Handover.before_iteration`."""
+
+
+def check_member(membership: Membership, model: nn.Module) -> None:
+    """Raises ModelError (RX0428) unless FSDP averages the gradients over exactly the processes of this member."""
+    drop_gathered_weights(model)  # else an evaluation before attach hides the sharded parameters
+    replica = membership.replica
+    sharded: list[Any] = [p for p in model.parameters() if p.requires_grad and is_sharded(p)]
+    if sharded and not replica.is_sharded:
+        raise ModelError(
+            "RX0428",
+            "the model is sharded, and the membership takes each process for a whole worker",
+            "call relaxc.membership(..., sharded=True), and start each replica with a torchrun of its own",
+        )
+    meshes = {tuple(tensor.device_mesh.shape) for tensor in sharded}
+    if (sharded or replica.shards > 1) and not (uses_fsdp(model) and meshes == {(replica.shards,)}):
+        raise ModelError(
+            "RX0428",
+            f"this member has {replica.shards} ranks, and the model is not sharded over them by FSDP2 alone",
+            "call fully_shard with a mesh of one dimension that has all ranks, without tensor parallelism",
+        )
+
+
+def join_run(
+    checked: CheckedModel, options: AttachOptions, membership: Membership, progress: MemberProgress
+) -> JoinedView:
     """Attach this process to a run that may have begun without it.
 
     All steps that need no other worker come first, because the members wait while a process joins.
 
     If the script has loaded a checkpoint that is ahead of the run, all members take it over.
     """
-    membership = options.membership
-    assert membership is not None
     with membership.replica.together():
         refuse_worker_counts(checked.compiled, membership.min_workers)
         untraced = _with_trace(checked, ModelTrace(failure="a process with another trace may join too"))
@@ -54,12 +91,31 @@ def join_run(checked: CheckedModel, options: AttachOptions, progress: Progress) 
         scheduled = prepare(untraced, options, hosts)  # a mistake ends this process alone
         encode(checked.training.copy_settings())  # refuses values that can't be sent to another worker
     carried = _take_checkpoint(checked, scheduled, membership, progress)
-    membership.facts = run_facts(checked, scheduled, options)
-    return join_next_view(checked, options, progress, carried)
+    membership.facts = _run_facts(checked, scheduled, options)
+    return join_next_view(checked, options, membership, progress, carried)
+
+
+def _run_facts(checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions) -> Facts:
+    """Return the facts that a process must share with the members to join. `scheduled` is for `min_workers`.
+
+    The settings and states of the optimizers are not among them, since the process takes them over.
+    """
+    training = checked.training
+    return {
+        **model_facts(checked, options.check_every),
+        "number of connections": str(checked.compiled.connections),
+        "transport": options.transport.replace("auto", "gloo"),
+        "optimizer": [
+            f"{type(optimizer).__name__} with groups of {[len(g['params']) for g in optimizer.param_groups]} parameters"
+            for optimizer in training.optimizers
+        ],
+        "object of `state=`": [type(item).__name__ for item in training.shared],
+        **schedule_facts(scheduled),
+    }
 
 
 def _take_checkpoint(
-    checked: CheckedModel, scheduled: ScheduledPlan, membership: Membership, progress: Progress
+    checked: CheckedModel, scheduled: ScheduledPlan, membership: Membership, progress: MemberProgress
 ) -> CarriedState | None:
     """Continue from the iteration of a loaded optimizer, and return the plan's state in it, if any.
 
@@ -72,14 +128,32 @@ def _take_checkpoint(
         raise ExchangeError("RX0606", message, "load the files of one step on all shards")
     if not saved:
         return None
-    progress.take_over(Progress(saved["iterations"], asked=dict(saved["asked"])))
+    progress.take_over(MemberProgress(saved["iterations"], asked=dict(saved["asked"])))
     membership.iteration = progress.iterations
-    return carry_saved(saved, scheduled)
+    return _carry_saved(saved, scheduled)
+
+
+def _carry_saved(saved: Saved, scheduled: ScheduledPlan) -> CarriedState | None:
+    """Convert the entry of an optimizer into the state that its worker would have after a change of the members.
+
+    The model gets the worker's own weights. Return None if the entry has no state for this plan and these weights.
+    """
+    of_weights = int(checksum(scheduled.parameters.local))
+    if saved["plan"] != scheduled.manifest.hash or saved.get("checksum") != of_weights:
+        return None
+    state = state_of_entry(saved)
+    copy_into_weights(state.below(WEIGHT) | state.below(OWN), scheduled.parameters)
+    state = state.where(lambda key: key.kind not in ("weight", "own", "owner"))
+    return CarriedState(drop_rounds(state, scheduled), of_weights, is_loaded=True)
 
 
 def join_next_view(
-    checked: CheckedModel, options: AttachOptions, progress: Progress, carried: CarriedState | None
-) -> tuple[ScheduledPlan, Connection]:
+    checked: CheckedModel,
+    options: AttachOptions,
+    membership: Membership,
+    progress: MemberProgress,
+    carried: CarriedState | None,
+) -> JoinedView:
     """Join the run, or go on with its next members. `progress` becomes the progress of the run.
 
     `carried` is this worker's state from the previous view, or None if it lacks the state of the run. If a member fails
@@ -87,31 +161,39 @@ def join_next_view(
 
     Raises ExchangeError if the run can't continue, and the errors of attach.
     """
-    assert options.membership is not None
     try:
-        return _connect_in_next_view(checked, options, progress, carried)
+        return _connect_in_next_view(checked, options, membership, progress, carried)
     except BaseException as error:  # the members must not wait for this process, even if it lives on
-        options.membership.close(f"it has ended with {first_line(str(error) or type(error).__name__)}")
+        membership.close(f"it has ended with {first_line(str(error) or type(error).__name__)}")
         raise
 
 
 def _connect_in_next_view(
-    checked: CheckedModel, options: AttachOptions, progress: Progress, carried: CarriedState | None
-) -> tuple[ScheduledPlan, Connection]:
-    membership = options.membership
-    assert membership is not None
-
-    def connect_members(checked: CheckedModel, groups: ProcessGroups) -> tuple[ScheduledPlan, Connection]:
-        scheduled = prepare(checked, options, hosts_of(groups))
-        start_handover = partial(Handover, checked.training, scheduled, groups, membership, progress, carried)
+    checked: CheckedModel,
+    options: AttachOptions,
+    membership: Membership,
+    progress: MemberProgress,
+    carried: CarriedState | None,
+) -> JoinedView:
+    def connect_members(traced: CheckedModel, groups: ProcessGroups) -> JoinedView:
+        scheduled = prepare(traced, options, hosts_of(groups))
+        checked.training.drop_gathered_weights()
         try:
-            return scheduled, connect(checked, scheduled, options, groups, start_handover)
+            _, window, transport = compare_workers(traced, scheduled, options, groups)
         except TracesDifferError as error:  # on all members, before the handover
             if groups.rank == 0 and carried is not None:  # otherwise attach logs it
                 logger.info("%s", error.trace)
-            return connect_members(_with_trace(checked, error.trace), groups)
+            return connect_members(_with_trace(traced, error.trace), groups)
+        handover = Handover(checked.training, scheduled, groups, membership, progress, carried)
+        failures = ViewMonitor(groups, membership)
+        connection = make_connection(traced, scheduled, options, groups, failures, window, transport)
+        state = handover.finish(connection.programs)
+        return JoinedView(
+            ConnectedPlan(checked, scheduled, connection), state, handover.before_iteration(connection.programs)
+        )
 
-    members, failures = None, 0
+    members = None
+    failures = 0
     while True:
         run = membership.current.view.run
         view = membership.change((membership.iteration or None) if carried is None else progress.iterations)
@@ -120,26 +202,40 @@ def _connect_in_next_view(
             progress.last_result = (0, 0)
         failures = failures + 1 if membership.view.members == members else 0
         members = membership.view.members
-        connection = None
+        joined = None
         try:
             with membership.replica.together(), lazy_gloo():
-                groups = join_members(checked.compiled, membership, options.timeout)
+                groups = _join_members(checked.compiled, membership, options.timeout)
                 membership.current.abort_connections = groups.abort
-                scheduled, connection = connect_members(checked, groups)
+                joined = connect_members(checked, groups)
         except (CollectiveError, StaleViewError, WorkerLost) as error:
             extra_attempts = 0 if carried is None else membership.workers - membership.rank
             if failures >= MAX_FAILURES + extra_attempts:
                 raise _not_connected(membership, error) from error
             # If only another shard has failed, this shard has completed its handover.
-            has_new_state = connection is not None and progress.iterations != membership.iteration
+            has_new_state = joined is not None and progress.iterations != membership.iteration
             if membership.replica.any(has_new_state and carried is None):
                 membership.iteration = 0  # the weights that were loaded before attach are partly replaced
-            if connection is not None and carried is not None and (has_new_state or not carried.is_loaded):
-                carried = collect(scheduled, connection)
+            if joined is not None and carried is not None and (has_new_state or not carried.is_loaded):
+                carried = CarriedState(joined.state, replicated_checksum(joined.state, joined.plan.scheduled))
         else:
-            align_shards(membership.replica, checked.training, progress, connection)
+            state = align_shards(membership.replica, checked.training, progress, joined.state)
             membership.iteration = progress.iterations
-            return scheduled, connection
+            return joined._replace(state=state)
+
+
+def _join_members(manifest: Manifest, membership: Membership, timeout: timedelta | float | None) -> ProcessGroups:
+    """Make the plan's own process groups with the members of the current view. The default group is not used.
+
+    Raises ExchangeError: RX0602 if a member doesn't arrive.
+    """
+    timeout = timeout if timeout is not None else membership.timeout
+    assert membership.rendezvous is not None
+    groups = make_groups(
+        membership.rendezvous, timeout, has_programs(manifest), manifest.connections, membership.detector
+    )
+    store = ViewStore(membership.current, "asynchronous", groups.timeout.total_seconds(), for_connecting=False)
+    return replace(groups, matching_store=store)
 
 
 def _with_trace(checked: CheckedModel, trace: ModelTrace) -> CheckedModel:

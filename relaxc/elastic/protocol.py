@@ -12,19 +12,16 @@ joined, except the lost ones. For example, view 4 has the members A, B and C, an
 
 from __future__ import annotations
 
-import hashlib
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from itertools import zip_longest
+from collections.abc import Sequence
+from dataclasses import dataclass
 
 import msgspec
 
 from relaxc.errors import ExchangeError
 from relaxc.training.detection import Lost, Process
-
-Facts = Mapping[str, str | list[str]]
-"""The values that all members must share, such as the plan. An error names the first item that differs."""
+from relaxc.training.setup.facts import Facts, difference
+from relaxc.training.state.state import Progress
 
 LEFT = "it has left the run"
 
@@ -87,16 +84,6 @@ class View(msgspec.Struct, frozen=True):
         return member.name if rank is None else f"rank {rank} on {member.name}"
 
 
-def hash_of(facts: Facts) -> str:
-    return hashlib.sha256(msgspec.json.encode(facts)).hexdigest()[:16]
-
-
-def difference(left: str | Sequence[str], right: str | Sequence[str]) -> tuple[str, str] | None:
-    """Return the first items in which two values of a fact differ, or None if the values are equal."""
-    items = [[value] if isinstance(value, str) else value for value in (left, right)]
-    return next(((a, b) for a, b in zip_longest(*items, fillvalue="none") if a != b), None)
-
-
 def refusal(own: Member, facts: Facts, other: Member, other_facts: bytes) -> ExchangeError:
     """Return the error for a process that differs from `other`, a member of the run. `other_facts` is JSON."""
     if len(own.shards) != len(other.shards):
@@ -126,16 +113,12 @@ def refusal(own: Member, facts: Facts, other: Member, other_facts: bytes) -> Exc
 
 
 @dataclass
-class Progress:
-    """How far a worker has come in the run."""
+class MemberProgress(Progress):
+    """How far a member has come in the run."""
 
-    iterations: int = 0
-    """Steps of the optimizer that the plan has completed."""
     last_result: tuple[int, int] = (0, 0)
     """The view and the sequence number of the last collective result that this worker has applied. The worker with the
     largest pair has the newest state: (5, 1) is newer than (4, 90), which an excluded worker may have applied alone."""
-    asked: dict[int, int] = field(default_factory=dict)
-    """By period, the iteration in which `AttachedPlan.every` last returned True."""
 
     def add_results(self, view: int, count: int) -> None:
         """Record that the worker has applied `count` more results of `view`."""
@@ -143,7 +126,7 @@ class Progress:
         if count:
             self.last_result = view, count + (number if view == last_view else 0)
 
-    def take_over(self, other: Progress) -> None:
+    def take_over(self, other: MemberProgress) -> None:
         """Continue from the progress of another worker."""
         self.iterations = other.iterations
         self.last_result = other.last_result

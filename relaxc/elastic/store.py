@@ -21,6 +21,7 @@ from torch._C._distributed_c10d import PrefixStore, Store, TCPStore  # not expor
 
 from relaxc.elastic.protocol import Record, View
 from relaxc.training.comm.failure import first_line
+from relaxc.training.comm.process_groups import RecoverableStore
 
 WAIT_INTERVAL = 0.05
 """Seconds between two checks whether a call has returned."""
@@ -270,7 +271,7 @@ class CurrentView:
             abort()
 
 
-class ViewStore(Store):
+class ViewStore(RecoverableStore):
     """The keys of one view, for torch.distributed and the plan. Calls wait while the store is unavailable.
 
     Every wait ends with StaleViewError when the view does. So a member that fails while process groups connect doesn't
@@ -287,6 +288,12 @@ class ViewStore(Store):
 
     def is_unavailable(self) -> bool:
         return self._current.connection.is_unavailable(UNAVAILABLE_AFTER)
+
+    def raise_if_stale(self, error: Exception | None) -> None:
+        if isinstance(
+            error, StaleViewError | ValueError
+        ):  # also for a malformed value, since the next view has new keys
+            raise StaleViewError(str(error))
 
     def _call(self, function: Callable[[Any], T]) -> T:
         return self._current.connection.call(function, self._check_wait)

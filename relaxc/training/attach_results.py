@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
+from typing import NamedTuple
 from zlib import crc32
 
 import torch
 
 from relaxc.build import native
-from relaxc.manifest import Manifest
+from relaxc.manifest import BodyPlan, Manifest
 from relaxc.schedule.hosts import Placement
 from relaxc.schedule.mean_bytes import host_mean_bytes, own_mean_bytes
 from relaxc.schedule.plan_schedule import Schedule
@@ -93,6 +93,12 @@ class ScheduledPlan:
             return 1.0
         return host_mean_bytes(self.schedule, len(self.hosts.local)).size / max(own_mean_bytes(self.schedule).size, 1)
 
+    @cached_property
+    def bodies_by_name(self) -> dict[str, BodyPlan]:
+        """The body that governs each parameter."""
+        pairs = zip(self.parameters.parameters, self.schedule.bodies, strict=True)
+        return {parameter.name: self.manifest.bodies[body] for parameter, body in pairs}
+
     def weights_with(self, *replications: str) -> list[torch.Tensor]:
         """Return this rank's weights of the bodies whose `BodyPlan.replication` is one of `replications`."""
         bodies = zip(self.schedule.bodies, self.parameters.local, strict=True)
@@ -136,5 +142,17 @@ class Connection:
     transport: TransportChoice
     host: HostConnection | None = None
     """None if each process is a worker."""
-    pre_iteration_hook: Callable[[], None] | None = None
-    """Called before each iteration. It is set only on the donor of a handover (relaxc/elastic/handover.py)."""
+
+    @property
+    def remaining_groups(self) -> ProcessGroups:
+        """The groups of the workers that take part. An asynchronous plan may have gone on without some workers."""
+        exchanges = self.programs.async_exchanges
+        return self.groups if exchanges is None else exchanges.groups
+
+
+class ConnectedPlan(NamedTuple):
+    """The results of all three steps. A `PlanRunner` starts from them."""
+
+    checked: CheckedModel
+    scheduled: ScheduledPlan
+    connection: Connection

@@ -347,7 +347,7 @@ class FailureDetector:
     thread never uses the store, whose host may be the silent worker.
 
     Three policies read the verdicts: raise an error (comm/failure.py), drop the peer (asynchronous/), or form the next
-    view (membership/).
+    view (relaxc/elastic/).
     """
 
     def __init__(self, processes: Sequence[Process], rank: int, silent: float, tracker: Tracker) -> None:

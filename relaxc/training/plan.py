@@ -14,16 +14,17 @@ from torch import nn
 
 from relaxc.build.plan_directory import MANIFEST, read_plan, usable_library
 from relaxc.build.runtime_library import carried_runtime, load_runtime
+from relaxc.elastic.layer import attach_member
 from relaxc.elastic.membership import Membership
-from relaxc.elastic.next_view import join_run
-from relaxc.elastic.protocol import Progress
+from relaxc.elastic.next_view import check_member
 from relaxc.errors import BuildError, ExchangeError, RelaxError
 from relaxc.log import advise, logger
 from relaxc.manifest import Manifest, decode
-from relaxc.training.attach_results import CheckedModel, Connection, ScheduledPlan
+from relaxc.training.attach_results import CheckedModel, ConnectedPlan
 from relaxc.training.comm.transport import check_transport
 from relaxc.training.model.parameters import is_first_process
 from relaxc.training.model.training_objects import TrainingObjects
+from relaxc.training.runner.plan_runner import PlanRunner
 from relaxc.training.session import AttachedPlan
 from relaxc.training.setup.checks import AttachOptions, bits_per_second, check_arguments, process_group
 from relaxc.training.setup.consistency import LowRankDeviceError, report_refusal
@@ -31,7 +32,9 @@ from relaxc.training.setup.hosts import hosts_of
 from relaxc.training.setup.kernels import KernelFiles, has_kernels
 from relaxc.training.setup.scheduling import TracesDifferError, trace_sample
 from relaxc.training.setup.steps import check_model, connect, join_workers, prepare, summary
-from relaxc.training.worker.attachment import Attachment
+from relaxc.training.state.state import Progress
+from relaxc.training.worker.hooks import TorchHooks
+from relaxc.training.worker.worker import Worker
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -134,15 +137,22 @@ class Plan:
         workers = process_group(group) if membership is None else membership.replica.own_group
         rate = self.manifest.bandwidth if bandwidth is None else bits_per_second(bandwidth)
         options = AttachOptions(
-            workers, timeout, check_every, membership, gradient_as_bucket_view, transport, offload, worker_per, rate
+            group=workers,
+            timeout=timeout,
+            check_every=check_every,
+            is_fault_tolerant=membership is not None,
+            gradient_as_bucket_view=gradient_as_bucket_view,
+            transport=transport,
+            offload=offload,
+            worker_per=worker_per,
+            bandwidth=rate,
         )
-        check_transport(transport, membership is not None)
+        check_transport(transport, options.is_fault_tolerant)
         if group is not None and membership is not None:
             raise ExchangeError(
                 "RX0607", "attach got a group and a membership, which makes its own groups", "leave out one of the two"
             )
         build_error = None
-        progress = Progress()
         try:
             load_runtime(self.runtime)  # before any collective call: a build takes long
         except BuildError as error:
@@ -150,24 +160,12 @@ class Plan:
         trace = self.manifest.trace if sample is None else trace_sample(model, sample)
         options = replace(options, trace=trace)
         if membership is None:
-            checked, scheduled, connection = self._join_group(build_error, training, options)
+            worker = Worker(self._join_group(build_error, training, options), options, TorchHooks(), Progress())
         else:
-            checked = self._check_model(build_error, training, options)
-            scheduled, connection = join_run(checked, options, progress)
-        writes_log = is_first_process(connection.groups.rank, checked.parameters)
-        if writes_log:
-            for message in (*checked.warnings, *scheduled.warnings):
-                advise(message)
-        if checked.kernels.warning:
-            advise(f"rank {connection.groups.rank}: {checked.kernels.warning}")
-        if writes_log:
-            logger.info(summary(scheduled, connection.transport))
-            if scheduled.manifest.trace is not None:
-                logger.info("%s", scheduled.manifest.trace)
-        attachment = Attachment(checked, scheduled, connection, options, progress)
-        if progress.iterations:  # The run has trained before, so the model must hold its result.
-            connection.programs.show_result()
-        return AttachedPlan(attachment)
+            check_member(membership, model)
+            worker = attach_member(self._check_model(build_error, training, options), options, membership)
+        _log_attach(worker.runner)
+        return AttachedPlan(worker)
 
     def _check_model(
         self, build_error: BuildError | None, training: TrainingObjects, options: AttachOptions
@@ -178,11 +176,11 @@ class Plan:
 
     def _join_group(
         self, build_error: BuildError | None, training: TrainingObjects, options: AttachOptions
-    ) -> tuple[CheckedModel, ScheduledPlan, Connection]:
+    ) -> ConnectedPlan:
         """Run the three steps of attach together with all workers of the user's process group."""
         groups = join_workers(self.manifest, options.group, options.timeout, has_runtime=build_error is None)
 
-        def run_steps(options: AttachOptions) -> tuple[CheckedModel, ScheduledPlan, Connection]:
+        def run_steps(options: AttachOptions) -> ConnectedPlan:
             try:
                 checked = self._check_model(build_error, training, options)
                 scheduled = prepare(checked, options, hosts_of(groups))
@@ -190,7 +188,7 @@ class Plan:
                 report_refusal(groups, str(error))
                 raise
             try:
-                return checked, scheduled, connect(checked, scheduled, options, groups)
+                return ConnectedPlan(checked, scheduled, connect(checked, scheduled, options, groups))
             except TracesDifferError as error:  # on all workers
                 return run_steps(replace(options, trace=error.trace))
             except LowRankDeviceError:  # on all workers
@@ -200,6 +198,20 @@ class Plan:
                 return run_steps(replace(options, offload=True))
 
         return run_steps(options)
+
+
+def _log_attach(runner: PlanRunner) -> None:
+    rank = runner.connection.groups.rank
+    writes_log = is_first_process(rank, runner.checked.parameters)
+    if writes_log:
+        for message in (*runner.checked.warnings, *runner.scheduled.warnings):
+            advise(message)
+    if runner.checked.kernels.warning:
+        advise(f"rank {rank}: {runner.checked.kernels.warning}")
+    if writes_log:
+        logger.info(summary(runner.scheduled, runner.connection.transport))
+        if runner.scheduled.manifest.trace is not None:
+            logger.info("%s", runner.scheduled.manifest.trace)
 
 
 def load(folder: str | Path) -> Plan:

@@ -1,4 +1,4 @@
-"""The public object that `plan.attach` returns. Its `Attachment` (worker/attachment.py) holds all state."""
+"""The public object that `plan.attach` returns. Its `Worker` (worker/worker.py) holds all state."""
 
 from __future__ import annotations
 
@@ -10,18 +10,12 @@ from typing import Any
 import torch
 
 from relaxc.errors import ExchangeError
-from relaxc.log import logger
 from relaxc.training.asynchronous.async_exchanges import EventLog
 from relaxc.training.comm.failure import FailureMonitor
 from relaxc.training.execution.plan_programs import PlanPrograms
-from relaxc.training.runner.join import UnevenInputs
-from relaxc.training.runner.replica_checks import CHECKSUM
-from relaxc.training.state.checkpoint import INCOMPLETE, RUNG, USE_OPTIMIZER, PlanState
-from relaxc.training.state.entries import Key
-from relaxc.training.worker.attachment import Attachment
-from relaxc.training.worker.hooks import register_module_hooks
-from relaxc.training.worker.iteration import Phase
+from relaxc.training.worker import blocks, resume
 from relaxc.training.worker.paced_loop import PacedLoop, share_of
+from relaxc.training.worker.worker import Worker
 
 
 class AttachedPlan:
@@ -34,16 +28,16 @@ class AttachedPlan:
     The plan stays attached as long as the model exists, also if nobody holds this object.
     """
 
-    def __init__(self, attachment: Attachment) -> None:
-        self._attachment = attachment
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
 
     @property
     def _programs(self) -> PlanPrograms:
-        return self._attachment.connection.programs
+        return self._worker.runner.programs
 
     @property
     def _failures(self) -> FailureMonitor:
-        return self._attachment.connection.failures
+        return self._worker.runner.connection.failures
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -57,7 +51,7 @@ class AttachedPlan:
             >>> loss_fn(model(x), y).backward()
             >>> optimizer.step()
         """
-        with self._attachment.iteration.no_sync():
+        with self._worker.sync.blocked():
             yield
 
     @contextmanager
@@ -84,7 +78,7 @@ class AttachedPlan:
             >>> with relaxed.consensus(), torch.no_grad():
             ...     losses = [loss_fn(model(x), y) for x, y in batches]
         """
-        with self.swap(), self._attachment.consensus():
+        with self.swap(), blocks.consensus(self._worker):
             yield
 
     @contextmanager
@@ -102,7 +96,7 @@ class AttachedPlan:
             ...     outputs = [model(x) for x, y in batches]
             ...     _ = model.load_state_dict(current)
         """
-        with self._attachment.iteration.pause():
+        with blocks.swap(self._worker):
             yield
 
     @contextmanager
@@ -124,36 +118,8 @@ class AttachedPlan:
             ...     for _ in range(2 + dist.get_rank()):
             ...         train_step()
         """
-        if self._attachment.options.membership is not None:
-            raise ExchangeError(
-                "RX0617",
-                "join() in a run whose workers come and go",
-                "let all loops end by the same condition, such as `while relaxed.iterations < 10_000:`",
-            )
-        attachment = self._attachment
-        iteration = self._attachment.iteration
-        training = attachment.checked.training
-        attachment.has_uneven_loops = True
-        iteration.begin()  # a worker without a batch runs no forward
-        iteration.equal_replicas.finish()
-        join = UnevenInputs(
-            training, attachment.scheduled, attachment.connection, iteration.replicated_gradients, iteration.passes
-        )
-        iteration.join = join if join.is_synchronous else None
-        # A plan with programs has had these hooks since attach.
-        handles = [] if self._programs else register_module_hooks(training.model, iteration)
-        try:
-            with attachment.collective():
-                yield
-                iteration.finish_skipped_step()
-                with iteration.within(Phase.SHADOWING):
-                    join.leave()
-                iteration.writes.accept()  # the plan itself has replaced weights
-                attachment.take_longest_progress()
-        finally:
-            iteration.join = None
-            for handle in handles:
-                handle.remove()
+        with blocks.join(self._worker):
+            yield
 
     def paced(self, iterations: int, *schedulers: Any) -> Iterator[int]:
         """Iterate like `range`, but let slow workers skip iterations, so that they don't hold up fast workers.
@@ -180,9 +146,9 @@ class AttachedPlan:
             >>> relaxed.iterations
             20
         """
-        self._attachment.has_uneven_loops = True
-        self._attachment.resumer.before_pass()
-        return PacedLoop(self._attachment, schedulers).iterations(iterations)
+        self._worker.has_uneven_loops = True
+        resume.restart_if_loaded(self._worker)
+        return PacedLoop(self._worker, schedulers).iterations(iterations)
 
     def share(self, samples: float | torch.Tensor) -> float:
         """Return the factor for this worker's loss that weighs all samples equally when batch sizes differ.
@@ -204,7 +170,7 @@ class AttachedPlan:
             >>> (loss_fn(model(x), y) * relaxed.share(len(x))).backward()
             >>> optimizer.step()
         """
-        return share_of(float(samples), self._attachment)
+        return share_of(float(samples), self._worker)
 
     @property
     def iterations(self) -> int:
@@ -219,7 +185,7 @@ class AttachedPlan:
             >>> while relaxed.iterations < 3:
             ...     train_step()
         """
-        return self._attachment.resumer.iterations
+        return resume.finished_iterations(self._worker)
 
     def every(self, period: int) -> bool:
         """Tell all workers when to do periodic work, such as an evaluation.
@@ -244,17 +210,17 @@ class AttachedPlan:
             2
             4
         """
-        self._attachment.iteration.finish_skipped_step()
-        progress = self._attachment.progress
-        paced = self._attachment.iteration.paced
+        self._worker.finish_skipped_step()
+        progress = self._worker.progress
+        paced = self._worker.paced
         if paced is not None:
             paced.note_period(period, is_after_step=progress.iterations != paced.t or self._failures.view_ended)
         if self.iterations // period == progress.asked.get(period, 0) // period:
             return False
-        if self._attachment.options.membership is not None:
+        if self._worker.options.is_fault_tolerant:
             # If a worker has left the view, the all-gather fails, and all workers try again after the next iteration.
-            with self._attachment.collective():
-                self._attachment.connection.groups.gather_tensors(torch.zeros(1, device="cpu"))
+            with self._worker.runner.collective():
+                self._worker.runner.connection.groups.gather_tensors(torch.zeros(1, device="cpu"))
             self._failures.share_end_of_view()
             if self._failures.view_ended:
                 return False
@@ -274,7 +240,7 @@ class AttachedPlan:
             >>> relaxed.complete()
             >>> norms = [p.norm() for p in model.parameters()]
         """
-        self._attachment.iteration.complete_deferred()
+        self._worker.complete()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the plan's state for a checkpoint: residuals, states of algorithms, and results in flight.
@@ -296,18 +262,7 @@ class AttachedPlan:
             >>> train_step()
             >>> torch.save(relaxed.state_dict(), f"relaxed{dist.get_rank()}.pt")
         """
-        attachment = self._attachment
-        iteration = self._attachment.iteration
-        if not self._failures.view_ended:
-            with attachment.collective():
-                iteration.finish_skipped_step()
-                iteration.complete_deferred()
-                if not iteration.paused:
-                    iteration.settle_loads()
-                state = PlanState(attachment.scheduled, attachment.connection).state()
-                return state | iteration.resumed_replica.checksums() | attachment.choice
-        logger.warning("the members of the run are changing, so this state_dict() can't be loaded")
-        return {INCOMPLETE: 1}
+        return resume.state_dict(self._worker)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint. With the same number of workers, training continues with the same bits.
@@ -326,18 +281,7 @@ class AttachedPlan:
             >>> state = relaxed.state_dict()
             >>> relaxed.load_state_dict(state)
         """
-        # A restarted worker would return to the checkpoint while the other members train on.
-        if self._attachment.options.membership is not None and self.iterations:
-            message = "with a membership, load_state_dict() can't be called after the run has begun to train"
-            raise ExchangeError("RX0606", message, USE_OPTIMIZER)
-        # torch.distributed.checkpoint loads only the keys of the current plan. The saved plan then starts anew.
-        if self._attachment.take_saved_rung(state.get(RUNG, -1)) and all(Key.parse(key).rank is None for key in state):
-            return
-        scheduled, connection = self._attachment.scheduled, self._attachment.connection
-        without_checksums = {key: value for key, value in state.items() if not key.startswith(CHECKSUM)}
-        PlanState(scheduled, connection).load(without_checksums)
-        self._attachment.iteration.state_loaded(state)
-        self._attachment.resumer.has_other_state = True
+        resume.load_state_dict(self._worker, state)
 
     def metrics(self, reader: str = "") -> dict[str, float | str]:
         """Return figures that show whether the plan works, for the interval since the last call.
@@ -371,7 +315,7 @@ class AttachedPlan:
             >>> metrics["iterations"], metrics["members"]
             (1, 2)
         """
-        return self._attachment.metrics(reader)
+        return self._worker.metrics.of_interval(self._worker.runner, reader)
 
     def stats(self) -> dict[str, Any]:
         """Return counters since attach. Bytes and seconds are this worker's.
@@ -404,7 +348,8 @@ class AttachedPlan:
             >>> relaxed.stats()["iterations"]
             1
         """
-        return {**self._attachment.stats(), "transport": self._attachment.connection.transport.name}
+        runner = self._worker.runner
+        return {**self._worker.metrics.stats(runner), "transport": runner.connection.transport.name}
 
     @contextmanager
     def record(self, path: str | Path) -> Iterator[None]:
@@ -427,11 +372,11 @@ class AttachedPlan:
         exchanges = self._programs.async_exchanges
         if exchanges is None:
             raise ExchangeError("RX0626", "the plan has no asynchronous exchanges, so there is nothing to record")
-        if self._attachment.is_detached:
+        if self._worker.runner.is_stopped:
             raise ExchangeError("RX0626", "the plan has been detached", "record before detach()")
         if exchanges.event_log is not None:
             raise ExchangeError("RX0626", "the exchanges are recorded already", "end that record() first")
-        with closing(EventLog(Path(path), self._attachment.scheduled.schedule.rank)) as log:
+        with closing(EventLog(Path(path), self._worker.runner.scheduled.schedule.rank)) as log:
             exchanges.record(log)
             try:
                 yield
@@ -452,4 +397,4 @@ class AttachedPlan:
             >>> train_step()
             >>> relaxed.detach()
         """
-        self._attachment.detach()
+        self._worker.detach()

@@ -77,7 +77,7 @@ def with_reset_peak(rank: int, _workers: int) -> tuple[int, int]:
     device = gpu.use_nccl()
     model = relaxc.DistributedDataParallel(loops.mlp().to(device))
     optimizer = loops.sgd(model)
-    meter = MemoryMeter(model.relaxed._attachment)
+    meter = MemoryMeter(model.relaxed._worker)
     torch.empty(ACTIVATION_BYTES, dtype=torch.uint8, device=device)
     loops.loss(model, tuple(part.to(device) for part in loops.batch(rank, 0))).backward()
     optimizer.step()

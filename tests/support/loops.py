@@ -64,7 +64,7 @@ def attach(spec: str, model: nn.Module, **settings: Any) -> AttachedPlan:
 
 def idle_step(relaxed: AttachedPlan) -> None:
     """Step the optimizer that `attach` has made. A pass without a step counts as dropped."""
-    relaxed._attachment.checked.training.optimizers[0].step()
+    relaxed._worker.training.optimizers[0].step()
 
 
 def batch(rank: int, iteration: int, rows: int = 4) -> Batch:
@@ -115,8 +115,8 @@ def weights(model: nn.Module) -> list[torch.Tensor]:
 def holding_own_weights(model: nn.Module) -> AbstractContextManager[None]:
     """Give the model this worker's own weights in place of the result, if a plan is attached."""
     plans = (m.__dict__[parameters.KEY].plan for m in model.modules() if parameters.KEY in m.__dict__)
-    attachment = next(filter(None, plans), None)
-    return nullcontext() if attachment is None else attachment.iteration.own_weights()
+    worker = next(filter(None, plans), None)
+    return nullcontext() if worker is None else worker.own_weights()
 
 
 def own_weights(model: nn.Module) -> list[torch.Tensor]:

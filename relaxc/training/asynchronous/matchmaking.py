@@ -29,9 +29,9 @@ from typing import Any
 
 import msgspec
 
-from relaxc.elastic.store import StaleViewError, ViewStore
 from relaxc.errors import ExchangeError, WorkerLost
 from relaxc.training.comm.failure import LOST_WORKER_HELP, STORE_HOST
+from relaxc.training.comm.process_groups import RecoverableStore
 from relaxc.training.detection import FailureDetector, Poller
 
 POLL_INTERVAL = 0.005
@@ -231,7 +231,7 @@ class Matchmaker:
     @property
     def store_is_unavailable(self) -> bool:
         """Whether the store of a membership is lost for now. The thread then waits for it, and matches nobody."""
-        return isinstance(self.store, ViewStore) and self.store.is_unavailable()
+        return isinstance(self.store, RecoverableStore) and self.store.is_unavailable()
 
     def check(self) -> None:
         """Raises ExchangeError: RX0624 if the other workers have excluded this one, RX0604 if the store is lost."""
@@ -239,8 +239,8 @@ class Matchmaker:
             raise excluded_by_others(self.detector)
         since = self._store_call_since
         error = self.poller.error
-        if isinstance(self.store, ViewStore) and isinstance(error, StaleViewError | ValueError):
-            raise StaleViewError(str(error))  # also for a malformed value, since the next view has new keys
+        if isinstance(self.store, RecoverableStore):
+            self.store.raise_if_stale(error)
         if isinstance(error, RuntimeError):  # from the store
             raise store_lost(self._rank, "has ended") from error
         if error is not None:

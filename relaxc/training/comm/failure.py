@@ -215,6 +215,11 @@ class FailureMonitor:
         """Whether the failure ends only the view, so that training goes on with other members (member.py)."""
         return isinstance(self._failure, self._survivable)
 
+    @property
+    def is_fault_tolerant(self) -> bool:
+        """Whether a lost worker ends only the view, and not the run."""
+        return bool(self._survivable)
+
     def start(self) -> None:
         self._detector.call = ""
         if self._workers > 1:

@@ -94,6 +94,18 @@ class ControlTraffic:
     """The waits of other threads don't hold up the training, so they don't count."""
 
 
+class RecoverableStore(Store):
+    """The store of a fault-tolerant run. It may be lost for a while, and its keys end with the present workers."""
+
+    def is_unavailable(self) -> bool:
+        """Whether the store is lost for now. Its calls then wait for it."""
+        raise NotImplementedError
+
+    def raise_if_stale(self, error: Exception | None) -> None:
+        """Raises the error that makes a step void, if new keys would mend the `error` of a reader of this store."""
+        raise NotImplementedError
+
+
 @dataclass(frozen=True)
 class ProcessGroups:
     """The Gloo groups of one attach, and this worker's place in them.
@@ -116,6 +128,8 @@ class ProcessGroups:
     more_gradients: Sequence[dist.ProcessGroup] = ()
     """Like `gradients`, for plans that spread each message over several connections."""
     more_programs: Sequence[dist.ProcessGroup] = ()
+    matching_store: RecoverableStore | None = None
+    """In a fault-tolerant run, the keys by which asynchronous exchanges find their peers."""
     traffic: ControlTraffic = field(default_factory=ControlTraffic)
     _next_plans: Iterator[int] = field(default_factory=itertools.count)
     """Gives each call of `for_next_plan` its own prefix in the store, since a failed switch leaves its keys there."""

@@ -25,7 +25,7 @@ from relaxc.training.comm.failure import first_line
 from relaxc.training.comm.process_groups import BACKEND_TIMEOUT_FACTOR, Channels, ProcessGroups
 
 TRANSPORTS = ("auto", "nccl", "gloo")
-MEMBERSHIP = "the run has a membership"
+FAULT_TOLERANT = "the run has a membership"
 ASKED_FOR_GLOO = 'attach got transport="gloo"'
 
 FAILED = "nccl/failed"
@@ -61,15 +61,15 @@ class TransportChoice(NamedTuple):
         return f"{'NCCL' if self.name == 'nccl' else 'Gloo'}, since {self.reason}"
 
 
-def check_transport(transport: object, has_membership: bool) -> None:
+def check_transport(transport: object, is_fault_tolerant: bool) -> None:
     """Check the argument of attach before this worker joins others.
 
     Raises ExchangeError: RX0607 for an unknown transport, RX0625 for NCCL with a membership.
     """
     if transport not in TRANSPORTS:
         raise ExchangeError("RX0607", f"transport = {transport!r}", 'give "auto", "nccl" or "gloo"')
-    if transport == "nccl" and has_membership:
-        raise _refusal(MEMBERSHIP)
+    if transport == "nccl" and is_fault_tolerant:
+        raise _refusal(FAULT_TOLERANT)
 
 
 def choose_transport(votes: Sequence[Vote]) -> TransportChoice:

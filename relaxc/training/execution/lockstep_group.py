@@ -51,7 +51,9 @@ def arrivals_can_wait_for_step(program: ProgramPlan) -> bool:
 
 
 @dataclass(frozen=True)
-class Worker:
+class WorkerPlace:
+    """A worker's rank among all workers, and the seed that they share."""
+
     rank: int
     workers: int
     seed: int
@@ -123,7 +125,7 @@ class KernelScalars(dict[int, list[float]]):
 class PathScalars:
     """The expressions of the host scalars of a path, in which all constant parts are already evaluated."""
 
-    def __init__(self, program: ProgramPlan, path: PathPlan, worker: Worker) -> None:
+    def __init__(self, program: ProgramPlan, path: PathPlan, worker: WorkerPlace) -> None:
         known = {"workers": float(worker.workers), "rank": float(worker.rank)}
         self.numbers = []
         for name, expression in path.numbers:
@@ -150,7 +152,7 @@ class LockstepGroup:
     """
 
     def __init__(
-        self, program: ProgramPlan, buckets: Sequence[BoundBucket], settings: GroupSettings | None, worker: Worker
+        self, program: ProgramPlan, buckets: Sequence[BoundBucket], settings: GroupSettings | None, worker: WorkerPlace
     ) -> None:
         self.program = program
         self.buckets = tuple(buckets)

@@ -11,13 +11,14 @@ from dataclasses import replace
 from enum import Enum, auto
 
 from relaxc.build import native
-from relaxc.errors import ExchangeError, ModelError
+from relaxc.errors import ExchangeError
 from relaxc.kinds import OperationKind, Stage
 from relaxc.manifest import GRAD, WEIGHT, BodyPlan
 from relaxc.schedule.memory_use import Version, versions_in_flight
 from relaxc.training.execution.executor import BackwardOverlap, Executor
 from relaxc.training.execution.lockstep_group import GroupSnapshot, LockstepGroup, flatten, restore, take_snapshot
 from relaxc.training.execution.result import Result
+from relaxc.training.execution.weight_versions import WeightVersions
 
 
 class Reached(Enum):
@@ -50,10 +51,7 @@ class OptimizerPrograms:
         buckets = [bucket for group in self.lockstep_groups for bucket in group.buckets]
         self.parameters = tuple(p for bucket in buckets for p in bucket.members)
         self.sources = tuple(bucket.sources[p.number] for bucket in buckets for p in bucket.members)
-        self._weights = tuple(source.local for source in self.sources)
-        self._strides = [weight.stride() for weight in self._weights]
-        self._versions: list[int] = []
-        self._backward_versions: list[int] = []
+        self.versions = WeightVersions(self.parameters, [source.local for source in self.sources])
         self.result = Result(self.lockstep_groups, bodies)
         self._initial = [flatten(take_snapshot(group)) for group in self.lockstep_groups]
 
@@ -107,7 +105,7 @@ class OptimizerPrograms:
             if self.overlap is not None:
                 self.overlap.begin_iteration()
             self._run(Stage.START, Reached.STARTED)
-            self.record_versions()
+            self.versions.accept()
 
     def backward(self) -> None:
         self.start()
@@ -115,7 +113,7 @@ class OptimizerPrograms:
             self._run(Stage.BACKWARD, Reached.BACKWARD_DONE)
 
     def pre_step(self) -> None:
-        self._refuse_new_strides()
+        self.versions.refuse_new_strides()
         self.backward()
         for group in self.lockstep_groups:
             if self.reached is not Reached.PRE_STEP_DONE:
@@ -123,17 +121,28 @@ class OptimizerPrograms:
             group.freeze_hyperparameters()
         if self.reached is not Reached.PRE_STEP_DONE:  # A step that is retried has already run this stage.
             if self._sent_weights_at_start():
-                self._refuse_changed()
+                self.versions.refuse_changed()
             self._run(Stage.PRE_STEP, Reached.PRE_STEP_DONE)
             for group in self.lockstep_groups:
                 group.has_run = {}
-            self.allow_changes()  # if the step fails, the next pass finds the weights that this stage has written
+            self.versions.allow_changes()  # after a failed step, the next pass finds the writes of this stage
+
+    def _sent_weights_at_start(self) -> bool:
+        """Whether the messages that were sent at the start depend on weights, and not on states alone."""
+        return any(
+            WEIGHT in kernel.operands
+            for group in self.lockstep_groups
+            for operation in group.stage(Stage.START)
+            if operation.kind == OperationKind.COMPUTE
+            for kernel in group.program.fused_kernels[operation.number].kernels
+        )
 
     def post_step(self) -> None:
         self._run(Stage.POST_STEP, Reached.POST_STEP_DONE)
         self.backwards = 0
+        self.versions.allow_changes()
         self.result.count_step()
-        self.record_versions()
+        self.versions.accept()
         if self.has_work(Stage.DEFERRED):
             return
         if self.result:  # the script may still change the result, so the next iteration must not start yet
@@ -146,12 +155,12 @@ class OptimizerPrograms:
         if self.reached is not Reached.POST_STEP_DONE:
             return
         if self.has_work(Stage.DEFERRED):
-            self._refuse_changed()
+            self.versions.refuse_changed()
         self._run(Stage.DEFERRED, Reached.IDLE)
         for group in self.lockstep_groups:
             group.commit()
             self.executor.temporaries.between_iterations(group)
-        self.record_versions()
+        self.versions.accept()
 
     def _run(self, stage: Stage, reached: Reached) -> None:
         started = self.overlap.finish() if self.overlap and stage == Stage.BACKWARD else []
@@ -223,7 +232,7 @@ class OptimizerPrograms:
                     for stage in Stage:
                         self.executor.run_stage([group], stage)
                     group.commit_async_apply()
-        self.record_versions()
+        self.versions.accept()
 
     def restore(self) -> None:
         """Undo the start of the iteration."""
@@ -244,7 +253,7 @@ class OptimizerPrograms:
         elif self.reached is not Reached.IDLE:
             self.restore()
         self.reached = Reached.IDLE
-        self.allow_changes()
+        self.versions.allow_changes()
         self.result.forget()
 
     def initialize(self, keeps_counters: bool) -> None:
@@ -257,75 +266,6 @@ class OptimizerPrograms:
                 group.t = t
                 group.control.counts = counts
         self.executor.initialize_states(self.lockstep_groups)
-
-    # --- checks that nothing else has changed the weights
-
-    def record_versions(self) -> None:
-        """Record the version counters of the weights, by which `changed_weight` later finds a change."""
-        self._versions = self._current_versions()
-
-    def _current_versions(self) -> list[int]:
-        """Return torch's counters of in-place changes. They miss changes through `.data`."""
-        return [weight._version for weight in self._weights]  # noqa: SLF001 - it has no public name
-
-    @property
-    def changed_since_backward(self) -> bool:
-        """Whether weights were changed in place after a backward pass of this iteration that no step has followed."""
-        has_pass = self.backwards > 0 and bool(self._backward_versions)
-        return has_pass and self._current_versions() != self._backward_versions
-
-    def allow_changes(self) -> None:
-        """Let the loop change the weights before the next backward pass, as it does to clamp a GAN's critic."""
-        self._backward_versions = []
-
-    def count_backward(self) -> None:
-        """Count a backward pass. Raises RX0620 if the weights changed since the previous one of this iteration."""
-        if self.changed_since_backward:
-            raise ExchangeError(
-                "RX0620",
-                f"weights of {self._first_changed(self._backward_versions)} changed between two backward "
-                "passes without a step of the optimizer that the plan is attached to",
-                "step with that optimizer; a pass that no step follows goes into no_sync()",
-            )
-        self._backward_versions = self._current_versions()
-        self.backwards += 1
-
-    def _sent_weights_at_start(self) -> bool:
-        """Whether the messages that were sent at the start depend on weights, and not on states alone."""
-        return any(
-            WEIGHT in kernel.operands
-            for group in self.lockstep_groups
-            for operation in group.stage(Stage.START)
-            if operation.kind == OperationKind.COMPUTE
-            for kernel in group.program.fused_kernels[operation.number].kernels
-        )
-
-    def changed_weight(self) -> str | None:
-        """Return the name of a parameter that was changed in place since the program last ran, or None."""
-        return self._first_changed(self._versions) if self._current_versions() != self._versions else None
-
-    def _refuse_changed(self) -> None:
-        if (name := self.changed_weight()) is not None:
-            raise ExchangeError(
-                "RX0619",
-                f"weights of {name} were changed in place after this "
-                "iteration's exchange had begun with them, which would undo the change",
-                "change them in a hook on optimizer.step() that is registered before training begins, or choose a spec "
-                "that only compresses gradients; `relaxc explain RX0619` has further remedies",
-            )
-
-    def _first_changed(self, versions: Sequence[int]) -> str:
-        changed = zip(self.parameters, self._current_versions(), versions, strict=True)
-        return next(parameter.name for parameter, now, then in changed if now != then)
-
-    def _refuse_new_strides(self) -> None:
-        for parameter, weight, stride in zip(self.parameters, self._weights, self._strides, strict=True):
-            if weight.stride() != stride:
-                raise ModelError(
-                    "RX0409",
-                    f"the memory format (strides) of parameter {parameter.name} changed in training",
-                    "convert the model (memory_format, to()) before training begins",
-                )
 
 
 def within_iteration(call: str) -> ExchangeError:

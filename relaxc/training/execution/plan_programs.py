@@ -14,7 +14,6 @@ import torch
 from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.kinds import Stage
-from relaxc.log import logger
 from relaxc.training.asynchronous.async_exchanges import AsyncExchanges
 from relaxc.training.exchange.kernel_calls import BoundBucket
 from relaxc.training.exchange.transfers import TransferCache
@@ -93,8 +92,8 @@ class PlanPrograms:
         self._sees_forwards = True
         self.hide_result()
         for programs in self.per_optimizer:
-            if whole and not programs.changed_since_backward:
-                programs.allow_changes()  # the forward itself may change weights, as an Embedding with max_norm does
+            if whole and not programs.versions.changed_since_backward:
+                programs.versions.allow_changes()  # a forward may change weights, as max_norm of an Embedding does
         self.start()
 
     @torch.no_grad()
@@ -114,8 +113,9 @@ class PlanPrograms:
             for programs in self.per_optimizer:
                 programs.start()
                 if any(used[p.number] for p in programs.parameters):
-                    programs.count_backward()
-                    self._exchange_gradients(programs, scale)
+                    programs.versions.note_backward()
+                    programs.backwards += 1
+                    _exchange_gradients(programs, scale)
 
     @torch.no_grad()
     def skip_step(self, programs: OptimizerPrograms) -> None:
@@ -171,19 +171,6 @@ class PlanPrograms:
         for programs in self.per_optimizer:
             programs.result.hide()
 
-    def warn_if_result_is_old(self, steps: int) -> bool:
-        """Warn if the result in the model lacks many of the run's `steps`. Return whether a warning was logged."""
-        missing = max((p.result.missing_steps(steps) for p in self.per_optimizer if p.result.is_due), default=0)
-        if missing:
-            logger.warning(
-                "the model holds the weights of the spec's last exchange, which lack the last %d of %d steps. With "
-                "`relaxc run --up-to late_updates` or `--spec late_updates`, they lack at most 2 steps. Or shorten the "
-                "spec's period, or save the newest average within consensus()",
-                missing,
-                steps,
-            )
-        return missing > 0
-
     @contextmanager
     def own_weights(self, keep_replicated: bool = False) -> Iterator[None]:
         """Give the model this worker's own weights within the block.
@@ -201,40 +188,16 @@ class PlanPrograms:
                 result.is_due = True
             self._show_due_results()
 
-    # --- gradients
-
-    def _exchange_gradients(self, programs: OptimizerPrograms, scale: float) -> None:
-        """Run the backward stage on unscaled gradients, because program states must not depend on the loss scale."""
-        if programs.overlap is not None:
-            programs.overlap.send(scale=scale)
-        if not programs.has_work(Stage.BACKWARD):
-            return
-        if programs.reached is Reached.BACKWARD_DONE and programs.only_saves_in_backward:
-            programs.reached = Reached.STARTED
-        if programs.reached is not Reached.STARTED:
-            raise ExchangeError(
-                "RX0615",
-                "a second backward() before optimizer.step(), and this program exchanges gradients in each",
-                "accumulate within no_sync(), all micro-batches but the last",
-            )
-        for group in programs.lockstep_groups:
-            if group.path.overlaps:  # `send` has unscaled these gradients
-                continue
-            for bucket in group.buckets:
-                multiply_gradients(bucket.sources.values(), 1 / scale)
-        programs.backward()
-        multiply_gradients(programs.sources, scale)
-
     # --- weights that the user replaces
 
     def accept_weights(self) -> None:
         """Count the weights as unchanged. Called when consensus() or swap() has put them back."""
         for programs in self.per_optimizer:
-            programs.record_versions()
+            programs.versions.accept()
 
     def allow_changes(self) -> None:
         for programs in self.per_optimizer:
-            programs.allow_changes()
+            programs.versions.allow_changes()
 
     # --- exchanges in flight
 
@@ -270,6 +233,29 @@ class PlanPrograms:
     def drain(self) -> None:
         """Wait until no synchronous exchange is in flight."""
         self.engine.drain()
+
+
+def _exchange_gradients(programs: OptimizerPrograms, scale: float) -> None:
+    """Run the backward stage on unscaled gradients, because program states must not depend on the loss scale."""
+    if programs.overlap is not None:
+        programs.overlap.send(scale=scale)
+    if not programs.has_work(Stage.BACKWARD):
+        return
+    if programs.reached is Reached.BACKWARD_DONE and programs.only_saves_in_backward:
+        programs.reached = Reached.STARTED
+    if programs.reached is not Reached.STARTED:
+        raise ExchangeError(
+            "RX0615",
+            "a second backward() before optimizer.step(), and this program exchanges gradients in each",
+            "accumulate within no_sync(), all micro-batches but the last",
+        )
+    for group in programs.lockstep_groups:
+        if group.path.overlaps:  # `send` has unscaled these gradients
+            continue
+        for bucket in group.buckets:
+            multiply_gradients(bucket.sources.values(), 1 / scale)
+    programs.backward()
+    multiply_gradients(programs.sources, scale)
 
 
 def _runs_in_backward(programs: OptimizerPrograms) -> bool:

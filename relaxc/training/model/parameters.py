@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
 from typing import Any
@@ -16,7 +16,8 @@ from torch.utils.weak import WeakIdKeyDictionary
 from relaxc.errors import ModelError
 from relaxc.manifest import Manifest
 from relaxc.protocol.parameters import Parameter, plain_name
-from relaxc.training.model.sharded_parameter import is_sharded, local_part
+from relaxc.training.model.sharded_parameter import is_sharded, part_of
+from relaxc.training.model.sharded_parameter import local_part as local_part  # noqa: PLC0414 - for the other folders
 from relaxc.training.remedies import COMPOSED_KEY, USE_BARE_MODEL
 
 DTYPES = {torch.float32: "f32", torch.float16: "f16", torch.bfloat16: "bf16", torch.float64: "f64"}
@@ -76,6 +77,23 @@ class ModelParameters:
     @property
     def sharded(self) -> bool:
         return any(map(is_sharded, self.tensors))
+
+    @property
+    def part(self) -> tuple[int, int]:
+        """Which part of the model this process has, and the number of parts. A whole model is part 0 of 1."""
+        return max((part_of(tensor) for tensor in self.tensors if is_sharded(tensor)), default=(0, 1))
+
+
+def flat_weights(weights: torch.Tensor) -> torch.Tensor:
+    """Return a flat view of a parameter, in its memory order. Autograd doesn't see a write to the view."""
+    return weights.data.as_strided((weights.numel(),), (1,))
+
+
+def copy_into_weights(values: Mapping[str, torch.Tensor], parameters: ModelParameters) -> None:
+    """Copy flat values into the parameters that have their names."""
+    for parameter, weights in zip(parameters.parameters, parameters.local, strict=True):
+        if parameter.name in values:
+            flat_weights(weights).copy_(values[parameter.name])
 
 
 def mean_over_replica(number: float, parameters: ModelParameters) -> float:
@@ -253,6 +271,11 @@ class KeepAlive:
 
 def is_attached(parameter: torch.Tensor) -> bool:
     return parameter in _attached and _attached[parameter]() is not None
+
+
+def worker_of(model: nn.Module) -> Any:
+    """Return the `Worker` that has just been attached to the trained parameters of `model`."""
+    return _attached[next(parameter for parameter in model.parameters() if parameter.requires_grad)]()
 
 
 def refuse_attached(parameters: Sequence[nn.Parameter]) -> None:

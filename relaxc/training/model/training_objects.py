@@ -17,7 +17,7 @@ from relaxc.protocol.parameters import elements_before
 from relaxc.protocol.scalar_expressions import names
 from relaxc.schedule.buckets import stagger_offsets
 from relaxc.training.model.parameters import ModelParameters, is_plain
-from relaxc.training.model.sharded_parameter import local_part
+from relaxc.training.model.sharded_parameter import drop_gathered_weights, local_part
 from relaxc.training.remedies import or_plain_delay
 
 USED_BY_STEP = ("weight_decay", "momentum")
@@ -35,6 +35,10 @@ class TrainingObjects:
     """The GradScaler, or None."""
     shared: tuple[Any, ...] = ()
     """With a membership, the objects that are the same on all workers, such as a learning-rate scheduler."""
+
+    def drop_gathered_weights(self) -> None:
+        """Let FSDP gather the weights again before the next forward, since they have changed outside of a step."""
+        drop_gathered_weights(self.model)
 
     def copy_settings(self) -> dict[str, Any]:
         """Copy the optimizers' settings and the states of the scaler and the shared objects. Steps may change them."""

@@ -11,7 +11,6 @@ from __future__ import annotations
 import torch
 from torch.distributed.algorithms.join import Joinable
 
-from relaxc.elastic.handover_messages import broadcast_optimizer_states
 from relaxc.errors import ExchangeError
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.comm.collectives import broadcast
@@ -20,6 +19,7 @@ from relaxc.training.remedies import ONE_WORKER_PER_HOST, WORKER_PER_PROCESS
 from relaxc.training.runner.passes import LastPass, Passes
 from relaxc.training.runner.replicated_gradients import ReplicatedGradients
 from relaxc.training.state.entries import replicated_values
+from relaxc.training.state.optimizer_states import broadcast_optimizer_states
 
 DONE, BACKWARD, STEP = 0, 1, 2
 """The events that a worker announces. STEP + n is a step of optimizer n."""

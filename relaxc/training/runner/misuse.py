@@ -7,7 +7,7 @@ wait for all workers in each iteration, and so lose the gain of local steps.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -21,14 +21,12 @@ from relaxc.log import advise
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.comm.collectives import checksums, count_user_calls
 from relaxc.training.execution.plan_programs import PlanPrograms
-from relaxc.training.model.parameters import is_attached
-from relaxc.training.model.sharded_parameter import is_sharded, local_part
+from relaxc.training.model.parameters import is_attached, local_part
+from relaxc.training.model.places import Place, refuse_replaced
 from relaxc.training.model.training_objects import TrainingObjects, parameters_of
 from relaxc.training.remedies import USE_BARE_MODEL, begin_again, name_the_scaler, or_plain_delay
 
 Closure = Callable[[], Any]
-Place = tuple[dict[str, Any], str, object, str]
-"""Where a module holds a parameter or a child: the dictionary, the key, the value, and the name for messages."""
 
 WATCHED_ITERATIONS = 20
 """This many iterations are checked, since the first steps of a warm-up may change nothing."""
@@ -60,7 +58,7 @@ def check_forward(model: nn.Module, places: Sequence[Place], lacks_scaler: bool)
                 "a step is captured in a CUDA graph, in whose replay no hook runs and nothing is exchanged",
                 "train without a graph",
             )
-        _refuse_replaced(model, places)
+        refuse_replaced(model, places)
     if lacks_scaler and _uses_fp16_autocast(model):
         advise(
             f"fp16 autocast with residuals, delays or a membership: {name_the_scaler(model)}, so that the plan "
@@ -68,54 +66,14 @@ def check_forward(model: nn.Module, places: Sequence[Place], lacks_scaler: bool)
         )
 
 
-def _refuse_replaced(model: nn.Module, places: Sequence[Place]) -> None:
-    """Raises ModelError if a parameter or module was replaced or sharded after attach.
-
-    Temporary replacements by torch.func.functional_call and FSDP are allowed, because their gradients still reach
-    the original parameters.
-    """
-    for members, name, original, path in places:
-        current = members.get(name)
-        if current is original or (current is not None and not isinstance(current, nn.Module | nn.Parameter)):
-            continue
-        if current is None and any(member is original for member in members.values()):
-            continue  # torch.nn.utils.prune keeps the parameter under another name
-        if _mesh_dimensions(current) > _mesh_dimensions(original):
-            raise ModelError(
-                "RX0409",
-                "the model was sharded after training began, so its gradients are not exchanged",
-                "call fully_shard first, then create the optimizer, then begin to train",
-            )
-        if _mesh_dimensions(original) == 0:
-            message = f"{path} was replaced after training began, so its gradients are not exchanged"
-            raise ModelError("RX0413", message, begin_again(model))
-
-
-def _mesh_dimensions(value: Any) -> int:
-    """Return the number of dimensions of a DTensor's mesh, or 0 for any other value."""
-    return int(value.device_mesh.ndim) if is_sharded(value) else 0
-
-
-def parameter_places(model: nn.Module, trained: Sequence[nn.Parameter]) -> Iterator[Place]:
-    """Yield the place of each trained parameter, and of each module that contains a trained parameter."""
-    ids = {id(p) for p in trained}
-    for prefix, module in model.named_modules():
-        path = f"{prefix}." if prefix else ""
-        for name, parameter in module._parameters.items():  # noqa: SLF001 - a lookup takes a tenth of getattr's time
-            if id(parameter) in ids:
-                yield module._parameters, name, parameter, f"parameter {path}{name}"  # noqa: SLF001
-        for name, child in module._modules.items():  # noqa: SLF001
-            if child is not None and any(id(p) in ids for p in child.parameters()):
-                yield module._modules, name, child, f"module {path}{name}"  # noqa: SLF001
-
-
-def needs_scaler(scheduled: ScheduledPlan, connection: Connection, has_membership: bool) -> bool:
+def needs_scaler(scheduled: ScheduledPlan, connection: Connection) -> bool:
     """Whether the plan must know the script's GradScaler, since it keeps scaled gradients for later iterations.
 
-    A member replaces gradients that overflow by zeros, so an unknown GradScaler would never lower its scale.
+    A fault-tolerant worker replaces gradients that overflow by zeros, so an unknown scaler would never lower its scale.
     """
     gradients = [body.gradient for body in scheduled.manifest.bodies if body.gradient is not None]
-    return has_membership or connection.programs.has_backward_stage or any(g.is_remembered for g in gradients)
+    keeps_gradients = connection.programs.has_backward_stage or any(g.is_remembered for g in gradients)
+    return keeps_gradients or connection.failures.is_fault_tolerant
 
 
 def _uses_fp16_autocast(module: nn.Module) -> bool:

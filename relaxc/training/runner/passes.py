@@ -108,7 +108,7 @@ class Passes:
         """Whether the loop has cleared nonzero gradients without using them. SAM uses them to change the weights."""
         if self._unused is None or change_mark(self._unused[0].parameter.grad) == self._unused[1]:
             return False
-        is_used = any(programs.changed_since_backward for programs in self._programs)
+        is_used = any(programs.versions.changed_since_backward for programs in self._programs)
         return not is_used and not any(_has_values(source.grad) for source in self._awaited)
 
     def expect_no_step(self) -> None:
@@ -185,9 +185,7 @@ class OptimizerGradients:
     ) -> None:
         owners = [group.optimizer for group in scheduled.optimizer_groups]
         self._scaler = training.scaler
-        self._reducer = connection.reducer
-        self._sources = connection.sources
-        self._rank = connection.groups.rank
+        self._connection = connection
         self._tensors = scheduled.parameters.tensors
         buckets = [b for b in connection.buckets if any(owners[p] == number for p in b.sources)]
         gradient_buckets = [b for b in buckets if b.bucket.holds_gradients and b.program.transfers[0].is_remembered]
@@ -235,7 +233,7 @@ class OptimizerGradients:
         """Advance the delay, unless the last pass was taken back: the step has then not used the delayed mean."""
         if self.last is LastPass.DELIVERED:
             for bucket in self._delays:
-                self._reducer.advance(bucket)
+                self._connection.reducer.advance(bucket)
         if not self._has_dropped:
             self._drop_limit = DROPS_IN_A_ROW
         self.last = LastPass.USED
@@ -251,7 +249,7 @@ class OptimizerGradients:
     @torch.no_grad()
     def _take_back(self) -> None:
         is_delivered = self.last is LastPass.DELIVERED
-        zeroed = [p for p in self._delivered if not _has_values(self._sources[p].grad)]
+        zeroed = [p for p in self._delivered if not _has_values(self._connection.sources[p].grad)]
         due = self._results(is_due=True) if zeroed and is_delivered else {}
         dropped = {p for p in zeroed if not is_delivered or not self._is_delivered_zero(p, due)}
         if dropped and len(dropped) == len(self._delivered):
@@ -279,7 +277,7 @@ class OptimizerGradients:
         """Replace the delayed means in `.grad` by the means of the last pass."""
         means = self._results(is_due=False) if parameters else {}
         for p in parameters:
-            source = self._sources[p]
+            source = self._connection.sources[p]
             if p not in means:
                 source.grad = None
             elif (gradient := source.grad) is None:
@@ -288,7 +286,9 @@ class OptimizerGradients:
                 gradient.copy_(means[p])
 
     def _results(self, is_due: bool) -> dict[int, torch.Tensor]:
-        by_bucket = (self._reducer.results(bucket, delay if is_due else 0) for bucket, delay in self._delays.items())
+        by_bucket = (
+            self._connection.reducer.results(bucket, delay if is_due else 0) for bucket, delay in self._delays.items()
+        )
         return {p: result for results in by_bucket for p, result in results.items()}
 
     def _count_drop(self) -> None:
@@ -299,8 +299,8 @@ class OptimizerGradients:
             return
         self._drop_limit *= 2  # a loop that always drops 10 passes then loses a mean only in its first iteration
         for bucket in self._delays:
-            self._reducer.discard_due(bucket)
-        if self._rank == 0:
+            self._connection.reducer.discard_due(bucket)
+        if self._connection.groups.rank == 0:
             logger.warning(
                 "the loop has dropped the gradients of %d passes in a row, so the delayed gradient that each pass has "
                 "delivered is discarded",

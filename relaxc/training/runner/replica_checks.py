@@ -14,14 +14,12 @@ import torch.distributed as dist
 from torch.utils._pytree import tree_leaves
 
 from relaxc.errors import ExchangeError
-from relaxc.kinds import OperationKind, Shape, Stage
+from relaxc.kinds import OperationKind, Shape
 from relaxc.log import advise, logger
-from relaxc.manifest import ProgramPlan
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.comm.collectives import checksum, checksums, combined
 from relaxc.training.execution.optimizer_programs import OptimizerPrograms
-from relaxc.training.model.parameters import is_plain
-from relaxc.training.model.sharded_parameter import is_sharded, local_part, part_of
+from relaxc.training.model.parameters import is_plain, local_part
 from relaxc.training.model.training_objects import TrainingObjects, optimizer_settings
 from relaxc.training.runner.drift import make_sketch, relative_drift
 from relaxc.training.setup.checks import AttachOptions
@@ -33,12 +31,9 @@ CHECKSUM_TAG = 16
 LARGEST_NORM = 1e18
 """A larger gradient or weight counts as not finite, since its square would soon overflow in an optimizer."""
 DROPPED_ROUNDS = 3
-"""Without a membership, a worker raises an error if its weights aren't finite in this many rounds in a row."""
+"""A worker raises an error if its weights aren't finite in this many rounds in a row."""
 ITERATIONS_BETWEEN_CHECKS = 10
-"""Without a membership, weights that were finite are not read again for this many iterations."""
-MAX_FAULTS, FAULTS_PER_HANDOVER = 100, 25
-"""With a membership, a worker ends if its count of faults exceeds `MAX_FAULTS`. An iteration with a bad gradient adds
-1, and a good iteration subtracts 1. A handover adds `FAULTS_PER_HANDOVER`, because all members stop for it."""
+"""Weights that were finite are not read again for this many iterations."""
 REMEDY = "look at the data and the hardware of this worker, or lower the learning rate"
 
 CHECKSUM = "checksum/"
@@ -65,7 +60,7 @@ class EqualReplicas:
     """Sends a checksum to all other workers every `check_every` iterations, in the next iteration with an exchange.
 
     The checksums are compared when the result of that exchange is due, so the check adds no wait for a slow worker.
-    With a membership, a worker in the minority ends the view, and so gets the majority's state.
+    In a fault-tolerant run, a worker in the minority makes the step void, and so gets the majority's state.
 
     If the weights differ between workers, a sketch of them travels with the checksum, and gives the `drift`.
     """
@@ -79,9 +74,8 @@ class EqualReplicas:
         programs, workers = connection.programs, connection.groups.workers
         is_synchronous = not programs or scheduled.manifest.exchanges_gradients or programs.is_synchronous
         self._period = options.check_every if is_synchronous and workers > 1 else 0
-        self._has_membership = options.membership is not None
-        self._interval = None if self._has_membership else 0
-        """`iteration // check_every` at the last checksum. With a membership it is None until the view's first
+        self._interval = None if options.is_fault_tolerant else 0
+        """`iteration // check_every` at the last checksum. In a fault-tolerant run it is None until the first
         exchange, because a worker that joins may skip the iterations before that exchange."""
         self._due: int | None = None
         """The number of the current iteration, if it sends the checksums."""
@@ -91,6 +85,7 @@ class EqualReplicas:
         """The latest estimate of the distance between the replicas, or None before the first."""
         self._pending: PendingComparison | None = None
         self.was_loaded = False
+        """Set when all workers have loaded a state, so that the next pass compares the replicas."""
         self.is_outvoted = False
 
     def compare_after_load(self) -> None:
@@ -121,7 +116,7 @@ class EqualReplicas:
     def end_iteration(self, complete: Callable[[], None]) -> None:
         """Send or compare the checksums if they are due. `complete` completes the weights.
 
-        Raises ExchangeError (RX0605) if the replicas of a run without a membership differ.
+        Raises ExchangeError (RX0605) if the replicas differ, and the run is not fault-tolerant.
         """
         iteration, self._due = self._due, None
         if iteration is not None:
@@ -174,7 +169,7 @@ class EqualReplicas:
                 self.drift = relative_drift(sketches.contiguous().view(torch.float32))
             if len(set(totals)) == 1:
                 return
-            if self._has_membership:
+            if connection.failures.is_fault_tolerant:
                 self._leave_if_outvoted(totals, pending.moment)
             else:
                 self._refuse(totals, pending)
@@ -219,12 +214,6 @@ class EqualReplicas:
         )  # fmt: skip
 
 
-def _is_bounded(tensor: torch.Tensor) -> torch.Tensor:
-    dtype = torch.float32 if tensor.dtype == torch.float16 else None
-    bounded: torch.Tensor = torch.linalg.vector_norm(tensor.detach(), dtype=dtype) < LARGEST_NORM
-    return bounded
-
-
 @torch.no_grad()
 def _norms(weights: Sequence[torch.Tensor] = (), others: Sequence[torch.Tensor] = ()) -> list[float]:
     """Return the Euclidean norm of each weight, and then the sum of the magnitudes of each other tensor.
@@ -250,12 +239,6 @@ def _norms(weights: Sequence[torch.Tensor] = (), others: Sequence[torch.Tensor] 
 def _are_finite(weights: Sequence[torch.Tensor] = (), others: Sequence[torch.Tensor] = ()) -> list[bool]:
     """Return for each tensor whether it is finite. The norm of a weight must also be below LARGEST_NORM."""
     return [norm < (LARGEST_NORM if n < len(weights) else math.inf) for n, norm in enumerate(_norms(weights, others))]
-
-
-def _all(flags: Sequence[torch.Tensor]) -> bool:
-    """Whether all flags are true. The host waits once for a device."""
-    on_device = [flag for flag in flags if not flag.is_cpu]
-    return all(flag for flag in flags if flag.is_cpu) and (not on_device or bool(torch.stack(on_device).all()))
 
 
 class FiniteValues:
@@ -321,83 +304,6 @@ def can_drop_rounds(scheduled: ScheduledPlan) -> bool:
     return any(p.transfers and any(state.shape == Shape.TENSOR for state in p.states) for p in programs)
 
 
-class GradientGuard:
-    """With a membership, replaces each gradient that isn't finite by zeros before the plan or the optimizer reads it.
-
-    With a GradScaler whose scale is at least 1, gradients are kept, so that it skips the step and lowers its scale.
-    """
-
-    def __init__(self, training: TrainingObjects) -> None:
-        self._scaler = training.scaler
-        self._flags: list[torch.Tensor] = []
-        """For each gradient since the last call of `is_healthy`, whether it was finite."""
-        self._faults, self._had_fault = 0, False
-
-    def connect(self, values: FiniteValues, connection: Connection, name: str) -> None:
-        """Use the engines of a new view. `name` is this worker's name in the log."""
-        self._values, self._reducer, self._programs, self._name = values, connection.reducer, connection.programs, name
-        self._sends_at_start = any(_sends_at_start(group.program) for group in self._programs.lockstep_groups)
-        self._flags = []
-
-    @property
-    def _scaler_skips(self) -> bool:
-        return self._scaler is not None and self._scaler.is_enabled() and self._reducer.scale >= 1
-
-    def check_gradient(self, parameter: torch.Tensor) -> None:
-        """Replace `.grad` by zeros if it isn't finite, without waiting for the GPU. Runs before the reducer's hook."""
-        if parameter.grad is None or not is_plain(gradient := local_part(parameter.grad).detach()):
-            return
-        is_bounded = _is_bounded(gradient)
-        if gradient.is_cpu and is_bounded:
-            return
-        self._flags.append(is_bounded)
-        if not self._scaler_skips:
-            gradient.masked_fill_(~is_bounded, 0)
-
-    def is_healthy(self, has_stepped: bool) -> bool:
-        """Return False if this worker needs the state of another worker. Called before and after the update.
-
-        Raises ExchangeError (RX0701) if this worker has had too many faults.
-        """
-        flags, self._flags = self._flags, []
-        if not _all(flags):
-            if not self._values.all_are_finite():
-                return self._request_handover()
-            if not self._scaler_skips:
-                if not self._faults:
-                    logger.warning("%s has a gradient that isn't finite, and uses zeros instead", self._name)
-                self._count_faults(1)
-        if has_stepped and self._may_send() and not self._values.weights_are_finite():
-            return self._request_handover()
-        return True
-
-    def end_iteration(self) -> None:
-        if not self._had_fault:
-            self._faults = max(self._faults - 1, 0)
-        self._had_fault = False
-
-    def _may_send(self) -> bool:
-        """Whether a program may send values before the next gradients show whether the weights are finite."""
-        groups = self._programs.lockstep_groups
-        return self._sends_at_start or any(group.path.numbers_of(OperationKind.START) for group in groups)
-
-    def _request_handover(self) -> bool:
-        self._count_faults(FAULTS_PER_HANDOVER)
-        logger.warning("%s has values that aren't finite, and asks for the state of another member", self._name)
-        return False
-
-    def _count_faults(self, count: int) -> None:
-        self._faults, self._had_fault = self._faults + count, True
-        if self._faults > MAX_FAULTS:
-            raise ExchangeError("RX0701", f"{self._name} has values that aren't finite again and again", REMEDY)
-
-
-def _sends_at_start(program: ProgramPlan) -> bool:
-    """Whether an exchange may start before the end of backward(), in an iteration whose path is not chosen yet."""
-    stages = (path.stage(stage) for path in program.paths for stage in (Stage.START, Stage.BACKWARD))
-    return any(operation.kind == OperationKind.START for stage in stages for operation in stage)
-
-
 class ResumedReplica:
     """Adds checksums to a state, and compares them at the first iteration after the state was loaded.
 
@@ -410,7 +316,7 @@ class ResumedReplica:
         self._optimizers, self._parameters = optimizers, scheduled.parameters
         self._rank, workers = scheduled.hosts.rank, scheduled.schedule.workers
         self._replicas_differ = workers > 1 and bool(scheduled.weights_with("local", "runs"))
-        part, parts = max((part_of(t) for t in self._parameters.tensors if is_sharded(t)), default=(0, 1))
+        part, parts = self._parameters.part
         self._key_end = f".{scheduled.grouping or workers}.{part}.{parts}/rank{self._rank}"
         """A checksum is valid only for the same workers and the same part of a sharded model."""
         self.expected: dict[str, int] = {}

@@ -34,7 +34,7 @@ from relaxc.training.execution.optimizer_programs import Reached
 from relaxc.training.execution.plan_programs import PlanPrograms
 from relaxc.training.model.parameters import plain_parts
 from relaxc.training.setup.checks import AttachOptions
-from relaxc.training.state.initial_state import can_restart_alone
+from relaxc.training.state.loading import can_restart_alone
 
 SAMPLED_PARAMETERS = 8
 SAMPLED_ELEMENTS = 32
@@ -76,7 +76,7 @@ class Writes:
         self._restarts_alone = can_restart_alone(manifest)
         self._vote = LoadVote(connection)
         self.sample = WeightSample(scheduled.parameters.local, programs, is_always_kept=self._watches or bool(programs))
-        self.put_backs = PutBacks(self.sample, programs)
+        self._put_backs = PutBacks(self.sample, programs)
         self._recent = RecentWrites(programs, manifest.exchanges_gradients)
         self.calls = LoadCalls(scheduled.parameters.tensors)
         self._user_calls = 0
@@ -101,7 +101,7 @@ class Writes:
     def step_ended(self) -> None:
         self._recent.count_step()
         self.accept()
-        self.put_backs.step_ended()
+        self._put_backs.step_ended()
 
     def before_load(self, module: nn.Module, state: Mapping[str, Any], prefix: str) -> None:
         """Note that `load_state_dict` is about to load `module`, from the keys of `state` that begin with `prefix`."""
@@ -115,8 +115,9 @@ class Writes:
             return self._first_checksum is not None and self._first_checksum != int(checksum(self.sample.weights))
         return bool(self.calls) and not self._has_states and not self.sample.is_untouched
 
-    def has_loaded_before_step(self) -> bool:
-        """Whether the step must look at a load that has followed the backward pass."""
+    def has_load_before_step(self, t: int) -> bool:
+        """Whether a load has followed the backward pass of iteration `t`. Raises the error of `PutBacks`."""
+        self._put_backs.check(t)
         return self._watches and self.has_loaded
 
     def judge(self, follows_pass: bool) -> Write:
@@ -129,7 +130,7 @@ class Writes:
         write = self._judge_alone(follows_pass)
         # Rank 0 may have loaded its own checkpoint, which has changed the weights of the other workers only.
         may_be_load = write is Write.LOAD or (not self._watches and self.calls.is_single)
-        if may_be_load and not self._restarts_alone and self._options.membership is None:
+        if may_be_load and not self._restarts_alone and not self._options.is_fault_tolerant:
             return Write.LOAD if self._vote.has_any_loaded(write is Write.LOAD) else write
         return write
 

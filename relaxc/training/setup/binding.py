@@ -9,8 +9,6 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore  # torch.distributed doesn't export them to type checkers
 
 from relaxc.build import native
-from relaxc.elastic.membership import Membership
-from relaxc.elastic.store import ViewStore
 from relaxc.schedule.hosts import Placement
 from relaxc.schedule.plan_schedule import ScheduledBucket
 from relaxc.training.asynchronous.async_exchange import AsyncExchange
@@ -25,7 +23,7 @@ from relaxc.training.exchange.low_rank import start_factors
 from relaxc.training.exchange.offload import OffloadedBucket
 from relaxc.training.exchange.transfers import TransferCache
 from relaxc.training.execution.executor import Executor
-from relaxc.training.execution.lockstep_group import GroupSettings, LockstepGroup, Worker
+from relaxc.training.execution.lockstep_group import GroupSettings, LockstepGroup, WorkerPlace
 from relaxc.training.execution.optimizer_programs import OptimizerPrograms
 from relaxc.training.execution.plan_programs import PlanPrograms
 from relaxc.training.model.training_objects import OptimizerGroup
@@ -84,7 +82,6 @@ def make_programs(
     failures: FailureMonitor,
     channel: native.Channel,
     window: int,
-    membership: Membership | None,
 ) -> PlanPrograms:
     """Make the programs of all optimizers. `channel` is the runtime's Channel of synchronous exchanges."""
     manifest = scheduled.manifest
@@ -103,18 +100,18 @@ def make_programs(
     lockstep_groups: dict[int, list[LockstepGroup]] = {}
     for (_body, group), members in buckets.items():
         settings = GroupSettings(training.optimizers[group.optimizer], group.group)
-        lockstep = LockstepGroup(members[0].program, members, settings, Worker(rank, workers, manifest.seed))
+        lockstep = LockstepGroup(members[0].program, members, settings, WorkerPlace(rank, workers, manifest.seed))
         for block, offset in group.stagger_offsets:
             lockstep.control.start_staggered(block, offset)
         all_groups.append(lockstep)
         lockstep_groups.setdefault(group.optimizer, []).append(lockstep)
-    exchanges = _make_async_exchanges(checked, all_groups, groups, failures, transfers, window, membership)
+    exchanges = _make_async_exchanges(checked, all_groups, groups, failures, transfers, window)
     by_number = {n: OptimizerPrograms(lockstep_groups[n], executor, manifest.bodies) for n in sorted(lockstep_groups)}
     programs = PlanPrograms(engine, transfers, by_number, exchanges)
     if exchanges is not None:
         for exchange in exchanges.exchanges:
             exchange.has_sync_exchanges = manifest.exchanges_gradients or programs.is_synchronous
-        if membership is None:  # a membership has its own limit
+        if not failures.is_fault_tolerant:  # such a run has its own limit
             exchanges.drop_silent_workers()
     with torch.no_grad():
         executor.initialize_states(programs.lockstep_groups)
@@ -128,15 +125,11 @@ def _make_async_exchanges(
     failures: FailureMonitor,
     transfers: TransferCache,
     window: int,
-    membership: Membership | None,
 ) -> AsyncExchanges | None:
     """Give each lockstep group its asynchronous exchanges, in the same order on all workers. Collective."""
-    timeout = groups.timeout.total_seconds()
-    if membership is None:
-        matchmaker = Matchmaker(PrefixStore("asynchronous", groups.store), groups.detector, timeout)
-    else:  # `groups.store` fails as soon as the view ends, but this worker completes its iteration
-        store = ViewStore(membership.current, "asynchronous", timeout, for_connecting=False)
-        matchmaker = Matchmaker(store, groups.detector, timeout)
+    # In a fault-tolerant run, `groups.store` fails as soon as the workers change, but this worker completes its step.
+    store = PrefixStore("asynchronous", groups.store) if groups.matching_store is None else groups.matching_store
+    matchmaker = Matchmaker(store, groups.detector, groups.timeout.total_seconds())
     exchanges: list[AsyncExchange] = []
     for group in lockstep_groups:
         by_block = {}

@@ -16,8 +16,6 @@ import torch.distributed as dist
 from torch import nn
 
 from relaxc import units
-from relaxc.elastic.membership import Membership
-from relaxc.elastic.replica import Replica
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.kinds import ExchangeKind
 from relaxc.manifest import Manifest, ModelTrace, ProgramPlan
@@ -47,8 +45,8 @@ class AttachOptions:
     timeout: timedelta | float | None
     """The user's limit for waits, in seconds."""
     check_every: int
-    membership: Membership | None
-    """None if the run ends when a worker fails."""
+    is_fault_tolerant: bool
+    """Whether workers may come and go. Otherwise the run ends when a worker fails."""
     gradient_as_bucket_view: bool
     transport: str
     """One of "auto", "nccl" or "gloo"."""
@@ -119,16 +117,14 @@ def process_group(group: Any) -> dist.ProcessGroup | None:
     return group.get_group()  # type: ignore[no-any-return]
 
 
-def check_sharding(manifest: Manifest, model: nn.Module, parameters: ModelParameters, options: AttachOptions) -> None:
+def check_sharding(manifest: Manifest, model: nn.Module, parameters: ModelParameters) -> None:
     """Raises ModelError if the model is sharded in a way that the plan or the run can't serve.
 
     RX0403: the ranks of a replica are several workers, or FSDP doesn't average all gradients over them. RX0426: the
-    plan uses norms. RX0427: it is asynchronous. RX0428: the model is not sharded over the ranks of the member.
+    plan uses norms. RX0427: it is asynchronous.
     """
     named = [(p.name, t) for p, t in zip(parameters.parameters, parameters.tensors, strict=True)]
     sharded = [(name, tensor) for name, tensor in named if is_sharded(tensor)]
-    if options.membership is not None:
-        _check_member(options.membership.replica, model, [tensor for _, tensor in sharded])
     if not sharded:
         return
     groups = fsdp_groups(model)
@@ -146,23 +142,6 @@ def check_sharding(manifest: Manifest, model: nn.Module, parameters: ModelParame
         )
     for program in (body.program for body in manifest.bodies if body.program is not None):
         _check_program(program, sharded[0][0])
-
-
-def _check_member(replica: Replica, model: nn.Module, sharded: Sequence[Any]) -> None:
-    """Raises ModelError (RX0428) unless FSDP averages the gradients over exactly the processes of this member."""
-    if sharded and not replica.is_sharded:
-        raise ModelError(
-            "RX0428",
-            "the model is sharded, and the membership takes each process for a whole worker",
-            "call relaxc.membership(..., sharded=True), and start each replica with a torchrun of its own",
-        )
-    meshes = {tuple(tensor.device_mesh.shape) for tensor in sharded}
-    if (sharded or replica.shards > 1) and not (uses_fsdp(model) and meshes == {(replica.shards,)}):
-        raise ModelError(
-            "RX0428",
-            f"this member has {replica.shards} ranks, and the model is not sharded over them by FSDP2 alone",
-            "call fully_shard with a mesh of one dimension that has all ranks, without tensor parallelism",
-        )
 
 
 def _check_program(program: ProgramPlan, name: str) -> None:

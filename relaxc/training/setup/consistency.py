@@ -17,7 +17,6 @@ import torch
 import torch.distributed as dist
 
 from relaxc import version
-from relaxc.elastic.protocol import Facts, difference, hash_of
 from relaxc.errors import ExchangeError, WorkerLost
 from relaxc.kinds import ActionKind
 from relaxc.manifest import Manifest
@@ -26,9 +25,10 @@ from relaxc.schedule.transfers import Piece
 from relaxc.training.attach_results import CheckedModel, ScheduledPlan
 from relaxc.training.comm.collectives import checksum, tensors_of
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups, during_attach
-from relaxc.training.comm.transport import MEMBERSHIP, TransportChoice, Vote, choose_transport
+from relaxc.training.comm.transport import FAULT_TOLERANT, TransportChoice, Vote, choose_transport
 from relaxc.training.network_interface import interface_speed
 from relaxc.training.setup.checks import OPTIMIZER_STATE, PASS_REPLICAS, AttachOptions, optimizer_facts, part_facts
+from relaxc.training.setup.facts import Facts, difference, hash_of
 from relaxc.training.setup.scheduling import compare_traces, trace_facts
 from relaxc.training.state.in_optimizer import forget_loads, loaded_entry
 
@@ -59,7 +59,6 @@ def compare_workers(
     scheduled: ScheduledPlan,
     options: AttachOptions,
     groups: ProcessGroups,
-    vote: Vote,
     is_running: bool = False,
 ) -> tuple[bool, int, TransportChoice]:
     """Compare all workers. Raises ExchangeError (RX0601) on each of them, with the first difference.
@@ -69,9 +68,10 @@ def compare_workers(
 
     `is_running` marks a change of the plan, in which the values of the models and the optimizers are not compared.
     """
-    is_handed_over = options.membership is not None  # the workers then take over the donor's state
+    vote = transport_vote(checked, scheduled, options, groups)
+    is_handed_over = options.is_fault_tolerant  # the workers then take over the donor's state
     is_start = not (is_handed_over or is_running)
-    facts = model_facts(checked, options.check_every) | _schedule_facts(scheduled)
+    facts = model_facts(checked, options.check_every) | schedule_facts(scheduled)
     if is_start:
         facts |= optimizer_facts(scheduled.manifest, checked.parameters, checked.training.optimizers)
     if is_handed_over:  # they were compared in detail before the workers joined
@@ -152,7 +152,7 @@ def _low_rank_device(checked: CheckedModel) -> str:
     return checked.device.type if has_low_rank else ""
 
 
-def _schedule_facts(scheduled: ScheduledPlan) -> dict[str, Any]:
+def schedule_facts(scheduled: ScheduledPlan) -> dict[str, Any]:
     parameters, schedule = scheduled.parameters, scheduled.schedule
     settings = [f"{schedule.workers} hosts as workers (worker_per)"] if scheduled.worker_hosts else []
     return {
@@ -179,25 +179,6 @@ def _message_sizes(pieces: Iterable[Piece]) -> dict[str, dict[int, list[tuple[in
                     message = (action.tag, piece.buffers[action.buffer])
                     sizes[str(action.kind)].setdefault(action.peer, []).append(message)
     return {kind: {peer: sorted(messages) for peer, messages in peers.items()} for kind, peers in sizes.items()}
-
-
-def run_facts(checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions) -> Facts:
-    """Return the facts that a process must share with the members to join. `scheduled` is for `min_workers`.
-
-    The settings and states of the optimizers are not among them, since the process takes them over.
-    """
-    training = checked.training
-    return {
-        **model_facts(checked, options.check_every),
-        "number of connections": str(checked.compiled.connections),
-        "transport": options.transport.replace("auto", "gloo"),
-        "optimizer": [
-            f"{type(optimizer).__name__} with groups of {[len(g['params']) for g in optimizer.param_groups]} parameters"
-            for optimizer in training.optimizers
-        ],
-        "object of `state=`": [type(item).__name__ for item in training.shared],
-        **_schedule_facts(scheduled),
-    }
 
 
 def _exclude_minority(answers: Sequence[Mapping[str, Any]], rank: int) -> None:
@@ -274,8 +255,8 @@ def prefers_nccl_within_host(checked: CheckedModel, options: AttachOptions) -> b
 def _worker_obstacle(checked: CheckedModel, options: AttachOptions) -> str:
     if checked.parameters.device.type != "cuda":
         return "the model is not on a CUDA device"
-    if options.membership is not None:  # each change of members connects anew, and NCCL can't abort that safely
-        return MEMBERSHIP
+    if options.is_fault_tolerant:  # each change of members connects anew, and NCCL can't abort that safely
+        return FAULT_TOLERANT
     if checked.offloads:
         return "the plan is offloaded to the host"
     if checked.parameters.sharded:  # FSDP's own collectives run in other groups of workers, in an order of its choice

@@ -28,7 +28,7 @@ from relaxc.training.setup.consistency import prefers_nccl_within_host
 
 BUCKETS = 16
 """The number of buckets for the host mean of a small model. The exchange between hosts lags by one such bucket."""
-MEMBERSHIP = Obstacle("the run has a membership", "shard the model over each host, with membership(sharded=True)")
+FAULT_TOLERANT = Obstacle("the run has a membership", "shard the model over each host, with membership(sharded=True)")
 
 
 def hosts_of(groups: ProcessGroups) -> Placement:
@@ -41,13 +41,12 @@ def worker_hosts_obstacle(checked: CheckedModel, options: AttachOptions, hosts: 
     Raises ExchangeError (RX0607) if the user has asked for hosts as workers, and the run can't have them.
     """
     obstacle = _find_obstacle(checked, options, hosts)
-    membership = options.membership
     if options.worker_per != "host" or obstacle is None:
         return obstacle
-    # A process that joins later must not end the run, so a membership is judged without its present hosts.
+    # A process that joins later must not end the run, so such a run is judged without its present hosts.
     refused = obstacle
-    if membership is not None:
-        refused = Obstacle() if membership.replica.is_sharded else MEMBERSHIP
+    if options.is_fault_tolerant:
+        refused = Obstacle() if checked.parameters.sharded else FAULT_TOLERANT
     if refused.reason:
         raise ExchangeError(
             "RX0607",
@@ -64,7 +63,7 @@ def _find_obstacle(checked: CheckedModel, options: AttachOptions, hosts: Placeme
         return of_plan
     if checked.parameters.sharded:
         return Obstacle("a host has several sharded replicas", "shard the model over all processes of a host")
-    return None if options.membership is None else MEMBERSHIP
+    return FAULT_TOLERANT if options.is_fault_tolerant else None
 
 
 def connect_host(

@@ -12,7 +12,6 @@ from typing import Any
 import torch
 from torch import nn
 
-from relaxc.elastic.protocol import hash_of
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.kinds import ExchangeKind
 from relaxc.manifest import BodyPlan, Manifest, ModelTrace, ProgramPlan
@@ -25,6 +24,7 @@ from relaxc.trace.tracer import trace_model
 from relaxc.training.model.parameters import ModelParameters
 from relaxc.training.model.training_objects import OptimizerGroup, find_groups, refuse_settings
 from relaxc.training.remedies import or_plain_delay
+from relaxc.training.setup.facts import hash_of
 
 WORKER_COUNTS = 16
 """How many numbers of workers are tried for a run whose workers come and go."""

@@ -6,7 +6,6 @@ belongs to one set of connected workers: both are repeated when the members of t
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -17,9 +16,6 @@ import torch.distributed as dist
 from torch import nn
 
 from relaxc.build import native
-from relaxc.elastic.handover import Handover
-from relaxc.elastic.member import ViewMonitor
-from relaxc.elastic.membership import Membership
 from relaxc.manifest import Manifest
 from relaxc.schedule.hosts import Obstacle, Placement
 from relaxc.schedule.mean_bytes import MeanBytes, ddp_bytes, host_mean_bytes, own_mean_bytes
@@ -46,7 +42,7 @@ from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.remedies import WORKER_PER_PROCESS
 from relaxc.training.setup.binding import bind_bucket, make_engine, make_programs
 from relaxc.training.setup.checks import AttachOptions, check_optimizers, check_sharding
-from relaxc.training.setup.consistency import compare_workers, confirm_success, transport_vote
+from relaxc.training.setup.consistency import compare_workers, confirm_success
 from relaxc.training.setup.hosts import add_host_mean, connect_host, worker_hosts_obstacle
 from relaxc.training.setup.kernels import KernelFiles, large_block_warnings, load_kernels
 from relaxc.training.setup.memory_check import check_host_memory, check_memory
@@ -66,21 +62,10 @@ def join_workers(
     find_interface(rendezvous, to_timedelta(timeout))
     if has_runtime:
         own_socket().start()
-    return make_groups(rendezvous, timeout, _has_programs(manifest), manifest.connections)
+    return make_groups(rendezvous, timeout, has_programs(manifest), manifest.connections)
 
 
-def join_members(manifest: Manifest, membership: Membership, timeout: timedelta | float | None) -> ProcessGroups:
-    """Make the plan's own process groups with the members of the current view. The default group is not used.
-
-    Raises ExchangeError: RX0602 if a member doesn't arrive.
-    """
-    timeout = timeout if timeout is not None else membership.timeout
-    rendezvous, detector = membership.rendezvous, membership.detector
-    assert rendezvous is not None
-    return make_groups(rendezvous, timeout, _has_programs(manifest), manifest.connections, detector)
-
-
-def _has_programs(manifest: Manifest) -> bool:
+def has_programs(manifest: Manifest) -> bool:
     return any(body.program is not None for body in manifest.bodies)
 
 
@@ -157,7 +142,7 @@ def check_plan(
 ) -> CheckedModel:
     """Do the part of `check_model` that depends on the plan. Another plan may still be attached to the parameters."""
     compiled = msgspec.structs.replace(files.manifest, trace=options.trace)
-    check_sharding(compiled, training.model, parameters, options)
+    check_sharding(compiled, training.model, parameters)
     refuse_other_model(compiled, parameters)
     warnings = (*compiled.cautions, *check_optimizers(compiled, parameters, training.optimizers))
     return CheckedModel(compiled, training, parameters, load_kernels(files, parameters, options.offload), warnings)
@@ -193,30 +178,40 @@ def connect(
     scheduled: ScheduledPlan,
     options: AttachOptions,
     groups: ProcessGroups,
-    start_handover: Callable[[], Handover] | None = None,
     running: FailureMonitor | None = None,
 ) -> Connection:
-    """Compare the plan with the other workers' plans, and make the engines that exchange gradients and weights.
+    """Compare the plan with the other workers' plans, give all workers the weights of rank 0, and make the engines.
 
-    In a run with a membership, `start_handover` brings all members to the same state. In other runs all workers get
-    the weights of rank 0. In a change of the plan, `running` is the monitor of the run, and the model stays as it is.
+    In a change of the plan, `running` is the monitor of the run, and the model stays as it is.
     """
-    parameters, membership = checked.parameters, options.membership
     drop_gathered_weights(checked.training.model)  # A change of the plan may follow an evaluation.
-    vote = transport_vote(checked, scheduled, options, groups)
-    models_are_equal, window, transport = compare_workers(checked, scheduled, options, groups, vote, bool(running))
-    handover = None if start_handover is None else start_handover()
+    models_are_equal, window, transport = compare_workers(checked, scheduled, options, groups, bool(running))
     if not models_are_equal:
         with during_attach(groups.rank, CollectiveError):
             broadcast_model(checked.training.model, groups)
+    failures = running or FailureMonitor(groups)
+    return make_connection(checked, scheduled, options, groups, failures, window, transport, bool(running))
+
+
+def make_connection(
+    checked: CheckedModel,
+    scheduled: ScheduledPlan,
+    options: AttachOptions,
+    groups: ProcessGroups,
+    failures: FailureMonitor,
+    window: int,
+    transport: TransportChoice,
+    is_running: bool = False,
+) -> Connection:
+    """Make the engines that exchange gradients and weights, with the results of `compare_workers`. Collective."""
+    parameters = checked.parameters
     if transport.name == "nccl":
         channels = nccl_channels(scheduled.schedule, groups, parameters.device)
     else:
         channels = gloo_channels(groups, window)
-    failures = running or (FailureMonitor(groups) if membership is None else ViewMonitor(groups, membership))
     sources = _sources(checked.training.model, parameters, options.gradient_as_bucket_view)
     schedule, worker_hosts = scheduled.schedule, scheduled.worker_hosts
-    if running is not None and worker_hosts is not None:
+    if is_running and worker_hosts is not None:
         confirm_success(groups)  # A process that has failed above would not arrive in `connect_host`.
     host = None if worker_hosts is None else connect_host(checked, scheduled, options, groups, failures)
     engine = make_engine(checked, groups, failures, channels.gradients, hosts=worker_hosts)
@@ -225,12 +220,9 @@ def connect(
     reducer = make_reducer(engine, transfers, buckets, schedule.used_parameters, parameters.parameters, sources)
     if host is not None:
         add_host_mean(reducer, host.engine, scheduled, sources)
-    programs = make_programs(checked, scheduled, sources, groups, failures, channels.programs, window, membership)
+    programs = make_programs(checked, scheduled, sources, groups, failures, channels.programs, window)
     buckets += [bucket for group in programs.lockstep_groups for bucket in group.buckets]
-    connection = Connection(
-        groups, failures, sources, tuple(buckets), engine, transfers, reducer, programs, transport, host
-    )
-    return connection if handover is None else handover.restore(connection)
+    return Connection(groups, failures, sources, tuple(buckets), engine, transfers, reducer, programs, transport, host)
 
 
 def _sources(model: nn.Module, parameters: ModelParameters, as_bucket_view: bool) -> tuple[native.GradientSource, ...]:

@@ -1,55 +1,37 @@
-"""Saves and loads the state of a plan on one worker.
+"""Converts between a `State` and the dictionary of `relaxed.state_dict()`, which other workers can load too.
 
-The state is a flat dictionary. It has the entries of entries.py, whose residuals are saved without the loss scale, and:
-
-    control/NAME/KEY        a host scalar or counter of the lockstep group whose first parameter is NAME
-    own/weight/NAME         this worker's own weights, if the model holds the result
-    delayed/B/scales        each parameter's loss scale in delayed exchange B (0 is the newest), or 0 without a mean
-    workers, iterations, delayed, hosts, format, rung
-
-Keys end in `/rankR`, except the keys of the last line. If another number of workers loads the state, each worker gets
-the replicated values, and the mean of each local value. `SavedState.worker_residual` explains the residuals.
-
-The host scalars and counters belong to the last complete iteration. An iteration that has started, but not stepped, is
-not part of the state: it starts again.
+The dictionary is flat. It has the keys of the state, each with the end `/rankR`, and the keys `workers`, `iterations`,
+`delayed`, `hosts`, `format` and `rung`. If another number of workers loads it, each worker gets the replicated values,
+and the mean of each local value. `SavedState.worker_residual` explains the residuals.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from math import prod
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
-from relaxc.build import native
 from relaxc.errors import ExchangeError
-from relaxc.kinds import Stage
 from relaxc.protocol.parameters import Parameter
 from relaxc.schedule.hosts import Placement
 from relaxc.schedule.routes import on_route, residual_of
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.exchange.buffers import real_type
-from relaxc.training.execution.lockstep_group import LockstepGroup, flatten, restore, take_snapshot
-from relaxc.training.execution.optimizer_programs import OptimizerPrograms, Reached, within_iteration
+from relaxc.training.execution.lockstep_group import LockstepGroup
 from relaxc.training.execution.result import BucketResult
-from relaxc.training.model.parameters import ModelParameters, shard_of
-from relaxc.training.model.sharded_parameter import as_dtensor, is_sharded, local_part, part_of
-from relaxc.training.state.entries import KINDS, RESIDUAL_KINDS, Entry, Key, entries, release_unused, values_of_rank
+from relaxc.training.state.counters import control_prefix
+from relaxc.training.state.entries import KINDS, Entry, Key, entries, values_of_rank
+from relaxc.training.state.sharding import DTensorConverter
+from relaxc.training.state.state import OWN, State
 
 HOSTS = "hosts"
 """The key of the host of each rank, if the hosts were the workers."""
 STATE_DICT = "pass the result of relaxed.state_dict()"
 
-KINDS_OF_BLOCKS = frozenset({"owner", "codec", "factor"})
-"""The kinds of keys whose values depend on the codec blocks of a shard, and lack the shape of a parameter."""
-SHARD = "shard/"
-
 FORMAT = 3
-OWN = "own/weight/"
 RUNG = "rung"
 """The key of the plan's position in the ladder, if the run chooses its plan."""
-State = dict[str, Any]
 INCOMPLETE = "incomplete"
 """The only key of a state that was saved while the members of a run changed."""
 USE_OPTIMIZER = "with a membership, load the model and the optimizer before attach"
@@ -162,34 +144,15 @@ def another_plan(difference: str) -> ExchangeError:
     return ExchangeError("RX0606", message, "load it with the plan that saved it")
 
 
-def control_prefix(group: LockstepGroup) -> str:
-    """Return the start of the keys of a lockstep group's host scalars and counters."""
-    first = min((p for bucket in group.buckets for p in bucket.members), key=lambda p: p.number)
-    return f"control/{first.name}/"
-
-
-def current_scalars(programs: OptimizerPrograms) -> list[dict[str, float]]:
-    """Return each group's scalars and counters from the start of the iteration. An unmatched round starts again."""
-    if programs.reached is Reached.IDLE:
-        all_scalars = [flatten(take_snapshot(group)) for group in programs.lockstep_groups]
-    elif programs.reached is Reached.STARTED or not programs.has_work(Stage.BACKWARD):
-        all_scalars = [flatten(snapshot) for snapshot in programs.snapshots]
-    else:
-        raise within_iteration("state_dict()")
-    for group, scalars in zip(programs.lockstep_groups, all_scalars, strict=True):
-        for block, exchange in group.async_exchanges.items():
-            work = exchange.in_flight
-            scalars[f"runs/{block}"] = float(work.number if work is not None else exchange.next_round)
-    return all_scalars
-
-
 def saved_scalars(saved: SavedState, group: LockstepGroup, scheduled: ScheduledPlan) -> dict[str, float]:
     """Return the saved host scalars and counters of a lockstep group, by the stems of their keys.
 
     The lockstep groups follow the groups of the optimizers, which may have changed since the save. A new group takes
     the values of a saved group that has the same body and the same staggered offsets, and so has taken the same paths.
     """
-    start, bodies, groups = control_prefix(group), scheduled.schedule.bodies, scheduled.optimizer_groups
+    start = control_prefix(group)
+    bodies = scheduled.schedule.bodies
+    groups = scheduled.optimizer_groups
     first = group.buckets[0].members[0].number
     alike = (
         f"control/{p.name}/"
@@ -206,303 +169,103 @@ def saved_scalars(saved: SavedState, group: LockstepGroup, scheduled: ScheduledP
     return scalars
 
 
-class ShardedState:
-    """Converts the state of a plan between the flat values of this rank and DTensors.
+def to_state_dict(state: State, scheduled: ScheduledPlan, connection: Connection) -> dict[str, Any]:
+    """Return the dictionary of this worker's state. The values of sharded parameters become DTensors."""
+    return _converter(scheduled, connection).to_distributed(_with_rank(state, scheduled))
 
-    A value with the shape of a parameter becomes a DTensor, which any number of shards can load. The other values
-    (`KINDS_OF_BLOCKS`) fit only the shard that saved them. For example, shard 1 of 2 of worker 0 saves:
 
-        residual/grad/bias/rank0           a DTensor, which a run with 4 shards loads too
-        owner/grad/bias/rank0/shard1.2     a flat tensor, which only shard 1 of 2 loads
-        shard/1                            names the shard, since a file of `torch.save` has only the local values
+def from_state_dict(state_dict: Mapping[str, Any], scheduled: ScheduledPlan, connection: Connection) -> State:
+    """Return this worker's state from the dictionaries of one or several ranks.
+
+    Raises ExchangeError (RX0606) if the dictionary belongs to another plan or model.
     """
-
-    def __init__(
-        self, parameters: Sequence[Parameter], sources: Sequence[native.GradientSource], scalars: frozenset[str]
-    ) -> None:
-        """`scalars` has the keys, without the rank, of values that are one number for a parameter."""
-        pairs = zip(parameters, sources, strict=True)
-        self._sources = {p.name: source for p, source in pairs if is_sharded(source.parameter)}
-        self._scalars = scalars
-        parts = [part_of(source.parameter)[0] for source in self._sources.values()]
-        self._shard = {f"{SHARD}{max(parts)}": 1} if parts else {}
-
-    def to_distributed(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Return `state` with DTensors in place of the flat values of sharded parameters."""
-        return dict(self._convert(Key.parse(key), value) for key, value in state.items()) | self._shard
-
-    def _convert(self, key: Key, value: Any) -> tuple[str, Any]:
-        source = self._source_of(key)
-        if source is None or not isinstance(value, torch.Tensor) or key.stem in self._scalars:
-            return str(key), value
-        if key.kind in KINDS_OF_BLOCKS:
-            return str(key._replace(part=part_of(source.parameter))), value
-        part = value.as_strided(source.local.shape, source.local.stride()).contiguous()
-        return str(key), as_dtensor(part, source.parameter)
-
-    def to_local(self, state: Mapping[str, Any]) -> tuple[dict[str, Any], frozenset[str]]:
-        """Return the flat values of this rank, and the stems of the keys that only another number of shards can load.
-
-        Raises ExchangeError (RX0606) if `state` is from files of other shards.
-        """
-        shards = {key for key in state if key.startswith(SHARD)}
-        if shards and shards != set(self._shard):
-            raise ExchangeError(
-                "RX0606", "the state has the values of other shards than this rank's",
-                "use torch.distributed.checkpoint, or pass only the files of ranks with this shard",
-            )  # fmt: skip
-        local, others = {}, set()
-        for key, value in ((Key.parse(text), value) for text, value in state.items() if text not in shards):
-            source = self._source_of(key) if key.kind in KINDS_OF_BLOCKS else None
-            saved, own = key.part or (0, 1), (0, 1) if source is None else part_of(source.parameter)
-            if saved == own:
-                local[str(key._replace(part=None))] = self._flat(key, value)
-            elif saved[1] != own[1]:
-                others.add(key.stem)
-        return local, frozenset(others)
-
-    def _source_of(self, key: Key) -> native.GradientSource | None:
-        """Return the parameter that a worker's value belongs to, if it is sharded."""
-        return None if key.rank is None else self._sources.get(key.parameter)
-
-    def _flat(self, key: Key, value: Any) -> Any:
-        """Return this rank's part of a saved value, in the memory order of the weights."""
-        source = self._source_of(key)
-        if not isinstance(value, torch.Tensor) or key.kind in KINDS_OF_BLOCKS:
-            return value
-        if is_sharded(value):
-            assert source is not None
-            weight, part = source.local, local_part(value)
-        elif source is not None and value.numel() == prod(source.shape) and key.stem not in self._scalars:
-            weight, part = source.local, _part_of_whole(source.parameter, value)  # saved without shards
-        else:
-            return value.flatten()
-        flat = torch.empty_strided(weight.shape, weight.stride(), dtype=part.dtype, device=part.device).copy_(part)
-        return flat.as_strided((flat.numel(),), (1,))
+    if INCOMPLETE in state_dict:
+        raise ExchangeError("RX0606", "this state was saved while the members of a run changed", USE_OPTIMIZER)
+    numbers = [state_dict.get(key) for key in ("workers", "iterations", "delayed")]
+    if state_dict.get("format") != FORMAT or not all(isinstance(n, int) for n in numbers) or state_dict["workers"] < 1:
+        raise ExchangeError("RX0606", "this is not the state of a plan", STATE_DICT)
+    local, other_parts = _converter(scheduled, connection).to_local(state_dict)
+    return _read(SavedState(local, scheduled.workers, other_parts), scheduled, connection)
 
 
-def _part_of_whole(parameter: Any, value: torch.Tensor) -> torch.Tensor:
-    from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+def fit_saved(state: State, scheduled: ScheduledPlan, connection: Connection) -> State:
+    """Return a state from a file with the counters of the present lockstep groups.
 
-    shape, offsets = compute_local_shape_and_global_offset(parameter.shape, parameter.device_mesh, parameter.placements)
-    return value.view(parameter.shape)[tuple(slice(o, o + n) for o, n in zip(offsets, shape, strict=True))]
-
-
-def flat_weights(weights: torch.Tensor) -> torch.Tensor:
-    """Return a flat view of a parameter, in its memory order. Autograd doesn't see a write to the view."""
-    return weights.data.as_strided((weights.numel(),), (1,))
-
-
-def copy_into_weights(values: Mapping[str, torch.Tensor], parameters: ModelParameters) -> None:
-    """Copy flat values into the parameters that have their names."""
-    for parameter, weights in zip(parameters.parameters, parameters.local, strict=True):
-        if parameter.name in values:
-            flat_weights(weights).copy_(values[parameter.name])
-
-
-class LoadedValues(NamedTuple):
-    """This worker's part of a state, which has been found to fit the plan."""
-
-    values: State
-    """The entries, host scalars and counters, by the stems of their keys."""
-    own_weights: list[torch.Tensor | None]
-    """For each bucket with a result, the own weights, or None if the result was not shown at the save."""
-    passes: int
-    delayed: list[torch.Tensor]
-
-    def without_residuals(self) -> LoadedValues:
-        zeros = {key: torch.zeros_like(value) for key, value in self.values.items() if Key(key).kind in RESIDUAL_KINDS}
-        return self._replace(values=self.values | zeros)
-
-
-def load_values(
-    connection: Connection, values: Mapping[str, Any], passes: int, delayed: Sequence[torch.Tensor] = ()
-) -> None:
-    """Load this worker's `values` of a checkpoint or a handover, by the stems of their keys.
-
-    `passes` counts the backward passes with an exchange, and `delayed` has the scales of the exchanges in flight. An
-    entry without a value of its size stays as it is.
+    Raises ExchangeError (RX0606) unless the state has exactly the values that the connection needs.
     """
-    connection.reducer.restore(passes, list(delayed))  # waits until no gradients are in flight
-    for entry in entries(connection):
-        if (value := values.get(entry.key)) is not None and value.numel() == entry.elements:
-            entry.view.copy_(value if entry.scale == 1 else value * entry.scale)
-    control = {key: float(value) for key, value in values.items() if Key(key).kind == "control"}
+    fitted = _read(SavedState(_with_rank(state, scheduled), scheduled.workers), scheduled, connection)
+    return fitted.updated(state.where(lambda key: key.kind == "weight").values)
+
+
+def _converter(scheduled: ScheduledPlan, connection: Connection) -> DTensorConverter:
+    scalars = frozenset(entry.key for entry in entries(connection) if entry.buffer.flat.is_scalar)
+    return DTensorConverter(scheduled.parameters.parameters, connection.sources, scalars)
+
+
+def _with_rank(state: State, scheduled: ScheduledPlan) -> dict[str, Any]:
+    """Return a dictionary that has `state` as the state of this rank."""
+    common: dict[str, Any] = {
+        "format": FORMAT,
+        "workers": len(scheduled.hosts.by_rank),
+        "iterations": state.passes,
+        "delayed": len(state.below("delayed/")),
+    }
+    if scheduled.worker_hosts is not None:
+        common[HOSTS] = torch.tensor(scheduled.worker_hosts.by_rank, device="cpu")
+    return common | {str(Key(key, scheduled.hosts.rank)): value for key, value in state.values.items()}
+
+
+def _read(saved: SavedState, scheduled: ScheduledPlan, connection: Connection) -> State:
+    own = list(entries(connection))
+    _refuse_unknown_keys(saved, own, connection)
+    loaded = [entry for entry in own if entry.elements and entry.key not in saved.other_parts]
+    if saved.other_parts:  # with other shards this worker owns other blocks, for which the state may have no key
+        loaded = [entry for entry in loaded if entry.buffer.kind != "owner"]
+    values: dict[str, Any] = {entry.key: _value(saved, entry, scheduled) for entry in loaded}
     for group in connection.programs.lockstep_groups:
-        start = control_prefix(group)
-        if scalars := {key.removeprefix(start): value for key, value in control.items() if key.startswith(start)}:
-            restore(group, scalars)
-            for block, exchange in group.async_exchanges.items():
-                exchange.next_round = group.control.counts.runs.get(block, 0)
-        else:  # the group is new, since staggered offsets depend on the number of workers
-            group.t = int(next((value for key, value in control.items() if key.split("/")[2:] == ["t"]), 0))
+        values |= saved_scalars(saved, group, scheduled)
+    for result in connection.programs.result_buckets:
+        values |= _own_weights(saved, result)
+    for back in range(saved.state["delayed"]):
+        key = f"delayed/{back}/scales"
+        values[key] = saved.of_any_rank(key, len(connection.sources))
+    return State.of(scheduled, values, saved.state["iterations"])
 
 
-class PlanState:
-    """Reads and replaces the plan's state on this worker. `sharding` converts the values of sharded parameters."""
+def _refuse_unknown_keys(saved: SavedState, own: Sequence[Entry], connection: Connection) -> None:
+    """Raises ExchangeError RX0606 if the state has something that this plan would ignore."""
+    known = {entry.key for entry in own}
+    control = tuple(f"control/{p.name}/" for programs in connection.programs.per_optimizer for p in programs.parameters)
+    for key in map(Key.parse, saved.state):
+        if key.kind in {*KINDS, "control"} and key.stem not in known and not key.stem.startswith(control):
+            raise another_plan(f"{key}, which this plan does not use")
 
-    def __init__(self, scheduled: ScheduledPlan, connection: Connection) -> None:
-        self._scheduled, self._connection, self._programs = scheduled, connection, connection.programs
-        self._rank, self._processes = scheduled.hosts.rank, len(scheduled.hosts.by_rank)
-        self._groups = self._programs.lockstep_groups
-        scalars = frozenset(entry.key for entry in entries(connection) if entry.buffer.flat.is_scalar)
-        self.sharding = ShardedState(scheduled.parameters.parameters, connection.sources, scalars)
 
-    def state(self) -> State:
-        """Wait for all exchanges, and return the state. Collective if some exchanges are asynchronous."""
-        programs = self._programs
-        self._connection.reducer.drain()
-        programs.end_interrupted_steps()
-        programs.complete()
-        programs.quiesce()
-        programs.drain()
-        state = self._current()
-        if programs.async_exchanges is not None:
-            # A worker that continued now could complete a round that a slower worker would still save as applied.
-            programs.async_exchanges.barrier()
-            programs.resume_async()
-        return self.sharding.to_distributed(state)
+def _own_weights(saved: SavedState, result: BucketResult) -> dict[str, torch.Tensor]:
+    """Return the saved own weights of a bucket. There are none if the result was not shown at the save."""
+    members = result.bucket.members
+    if not any(key.startswith(f"{OWN}{members[0].name}/") for key in saved.state):
+        return {}
+    return {OWN + p.name: saved.mean(OWN + p.name, p.elements, result.plan.is_lead).flatten() for p in members}
 
-    def flat_state(self) -> State:
-        """Return this worker's state with flat tensors, by the stems of their keys. One worker may call it alone.
 
-        It waits for the synchronous exchanges in flight, and leaves out the asynchronous rounds in flight.
-        """
-        self._connection.reducer.drain()
-        self._programs.end_interrupted_steps()
-        self._programs.complete()
-        self._programs.drain()
-        state = self._current()
-        values = values_of_rank(state, self._rank)
-        # The workers are in different asynchronous rounds, and must agree on the number of the next one.
-        values |= {f"{control_prefix(g)}runs/{block}": 0.0 for g in self._groups for block in g.async_exchanges}
-        head = {key: state[key] for key in ("format", "iterations", "delayed")}
-        return head | {"place": self._place, "shard": self._shard, "values": values}
-
-    @property
-    def _place(self) -> list[int]:
-        """This rank, and then the worker of each rank."""
-        return [self._rank, *self._scheduled.workers.by_rank]
-
-    @property
-    def _shard(self) -> list[int]:
-        return list(shard_of(self._scheduled.parameters))
-
-    def is_own(self, flat: Mapping[str, Any]) -> bool:
-        """Whether this rank has saved a `flat_state()`, in a run with the same workers."""
-        return bool(flat["place"] == self._place)
-
-    def read_flat(self, flat: Mapping[str, Any]) -> LoadedValues:
-        """Check a `flat_state()`. The state of another rank serves too, without its residuals.
-
-        Raises ExchangeError RX0606 if the state belongs to another plan, model or shard.
-        """
-        if flat["format"] != FORMAT or flat["shard"] != self._shard:
-            raise ExchangeError("RX0606", "the state belongs to another shard or version of relaxc")
-        values = dict(flat["values"])
-        if not self.is_own(flat):
-            values = {key: value for key, value in values.items() if Key(key).kind not in RESIDUAL_KINDS}
-            residuals = (entry for entry in entries(self._connection) if entry.is_residual)
-            values |= {entry.key: torch.zeros((), device="cpu").expand(entry.elements) for entry in residuals}
-        state = self._with_rank(values, flat["iterations"], flat["delayed"])
-        return self._read(SavedState(state, self._scheduled.workers))
-
-    def _with_rank(self, values: Mapping[str, Any], passes: int, delayed: int) -> State:
-        """Return a state that has `values` as the values of this rank."""
-        common: State = {"format": FORMAT, "workers": self._processes, "iterations": passes, "delayed": delayed}
-        if (hosts := self._scheduled.worker_hosts) is not None:
-            common[HOSTS] = torch.tensor(hosts.by_rank, device="cpu")
-        return common | {str(Key(key, self._rank)): value for key, value in values.items()}
-
-    def _current(self) -> State:
-        reducer = self._connection.reducer
-        delayed = reducer.in_flight()
-        # The copies are on the host, since a device may have no room for a second set of states.
-        own: State = {entry.key: entry.host_copy() for entry in entries(self._connection) if entry.elements}
-        for result in self._programs.result_buckets:
-            if result.is_shown:
-                parts = zip(result.bucket.members, torch.split(result.own_weights(), result.sizes), strict=True)
-                own |= {f"{OWN}{parameter.name}": part.to("cpu", copy=True) for parameter, part in parts}
-        own |= {f"delayed/{back}/scales": scales for back, scales in enumerate(delayed)}
-        for programs in self._programs.per_optimizer:
-            for group, scalars in zip(programs.lockstep_groups, current_scalars(programs), strict=True):
-                own |= {f"{control_prefix(group)}{key}": value for key, value in scalars.items()}
-        return self._with_rank(own, reducer.iterations, len(delayed))
-
-    def load(self, state: Mapping[str, Any]) -> None:
-        """Continue from a result of `state()`. Collective if some exchanges are asynchronous.
-
-        Raises ExchangeError RX0606 if the state belongs to another plan or model; then nothing has changed.
-        """
-        self.write(self._read(self._open(state)))
-
-    def _read(self, saved: SavedState) -> LoadedValues:
-        state, own = saved.state, list(entries(self._connection))
-        self._refuse_unknown_keys(saved, own)
-        loaded = [entry for entry in own if entry.elements and entry.key not in saved.other_parts]
-        if saved.other_parts:  # with other shards this worker owns other blocks, for which the state may have no key
-            loaded = [entry for entry in loaded if entry.buffer.kind != "owner"]
-        values: State = {entry.key: self._value(saved, entry) for entry in loaded}
-        for group in self._groups:
-            values |= saved_scalars(saved, group, self._scheduled)
-        own_weights = [self._own_weights(saved, result) for result in self._programs.result_buckets]
-        count = len(self._connection.sources)
-        delayed = [saved.of_any_rank(f"delayed/{back}/scales", count) for back in range(state["delayed"])]
-        return LoadedValues(values, own_weights, state["iterations"], delayed)
-
-    def write(self, loaded: LoadedValues) -> None:
-        """Replace the state of the plan. Collective if some exchanges are asynchronous."""
-        self._programs.discard_iteration()
-        load_values(self._connection, loaded.values, loaded.passes, loaded.delayed)
-        for result, weights in zip(self._programs.result_buckets, loaded.own_weights, strict=True):
-            if weights is not None:
-                result.load(weights)
-        for programs in self._programs.per_optimizer:
-            programs.result.is_due = any(result.is_shown for result in programs.result.buckets)
-        release_unused(self._connection)
-        self._programs.resume_async()
-
-    def _own_weights(self, saved: SavedState, result: BucketResult) -> torch.Tensor | None:
-        """Return the saved own weights of a bucket, or None if the result was not shown at the save."""
-        members = result.bucket.members
-        if not any(key.startswith(f"{OWN}{members[0].name}/") for key in saved.state):
-            return None
-        parts = [saved.mean(f"{OWN}{p.name}", p.elements, result.plan.is_lead).flatten() for p in members]
-        return torch.cat(parts)
-
-    def _open(self, state: Mapping[str, Any]) -> SavedState:
-        if INCOMPLETE in state:
-            raise ExchangeError("RX0606", "this state was saved while the members of a run changed", USE_OPTIMIZER)
-        numbers = [state.get(key) for key in ("workers", "iterations", "delayed")]
-        if state.get("format") != FORMAT or not all(isinstance(n, int) for n in numbers) or state["workers"] < 1:
-            raise ExchangeError("RX0606", "this is not the state of a plan", STATE_DICT)
-        local, other_parts = self.sharding.to_local(state)
-        return SavedState(local, self._scheduled.workers, other_parts)
-
-    def _refuse_unknown_keys(self, saved: SavedState, own: list[Entry]) -> None:
-        """Raises ExchangeError RX0606 if the state has something that this plan would ignore."""
-        known = {entry.key for entry in own}
-        control = tuple(f"control/{p.name}/" for programs in self._programs.per_optimizer for p in programs.parameters)
-        for key in map(Key.parse, saved.state):
-            if key.kind in {*KINDS, "control"} and key.stem not in known and not key.stem.startswith(control):
-                raise another_plan(f"{key}, which this plan does not use")
-
-    def _value(self, saved: SavedState, entry: Entry) -> torch.Tensor:
-        """Return this worker's saved value of an entry."""
-        parameter, transfer = entry.parameter, entry.buffer.transfer
-        if transfer is None or not entry.is_residual:
-            if entry.bucket.holds_gradients:
-                return saved.mean(entry.key, entry.elements, replicated=entry.buffer.kind == "buffer")
-            body = self._scheduled.manifest.bodies[entry.bucket.body]
-            return saved.mean(entry.key, entry.elements, replicated=body.replication == "replicated")
-        exchange = transfer.exchange
-        as_saved = on_route(exchange, saved.workers)
-        saved_owned = [residual_of(as_saved, parameter, saved.workers, rank).owner for rank in range(saved.workers)]
-        if entry.buffer.kind == "residual":
-            residual = saved.worker_residual(entry.key, parameter)
-            if as_saved.route == exchange.route or saved.other_parts:  # the owners of other shards have other blocks
-                return residual
-            # On the route `gather` no owner is left to send the residual of the mean, so each worker sends it.
-            key = entry.key.replace("residual", "owner", 1)
-            return residual + saved.owner_residual(key, parameter, (0, parameter.elements), saved_owned)
-        return saved.owner_residual(entry.key, parameter, (entry.first, entry.first + entry.elements), saved_owned)
+def _value(saved: SavedState, entry: Entry, scheduled: ScheduledPlan) -> torch.Tensor:
+    """Return this worker's saved value of an entry."""
+    parameter = entry.parameter
+    transfer = entry.buffer.transfer
+    if transfer is None or not entry.is_residual:
+        if entry.bucket.holds_gradients:
+            return saved.mean(entry.key, entry.elements, replicated=entry.buffer.kind == "buffer")
+        body = scheduled.manifest.bodies[entry.bucket.body]
+        return saved.mean(entry.key, entry.elements, replicated=body.replication == "replicated")
+    exchange = transfer.exchange
+    as_saved = on_route(exchange, saved.workers)
+    saved_owned = [residual_of(as_saved, parameter, saved.workers, rank).owner for rank in range(saved.workers)]
+    if entry.buffer.kind == "residual":
+        residual = saved.worker_residual(entry.key, parameter)
+        if as_saved.route == exchange.route or saved.other_parts:  # the owners of other shards have other blocks
+            return residual
+        # On the route `gather` no owner is left to send the residual of the mean, so each worker sends it.
+        key = entry.key.replace("residual", "owner", 1)
+        return residual + saved.owner_residual(key, parameter, (0, parameter.elements), saved_owned)
+    return saved.owner_residual(entry.key, parameter, (entry.first, entry.first + entry.elements), saved_owned)

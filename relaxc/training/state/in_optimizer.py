@@ -16,6 +16,8 @@ from typing import Any
 
 from torch.optim import Optimizer
 
+from relaxc.training.state.state import State
+
 KEY = "relaxc"
 Saved = Mapping[str, Any]
 """The value of KEY in a file. It is empty for a dictionary that lacks the key."""
@@ -85,6 +87,11 @@ def loaded_entry(optimizers: Sequence[Optimizer]) -> Saved | None:
     """Return the entry that the first optimizer has loaded, or else any other. None if no optimizer was loaded."""
     carriers = filter(None, map(_find_carrier, optimizers))
     return next((carrier.loaded for carrier in carriers if carrier.loaded is not None), None)
+
+
+def state_of_entry(saved: Saved) -> State:
+    """Return the state in an entry that has one."""
+    return State(saved["plan"], saved["state"]["shared"], saved["state"]["private"], saved["state"]["passes"])
 
 
 def forget_loads(optimizers: Sequence[Optimizer]) -> None:

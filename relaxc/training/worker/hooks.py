@@ -1,4 +1,4 @@
-"""The hooks that a plan sets on the model, the optimizers and a GradScaler. They call `Iteration`, or refuse a misuse.
+"""The hooks that a plan sets on the model, the optimizers and a GradScaler. They call a `Worker`, or refuse a misuse.
 
 A GradScaler has no hooks, so two of its methods are wrapped. They report the optimizer steps that it skips.
 """
@@ -24,13 +24,18 @@ from relaxc.errors import ExchangeError, ModelError
 from relaxc.kinds import Stage
 from relaxc.training.attach_results import CheckedModel
 from relaxc.training.execution.plan_programs import PlanPrograms
+from relaxc.training.model.callbacks import unfrozen, weak_call
+from relaxc.training.model.parameters import KeepAlive, register, unregister
 from relaxc.training.model.step_watchers import watch_steps
 from relaxc.training.model.training_objects import inner_optimizers, parameters_of
 from relaxc.training.remedies import begin_again, change_the_optimizer
 from relaxc.training.runner.misuse import refuse_step_in_backward
-from relaxc.training.worker.elastic_iteration import ElasticIteration, ShardedIteration
-from relaxc.training.worker.iteration import AFTER_BEGIN, Iteration
-from relaxc.training.worker.repeated_batches import RepeatedBatches
+from relaxc.training.runner.repeated_batches import RepeatedBatches
+from relaxc.training.state.in_optimizer import carrier_of
+from relaxc.training.worker import model_calls
+from relaxc.training.worker.phase import AFTER_BEGIN
+from relaxc.training.worker.resume import make_entry, restart_if_loaded
+from relaxc.training.worker.worker import Worker
 
 FUSED_UNSCALING = "_step_supports_amp_scaling"
 """The attribute by which an optimizer tells a GradScaler that its step unscales gradients and handles overflows."""
@@ -175,7 +180,7 @@ def _first_parameter_id(optimizer: Optimizer) -> int | None:
 
 
 class ModuleHook(partial[None]):
-    """A method of `Iteration` as a hook of a module. Copies and pickles of the module carry hooks without effect."""
+    """A function of model_calls.py as a module's hook. Copies and pickles of the module carry hooks without effect."""
 
     def __deepcopy__(self, _memo: Any) -> ModuleHook:
         return ModuleHook(lambda *_: None)
@@ -186,33 +191,33 @@ class ModuleHook(partial[None]):
 
 
 class StepHooks:
-    """Calls `pre_step` and `post_step` once for each step of an optimizer.
+    """Calls `before_step` and `after_step` once for each step of an optimizer.
 
     torch wraps `step` of each class. So if the step of a subclass calls the step of its base class, the hooks run
     twice, one pair within the other. If a step raises an exception, no hook runs after it: the next step puts back the
-    gradients that `pre_step` has hidden.
+    gradients that `before_step` has hidden.
     """
 
-    def __init__(self, iteration: Iteration, number: int) -> None:
-        self._iteration = weakref.ref(iteration)  # the optimizer may live longer than the model
+    def __init__(self, worker: Worker, number: int) -> None:
+        self._worker = weakref.ref(worker)  # the optimizer may live longer than the model
         self._number = number
         self._step: FrameType | None = None
         self._inner_steps = 0
 
     @_disable_dynamo  # A script may compile the step of its optimizer.
     def before(self, _optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step | None:
-        iteration = self._iteration()
-        if iteration is None:
+        worker = self._worker()
+        if worker is None:
             return None
         if self._is_inner():
             self._inner_steps += 1
             return None
         if self._step is not None:
-            iteration.passes.unhide(self._number)
+            worker.runner.passes.unhide(self._number)
         self._step = _frame_of_step()
         self._inner_steps = 0
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
-        replaced = iteration.pre_step(self._number, closure)
+        replaced = worker.before_step(self._number, closure)
         if replaced is None:
             return None
         return (args[0], replaced, *args[2:]), {k: v for k, v in kwargs.items() if k != "closure"}
@@ -223,8 +228,8 @@ class StepHooks:
             self._inner_steps -= 1
             return
         self._step = None
-        if (iteration := self._iteration()) is not None:
-            iteration.post_step(self._number)
+        if (worker := self._worker()) is not None:
+            worker.after_step(self._number)
 
     @property
     def running(self) -> bool:
@@ -247,49 +252,127 @@ def _frame_of_step() -> FrameType | None:
     return next((frame for frame in frames if frame.f_globals.get("__name__") == Optimizer.__module__), None)
 
 
-def register_hooks(checked: CheckedModel, programs: PlanPrograms, iteration: Iteration) -> list[Any]:
-    """Register all hooks of a plan, and return the handles that remove them.
+class TorchHooks:
+    """Holds all hooks of one worker, and lets the model keep that worker alive."""
+
+    def __init__(self) -> None:
+        self._checked: CheckedModel | None = None
+        """The model and the plan for which `_handles` were registered."""
+        self._handles: list[Any] = []
+        self._keep_alive = KeepAlive()
+
+    def connect(self, worker: Worker) -> None:
+        """Set the callbacks of the reducer. The hooks on the script's objects are replaced only for another plan."""
+        checked = worker.runner.checked
+        _set_reducer_callbacks(worker)
+        if checked is self._checked:
+            return
+        self.remove()
+        self._checked = checked
+        self._keep_alive = register(worker, checked.training.model, checked.parameters.tensors)
+        self._handles = _register_model_hooks(worker) + _register_step_hooks(worker)
+        for number, optimizer in enumerate(checked.training.optimizers):
+            carrier_of(optimizer).make_entry = partial(_weak_event(make_entry, worker), number == 0)
+
+    def remove(self) -> None:
+        if (checked := self._checked) is None:
+            return
+        self._checked = None
+        unregister(self._keep_alive, checked.training.model, checked.parameters.tensors)
+        for optimizer in checked.training.optimizers:
+            carrier_of(optimizer).make_entry = None
+        while self._handles:
+            self._handles.pop().remove()
+
+
+def _weak_event(event: Callable[..., Any], worker: Worker) -> Callable[..., Any]:
+    """Like `weak_call`, for a function whose first argument is the worker."""
+    reference = weakref.ref(worker)
+
+    def call(*arguments: Any) -> Any:
+        alive = reference()
+        return None if alive is None else event(alive, *arguments)
+
+    return call
+
+
+def _set_reducer_callbacks(worker: Worker) -> None:
+    runner = worker.runner
+    reducer = runner.connection.reducer
+    reducer.set_on_program_buckets(weak_call(runner.buckets_ready))
+    reducer.set_on_accumulate(_weak_event(_on_accumulate, worker))
+    reducer.set_on_backward(_weak_event(_on_backward, worker))
+    if (processes := runner.host_processes) is not None:
+        reducer.set_host_callbacks(weak_call(processes.begin_pass), weak_call(processes.before_sending))
+
+
+def _on_accumulate(worker: Worker, parameter: int) -> None:
+    worker.runner.attempt(worker.runner.pre_accumulate, parameter)
+
+
+def _on_backward(worker: Worker) -> None:
+    if worker.phase not in AFTER_BEGIN:  # no hook has seen a forward
+        restart_if_loaded(worker, in_backward=True)
+    worker.runner.attempt(worker.after_backward)
+
+
+def _on_scaler_skip(worker: Worker, number: int) -> None:
+    """A GradScaler has rejected `.grad`. Unlike a skip by the loop, this skip advances a delay."""
+    runner = worker.runner
+    runner.passes.stepped(number)
+    if runner.owed.added:
+        runner.connection.reducer.watch(True)  # the next pass must call `pre_accumulate`
+    worker.skip_step(number)
+
+
+def _follows_all_steps(worker: Worker) -> bool:
+    """Whether the worker must see each forward and each skipped step, even if the script bypasses the model."""
+    return bool(worker.runner.programs) or worker.recovery is not None
+
+
+def _register_model_hooks(worker: Worker) -> list[Any]:
+    """Register the hooks on the modules and the frozen parameters, and return their handles.
 
     With `prepend`, the plan's forward pre-hooks run before all other hooks, such as the hooks by which FSDP gathers the
     weights. The hook that is registered last runs first.
     """
-    training = checked.training
+    checked = worker.runner.checked
+    programs = worker.runner.programs
     model = checked.training.model
     handles = []
-    follows_all_steps = bool(programs) or isinstance(iteration, ElasticIteration)
     if programs or any(body.gradient is not None and body.gradient.is_remembered for body in checked.compiled.bodies):
-        load = ModuleHook(iteration.before_load)
+        load = ModuleHook(model_calls.before_load, worker)
         handles += [m.register_load_state_dict_pre_hook(load) for m in model.modules()]  # type: ignore[no-untyped-call]
     if programs:
-        read = ModuleHook(iteration.before_state_dict)
+        read = ModuleHook(model_calls.before_state_dict, worker)
         handles += [m.register_state_dict_pre_hook(read) for m in model.modules()]  # type: ignore[no-untyped-call]
-        if programs.result_buckets:
-            handles.append(model.register_forward_hook(ModuleHook(iteration.post_forward), always_call=True))
-    if isinstance(iteration, ElasticIteration):
-        guard = weak_call(iteration.guard.check_gradient)
-        handles += [p.register_post_accumulate_grad_hook(guard) for p in checked.parameters.tensors]  # type: ignore[no-untyped-call]
-    if follows_all_steps:
-        handles += register_module_hooks(model, iteration)
+    if programs.result_buckets:
+        handles.append(model.register_forward_hook(ModuleHook(model_calls.after_model, worker), always_call=True))
+    if _follows_all_steps(worker):
+        handles += register_module_hooks(worker)
     if programs.result_buckets:
         layer = next((m for m in model.modules() if m is not model and _owns_parameters(m)), model)
-        batches = RepeatedBatches(is_training=lambda: iteration.phase in AFTER_BEGIN)
+        batches = RepeatedBatches(is_training=lambda: worker.phase in AFTER_BEGIN)
         handles.append(layer.register_forward_pre_hook(ModuleHook(batches.pre_forward)))
-    handles.append(model.register_forward_pre_hook(ModuleHook(iteration.pre_forward), prepend=True))
-    if isinstance(iteration, ShardedIteration):
-        ready = after_backward(weak_call(iteration.end_backward))
-        handles += [p.register_post_accumulate_grad_hook(ready) for p in checked.parameters.tensors]  # type: ignore[no-untyped-call]
-    step_hooks = [StepHooks(iteration, number) for number in range(len(training.optimizers))]
+    handles.append(model.register_forward_pre_hook(ModuleHook(model_calls.before_model, worker), prepend=True))
+    return handles + [_refuse_unfrozen(n, p, model) for n, p in checked.parameters.frozen if p.is_floating_point()]
+
+
+def _register_step_hooks(worker: Worker) -> list[Any]:
+    """Register the hooks on the optimizers and the scaler, and return their handles."""
+    training = worker.training
+    handles: list[Any] = []
+    step_hooks = [StepHooks(worker, number) for number in range(len(training.optimizers))]
     for hooks, optimizer in zip(step_hooks, training.optimizers, strict=True):
         handles.append(optimizer.register_step_pre_hook(hooks.before))
         handles.append(optimizer.register_step_post_hook(hooks.after))
-        if not _sends_within_step(programs):
+        if not _sends_within_step(worker.runner.programs):
             _move_before_other_hooks(optimizer)
     if training.scaler is not None:
-        on_skip = weak_call(iteration.scaler_skipped_step)
-        handles += ScalerHooks(training.scaler, training.optimizers, on_skip, follows_all_steps).handles
-    has_delay = any(body.gradient is not None and body.gradient.delay for body in checked.compiled.bodies)
-    handles.append(_refuse_other_optimizers(checked, step_hooks, bool(programs) or has_delay, iteration))
-    return handles + [_refuse_unfrozen(n, p, model) for n, p in checked.parameters.frozen if p.is_floating_point()]
+        on_skip = _weak_event(_on_scaler_skip, worker)
+        handles += ScalerHooks(training.scaler, training.optimizers, on_skip, _follows_all_steps(worker)).handles
+    has_delay = any(body.gradient is not None and body.gradient.delay for body in worker.runner.checked.compiled.bodies)
+    return [*handles, _refuse_other_optimizers(worker, step_hooks, bool(worker.runner.programs) or has_delay)]
 
 
 def _sends_within_step(programs: PlanPrograms) -> bool:
@@ -314,23 +397,16 @@ def _owns_parameters(module: nn.Module) -> bool:
     return any(True for _ in module.parameters(recurse=False))
 
 
-def _refuse_other_optimizers(
-    checked: CheckedModel,
-    step_hooks: Sequence[StepHooks],
-    needs_step_hooks: bool,
-    iteration: Iteration,
-) -> Any:
+def _refuse_other_optimizers(worker: Worker, step_hooks: Sequence[StepHooks], needs_step_hooks: bool) -> Any:
     """Watch all steps, and raise RX0432 if an optimizer that was not passed to attach updates the model.
 
     The plan's step hooks would not run for such an optimizer. A plan that needs no step hooks only refuses a step
     during backward() (RX0475).
     """
-    weak_checked, weak_iteration = weakref.ref(checked), weakref.ref(iteration)
 
-    def refuse(optimizer: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
-        checked, iteration = weak_checked(), weak_iteration()
-        if checked is None or iteration is None:
-            return
+    def refuse(worker: Worker, optimizer: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
+        runner = worker.runner
+        checked = runner.checked
         if optimizer in checked.training.optimizers or any(hooks.running for hooks in step_hooks):
             return  # a wrapper's step calls the step of the optimizer within it
         trained = {id(p) for p in checked.parameters.tensors}
@@ -338,7 +414,8 @@ def _refuse_other_optimizers(
             if inner in checked.training.optimizers:
                 trained -= set(map(id, parameters_of(inner)))
         if trained.isdisjoint(map(id, parameters_of(optimizer))):
-            iteration.other_model_steps()
+            runner.passes.any_optimizer_stepped()  # the optimizer belongs to another model
+            runner.programs.allow_changes()
             return
         refuse_step_in_backward(optimizer)
         if needs_step_hooks:
@@ -347,57 +424,17 @@ def _refuse_other_optimizers(
                 f"{type(optimizer).__name__} updates parameters for which the plan follows another optimizer",
                 change_the_optimizer(checked.training.model),
             )
-        iteration.passes.stepped(None)
+        runner.passes.stepped(None)
 
-    return watch_steps(refuse)
-
-
-def weak_call(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a function that calls `method` through a weak reference.
-
-    The garbage collector can't see references held by C++ hooks, so a strong one would keep the model alive.
-    """
-    reference = weakref.WeakMethod(method)
-
-    def call(*arguments: Any) -> Any:
-        alive = reference()
-        return None if alive is None else alive(*arguments)
-
-    return call
+    return watch_steps(_weak_event(refuse, worker))
 
 
-def after_backward(callback: Callable[[], None]) -> Callable[[torch.Tensor], None]:
-    """Return a hook for gradients that calls `callback` once, at the end of each backward pass."""
-    queue = torch.autograd.Variable._execution_engine.queue_callback  # noqa: SLF001 - as FSDP does
-    waiting = weakref.WeakSet[Callable[[], None]]()  # autograd frees its callbacks if an exception ends the pass
-
-    def hook(_parameter: torch.Tensor) -> None:
-        def end() -> None:
-            waiting.clear()
-            callback()
-
-        if not waiting:
-            waiting.add(end)
-            queue(lambda: queue(end))  # twice, to come after the reducer
-
-    return hook
-
-
-def register_module_hooks(model: nn.Module, iteration: Iteration) -> list[Any]:
+def register_module_hooks(worker: Worker) -> list[Any]:
     """Register a forward pre-hook on each submodule that owns parameters, because a loop may call it directly."""
+    model = worker.training.model
+    hook = ModuleHook(model_calls.before_submodule, worker)
     modules = [m for m in model.modules() if m is not model and _owns_parameters(m)]
-    return [m.register_forward_pre_hook(ModuleHook(iteration.pre_module_forward), prepend=True) for m in modules]
-
-
-@contextmanager
-def unfrozen(parameters: Sequence[nn.Parameter]) -> Iterator[None]:
-    """Let the parameters require gradients. A script may have frozen them for one pass, as a GAN's script does."""
-    frozen = [p.requires_grad_(True) for p in parameters if not p.requires_grad]
-    try:
-        yield
-    finally:
-        for parameter in frozen:
-            parameter.requires_grad_(False)
+    return [m.register_forward_pre_hook(hook, prepend=True) for m in modules]
 
 
 def _refuse_unfrozen(name: str, parameter: nn.Parameter, model: nn.Module) -> Any:

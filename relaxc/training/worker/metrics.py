@@ -6,8 +6,12 @@ import math
 import time
 from collections.abc import Mapping, Sequence
 
+from relaxc.log import logger
+from relaxc.schedule.mean_bytes import ddp_bytes
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.exchange.kernel_calls import BoundBucket
+from relaxc.training.model.parameters import is_first_process
+from relaxc.training.runner.plan_runner import PlanRunner
 
 COUNTERS = (
     "bytes_sent", "exchange_seconds", "kernel_seconds", "exposed_seconds", "exchanges", "resent_blocks",
@@ -25,10 +29,69 @@ Totals = Mapping[str, float]
 """The result of `AttachedPlan.stats()`."""
 
 
-def carried_over(stats: dict[str, float | int], connection: Connection) -> dict[str, float | int]:
-    """Return the counters of `stats` that restart at 0 in the next view. The reducer's `iterations` don't restart."""
-    names = (*COUNTERS, "staleness", "iterations") if connection.programs else (*COUNTERS, "staleness")
-    return {name: stats[name] for name in names if name in stats}
+class RunMetrics:
+    """Adds up the counters of all runners of one worker, and writes the lines of the log about them."""
+
+    def __init__(self, first: PlanRunner) -> None:
+        self._earlier: dict[str, float | int] = {}
+        """The counters of the runners that have ended."""
+        self.skipped_iterations = 0
+        """The iterations that this worker has skipped in paced loops."""
+        self.warns_of_old_result = True
+        self._intervals = Intervals(self.stats(first))
+
+    def carry_over(self, ended: PlanRunner, has_new_group: bool) -> None:
+        """Keep the counters that begin at 0 in the next runner. With a new group, the reducer keeps its iterations."""
+        stats = self.stats(ended)
+        names = [*COUNTERS, "staleness"]
+        if ended.programs or not has_new_group:
+            names.append("iterations")
+        self._earlier = {name: stats[name] for name in names if name in stats}
+
+    def stats(self, runner: PlanRunner) -> dict[str, float | int]:
+        """Return the counters of all runners so far."""
+        scheduled = runner.scheduled
+        connection = runner.connection
+        control = connection.groups.traffic
+        stats = stats_of(scheduled, connection, runner.steps)
+        stats["control_bytes"] = control.bytes_sent
+        stats["control_seconds"] = control.exposed_seconds
+        stats["skipped"] = self.skipped_iterations
+        stats["ddp_bytes"] = runner.steps * ddp_bytes(scheduled.parameters.parameters, connection.groups.workers)
+        if scheduled.hosts.count > 1 or "host_bytes" in self._earlier:
+            stats["host_bytes"] = host_bytes(stats, scheduled, connection)
+        stats["bytes_sent"] += control.bytes_sent
+        stats["exposed_seconds"] += control.exposed_seconds
+        totals = {name: value + self._earlier.get(name, 0) for name, value in stats.items()}
+        return totals | {"staleness": max(stats["staleness"], self._earlier.get("staleness", 0))}
+
+    def of_interval(self, runner: PlanRunner, reader: str) -> Metrics:
+        """See AttachedPlan.metrics."""
+        totals = self.stats(runner)
+        grown = self._intervals.advance(reader, totals)
+        members = int(totals["workers"] - totals.get("lost_workers", 0))
+        return metrics_of(grown, members, runner.checks.replicas.drift, runner.scheduled, runner.connection)
+
+    def log_if_due(self, runner: PlanRunner, iterations: int) -> None:
+        if iterations % LOG_INTERVAL == 0:
+            metrics = self.of_interval(runner, LOG_READER)  # on all workers, since another one may become rank 0
+            if is_first_process(runner.connection.groups.rank, runner.checked.parameters):
+                logger.info("%s", log_line(iterations, metrics))
+
+    def warn_of_old_result(self, runner: PlanRunner, steps: int) -> None:
+        """Warn once if the model holds a result that lacks a noticeable part of the run's `steps`."""
+        if not self.warns_of_old_result:
+            return
+        results = [programs.result for programs in runner.programs.per_optimizer if programs.result.is_due]
+        if missing := max((result.missing_steps(steps) for result in results), default=0):
+            self.warns_of_old_result = False
+            logger.warning(
+                "the model holds the weights of the spec's last exchange, which lack the last %d of %d steps. With "
+                "`relaxc run --up-to late_updates` or `--spec late_updates`, they lack at most 2 steps. Or shorten the "
+                "spec's period, or save the newest average within consensus()",
+                missing,
+                steps,
+            )
 
 
 def host_bytes(stats: dict[str, float | int], scheduled: ScheduledPlan, connection: Connection) -> int:

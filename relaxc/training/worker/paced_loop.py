@@ -23,8 +23,9 @@ from relaxc.training.comm.collectives import count_user_calls
 from relaxc.training.model.parameters import mean_over_replica
 from relaxc.training.model.training_objects import optimizer_settings
 from relaxc.training.remedies import ONE_WORKER_PER_HOST, WORKER_PER_PROCESS
-from relaxc.training.worker.attachment import Attachment
+from relaxc.training.worker.model_calls import start_without_forward
 from relaxc.training.worker.pace import Pace, PacedIteration, StepTimes
+from relaxc.training.worker.worker import Worker
 
 
 def check_plan(manifest: Manifest) -> None:
@@ -53,12 +54,12 @@ def _refusal_reason(body: BodyPlan) -> str | None:
 class BodyChecks:
     """Compares the state before and after one run of the body of a paced loop."""
 
-    def __init__(self, attachment: Attachment, schedulers: Sequence[Any]) -> None:
-        self._attachment = attachment
+    def __init__(self, worker: Worker, schedulers: Sequence[Any]) -> None:
+        self._worker = worker
         self._schedulers = schedulers
-        self._optimizers = attachment.checked.training.optimizers
-        self._steps = attachment.iteration.steps
-        self._calls = count_user_calls(attachment.options.group)
+        self._optimizers = worker.training.optimizers
+        self._steps = worker.runner.steps
+        self._calls = count_user_calls(worker.options.group)
         self._positions = [getattr(scheduler, "last_epoch", None) for scheduler in schedulers]
         self._settings = optimizer_settings(self._optimizers) if self._needs_fixed_settings() else None
 
@@ -70,12 +71,12 @@ class BodyChecks:
         if self._schedulers:
             return False
         has_scheduler = any("initial_lr" in group for o in self._optimizers for group in o.param_groups)
-        bodies = self._attachment.scheduled.manifest.bodies
+        bodies = self._worker.runner.scheduled.manifest.bodies
         return has_scheduler or any(body.program is not None and body.program.settings for body in bodies)
 
     def check(self, iteration: PacedIteration) -> None:
         """Raises ExchangeError (RX0751) if a worker that skips the body would differ, or would block the others."""
-        if (steps := self._attachment.iteration.steps - self._steps) != 1:
+        if (steps := self._worker.runner.steps - self._steps) != 1:
             raise ExchangeError(
                 "RX0751",
                 f"the body of a paced loop has made {steps} steps",
@@ -83,7 +84,7 @@ class BodyChecks:
             )
         if iteration.is_common:
             return
-        if count_user_calls(self._attachment.options.group) != self._calls:
+        if count_user_calls(self._worker.options.group) != self._calls:
             iteration.refuse_collective("a collective call of torch.distributed")
         if self._settings is not None and self._settings != optimizer_settings(self._optimizers):
             raise ExchangeError(
@@ -91,7 +92,7 @@ class BodyChecks:
                 "the optimizer's settings change in a paced loop, and would not on a worker that skips",
                 "change them with a scheduler, and pass it: relaxed.paced(n, scheduler)",
             )
-        if self._attachment.checked.training.scaler is None:  # after an overflow, a loop may omit scheduler.step()
+        if self._worker.training.scaler is None:  # after an overflow, a loop may omit scheduler.step()
             self._check_schedulers()
 
     def _check_schedulers(self) -> None:
@@ -108,41 +109,41 @@ class BodyChecks:
 class PacedLoop:
     """Runs one call of `paced()`. Raises ExchangeError (RX0750) if the plan can't be paced."""
 
-    def __init__(self, attachment: Attachment, schedulers: Sequence[Any]) -> None:
-        check_plan(attachment.scheduled.manifest)
-        if attachment.scheduled.worker_hosts is not None:
+    def __init__(self, worker: Worker, schedulers: Sequence[Any]) -> None:
+        check_plan(worker.runner.scheduled.manifest)
+        if worker.runner.scheduled.worker_hosts is not None:
             raise ExchangeError("RX0750", f"paced(), while {ONE_WORKER_PER_HOST}", WORKER_PER_PROCESS)
-        self._attachment = attachment
+        self._worker = worker
         self._schedulers = schedulers
         self._pace = Pace()
         self._periods: set[int] = set()
-        self._connection = attachment.connection
+        self._connection = worker.runner.connection
         self._waited = _waited(self._connection)
         """The seconds of all waits until the end of the last iteration."""
         self._has_warned = False
 
     def iterations(self, end: int) -> Iterator[int]:
         """Run the iterations of the run before `end`. Yield each iteration that this worker computes."""
-        attachment = self._attachment
-        progress = self._attachment.progress
+        worker = self._worker
+        progress = self._worker.progress
         is_first = True
         self._times = StepTimes(self._connection.groups)
         try:
             while progress.iterations < end:
-                attachment.iteration.start()  # a change of the members may also change the iteration
+                start_without_forward(worker)  # a change of the members may also change the iteration
                 self._follow_view()
                 if progress.iterations < end:
                     yield from self._iteration(PacedIteration(progress.iterations, self._periods, is_first))
                     is_first = False
         finally:
-            attachment.iteration.paced = None
+            worker.paced = None
             self._times.poller.stop()
 
     def _follow_view(self) -> None:
         """Switch to the new connection after a change of the members."""
-        if self._connection is not self._attachment.connection:
+        if self._connection is not self._worker.runner.connection:
             self._times.poller.stop(0)
-            self._connection = self._attachment.connection
+            self._connection = self._worker.runner.connection
             self._times = StepTimes(self._connection.groups)
             self._waited = _waited(self._connection)
             self._pace.restart()
@@ -151,13 +152,13 @@ class PacedLoop:
         connection, pace = self._connection, self._pace
         computes = paced.is_first or self._ends_period(paced.t) or self._should_compute()
         ends_round = not connection.failures.view_ended and _ends_round(connection)
-        self._attachment.iteration.paced = paced
+        self._worker.paced = paced
         started = self._now()
         waited_before = _waited(connection)
         if computes:
-            checks = BodyChecks(self._attachment, self._schedulers)
+            checks = BodyChecks(self._worker, self._schedulers)
             yield paced.t
-            self._attachment.iteration.finish_skipped_step()
+            self._worker.finish_skipped_step()
             if not connection.failures.view_ended:
                 checks.check(paced)
         else:
@@ -174,7 +175,7 @@ class PacedLoop:
 
     def _ends_period(self, t: int) -> bool:
         """Whether `AttachedPlan.every` will return True after iteration t."""
-        asked = self._attachment.progress.asked
+        asked = self._worker.progress.asked
         return any((t + 1) // period != asked.get(period, 0) // period for period in self._periods)
 
     def _should_compute(self) -> bool:
@@ -190,27 +191,27 @@ class PacedLoop:
                 pace.step,
                 pace.fastest,
             )
-        return mean_over_replica(float(pace.should_compute()), self._attachment.checked.parameters) > 0.5
+        return mean_over_replica(float(pace.should_compute()), self._worker.runner.checked.parameters) > 0.5
 
     def _skip(self) -> None:
         """Run the plan's part of a step, and the schedulers. Gradients of an earlier step are put aside meanwhile."""
-        attachment = self._attachment
-        parameters = attachment.checked.parameters.tensors
+        worker = self._worker
+        parameters = worker.runner.checked.parameters.tensors
         gradients = [parameter.grad for parameter in parameters]
         for parameter in parameters:
             parameter.grad = None
-        for number in range(len(attachment.checked.training.optimizers)):
-            attachment.iteration.pre_step(number, None)
-            attachment.iteration.post_step(number)
+        for number in range(len(worker.training.optimizers)):
+            worker.before_step(number, None)
+            worker.after_step(number)
         for parameter, gradient in zip(parameters, gradients, strict=True):
             parameter.grad = gradient
         for scheduler in self._schedulers:
             scheduler.step()
-        attachment.skipped_iterations += 1
+        worker.metrics.skipped_iterations += 1
 
     def _now(self) -> float:
         """Wait for the device, and return the time. Without the wait, only the launches of kernels would be timed."""
-        device = self._attachment.checked.parameters.device
+        device = self._worker.runner.checked.parameters.device
         if device.type == "cuda":
             torch.cuda.current_stream(device).synchronize()
         return time.perf_counter()
@@ -234,27 +235,27 @@ def _ends_round(connection: Connection) -> bool:
     )
 
 
-def share_of(samples: float, attachment: Attachment) -> float:
+def share_of(samples: float, worker: Worker) -> float:
     """Return `samples` divided by its mean over all ranks. Collective."""
     if not 0 <= samples < math.inf:
         raise ExchangeError("RX0752", f"share() of {samples:g} samples", "give the size of this worker's batch")
-    if attachment.scheduled.manifest.exchanges_seldom:
+    if worker.runner.scheduled.manifest.exchanges_seldom:
         raise ExchangeError(
             "RX0752",
             "share() weighs a mean of gradients, and with this plan each worker steps with its own gradients",
             "give all workers the same batch size, and let slow workers skip iterations with relaxed.paced()",
         )
-    if attachment.iteration.join:
+    if worker.runner.join:
         raise ExchangeError(
             "RX0752",
             "share() within join(): workers that have run out of batches can't take part",
             "leave out join(), and let such a worker train on any batch with share(0)",
         )
-    attachment.iteration.enter_view()
-    replica_mean = mean_over_replica(samples, attachment.checked.parameters)
-    groups, failures = attachment.connection.groups, attachment.connection.failures
+    worker.between_steps()
+    replica_mean = mean_over_replica(samples, worker.runner.checked.parameters)
+    groups, failures = worker.runner.connection.groups, worker.runner.connection.failures
     if not failures.view_ended:
-        with attachment.collective("share()"):
+        with worker.runner.collective("share()"):
             counts = groups.gather_tensors(torch.tensor([replica_mean], dtype=torch.float64, device="cpu"))
             total = float(torch.cat(counts).sum())
             return samples * groups.workers / total if total else 0.0

@@ -1,11 +1,13 @@
-"""Saves the state of a plan with its optimizers, and restarts the plan when the script has loaded an optimizer.
+"""Saves the state of a plan, and restarts the plan when the script has loaded that state.
 
-The entry of each optimizer (state/in_optimizer.py) has `plan`, the hash of the plan, the `iterations` and `asked` of
-`Progress`, and the `rung` of a run that chooses its plan. Between two steps, the first optimizer's entry also has:
+The state travels with the optimizers. The entry of each optimizer (state/in_optimizer.py) has `plan`, the hash of the
+plan, the `iterations` and `asked` of `Progress`, and the `rung` of a run that chooses its plan. Between two steps, the
+first optimizer's entry also has:
 
-    state       this worker's `PlanState.flat_state()`
+    state       this worker's `State`, with the own weights that differ between the models of the workers
+    place       this rank, and then the worker of each rank
+    part        the position of this process within a sharded worker, and the number of these processes
     checksum    the checksum of the weights in the model
-    weights     this worker's own weights by name, for the parameters that differ between the models of the workers
 
 At the next training pass, the workers decide together how they go on:
 
@@ -17,26 +19,34 @@ At the next training pass, the workers decide together how they go on:
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
-from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
 
-import torch
-
-from relaxc.elastic.handover import depends_on_neighbours
 from relaxc.errors import ExchangeError, RelaxError
 from relaxc.log import logger
+from relaxc.training.attach_results import ScheduledPlan
 from relaxc.training.comm.collectives import checksum
 from relaxc.training.model.parameters import gather_over_replica
-from relaxc.training.state.checkpoint import RUNG, LoadedValues, PlanState, copy_into_weights, flat_weights
-from relaxc.training.state.entries import entries
-from relaxc.training.state.in_optimizer import LazyEntry, Saved, carrier_of, forget_loads, loaded_entry
-from relaxc.training.state.initial_state import reset_state
-from relaxc.training.worker.hooks import weak_call
-from relaxc.training.worker.iteration import Phase
-
-if TYPE_CHECKING:
-    from relaxc.training.attach_results import Connection, ScheduledPlan
+from relaxc.training.runner.plan_runner import PlanRunner
+from relaxc.training.runner.replica_checks import CHECKSUM
+from relaxc.training.state.checkpoint import (
+    FORMAT,
+    INCOMPLETE,
+    RUNG,
+    USE_OPTIMIZER,
+    fit_saved,
+    from_state_dict,
+    to_state_dict,
+)
+from relaxc.training.state.counters import with_prefix
+from relaxc.training.state.entries import Key, entries
+from relaxc.training.state.fitting import depends_on_neighbours, without_residuals
+from relaxc.training.state.in_optimizer import LazyEntry, Saved, forget_loads, loaded_entry, state_of_entry
+from relaxc.training.state.state import InFlight, State
+from relaxc.training.state.taking import own_weights_in_model
+from relaxc.training.worker.phase import PAUSED, Phase
+from relaxc.training.worker.worker import Worker
 
 OTHER_WEIGHTS = "the model had other weights when the optimizer was saved"
 
@@ -53,195 +63,214 @@ class Offer(NamedTuple):
     """The checksum of the weights that are in the model now."""
 
 
-class Resumer:
-    """Connects the optimizers of an `Attachment` with its state."""
+def finished_iterations(worker: Worker) -> int:
+    """Return the iterations that the run has finished. After a load, they are the iterations of the checkpoint."""
+    saved = None if worker.options.is_fault_tolerant else loaded_entry(worker.training.optimizers)
+    return int(saved["iterations"] if saved else worker.progress.iterations)
 
-    def __init__(self, attachment: Any, restarts: bool) -> None:
-        """Without `restarts`, the workers can't go back together, and a load is only reported."""
-        self._attachment, self._restarts = attachment, restarts
-        self._optimizers = attachment.checked.training.optimizers
-        self.has_other_state = False
-        """Whether `AttachedPlan.load_state_dict` was called since the last pass. Its state has priority."""
-        for number, optimizer in enumerate(self._optimizers):
-            carrier_of(optimizer).make_entry = partial(weak_call(self._make_entry), number == 0)
 
-    def remove(self) -> None:
-        for optimizer in self._optimizers:
-            carrier_of(optimizer).make_entry = None
+# --- saving with the optimizers
 
-    @property
-    def iterations(self) -> int:
-        """The iterations that the run has finished. After a load, they are the iterations of the checkpoint."""
-        saved = loaded_entry(self._optimizers) if self._restarts else None
-        return int(saved["iterations"] if saved else self._attachment.progress.iterations)
 
-    # --- saving
+def make_entry(worker: Worker, with_state: bool) -> LazyEntry | None:
+    """Return the entry for an optimizer's `state_dict()`, or None before the first iteration."""
+    head = _head(worker)
+    thread = threading.get_ident()
 
-    def _head(self) -> dict[str, Any]:
-        attachment, progress = self._attachment, self._attachment.progress
-        counters = {"iterations": progress.iterations, "asked": dict(progress.asked)}
-        return {"plan": attachment.scheduled.manifest.hash, **counters, **attachment.choice}
+    def read() -> Saved:
+        is_unchanged = threading.get_ident() == thread and _head(worker) == head
+        return head | _read_state(worker) if with_state and is_unchanged else head
 
-    def _make_entry(self, with_state: bool) -> LazyEntry | None:
-        head, thread = self._head(), threading.get_ident()
+    return LazyEntry(read) if head["iterations"] else None
 
-        def read() -> Saved:
-            is_unchanged = threading.get_ident() == thread and self._head() == head
-            return head | self._read_state() if with_state and is_unchanged else head
 
-        return LazyEntry(read) if head["iterations"] else None
+def _head(worker: Worker) -> dict[str, Any]:
+    counters = {"iterations": worker.progress.iterations, "asked": dict(worker.progress.asked)}
+    return {"plan": worker.runner.scheduled.manifest.hash, **counters, **_rung(worker)}
 
-    def _read_state(self) -> dict[str, Any]:
-        """Return the state, or nothing if the plan has no complete state now. It neither sends nor raises."""
-        attachment, iteration = self._attachment, self._attachment.iteration
-        if attachment.is_detached or attachment.connection.failures.view_ended or iteration.phase is not Phase.BETWEEN:
-            return {}
-        try:
-            with attachment.collective("optimizer.state_dict()"):
-                iteration.complete_deferred()
-                if not iteration.writes.has_loaded:
-                    return _state_with_weights(attachment.scheduled, attachment.connection)
-        except (RelaxError, RuntimeError) as error:  # A script may save because a worker or a device has failed.
-            logger.warning("the optimizer is saved without the plan's state: %s", error)
+
+def _rung(worker: Worker) -> dict[str, int]:
+    return {} if worker.choice is None else {RUNG: worker.choice.rung}
+
+
+def _read_state(worker: Worker) -> dict[str, Any]:
+    """Return the state, or nothing if the plan has no complete state now. It neither sends nor raises."""
+    runner = worker.runner
+    if runner.is_stopped or runner.is_void or worker.phase is not Phase.BETWEEN:
         return {}
-
-    # --- restarting
-
-    def before_pass(self, in_backward: bool = False, allows_rung: Callable[[int], bool] | None = None) -> None:
-        """Restart the plan if an optimizer was loaded. Collective if the workers share a part of its state.
-
-        With `allows_rung`, a run that chooses its plan changes to the saved rung, if that rung is allowed.
-        """
-        if self._attachment.iteration.paused:
-            return
-        saved, has_other_state = loaded_entry(self._optimizers), self.has_other_state
-        self.has_other_state = False
-        if saved is None:
-            return
-        forget_loads(self._optimizers)
-        if not self._restarts:
-            if saved and not self._is_current(saved):
-                logger.warning("a member ignores the plan's state in an optimizer that is loaded after attach")
-        elif has_other_state:
-            self._take_progress(saved)
-        elif not saved:
-            self._start_anew("the loaded optimizer has no state of the plan", in_backward)
-        elif self._is_current(saved):
-            self._keep_state()
-        elif self._attachment.iteration.steps and _has_only_residuals(self._attachment.connection):
-            self._restart_alone(saved, in_backward)
-        else:
-            self._restart(saved, in_backward, allows_rung)
-
-    def _is_current(self, saved: Saved) -> bool:
-        """Whether the script has put back a copy of the present state. One worker may do that alone."""
-        writes, manifest = self._attachment.iteration.writes, self._attachment.scheduled.manifest
-        has_other_weights = writes.has_loaded if manifest.shows_one_model else bool(writes.calls)
-        is_same_step = saved["plan"] == manifest.hash and saved["iterations"] == self._attachment.progress.iterations
-        return is_same_step and not has_other_weights
-
-    def _keep_state(self) -> None:
-        """Accept a copy of the weights that was loaded too. Loaded alone, it would drop the unsent updates."""
-        if self._attachment.iteration.writes.calls:
-            self._attachment.connection.programs.accept_weights()
-            self._attachment.iteration.writes.accept()
-
-    def _take_progress(self, saved: Saved) -> None:
-        if saved:
-            self._attachment.iteration.continue_from(saved["iterations"], dict(saved["asked"]))
-
-    def _restart_alone(self, saved: Saved, in_backward: bool) -> None:
-        """Load the residuals, and keep the count of the exchanges, which the workers share.
-
-        So rank 0 may go back to a checkpoint alone, and then broadcast its tensors, as it may with DDP.
-        """
-        attachment, scheduled = self._attachment, self._attachment.scheduled
-        state = PlanState(scheduled, attachment.connection)
-        values, problem = _read_values(saved, state, scheduled, in_backward)
-        self._take_progress(saved)
-        if values is None or saved["checksum"] != int(checksum(scheduled.parameters.local)):
-            self._start_anew(problem or OTHER_WEIGHTS, in_backward)
-            return
-        state.write(values._replace(passes=attachment.connection.reducer.iterations))
-        attachment.iteration.writes.accept()
-        attachment.iteration.passes.forget()
-
-    def _restart(self, saved: Saved, in_backward: bool, allows_rung: Callable[[int], bool] | None) -> None:
-        attachment = self._attachment
-        if (exchanges := attachment.connection.programs.async_exchanges) is not None:
-            with attachment.collective("optimizer.load_state_dict()"):
-                exchanges.quiesce()  # Otherwise a worker could wait for a round, and never reach the gather.
-        if allows_rung and attachment.choice and allows_rung(rung := min(self._gather(saved.get(RUNG, -1)))):
-            attachment.take_saved_rung(rung)
-        scheduled, state = attachment.scheduled, PlanState(attachment.scheduled, attachment.connection)
-        values, problem = _read_values(saved, state, scheduled, in_backward)
-        is_own = values is not None and state.is_own(saved["state"])
-        sums = saved.get("checksum", 0), int(checksum(scheduled.parameters.local))
-        offers = [Offer(*offer) for offer in self._gather(Offer(problem, saved["iterations"], is_own, *sums))]
-        self._take_progress({**saved, "iterations": max(offer.iterations for offer in offers)})
-        if (obstacle := find_obstacle(offers, scheduled)) or values is None:
-            self._start_anew(obstacle, in_backward)
-            return
-        is_exact = all(offer.is_own for offer in offers)
-        copy_into_weights(saved["weights"], scheduled.parameters)
-        state.write(values if is_exact else values.without_residuals())
-        attachment.iteration.state_loaded({})
-        if scheduled.hosts.rank == 0:
-            source = "each rank's own state" if is_exact else "the loaded state, without its compression errors"
-            logger.info("the plan resumes at iteration %d from %s", saved["iterations"], source)
-
-    def _gather(self, value: Any) -> list[Any]:
-        """Return the `value` of each process."""
-        attachment = self._attachment
-        of_replica, gathered = gather_over_replica(value, attachment.checked.parameters), []
-        with attachment.collective("optimizer.load_state_dict()"):
-            gathered = attachment.remaining_groups.gather(of_replica)
-        return [each for values in gathered for each in values]
-
-    def _start_anew(self, reason: str, in_backward: bool) -> None:
-        attachment = self._attachment
-        attachment.iteration.writes.announce_load()
-        reset_state(attachment.scheduled, attachment.connection, in_backward)
-        attachment.iteration.writes.accept()
-        attachment.iteration.passes.forget()
-        manifest = attachment.scheduled.manifest
-        has_state = manifest.compresses or any(body.program or body.staleness for body in manifest.bodies)
-        if has_state and attachment.progress.iterations and attachment.scheduled.hosts.rank == 0:
-            logger.info("the plan starts anew from the weights in the model, since %s", reason)
+    try:
+        with runner.collective("optimizer.state_dict()"):
+            worker.complete()
+            if not runner.writes.has_loaded:
+                return _entry_of(worker.take(InFlight.KEEP), runner)
+    except (RelaxError, RuntimeError) as error:  # A script may save because a worker or a device has failed.
+        logger.warning("the optimizer is saved without the plan's state: %s", error)
+    return {}
 
 
-def _has_only_residuals(connection: Connection) -> bool:
-    return not connection.programs and all(entry.is_residual for entry in entries(connection))
-
-
-def _state_with_weights(scheduled: ScheduledPlan, connection: Connection) -> dict[str, Any]:
-    state, parameters = PlanState(scheduled, connection).flat_state(), scheduled.parameters
-    shown = {
-        p.number for result in connection.programs.result_buckets if result.is_shown for p in result.bucket.members
+def _entry_of(state: State, runner: PlanRunner) -> dict[str, Any]:
+    scheduled = runner.scheduled
+    state = state.updated(own_weights_in_model(scheduled, runner.connection))
+    for group in runner.programs.lockstep_groups:
+        # The workers are in different asynchronous rounds, and must agree on the number of the next one.
+        state = state.updated(with_prefix(group, {f"runs/{block}": 0.0 for block in group.async_exchanges}))
+    return {
+        "state": {"format": FORMAT, "shared": state.shared, "private": state.private, "passes": state.passes},
+        "place": _place(scheduled),
+        "part": list(scheduled.parameters.part),
+        "checksum": int(checksum(scheduled.parameters.local)),
     }
-    weights = {
-        parameter.name: flat_weights(tensor).to("cpu", copy=True)
-        for parameter, tensor, body in zip(
-            parameters.parameters, parameters.local, scheduled.schedule.bodies, strict=True
-        )
-        if scheduled.manifest.bodies[body].replication != "replicated" and parameter.number not in shown
-    }
-    return {"state": state, "checksum": int(checksum(parameters.local)), "weights": weights}
 
 
-@torch.no_grad()
-def _read_values(
-    saved: Saved, state: PlanState, scheduled: ScheduledPlan, in_backward: bool
-) -> tuple[LoadedValues | None, str]:
-    """Return the values of an entry, or the reason why they don't fit. Nothing changes yet."""
+def _place(scheduled: ScheduledPlan) -> list[int]:
+    return [scheduled.hosts.rank, *scheduled.workers.by_rank]
+
+
+# --- restarting from a loaded optimizer
+
+
+def restart_if_loaded(worker: Worker, in_backward: bool = False, may_change_plan: bool = False) -> None:
+    """Restart the plan if an optimizer was loaded. Collective if the workers share a part of its state.
+
+    With `may_change_plan`, a run that chooses its plan changes to the saved rung, if that rung is allowed.
+    """
+    if worker.phase in PAUSED:
+        return
+    saved = loaded_entry(worker.training.optimizers)
+    has_other_state = worker.has_loaded_state_dict
+    worker.has_loaded_state_dict = False
+    if saved is None:
+        return
+    forget_loads(worker.training.optimizers)
+    if worker.options.is_fault_tolerant:  # The workers can't go back together.
+        if saved and not _is_current(worker, saved):
+            logger.warning("a member ignores the plan's state in an optimizer that is loaded after attach")
+    elif has_other_state:
+        _take_progress(worker, saved)
+    elif not saved:
+        _start_anew(worker, "the loaded optimizer has no state of the plan", in_backward)
+    elif _is_current(worker, saved):
+        _keep_state(worker.runner)
+    elif worker.runner.steps and _has_only_residuals(worker.runner):
+        _resume_alone(worker, saved, in_backward)
+    else:
+        _resume(worker, saved, in_backward, may_change_plan)
+
+
+def _is_current(worker: Worker, saved: Saved) -> bool:
+    """Whether the script has put back a copy of the present state. One worker may do that alone."""
+    writes = worker.runner.writes
+    manifest = worker.runner.scheduled.manifest
+    has_other_weights = writes.has_loaded if manifest.shows_one_model else bool(writes.calls)
+    is_same_step = saved["plan"] == manifest.hash and saved["iterations"] == worker.progress.iterations
+    return is_same_step and not has_other_weights
+
+
+def _keep_state(runner: PlanRunner) -> None:
+    """Accept a copy of the weights that was loaded too. Loaded alone, it would drop the unsent updates."""
+    if runner.writes.calls:
+        runner.programs.accept_weights()
+        runner.writes.accept()
+
+
+def _take_progress(worker: Worker, saved: Saved) -> None:
+    if saved:
+        worker.progress.iterations = saved["iterations"]
+        worker.progress.asked = dict(saved["asked"])
+
+
+def _has_only_residuals(runner: PlanRunner) -> bool:
+    return not runner.programs and all(entry.is_residual for entry in entries(runner.connection))
+
+
+def _resume_alone(worker: Worker, saved: Saved, in_backward: bool) -> None:
+    """Load the residuals, which are private, and keep the count of the exchanges, which the workers share.
+
+    So rank 0 may go back to a checkpoint alone, and then broadcast its tensors, as it may with DDP.
+    """
+    runner = worker.runner
+    state, problem = _check_entry(saved, runner, in_backward)
+    _take_progress(worker, saved)
+    if state is None or saved["checksum"] != int(checksum(runner.scheduled.parameters.local)):
+        _start_anew(worker, problem or OTHER_WEIGHTS, in_backward)
+    else:
+        worker.restart(replace(state, passes=runner.connection.reducer.iterations))
+
+
+def _resume(worker: Worker, saved: Saved, in_backward: bool, may_change_plan: bool) -> None:
+    if (exchanges := worker.runner.programs.async_exchanges) is not None:
+        with worker.runner.collective("optimizer.load_state_dict()"):
+            exchanges.quiesce()  # Otherwise a worker could wait for a round, and never reach the gather.
+    if may_change_plan and worker.choice is not None:
+        rung = min(_gather(worker.runner, saved.get(RUNG, -1)))
+        if worker.choice.allows(rung):
+            _take_saved_rung(worker, rung)
+    runner = worker.runner
+    scheduled = runner.scheduled
+    state, problem = _check_entry(saved, runner, in_backward)
+    is_own = saved.get("place") == _place(scheduled)
+    own = Offer(
+        problem, saved["iterations"], is_own, saved.get("checksum", 0), int(checksum(scheduled.parameters.local))
+    )
+    offers = [Offer(*offer) for offer in _gather(runner, own)]
+    _take_progress(worker, {**saved, "iterations": max(offer.iterations for offer in offers)})
+    if (obstacle := find_obstacle(offers, scheduled)) or state is None:
+        _start_anew(worker, obstacle, in_backward)
+        return
+    is_exact = all(offer.is_own for offer in offers)
+    worker.restart(state if is_exact else without_residuals(state, runner.connection))
+    runner.checks.replicas.was_loaded = True
+    if scheduled.hosts.rank == 0:
+        source = "each rank's own state" if is_exact else "the loaded state, without its compression errors"
+        logger.info("the plan resumes at iteration %d from %s", saved["iterations"], source)
+
+
+def _take_saved_rung(worker: Worker, rung: int) -> bool:
+    """Change to the plan that a saved state names, and return whether the plan has changed. A change is collective.
+
+    `rung` is -1 if the state names no plan.
+    """
+    if rung < 0 or worker.choice is None or worker.choice.rung == rung:
+        return False
+    worker.choice.resume(worker, rung)
+    return True
+
+
+def _gather(runner: PlanRunner, value: Any) -> list[Any]:
+    """Return the `value` of each process."""
+    of_replica = gather_over_replica(value, runner.checked.parameters)
+    gathered = []
+    with runner.collective("optimizer.load_state_dict()"):
+        gathered = runner.connection.remaining_groups.gather(of_replica)
+    return [each for values in gathered for each in values]
+
+
+def _start_anew(worker: Worker, reason: str, in_backward: bool) -> None:
+    scheduled = worker.runner.scheduled
+    worker.runner.writes.announce_load()
+    worker.restart(None, in_backward=in_backward)
+    manifest = scheduled.manifest
+    has_state = manifest.compresses or any(body.program or body.staleness for body in manifest.bodies)
+    if has_state and worker.progress.iterations and scheduled.hosts.rank == 0:
+        logger.info("the plan starts anew from the weights in the model, since %s", reason)
+
+
+def _check_entry(saved: Saved, runner: PlanRunner, in_backward: bool) -> tuple[State | None, str]:
+    """Return the state in an entry, or the reason why it doesn't fit. Nothing changes yet."""
+    scheduled = runner.scheduled
     if saved["plan"] != scheduled.manifest.hash:
         return None, "the optimizer was saved with another plan"
     if "state" not in saved:
         return None, "the optimizer was saved without a complete state of the plan, for example within a step"
     if in_backward:
         return None, "relaxc has seen no forward pass between the load and backward()"
+    if saved["state"]["format"] != FORMAT or saved["part"] != list(scheduled.parameters.part):
+        return None, "the state belongs to another shard or version of relaxc"
+    state = state_of_entry(saved)
+    if saved["place"] != _place(scheduled):
+        state = without_residuals(state, runner.connection)
     try:
-        return state.read_flat(saved["state"]), ""
+        return fit_saved(state, scheduled, runner.connection), ""
     except ExchangeError as error:
         return None, error.message
 
@@ -261,3 +290,44 @@ def find_obstacle(offers: Sequence[Offer], scheduled: ScheduledPlan) -> str:
     if not is_exact and any(map(depends_on_neighbours, scheduled.manifest.bodies)):
         return "the states of this spec are valid only together with the exact states of the neighbours"
     return ""
+
+
+# --- the second door: `AttachedPlan.state_dict`, for torch.distributed.checkpoint and for other numbers of workers
+
+
+def state_dict(worker: Worker) -> dict[str, Any]:
+    """See AttachedPlan.state_dict."""
+    runner = worker.runner
+    if not runner.is_void:
+        with runner.collective():
+            worker.finish_skipped_step()
+            worker.complete()
+            if worker.phase not in PAUSED:
+                worker.settle_writes()
+            runner.programs.quiesce()
+            state = worker.take(InFlight.KEEP)
+            if runner.programs.async_exchanges is not None:
+                # A worker that continued now could complete a round that a slower worker would still save as applied.
+                runner.programs.async_exchanges.barrier()
+                runner.programs.resume_async()
+            values = to_state_dict(state, runner.scheduled, runner.connection)
+            return values | runner.checks.resumed.checksums() | _rung(worker)
+    logger.warning("the members of the run are changing, so this state_dict() can't be loaded")
+    return {INCOMPLETE: 1}
+
+
+def load_state_dict(worker: Worker, values: Mapping[str, Any]) -> None:
+    """See AttachedPlan.load_state_dict."""
+    # A restarted worker would return to the checkpoint while the other members train on.
+    if worker.options.is_fault_tolerant and worker.progress.iterations:
+        message = "with a membership, load_state_dict() can't be called after the run has begun to train"
+        raise ExchangeError("RX0606", message, USE_OPTIMIZER)
+    # torch.distributed.checkpoint loads only the keys of the current plan. The saved plan then starts anew.
+    if _take_saved_rung(worker, values.get(RUNG, -1)) and all(Key.parse(key).rank is None for key in values):
+        return
+    runner = worker.runner
+    without_checksums = {key: value for key, value in values.items() if not key.startswith(CHECKSUM)}
+    worker.restart(from_state_dict(without_checksums, runner.scheduled, runner.connection))
+    runner.checks.replicas.was_loaded = True
+    runner.checks.resumed.expect(values)
+    worker.has_loaded_state_dict = True

@@ -16,7 +16,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import relaxc
-from relaxc.elastic import next_view
+from relaxc.elastic.handover import Handover
 from relaxc.elastic.store import StaleViewError
 
 
@@ -50,14 +50,14 @@ def lose_the_round(connection):
 
 def lose_links(connection):
     """Break this shard's connections, and fail once more in the next view, in which the other shard connects."""
-    connect = next_view.connect
+    finish = Handover.finish
 
     def fail(*arguments):
-        next_view.connect = connect
-        connect(*arguments)
+        Handover.finish = finish
+        finish(*arguments)
         raise StaleViewError("a broken link")
 
-    next_view.connect = fail
+    Handover.finish = fail
     connection.groups.abort()
 
 
@@ -93,7 +93,7 @@ def shard(job, log):
         soon = relaxed.iterations // 4 * 4 + 12
         last = control.last_iteration(job, soon)
         if fault and control.is_armed(job) and relaxed.iterations >= control.agreed(job, "fault", soon):
-            FAULTS[fault](relaxed._attachment.connection)
+            FAULTS[fault](relaxed._worker.runner.connection)
             fault = None
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 0.5)

@@ -266,7 +266,7 @@ def until_switch():
     optimizer, losses, specs = torch.optim.AdamW(model.parameters(), lr=1e-4), [], []
     while len(specs) < 8 or specs[-8] == specs[0]:
         train(model, steps=[len(specs)], optimizer=optimizer)
-        specs.append(model.relaxed._attachment.scheduled.manifest.spec)
+        specs.append(model.relaxed._worker.runner.scheduled.manifest.spec)
         with torch.no_grad():
             losses.append(loss_of(model, batch(99, rank=0)).item())
     return {"bits": report(model)["bits"], "losses": losses, "specs": of_all_ranks(specs)}

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from loops import plan
 
-from relaxc.elastic.protocol import Progress
-from relaxc.training.state.carried_state import states_changed_at_start
+from relaxc.elastic.protocol import MemberProgress
+from relaxc.training.state.taking import states_changed_at_start
 
 
 @pytest.mark.slow
@@ -24,7 +24,7 @@ def test_states_that_change_when_an_exchange_starts(spec: str, changes: set[str]
 
 
 def test_a_result_that_only_an_excluded_worker_has_applied_does_not_count() -> None:
-    excluded, survivor = Progress(), Progress()
+    excluded, survivor = MemberProgress(), MemberProgress()
     excluded.add_results(view=1, count=5)
     survivor.add_results(view=1, count=4)
     survivor.add_results(view=2, count=1)

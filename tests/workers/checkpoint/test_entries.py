@@ -26,8 +26,8 @@ def residuals_of(spec: str, rank: int) -> dict[str, torch.Tensor]:
     model = loops.mlp(width=200)
     relaxed = loops.attach(spec, model)
     loops.backward(model, rank, 0)
-    drain(relaxed._attachment.connection)
-    found = {e.key: e.unscaled().clone() for e in entries(relaxed._attachment.connection) if e.is_residual}
+    drain(relaxed._worker.runner.connection)
+    found = {e.key: e.unscaled().clone() for e in entries(relaxed._worker.runner.connection) if e.is_residual}
     relaxed.detach()
     return found
 
@@ -50,8 +50,8 @@ def one_list(rank: int, workers: int, spec: str) -> None:
     relaxed = loops.plan(spec).attach(model, optimizer)
     for t in range(3):
         loops.step(model, optimizer, rank, t)
-    state, attachment = relaxed.state_dict(), relaxed._attachment
-    listed = [entry for entry in entries(attachment.connection) if entry.view.numel()]
+    state, runner = relaxed.state_dict(), relaxed._worker.runner
+    listed = [entry for entry in entries(runner.connection) if entry.view.numel()]
     saved = {key for key, value in state.items() if isinstance(value, torch.Tensor) and not key.startswith("delayed/")}
     assert {key for key in saved if not key.startswith("own/")} == {f"{entry.key}/rank{rank}" for entry in listed}
     relaxed.detach()
@@ -74,7 +74,7 @@ def norms_with_scale(rank: int, scale: float) -> dict[str, float]:
     scaler = torch.amp.GradScaler("cpu", init_scale=scale)
     relaxed = loops.attach(GRADIENTS, model, scaler=scaler)
     scaler.scale(model(loops.batch(rank, 0)[0]).square().mean()).backward()
-    connection = relaxed._attachment.connection
+    connection = relaxed._worker.runner.connection
     drain(connection)
     norms = {entry.key: entry.unscaled().norm().item() for entry in entries(connection) if entry.is_residual}
     relaxed.detach()

@@ -26,7 +26,7 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_optimize
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
 import relaxc
-from relaxc.training.state.checkpoint import PlanState
+from relaxc.training.runner.plan_runner import PlanRunner
 
 SAVED, END = 9, 14
 """The save comes between two rounds, while the delayed results of some plans are in flight."""
@@ -302,14 +302,14 @@ def incomplete(rank: int, _workers: int) -> None:
         return "state" in copy.deepcopy(state)["relaxc"].value
 
     assert "relaxc" not in optimizer.state_dict()
-    with patch.object(PlanState, "flat_state", side_effect=AssertionError("the state is read only for a copy")):
+    with patch.object(PlanRunner, "take", side_effect=AssertionError("the state is read only for a copy")):
         script.train(0, 2)
         stale = optimizer.state_dict()
     script.train(2, 3)
     assert has_state(optimizer.state_dict()) and not has_state(stale)
     with ThreadPoolExecutor(1) as thread:
         assert not thread.submit(has_state, optimizer.state_dict()).result()
-    with patch.object(PlanState, "flat_state", side_effect=RuntimeError("the device has failed")):
+    with patch.object(PlanRunner, "take", side_effect=RuntimeError("the device has failed")):
         assert not has_state(optimizer.state_dict())
     assert "relaxc" not in copy.deepcopy(optimizer).state_dict()
     loops.backward(script.model, rank, 3)

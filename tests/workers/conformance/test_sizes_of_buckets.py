@@ -46,7 +46,7 @@ def trained(rank: int, workers: int, spec: str, size: int) -> tuple[list[list[fl
         optimizer.step()
         optimizer.zero_grad()
     relaxed.complete()
-    count = len({bucket.parameters for bucket in relaxed._attachment.scheduled.schedule.buckets})
+    count = len({bucket.parameters for bucket in relaxed._worker.runner.scheduled.schedule.buckets})
     relaxed.detach()
     return [p.detach().flatten().tolist() for p in net.parameters()], count
 

@@ -32,7 +32,7 @@ def wrapped(_rank: int, _workers: int) -> None:
     model = loops.mlp()
     inner = loops.sgd(model)
     relaxed = loops.plan(GRADIENTS).attach(model, Wrapper(inner, "optimizer"))
-    assert relaxed._attachment.checked.training.optimizers == (inner,)
+    assert relaxed._worker.training.optimizers == (inner,)
     relaxed.detach()
     with pytest.raises(ExchangeError, match="RX0607: Wrapper wraps an optimizer"):
         loops.plan(GRADIENTS).attach(model, Wrapper(inner, "inner"))

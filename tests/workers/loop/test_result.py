@@ -82,7 +82,7 @@ def test_all_workers_see_the_result_and_train_on_with_the_same_bits(pool: Pool, 
 def swaps_of_a_step(rank: int, _workers: int, family: str) -> None:
     model, optimizer, relaxed = attached(family)
     loops.step(model, optimizer, rank, 0)
-    programs = relaxed._attachment.connection.programs
+    programs = relaxed._worker.runner.programs
     with torch.profiler.profile() as swap:
         programs.hide_result()
         programs.complete_step(programs.per_optimizer[0])

@@ -11,8 +11,9 @@ from pool import Pool
 from torch import nn
 
 import relaxc
-from relaxc.elastic.handover_messages import _copy, _tensors, _without_data
+from relaxc.elastic.handover_messages import _copy
 from relaxc.training.comm.collectives import decode, encode
+from relaxc.training.state.optimizer_states import plain_tensors, without_data
 
 pytestmark = pytest.mark.slow
 
@@ -97,7 +98,7 @@ def quantized_state(rank: int, _workers: int) -> None:
     sent = _copy({"exp_avg": state})
     wanted = state.dequantize()
     state.codes.zero_()
-    assert not _tensors(sent) and torch.equal(decode(encode(_without_data(sent)))["exp_avg"].dequantize(), wanted)
+    assert not plain_tensors(sent) and torch.equal(decode(encode(without_data(sent)))["exp_avg"].dequantize(), wanted)
 
 
 def test_a_quantized_state_of_an_optimizer_is_compared_read_and_sent(pool: Pool) -> None:

@@ -22,7 +22,7 @@ from relaxc.training.state.entries import entries
 
 def flip_bit(training: Training) -> None:
     """Change one bit of the anchor, or of the weights if the plan has no anchor."""
-    anchors = [e.view for e in entries(training.relaxed._attachment.connection) if "anchor" in e.key]
+    anchors = [e.view for e in entries(training.relaxed._worker.runner.connection) if "anchor" in e.key]
     (anchors[0] if anchors else training.model[0].weight.data).view(-1).view(torch.int32)[0] ^= 1 << 12
 
 

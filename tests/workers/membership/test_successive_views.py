@@ -200,7 +200,7 @@ def fail_always(rank: int, workers: int, port: int) -> tuple[str, int]:
     """An error at attach that looks like a lost worker, but repeats in each view. Return its code and the last view."""
     membership = join(rank, port, min_workers=workers)
     model = torch.nn.Linear(2, 1)
-    with patch("relaxc.elastic.next_view.connect", side_effect=WorkerLost("RX0602", "no connection")):
+    with patch("relaxc.elastic.next_view.compare_workers", side_effect=WorkerLost("RX0602", "no connection")):
         try:
             relaxc.compile("relax gradients").attach(
                 model, torch.optim.SGD(model.parameters(), lr=0.1), membership=membership

@@ -505,7 +505,7 @@ def with_failed_switch(rank: int, workers: int, hosts: str, old: str, failing: s
     ("hosts", "old", "failing", "shards"),
     [
         ("ab", "late_gradients", "steps.make_programs", 1),
-        pytest.param("ab", "quickstart", "steps.transport_vote", 1, marks=SLOW),
+        pytest.param("ab", "quickstart", "consistency.transport_vote", 1, marks=SLOW),
         pytest.param("abc", ROUNDS[0], "binding.make_memory", 1, marks=SLOW),
         pytest.param("aabb", SIGNS, "steps.gloo_channels", 1, marks=SLOW),
         pytest.param("aabb", "quickstart", "steps.make_reducer", 1, marks=SLOW),

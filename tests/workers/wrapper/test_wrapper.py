@@ -171,7 +171,7 @@ def with_scalers(rank: int, _workers: int, spec: str) -> None:
         scaler.step(optimizer)
         scaler.update()
         optimizer.zero_grad()
-    assert model.relaxed._attachment.checked.training.scaler is scaler
+    assert model.relaxed._worker.training.scaler is scaler
     model.detach()
     loops.close(loops.weights(model), by_hand(spec, rank, 6))
 

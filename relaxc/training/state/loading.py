@@ -1,4 +1,4 @@
-"""Returns a running plan to the state with which it begins, after the script has loaded other weights."""
+"""Replaces the state of a plan: by a `State`, or by the state with which the plan begins. `PlanRunner` calls this."""
 
 from __future__ import annotations
 
@@ -8,7 +8,33 @@ from relaxc.kinds import ControlKind, OperationKind, Stage
 from relaxc.manifest import BodyPlan, Manifest
 from relaxc.protocol.scalar_expressions import names
 from relaxc.training.attach_results import Connection, ScheduledPlan
-from relaxc.training.state.entries import entries, release_unused
+from relaxc.training.model.parameters import copy_into_weights
+from relaxc.training.state.counters import load_counters
+from relaxc.training.state.entries import entries
+from relaxc.training.state.state import OWN, WEIGHT, State
+
+
+@torch.no_grad()
+def load_state(state: State, scheduled: ScheduledPlan, connection: Connection) -> None:
+    """Write a state that fits the connection, in which no iteration has started and no exchange is in flight.
+
+    An entry for which `state` has no value of its size stays as it is.
+    """
+    programs = connection.programs
+    values = state.values
+    scales = state.below("delayed/")
+    connection.reducer.restore(state.passes, [scales[f"{back}/scales"] for back in range(len(scales))])
+    copy_into_weights(state.below(WEIGHT), scheduled.parameters)
+    for entry in entries(connection):
+        if (value := values.get(entry.key)) is not None and value.numel() == entry.elements:
+            entry.view.copy_(value if entry.scale == 1 else value * entry.scale)
+    load_counters(state, programs)
+    for result in programs.result_buckets:
+        keys = [OWN + parameter.name for parameter in result.bucket.members]
+        if keys[0] in values:
+            result.load(torch.cat([values[key] for key in keys]))
+    for each in programs.per_optimizer:
+        each.result.is_due = any(result.is_shown for result in each.result.buckets)
 
 
 @torch.no_grad()
@@ -28,8 +54,6 @@ def reset_state(scheduled: ScheduledPlan, connection: Connection, in_backward: b
             entry.view.zero_()
     for optimizer_programs in programs.per_optimizer:
         optimizer_programs.initialize(keeps_counters)
-    release_unused(connection)
-    programs.resume_async()
 
 
 def drop_own_updates(connection: Connection) -> bool:

@@ -1,0 +1,114 @@
+"""Keeps the values of a member that aren't finite from reaching the other members."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+
+from relaxc.errors import ExchangeError
+from relaxc.kinds import OperationKind, Stage
+from relaxc.log import logger
+from relaxc.manifest import ProgramPlan
+from relaxc.training.attach_results import CheckedModel, Connection
+from relaxc.training.model.parameters import is_plain, local_part
+from relaxc.training.runner.replica_checks import LARGEST_NORM, REMEDY, FiniteValues
+
+MAX_FAULTS = 100
+FAULTS_PER_HANDOVER = 25
+"""A member ends if its count of faults exceeds `MAX_FAULTS`. An iteration with a bad gradient adds
+1, and a good iteration subtracts 1. A handover adds `FAULTS_PER_HANDOVER`, because all members stop for it."""
+
+
+class GradientGuard:
+    """Replaces each gradient that isn't finite by zeros before the plan or the optimizer reads it.
+
+    With a GradScaler whose scale is at least 1, gradients are kept, so that it skips the step and lowers its scale.
+    """
+
+    def __init__(self, checked: CheckedModel) -> None:
+        self.values = FiniteValues(checked.training, checked.parameters.local)
+        self._scaler = checked.training.scaler
+        self._flags: list[torch.Tensor] = []
+        """For each gradient since the last call of `is_healthy`, whether it was finite."""
+        self._faults = 0
+        self._had_fault = False
+
+    def connect(self, connection: Connection, name: str) -> None:
+        """Use the engines of a new view. `name` is this worker's name in the log."""
+        self._reducer = connection.reducer
+        self._programs = connection.programs
+        self._name = name
+        self._sends_at_start = any(_sends_at_start(group.program) for group in self._programs.lockstep_groups)
+        self._flags = []
+
+    @property
+    def _scaler_skips(self) -> bool:
+        return self._scaler is not None and self._scaler.is_enabled() and self._reducer.scale >= 1
+
+    def check_gradient(self, parameter: torch.Tensor) -> None:
+        """Replace `.grad` by zeros if it isn't finite, without waiting for the GPU. Runs before the reducer's hook."""
+        if parameter.grad is None or not is_plain(gradient := local_part(parameter.grad).detach()):
+            return
+        is_bounded = _is_bounded(gradient)
+        if gradient.is_cpu and is_bounded:
+            return
+        self._flags.append(is_bounded)
+        if not self._scaler_skips:
+            gradient.masked_fill_(~is_bounded, 0)
+
+    def is_healthy(self, has_stepped: bool) -> bool:
+        """Return False if this worker needs the state of another worker. Called before and after the update.
+
+        Raises ExchangeError (RX0701) if this worker has had too many faults.
+        """
+        flags, self._flags = self._flags, []
+        if not _all(flags):
+            if not self.values.all_are_finite():
+                return self._request_handover()
+            if not self._scaler_skips:
+                if not self._faults:
+                    logger.warning("%s has a gradient that isn't finite, and uses zeros instead", self._name)
+                self._count_faults(1)
+        if has_stepped and self._may_send() and not self.values.weights_are_finite():
+            return self._request_handover()
+        return True
+
+    def end_iteration(self) -> None:
+        if not self._had_fault:
+            self._faults = max(self._faults - 1, 0)
+        self._had_fault = False
+
+    def _may_send(self) -> bool:
+        """Whether a program may send values before the next gradients show whether the weights are finite."""
+        groups = self._programs.lockstep_groups
+        return self._sends_at_start or any(group.path.numbers_of(OperationKind.START) for group in groups)
+
+    def _request_handover(self) -> bool:
+        self._count_faults(FAULTS_PER_HANDOVER)
+        logger.warning("%s has values that aren't finite, and asks for the state of another member", self._name)
+        return False
+
+    def _count_faults(self, count: int) -> None:
+        self._faults += count
+        self._had_fault = True
+        if self._faults > MAX_FAULTS:
+            raise ExchangeError("RX0701", f"{self._name} has values that aren't finite again and again", REMEDY)
+
+
+def _sends_at_start(program: ProgramPlan) -> bool:
+    """Whether an exchange may start before the end of backward(), in an iteration whose path is not chosen yet."""
+    stages = (path.stage(stage) for path in program.paths for stage in (Stage.START, Stage.BACKWARD))
+    return any(operation.kind == OperationKind.START for stage in stages for operation in stage)
+
+
+def _is_bounded(tensor: torch.Tensor) -> torch.Tensor:
+    dtype = torch.float32 if tensor.dtype == torch.float16 else None
+    bounded: torch.Tensor = torch.linalg.vector_norm(tensor.detach(), dtype=dtype) < LARGEST_NORM
+    return bounded
+
+
+def _all(flags: Sequence[torch.Tensor]) -> bool:
+    """Whether all flags are true. The host waits once for a device."""
+    on_device = [flag for flag in flags if not flag.is_cpu]
+    return all(flag for flag in flags if flag.is_cpu) and (not on_device or bool(torch.stack(on_device).all()))

@@ -1,0 +1,225 @@
+"""Lets a `Worker` go on when the members of its run change.
+
+An iteration is left out if one of its exchanges can't complete, because a worker has failed or wants to join. The next
+iteration then begins with a new view: the layer takes the worker's state, connects the plan with the new members, and
+restarts the worker. An iteration ends with the step of the last optimizer that attach was given.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from socket import gethostname
+from typing import Any
+
+import torch
+
+from relaxc.elastic.guard import GradientGuard
+from relaxc.elastic.handover import CarriedState, replicated_checksum
+from relaxc.elastic.member import announce_detach, finish, wait_for_weights
+from relaxc.elastic.membership import Membership
+from relaxc.elastic.next_view import JoinedView, join_next_view, join_run
+from relaxc.elastic.protocol import MemberProgress
+from relaxc.errors import ExchangeError
+from relaxc.training.attach_results import CheckedModel
+from relaxc.training.model.callbacks import after_backward, weak_call
+from relaxc.training.setup.checks import AttachOptions
+from relaxc.training.state.state import InFlight
+from relaxc.training.worker.hooks import TorchHooks
+from relaxc.training.worker.worker import Worker
+
+MAX_STEPS_PER_ITERATION = 100
+"""The limit on steps of other optimizers before the last optimizer steps. The view can't change until then."""
+
+
+def attach_member(checked: CheckedModel, options: AttachOptions, membership: Membership) -> Worker:
+    """Join the run of `membership`, and return a worker that has the state of the run."""
+    progress = MemberProgress()
+    view = join_run(checked, options, membership, progress)
+    kind = ShardedElastic if membership.replica.is_sharded else Elastic
+    layer = kind(membership, progress, view)
+    try:
+        worker = Worker(view.plan, options, TorchHooks(), progress, view.state, layer)
+    except BaseException:
+        layer.remove_hooks()
+        raise
+    if progress.iterations:  # The run has trained before, so the model must hold its result.
+        worker.runner.programs.show_result()
+    return worker
+
+
+class Elastic:
+    """The `Recovery` of a member that is one process."""
+
+    def __init__(self, membership: Membership, progress: MemberProgress, view: JoinedView) -> None:
+        self._membership = membership
+        self._progress = progress
+        self._checked = view.plan.checked
+        self._guard = GradientGuard(self._checked)
+        self._stepped: list[int] = []
+        """The optimizers that have made a step in this iteration."""
+        self._earlier_settings: dict[str, Any] | None = None
+        """The settings that the next iteration restores, so that a scheduler doesn't count a left-out iteration."""
+        self._handles = self._hook_gradients(weak_call(self._guard.check_gradient))
+        self._enter(view)
+
+    def _hook_gradients(self, hook: Callable[[torch.Tensor], None]) -> list[Any]:
+        return [p.register_post_accumulate_grad_hook(hook) for p in self._checked.parameters.tensors]  # type: ignore[no-untyped-call]
+
+    def _enter(self, view: JoinedView) -> None:
+        connection = view.plan.connection
+        self._before_iteration = view.before_iteration
+        self._guard.connect(connection, f"rank {connection.groups.rank} on {gethostname()}")
+
+    # --- changes of the view
+
+    def between_steps(self, worker: Worker) -> None:
+        """Begin an iteration, in the next view if the current one has ended."""
+        if self._stepped:
+            self._check_steps()
+        if self._earlier_settings is not None:
+            worker.training.set_settings(self._earlier_settings)
+        if self._must_change_view(worker):
+            self._change_view(worker)
+        wait_for_weights(self._membership, partial(self._change_view, worker))
+        if self._before_iteration is not None:
+            self._before_iteration()
+        self._stepped = []
+        self._earlier_settings = None
+        self._membership.current.begun = self._progress.iterations + 1
+
+    def _must_change_view(self, worker: Worker) -> bool:
+        return worker.runner.is_void or self._membership.change_requested
+
+    def _change_view(self, worker: Worker) -> None:
+        state = worker.take(InFlight.DROP)
+        old = worker.runner
+        self._progress.add_results(self._membership.view.number, old.programs.results)
+        carried = CarriedState(
+            state,
+            replicated_checksum(state, old.scheduled),
+            is_finite=self._guard.values.all_are_finite(),
+            is_outvoted=old.checks.replicas.is_outvoted,
+        )
+        view = join_next_view(self._checked, worker.options, self._membership, self._progress, carried)
+        self._enter(view)
+        worker.restart(view.state, view.plan)
+
+    def _check_steps(self) -> None:
+        """Raises ExchangeError (RX0617) if an optimizer has made no step in this iteration.
+
+        A worker that joins begins at the top of its loop, so the view must not change anywhere else.
+        """
+        if missing := set(range(len(self._checked.training.optimizers))) - set(self._stepped):
+            raise ExchangeError(
+                "RX0617",
+                f"optimizer {min(missing)} made no step in the last iteration of a run with a membership",
+                "step all optimizers in each iteration, and give them to attach in the order of their steps",
+            )
+
+    # --- steps
+
+    def agree(self, worker: Worker) -> None:
+        """Do nothing, since this member is one process."""
+
+    def before_step(self, worker: Worker, has_closure: bool) -> None:
+        if has_closure:
+            worker.between_steps()  # The forward pass is still to come, and the view must not change within the step.
+        self._void_if_not_finite(worker, has_stepped=False)
+
+    def after_update(self, worker: Worker) -> None:
+        self._void_if_not_finite(worker, has_stepped=True)
+        if self._checked.compiled.exchanges_gradients and not worker.runner.is_void:
+            self._progress.add_results(self._membership.view.number, 1)
+
+    def _void_if_not_finite(self, worker: Worker, has_stepped: bool) -> None:
+        """End the view before this worker sends values that aren't finite. The next handover replaces them."""
+        if not worker.runner.is_void and not self._guard.is_healthy(has_stepped):
+            worker.void_step("values aren't finite")
+
+    def after_step(self, worker: Worker, number: int) -> None:
+        self.agree(worker)
+        self._stepped.append(number)
+        is_left_out = worker.runner.is_void
+        if is_left_out and self._earlier_settings is None:
+            self._earlier_settings = worker.training.copy_settings()
+        if number < len(worker.training.optimizers) - 1:
+            if len(self._stepped) > MAX_STEPS_PER_ITERATION:
+                self._check_steps()
+            return
+        self._guard.end_iteration()
+        if is_left_out:
+            self._membership.left_out_count += 1
+        else:
+            self._membership.iteration = self._progress.iterations + 1  # The worker counts the iteration next.
+
+    # --- the end
+
+    def before_detach(self) -> None:
+        announce_detach(self._membership)
+
+    def finish(self, worker: Worker) -> None:
+        finish(self._membership, partial(self._change_view, worker))
+
+    def remove_hooks(self) -> None:
+        for handle in self._handles:
+            handle.remove()
+
+    def close(self) -> None:
+        self.remove_hooks()
+        self._membership.close()
+
+
+class ShardedElastic(Elastic):
+    """Lets the shards of a replica agree on the end of a view.
+
+    An exchange may complete on one shard and fail on another, and each shard notices the end of a view at a different
+    moment. So the shards exchange a flag before a forward pass, after a backward pass, and before and after a step.
+
+    A shard that decided alone would wait in a change of the members while the others wait for it in FSDP.
+    """
+
+    def __init__(self, membership: Membership, progress: MemberProgress, view: JoinedView) -> None:
+        super().__init__(membership, progress, view)
+        self._handles += self._hook_gradients(after_backward(weak_call(self._end_backward)))
+
+    def _enter(self, view: JoinedView) -> None:
+        super()._enter(view)
+        self._connection = view.plan.connection
+        self._changes_view = False
+
+    def agree(self, worker: Worker | None = None) -> None:
+        """Share the end of the view, and decide whether the next iteration begins with a change of the members."""
+        failures = self._connection.failures
+        self._changes_view = self._membership.replica.any(failures.view_ended or self._membership.change_requested)
+        if self._changes_view:
+            failures.share_end_of_view()
+        if failures.view_ended:
+            self._connection.reducer.enabled = False
+
+    def _must_change_view(self, worker: Worker) -> bool:
+        if self._changes_view:
+            worker.training.drop_gathered_weights()  # a handover may replace the weights
+        return self._changes_view
+
+    def _end_backward(self) -> None:
+        """Give all shards gradients for the same parameters, over which `clip_grad_norm_` makes collective calls.
+
+        A complete exchange brings gradients for the parameters that only other replicas have used. Unlike
+        `Worker.after_backward`, this hook also runs in a left-out iteration.
+        """
+        self.agree()
+        if not self._connection.failures.view_ended:
+            return
+        for source in self._connection.sources:
+            if source.grad is None:
+                source.grad = torch.zeros_like(source.local)
+
+    def before_step(self, worker: Worker, has_closure: bool) -> None:
+        if has_closure:
+            raise ExchangeError(
+                "RX0742",
+                "optimizer.step() has a closure, and the members of the run are sharded replicas",
+                "call backward() first, and then step() without a closure",
+            )
+        super().before_step(worker, has_closure)

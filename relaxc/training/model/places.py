@@ -1,0 +1,56 @@
+"""Finds parameters and modules that the script has replaced or sharded after attach."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from torch import nn
+
+from relaxc.errors import ModelError
+from relaxc.training.model.sharded_parameter import is_sharded
+from relaxc.training.remedies import begin_again
+
+Place = tuple[dict[str, Any], str, object, str]
+"""Where a module holds a parameter or a child: the dictionary, the key, the value, and the name for messages."""
+
+
+def refuse_replaced(model: nn.Module, places: Sequence[Place]) -> None:
+    """Raises ModelError if a parameter or module was replaced or sharded after attach.
+
+    Temporary replacements by torch.func.functional_call and FSDP are allowed, because their gradients still reach
+    the original parameters.
+    """
+    for members, name, original, path in places:
+        current = members.get(name)
+        if current is original or (current is not None and not isinstance(current, nn.Module | nn.Parameter)):
+            continue
+        if current is None and any(member is original for member in members.values()):
+            continue  # torch.nn.utils.prune keeps the parameter under another name
+        if _mesh_dimensions(current) > _mesh_dimensions(original):
+            raise ModelError(
+                "RX0409",
+                "the model was sharded after training began, so its gradients are not exchanged",
+                "call fully_shard first, then create the optimizer, then begin to train",
+            )
+        if _mesh_dimensions(original) == 0:
+            message = f"{path} was replaced after training began, so its gradients are not exchanged"
+            raise ModelError("RX0413", message, begin_again(model))
+
+
+def _mesh_dimensions(value: Any) -> int:
+    """Return the number of dimensions of a DTensor's mesh, or 0 for any other value."""
+    return int(value.device_mesh.ndim) if is_sharded(value) else 0
+
+
+def parameter_places(model: nn.Module, trained: Sequence[nn.Parameter]) -> Iterator[Place]:
+    """Yield the place of each trained parameter, and of each module that contains a trained parameter."""
+    ids = {id(p) for p in trained}
+    for prefix, module in model.named_modules():
+        path = f"{prefix}." if prefix else ""
+        for name, parameter in module._parameters.items():  # noqa: SLF001 - a lookup takes a tenth of getattr's time
+            if id(parameter) in ids:
+                yield module._parameters, name, parameter, f"parameter {path}{name}"  # noqa: SLF001
+        for name, child in module._modules.items():  # noqa: SLF001
+            if child is not None and any(id(p) in ids for p in child.parameters()):
+                yield module._modules, name, child, f"module {path}{name}"  # noqa: SLF001

@@ -1,0 +1,65 @@
+"""Runs the checks of misuse.py and replica_checks.py at the events of the training loop."""
+
+from __future__ import annotations
+
+from torch import nn
+
+from relaxc.training.attach_results import ConnectedPlan
+from relaxc.training.model.places import parameter_places
+from relaxc.training.runner.misuse import WATCHED_ITERATIONS, StepChecks, check_forward, first_checks, needs_scaler
+from relaxc.training.runner.replica_checks import EqualReplicas, FiniteValues, ResumedReplica, can_drop_rounds
+from relaxc.training.setup.checks import AttachOptions
+
+
+class LoopChecks:
+    """The checks of one runner. `number` is the number of an optimizer, and `is_uneven` is True within join()."""
+
+    def __init__(self, plan: ConnectedPlan, options: AttachOptions) -> None:
+        checked, scheduled, connection = plan
+        training = checked.training
+        self.steps = [StepChecks(training, scheduled, connection, n) for n in range(len(training.optimizers))]
+        self.replicas = EqualReplicas(training.optimizers, options, scheduled, connection)
+        self.resumed = ResumedReplica(training.optimizers, scheduled)
+        self._connection = connection
+        self._places = list(parameter_places(training.model, checked.parameters.tensors))
+        self._lacks_scaler = training.scaler is None and needs_scaler(scheduled, connection)
+        self._first = first_checks(training.optimizers, options.group, scheduled, connection)
+        """The checks of the first steps, by optimizer."""
+        watches_rounds = can_drop_rounds(scheduled) and not options.is_fault_tolerant
+        self._finite_values = FiniteValues(training, checked.parameters.local) if watches_rounds else None
+
+    def before_forward(self, model: nn.Module) -> None:
+        check_forward(model, self._places if self._connection.reducer.enabled else (), self._lacks_scaler)
+
+    def before_first_pass(self) -> None:
+        """Before the first training pass since a step or a load."""
+        if self.resumed.expected:
+            self.resumed.compare()
+        self.replicas.compare_after_load()
+
+    def before_update(self, number: int) -> None:
+        for check in self._first.get(number, ()):
+            check.pre_update()
+
+    def after_update(self, number: int, is_uneven: bool) -> None:
+        self.steps[number].post_step()
+        self.before_programs_end(number, is_uneven)
+        for check in self._first.get(number, ()):
+            check.post_update()
+
+    def before_programs_end(self, number: int, is_uneven: bool) -> None:
+        """Before the programs end a step that was made or skipped."""
+        programs = self._connection.programs.for_optimizer(number)
+        self.replicas.note_exchange(programs, is_uneven)
+        if self._finite_values is not None and programs is not None:
+            self._finite_values.check_round(programs, self._connection)
+
+    def iteration_ended(self, steps: int) -> None:
+        self.resumed.expected = {}  # a step without a pass has changed the values
+        if steps == WATCHED_ITERATIONS:
+            self._first = {}
+
+    def state_loaded(self) -> None:
+        self.resumed.expected = {}
+        for step_checks in self.steps:
+            step_checks.state_loaded()

@@ -1,0 +1,129 @@
+"""Converts between the flat local tensors of a `State` and the DTensors of a sharded model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from math import prod
+from typing import Any
+
+import torch
+
+from relaxc.build import native
+from relaxc.errors import ExchangeError
+from relaxc.protocol.parameters import Parameter
+from relaxc.training.model.sharded_parameter import as_dtensor, is_sharded, local_part, part_of
+from relaxc.training.state.entries import Key
+
+KINDS_OF_BLOCKS = frozenset({"owner", "codec", "factor"})
+"""The kinds of keys whose values depend on the codec blocks of a shard, and lack the shape of a parameter."""
+SHARD = "shard/"
+PART = "part of a DTensor"
+
+
+class DTensorConverter:
+    """Converts the state of a plan between the flat values of this rank and DTensors.
+
+    A value with the shape of a parameter becomes a DTensor, which any number of shards can load. The other values
+    (`KINDS_OF_BLOCKS`) fit only the shard that saved them. For example, shard 1 of 2 of worker 0 saves:
+
+        residual/grad/bias/rank0           a DTensor, which a run with 4 shards loads too
+        owner/grad/bias/rank0/shard1.2     a flat tensor, which only shard 1 of 2 loads
+        shard/1                            names the shard, since a file of `torch.save` has only the local values
+    """
+
+    def __init__(
+        self, parameters: Sequence[Parameter], sources: Sequence[native.GradientSource], scalars: frozenset[str]
+    ) -> None:
+        """`scalars` has the keys, without the rank, of values that are one number for a parameter."""
+        pairs = zip(parameters, sources, strict=True)
+        self._sources = {p.name: source for p, source in pairs if is_sharded(source.parameter)}
+        self._scalars = scalars
+        parts = [part_of(source.parameter)[0] for source in self._sources.values()]
+        self._shard = {f"{SHARD}{max(parts)}": 1} if parts else {}
+
+    def to_distributed(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Return `state` with DTensors in place of the flat values of sharded parameters."""
+        return dict(self._convert(Key.parse(key), value) for key, value in state.items()) | self._shard
+
+    def _convert(self, key: Key, value: Any) -> tuple[str, Any]:
+        source = self._source_of(key)
+        if source is None or not isinstance(value, torch.Tensor) or key.stem in self._scalars:
+            return str(key), value
+        if key.kind in KINDS_OF_BLOCKS:
+            return str(key._replace(part=part_of(source.parameter))), value
+        part = value.as_strided(source.local.shape, source.local.stride()).contiguous()
+        return str(key), as_dtensor(part, source.parameter)
+
+    def to_local(self, state: Mapping[str, Any]) -> tuple[dict[str, Any], frozenset[str]]:
+        """Return the flat values of this rank, and the stems of the keys that only another number of shards can load.
+
+        Raises ExchangeError (RX0606) if `state` is from files of other shards.
+        """
+        shards = {key for key in state if key.startswith(SHARD)}
+        if shards and shards != set(self._shard):
+            raise ExchangeError(
+                "RX0606", "the state has the values of other shards than this rank's",
+                "use torch.distributed.checkpoint, or pass only the files of ranks with this shard",
+            )  # fmt: skip
+        local, others = {}, set()
+        for key, value in ((Key.parse(text), value) for text, value in state.items() if text not in shards):
+            source = self._source_of(key) if key.kind in KINDS_OF_BLOCKS else None
+            saved, own = key.part or (0, 1), (0, 1) if source is None else part_of(source.parameter)
+            if saved == own:
+                local[str(key._replace(part=None))] = self._flat(key, value)
+            elif saved[1] != own[1]:
+                others.add(key.stem)
+        return local, frozenset(others)
+
+    def _source_of(self, key: Key) -> native.GradientSource | None:
+        """Return the parameter that a worker's value belongs to, if it is sharded."""
+        return None if key.rank is None else self._sources.get(key.parameter)
+
+    def _flat(self, key: Key, value: Any) -> Any:
+        """Return this rank's part of a saved value, in the memory order of the weights."""
+        source = self._source_of(key)
+        if not isinstance(value, torch.Tensor) or key.kind in KINDS_OF_BLOCKS:
+            return value
+        if is_sharded(value):
+            assert source is not None
+            weight, part = source.local, local_part(value)
+        elif source is not None and value.numel() == prod(source.shape) and key.stem not in self._scalars:
+            weight, part = source.local, _part_of_whole(source.parameter, value)  # saved without shards
+        else:
+            return value.flatten()
+        flat = torch.empty_strided(weight.shape, weight.stride(), dtype=part.dtype, device=part.device).copy_(part)
+        return flat.as_strided((flat.numel(),), (1,))
+
+
+def _part_of_whole(parameter: Any, value: torch.Tensor) -> torch.Tensor:
+    from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+
+    shape, offsets = compute_local_shape_and_global_offset(parameter.shape, parameter.device_mesh, parameter.placements)
+    return value.view(parameter.shape)[tuple(slice(o, o + n) for o, n in zip(offsets, shape, strict=True))]
+
+
+def unwrap(value: Any) -> Any:
+    """Replace a DTensor by a dictionary with this rank's part. The DTensor itself refers to this replica's groups."""
+    if not is_sharded(value):
+        return value
+    dimensions = [getattr(placement, "dim", None) for placement in value.placements]
+    return {PART: local_part(value), "dimensions": dimensions, "shape": tuple(value.shape), "stride": value.stride()}
+
+
+def is_unwrapped(value: Any) -> bool:
+    return isinstance(value, Mapping) and PART in value
+
+
+def wrap(parameter: Any, value: Any) -> Any:
+    """Undo `unwrap` for a state of `parameter`, with the mesh of this replica."""
+    if not is_unwrapped(value):
+        return value
+    from torch.distributed.tensor import DTensor, Replicate, Shard
+
+    placements = [Replicate() if dimension is None else Shard(dimension) for dimension in value["dimensions"]]
+    if value["dimensions"] == unwrap(parameter)["dimensions"]:
+        placements = parameter.placements  # They also say how FSDP and tensor parallelism interleave their shards.
+    return DTensor.from_local(
+        value[PART].to(parameter.device), parameter.device_mesh, placements, shape=torch.Size(value["shape"]),
+        stride=tuple(value["stride"]),
+    )  # fmt: skip
