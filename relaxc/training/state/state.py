@@ -40,7 +40,7 @@ class InFlight(Enum):
     KEEP = auto()
     """Wait for their results, which become part of the state. The plan can go on, and one worker may take it alone."""
     FINISH = auto()
-    """Apply their results. Any other plan can continue from the state. All workers must take it in the same step."""
+    """Apply their results. Another plan can continue from the state. All workers must take it in the same step."""
     DROP = auto()
     """Give them up, and count their updates as unsent. The same plan can continue from the state with other workers."""
 

@@ -67,7 +67,7 @@ def own_weights_in_model(scheduled: ScheduledPlan, connection: Connection) -> di
 
 @torch.no_grad()
 def take_finished(scheduled: ScheduledPlan, connection: Connection, owed: Mapping[str, torch.Tensor]) -> State:
-    """Apply the rounds in flight, leave the result in the model, and return a state for any other plan. Collective.
+    """Apply the rounds in flight, leave the result in the model, and return a state for another plan. Collective.
 
     Each worker then has unsent values, whose mean over the workers must still reach the result. This assumes that a
     plan's update is the change of `weight`. For example, two workers leave `late_updates`:

@@ -173,9 +173,9 @@ class Worker:
         with torch.inference_mode(False):
             if state is None:
                 old.programs.show_result()
+            self.runner = PlanRunner(plan, self.options, state, is_new=not self.progress.iterations)
             old.stop(keeps_group=not has_new_group)
             self.metrics.carry_over(old, has_new_group)
-            self.runner = PlanRunner(plan, self.options, state, is_new=not self.progress.iterations)
             if not has_new_group:
                 self.runner.consensus.expect_different_buffers()
             self._end_pass()

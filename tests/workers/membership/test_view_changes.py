@@ -100,6 +100,7 @@ def trained(rank: int, workers: int, spec: str, kind: str) -> list[list[float]]:
         ("relax gradients { compress = 8bit, feedback = both }", "plain"),
         ("relax gradients { compress = 4bit }", "scaled"),
         ("relax gradients { compress = 1bit }", "closure"),
+        ("relax updates { every = 3, compress = 4bit }", "closure"),
         ("relax gradients", "compiled"),
         ("relax updates { every = 3, compress = 4bit }", "plain"),
         ("relax momentum { warmup = 3 }", "plain"),
