@@ -310,9 +310,14 @@ def _is_copy(value: Any, parameter: nn.Parameter) -> bool:
     values = plain_parts(value)
     weights = plain_parts(parameter)
     return len(values) == len(weights) and all(
-        not weight.numel() or (part.data_ptr() != weight.data_ptr() and torch.equal(part.to(weight), weight))
+        not weight.numel() or (part.data_ptr() != weight.data_ptr() and _are_equal(part, weight))
         for part, weight in zip(values, weights, strict=True)
     )
+
+
+def _are_equal(value: torch.Tensor, weight: torch.Tensor) -> bool:
+    """Compare on the device of the value, since a GPU may have no room for a copy of a large parameter."""
+    return torch.equal(value.to(weight.dtype), weight.to(value.device))
 
 
 class LoadVote:
