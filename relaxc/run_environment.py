@@ -13,7 +13,7 @@ SOURCE = "RELAXC_RUN_SOURCE"
 """The text of the plan's spec. A worker compiles this text if its machine lacks the plan's folder."""
 
 UP_TO = "RELAXC_UP_TO"
-"""The default `up_to` of `relaxc.DistributedDataParallel`. `relaxc run` sets it to the value of `--up-to`."""
+"""The value of `--up-to`. If the script passes `up_to` too, the lower limit holds."""
 
 ATTACH = "RELAXC_RUN_ATTACH"
 """Keyword arguments of `Plan.attach` as JSON. The arguments that a script gives to the wrapper take precedence."""

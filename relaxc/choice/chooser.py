@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import gc
 import math
+import os
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -38,6 +39,7 @@ from relaxc.manifest import Manifest
 from relaxc.planner.inquiry import FAILED, FASTEST_LINK, NOTABLE_FACTOR, BestRung, Inquiry, Question
 from relaxc.planner.predict.programs import periods
 from relaxc.protocol.weight_prediction import momentum_warnings
+from relaxc.run_environment import UP_TO
 from relaxc.training.attach_results import CheckedModel, ScheduledPlan
 from relaxc.training.comm.process_groups import CollectiveError
 from relaxc.training.model.callbacks import unfrozen
@@ -48,7 +50,7 @@ from relaxc.training.session import AttachedPlan
 from relaxc.training.setup.checks import check_arguments
 from relaxc.training.setup.consistency import OptimizerStatesError
 from relaxc.training.setup.kernels import KernelFiles
-from relaxc.training.setup.next_plan import PlanChangeError, reason_of
+from relaxc.training.setup.next_plan import SwitchError, reason_of
 from relaxc.training.setup.steps import check_plan, prepare
 from relaxc.training.state.checkpoint import RUNG
 from relaxc.training.state.in_optimizer import loaded_entry
@@ -88,6 +90,8 @@ class StepReport(msgspec.Struct, frozen=True, array_like=True):
     elapsed: float
     latency: float
     spare_memory: int | None
+    limit: int | None
+    """See `Chooser.limit`. The machines of a run may have been started with different options."""
     habit: ScriptHabit | None
     answered_rung: int | None
     """The rung of the answer, or None while there is no answer or the habits of the script are unknown."""
@@ -110,7 +114,7 @@ class Chooser:
     """Holds a model's current `plan`.
 
     Without a given plan, `chooses` is True. `rung` and `name` then identify the plan, and `limit` is the position of
-    the last rung that `up_to` allows.
+    the last rung that both `up_to` and the option of `relaxc run` allow.
 
     Raises:
         ModelError: (RX0457) `up_to` is not the name of a rung.
@@ -118,10 +122,10 @@ class Chooser:
 
     def __init__(self, given: Plan | None, up_to: str | None) -> None:
         self.chooses = given is None
-        self.limit = _limit_of(up_to) if self.chooses else None
+        self.limit = _limit_of(up_to, os.environ.get(UP_TO)) if self.chooses else None
         self.plan = given or relaxc.compile(FIRST_RUNG)
         self.rung, self.name = 0, FIRST_RUNG
-        self.refused: tuple[int, ...] = ()
+        self.ruled_out: tuple[int, ...] = ()
         """The rungs that a worker could not build, attach or switch to."""
         self.started = time.monotonic()
         self.writes_log = self.has_explained = self.has_offered = False
@@ -150,6 +154,16 @@ class Chooser:
     def allows(self, rung: int) -> bool:
         """Whether the run chooses its plan, and may take this rung."""
         return self.limit is not None and rung <= self.limit
+
+    def take_lowest_limit(self, limits: Sequence[int]) -> None:
+        """Take the lowest limit of all processes, and warn once if the limits differ."""
+        if len(set(limits)) > 1:
+            from relaxc.planner import ladder
+
+            self.limit = min(limits)
+            if self.writes_log:
+                name = ladder.shipped().names[self.limit]
+                logger.warning("the workers have different values of --up-to, so the run takes the lowest: %s", name)
 
     def attach(self, module: torch.nn.Module, arguments: Mapping[str, Any]) -> AttachedPlan:
         """Attach the current plan. If the workers' optimizers have different states, take a rung with local steps."""
@@ -226,7 +240,7 @@ class Chooser:
         running = self.plan, self.rung, self.name
         self.take_rung(rung)
         try:
-            _change_plan(worker, _prepare(self.plan, worker), keeps_unsent=False)
+            _switch_plan(worker, _prepare(self.plan, worker), keeps_unsent=False)
         except RelaxError:
             self.plan, self.rung, self.name = running
             raise
@@ -256,11 +270,14 @@ class Chooser:
                 self.before_step(has_closure)  # This step is the first one of the new plan.
 
     def _try_switch(self, observer: _Observer, switch: Switch) -> bool:
-        """Change the plan, and return True. If that fails on any worker, all keep their plan and rule the rung out."""
+        """Switch to the new plan, and return whether that has succeeded.
+
+        If the new plan can't be connected on any one worker, all workers keep the old plan and rule the rung out.
+        """
         answer, plan, prepared = switch
         try:
-            _change_plan(observer.worker, prepared, keeps_unsent=True)
-        except PlanChangeError as error:
+            _switch_plan(observer.worker, prepared, keeps_unsent=True)
+        except SwitchError as error:
             if self.writes_log:
                 logger.warning("the run stays with %s, and %s is ruled out: %s", self.name, answer.name, error.message)
         else:
@@ -268,7 +285,7 @@ class Chooser:
             observer.explain_choice(answer, f"the run switches to {answer.name}: {answer.description}")
             self._observe_new_plan(observer.worker, TOLERATED_ERROR * answer.slowdown)
             return True
-        self.refused += (answer.rung,)
+        self.ruled_out += (answer.rung,)
         observer.drop_inquiry()
         gc.collect()  # Reference cycles hold the buffers of the plan that has failed.
         return False
@@ -333,6 +350,7 @@ class _Observer:
             elapsed=time.monotonic() - chooser.started,
             latency=groups.latency,
             spare_memory=self.memory.spare_bytes(),
+            limit=chooser.limit,
             habit=self.habits.habit,
             answered_rung=answer.rung if answer and self.habits.has_seen_enough_steps else None,
             predicted_slowdown=answer.slowdown if answer else 1.0,
@@ -367,6 +385,7 @@ class _Observer:
         if not self.messages:
             return None
         chooser, reports = self._chooser, self.wait_for_reports()
+        chooser.take_lowest_limit([report.limit for report in reports if report.limit is not None])
         computing, waiting = typical_step(reports)
         count, elapsed = len(reports[0].samples), reports[0].elapsed
         if (habit := next((report.habit for report in reports if report.habit), None)) != self._habit:
@@ -402,7 +421,7 @@ class _Observer:
         """End the process of the inquiry, and forget its answer."""
         self._inquiry, self._switch, self._refusal = None, None, ""
 
-    def _ask(self, reports: list[StepReport], left_out: tuple[int, ...] = ()) -> None:
+    def _ask(self, reports: list[StepReport], also_ruled_out: tuple[int, ...] = ()) -> None:
         chooser, checked, hosts = self._chooser, self.worker.runner.checked, self.worker.runner.scheduled.hosts
         computing, waiting = typical_step(reports)
         groups = [(optimizer, group) for optimizer in checked.training.optimizers for group in optimizer.param_groups]
@@ -423,7 +442,7 @@ class _Observer:
             spare_memory=min((r.spare_memory for r in reports if r.spare_memory is not None), default=None),
             allows_programs=self._habit is None,
             has_momentum=not momentum_warnings(groups),
-            refused=(*chooser.refused, *left_out),
+            ruled_out=(*chooser.ruled_out, *also_ruled_out),
             architectures=tuple(f"sm_{major}{minor}" for major, minor in gpus),
         )
         self.drop_inquiry()  # ends the old process before the new one starts
@@ -440,12 +459,12 @@ class _Observer:
                 logger.warning("the run stays with %s, since no plan could be chosen: %s", chooser.name, reason)
             chooser.stop()
         elif len(rungs) > 1:  # Two rungs are nearly equal in the processes' predictions, so prefer the more exact one.
-            self._ask(reports, left_out=(*self._inquiry.question.refused, max(rungs)))
+            self._ask(reports, also_ruled_out=(*self._inquiry.question.ruled_out, max(rungs)))
         elif any(refusals := [report.refuses_answer for report in reports]):
             shard, shards = shard_of(self.worker.runner.checked.parameters)
             if refusals.index(True) == self.worker.runner.scheduled.hosts.rank * shards + shard:
                 logger.warning("%s is ruled out: %s", answer.name, self._refusal)
-            self._chooser.refused += (answer.rung,)
+            self._chooser.ruled_out += (answer.rung,)
             self._ask(reports)
         elif answer.rung == chooser.rung:
             self.tolerated = NOTABLE_FACTOR * self._inquiry.question.slowdown
@@ -489,13 +508,15 @@ class _Observer:
             chooser.explain(answer.offer, again=True)
 
 
-def _limit_of(up_to: str | None) -> int:
+def _limit_of(*values: str | None) -> int:
+    """Return the lowest limit among the values of `up_to` that were given, or else the default limit."""
     from relaxc.planner import ladder
 
     try:
-        return ladder.shipped().limit(up_to)
+        given = [ladder.shipped().limit(up_to) for up_to in values if up_to is not None]
     except ValueError as error:
         raise ModelError("RX0457", f"`up_to` of relaxc.DistributedDataParallel is invalid: {error}") from None
+    return min(given, default=ladder.shipped().limit())
 
 
 def _allow_help(name: str) -> str:
@@ -530,7 +551,7 @@ def _prepare(plan: Plan, worker: Worker, training: TrainingObjects | None = None
     return checked, prepare(checked, options, worker.runner.scheduled.hosts)
 
 
-def _change_plan(worker: Worker, prepared: Prepared, keeps_unsent: bool) -> None:
+def _switch_plan(worker: Worker, prepared: Prepared, keeps_unsent: bool) -> None:
     """Restart from the result of the running plan. With `keeps_unsent`, the new plan also sends its unsent values."""
     checked, scheduled = prepared
     with unfrozen(checked.parameters.tensors):

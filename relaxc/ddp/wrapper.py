@@ -24,7 +24,7 @@ from relaxc import log
 from relaxc.ddp import optimizers  # noqa: F401 - its import starts to note optimizers
 from relaxc.ddp.arguments import ignored_names, sort_arguments
 from relaxc.errors import ModelError
-from relaxc.run_environment import ATTACH, SHARDS, SOURCE, SPEC, UP_TO, lacks_plan
+from relaxc.run_environment import ATTACH, SHARDS, SOURCE, SPEC, lacks_plan
 
 if TYPE_CHECKING:
     from relaxc.ddp.attacher import Attacher
@@ -52,8 +52,8 @@ class DistributedDataParallel(TorchDDP):
             run`. Without any spec, the run starts as DDP does, measures its steps and its link, and switches to the
             plan that reaches a loss soonest among the plans that `up_to` allows.
         up_to: The last rung of the ladder that a run without a spec may take, such as "late_updates", or "fastest" for
-            all rungs. Default: the `--up-to` of `relaxc run`. If neither is given, the run takes only plans that
-            change nothing but the precision of gradients.
+            all rungs. If `relaxc run` has `--up-to` too, the lower limit holds. If neither is given, the run takes
+            only plans that change nothing but the precision of gradients.
         settings: Values for the params of the spec.
         advise: Warn once if the workers have different weights and the spec has no result.
         **kwargs: The keyword arguments of DDP and of `Plan.attach`. DDP's arguments about buckets and unused parameters
@@ -378,8 +378,7 @@ def new_attacher(
     from relaxc.choice.chooser import Chooser
     from relaxc.ddp.attacher import Attacher
 
-    chooser = Chooser(plan, os.environ.get(UP_TO) if up_to is None else up_to)
-    return Attacher(module, chooser, arguments, advise)
+    return Attacher(module, Chooser(plan, up_to), arguments, advise)
 
 
 def plan_of(spec: str | Path | relaxc.Plan | None, settings: Mapping[str, Any] | None) -> relaxc.Plan | None:

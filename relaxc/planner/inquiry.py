@@ -61,7 +61,7 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     allows_programs: bool
     """False if the script has a `ScriptHabit`, which rules out plans with a delay or local steps."""
     has_momentum: bool
-    refused: tuple[int, ...]
+    ruled_out: tuple[int, ...]
     """The rungs that a worker could not build or attach, or on which the workers have disagreed."""
     architectures: tuple[str, ...]
     """The GPU architectures to compile for."""
@@ -157,7 +157,7 @@ def _suits_run(question: Question, rung: int, manifest: Manifest) -> bool:
     if not question.has_momentum and any(body.compensates_delay for body in manifest.bodies):
         return False
     has_programs = any(body.program is not None for body in manifest.bodies)
-    return rung not in question.refused and (question.allows_programs or not has_programs)
+    return rung not in question.ruled_out and (question.allows_programs or not has_programs)
 
 
 class Inquiry:

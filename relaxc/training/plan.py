@@ -27,7 +27,7 @@ from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.runner.plan_runner import PlanRunner
 from relaxc.training.session import AttachedPlan
 from relaxc.training.setup.checks import AttachOptions, bits_per_second, check_arguments, process_group
-from relaxc.training.setup.consistency import LowRankDeviceError, report_refusal
+from relaxc.training.setup.consistency import LowRankDeviceError, report_failure
 from relaxc.training.setup.hosts import hosts_of
 from relaxc.training.setup.kernels import KernelFiles, has_kernels
 from relaxc.training.setup.scheduling import TracesDifferError, trace_sample
@@ -185,7 +185,7 @@ class Plan:
                 checked = self._check_model(build_error, training, options)
                 scheduled = prepare(checked, options, hosts_of(groups))
             except RelaxError as error:
-                report_refusal(groups, str(error))
+                report_failure(groups, str(error))
                 raise
             try:
                 return ConnectedPlan(checked, scheduled, connect(checked, scheduled, options, groups))

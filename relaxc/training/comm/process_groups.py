@@ -378,6 +378,12 @@ def make_groups(
     )
 
 
+def withdraw(rendezvous: Rendezvous) -> None:
+    """Tell the workers that wait in `make_groups` that this worker won't come. They raise WorkerLost (RX0602)."""
+    with suppress(RuntimeError):  # The store may have ended with a lost worker.
+        rendezvous.store.set(ABSENT, json.dumps([rendezvous.rank]))
+
+
 def _meet(store: Store, rank: int, workers: int, limit: timedelta) -> tuple[Store, list[Process]]:
     """Wait for all workers. Return a part of the store that no earlier start has used, and the workers' processes.
 

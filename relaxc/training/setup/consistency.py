@@ -50,7 +50,7 @@ class OptimizerStatesError(ExchangeError):
     """The optimizers of the workers have different states. A plan with local steps can go on with them."""
 
 
-class RefusedError(ExchangeError):
+class AttachFailedError(ExchangeError):
     """Attaching the plan has failed on one worker, which has reported the failure to all other workers."""
 
 
@@ -83,8 +83,8 @@ def compare_workers(
     answer["trace"] = trace_facts(scheduled.manifest)
     answer["resumes"] = bool(loaded_entry(checked.training.optimizers))
     answers = _gather(groups, answer | messages | {"vote": vote})
-    if refusal := _first_refusal(answers):
-        raise refusal
+    if failure := _first_failure(answers):
+        raise failure
     compare_traces([answer["trace"] for answer in answers])
     if is_handed_over:
         _exclude_minority(answers, groups.rank)
@@ -100,26 +100,26 @@ def compare_workers(
     return all(a["values"] == values for a in answers), window, transport
 
 
-def report_refusal(groups: ProcessGroups, reason: str) -> RefusedError:
+def report_failure(groups: ProcessGroups, reason: str) -> AttachFailedError:
     """Tell the other workers that attach has failed here, and return the error that they get.
 
     The other workers receive the report in their next call of `compare_workers`, `confirm_success` or this function.
     """
-    refusal = _first_refusal(_gather(groups, {"refusal": reason}))
-    assert refusal is not None
-    return refusal
+    failure = _first_failure(_gather(groups, {"failure": reason}))
+    assert failure is not None
+    return failure
 
 
 def confirm_success(groups: ProcessGroups) -> None:
-    """Raises RefusedError (RX0601) if another worker calls `report_refusal` in place of this function. Collective."""
-    if refusal := _first_refusal(_gather(groups, {})):
-        raise refusal
+    """Raises AttachFailedError (RX0601) if another worker calls `report_failure` instead. Collective."""
+    if failure := _first_failure(_gather(groups, {})):
+        raise failure
 
 
-def _first_refusal(answers: Sequence[Mapping[str, Any]]) -> RefusedError | None:
+def _first_failure(answers: Sequence[Mapping[str, Any]]) -> AttachFailedError | None:
     for rank, answer in enumerate(answers):
-        if "refusal" in answer:
-            return RefusedError("RX0601", f"the plan could not be attached on rank {rank}: {answer['refusal']}")
+        if "failure" in answer:
+            return AttachFailedError("RX0601", f"the plan could not be attached on rank {rank}: {answer['failure']}")
     return None
 
 

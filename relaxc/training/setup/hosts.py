@@ -19,6 +19,7 @@ from relaxc.training.comm.process_groups import (
     during_attach,
     gloo_channels,
     make_groups,
+    withdraw,
 )
 from relaxc.training.comm.transport import nccl_channels
 from relaxc.training.remedies import WORKER_PER_PROCESS
@@ -76,15 +77,20 @@ def connect_host(
     """Connect the processes of this host. Their engine may use NCCL even if Gloo connects the hosts."""
     hosts = scheduled.hosts
     store = PrefixStore(f"host/{hosts.number}", groups.store)
-    rendezvous = Rendezvous(store, hosts.local.index(hosts.rank), len(hosts.local), latency=0.0)
-    local = make_groups(rendezvous, groups.timeout, detector=groups.detector)
-    with during_attach(groups.rank, CollectiveError):
-        takes_nccl = local.workers > 1 and all(local.gather(prefers_nccl_within_host(checked, options)))
-    channels = nccl_channels(None, local, checked.device) if takes_nccl else gloo_channels(local, window=0)
-    leaders = None
-    if local.rank == 0 and scheduled.weights_with("local", "runs"):
-        rendezvous = Rendezvous(PrefixStore("leaders", groups.store), hosts.number, hosts.count, latency=0.0)
-        leaders = make_groups(rendezvous, groups.timeout, detector=groups.detector)
+    of_host = Rendezvous(store, hosts.local.index(hosts.rank), len(hosts.local), latency=0.0)
+    of_leaders = Rendezvous(PrefixStore("leaders", groups.store), hosts.number, hosts.count, latency=0.0)
+    try:
+        local = make_groups(of_host, groups.timeout, detector=groups.detector)
+        with during_attach(groups.rank, CollectiveError):
+            takes_nccl = local.workers > 1 and all(local.gather(prefers_nccl_within_host(checked, options)))
+        channels = nccl_channels(None, local, checked.device) if takes_nccl else gloo_channels(local, window=0)
+        leaders = None
+        if local.rank == 0 and scheduled.weights_with("local", "runs"):
+            leaders = make_groups(of_leaders, groups.timeout, detector=groups.detector)
+    except Exception:
+        withdraw(of_host)
+        withdraw(of_leaders)
+        raise
     return HostConnection(make_engine(checked, local, failures, channels.gradients), local, leaders)
 
 

@@ -12,13 +12,14 @@ import torch
 from relaxc.errors import ExchangeError, RelaxError, WorkerLost
 from relaxc.training.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.training.comm.failure import first_line
+from relaxc.training.comm.process_groups import ProcessGroups
 from relaxc.training.model.parameters import gather_over_replica
 from relaxc.training.setup.checks import AttachOptions
-from relaxc.training.setup.consistency import RefusedError, confirm_success, report_refusal
+from relaxc.training.setup.consistency import AttachFailedError, confirm_success, report_failure
 from relaxc.training.setup.steps import connect
 
 
-class PlanChangeError(ExchangeError):
+class SwitchError(ExchangeError):
     """The next plan could not be connected on some worker. All workers get this error, and still have the old plan."""
 
 
@@ -28,7 +29,7 @@ def connect_next_plan(
     """Return the connection of the next plan. No message of the `running` plan may be in flight. Collective.
 
     Raises:
-        PlanChangeError: (RX0601) Connecting has failed on some worker, for example for lack of memory.
+        SwitchError: (RX0601) Connecting has failed on some worker, for example for lack of memory.
         WorkerLost: (RX0602) Another worker is lost.
     """
     if checked.device.type == "cuda":
@@ -38,18 +39,31 @@ def connect_next_plan(
     try:
         connection = connect(checked, scheduled, options, groups, running=running.failures)
         confirm_success(groups)
-    except RefusedError as error:
+    except AttachFailedError as error:
         failure = error.message
     except WorkerLost:
-        raise
+        if not (failure := _failure_of_others(groups)):
+            raise
     except Exception as error:  # noqa: BLE001 - the old plan is healthy, so no error of the next plan ends the run
-        failure = report_refusal(groups, reason_of(error)).message
+        failure = report_failure(groups, reason_of(error)).message
     # Each shard of a replica has its own groups, and all shards must have the same plan.
     failure = next(filter(None, gather_over_replica(failure, checked.parameters)), "")
     if failure:
-        raise PlanChangeError("RX0601", failure)  # The threads of the new connection end when it is freed.
+        raise SwitchError("RX0601", failure)  # The threads of the new connection end when it is freed.
     assert connection is not None
     return connection
+
+
+def _failure_of_others(groups: ProcessGroups) -> str:
+    """Return the failure that another worker has reported, or an empty string.
+
+    A process that fails to connect its host looks like a lost worker to the other processes of this host.
+    """
+    try:
+        confirm_success(groups)
+    except AttachFailedError as error:
+        return error.message
+    return ""
 
 
 def reason_of(error: Exception) -> str:

@@ -205,6 +205,8 @@ def _resume(worker: Worker, saved: Saved, in_backward: bool, may_change_plan: bo
         rung = min(_gather(worker.runner, saved.get(RUNG, -1)))
         if worker.choice.allows(rung):
             _take_saved_rung(worker, rung)
+        elif worker.runner.scheduled.hosts.rank == 0:
+            logger.info("the checkpoint's plan is beyond this run's limit (see --up-to), so the run chooses anew")
     runner = worker.runner
     scheduled = runner.scheduled
     state, problem = _check_entry(saved, runner, in_backward)

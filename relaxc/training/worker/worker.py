@@ -147,7 +147,7 @@ class Worker:
         """Connect another plan over the same connections, for `restart`. All workers call it between the same steps.
 
         Raises:
-            PlanChangeError: (RX0601) The new plan could not be connected on some worker. The old plan goes on.
+            SwitchError: (RX0601) The new plan could not be connected on some worker. The old plan goes on.
         """
         self.settle_writes()
         self.runner.drain()

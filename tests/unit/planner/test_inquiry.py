@@ -28,7 +28,7 @@ def question(**changed: Any) -> Question:
     usual = {
         "manifest": manifest_of("allreduce"), "rung": None, "limit": None, "parameters": LAYERS, "device": "cuda", "offloads": False,
         "hosts": 2, "per_host": 1, "computing": 1.0, "waiting": 1.0, "latency": 1e-4, "spare_memory": None,
-        "allows_programs": True, "has_momentum": True, "refused": (), "architectures": (), "passes": 1.0,
+        "allows_programs": True, "has_momentum": True, "ruled_out": (), "architectures": (), "passes": 1.0,
     }  # fmt: skip
     return Question(**usual | changed)
 

@@ -447,16 +447,41 @@ def with_limit(rank: int, workers: int, limits: list[str | None]) -> tuple[str, 
         pytest.param(["allreduce", "allreduce"], "allreduce", marks=SLOW),
         pytest.param(["bf16", "bf16"], "bf16", marks=SLOW),
         pytest.param([None, "late_updates"], "quickstart", marks=SLOW),
+        pytest.param(["fastest", "bf16"], "bf16", marks=SLOW),
     ],
 )
 def test_a_run_stays_within_its_limit_and_offers_a_faster_rung_once(pool: Pool, limits: list, last: str) -> None:
     (plan, lines), (other_plan, _) = pool.run(with_limit, 2, limits)
     assert plan == other_plan == last
+    assert sum("different values of --up-to" in line for line in lines) == (limits[0] != limits[1])
     assert sum(line.startswith("`--up-to late_") for line in lines) == 1, lines
     if last == "quickstart":
         (switch,) = (line for line in lines if "switches" in line)
         assert switch.startswith("the run switches to quickstart: gradients are sent in 4 bits.")
         assert "is predicted to take" in switch and "efficiency" not in switch
+
+
+def with_option_and_argument(rank: int, workers: int, option: str, argument: str | None, shards: int) -> int:
+    module, options = sharded_if(shards, linear_model(), workers)
+    hosts = "a" * shards + "b" * shards
+    with on_host(hosts, rank), measuring(lambda _: SLOW_LINK), answering(in_turn(["bf16"]), 99, option) as questions:
+        model = relaxc.DistributedDataParallel(module, up_to=argument, **options)
+        optimizer = loops.sgd(model)
+        for step in range(3):
+            linear_step(model, optimizer, gradient(rank, step))
+    model.detach()
+    return questions[0].limit
+
+
+@pytest.mark.parametrize(
+    ("option", "argument", "shards"),
+    [("bf16", "fastest", 1), ("fastest", "bf16", 1), pytest.param("bf16", None, 2, marks=SLOW)],
+)
+def test_the_lower_limit_of_the_command_and_the_script_holds(
+    pool: Pool, option: str, argument: str | None, shards: int
+) -> None:
+    limits = pool.run(with_option_and_argument, 2 * shards, option, argument, shards)
+    assert set(limits) == {ladder.shipped().limit("bf16")}
 
 
 def test_the_wrapper_refuses_a_wrong_limit() -> None:
@@ -481,7 +506,7 @@ def with_failed_switch(rank: int, workers: int, hosts: str, old: str, failing: s
     """Let a function fail on the last rank in the switch from `old`. The run must go on as if it had not tried."""
 
     def choose(question: Question) -> BestRung:
-        is_due = tries and question.rung == 1 and not question.refused
+        is_due = tries and question.rung == 1 and not question.ruled_out
         return built(2, UPDATES) if is_due else built(1, old)
 
     found, error = [], torch.OutOfMemoryError("CUDA out of memory")
@@ -509,6 +534,7 @@ def with_failed_switch(rank: int, workers: int, hosts: str, old: str, failing: s
         pytest.param("abc", ROUNDS[0], "binding.make_memory", 1, marks=SLOW),
         pytest.param("aabb", SIGNS, "steps.gloo_channels", 1, marks=SLOW),
         pytest.param("aabb", "quickstart", "steps.make_reducer", 1, marks=SLOW),
+        pytest.param("aabb", "quickstart", "hosts.make_groups", 1, marks=SLOW),
         pytest.param("aabb", "quickstart", "steps.make_reducer", 2, marks=SLOW),
     ],
 )
@@ -523,7 +549,7 @@ def test_a_switch_that_fails_on_one_worker_leaves_all_on_the_old_plan(
 
 def with_failed_build(rank: int, workers: int) -> list[str]:
     def choose(question: Question) -> BestRung:
-        if question.refused:
+        if question.ruled_out:
             return built(2, "late_gradients")
         return BestRung(rung=1, name="bf16", error="its kernels can't be built") if rank else built(1, "allreduce")
 
@@ -685,7 +711,7 @@ def with_other_answers(rank: int, workers: int, differing: str) -> list[str]:
     """Return the plan of each step. The answers differ, as they may after traces of batches of different lengths."""
 
     def choose(question: Question) -> BestRung:
-        if differing == "rung" and rank and LATE_RUNG + 1 not in question.refused:
+        if differing == "rung" and rank and LATE_RUNG + 1 not in question.ruled_out:
             return built(LATE_RUNG + 1, EXACT_UPDATES)
         slowdown = 1.5 if differing == "step" and rank else 2
         return msgspec.structs.replace(built(LATE_RUNG, "late_gradients"), slowdown=slowdown)
