@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from relaxc.compiler.analysis.typecheck import CheckedProgram, check_program
-from relaxc.compiler.check.check import check
+from relaxc.compiler.check.check import check, with_offer
 from relaxc.compiler.ir.program import Assign, Encode, Every, Let, PhaseBlock, Program, flattened, subexpressions
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.spec import Spec
-from relaxc.compiler.syntax.diagnostics import Source, did_you_mean
+from relaxc.compiler.syntax.diagnostics import Source, SpecError, did_you_mean
 from relaxc.compiler.syntax.parser import parse
 from relaxc.errors import RelaxError
 from relaxc.resources import PLAN_SPEC, folder
@@ -69,7 +69,13 @@ def to_spec(source: Source, settings: Mapping[str, str]) -> Spec:
 
     Raises SpecError with all mistakes of the first stage that finds one.
     """
-    return check(parse(source), settings)
+    try:
+        file = parse(source)
+    except SpecError as error:
+        if len(error.diagnostics) > 1:
+            raise
+        raise SpecError([with_offer(error.diagnostics[0], settings)]) from None
+    return check(file, settings)
 
 
 def to_checked(spec: Spec) -> CheckedProgram:

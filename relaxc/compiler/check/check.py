@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from relaxc.compiler.analysis.typecheck import check_program
 from relaxc.compiler.check.algorithm_bodies import Definitions, check_body, collect_definitions
 from relaxc.compiler.check.codec_bodies import check_codec
 from relaxc.compiler.check.placement import ALL_KEYS
@@ -14,7 +15,8 @@ from relaxc.compiler.spec.codecs import with_defaults
 from relaxc.compiler.spec.params import KEYS, param_values, read_cluster, read_params, warn_unused
 from relaxc.compiler.spec.spec import CodecUse, Spec, Use
 from relaxc.compiler.syntax import tree
-from relaxc.compiler.syntax.diagnostics import Collector, Label, Span, did_you_mean, join_words
+from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic, Label, Span, SpecError, did_you_mean, join_words
+from relaxc.compiler.syntax.parser import correct_items, intended_statement
 
 CAUTION_CODE = "RX0334"
 CAUTION_MARK = "Caution:"
@@ -75,10 +77,8 @@ def check(file: tree.File, settings: Mapping[str, str] | None = None) -> Spec:
     Raises SpecError with all errors (RX01 names, RX02 values, RX03 combinations), in text order.
     """
     report = Collector()
-    params = read_params(file, settings or {}, report)
-    definitions = collect_definitions(file, params, report)
-    faulty = frozenset(name for name, a in definitions.algorithms.items() if not check_body(a, definitions, report))
-    checker = StatementChecker(definitions, faulty, report)
+    checker = _check_definitions(file, settings or {}, report)
+    params, definitions = checker.params, checker.definitions
     statements = [item for item in file.items if isinstance(item, tree.Relax)]
     uses = _uses(statements, checker)
     for cluster in (item for item in file.items if isinstance(item, tree.Cluster)):
@@ -109,6 +109,35 @@ def check(file: tree.File, settings: Mapping[str, str] | None = None) -> Spec:
         counts.get("connections", 1),
         bandwidth,
     )
+
+
+def with_offer(error: Diagnostic, settings: Mapping[str, str]) -> Diagnostic:
+    """Offer a whole statement in the help of a syntax error, if only the words before the clauses are wrong."""
+    span = error.labels[0].span
+    statement = intended_statement(span)
+    if statement is None or ALL_KEYS.isdisjoint(clause.key for clause in statement.clauses or ()):
+        return error
+    file = tree.File(span.source, tuple(correct_items(span.source)), ())
+    return replace(error, help=_check_definitions(file, settings, Collector()).placement(statement).advice)
+
+
+def _check_definitions(file: tree.File, settings: Mapping[str, str], report: Collector) -> StatementChecker:
+    """Check the params and the algorithms of a file, and return the checker for its statements."""
+    definitions = collect_definitions(file, read_params(file, settings, report), report)
+    faulty = frozenset(name for name, a in definitions.algorithms.items() if not check_body(a, definitions, report))
+    has_errors = bool(report.errors)
+    items = [item for item in file.items if not isinstance(item, tree.Relax | tree.Cluster)]
+
+    def first_error(statement: tree.Relax) -> Diagnostic | None:
+        if has_errors:  # The errors of the definitions would hide the errors of the statement.
+            return None
+        try:
+            check_program(check(replace(file, items=(*items, statement)), settings))
+        except SpecError as error:
+            return error.diagnostics[0]
+        return None
+
+    return StatementChecker(definitions, faulty, report, first_error)
 
 
 def _uses(statements: Sequence[tree.Relax], checker: StatementChecker) -> tuple[Use, ...]:

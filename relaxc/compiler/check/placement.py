@@ -2,11 +2,12 @@
 
 Bare clauses stand for the statement that they fit best. A clause in the wrong statement is an error, and its help
 offers whole statements with the user's clauses: a statement that accepts the clause, and the user's statement without
-the clause.
+the clause. The compiler checks each offered statement, and the help names an error that remains.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
@@ -27,16 +28,25 @@ ALL_KEYS = frozenset({*params.KEYS, *(knob for knobs in KNOBS.values() for knob 
 SYNONYMS = {"every": "period", "period": "every", "delay": "late", "late": "delay"}
 """`every` and `delay` are words of the language, so algorithms have other names for these parameters."""
 
+FirstError = Callable[[tree.Relax], Diagnostic | None]
+"""Compiles a statement with the definitions of the user's file, and returns its first error."""
+
 
 class OfferedLine(NamedTuple):
-    """The text of a right statement, and the keys of the user's clauses that it doesn't have."""
+    """A statement whose clauses fit it, its text, and the keys of the user's clauses that it doesn't have."""
 
+    statement: tree.Relax
     text: str
     left_out: tuple[str, ...]
 
-    def __str__(self) -> str:
-        keys = join_words([f"`{key}`" for key in self.left_out], "and")
-        return f"`{self.text}` (without {keys})" if keys else f"`{self.text}`"
+    def describe(self, first_error: FirstError) -> str:
+        """Return the text, with remarks on the missing clauses and on an error that remains."""
+        remarks = []
+        if self.left_out:
+            remarks.append("without " + join_words([f"`{key}`" for key in self.left_out], "and"))
+        if error := first_error(self.statement):
+            remarks.append(f"this line has a further problem, {error.code}: {error.message}")
+        return f"`{self.text}` ({'; '.join(remarks)})" if remarks else f"`{self.text}`"
 
 
 @dataclass(frozen=True)
@@ -49,17 +59,20 @@ class ClausePlacement:
     statement: tree.Relax
     keys: tuple[str, ...]
     names: FileNames
+    first_error: FirstError
 
     @classmethod
-    def of(cls, item: tree.Relax, parameters: tuple[str, ...], names: FileNames) -> ClausePlacement:
+    def of(
+        cls, item: tree.Relax, parameters: tuple[str, ...], names: FileNames, first_error: FirstError
+    ) -> ClausePlacement:
         """Place the clauses of `item` in its own statement, or in the best statement if they are bare.
 
         `parameters` are the parameters of the algorithm of `relax with`.
         """
         if item.is_bare:
-            return min(cls(item, (), names).in_each_quantity(), key=ClausePlacement.misfit_key)
+            return min(cls(item, (), names, first_error).in_each_quantity(), key=ClausePlacement.misfit_key)
         knobs = KNOBS.get(item.quantity or "")
-        return cls(item, knobs.names if knobs else parameters, names)
+        return cls(item, knobs.names if knobs else parameters, names, first_error)
 
     @property
     def clauses(self) -> tuple[tree.Clause, ...]:
@@ -68,7 +81,7 @@ class ClausePlacement:
     def in_each_quantity(self) -> list[ClausePlacement]:
         """Place the clauses in each statement of PREFERENCE."""
         statements = {quantity: replace(self.statement, quantity=quantity, algorithm=None) for quantity in PREFERENCE}
-        return [ClausePlacement(item, KNOBS[quantity].names, self.names) for quantity, item in statements.items()]
+        return [replace(self, statement=item, keys=KNOBS[quantity].names) for quantity, item in statements.items()]
 
     def misfit_key(self) -> tuple[bool, int, int]:
         """Return whether the statement lacks a given `topology`, and count the keys and the values that it refuses.
@@ -103,7 +116,8 @@ class ClausePlacement:
         own, others = self.offer(), [placement.offer() for placement in self.in_each_quantity()]
         misplaced = set(own.left_out)
         other = min(others, key=lambda offer: (len(misplaced.intersection(offer.left_out)), len(offer.left_out)))
-        return f"write {other} or {own}" if misplaced.difference(other.left_out) else f"write {own}"
+        offers = (other, own) if misplaced.difference(other.left_out) else (own,)
+        return "write " + " or ".join(offer.describe(self.first_error) for offer in offers)
 
     def offer(self) -> OfferedLine:
         """Return the statement with only the clauses that fit it.
@@ -121,9 +135,9 @@ class ClausePlacement:
                 of_cluster[meant.key] = meant
             else:
                 left_out.append(clause.key)
-        text = formatter.statement(replace(self.statement, clauses=tuple(own.values()) or None))
+        statement = replace(self.statement, clauses=tuple(own.values()) or None)
         cluster = f"{formatter.cluster(tuple(of_cluster.values()))} " if of_cluster else ""
-        return OfferedLine(cluster + text, tuple(dict.fromkeys(left_out)))
+        return OfferedLine(statement, cluster + formatter.statement(statement), tuple(dict.fromkeys(left_out)))
 
     # --- errors
 

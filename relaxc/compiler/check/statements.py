@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 from relaxc.compiler.check.algorithm_bodies import AlgorithmDefinition, Definitions
 from relaxc.compiler.check.knobs import KNOBS, NOT_IN_ALGORITHM, Clauses, Knobs
-from relaxc.compiler.check.placement import ClausePlacement
+from relaxc.compiler.check.placement import ClausePlacement, FirstError
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.builtins import PERIODS, QUANTITIES, RESULT, RESULT_WORDS, Where, arity
 from relaxc.compiler.spec.expression_reader import ValueReader
@@ -108,6 +108,7 @@ class StatementChecker:
     definitions: Definitions
     faulty: frozenset[str]
     report: Collector
+    first_error: FirstError
 
     @property
     def params(self) -> ParamTable:
@@ -117,7 +118,7 @@ class StatementChecker:
         """Return the placement of the clauses of a statement. Errors in the statement are not reported."""
         algorithm = item.algorithm and self.definitions.algorithm(item.algorithm, item.target_span, Collector())
         parameters = tuple(p.name for p in algorithm.definition.parameters) if algorithm else ()
-        return ClausePlacement.of(item, parameters, self.definitions.names)
+        return ClausePlacement.of(item, parameters, self.definitions.names, self.first_error)
 
     def use(self, item: tree.Relax) -> Use | None:
         """Check a statement. Any statement may have the clause `result`, which is no parameter of its algorithm."""
@@ -180,7 +181,7 @@ class StatementChecker:
 
     def _clauses(self, item: tree.Relax, parameters: Mapping[str, str]) -> Clauses:
         """The clauses that fit the statement, by parameter. `parameters` maps the statement's keys to parameters."""
-        placement = ClausePlacement(item, tuple(parameters), self.definitions.names)
+        placement = ClausePlacement(item, tuple(parameters), self.definitions.names, self.first_error)
         by_parameter: dict[str, tree.Clause] = {}
         for clause in item.clauses or ():
             if error := placement.error_of(clause):

@@ -11,7 +11,7 @@ import hashlib
 import io
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from itertools import islice, pairwise
 from typing import Any, Protocol
@@ -289,6 +289,28 @@ def parse_expression(source: Source, start: int = 0) -> Expression:
 def _raise_errors(errors: list[Diagnostic]) -> None:
     if errors:
         raise SpecError(first_in_text(errors, "errors"))
+
+
+def intended_statement(error: Span) -> syntax.Relax | None:
+    """Return the statement that the user means, if the file's only syntax error is in the words before its clauses.
+
+    `relax delay=2` and `{ delay=2 }` give bare clauses. `relax gradients: delay=2` gives `relax gradients { delay=2 }`.
+    """
+    source = error.source
+    items = _split_into_items(source, tokenize(source, _parser().vocabulary, 0, [], []))
+    tokens = next((item.tokens for item in items if error.start < item.next.start), [])
+    first = next((index for index in range(len(tokens)) if starts_with_clause(tokens[index : index + 2])), None)
+    if first is None or error.start > tokens[first + 1].start:
+        return None
+    head, clauses = tokens[:first], tokens[first:]
+    if head and head[-1].type in OPENING and clauses[-1].type in CLOSING:
+        head, clauses = head[:-1], clauses[:-1]
+    head = [token for token in head if token.text != ":"]
+    bare: syntax.Relax | None = _parse_item("bare", source, ItemTokens(clauses, _end(source)), [])
+    if bare is None or [token.type for token in head] in ([], ["RELAX"]):
+        return bare
+    statement = _parse_item("item", source, ItemTokens(head, _end(source)), [])
+    return replace(statement, clauses=bare.clauses) if isinstance(statement, syntax.Relax) else None
 
 
 # --- unfinished text, for editors

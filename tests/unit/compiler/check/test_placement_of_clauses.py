@@ -92,6 +92,13 @@ def test_the_formatter_keeps_clauses_bare(text: str, formatted: str) -> None:
         ("relax gradients { compress=8bit, topolgy=ring, late=2 }", RING),
         ("relax with choco { compress=8bit, topology=ring, delay=2 }", RING),
         ("relax weights compress=8bit, topology=ring, delay=2", RING),
+        ("relax compress=8bit, topology=ring, delay=2", RING),
+        ("relax { compress=8bit, topology=ring, delay=2 }", RING),
+        ("{ compress=8bit, topology=ring, delay=2 }", RING),
+        ("relax gradients: compress=8bit, topology=ring, delay=2", RING),
+        ("relax weights (compress=8bit, topology=ring, delay=2)", RING),
+        ("relax gradients: compress=8bit", "relax gradients { compress = 8bit }"),
+        ("relax every=4", "relax updates { every = 4 }"),
         ("relax gradients { compress=8bit }\ntopology=ring, delay=2", RING),
         ("relax gradients for ndim < 2\ncompress=8bit, topology=ring, delay=2", RING),
         ("compress=8bit, topology=ring, delay=2\nrelax gradients for ndim < 2", RING),
@@ -107,6 +114,25 @@ def test_the_first_offer_keeps_the_misplaced_clause(text: str, first_offer: str)
     lines = offers(text)
     assert lines[0] == first_offer
     assert all(map(compiled, lines))
+
+
+@pytest.mark.parametrize(
+    ("text", "code"),
+    [
+        ("relax with late_updates { delay=2 }", "RX0373"),
+        ("param n = 2\nrelax with late_updates { delay=n }", "RX0373"),
+        ("late=1, compress=lowrank(2)", "RX0381"),
+        ("relax compress=9bit", "RX0201"),
+    ],
+)
+def test_an_offer_names_the_error_that_it_still_has(text: str, code: str) -> None:
+    (error,) = errors(text)
+    assert f"` (this line has a further problem, {code}: " in str(error.help)
+
+
+def test_an_offer_is_checked_with_the_params_of_the_file() -> None:
+    (error,) = errors("param width = 8bit\nrelax { compress=width }")
+    assert error.help == "write `relax gradients { compress = width }`"
 
 
 def test_the_clauses_of_these_tests_have_each_knob() -> None:
