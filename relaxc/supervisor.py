@@ -12,8 +12,8 @@ If relaxc itself is killed, the supervisor kills all processes below it.
 A terminal, Slurm and systemd signal each process of a job. Such a signal must not be passed on, since a second signal
 may end a script at once. So the supervisor blocks all signals. If the signal that relaxc asks it to pass on is also
 pending in the supervisor, the sender has signalled the whole job, and the supervisor passes it only to processes in
-other process groups. The supervisor's arguments contain the command, so a `pkill -f` that matches the command also
-signals the supervisor.
+other process groups. This conclusion must never be wrong, since the command would then get no signal. So a pending
+signal expires, and the supervisor renames itself: `pkill -f relaxc` and `pkill python` don't match it.
 
 The supervisor runs this file by its path, and imports only the standard library, so it starts in milliseconds.
 """
@@ -38,7 +38,8 @@ SECONDS_TO_SIGNAL_JOB = 0.5
 """The seconds that a terminal or a job scheduler may take to signal all processes of a job."""
 SECONDS_BEFORE_WAIT_MESSAGE = 5.0
 """After these seconds, the supervisor names the orphans that it waits for."""
-PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
+PR_SET_PDEATHSIG, PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 1, 15, 36
+PROCESS_NAME = b"supervisor"
 USAGE_ERROR = 2
 COMMAND_HELP = "Write the whole command without quotes, such as: -- torchrun --nproc-per-node 4 train.py"
 
@@ -89,6 +90,17 @@ def passing_signals(
             signal.signal(number, handler)
 
 
+def end_with_descendants(number: int) -> None:
+    """Send a signal to all processes below this one, such as compilers, and then end this process by the signal."""
+    descendants: list[int] = []
+    parents = {os.getpid()}
+    while parents := _children(parents):
+        descendants += parents
+    signal.signal(number, signal.SIG_DFL)
+    for pid in (*descendants, os.getpid()):
+        _send(pid, number)
+
+
 def exit_status(returncode: int) -> int:
     """Return the status that a shell reports: 128 + N for a process that signal N has ended."""
     return returncode if returncode >= 0 else 128 - returncode
@@ -125,6 +137,7 @@ def supervise(parent: int, command: Sequence[str]) -> int:
     """Run the command until it has ended, and return its exit status. After a signal, also wait for its orphans."""
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If this signal is ignored, the kernel discards the exit status.
+    _rename_process()
     prctl = ctypes.CDLL(None).prctl
     prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     prctl(PR_SET_PDEATHSIG, _request_for(signal.SIGKILL), 0, 0, 0)
@@ -134,6 +147,18 @@ def supervise(parent: int, command: Sequence[str]) -> int:
     if ending is not None:
         _end_orphans(ending)
     return status
+
+
+def _rename_process() -> None:
+    """Replace the name and the arguments that `ps` shows and `pkill` matches.
+
+    The kernel reads the arguments from the memory of the process, and Python works with a copy of them.
+    """
+    libc = ctypes.CDLL(None)
+    libc.prctl(PR_SET_NAME, PROCESS_NAME, 0, 0, 0)
+    arguments = ctypes.c_void_p.in_dll(libc, "program_invocation_name")  # points to argv[0]
+    size = sum(len(os.fsencode(word)) + 1 for word in sys.orig_argv)
+    ctypes.memmove(arguments, PROCESS_NAME.ljust(size, b"\0"), size)
 
 
 def _start(command: Sequence[str]) -> int:
@@ -175,11 +200,19 @@ def _wait_for_command(pid: int) -> tuple[int, SignalRequest | None]:
                 _send(pid, request.number)
             if request.number in (*ENDING_SIGNALS, signal.SIGKILL):
                 ending = request
-    # A signal to the whole job may have ended the command before the parent's request has arrived.
-    pending = [number for number in _not_ignored(ENDING_SIGNALS) if number in signal.sigpending()]
-    if pending and ending is None:
-        ending = SignalRequest(pending[0], reached_job=True)
+    if ending is None and _children({os.getpid()}):
+        ending = _late_request()
     return statuses[pid], ending
+
+
+def _late_request() -> SignalRequest | None:
+    """Return the signal that has ended the command before the parent's request has arrived, if there is one."""
+    time.sleep(SECONDS_TO_SIGNAL_JOB)
+    for number in _not_ignored(ENDING_SIGNALS):
+        reached_job = number in signal.sigpending()
+        if _discard_pending(_request_for(number)) or reached_job:
+            return SignalRequest(number, reached_job)
+    return None
 
 
 def _end_orphans(request: SignalRequest) -> None:
@@ -190,7 +223,7 @@ def _end_orphans(request: SignalRequest) -> None:
     """
     signalled: set[int] = set()
     started, has_reported = time.monotonic(), False
-    while orphans := _children():
+    while orphans := _children({os.getpid()}):
         for pid in orphans - signalled:
             if _ignores(pid, request.number):  # A shell's background jobs ignore SIGINT.
                 _send(pid, signal.SIGTERM)
@@ -214,11 +247,17 @@ def _report_wait(orphans: set[int]) -> None:
 def _next_request() -> SignalRequest | None:
     """Wait for a request of the parent.
 
-    Return None as soon as a child has ended, or after `SECONDS_BEFORE_WAIT_MESSAGE` seconds.
+    Return None as soon as a child has ended, or after `SECONDS_TO_SIGNAL_JOB` seconds. A signal that was pending for
+    all these seconds expires, since its sender has not signalled the parent.
     """
     numbers = {_request_for(number): number for number in (*SIGNALS, signal.SIGKILL)}
-    arrived = signal.sigtimedwait([signal.SIGCHLD, *numbers], SECONDS_BEFORE_WAIT_MESSAGE)
-    if arrived is None or (number := numbers.get(arrived.si_signo)) is None:
+    pending = signal.sigpending().intersection(SIGNALS)
+    arrived = signal.sigtimedwait([signal.SIGCHLD, *numbers], SECONDS_TO_SIGNAL_JOB)
+    if arrived is None:
+        for expired in pending:
+            _discard_pending(expired)
+        return None
+    if (number := numbers.get(arrived.si_signo)) is None:
         return None
     if number != signal.SIGKILL:
         time.sleep(SECONDS_TO_SIGNAL_JOB)
@@ -236,7 +275,7 @@ def _discard_pending(number: int) -> bool:
 
 
 def _send(pid: int, number: int) -> None:
-    with suppress(PermissionError):  # The process may belong to another user, as under sudo.
+    with suppress(ProcessLookupError, PermissionError):  # The process may belong to another user, as under sudo.
         os.kill(pid, number)
 
 
@@ -249,9 +288,9 @@ def _reap() -> dict[int, int]:
     return statuses
 
 
-def _children() -> set[int]:
+def _children(parents: set[int]) -> set[int]:
     pids = (int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdecimal())
-    return {pid for pid in pids if _status_of(pid).get("PPid") == str(os.getpid())}
+    return {pid for pid in pids if int(_status_of(pid).get("PPid", "0")) in parents}
 
 
 def _ignores(pid: int, number: int) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import importlib
 import os
+import signal
 import sys
 from collections.abc import Sequence
 
@@ -29,9 +30,19 @@ def main() -> None:
         from argcomplete import autocomplete
 
         autocomplete(make_parser())
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(number) == signal.SIG_DFL:  # nohup ignores SIGHUP
+            signal.signal(number, _end)
     result = status(sys.argv[1:])
     gc.freeze()  # skips the garbage collection at exit, which takes a quarter of the time of `relaxc check`
     sys.exit(result)
+
+
+def _end(number: int, _frame: object) -> None:
+    """Handle a signal that ends the command. Unlike Ctrl-C, it may not have reached the compilers that are running."""
+    from relaxc.supervisor import end_with_descendants
+
+    end_with_descendants(number)
 
 
 def status(arguments: Sequence[str]) -> int:

@@ -120,6 +120,65 @@ def test_the_workers_of_torchrun_end_although_they_have_their_own_sessions(name:
         assert not job.processes()
 
 
+@pytest.mark.parametrize(
+    ("prefix", "word"),
+    [
+        ("run", "relaxc"),
+        pytest.param("run", "python", marks=pytest.mark.slow),
+        pytest.param("run", "sh -c", marks=pytest.mark.slow),
+        pytest.param("nested", "relaxc", marks=pytest.mark.slow),
+    ],
+)
+def test_a_signal_to_the_processes_that_match_a_word_ends_all(prefix: str, word: str) -> None:
+    """`pkill -f WORD` chooses processes in this way."""
+    with started([*PREFIXES[prefix], *COMMANDS["shell"]]) as job:
+        job.wait_for(SLEEP)
+        for pid, arguments in job.processes().items():
+            if word in " ".join(arguments):
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGTERM)
+        assert job.process.wait(HANG) == 128 + signal.SIGTERM
+        assert not job.processes()
+
+
+@pytest.mark.slow
+def test_an_earlier_signal_to_the_supervisor_does_not_hide_a_signal_to_relaxc() -> None:
+    with started([*RUN, *SLEEP]) as job:
+        job.wait_for(SLEEP)
+        (supervisor,) = [pid for pid, arguments in job.processes().items() if arguments[0] == "supervisor"]
+        os.kill(supervisor, signal.SIGTERM)
+        until(lambda: "ShdPnd:\t0000000000000000" in Path(f"/proc/{supervisor}/status").read_text())
+        job.send(signal.SIGTERM, to_group=False)
+        assert job.process.wait(HANG) == 128 + signal.SIGTERM
+
+
+SLOW_COMPILER = """#!/bin/sh
+case "$*" in *-shared*|*" -c "*|*"-o switch"*) sleep 3000; exit 1;; esac
+exec c++ "$@"
+"""
+"""Like g++, this compiler leaves the work to a child, and passes no signal on to the child."""
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "run --spec compress=8bit -- true",
+        pytest.param("compile quickstart -o {folder}/plan", marks=pytest.mark.slow),
+        pytest.param("hosts --network 100Mbps -- true", marks=pytest.mark.slow),
+    ],
+)
+def test_a_signal_ends_the_compilers(arguments: str, tmp_path: Path) -> None:
+    compiler = tmp_path / "compiler"
+    compiler.write_text(SLOW_COMPILER)
+    compiler.chmod(0o755)
+    environment = ["env", f"CXX={compiler}", f"RELAXC_CACHE={tmp_path / 'cache'}"]
+    with started([*environment, *RELAXC, *(word.format(folder=tmp_path) for word in arguments.split())]) as job:
+        until(lambda: job.process.poll() is not None or SLEEP in job.processes().values())
+        job.send(signal.SIGTERM, to_group=False)
+        assert job.process.wait(HANG) == -signal.SIGTERM
+        until(lambda: not job.processes())
+
+
 SAVES = """
 import os, signal, subprocess, sys, time
 from pathlib import Path
