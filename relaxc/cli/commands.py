@@ -93,6 +93,19 @@ class _OtherProgram(Action):
         namespace.command = words[1:] if words[:1] == ["--"] else words
         if not namespace.command:
             parser.error("the command is missing: write it at the end, after --")
+        if "--" in words and words[0] != "--":
+            _check_quotes(namespace, words[: words.index("--")])
+
+
+def _check_quotes(namespace: Namespace, words: list[str]) -> None:
+    """Raise UsageError if the `words` before `--` are the rest of an option's value, and not the start of a command."""
+    import shlex
+    import shutil
+
+    for option in ("spec", "network"):
+        if (start := getattr(namespace, option, None)) and not shutil.which(words[0]):
+            value = shlex.quote(" ".join([start, *words]))
+            raise UsageError(f"the value of --{option} has spaces, so it needs quotes: --{option} {value}")
 
 
 def add_model(parser: ArgumentParser, help: str) -> None:

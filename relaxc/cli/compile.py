@@ -34,17 +34,16 @@ def compile(
     """
     source = spec_commands.read_spec(spec)
     targets = _targets(target, arch)
-    name = spec_commands.name_of(source)
     built, parameters, profile = plan_builder.compile_plan(
         source,
         settings,
-        name,
+        spec_commands.plan_name(source),
         model=None if model is None else load_model(model),
         sample=_sample(sample),
         targets=targets,
         warn=spec_commands.show,
     )
-    folder = output or Path("build") / name
+    folder = output or Path("build") / spec_commands.name_of(source)
     plan_builder.deliver(built, folder, carry_runtime)
     print(f"{folder}: compiled {source.name}")
     for statement in _unused_statements(built, parameters or ()):

@@ -21,6 +21,7 @@ from relaxc.build.cache import on_stderr
 from relaxc.build.kernels import Targets
 from relaxc.build.plan_directory import is_plan, read_plan
 from relaxc.cli import spec_commands
+from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.errors import RelaxError, UsageError
 from relaxc.planner import inquiry, ladder
 from relaxc.resources import PACKAGE, PLAN_SPEC
@@ -52,7 +53,7 @@ def run(
     Without a spec, the workers choose the plan among the rungs up to `up_to`.
 
     Raises:
-        UsageError: There are settings, but no spec.
+        UsageError: There are settings but no spec, or `spec` names no spec.
         SpecError: The spec has a mistake.
         BuildError: (RX05) The plan can't be built or read.
     """
@@ -81,8 +82,8 @@ def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
     if is_plan(spec) and not settings:
         read_plan(Path(spec))
         return Path(spec).resolve()
-    source = spec_commands.read_spec(spec)
-    built = plan_builder.compile_plan(source, settings, spec_commands.name_of(source), warn=spec_commands.show).folder
+    source = _read_spec(spec)
+    built = plan_builder.compile_plan(source, settings, spec_commands.plan_name(source), warn=spec_commands.show).folder
     # `built` is not a plan that `relaxc.load` takes: the workers would compile its spec a second time.
     entry = cache.get_or_build(
         "runs",
@@ -92,6 +93,18 @@ def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
         report=on_stderr,
     )
     return (entry / "plan").resolve()
+
+
+def _read_spec(spec: str) -> Source:
+    """Read the value of `--spec`. Raises UsageError, which points to `--up-to` if the value belongs to that option."""
+    try:
+        return spec_commands.read_spec(spec)
+    except UsageError:
+        if spec in (*ladder.shipped().names, ladder.FASTEST):
+            raise UsageError(
+                f"{spec!r} is not a spec, but a limit for the run's choice: write --up-to {spec}"
+            ) from None
+        raise
 
 
 def answer_inquiry(parent: int) -> None:

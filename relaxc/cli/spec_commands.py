@@ -81,6 +81,11 @@ def name_of(source: Source) -> str:
     return path.resolve().parent.name if in_plan else path.stem.strip("<>")
 
 
+def plan_name(source: Source) -> str:
+    """Return the spec's name for its manifest. For "<text>" and "<stdin>", the log prints the spec's statements."""
+    return source.name if source.name.startswith("<") else name_of(source)
+
+
 def unwritable(path: Path, error: OSError) -> UsageError:
     return UsageError(f"can't write {str(path)!r}: {(error.strerror or str(error)).lower()}")
 

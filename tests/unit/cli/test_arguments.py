@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from efficiencies import invent
+from efficiencies import invent, invent_for_shipped_ladder
 from sample_plans import profile_of
 
 import relaxc
@@ -120,3 +120,33 @@ def test_compile_loads_a_plan_unless_it_is_asked_to_change_it() -> None:
     assert status(["compile", "param n = 1\nrelax gradients { delay = n }", "-o", "plan"]) == 0
     assert relaxc.compile("plan").folder == Path("plan")
     assert relaxc.compile("plan", settings={"n": 2}).manifest.bodies[0].staleness == 2
+
+
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [
+        ("run --spec compress=8bit, topology=ring -- true", "needs quotes: --spec 'compress=8bit, topology=ring'"),
+        ("run --spec relax gradients -- true", "needs quotes: --spec 'relax gradients'"),
+        ("hosts --network 200Mbps, 25ms -- true", "needs quotes: --network '200Mbps, 25ms'"),
+        ("run --spec fastest -- true", "write --up-to fastest"),
+        ("run --spec late_rounds_4 -- true", "write --up-to late_rounds_4"),
+    ],
+)
+def test_a_wrong_value_of_an_option_gets_the_right_option(
+    arguments: str, advice: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    invent_for_shipped_ladder(monkeypatch)
+    assert status(arguments.split()) == 2
+    assert advice in capsys.readouterr().err
+
+
+def test_a_command_may_have_its_own_double_dash() -> None:
+    assert make_parser().parse_args(["run", "--spec", "bf16", "env", "--", "true"]).command == ["env", "--", "true"]
+
+
+def test_a_spec_that_is_given_as_text_has_the_same_name_as_in_python() -> None:
+    """The log prints the statements of a spec with this name."""
+    assert status(["run", "--spec", TEXT, "--", "sh", "-c", 'cp -r "$RELAXC_SPEC" of_run']) == 0
+    assert status(["compile", TEXT]) == 0
+    plans = (relaxc.load("of_run"), relaxc.load("build/text"), relaxc.compile(TEXT))
+    assert {plan.manifest.spec for plan in plans} == {pipeline.TEXT}
