@@ -5,6 +5,7 @@ A loop is a list of events, which is drawn from a seed. A failure prints the see
 
 from __future__ import annotations
 
+import io
 import random
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
@@ -40,7 +41,7 @@ class Loop:
 
 
 def draw_loop(seed: int) -> Loop:
-    draw = random.Random(seed)
+    draw, saves = random.Random(seed), random.Random(-1 - seed)
     optimizers, has_scaler = draw.choice([1, 2]), draw.random() < 0.3
     everyone, events = tuple(range(optimizers)), list[Event]()
     for _ in range(ITERATIONS):
@@ -51,6 +52,8 @@ def draw_loop(seed: int) -> Loop:
         # Gradients that wait for a later step would have another loss scale.
         stepping = everyone if has_scaler or draw.random() < 0.5 else (draw.choice(everyone),)
         events += [("step", stepping), ("drop", stepping, draw.choice(DROPS))]
+        if stepping == everyone and saves.random() < 0.3:
+            events.append(("save_and_resume", saves.choice(["same objects", "new objects"])))
         events += draw_pause(draw, may_load=stepping == everyone and sum(e[0] == "load" for e in events) < 2)
     return Loop(optimizers, has_scaler, [*events, ("backward", "sync"), ("step", everyone), ("drop", everyone, "none")])
 
@@ -97,7 +100,17 @@ class Script:
     """Runs the events of a loop, with torch's wrapper if `spec` is None."""
 
     def __init__(self, rank: int, loop: Loop, spec: str | None, curved: bool) -> None:
-        self.rank, self.module, self.passes = rank, Heads(curved), 0
+        self.rank, self.passes = rank, 0
+        self._settings = loop, spec, curved
+        self._make_objects(*self._settings)
+        self.average, self.loaded = torch.zeros_like(self.weights()), 0.0
+        self.seen: list[torch.Tensor] = []
+        """The values that must be equal on all ranks."""
+        for name, *arguments in loop.events:
+            getattr(self, name)(*arguments)
+
+    def _make_objects(self, loop: Loop, spec: str | None, curved: bool) -> None:
+        self.module = Heads(curved)
         self.model: Any = (
             TorchDDP(self.module)
             if spec is None
@@ -108,11 +121,22 @@ class Script:
         self.scaler = torch.amp.GradScaler("cpu", init_scale=64.0, growth_interval=3, enabled=loop.has_scaler)
         if spec is not None:
             self.model.attach(self.optimizers, scaler=self.scaler)
-        self.average, self.loaded = torch.zeros_like(self.weights()), 0.0
-        self.seen: list[torch.Tensor] = []
-        """The values that must be equal on all ranks."""
-        for name, *arguments in loop.events:
-            getattr(self, name)(*arguments)
+
+    def save_and_resume(self, where: str) -> None:
+        """Each rank saves, makes a step that must leave no trace, and loads its file."""
+        torch.save([item.state_dict() for item in (self.module, self.scaler, *self.optimizers)], file := io.BytesIO())
+        self.scaler.scale(self.model(torch.ones(FEATURES))).backward()
+        for optimizer in self.optimizers:
+            self.scaler.step(optimizer)
+            optimizer.zero_grad()
+        self.scaler.update()
+        if where == "new objects":
+            if isinstance(self.model, relaxc.DistributedDataParallel):
+                self.model.detach()
+            self._make_objects(*self._settings)
+        states = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+        for item, state in zip((self.module, self.scaler, *self.optimizers), states, strict=True):
+            item.load_state_dict(state)
 
     def backward(self, kind: str, drop: tuple[tuple[int, ...], str] | None = None) -> None:
         """The mean input of two workers is 1 in the feature of this pass."""
