@@ -1,1 +1,1 @@
-"""Checkpoints, and the state that workers keep or take over when the members of a run change."""
+"""The `State` of a plan: takes it, fits it to other workers or another plan, loads it, and converts it for files."""
