@@ -1,6 +1,6 @@
 """Lets a `Worker` go on when the members of its run change.
 
-An iteration is left out if one of its exchanges can't complete, because a worker has failed or wants to join. The next
+An iteration is left out (void) if an exchange can't complete, because a worker has failed or wants to join. The next
 iteration then begins with a new view: the layer takes the worker's state, connects the plan with the new members, and
 restarts the worker. An iteration ends with the step of the last optimizer that attach was given.
 """

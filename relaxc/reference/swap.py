@@ -4,9 +4,9 @@
 example, the result is 1.2, and the own weights of ranks 0 and 1 are 1.1 and 1.3. If the script clamps the result to
 1.0, the ranks train on with 0.9 and 1.1. The states that started as the weights follow the edit too.
 
-With a copy, the own weights wait in the copy while the result is shown. Without a copy, the memory of the result's
-state holds the own weights minus the result. A lead is this difference already. Any other state is the result itself:
-for the own weight 1.3 and the state 1.2, the model holds 1.2, and the memory of the state holds 0.1.
+If the plan has a buffer for the own weights, they wait in this buffer while the result is shown. Otherwise the memory
+of the result's state holds the own weights minus the result meanwhile. For the own weight 1.3 and the result 1.2, the
+model then holds 1.2, and the memory of the state holds 0.1. A *lead* is a state that always holds this difference.
 """
 
 from __future__ import annotations

@@ -81,7 +81,7 @@ class BucketResult:
         return self._copy if self._has_copy else self._copy_of_weights().add_(self._state)
 
     def load(self, own: torch.Tensor) -> None:
-        """Take the own weights of a checkpoint that was saved while the result was shown. The states are loaded."""
+        """Load the own weights of a checkpoint that was saved with the result shown. Load the states first."""
         if self._has_copy:
             allocate(self._copy)
             self._copy.copy_(own)

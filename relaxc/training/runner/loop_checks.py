@@ -55,7 +55,7 @@ class LoopChecks:
             self._finite_values.check_round(programs, self._connection)
 
     def iteration_ended(self, steps: int) -> None:
-        self.resumed.expected = {}  # a step without a pass has changed the values
+        self.resumed.expected = {}  # after a step, the checkpoint's checksums no longer apply
         if steps == WATCHED_ITERATIONS:
             self._first = {}
 

@@ -34,7 +34,7 @@ from relaxc.training.state.taking import take_dropped, take_finished, take_kept
 class PlanRunner:
     """Owns the threads of a connection, and each object that is valid only for this plan and these workers.
 
-    A `Worker` calls the events in their order, through `attempt`. Each event calls the checks first, then `join`, and
+    A `Worker` calls the events in their order, through `attempt` if they may communicate. An event serves `join`, and
     then the programs. The reducer (runtime/engine/reducer/) calls `pre_accumulate` and `buckets_ready` in backward().
     """
 

@@ -1,14 +1,14 @@
 """Tells whether the script has loaded other weights, so that the plan must restart, or has only edited them.
 
-The *size* of a write leaves out moves toward zero, so a clamp, a mask or a decay has the size 0. A write is a load,
-unless the script has made two writes of at least a tenth of its size within the last 20 rounds:
+The *size* of a write leaves out moves toward zero, so a clamp, a mask or a decay has the size 0. Any other write is a
+load, unless the script has made two writes of at least a tenth of its size within the last 20 rounds:
 
     sizes of the earlier writes   this write
     none                          3.0          A load.
     0.01  0.02                    0.03         An edit, as with Lookahead.
     0.01  0.02                    3.0          A load in a script that uses Lookahead.
 
-The size is measured on a sample of the weights. If all models hold the same weights, the workers so decide alike
+The size is measured on a sample of the weights. If all models hold the same weights, the workers decide alike
 without a message, even if only rank 0 has called `load_state_dict` and the script has broadcast the weights.
 """
 
@@ -56,7 +56,7 @@ class Write(Enum):
 
     NONE = auto()
     EDIT = auto()
-    """Training goes on from the new weights, with the updates in flight."""
+    """The plan keeps its state and its updates in flight. An edit of size 0, such as a clamp, is NONE instead."""
     RELOAD = auto()
     """`load_state_dict` has loaded a copy of the result, which hasn't changed since: a rollback within a round."""
     LOAD = auto()
@@ -64,7 +64,7 @@ class Write(Enum):
 
 
 class Writes:
-    """Compares the weights at a training pass with the weights that the plan has left. It changes nothing itself."""
+    """Compares the weights at a training pass with the weights that the plan has left. `Worker` acts on the answer."""
 
     def __init__(self, scheduled: ScheduledPlan, connection: Connection, options: AttachOptions, is_new: bool) -> None:
         """`is_new` is False if the states of the plan come from a run that has already trained."""
@@ -135,7 +135,7 @@ class Writes:
         return write
 
     def announce_load(self) -> None:
-        """Note a load that no write shows. For a spec that can't restart on one worker alone, this is collective."""
+        """Vote for a restart after a load of the optimizer. Collective, unless the plan can restart alone."""
         if not self._restarts_alone:
             self._vote.has_any_loaded(True)
 
@@ -161,9 +161,9 @@ class Writes:
 
 
 class RecentWrites:
-    """Remembers the sizes of the recent writes. As loads, a script's regular writes would stop all progress.
+    """Remembers the sizes of the recent writes. A restart for each regular write would stop all progress.
 
-    A round is a step that changes the result, since a write to an unchanged result may find nothing to change.
+    A round here is a step that changes the model, since a write to an unchanged result may have no effect.
     """
 
     def __init__(self, programs: PlanPrograms, exchanges_gradients: bool) -> None:
@@ -376,7 +376,7 @@ class PutBacks:
         self._sample.last_write = ()
 
     def check(self, t: int) -> None:
-        """Raises ModelError (RX0474) at the second copy, since one does little harm. `t` is the iteration."""
+        """Check iteration `t`. Raises ModelError (RX0474) at the second detection, since one does little harm."""
         is_due = self._has_result and (t + 1) % STEPS_BETWEEN_LOOKS == 0
         if not is_due or self._after_step is None or not self._sample.last_write:
             return

@@ -28,7 +28,7 @@ def _fit_to_plan(state: State, scheduled: ScheduledPlan, connection: Connection)
     """Turn the unsent values of a finished plan into residuals, and keep the states that both plans have.
 
     Without a residual, an unsent update is added to the own weights, and an unsent gradient stays in the state.
-    The ladder never leads from a plan with own weights to a plan with equal weights, and this function refuses it.
+    Raises NotImplementedError for a switch from own weights to replicated weights, which the ladder never makes.
     """
     finished = state.values
     values: dict[str, Any] = {}

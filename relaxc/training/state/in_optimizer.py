@@ -1,6 +1,6 @@
 """Lets the state of a plan travel in `optimizer.state_dict()`, under the key "relaxc".
 
-worker/resume.py makes and uses this entry.
+The value of this key is the optimizer's *entry*, not an `Entry` of entries.py. worker/resume.py makes and uses it.
 
 A script may load its optimizer before a plan is attached. So from the import of this module on, each optimizer keeps
 the entry that it has loaded, until a plan takes it.

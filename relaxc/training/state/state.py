@@ -1,6 +1,6 @@
 """The state of a plan on one worker, as plain data: no process group, thread or hook belongs to it.
 
-A key has one of the forms of entries.py, whose residuals are kept without the loss scale, or one of these forms:
+Residuals are stored without the loss scale. A key has one of the forms in entries.py, or one of these forms:
 
     control/NAME/KEY        a host scalar or counter of the lockstep group whose first parameter is NAME
     delayed/B/scales        each parameter's loss scale in delayed exchange B (0 is the newest), or 0 without a mean
@@ -42,7 +42,7 @@ class InFlight(Enum):
     FINISH = auto()
     """Apply their results. Another plan can continue from the state. All workers must take it in the same step."""
     DROP = auto()
-    """Give them up, and count their updates as unsent. The same plan can continue from the state with other workers."""
+    """Give them up, and undo the start of their rounds if possible. The same plan can go on with other workers."""
 
 
 @dataclass(frozen=True)
@@ -106,6 +106,6 @@ class Progress:
     """How far a worker has come in the run. Unlike a `State`, it doesn't depend on the plan."""
 
     iterations: int = 0
-    """Steps of the optimizer that the run has completed."""
+    """The iterations that the run has completed. Each ends with the step of the last optimizer."""
     asked: dict[int, int] = field(default_factory=dict)
     """By period, the iteration in which `AttachedPlan.every` last returned True."""

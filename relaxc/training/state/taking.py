@@ -24,7 +24,7 @@ IN_FLIGHT = ("saved", "buffer")
 """The kinds of entries that only exchanges in flight need."""
 QUEUE = "/queue/"
 CAPTURED = "/captured/"
-"""The parts of the keys of counters and host scalars that belong to delayed exchanges."""
+"""A key that contains QUEUE or CAPTURED names a counter or a host scalar of a delayed exchange."""
 LEADER_TAG = 18
 """No other message of the group `control` has this tag."""
 

@@ -317,7 +317,7 @@ def _on_backward(worker: Worker) -> None:
 
 
 def _on_scaler_skip(worker: Worker, number: int) -> None:
-    """A GradScaler has rejected `.grad`. Unlike a skip by the loop, this skip advances a delay."""
+    """Handle a step that a GradScaler skips. Unlike a skip by the loop, it counts as a step of a delay."""
     runner = worker.runner
     runner.passes.stepped(number)
     if runner.owed.added:

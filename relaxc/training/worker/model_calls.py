@@ -138,7 +138,7 @@ def is_training_pass(worker: Worker) -> bool:
 
 
 def is_in_training_mode(worker: Worker) -> bool:
-    """Whether the model has the mode of its last backward pass, or is in train() mode."""
+    """Whether the model is in train() mode, or the script has run its last backward pass in eval() mode."""
     return worker.training.model.training or not worker.trains_in_train_mode
 
 

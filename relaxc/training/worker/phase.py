@@ -33,7 +33,7 @@ class Phase(Enum):
 
 
 AFTER_BEGIN = (Phase.FORWARD, Phase.TRAINING)
-"""The phases from the first training forward until a step."""
+"""The phases in which a training forward has begun, and no step has followed it."""
 LOOP_PHASES = (Phase.BETWEEN, Phase.OPEN, *AFTER_BEGIN)
 """The phases that events of the loop change. The other phases last until the end of a forward or a `with` block."""
 PAUSED = (Phase.SWAPPED, Phase.CONSENSUS)

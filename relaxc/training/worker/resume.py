@@ -52,7 +52,7 @@ OTHER_WEIGHTS = "the model had other weights when the optimizer was saved"
 
 
 class Offer(NamedTuple):
-    """What one process has loaded."""
+    """Describes the checkpoint that one process has loaded. All processes compare these descriptions."""
 
     problem: str
     """Why the process has no state that fits the plan, or an empty string."""
@@ -142,7 +142,7 @@ def restart_if_loaded(worker: Worker, in_backward: bool = False, may_change_plan
     if saved is None:
         return
     forget_loads(worker.training.optimizers)
-    if worker.options.is_fault_tolerant:  # The workers can't go back together.
+    if worker.options.is_fault_tolerant:  # Members can't all return to a checkpoint in the same step.
         if saved and not _is_current(worker, saved):
             logger.warning("a member ignores the plan's state in an optimizer that is loaded after attach")
     elif has_other_state:
@@ -167,7 +167,7 @@ def _is_current(worker: Worker, saved: Saved) -> bool:
 
 
 def _keep_state(runner: PlanRunner) -> None:
-    """Accept a copy of the weights that was loaded too. Loaded alone, it would drop the unsent updates."""
+    """Accept weights that were loaded with the optimizer, so that they don't drop the unsent updates."""
     if runner.writes.calls:
         runner.programs.accept_weights()
         runner.writes.accept()
@@ -294,7 +294,7 @@ def find_obstacle(offers: Sequence[Offer], scheduled: ScheduledPlan) -> str:
     return ""
 
 
-# --- the second door: `AttachedPlan.state_dict`, for torch.distributed.checkpoint and for other numbers of workers
+# --- `AttachedPlan.state_dict`, for torch.distributed.checkpoint and for other numbers of workers
 
 
 def state_dict(worker: Worker) -> dict[str, Any]:

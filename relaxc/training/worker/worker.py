@@ -1,7 +1,7 @@
 """One model's part in a run: the events of its training loop, and the restart of its plan.
 
 A `Worker` knows where the loop is, and lasts from attach to detach. Its `PlanRunner` does the plan's part of each
-event, and lasts as long as the plan and the other workers stay the same. Each change takes the same two calls:
+event, and lasts as long as the plan and the other workers stay the same. Each change ends with `restart`:
 
     the script has loaded other weights   restart(None)
     the script has loaded a checkpoint    restart(saved)
@@ -53,7 +53,7 @@ class Recovery(Protocol):
     """
 
     def between_steps(self, worker: Worker) -> None:
-        """Before the first training pass of an iteration. Only now may the layer call `take` and `restart`."""
+        """Before an iteration's first training pass. The layer may restart the plan only here and in `finish`."""
 
     def agree(self, worker: Worker) -> None:
         """Make the step void on all processes of this worker, or on none. Called before a forward and an update."""
@@ -125,7 +125,7 @@ class Worker:
         self.trains_in_train_mode = False
         """Whether the model was in train() mode in the last backward pass."""
         self.has_loaded_state_dict = False
-        """Whether `AttachedPlan.load_state_dict` was called since the last pass. It has priority over an optimizer."""
+        """Whether `AttachedPlan.load_state_dict` ran since the last pass. Its state overrides an optimizer's."""
         self._hooks: Hooks | None = hooks
         """None after the detach."""
         try:
@@ -188,7 +188,10 @@ class Worker:
         self.runner.start(has_new_group)
 
     def settle_writes(self, in_backward: bool = False, is_pass: bool = False) -> None:
-        """Restart the plan if the script has loaded other weights. `is_pass` says that a training pass begins."""
+        """React to the script's writes to the weights. `is_pass` says that a training pass begins.
+
+        A load restarts the plan, a reload of the result drops this worker's unsent updates, and an edit is kept.
+        """
         runner = self.runner
         write = runner.attempt(runner.writes.judge, self.phase in AFTER_BEGIN)
         if write is Write.LOAD:
@@ -361,7 +364,7 @@ class Worker:
     # --- the weights between two steps
 
     def complete(self) -> None:
-        """Let the model hold complete weights, and the result if it is due."""
+        """Finish a step that an error has interrupted, and show the result if it is due."""
         self.runner.attempt(self.runner.programs.complete)
         if self.phase not in PAUSED:
             self.runner.writes.sample.renew()
