@@ -84,14 +84,22 @@ MAX_GATHERED = 1 << 28
 """The most bytes that `ProcessGroups.gather` accepts from one worker."""
 
 
+def _current_thread() -> tuple[int, int]:
+    return os.getpid(), threading.get_ident()
+
+
 @dataclass
 class ControlTraffic:
     """The bytes that this worker has sent over the group `control`, and the seconds that it has waited for them."""
 
     bytes_sent: int = 0
     exposed_seconds: float = 0.0
-    training_thread: int = field(default_factory=threading.get_ident)
+    training_thread: tuple[int, int] = field(default_factory=_current_thread)
     """The waits of other threads don't hold up the training, so they don't count."""
+
+    def is_in_training_thread(self) -> bool:
+        """Return whether the caller runs in the thread that trains. A forked process has no such thread."""
+        return _current_thread() == self.training_thread
 
 
 class RecoverableStore(Store):
@@ -237,7 +245,7 @@ class ProcessGroups:
         except RuntimeError as error:
             raise CollectiveError(str(error)) from error
         finally:
-            if threading.get_ident() == self.traffic.training_thread:
+            if self.traffic.is_in_training_thread():
                 self.traffic.exposed_seconds += time.perf_counter() - start
 
 

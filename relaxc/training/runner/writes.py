@@ -80,6 +80,7 @@ class Writes:
         self._recent = RecentWrites(programs, manifest.exchanges_gradients)
         self.calls = LoadCalls(scheduled.parameters.tensors)
         self._user_calls = 0
+        self._last_optimizer_load: int | None = None
         self._is_first = is_new
         """Before the first training pass of a run, any write is a load."""
         self._first_checksum = int(checksum(self.sample.weights)) if is_new and programs else None
@@ -133,6 +134,16 @@ class Writes:
         if may_be_load and not self._restarts_alone and not self._options.is_fault_tolerant:
             return Write.LOAD if self._vote.has_any_loaded(write is Write.LOAD) else write
         return write
+
+    def is_regular_optimizer_load(self, iteration: int) -> bool:
+        """Note a load of an optimizer without the plan's state, and return whether the script makes it regularly.
+
+        A script may rebuild the dictionary of its optimizer in each step, for example to move it to another device.
+        A restart for each such load would stop all progress. Weights that are loaded too still restart the plan.
+        """
+        previous = self._last_optimizer_load
+        self._last_optimizer_load = iteration
+        return previous is not None and 0 < iteration - previous <= RECENT_ROUNDS
 
     def announce_load(self) -> None:
         """Vote for a restart after a load of the optimizer. Collective, unless the plan can restart alone."""

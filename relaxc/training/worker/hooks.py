@@ -34,7 +34,7 @@ from relaxc.training.runner.repeated_batches import RepeatedBatches
 from relaxc.training.state.in_optimizer import carrier_of
 from relaxc.training.worker import model_calls
 from relaxc.training.worker.phase import AFTER_BEGIN
-from relaxc.training.worker.resume import make_entry, restart_if_loaded
+from relaxc.training.worker.resume import ignore_load_within_step, make_entry, restart_if_loaded
 from relaxc.training.worker.worker import Worker
 
 FUSED_UNSCALING = "_step_supports_amp_scaling"
@@ -217,6 +217,7 @@ class StepHooks:
         self._step = _frame_of_step()
         self._inner_steps = 0
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        ignore_load_within_step(worker)
         replaced = worker.before_step(self._number, closure)
         if replaced is None:
             return None

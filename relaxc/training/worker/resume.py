@@ -18,7 +18,6 @@ At the next training pass, the workers decide together how they go on:
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -75,11 +74,11 @@ def finished_iterations(worker: Worker) -> int:
 def make_entry(worker: Worker, with_state: bool) -> LazyEntry | None:
     """Return the entry for an optimizer's `state_dict()`, or None before the first iteration."""
     head = _head(worker)
-    thread = threading.get_ident()
 
     def read() -> Saved:
-        is_unchanged = threading.get_ident() == thread and _head(worker) == head
-        return head | _read_state(worker) if with_state and is_unchanged else head
+        # Another thread would race with the next step, and a forked process lacks the threads that exchange.
+        is_safe = worker.runner.connection.groups.traffic.is_in_training_thread()
+        return head | _read_state(worker) if with_state and is_safe and _head(worker) == head else head
 
     return LazyEntry(read) if head["iterations"] else None
 
@@ -148,13 +147,28 @@ def restart_if_loaded(worker: Worker, in_backward: bool = False, may_change_plan
     elif has_other_state:
         _take_progress(worker, saved)
     elif not saved:
-        _start_anew(worker, "the loaded optimizer has no state of the plan", in_backward)
+        if not worker.runner.writes.is_regular_optimizer_load(worker.progress.iterations):
+            _start_anew(worker, "the loaded optimizer has no state of the plan", in_backward)
     elif _is_current(worker, saved):
         _keep_state(worker.runner)
-    elif worker.runner.steps and _has_only_residuals(worker.runner):
+    elif _has_trained(worker.runner) and _has_only_residuals(worker.runner):
         _resume_alone(worker, saved, in_backward)
     else:
         _resume(worker, saved, in_backward, may_change_plan)
+
+
+def ignore_load_within_step(worker: Worker) -> None:
+    """Before a step, forget a load that has only put back the present state, as a script does to change a setting.
+
+    At the next training pass, the loaded entry would be one step old, and the plan would go back to it.
+    """
+    saved = loaded_entry(worker.training.optimizers)
+    if saved is not None and (_is_current(worker, saved) if saved else not worker.progress.iterations):
+        forget_loads(worker.training.optimizers)
+
+
+def _has_trained(runner: PlanRunner) -> bool:
+    return bool(runner.steps or runner.connection.reducer.iterations)
 
 
 def _is_current(worker: Worker, saved: Saved) -> bool:

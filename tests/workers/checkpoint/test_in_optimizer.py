@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import io
 import math
+import os
 import pickletools
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
@@ -258,6 +259,55 @@ def test_one_rank_saves_and_puts_back_its_optimizer_alone(pool: Pool, family: st
     pool.run(alone, 2, family)
 
 
+def loads_in_each_step(rank: int, _workers: int, family: str, has_entry: bool) -> None:
+    """The script puts its optimizer back before each step, as it is or rebuilt from the keys that it knows."""
+    undisturbed, script = Script(FAMILIES[family]), Script(FAMILIES[family])
+    (optimizer,) = script.optimizers
+    with logged() as lines:
+        for t in range(END):
+            script.model.zero_grad()
+            loops.loss(script.model, loops.batch(rank, t)).backward()
+            state = optimizer.state_dict()
+            optimizer.load_state_dict(state if has_entry else {key: state[key] for key in ("state", "param_groups")})
+            optimizer.step()
+    assert script.model.relaxed.iterations == END
+    assert sum("starts anew" in line for line in lines) <= (not has_entry)
+    wanted = undisturbed.train(0, END)
+    if has_entry:
+        loops.same(loops.weights(script.model), wanted)
+    for each in (undisturbed, script):
+        each.model.detach()
+
+
+@pytest.mark.parametrize(("family", "has_entry"), pairs(SYNCHRONOUS, [True, False]))
+def test_a_load_of_the_optimizer_in_each_step_does_not_stop_the_progress(
+    pool: Pool, family: str, has_entry: bool
+) -> None:
+    pool.run(loads_in_each_step, 2, family, has_entry)
+
+
+def rank_0_resumes_after_a_probe(rank: int, workers: int) -> None:
+    script = Script(FAMILIES["compressed"])
+    script.train(0, 3)
+    snapshot = script.snapshot()
+    script.model.detach()
+    script = Script(FAMILIES["compressed"])
+    loops.backward(script.model, rank, 0)  # as a script that measures its memory does
+    if rank == 0:
+        script.load(snapshot)
+    for parameter in script.model.parameters():
+        dist.broadcast(parameter.detach(), 0)
+    moments = from_rank_0({key: snapshot[1][key] for key in ("state", "param_groups")})
+    if rank:
+        script.optimizers[0].load_state_dict(moments)
+    loops.same(*loops.everywhere(script.train(3, 6), workers))
+    script.model.detach()
+
+
+def test_rank_0_alone_resumes_and_broadcasts_after_a_pass_without_a_step(pool: Pool) -> None:
+    pool.run(rank_0_resumes_after_a_probe, 2)
+
+
 def only_rank_0_loads(rank: int, _workers: int) -> None:
     script = Script(FAMILIES["diloco"])
     script.train(0, SAVED)
@@ -309,6 +359,10 @@ def incomplete(rank: int, _workers: int) -> None:
     assert has_state(optimizer.state_dict()) and not has_state(stale)
     with ThreadPoolExecutor(1) as thread:
         assert not thread.submit(has_state, optimizer.state_dict()).result()
+        assert not thread.submit(lambda: has_state(optimizer.state_dict())).result()
+    if (child := os.fork()) == 0:
+        os._exit(has_state(optimizer.state_dict()))
+    assert os.waitpid(child, 0)[1] == 0
     with patch.object(PlanRunner, "take", side_effect=RuntimeError("the device has failed")):
         assert not has_state(optimizer.state_dict())
     assert "relaxc" not in copy.deepcopy(optimizer).state_dict()
