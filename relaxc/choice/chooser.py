@@ -172,7 +172,7 @@ class Chooser:
         except OptimizerStatesError as error:  # on all workers
             if not self.chooses:
                 raise
-            saved_rung = (loaded_entry(arguments["optimizer"]) or {}).get(RUNG)
+            saved_rung = (loaded_entry(module, arguments["optimizer"]) or {}).get(RUNG)
             if saved_rung is not None and self.allows(saved_rung):
                 self.take_rung(saved_rung)
             else:

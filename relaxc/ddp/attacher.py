@@ -407,6 +407,7 @@ class Attacher:
         trained = [p for p in self.trainable() if p.requires_grad or id(p) in optimized]
         previous = self.relaxed
         state = None
+        writes = []
         kept = [] if self._has_membership else [part for b in self._module.buffers() for part in plain_parts(b)]
         running = self.worker
         if running is not None and not self._chooser.suits(running, optimizers):
@@ -418,6 +419,7 @@ class Attacher:
             running.runner.leave_result()  # as detach() does, so that the state belongs to the weights in the model
             # The checksums would report the state of the new optimizer as a wrong checkpoint.
             state = {key: value for key, value in previous.state_dict().items() if not key.startswith(CHECKSUM)}
+            writes = running.runner.writes.recent.history
             if not self.plan.manifest.keeps_replicas_equal:
                 kept += map(local_part, trained)
         elif previous is not None and self.group.rank() == 0:
@@ -445,8 +447,9 @@ class Attacher:
         self._uncounted_broadcasts = 0
         if kept:
             _restore(worker, kept, values)
-        if state is not None and not loaded_entry(optimizers):  # else the script goes back to a checkpoint
+        if state is not None and not loaded_entry(self._module, optimizers):  # else the script loads a checkpoint
             self._relaxed.load_state_dict(state)
+            worker.runner.writes.recent.history = writes
         self._advise()
 
     def _refuse_attach(self, optimizers: Sequence[Optimizer]) -> None:

@@ -121,8 +121,8 @@ def _take_checkpoint(
 
     Raises ExchangeError (RX0606) if the shards of this member have loaded different iterations.
     """
-    saved = loaded_entry(checked.training.optimizers)
-    forget_loads(checked.training.optimizers)
+    saved = loaded_entry(checked.training.model, checked.training.optimizers)
+    forget_loads(checked.training.model, checked.training.optimizers)
     if len(iterations := set(membership.replica.gather(saved["iterations"] if saved else 0))) > 1:
         message = f"the shards of this member have loaded the iterations {min(iterations)} and {max(iterations)}"
         raise ExchangeError("RX0606", message, "load the files of one step on all shards")

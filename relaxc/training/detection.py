@@ -393,6 +393,13 @@ class FailureDetector:
         finally:
             self.wait_sources.remove(source)
 
+    def awaited(self) -> set[int]:
+        """Return the ranks that this worker waits for at the moment."""
+        return {rank for wait in self._waits() for rank in wait.ranks}
+
+    def _waits(self) -> list[Wait]:
+        return [wait for source in list(self.wait_sources) if (wait := source()) is not None and wait.ranks]
+
     def ask_soon(self, ranks: Iterable[int]) -> None:
         """Ask `ranks` once, whether or not this worker waits for them."""
         self._suspects.update(ranks)
@@ -415,7 +422,7 @@ class FailureDetector:
         if not self._has_asked_all:  # after a first answer, a refusal shows that the process has ended
             self.tracker.ask((self.processes[rank] for rank in self.others), INTERVAL)
             self._has_asked_all = True
-        waits = [wait for source in list(self.wait_sources) if (wait := source()) is not None and wait.ranks]
+        waits = self._waits()
         awaited = [wait.ranks for wait in waits if time.monotonic() - wait.since > ASK_AFTER]
         suspects, self._suspects = self._suspects, set()
         ranks = suspects.union(*awaited).intersection(self.others)

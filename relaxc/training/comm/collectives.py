@@ -328,18 +328,18 @@ def own_calls(workers: dist.ProcessGroup) -> Iterator[None]:
     _own_calls += count_user_calls(workers) - before
 
 
-def count_user_calls(workers: dist.ProcessGroup | None) -> int:
+def count_user_calls(workers: dist.ProcessGroup | None, of_all: bool = False) -> int:
     """Return the number of collective calls so far, over all process groups that have another member of `workers`.
 
     The plan's own groups are unknown to torch.distributed, and the groups of FSDP stay within one worker, so their
-    calls don't count.
+    calls don't count. With `of_all`, only groups that have all `workers` count, so the workers can compare the result.
     """
     if not dist.is_initialized():  # A script may call its model after destroy_process_group().
         return 0
     others = set(dist.get_process_group_ranks(workers or dist.group.WORLD)) - {dist.get_rank()}
     count = -_own_calls
     for group, ranks in list(dist.distributed_c10d._world.pg_group_ranks.items()):  # noqa: SLF001 - no public list
-        if dist.get_rank() in ranks and not others.isdisjoint(ranks):
+        if dist.get_rank() in ranks and (others.issubset(ranks) if of_all else not others.isdisjoint(ranks)):
             with suppress(RuntimeError):  # only Gloo and NCCL count their calls
                 count += group._get_sequence_number_for_group()  # type: ignore[attr-defined]  # noqa: SLF001
     return count

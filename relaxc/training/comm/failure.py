@@ -23,6 +23,7 @@ from torch.distributed import DistError
 
 from relaxc.errors import ExchangeError, ModelError, WorkerLost
 from relaxc.log import logger
+from relaxc.training.comm.deadlock import SKIP_HELP, LoopWatch, describe_skip
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups
 from relaxc.training.detection import FailureDetector, Lost, Poller, Wait, own_socket
 
@@ -74,7 +75,13 @@ class Finished(msgspec.Struct, frozen=True, tag=True):
     """Whether the worker's process hosts the store, and is about to end."""
 
 
-LogRecord = FailureReport | Lost | Finished
+class Deadlock(msgspec.Struct, frozen=True, tag=True):
+    """Two workers wait for each other, as deadlock.py explains."""
+
+    description: str
+
+
+LogRecord = FailureReport | Lost | Finished | Deadlock
 
 
 class FailureLog:
@@ -88,6 +95,9 @@ class FailureLog:
         """By rank, when this worker first read that the rank has finished."""
         self.last_wait = 0.0
         """When this worker last waited for an exchange, in seconds of the monotonic clock."""
+        self.loop = LoopWatch(store, detector.rank)
+        self.deadlock = ""
+        """The description of a deadlock that any worker has found."""
         self.poller = Poller("relaxc failure log", self._poll, ends_with=DistError)  # RX0604 reports a lost store
         self._store = store
         self._detector = detector
@@ -112,6 +122,9 @@ class FailureLog:
         if ends_store:  # The others must read the record while the store exists.
             self._wait_until(lambda: self._finished.keys() >= set(self._detector.others), ANNOUNCE_TIMEOUT)
         self.poller.stop()
+
+    def has_finished(self, rank: int) -> bool:
+        return rank in self._finished
 
     def is_delivering(self, rank: int) -> bool:
         """Whether `rank` has finished so recently that its last messages may still arrive."""
@@ -153,6 +166,9 @@ class FailureLog:
             self._read(msgspec.json.Decoder(LogRecord).decode_lines(self._store.get("log")))
         del self._unwritten[: len(written)]  # only now, since `append` does not wait for the store's answer
         if not self.reports:
+            if deadlock := self.loop.find_deadlock(self._detector.awaited()):
+                logger.error("%s; %s", deadlock, SKIP_HELP)  # a wait within torch can't raise the error
+                self._unwritten += [Deadlock(deadlock), FailureReport(self._rank, deadlock)]
             return POLL_INTERVAL
         if self._rank not in self.reports and not self._unwritten:
             self.publish(FailureReport(self._rank, OTHER_FAILED, idle=time.monotonic() - self.last_wait > IDLE_AFTER))
@@ -171,6 +187,8 @@ class FailureLog:
         for record in records:
             if isinstance(record, Lost) and ranks[record.by] not in lost:
                 lost.setdefault(ranks[record.member], record.reason)
+            elif isinstance(record, Deadlock):
+                self.deadlock = record.description
             elif isinstance(record, Finished):
                 self._finished.setdefault(record.rank, time.monotonic())
                 self._store_ends |= record.ends_store and record.rank != self._rank
@@ -197,6 +215,7 @@ class FailureMonitor:
         self._workers = groups.workers
         self._detector = groups.detector
         self._log = FailureLog(groups.store, groups.detector)
+        self.loop = self._log.loop
         self._failure: ExchangeError | None = None
         """Why no more exchanges can succeed. Only `on_failure` and `end_view` set it."""
         self._wait: Wait | None = None
@@ -328,6 +347,8 @@ class FailureMonitor:
     def _diagnose(self, own: FailureReport) -> ExchangeError:
         reports = self._log.gather(own)
         failed = f"rank {self._rank}: the exchange failed at {_place(own)}"
+        if self._log.deadlock:
+            return ExchangeError("RX0603", self._log.deadlock, SKIP_HELP)
         if not reports:
             state = "has ended" if self._log.poller.error else "does not answer"
             return ExchangeError(
@@ -338,6 +359,10 @@ class FailureMonitor:
         if sick := [rank for rank, report in reports.items() if report.error == NOT_FINITE]:
             return ExchangeError("RX0701", f"rank {self._rank}: {NOT_FINITE} on rank {_list(sick)}", RESTART)
         missing = [r for r in range(self._workers) if r not in reports]
+        if self.loop.position.skips and missing and all(map(self._log.has_finished, missing)):
+            skip = describe_skip(self._rank, self.loop.position.last_skip)
+            message = f"{failed}: the loop of rank {_list(missing)} has ended earlier, and {skip}"
+            return WorkerLost("RX0603", message, f"{SKIP_HELP}; {UNEVEN_LOOPS}")
         calls = {rank: report.call for rank, report in reports.items() if report.call}
         if calls and len(calls) < len(reports) and not missing:
             message = (

@@ -6,12 +6,14 @@ import threading
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any
 
 import torch
 
 from relaxc.build import native
 from relaxc.training.attach_results import ConnectedPlan, Connection
+from relaxc.training.comm.collectives import count_user_calls
 from relaxc.training.comm.failure import FailureMonitor
 from relaxc.training.detection import own_socket
 from relaxc.training.runner.consensus import Consensus
@@ -52,6 +54,7 @@ class PlanRunner:
             state = fit_state(state, scheduled, connection)
             load_state(state, scheduled, connection)
         checked.training.drop_gathered_weights()
+        connection.failures.loop.count_calls = partial(count_user_calls, options.group, of_all=True)
         self.owed = OwedGradients(state, scheduled, connection)
         self.writes = Writes(scheduled, connection, options, is_new)
         self.passes = Passes(checked.training, scheduled, connection)

@@ -77,7 +77,7 @@ class Writes:
         self._vote = LoadVote(connection)
         self.sample = WeightSample(scheduled.parameters.local, programs, is_always_kept=self._watches or bool(programs))
         self._put_backs = PutBacks(self.sample, programs)
-        self._recent = RecentWrites(programs, manifest.exchanges_gradients)
+        self.recent = RecentWrites(programs, manifest.exchanges_gradients)
         self.calls = LoadCalls(scheduled.parameters.tensors)
         self._user_calls = 0
         self._last_optimizer_load: int | None = None
@@ -100,7 +100,7 @@ class Writes:
         self.accept(self._has_states and not is_pass)
 
     def step_ended(self) -> None:
-        self._recent.count_step()
+        self.recent.count_step()
         self.accept()
         self._put_backs.step_ended()
 
@@ -115,6 +115,14 @@ class Writes:
         if self._is_first:
             return self._first_checksum is not None and self._first_checksum != int(checksum(self.sample.weights))
         return bool(self.calls) and not self._has_states and not self.sample.is_untouched
+
+    @property
+    def expects_load(self) -> bool:
+        """Whether the next pass will find a load if the weights stay as they are. Unlike `judge`, it sends nothing."""
+        if self._is_first or self._has_states or not self._watches:
+            return self.has_loaded
+        size = self.sample.size_of_write(0) if self.calls or self.sample.is_on_cpu else 0
+        return size != 0 and self.recent.is_unusual(size)
 
     def has_load_before_step(self, t: int) -> bool:
         """Whether a load has followed the backward pass of iteration `t`. Raises the error of `PutBacks`."""
@@ -159,8 +167,8 @@ class Writes:
         size = self.sample.size_of_write(PERTURBATION if follows_pass and not has_sign else 0)
         if size == 0:
             is_reload = self.calls.is_reload and self.sample.is_untouched
-            return Write.RELOAD if is_reload and self._recent.add(size) else Write.NONE
-        if self._recent.add(size):
+            return Write.RELOAD if is_reload and self.recent.add(size) else Write.NONE
+        if self.recent.add(size):
             return Write.LOAD
         if self._watches or self._restarts_alone:
             return Write.EDIT
@@ -185,6 +193,15 @@ class RecentWrites:
         self._writes: list[tuple[int, float]] = []
         """The round and the size of each recent write."""
 
+    @property
+    def history(self) -> list[tuple[int, float]]:
+        """The age in rounds and the size of each recent write, for a runner that continues this run."""
+        return [(self._round - written, size) for written, size in self._writes]
+
+    @history.setter
+    def history(self, writes: Sequence[tuple[int, float]]) -> None:
+        self._writes = [(self._round - age, size) for age, size in writes]
+
     def count_step(self) -> None:
         if self._counts_all_steps or self._programs.results != self._results:
             self._round += 1
@@ -192,11 +209,14 @@ class RecentWrites:
 
     def add(self, size: float) -> bool:
         """Remember a write, and return whether it is unusual."""
-        self._writes = [write for write in self._writes if self._round - write[0] < RECENT_ROUNDS]
-        similar = sum(size <= SIZE_FACTOR * earlier for _, earlier in self._writes)
+        is_unusual = self.is_unusual(size)
         if math.isfinite(size):
             self._writes.append((self._round, size))
-        return similar < USUAL_WRITES
+        return is_unusual
+
+    def is_unusual(self, size: float) -> bool:
+        self._writes = [write for write in self._writes if self._round - write[0] < RECENT_ROUNDS]
+        return sum(size <= SIZE_FACTOR * earlier for _, earlier in self._writes) < USUAL_WRITES
 
 
 class WeightSample:

@@ -81,7 +81,7 @@ def compare_workers(
     answer = {"facts": facts, "spec": scheduled.manifest.spec, "values": values, "latency": groups.latency}
     answer["bandwidth"] = options.bandwidth or interface_speed(DEFAULT_BANDWIDTH)
     answer["trace"] = trace_facts(scheduled.manifest)
-    answer["resumes"] = bool(loaded_entry(checked.training.optimizers))
+    answer["resumes"] = bool(loaded_entry(checked.training.model, checked.training.optimizers))
     answers = _gather(groups, answer | messages | {"vote": vote})
     if failure := _first_failure(answers):
         raise failure
@@ -94,7 +94,7 @@ def compare_workers(
         sender, receiver = (ranks[worker] for worker in unequal)
         raise ExchangeError("RX0601", f"ranks {sender} and {receiver} differ in the sizes of their messages")
     if is_start and not all(a["resumes"] for a in answers):  # a restart from a loaded state needs all workers
-        forget_loads(checked.training.optimizers)
+        forget_loads(checked.training.model, checked.training.optimizers)
     transport = choose_transport([Vote(*a["vote"]) for a in answers])
     window = window_bytes(max(a["bandwidth"] for a in answers), max(a["latency"] for a in answers))
     return all(a["values"] == values for a in answers), window, transport

@@ -11,16 +11,22 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cached_property, wraps
+from functools import cached_property, partial, wraps
 from typing import Any
 
+from torch import nn
 from torch.optim import Optimizer
 
+from relaxc.training.model.training_objects import parameters_of
 from relaxc.training.state.state import State
 
 KEY = "relaxc"
 Saved = Mapping[str, Any]
 """The value of KEY in a file. It is empty for a dictionary that lacks the key."""
+BY_SLOT = "plans"
+"""If several plans share the optimizer, the value of KEY has only this key, with the entry of each plan."""
+ANY_SLOT = -1
+"""The slot of a single entry that was loaded before any plan was attached."""
 
 
 class LazyEntry:
@@ -48,26 +54,43 @@ class LazyEntry:
 
 
 class Carrier:
-    """The hook that adds the entry to the `state_dict()` of one optimizer."""
+    """The hook that adds the entry to the `state_dict()` of one optimizer.
+
+    Several models may share the optimizer. Each has its own plan, so both dictionaries have the keys of `slot_of`.
+    """
 
     def __init__(self) -> None:
-        self.loaded: Saved | None = None
-        """The entry that the script has loaded, until a plan restarts from it."""
-        self.make_entry: Callable[[], LazyEntry | None] | None = None
-        """Set while a plan is attached."""
+        self.loaded: dict[int, Saved] = {}
+        """The entries that the script has loaded, until their plans restart from them."""
+        self.make_entry: dict[int, Callable[[], LazyEntry | None]] = {}
+        """A function for each plan that is attached."""
 
     def __call__(self, _optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
-        if (loaded := self.loaded) is not None:  # accelerate's prepare() loads the state_dict() of an optimizer again
-            entry = LazyEntry(lambda: loaded) if loaded else None
+        entries = {} if ANY_SLOT in self.loaded else {slot: make() for slot, make in self.make_entry.items()}
+        for slot, saved in self.loaded.items():  # accelerate's prepare() loads the state_dict() of an optimizer again
+            entries[slot] = LazyEntry(partial(dict, saved)) if saved else None
+        if not any(entries.values()):
+            return
+        if len(entries) == 1:
+            state_dict[KEY] = entries.popitem()[1]
         else:
-            entry = self.make_entry() if self.make_entry is not None else None
-        if entry is not None:
-            state_dict[KEY] = entry
+            state_dict[KEY] = LazyEntry(lambda: {BY_SLOT: {n: e.value if e else {} for n, e in entries.items()}})
 
     def note_load(self, state_dict: Mapping[str, Any]) -> None:
         entry = state_dict.get(KEY, {})
         saved = entry.value if isinstance(entry, LazyEntry) else entry
-        self.loaded = saved if saved or self.make_entry is not None else None
+        if BY_SLOT in saved:
+            self.loaded = dict(saved[BY_SLOT])
+        elif self.make_entry:
+            self.loaded = dict.fromkeys(self.make_entry, saved)
+        else:
+            self.loaded = {ANY_SLOT: saved} if saved else {}
+
+
+def slot_of(model: nn.Module, optimizer: Optimizer) -> int:
+    """Return the position of the model's first parameter in the optimizer, which is the same after a resume."""
+    own = set(map(id, model.parameters()))
+    return next((position for position, p in enumerate(parameters_of(optimizer)) if id(p) in own), 0)
 
 
 def _find_carrier(optimizer: Optimizer) -> Carrier | None:
@@ -83,10 +106,18 @@ def carrier_of(optimizer: Optimizer) -> Carrier:
     return carrier
 
 
-def loaded_entry(optimizers: Sequence[Optimizer]) -> Saved | None:
-    """Return the entry that the first optimizer has loaded, or else any other. None if no optimizer was loaded."""
-    carriers = filter(None, map(_find_carrier, optimizers))
-    return next((carrier.loaded for carrier in carriers if carrier.loaded is not None), None)
+def _loads(model: nn.Module, optimizers: Sequence[Optimizer]) -> Iterator[tuple[Carrier, int]]:
+    """Yield each carrier that has a loaded entry for the model, with the key of this entry."""
+    for optimizer in optimizers:
+        if (carrier := _find_carrier(optimizer)) is not None and carrier.loaded:
+            slot = ANY_SLOT if ANY_SLOT in carrier.loaded else slot_of(model, optimizer)
+            if slot in carrier.loaded:
+                yield carrier, slot
+
+
+def loaded_entry(model: nn.Module, optimizers: Sequence[Optimizer]) -> Saved | None:
+    """Return the model's entry that the first optimizer has loaded, or else any other. None if none was loaded."""
+    return next((carrier.loaded[slot] for carrier, slot in _loads(model, optimizers)), None)
 
 
 def state_of_entry(saved: Saved) -> State:
@@ -94,9 +125,9 @@ def state_of_entry(saved: Saved) -> State:
     return State(saved["plan"], saved["state"]["shared"], saved["state"]["private"], saved["state"]["passes"])
 
 
-def forget_loads(optimizers: Sequence[Optimizer]) -> None:
-    for carrier in filter(None, map(_find_carrier, optimizers)):
-        carrier.loaded = None
+def forget_loads(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+    for carrier, slot in _loads(model, optimizers):
+        del carrier.loaded[slot]
 
 
 @contextmanager

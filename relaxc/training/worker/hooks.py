@@ -31,7 +31,7 @@ from relaxc.training.model.training_objects import inner_optimizers, parameters_
 from relaxc.training.remedies import begin_again, change_the_optimizer
 from relaxc.training.runner.misuse import refuse_step_in_backward
 from relaxc.training.runner.repeated_batches import RepeatedBatches
-from relaxc.training.state.in_optimizer import carrier_of
+from relaxc.training.state.in_optimizer import Carrier, carrier_of, slot_of
 from relaxc.training.worker import model_calls
 from relaxc.training.worker.phase import AFTER_BEGIN
 from relaxc.training.worker.resume import ignore_load_within_step, make_entry, restart_if_loaded
@@ -260,6 +260,7 @@ class TorchHooks:
         self._checked: CheckedModel | None = None
         """The model and the plan for which `_handles` were registered."""
         self._handles: list[Any] = []
+        self._slots: list[tuple[Carrier, int]] = []
         self._keep_alive = KeepAlive()
 
     def connect(self, worker: Worker) -> None:
@@ -272,16 +273,17 @@ class TorchHooks:
         self._checked = checked
         self._keep_alive = register(worker, checked.training.model, checked.parameters.tensors)
         self._handles = _register_model_hooks(worker) + _register_step_hooks(worker)
-        for number, optimizer in enumerate(checked.training.optimizers):
-            carrier_of(optimizer).make_entry = partial(_weak_event(make_entry, worker), number == 0)
+        self._slots = [(carrier_of(o), slot_of(checked.training.model, o)) for o in checked.training.optimizers]
+        for number, (carrier, slot) in enumerate(self._slots):
+            carrier.make_entry[slot] = partial(_weak_event(make_entry, worker), number == 0)
 
     def remove(self) -> None:
         if (checked := self._checked) is None:
             return
         self._checked = None
         unregister(self._keep_alive, checked.training.model, checked.parameters.tensors)
-        for optimizer in checked.training.optimizers:
-            carrier_of(optimizer).make_entry = None
+        for carrier, slot in self._slots:
+            carrier.make_entry.pop(slot, None)
         while self._handles:
             self._handles.pop().remove()
 

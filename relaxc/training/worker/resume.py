@@ -8,6 +8,7 @@ first optimizer's entry also has:
     place       this rank, and then the worker of each rank
     part        the position of this process within a sharded worker, and the number of these processes
     checksum    the checksum of the weights in the model
+    writes      the script's recent writes to the weights, so that its regular edits are not taken for loads
 
 At the next training pass, the workers decide together how they go on:
 
@@ -64,7 +65,8 @@ class Offer(NamedTuple):
 
 def finished_iterations(worker: Worker) -> int:
     """Return the iterations that the run has finished. After a load, they are the iterations of the checkpoint."""
-    saved = None if worker.options.is_fault_tolerant else loaded_entry(worker.training.optimizers)
+    training = worker.training
+    saved = None if worker.options.is_fault_tolerant else loaded_entry(training.model, training.optimizers)
     return int(saved["iterations"] if saved else worker.progress.iterations)
 
 
@@ -100,7 +102,7 @@ def _read_state(worker: Worker) -> dict[str, Any]:
     try:
         with runner.collective("optimizer.state_dict()"):
             worker.complete()
-            if not runner.writes.has_loaded:
+            if not runner.writes.expects_load:
                 return _entry_of(worker.take(InFlight.KEEP), runner)
     except (RelaxError, RuntimeError) as error:  # A script may save because a worker or a device has failed.
         logger.warning("the optimizer is saved without the plan's state: %s", error)
@@ -118,6 +120,7 @@ def _entry_of(state: State, runner: PlanRunner) -> dict[str, Any]:
         "place": _place(scheduled),
         "part": list(scheduled.parameters.part),
         "checksum": int(checksum(scheduled.parameters.local)),
+        "writes": runner.writes.recent.history,
     }
 
 
@@ -135,12 +138,12 @@ def restart_if_loaded(worker: Worker, in_backward: bool = False, may_change_plan
     """
     if worker.phase in PAUSED:
         return
-    saved = loaded_entry(worker.training.optimizers)
+    saved = loaded_entry(worker.training.model, worker.training.optimizers)
     has_other_state = worker.has_loaded_state_dict
     worker.has_loaded_state_dict = False
     if saved is None:
         return
-    forget_loads(worker.training.optimizers)
+    forget_loads(worker.training.model, worker.training.optimizers)
     if worker.options.is_fault_tolerant:  # Members can't all return to a checkpoint in the same step.
         if saved and not _is_current(worker, saved):
             logger.warning("a member ignores the plan's state in an optimizer that is loaded after attach")
@@ -162,9 +165,9 @@ def ignore_load_within_step(worker: Worker) -> None:
 
     At the next training pass, the loaded entry would be one step old, and the plan would go back to it.
     """
-    saved = loaded_entry(worker.training.optimizers)
+    saved = loaded_entry(worker.training.model, worker.training.optimizers)
     if saved is not None and (_is_current(worker, saved) if saved else not worker.progress.iterations):
-        forget_loads(worker.training.optimizers)
+        forget_loads(worker.training.model, worker.training.optimizers)
 
 
 def _has_trained(runner: PlanRunner) -> bool:
@@ -235,6 +238,7 @@ def _resume(worker: Worker, saved: Saved, in_backward: bool, may_change_plan: bo
         return
     is_exact = all(offer.is_own for offer in offers)
     worker.restart(state if is_exact else without_residuals(state, runner.connection))
+    runner.writes.recent.history = saved["writes"]
     runner.checks.replicas.was_loaded = True
     if scheduled.hosts.rank == 0:
         source = "each rank's own state" if is_exact else "the loaded state, without its compression errors"

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from unittest.mock import patch
+
 import loops
 import pytest
 import torch
+import torch.distributed as dist
 from families import FAMILIES
 from pool import Pool
 from same_members import same_members
+
+from relaxc.errors import ExchangeError
+from relaxc.training.comm import deadlock
 
 STEPS = 8
 BAD_STEPS = (3, 4, 7)
@@ -89,3 +96,57 @@ def skip_as_member(rank: int, workers: int) -> int:
 
 def test_a_member_skips_steps(pool: Pool) -> None:
     assert pool.run(skip_as_member, 2) == [STEPS, STEPS]
+
+
+def skip_before_a_call(rank: int, _workers: int, spec: str, counts_skips: bool) -> str:
+    """Rank 1 skips the iterations 2 and 3. The loop makes a collective call when it has counted four steps."""
+    model = loops.mlp()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    relaxed = loops.plan(spec).attach(model, optimizer)
+    message = ""
+    with patch.object(deadlock, "STALL", 0.1):
+        try:
+            for t in range(4 if counts_skips else 4 + 2 * rank):
+                loops.backward(model, rank, t)
+                if not (rank == 1 and t in (2, 3)):
+                    optimizer.step()
+                optimizer.zero_grad()
+        except ExchangeError as error:
+            message = str(error)
+        dist.barrier()
+    with suppress(ExchangeError):
+        relaxed.detach()
+    return message
+
+
+@pytest.mark.parametrize(
+    ("spec", "counts_skips", "waiting"), [("late_updates", False, 1), (FAMILIES["local"], True, 0)]
+)
+def test_a_deadlock_with_a_call_of_the_script_names_the_skipped_step(
+    pool: Pool, spec: str, counts_skips: bool, waiting: int
+) -> None:
+    """Either the skipping rank runs ahead, or it makes the call before its part of a round."""
+    messages = pool.run(skip_before_a_call, 2, spec, counts_skips)
+    assert f"rank 1 has skipped the step of iteration 3. Now rank {waiting} waits" in messages[waiting]
+    assert "count a skipped step like any other step" in messages[waiting]
+
+
+def end_after_real_steps(rank: int, _workers: int) -> str:
+    model = loops.mlp()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    relaxed = loops.plan("late_updates").attach(model, optimizer)
+    try:
+        for t in range(STEPS + 2 * rank):
+            loops.backward(model, rank, t)
+            if not (rank == 1 and t in (2, 3)):
+                optimizer.step()
+            optimizer.zero_grad()
+        relaxed.detach()
+    except ExchangeError as error:
+        return str(error)
+    return ""
+
+
+@pytest.mark.slow
+def test_a_loop_that_a_skip_has_made_longer_names_the_skipped_step(pool: Pool) -> None:
+    assert "rank 1 has skipped the step of iteration 3" in pool.run(end_after_real_steps, 2)[1]

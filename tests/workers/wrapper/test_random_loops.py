@@ -8,7 +8,7 @@ from __future__ import annotations
 import io
 import random
 from collections.abc import Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
@@ -21,13 +21,18 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel as TorchDDP
 
 import relaxc
+from relaxc.training.model.training_objects import parameters_of
 
 ITERATIONS = 6
 FEATURES = 64
 """More than the passes of a loop, so that each pass has a feature of its own."""
+FROZEN = 60
+"""The feature whose weights a loop copies back. No pass has it as its own, and relaxc's sample of the weights has it."""
 IDLE_STEPS = 16
 """Steps without gradients at the end of a loop, in which all that is late or was rounded away arrives."""
 DROPS = ("none", "zeros", "data")
+LAYOUTS = {"one group": 1, "two groups": 1, "two optimizers": 2}
+"""The ways to divide the parameters, each with its number of optimizers."""
 Event = tuple[Any, ...]
 
 
@@ -35,32 +40,62 @@ Event = tuple[Any, ...]
 class Loop:
     """Each event has the name of a method of `Script`, and its arguments."""
 
-    optimizers: int
+    layout: str
     has_scaler: bool
+    wrappers: int
+    """With two wrappers, each head has its own."""
+    has_hooks: bool
+    copies_back: bool
     events: list[Event]
 
 
 def draw_loop(seed: int) -> Loop:
-    draw, saves = random.Random(seed), random.Random(-1 - seed)
-    optimizers, has_scaler = draw.choice([1, 2]), draw.random() < 0.3
-    everyone, events = tuple(range(optimizers)), list[Event]()
+    draw = random.Random(seed)
+    loop = Loop(
+        layout=draw.choice(["one group", "two optimizers"]),
+        has_scaler=draw.random() < 0.3,
+        wrappers=draw.choice([1, 1, 2]),
+        has_hooks=draw.random() < 0.5,
+        copies_back=draw.random() < 0.25,
+        events=[],
+    )
+    events = loop.events
+    everyone = tuple(range(LAYOUTS[loop.layout]))
+    if loop.copies_back:  # evaluate.md: the first two writes drop the updates in flight, so they come before the loop
+        events.append(("idle", 8, True))
     for _ in range(ITERATIONS):
         if draw.random() < 0.25:  # a step that the script skips
             events += [("backward", "sync"), ("drop", everyone, draw.choice(DROPS))]
         events += draw_passes(draw, everyone)
-        events.append(("backward", "overflow" if has_scaler and draw.random() < 0.3 else "sync"))
+        events.append(("backward", "overflow" if loop.has_scaler and draw.random() < 0.3 else "sync"))
         # Gradients that wait for a later step would have another loss scale.
-        stepping = everyone if has_scaler or draw.random() < 0.5 else (draw.choice(everyone),)
+        stepping = everyone if loop.has_scaler or draw.random() < 0.5 else (draw.choice(everyone),)
         events += [("step", stepping), ("drop", stepping, draw.choice(DROPS))]
-        if stepping == everyone and saves.random() < 0.3:
-            events.append(("save_and_resume", saves.choice(["same objects", "new objects"])))
-        events += draw_pause(draw, may_load=stepping == everyone and sum(e[0] == "load" for e in events) < 2)
-    return Loop(optimizers, has_scaler, [*events, ("backward", "sync"), ("step", everyone), ("drop", everyone, "none")])
+        is_complete = stepping == everyone
+        # limits.md: a third write in so few steps would count as an edit.
+        may_load = is_complete and not loop.copies_back and sum(event[0] == "load" for event in events) < 2
+        events += draw_pause(draw, may_load)
+        # limits.md: a worker that has skipped the step alone would edit its own weights, and the others the result.
+        is_damaged = is_complete and (loop.has_scaler or not loop.copies_back) and draw.random() < 0.25
+        if is_damaged:
+            events += [("backward", "NaN on rank 1"), ("step", everyone, False), ("drop", everyone, "none")]
+        if is_complete and draw.random() < 0.25:
+            events.append(("save_and_resume", draw.choice(["same objects", "new objects"])))
+        if is_complete and draw.random() < 0.15:
+            layout = draw.choice(list(LAYOUTS))
+            events.append(("new_phase", layout))
+            everyone = tuple(range(LAYOUTS[layout]))
+        if is_damaged:  # limits.md: a dropped pass that gets a delayed NaN keeps its own gradient
+            events.append(("idle", 1, loop.copies_back))
+    events += [("backward", "sync"), ("step", everyone), ("drop", everyone, "none")]
+    return loop
 
 
 def draw_passes(draw: random.Random, everyone: tuple[int, ...]) -> Iterator[Event]:
     """Yield the passes before the last pass of an iteration."""
     for _ in range(draw.choice([0, 0, 1, 2, 3])):
+        if draw.random() < 0.3:
+            yield ("compute_target",)
         kind = draw.choice(["sync", "sync", "no_sync", "module", "module on rank 0"])
         if kind == "module on rank 0":
             yield from [("backward", kind), ("drop", everyone, "none")]
@@ -73,7 +108,7 @@ def draw_passes(draw: random.Random, everyone: tuple[int, ...]) -> Iterator[Even
 
 
 def draw_pause(draw: random.Random, may_load: bool) -> Iterator[Event]:
-    """Yield the events between two iterations. limits.md: a third load in so few steps would count as an edit."""
+    """Yield the events between two iterations."""
     if draw.random() < 0.4:
         yield "evaluate", draw.choice(["all ranks", "rank 0"])
     if draw.random() < 0.3:
@@ -83,90 +118,156 @@ def draw_pause(draw: random.Random, may_load: bool) -> Iterator[Event]:
 
 
 class Heads(nn.Module):
-    """Two layers side by side. The gradient of the sum of their outputs is the input, unless they are `curved`."""
+    """Two layers side by side."""
 
-    def __init__(self, curved: bool) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self.heads, self.curved = nn.ModuleList(nn.Linear(FEATURES, 2, bias=False) for _ in range(2)), curved
+        self.heads = nn.ModuleList(nn.Linear(FEATURES, 2, bias=False) for _ in range(2))
         for parameter in self.parameters():
             nn.init.zeros_(parameter)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        y = torch.cat([head(x) for head in self.heads])
-        return (y - 1).tanh().prod() if self.curved else y.sum()
+        return torch.cat([head(x) for head in self.heads])
 
 
 class Script:
-    """Runs the events of a loop, with torch's wrapper if `spec` is None."""
+    """Runs the events of a loop, with torch's wrapper if `spec` is None.
+
+    Unless the loss is `curved`, the gradient of the first head is the input, and the second head has its negative.
+    """
 
     def __init__(self, rank: int, loop: Loop, spec: str | None, curved: bool) -> None:
-        self.rank, self.passes = rank, 0
-        self._settings = loop, spec, curved
-        self._make_objects(*self._settings)
-        self.average, self.loaded = torch.zeros_like(self.weights()), 0.0
+        self.rank = rank
+        self.loop = loop
+        self.spec = spec
+        self.curved = curved
+        self.passes = 0
+        self.target: torch.Tensor | float = 1.0
+        self.start(loop.layout)
+        self.average = torch.zeros_like(self.weights())
+        self.loaded = 0.0
         self.seen: list[torch.Tensor] = []
         """The values that must be equal on all ranks."""
         for name, *arguments in loop.events:
             getattr(self, name)(*arguments)
 
-    def _make_objects(self, loop: Loop, spec: str | None, curved: bool) -> None:
-        self.module = Heads(curved)
-        self.model: Any = (
-            TorchDDP(self.module)
-            if spec is None
-            else relaxc.DistributedDataParallel(self.module, spec=loops.plan(spec))
-        )
-        parts = [self.module] if loop.optimizers == 1 else list(self.module.heads)
-        self.optimizers = [torch.optim.SGD(part.parameters(), lr=1.0, momentum=0.5 * curved) for part in parts]
-        self.scaler = torch.amp.GradScaler("cpu", init_scale=64.0, growth_interval=3, enabled=loop.has_scaler)
-        if spec is not None:
-            self.model.attach(self.optimizers, scaler=self.scaler)
+    def start(self, layout: str) -> None:
+        """Create the objects of a new process."""
+        self.module = Heads()
+        parts = [self.module] if self.loop.wrappers == 1 else list(self.module.heads)
+        self.wrappers: list[Any] = list(map(self._wrap, parts))
+        self.scaler = torch.amp.GradScaler("cpu", init_scale=64.0, growth_interval=3, enabled=self.loop.has_scaler)
+        self.new_phase(layout)
+        if self.spec is not None:
+            for wrapper in self.wrappers:  # The process also has the scalers of other scripts.
+                wrapper.attach(scaler=self.scaler)
+
+    def _wrap(self, module: nn.Module) -> nn.Module:
+        if self.spec is None:
+            return TorchDDP(module)
+        return relaxc.DistributedDataParallel(module, spec=loops.plan(self.spec))
+
+    def new_phase(self, layout: str) -> None:
+        self.layout = layout
+        parts = [self.module] if layout == "one group" else list(self.module.heads)
+        groups = [{"params": list(part.parameters())} for part in parts]
+        by_optimizer = [[group] for group in groups] if layout == "two optimizers" else [groups]
+        self.optimizers = [torch.optim.SGD(own, lr=1.0, momentum=0.5 * self.curved) for own in by_optimizer]
+        self.in_hooks: dict[torch.Tensor, torch.Tensor] = {}
+        """By parameter, the value that a hook of the current step has seen."""
+        if self.loop.has_hooks:
+            for optimizer in self.optimizers:
+                optimizer.register_step_post_hook(self._after_step)
+
+    def _after_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        self.in_hooks.update({p: p.detach().clone() for p in parameters_of(optimizer)})
 
     def save_and_resume(self, where: str) -> None:
         """Each rank saves, makes a step that must leave no trace, and loads its file."""
-        torch.save([item.state_dict() for item in (self.module, self.scaler, *self.optimizers)], file := io.BytesIO())
-        self.scaler.scale(self.model(torch.ones(FEATURES))).backward()
+        file = io.BytesIO()
+        torch.save([item.state_dict() for item in (self.module, self.scaler, *self.optimizers)], file)
+        self.scaler.scale(self.model(torch.ones(FEATURES)).sum()).backward()
         for optimizer in self.optimizers:
             self.scaler.step(optimizer)
             optimizer.zero_grad()
         self.scaler.update()
+        self.in_hooks.clear()
         if where == "new objects":
-            if isinstance(self.model, relaxc.DistributedDataParallel):
-                self.model.detach()
-            self._make_objects(*self._settings)
-        states = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+            self.detach()
+            self.start(self.layout)
+        file.seek(0)
+        states = torch.load(file, weights_only=True)
         for item, state in zip((self.module, self.scaler, *self.optimizers), states, strict=True):
             item.load_state_dict(state)
 
-    def backward(self, kind: str, drop: tuple[tuple[int, ...], str] | None = None) -> None:
-        """The mean input of two workers is 1 in the feature of this pass."""
-        x = torch.zeros(FEATURES) if kind == "idle" else torch.eye(FEATURES)[self.passes] * (0.5 + self.rank)
-        self.passes += kind != "idle"
-        if self.module.curved:
+    def detach(self) -> None:
+        if self.spec is not None:
+            for wrapper in self.wrappers:
+                wrapper.detach()
+
+    def model(self, x: torch.Tensor) -> torch.Tensor:
+        return torch.cat([wrapper(x) for wrapper in self.wrappers])
+
+    def _input(self, kind: str) -> torch.Tensor:
+        """The mean input of two workers is 1 in the feature of this pass. An idle or damaged batch has no feature."""
+        x = torch.zeros(FEATURES)
+        if kind == "NaN on rank 1" and self.rank == 1:
+            x[0] = torch.nan
+        elif kind not in {"NaN on rank 1", "idle", "only frozen"}:
+            x[self.passes] = 0.5 + self.rank
+            self.passes += 1
+        if self.loop.copies_back and kind != "idle":
+            x[FROZEN] = 0.25
+        if self.curved:
             x += torch.randn(FEATURES, generator=torch.Generator().manual_seed(2 * self.passes + self.rank)) / 8
+        return x
+
+    def backward(self, kind: str, drop: tuple[tuple[int, ...], str] | None = None) -> None:
+        x = self._input(kind)
         if kind == "module on rank 0" and self.rank:
             return
-        with self.model.no_sync() if kind == "no_sync" else nullcontext():
-            loss = (self.module if kind.startswith("module") else self.model)(x)
+        with ExitStack() as stack:
+            for wrapper in self.wrappers if kind == "no_sync" else ():
+                stack.enter_context(wrapper.no_sync())
+            y = (self.module if kind.startswith("module") else self.model)(x)
+            loss = (y - self.target).tanh().prod() if self.curved else y[:2].sum() - y[2:].sum()
             if drop is not None:
                 self.drop(*drop)
             self.scaler.scale(loss * (torch.inf if kind == "overflow" else 1)).backward()
+
+    @torch.no_grad()
+    def compute_target(self) -> None:
+        """Feed a pass under no_grad() into the step."""
+        self.target = 1 + self.model(torch.full([FEATURES], 1 / FEATURES))
 
     def drop(self, optimizers: tuple[int, ...], how: str) -> None:
         for optimizer in (self.optimizers[number] for number in optimizers):
             if how != "data":
                 optimizer.zero_grad(set_to_none=how == "none")
-            for parameter in optimizer.param_groups[0]["params"]:
+            for parameter in parameters_of(optimizer):
                 if how == "data" and parameter.grad is not None and parameter.grad.any():
                     parameter.grad.data.zero_()
                 elif how == "data":  # limits.md: nothing shows that zeros were overwritten through `.data`
                     parameter.grad = None
 
-    def step(self, optimizers: tuple[int, ...]) -> None:
-        for number in optimizers:
-            self.scaler.step(self.optimizers[number])
+    def step(self, numbers: tuple[int, ...], is_alike: bool = True) -> None:
+        """Clip by one norm, and step if it is finite. `is_alike` is False if one rank may skip the step alone."""
+        optimizers = [self.optimizers[number] for number in numbers]
+        for optimizer in optimizers:
+            self.scaler.unscale_(optimizer)
+        parameters = [p for optimizer in optimizers for p in parameters_of(optimizer)]
+        norm = nn.utils.clip_grad_norm_(parameters, 0.25 if self.curved else 100.0)
+        is_skipped = not self.loop.has_scaler and not norm.isfinite()
+        for optimizer in () if is_skipped else optimizers:
+            self.scaler.step(optimizer)
         self.scaler.update()
-        self.has_result = len(optimizers) == len(self.optimizers)  # limits.md: a step shows the result of its weights
+        while self.in_hooks:
+            assert torch.equal(*self.in_hooks.popitem()), "a hook has seen other weights than the loop"
+        # limits.md: a step shows the result of its weights.
+        self.has_result = len(optimizers) == len(self.optimizers) and is_alike and not is_skipped
+        if self.loop.copies_back:
+            for parameter in parameters:  # The step has moved these weights toward zero.
+                parameter.data[:, FROZEN] = 1.0 if parameter is self.module.heads[0].weight else -1.0
         if self.has_result:
             self.average.lerp_(self.weights(), 0.5)
             self.seen.append(self.weights())
@@ -201,10 +302,10 @@ class Script:
             elif how != "load_state_dict":
                 (parameter.data if how == "data" else parameter).copy_(values[name])
 
-    def idle(self) -> None:
+    def idle(self, steps: int, moves_frozen: bool = False) -> None:
         everyone = tuple(range(len(self.optimizers)))
-        for _ in range(IDLE_STEPS):
-            self.backward("idle")
+        for _ in range(steps):
+            self.backward("only frozen" if moves_frozen else "idle")
             self.step(everyone)
             self.drop(everyone, "none")
 
@@ -212,12 +313,16 @@ class Script:
         return torch.cat(loops.weights(self.module))
 
 
+def flat(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    return torch.cat([tensor.flatten() for tensor in tensors])
+
+
 def same_bits(rank: int, _workers: int, seeds: range) -> None:
     for seed in seeds:
         loop = draw_loop(seed)
         wanted, found = Script(rank, loop, None, curved=True), Script(rank, loop, "allreduce", curved=True)
-        assert all(map(torch.equal, found.seen, wanted.seen)), (seed, loop)
-        found.model.detach()
+        assert torch.equal(flat(found.seen), flat(wanted.seen)), (seed, loop)
+        found.detach()
 
 
 def test_allreduce_has_the_bits_of_ddp(pool: Pool) -> None:
@@ -228,12 +333,13 @@ def applied_once(rank: int, workers: int, spec: str, seeds: Sequence[int]) -> No
     for seed in seeds:
         loop = draw_loop(seed)
         wanted, found = Script(rank, loop, None, curved=False), Script(rank, loop, spec, curved=False)
-        found.idle()
-        found.model.detach()
+        found.idle(IDLE_STEPS)
+        found.detach()
         updates, counts = found.loaded - found.weights(), wanted.loaded - wanted.weights()
+        updates[:, FROZEN] = counts[:, FROZEN] = 0
         length = updates[0, found.passes - 1]  # the last pass counts once; a spec may lengthen all updates
         assert length > 0.75 and (updates / length - counts).abs().max() < 0.25, (seed, loop, updates / length - counts)
-        assert all(map(torch.equal, *loops.everywhere(found.seen, workers))), (seed, loop)
+        assert torch.equal(*map(flat, loops.everywhere(found.seen, workers))), (seed, loop)
 
 
 ROUNDS = "relax with late_rounds { period = 2, late = 1, momentum = 0, rate = 1 }"
