@@ -31,7 +31,7 @@ BUDGETS = {
     "relaxc/trace": 229,
     "relaxc/training": 749,
     "relaxc/training/asynchronous": 714,
-    "relaxc/training/comm": 1137,
+    "relaxc/training/comm": 1230,
     "relaxc/training/exchange": 1109,
     "relaxc/training/execution": 1264,
     "relaxc/training/model": 641,

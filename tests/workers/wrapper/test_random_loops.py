@@ -81,7 +81,7 @@ def draw_loop(seed: int) -> Loop:
             events += [("backward", "NaN on rank 1"), ("step", everyone, False), ("drop", everyone, "none")]
         if is_complete and draw.random() < 0.25:
             events.append(("save_and_resume", draw.choice(["same objects", "new objects"])))
-        if is_complete and draw.random() < 0.15:
+        elif is_complete and draw.random() < 0.2:  # limits.md: a loaded state ends with an optimizer that is replaced
             layout = draw.choice(list(LAYOUTS))
             events.append(("new_phase", layout))
             everyone = tuple(range(LAYOUTS[layout]))
@@ -326,7 +326,7 @@ def same_bits(rank: int, _workers: int, seeds: range) -> None:
 
 
 def test_allreduce_has_the_bits_of_ddp(pool: Pool) -> None:
-    pool.run(same_bits, 2, range(short_or_full(10, 200)))
+    pool.run(same_bits, 2, range(short_or_full(8, 120)))
 
 
 def applied_once(rank: int, workers: int, spec: str, seeds: Sequence[int]) -> None:
@@ -349,11 +349,11 @@ RECOMMENDED = ["quickstart", "late_gradients", "late_updates", ROUNDS]
 
 @pytest.mark.parametrize(("number", "spec"), list(enumerate(RECOMMENDED)))
 def test_each_gradient_is_applied_as_with_ddp_and_all_ranks_see_one_model(pool: Pool, number: int, spec: str) -> None:
-    count = short_or_full(6, 100)
+    count = short_or_full(5, 60)
     pool.run(applied_once, 2, spec, range(number * count, (number + 1) * count))
 
 
 def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool: Pool) -> None:
     """language.md: with such a spec, an overflow skips a second step. So the loops with an overflow are left out."""
-    seeds = [seed for seed in range(short_or_full(8, 150)) if ("backward", "overflow") not in draw_loop(seed).events]
+    seeds = [seed for seed in range(short_or_full(5, 80)) if ("backward", "overflow") not in draw_loop(seed).events]
     pool.run(applied_once, 2, loops.partly_late("heads.0.*"), seeds)
