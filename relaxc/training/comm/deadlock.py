@@ -27,7 +27,7 @@ SKIP_HELP = (
 )
 
 
-class Event(IntEnum):
+class LoopEvent(IntEnum):
     """The events of an iteration, in their order."""
 
     NONE = 0
@@ -40,7 +40,7 @@ class Position(msgspec.Struct, frozen=True):
     """How far the loop of a worker has come."""
 
     iteration: int = 0
-    event: Event = Event.NONE
+    event: LoopEvent = LoopEvent.NONE
     """The last event that this iteration has reached."""
     skips: int = 0
     last_skip: int = 0
@@ -61,13 +61,13 @@ class LoopWatch:
         self._seen = self.position
         self._seen_at = time.monotonic()
 
-    def reach(self, iteration: int, event: Event) -> None:
+    def reach(self, iteration: int, event: LoopEvent) -> None:
         old = self.position
         if iteration != old.iteration or event > old.event:
             self.position = Position(iteration, event, old.skips, old.last_skip)
 
     def skip(self, iteration: int) -> None:
-        self.position = Position(iteration, Event.STEP, self.position.skips + 1, iteration)
+        self.position = Position(iteration, LoopEvent.STEP, self.position.skips + 1, iteration)
 
     def find_deadlock(self, awaited: Iterable[int]) -> str:
         """Describe the deadlock between this worker and one of the `awaited` ranks, or return an empty string."""
@@ -97,7 +97,7 @@ def _describe(rank: int, own: Position, peer: int, other: Position) -> str:
         return ""
     if own.skips > other.skips:
         cause = describe_skip(rank, own.last_skip)
-    elif other.event is Event.BACKWARD:  # relaxc notices this skip only at the next pass
+    elif other.event is LoopEvent.BACKWARD:  # relaxc notices this skip only at the next pass
         cause = describe_skip(peer, other.iteration)
     else:
         return ""

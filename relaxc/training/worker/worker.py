@@ -23,7 +23,7 @@ import torch
 from relaxc.errors import ExchangeError
 from relaxc.log import logger
 from relaxc.training.attach_results import CheckedModel, ConnectedPlan, ScheduledPlan
-from relaxc.training.comm.deadlock import Event
+from relaxc.training.comm.deadlock import LoopEvent
 from relaxc.training.model.parameters import is_first_process
 from relaxc.training.runner.misuse import Closure
 from relaxc.training.runner.plan_runner import PlanRunner
@@ -249,7 +249,7 @@ class Worker:
             self.settle_writes(in_backward, is_pass=True)
         if is_first:
             self.phase = Phase.TRAINING
-            self.runner.connection.failures.loop.reach(self.progress.iterations, Event.FORWARD)
+            self.runner.connection.failures.loop.reach(self.progress.iterations, LoopEvent.FORWARD)
             self.runner.checks.before_first_pass()
 
     def after_backward(self) -> None:
@@ -262,7 +262,7 @@ class Worker:
             self._skip_all_steps()
         self.before_pass(whole=False, in_backward=True)  # a loop may compute its loss without a forward
         self.trains_in_train_mode = self.training.model.training
-        runner.connection.failures.loop.reach(self.progress.iterations, Event.BACKWARD)
+        runner.connection.failures.loop.reach(self.progress.iterations, LoopEvent.BACKWARD)
         runner.after_backward(
             is_shadow=self.phase is Phase.SHADOWING, is_paced=bool(self.paced), expects_step=self.phase in AFTER_BEGIN
         )
@@ -286,7 +286,7 @@ class Worker:
             self.recovery.before_step(self, closure is not None)
         runner = self.runner
         has_run: Closure | None = runner.attempt(runner.begin_step, number, closure)
-        runner.connection.failures.loop.reach(self.progress.iterations, Event.STEP)
+        runner.connection.failures.loop.reach(self.progress.iterations, LoopEvent.STEP)
         runs_later = closure is not None and has_run is None
         if not runs_later:
             if self.phase not in PAUSED and runner.has_load_before_step(number):
@@ -358,7 +358,7 @@ class Worker:
             runner.programs.show_result()
         else:
             self.progress.iterations += 1
-            runner.connection.failures.loop.reach(self.progress.iterations, Event.NONE)
+            runner.connection.failures.loop.reach(self.progress.iterations, LoopEvent.NONE)
             runner.count_iteration()
             self.metrics.log_if_due(runner, self.progress.iterations)
 
