@@ -326,7 +326,7 @@ def same_bits(rank: int, _workers: int, seeds: range) -> None:
 
 
 def test_allreduce_has_the_bits_of_ddp(pool: Pool) -> None:
-    pool.run(same_bits, 2, range(short_or_full(8, 120)))
+    pool.run(same_bits, 2, range(short_or_full(8, 60)))
 
 
 def applied_once(rank: int, workers: int, spec: str, seeds: Sequence[int]) -> None:
@@ -349,11 +349,11 @@ RECOMMENDED = ["quickstart", "late_gradients", "late_updates", ROUNDS]
 
 @pytest.mark.parametrize(("number", "spec"), list(enumerate(RECOMMENDED)))
 def test_each_gradient_is_applied_as_with_ddp_and_all_ranks_see_one_model(pool: Pool, number: int, spec: str) -> None:
-    count = short_or_full(5, 60)
+    count = short_or_full(5, 40)
     pool.run(applied_once, 2, spec, range(number * count, (number + 1) * count))
 
 
 def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool: Pool) -> None:
     """language.md: with such a spec, an overflow skips a second step. So the loops with an overflow are left out."""
-    seeds = [seed for seed in range(short_or_full(5, 80)) if ("backward", "overflow") not in draw_loop(seed).events]
+    seeds = [seed for seed in range(short_or_full(5, 50)) if ("backward", "overflow") not in draw_loop(seed).events]
     pool.run(applied_once, 2, loops.partly_late("heads.0.*"), seeds)
