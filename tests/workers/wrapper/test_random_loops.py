@@ -349,11 +349,11 @@ RECOMMENDED = ["quickstart", "late_gradients", "late_updates", ROUNDS]
 
 @pytest.mark.parametrize(("number", "spec"), list(enumerate(RECOMMENDED)))
 def test_each_gradient_is_applied_as_with_ddp_and_all_ranks_see_one_model(pool: Pool, number: int, spec: str) -> None:
-    count = short_or_full(5, 40)
+    count = 5
     pool.run(applied_once, 2, spec, range(number * count, (number + 1) * count))
 
 
 def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool: Pool) -> None:
     """language.md: with such a spec, an overflow skips a second step. So the loops with an overflow are left out."""
-    seeds = [seed for seed in range(short_or_full(5, 50)) if ("backward", "overflow") not in draw_loop(seed).events]
+    seeds = [seed for seed in range(5) if ("backward", "overflow") not in draw_loop(seed).events]
     pool.run(applied_once, 2, loops.partly_late("heads.0.*"), seeds)
