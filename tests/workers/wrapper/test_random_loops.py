@@ -349,8 +349,8 @@ RECOMMENDED = ["quickstart", "late_gradients", "late_updates", ROUNDS]
 
 @pytest.mark.parametrize(("number", "spec"), list(enumerate(RECOMMENDED)))
 def test_each_gradient_is_applied_as_with_ddp_and_all_ranks_see_one_model(pool: Pool, number: int, spec: str) -> None:
-    count = 5
-    pool.run(applied_once, 2, spec, range(number * count, (number + 1) * count))
+    own_seeds = range(5 * number, 5 * (number + 1))
+    pool.run(applied_once, 2, spec, [*own_seeds, *range(20, short_or_full(20, 40))])
 
 
 def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool: Pool) -> None:
