@@ -54,7 +54,9 @@ class PlanRunner:
             state = fit_state(state, scheduled, connection)
             load_state(state, scheduled, connection)
         checked.training.drop_gathered_weights()
-        connection.failures.loop.count_calls = partial(count_user_calls, options.group, of_all=True)
+        if not all(body.has_replicated_gradient for body in scheduled.manifest.bodies):
+            # With equal gradients all workers skip together, so the search for a deadlock could only be wrong.
+            connection.failures.loop.count_calls = partial(count_user_calls, options.group, of_all=True)
         self.owed = OwedGradients(state, scheduled, connection)
         self.writes = Writes(scheduled, connection, options, is_new)
         self.passes = Passes(checked.training, scheduled, connection)
