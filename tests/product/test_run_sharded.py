@@ -119,7 +119,9 @@ def test_without_the_option_the_log_has_its_gain_and_its_memory() -> None:
 
 def test_without_a_spec_the_advice_has_the_bytes_of_the_likely_plan() -> None:
     found = run("", "plain", "flat_and_wide")["flat_and_wide"]
-    assert re.search(r"sends 0\.1\d MB per iteration instead of at least 1\.6\d* MB\. This assumes quickstart", found["log"])
+    assert re.search(
+        r"sends 0\.1\d MB per iteration instead of at least 1\.6\d* MB\. This assumes quickstart", found["log"]
+    )
     assert "has trained with a plan" in found["output"] and "the spec" not in found["output"], found["output"]
 
 
