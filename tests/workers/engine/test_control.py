@@ -22,7 +22,7 @@ from relaxc.manifest import (
 from relaxc.protocol.random_numbers import geometric
 from relaxc.schedule.control_flow import Control, IterationControl, LazyScalars
 from relaxc.schedule.routes import PeerSchedule
-from relaxc.training.execution.lockstep_group import LockstepGroup, Worker, flatten, restore, take_snapshot
+from relaxc.training.execution.lockstep_group import LockstepGroup, WorkerPlace, flatten, restore, take_snapshot
 
 SEED = 99
 
@@ -176,7 +176,7 @@ def test_scalar_states_are_committed_at_the_end_of_an_iteration() -> None:
         states=(number("x", ["+", "workers", 0.5]),),
         paths=(path((), numbers=(("x@1", ["*", "x", 2]), ("x@2", ["+", "x@1", "t"])), states=(("x", "x@2"),)),),
     )
-    group = LockstepGroup(plan, (), None, Worker(1, 3, SEED))
+    group = LockstepGroup(plan, (), None, WorkerPlace(1, 3, SEED))
     assert group.scalars == {"x": 3.5}
     run(group, 2)
     assert group.scalars == {"x": 2 * (2 * 3.5 + 0) + 1}
@@ -186,7 +186,7 @@ def test_no_scalar_state_becomes_non_finite() -> None:
     plan = program(
         states=(number("x", 4.0),), paths=(path((), numbers=(("x@1", ["/", "x", "t"]),), states=(("x", "x@1"),)),)
     )
-    group = LockstepGroup(plan, (), None, Worker(0, 1, SEED))
+    group = LockstepGroup(plan, (), None, WorkerPlace(0, 1, SEED))
     run(group, 3)
     assert group.scalars == {"x": 4.0 / 2} and math.isfinite(group.scalars["x"])
 
@@ -204,7 +204,7 @@ def capturing() -> ProgramPlan:
 
 
 def test_a_delayed_block_reads_the_scalars_of_its_start() -> None:
-    group = LockstepGroup(capturing(), (), None, Worker(0, 1, SEED))
+    group = LockstepGroup(capturing(), (), None, WorkerPlace(0, 1, SEED))
     run(group, 2)
     assert group.scalars == {"x": -1.0}
     run(group, 4)
@@ -214,7 +214,7 @@ def test_a_delayed_block_reads_the_scalars_of_its_start() -> None:
 
 def test_control_resumes_from_a_snapshot() -> None:
     plan = capturing()
-    straight, other = (LockstepGroup(plan, (), None, Worker(0, 1, SEED)) for _ in range(2))
+    straight, other = (LockstepGroup(plan, (), None, WorkerPlace(0, 1, SEED)) for _ in range(2))
     run(straight, 3)
     saved = flatten(take_snapshot(straight))
     run(other, 1)
@@ -235,7 +235,7 @@ def test_each_exchange_in_flight_has_its_own_saved_value() -> None:
         fused_kernels=(reads,),
         paths=tuple(path((a, b), stages=stage if b else {}) for a in (True, False) for b in (True, False)),
     )
-    group = LockstepGroup(plan, (), None, Worker(0, 1, SEED))
+    group = LockstepGroup(plan, (), None, WorkerPlace(0, 1, SEED))
     written, read = [], []
     for _ in range(12):
         group.choose_path()
