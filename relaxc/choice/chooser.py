@@ -55,7 +55,7 @@ from relaxc.training.setup.steps import check_plan, prepare
 from relaxc.training.state.checkpoint import RUNG
 from relaxc.training.state.in_optimizer import loaded_entry
 from relaxc.training.state.state import InFlight
-from relaxc.training.worker.model_calls import is_in_training_mode
+from relaxc.training.worker.model_calls import may_train_in_this_mode
 from relaxc.training.worker.phase import PAUSED
 from relaxc.training.worker.worker import Worker
 from relaxc.units import format_rate, format_seconds
@@ -325,7 +325,7 @@ class _Observer:
     def begin_step(self, has_closure: bool) -> bool:
         """Note a forward pass or a step with a closure, and return whether it begins a span."""
         worker = self.worker
-        if worker.phase in PAUSED or not (has_closure or is_in_training_mode(worker)):
+        if worker.phase in PAUSED or not (has_closure or may_train_in_this_mode(worker)):
             return False  # One worker may evaluate alone.
         worker.finish_skipped_step()
         if worker.runner.steps != self._step:

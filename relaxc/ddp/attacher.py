@@ -415,7 +415,7 @@ class Attacher:
         elif previous is not None and running is not None and _trained_ids_by_plan[previous] == list(map(id, trained)):
             running.metrics.warns_of_old_result = False  # the run goes on
             running.complete()
-            running.settle_writes()
+            running.handle_writes()
             running.runner.leave_result()  # as detach() does, so that the state belongs to the weights in the model
             # The checksums would report the state of the new optimizer as a wrong checkpoint.
             state = {key: value for key, value in previous.state_dict().items() if not key.startswith(CHECKSUM)}

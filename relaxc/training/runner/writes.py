@@ -44,7 +44,7 @@ USUAL_WRITES = 2
 RECENT_ROUNDS = 20
 SIZE_FACTOR = 10
 """A write is usual if USUAL_WRITES writes of the last RECENT_ROUNDS rounds were at most SIZE_FACTOR times smaller."""
-STEPS_BETWEEN_LOOKS = 11
+STEPS_BETWEEN_CHECKS = 11
 """Only one in this many steps looks for a copy that was put back, since the look makes the host wait for a GPU. A prime
 number is unlikely to coincide with a period of the script."""
 PUT_BACK_SHARE = 1 / 3
@@ -76,7 +76,7 @@ class Writes:
         self._restarts_alone = can_restart_alone(manifest)
         self._vote = LoadVote(connection)
         self.sample = WeightSample(scheduled.parameters.local, programs, is_always_kept=self._watches or bool(programs))
-        self._put_backs = PutBacks(self.sample, programs)
+        self._restored_weights = RestoredWeightsCheck(self.sample, programs)
         self.recent = RecentWrites(programs, manifest.exchanges_gradients)
         self.calls = LoadCalls(scheduled.parameters.tensors)
         self._user_calls = 0
@@ -102,7 +102,7 @@ class Writes:
     def step_ended(self) -> None:
         self.recent.count_step()
         self.accept()
-        self._put_backs.step_ended()
+        self._restored_weights.step_ended()
 
     def before_load(self, module: nn.Module, state: Mapping[str, Any], prefix: str) -> None:
         """Note that `load_state_dict` is about to load `module`, from the keys of `state` that begin with `prefix`."""
@@ -125,8 +125,8 @@ class Writes:
         return size != 0 and self.recent.is_unusual(size)
 
     def has_load_before_step(self, t: int) -> bool:
-        """Whether a load has followed the backward pass of iteration `t`. Raises the error of `PutBacks`."""
-        self._put_backs.check(t)
+        """Whether a load has followed the backward pass of iteration `t`. Runs the `RestoredWeightsCheck`."""
+        self._restored_weights.check(t)
         return self._watches and self.has_loaded
 
     def judge(self, follows_pass: bool) -> Write:
@@ -387,7 +387,7 @@ class LoadVote:
         return any(groups.store.check([key]) and groups.store.get(key) == b"1" for key in keys)
 
 
-class PutBacks:
+class RestoredWeightsCheck:
     """Finds a script that copies the result, trains on changed weights, and puts the copy back before the step.
 
     The copy replaces the own weights, here 1.3, so the step would lose the lead or the unsent updates. The samples are:
@@ -408,7 +408,7 @@ class PutBacks:
 
     def check(self, t: int) -> None:
         """Check iteration `t`. Raises ModelError (RX0474) at the second detection, since one does little harm."""
-        is_due = self._has_result and (t + 1) % STEPS_BETWEEN_LOOKS == 0
+        is_due = self._has_result and (t + 1) % STEPS_BETWEEN_CHECKS == 0
         if not is_due or self._after_step is None or not self._sample.last_write:
             return
         samples = [self._after_step, *self._sample.last_write, take_sample(self._sample.weights)]

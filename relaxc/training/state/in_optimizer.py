@@ -29,7 +29,7 @@ ANY_SLOT = -1
 """The slot of a single entry that was loaded before any plan was attached."""
 
 
-class LazyEntry:
+class LazySavedState:
     """The value of KEY in memory. Its pickle is a dictionary, so a file loads without relaxc.
 
     Like the moments of Adam, the plan's state is not copied until the script saves or copies the dictionary. Many
@@ -45,15 +45,15 @@ class LazyEntry:
     def value(self) -> Saved:
         return self._read()
 
-    def __deepcopy__(self, _memo: Any) -> LazyEntry:
+    def __deepcopy__(self, _memo: Any) -> LazySavedState:
         value = self.value  # It shares no memory with the plan, and nothing changes it.
-        return LazyEntry(lambda: value)
+        return LazySavedState(lambda: value)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return OrderedDict, (), None, None, iter(self.value.items())  # `weights_only=True` allows this class
 
 
-class Carrier:
+class StateDictHook:
     """The hook that adds the entry to the `state_dict()` of one optimizer.
 
     Several models may share the optimizer. Each has its own plan, so both dictionaries have the keys of `slot_of`.
@@ -62,23 +62,23 @@ class Carrier:
     def __init__(self) -> None:
         self.loaded: dict[int, Saved] = {}
         """The entries that the script has loaded, until their plans restart from them."""
-        self.make_entry: dict[int, Callable[[], LazyEntry | None]] = {}
+        self.make_entry: dict[int, Callable[[], LazySavedState | None]] = {}
         """A function for each plan that is attached."""
 
     def __call__(self, _optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
         entries = {} if ANY_SLOT in self.loaded else {slot: make() for slot, make in self.make_entry.items()}
         for slot, saved in self.loaded.items():  # accelerate's prepare() loads the state_dict() of an optimizer again
-            entries[slot] = LazyEntry(partial(dict, saved)) if saved else None
+            entries[slot] = LazySavedState(partial(dict, saved)) if saved else None
         if not any(entries.values()):
             return
         if len(entries) == 1:
             state_dict[KEY] = entries.popitem()[1]
         else:
-            state_dict[KEY] = LazyEntry(lambda: {BY_SLOT: {n: e.value if e else {} for n, e in entries.items()}})
+            state_dict[KEY] = LazySavedState(lambda: {BY_SLOT: {n: e.value if e else {} for n, e in entries.items()}})
 
     def note_load(self, state_dict: Mapping[str, Any]) -> None:
         entry = state_dict.get(KEY, {})
-        saved = entry.value if isinstance(entry, LazyEntry) else entry
+        saved = entry.value if isinstance(entry, LazySavedState) else entry
         if BY_SLOT in saved:
             self.loaded = dict(saved[BY_SLOT])
         elif self.make_entry:
@@ -93,20 +93,20 @@ def slot_of(model: nn.Module, optimizer: Optimizer) -> int:
     return next((position for position, p in enumerate(parameters_of(optimizer)) if id(p) in own), 0)
 
 
-def _find_carrier(optimizer: Optimizer) -> Carrier | None:
+def _find_carrier(optimizer: Optimizer) -> StateDictHook | None:
     """Look among the hooks, since wrappers such as Lightning's share them with the optimizer, and copies have none."""
     hooks = getattr(optimizer, "_optimizer_state_dict_post_hooks", {}).values()
-    return next((hook for hook in hooks if isinstance(hook, Carrier)), None)
+    return next((hook for hook in hooks if isinstance(hook, StateDictHook)), None)
 
 
-def carrier_of(optimizer: Optimizer) -> Carrier:
+def carrier_of(optimizer: Optimizer) -> StateDictHook:
     """Return the carrier of an optimizer. The first call registers it."""
     if (carrier := _find_carrier(optimizer)) is None:
-        optimizer.register_state_dict_post_hook(carrier := Carrier())
+        optimizer.register_state_dict_post_hook(carrier := StateDictHook())
     return carrier
 
 
-def _loads(model: nn.Module, optimizers: Sequence[Optimizer]) -> Iterator[tuple[Carrier, int]]:
+def _loads(model: nn.Module, optimizers: Sequence[Optimizer]) -> Iterator[tuple[StateDictHook, int]]:
     """Yield each carrier that has a loaded entry for the model, with the key of this entry."""
     for optimizer in optimizers:
         if (carrier := _find_carrier(optimizer)) is not None and carrier.loaded:
@@ -131,7 +131,7 @@ def forget_loads(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
 
 
 @contextmanager
-def own_load(optimizer: Optimizer) -> Iterator[None]:
+def without_restart(optimizer: Optimizer) -> Iterator[None]:
     """Let relaxc itself load the optimizer within the block, without a restart of the plan."""
     carrier = carrier_of(optimizer)
     loaded = carrier.loaded

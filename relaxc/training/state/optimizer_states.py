@@ -14,7 +14,7 @@ from relaxc.training.comm.collectives import broadcast, broadcast_object
 from relaxc.training.comm.process_groups import ProcessGroups
 from relaxc.training.model.parameters import is_plain
 from relaxc.training.model.training_objects import parameters_of
-from relaxc.training.state.in_optimizer import KEY, own_load
+from relaxc.training.state.in_optimizer import KEY, without_restart
 from relaxc.training.state.sharding import is_unwrapped, unwrap, wrap
 
 
@@ -49,7 +49,7 @@ def load_exactly(optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any]
     parameters, states = list(parameters_of(optimizer)), state_dict["state"]
     optimizer.state.clear()  # else the old and the new states would be on the device together
     states = {n: tree_map(partial(wrap, parameters[n]), state, is_leaf=is_unwrapped) for n, state in states.items()}
-    with own_load(optimizer):
+    with without_restart(optimizer):
         optimizer.load_state_dict({key: value for key, value in state_dict.items() if key != KEY} | {"state": states})
     for position, parameter in enumerate(parameters):
         for key, sent in states.get(position, {}).items():

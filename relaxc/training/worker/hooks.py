@@ -31,9 +31,9 @@ from relaxc.training.model.training_objects import inner_optimizers, parameters_
 from relaxc.training.remedies import begin_again, change_the_optimizer
 from relaxc.training.runner.misuse import refuse_step_in_backward
 from relaxc.training.runner.repeated_batches import RepeatedBatches
-from relaxc.training.state.in_optimizer import Carrier, carrier_of, slot_of
+from relaxc.training.state.in_optimizer import StateDictHook, carrier_of, slot_of
 from relaxc.training.worker import model_calls
-from relaxc.training.worker.phase import AFTER_BEGIN
+from relaxc.training.worker.phase import AWAITING_STEP
 from relaxc.training.worker.resume import ignore_load_within_step, make_entry, restart_if_loaded
 from relaxc.training.worker.worker import Worker
 
@@ -260,7 +260,7 @@ class TorchHooks:
         self._checked: CheckedModel | None = None
         """The model and the plan for which `_handles` were registered."""
         self._handles: list[Any] = []
-        self._slots: list[tuple[Carrier, int]] = []
+        self._slots: list[tuple[StateDictHook, int]] = []
         self._keep_alive = KeepAlive()
 
     def connect(self, worker: Worker) -> None:
@@ -314,7 +314,7 @@ def _on_accumulate(worker: Worker, parameter: int) -> None:
 
 
 def _on_backward(worker: Worker) -> None:
-    if worker.phase not in AFTER_BEGIN:  # no hook has seen a forward
+    if worker.phase not in AWAITING_STEP:  # no hook has seen a forward
         restart_if_loaded(worker, in_backward=True)
     worker.runner.attempt(worker.after_backward)
 
@@ -355,7 +355,7 @@ def _register_model_hooks(worker: Worker) -> list[Any]:
         handles += register_module_hooks(worker)
     if programs.result_buckets:
         layer = next((m for m in model.modules() if m is not model and _owns_parameters(m)), model)
-        batches = RepeatedBatches(is_training=lambda: worker.phase in AFTER_BEGIN)
+        batches = RepeatedBatches(is_training=lambda: worker.phase in AWAITING_STEP)
         handles.append(layer.register_forward_pre_hook(ModuleHook(batches.pre_forward)))
     handles.append(model.register_forward_pre_hook(ModuleHook(model_calls.before_model, worker), prepend=True))
     return handles + [_refuse_unfrozen(n, p, model) for n, p in checked.parameters.frozen if p.is_floating_point()]

@@ -15,7 +15,7 @@ from torch._compile import _disable_dynamo
 
 from relaxc.kinds import Stage
 from relaxc.training.detection import own_socket
-from relaxc.training.worker.phase import AFTER_BEGIN, PAUSED, Phase, Sync
+from relaxc.training.worker.phase import AWAITING_STEP, PAUSED, Phase, Sync
 from relaxc.training.worker.resume import restart_if_loaded
 from relaxc.training.worker.worker import Worker
 
@@ -95,7 +95,7 @@ def _start_forward(worker: Worker, whole: bool) -> None:
         return
     with torch.no_grad():
         runner.programs.pre_forward(training, whole)
-    if whole and worker.phase in AFTER_BEGIN and runner.programs.result_buckets:  # `after_model` follows
+    if whole and worker.phase in AWAITING_STEP and runner.programs.result_buckets:  # `after_model` follows
         if training and not runner.join:
             worker.phase = Phase.FORWARD
         elif _interrupts_training(worker):
@@ -133,11 +133,11 @@ def after_model(worker: Worker, *_: Any) -> None:
 
 def is_training_pass(worker: Worker) -> bool:
     """Whether a forward that begins now trains. An evaluation may lack no_grad(), and must still see the result."""
-    is_evaluation = not is_in_training_mode(worker) and worker.runner.programs.result_buckets
+    is_evaluation = not may_train_in_this_mode(worker) and worker.runner.programs.result_buckets
     return torch.is_grad_enabled() and not is_evaluation
 
 
-def is_in_training_mode(worker: Worker) -> bool:
+def may_train_in_this_mode(worker: Worker) -> bool:
     """Whether the model is in train() mode, or the script has run its last backward pass in eval() mode."""
     return worker.training.model.training or not worker.trains_in_train_mode
 

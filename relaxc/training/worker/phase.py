@@ -32,9 +32,9 @@ class Phase(Enum):
     """At the end of join(): this worker has no batch left, and takes part in the exchanges of the others."""
 
 
-AFTER_BEGIN = (Phase.FORWARD, Phase.TRAINING)
+AWAITING_STEP = (Phase.FORWARD, Phase.TRAINING)
 """The phases in which a training forward has begun, and no step has followed it."""
-LOOP_PHASES = (Phase.BETWEEN, Phase.OPEN, *AFTER_BEGIN)
+LOOP_PHASES = (Phase.BETWEEN, Phase.OPEN, *AWAITING_STEP)
 """The phases that events of the loop change. The other phases last until the end of a forward or a `with` block."""
 PAUSED = (Phase.SWAPPED, Phase.CONSENSUS)
 """The phases in which other values have replaced the weights. No iteration of a program starts then."""

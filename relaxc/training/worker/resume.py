@@ -42,7 +42,7 @@ from relaxc.training.state.checkpoint import (
 from relaxc.training.state.counters import with_prefix
 from relaxc.training.state.entries import Key, entries
 from relaxc.training.state.fitting import depends_on_neighbours, without_residuals
-from relaxc.training.state.in_optimizer import LazyEntry, Saved, forget_loads, loaded_entry, state_of_entry
+from relaxc.training.state.in_optimizer import LazySavedState, Saved, forget_loads, loaded_entry, state_of_entry
 from relaxc.training.state.state import InFlight, State
 from relaxc.training.state.taking import own_weights_in_model
 from relaxc.training.worker.phase import PAUSED, Phase
@@ -51,7 +51,7 @@ from relaxc.training.worker.worker import Worker
 OTHER_WEIGHTS = "the model had other weights when the optimizer was saved"
 
 
-class Offer(NamedTuple):
+class LoadReport(NamedTuple):
     """Describes the checkpoint that one process has loaded. All processes compare these descriptions."""
 
     problem: str
@@ -73,19 +73,19 @@ def finished_iterations(worker: Worker) -> int:
 # --- saving with the optimizers
 
 
-def make_entry(worker: Worker, with_state: bool) -> LazyEntry | None:
+def make_entry(worker: Worker, with_state: bool) -> LazySavedState | None:
     """Return the entry for an optimizer's `state_dict()`, or None before the first iteration."""
-    head = _head(worker)
+    head = _entry_without_state(worker)
 
     def read() -> Saved:
         # Another thread would race with the next step, and a forked process lacks the threads that exchange.
         is_safe = worker.runner.connection.groups.traffic.is_in_training_thread()
-        return head | _read_state(worker) if with_state and is_safe and _head(worker) == head else head
+        return head | _read_state(worker) if with_state and is_safe and _entry_without_state(worker) == head else head
 
-    return LazyEntry(read) if head["iterations"] else None
+    return LazySavedState(read) if head["iterations"] else None
 
 
-def _head(worker: Worker) -> dict[str, Any]:
+def _entry_without_state(worker: Worker) -> dict[str, Any]:
     counters = {"iterations": worker.progress.iterations, "asked": dict(worker.progress.asked)}
     return {"plan": worker.runner.scheduled.manifest.hash, **counters, **_rung(worker)}
 
@@ -228,12 +228,12 @@ def _resume(worker: Worker, saved: Saved, in_backward: bool, may_change_plan: bo
     scheduled = runner.scheduled
     state, problem = _check_entry(saved, runner, in_backward)
     is_own = saved.get("place") == _place(scheduled)
-    own = Offer(
+    own = LoadReport(
         problem, saved["iterations"], is_own, saved.get("checksum", 0), int(checksum(scheduled.parameters.local))
     )
-    offers = [Offer(*offer) for offer in _gather(runner, own)]
+    offers = [LoadReport(*offer) for offer in _gather(runner, own)]
     _take_progress(worker, {**saved, "iterations": max(offer.iterations for offer in offers)})
-    if (obstacle := find_obstacle(offers, scheduled)) or state is None:
+    if (obstacle := why_not_resumable(offers, scheduled)) or state is None:
         _start_anew(worker, obstacle, in_backward)
         return
     is_exact = all(offer.is_own for offer in offers)
@@ -295,7 +295,7 @@ def _check_entry(saved: Saved, runner: PlanRunner, in_backward: bool) -> tuple[S
         return None, error.message
 
 
-def find_obstacle(offers: Sequence[Offer], scheduled: ScheduledPlan) -> str:
+def why_not_resumable(offers: Sequence[LoadReport], scheduled: ScheduledPlan) -> str:
     """Return why the workers can't go on from the states that they have loaded, or an empty string."""
     is_asynchronous = scheduled.manifest.has_asynchronous_exchanges
     if problem := next((offer.problem for offer in offers if offer.problem), ""):
@@ -323,7 +323,7 @@ def state_dict(worker: Worker) -> dict[str, Any]:
             worker.finish_skipped_step()
             worker.complete()
             if worker.phase not in PAUSED:
-                worker.settle_writes()
+                worker.handle_writes()
             runner.programs.quiesce()
             state = worker.take(InFlight.KEEP)
             if runner.programs.async_exchanges is not None:

@@ -34,7 +34,7 @@ from relaxc.training.state.loading import drop_own_updates
 from relaxc.training.state.state import InFlight, Progress, State
 from relaxc.training.worker.metrics import RunMetrics
 from relaxc.training.worker.pace import PacedIteration
-from relaxc.training.worker.phase import AFTER_BEGIN, LOOP_PHASES, PAUSED, Phase, SyncSwitch
+from relaxc.training.worker.phase import AWAITING_STEP, LOOP_PHASES, PAUSED, Phase, SyncSwitch
 
 
 class Hooks(Protocol):
@@ -140,7 +140,7 @@ class Worker:
     def take(self, in_flight: InFlight) -> State:
         """Return the state of the plan, between two steps. After FINISH or DROP, the plan needs a `restart`."""
         if in_flight is not InFlight.KEEP:
-            self.settle_writes()
+            self.handle_writes()
         return self.runner.take(in_flight)
 
     @torch.inference_mode(False)  # training can't write to tensors of inference mode
@@ -150,7 +150,7 @@ class Worker:
         Raises:
             SwitchError: (RX0601) The new plan could not be connected on some worker. The old plan goes on.
         """
-        self.settle_writes()
+        self.handle_writes()
         self.runner.drain()
         connection = connect_next_plan(checked, scheduled, self.options, self.runner.connection)
         return ConnectedPlan(checked, scheduled, connection)
@@ -188,13 +188,13 @@ class Worker:
         self._hooks.connect(self)
         self.runner.start(has_new_group)
 
-    def settle_writes(self, in_backward: bool = False, is_pass: bool = False) -> None:
+    def handle_writes(self, in_backward: bool = False, is_pass: bool = False) -> None:
         """React to the script's writes to the weights. `is_pass` says that a training pass begins.
 
         A load restarts the plan, a reload of the result drops this worker's unsent updates, and an edit is kept.
         """
         runner = self.runner
-        write = runner.attempt(runner.writes.judge, self.phase in AFTER_BEGIN)
+        write = runner.attempt(runner.writes.judge, self.phase in AWAITING_STEP)
         if write is Write.LOAD:
             self._log("the plan restarts from weights that the script has written")
             runner.attempt(self.restart, None, None, in_backward)
@@ -246,7 +246,7 @@ class Worker:
         """Handle loaded weights, and enter the phase TRAINING. `whole` is True for a forward of the whole model."""
         is_first = self.phase is Phase.BETWEEN or self.phase is Phase.OPEN
         if self.phase not in PAUSED and (is_first or whole or self.runner.writes.calls):
-            self.settle_writes(in_backward, is_pass=True)
+            self.handle_writes(in_backward, is_pass=True)
         if is_first:
             self.phase = Phase.TRAINING
             self.runner.connection.failures.loop.reach(self.progress.iterations, LoopEvent.FORWARD)
@@ -264,12 +264,12 @@ class Worker:
         self.trains_in_train_mode = self.training.model.training
         runner.connection.failures.loop.reach(self.progress.iterations, LoopEvent.BACKWARD)
         runner.after_backward(
-            is_shadow=self.phase is Phase.SHADOWING, is_paced=bool(self.paced), expects_step=self.phase in AFTER_BEGIN
+            is_shadow=self.phase is Phase.SHADOWING, is_paced=bool(self.paced), expects_step=self.phase in AWAITING_STEP
         )
 
     def _end_pass(self) -> None:
         """Let the next training pass count as the first one since a step."""
-        if self.phase in AFTER_BEGIN:
+        if self.phase in AWAITING_STEP:
             self.phase = Phase.OPEN
 
     # --- steps
@@ -290,7 +290,7 @@ class Worker:
         runs_later = closure is not None and has_run is None
         if not runs_later:
             if self.phase not in PAUSED and runner.has_load_before_step(number):
-                self.settle_writes()
+                self.handle_writes()
             runner.attempt(runner.before_update, number)
         if self.recovery is not None:
             self.recovery.agree(self)
@@ -305,7 +305,7 @@ class Worker:
 
         def run() -> Any:
             self.runner.passes.unhide(number)
-            if self.phase in AFTER_BEGIN:
+            if self.phase in AWAITING_STEP:
                 self.runner.writes.accept()  # LBFGS changes the weights between two calls
             loss = closure()
             self.runner.attempt(self.runner.before_update, number)
@@ -336,8 +336,8 @@ class Worker:
 
     def finish_skipped_step(self) -> None:
         """If the loop has dropped the gradients of a backward pass without any step, do the plan's part of the step."""
-        if self.phase in AFTER_BEGIN and self.runner.passes.has_skipped():
-            self.settle_writes()  # else the programs would take loaded weights for this worker's update
+        if self.phase in AWAITING_STEP and self.runner.passes.has_skipped():
+            self.handle_writes()  # else the programs would take loaded weights for this worker's update
             self._skip_all_steps()
 
     def _skip_all_steps(self) -> None:

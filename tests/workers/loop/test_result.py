@@ -448,7 +448,7 @@ def train_on_changed_weights(rank: int, _workers: int, family: str, how: str) ->
             parameter.data.mul_(64).round_().div_(64)
 
     def run() -> None:
-        for t in range(2 * writes.STEPS_BETWEEN_LOOKS):
+        for t in range(2 * writes.STEPS_BETWEEN_CHECKS):
             optimizer.zero_grad()
             if how == "before the pass":
                 quantize()
