@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from datetime import timedelta
+from itertools import pairwise
 
 import gpu
 import pytest
@@ -110,6 +111,33 @@ def launch_on_two_communicators(rank: int, _workers: int, same_order: bool) -> N
 def test_ranks_must_launch_on_all_communicators_in_one_order(same_order: bool, pool: Pool) -> None:
     pool.run(launch_on_two_communicators, 2, same_order)
     assert {report.partition(":")[0] for report in gpu.take_reports()} == (set() if same_order else {"order"})
+
+
+def time_operations(rank: int, _workers: int) -> list[float]:
+    """Return the milliseconds of an operator, a copy to the host, a computation and an all-reduce."""
+    device = gpu.use_nccl()
+    values, pinned = torch.ones(1000, device=device), torch.zeros(1000).pin_memory()
+    events = [torch.cuda.Event(enable_timing=True) for _ in range(5)]
+    operations = [
+        values.neg_,
+        lambda: pinned.copy_(values, non_blocking=True),
+        lambda: gpu.compute(0.003),
+        lambda: dist.all_reduce(values),
+    ]
+    dist.all_reduce(values)
+    with gpu.settings(kernel_us=1000, copy_mbit=16, nccl_mbit=8, nccl_latency_us=500), gpu.held_back():
+        events[0].record()
+        for operation, event in zip(operations, events[1:], strict=True):
+            operation()
+            event.record()
+        assert not torch.cuda.current_stream().query()
+    return [start.elapsed_time(end) for start, end in pairwise(events)]
+
+
+def test_events_report_the_durations_of_the_settings(pool: Pool) -> None:
+    first, second = pool.run(time_operations, 2)
+    assert first[:3] == second[:3] == pytest.approx([1, 2, 3])
+    assert min(first[3], second[3]) == pytest.approx(4.5), "only the rank that comes last doesn't wait for the other"
 
 
 def lose_a_silent_peer(rank: int, _workers: int) -> None:

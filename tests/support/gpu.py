@@ -41,16 +41,19 @@ def use_device(rank: int) -> torch.device:
     return device
 
 
-def use_nccl(backend: str = "nccl") -> torch.device:
-    """Replace the Gloo group of a pool's worker by a group with this backend, and return the worker's GPU. Collective."""
+def use_nccl(backend: str = "nccl", address: str = "127.0.0.1") -> torch.device:
+    """Replace the Gloo group of a pool's worker by a group with this backend, and return the worker's GPU. Collective.
+
+    `address` is the address of rank 0.
+    """
     rank, workers = dist.get_rank(), dist.get_world_size()
-    store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False) if rank == 0 else None
+    store = dist.TCPStore(address, 0, is_master=True, wait_for_workers=False) if rank == 0 else None
     port = [store and store.port]
     dist.broadcast_object_list(port)
     dist.barrier()
     dist.destroy_process_group()
     device = use_device(rank)
-    dist.init_process_group(backend, store=store or dist.TCPStore("127.0.0.1", port[0]), rank=rank, world_size=workers)
+    dist.init_process_group(backend, store=store or dist.TCPStore(address, port[0]), rank=rank, world_size=workers)
     return device
 
 
@@ -130,6 +133,45 @@ def _swap_setting(name: str, value: int) -> int:
     swap.restype = ctypes.c_bool
     assert swap(name.encode(), ctypes.byref(place)), f"the stand-in has no setting {name}"
     return place.value
+
+
+def compute(seconds: float) -> None:
+    """Launch a kernel on the current stream that only takes time. Only the stand-in has it."""
+    ctypes.CDLL(None).stand_in_compute(_current_stream(), ctypes.c_int64(round(1e6 * seconds)))
+
+
+class Computation(torch.nn.Module):
+    """A layer that changes nothing, and takes `seconds` on the stand-in: a third forward, and the rest backward."""
+
+    def __init__(self, seconds: float) -> None:
+        super().__init__()
+        self.seconds = seconds
+
+    def forward(self, values: torch.Tensor) -> torch.Tensor:
+        if not torch.compiler.is_compiling():
+            compute(self.seconds / 3)
+            values.register_hook(lambda _: compute(2 * self.seconds / 3))
+        return values
+
+
+@contextmanager
+def held_back() -> Iterator[None]:
+    """Stop the current stream of the stand-in until the block ends. A wait for the stream within the block never ends.
+
+    The stream then has all work of the block at once, so the times between its events are exactly the durations.
+    """
+    library, semaphore = ctypes.CDLL(None), (ctypes.c_int64 * 4)()
+    library.sem_init(semaphore, 0, 0)
+    library.cudaLaunchHostFunc(_current_stream(), library.sem_wait, semaphore)
+    try:
+        yield
+    finally:
+        library.sem_post(semaphore)
+        torch.cuda.synchronize()  # the semaphore must outlive its wait
+
+
+def _current_stream() -> ctypes.c_void_p:
+    return ctypes.c_void_p(torch.cuda.current_stream().cuda_stream)
 
 
 def take_reports() -> list[str]:

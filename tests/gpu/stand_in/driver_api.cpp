@@ -141,10 +141,10 @@ CUresult cuLaunchKernel(CUfunction function, unsigned blocks, unsigned blocks_y,
   if (blocks == 0 || threads == 0 || threads > kernel->max_threads) return CUDA_ERROR_INVALID_VALUE;
   if (blocks_y * blocks_z * threads_y * threads_z != 1 || shared_bytes != 0) return CUDA_ERROR_NOT_SUPPORTED;
   count("launches");
-  if (setting("skip_kernels")) return CUDA_SUCCESS;
+  if (setting("skip_kernels")) return submit(stream, kernel->name, {}, [](const auto&) {}, kernel_duration()), CUDA_SUCCESS;
   ptx::Launch launch{blocks, threads, {}};
   for (const ptx::Variable& parameter : kernel->parameters) launch.arguments.emplace_back(static_cast<char*>(*arguments++), parameter.bytes);
-  submit(stream, kernel->name, {}, [=](const auto& operation) { run_kernel(*kernel, launch, operation); });
+  submit(stream, kernel->name, {}, [=](const auto& operation) { run_kernel(*kernel, launch, operation); }, kernel_duration());
   return CUDA_SUCCESS;
 }
 

@@ -78,7 +78,7 @@ class Call {
       for (size_t k = 0; k < values.size(); ++k)
         if (!op.schema().returns()[k].alias_info()) map_tensors(values[k], [&](const Tensor& value) { return (output++)->copy_(value); });
       for (const Tensor& value : resized) (output++)->copy_(value);
-    });
+    }, kernel_duration());
     if (host_reads_result()) host_wait(*record(stream));
     return results;
   }

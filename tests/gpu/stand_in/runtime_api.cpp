@@ -163,7 +163,8 @@ cudaError_t cudaMemcpyAsync(void* target, const void* source, size_t bytes, cuda
   std::vector<Access> accesses{{source, bytes, false}, {target, bytes, true}};
   std::erase_if(accesses, [](const Access& access) { return !is_device_address(access.address) && !is_pinned(access.address); });
   Stream& stream = stream_of(handle);
-  submit(stream, "a copy (" + direction + ")", accesses, copy_work(static_cast<char*>(target), static_cast<const char*>(source), bytes));
+  const Work work = copy_work(static_cast<char*>(target), static_cast<const char*>(source), bytes);
+  submit(stream, "a copy (" + direction + ")", accesses, work, direction == "on_device" ? kernel_duration() : copy_duration(bytes));
   if (!is_device_address(target) && !is_pinned(target)) host_wait(*record(stream));
   return cudaSuccess;
 }
@@ -178,7 +179,8 @@ cudaError_t cudaMemcpyPeerAsync(void* target, int, const void* source, int, size
 }
 
 cudaError_t cudaMemsetAsync(void* target, int value, size_t bytes, cudaStream_t handle) {
-  submit(stream_of(handle), "a memset", {{target, bytes, true}}, [=](const auto&) { std::memset(storage_of(target), value, bytes); });
+  const Work work = [=](const auto&) { std::memset(storage_of(target), value, bytes); };
+  submit(stream_of(handle), "a memset", {{target, bytes, true}}, work, kernel_duration());
   return cudaSuccess;
 }
 
@@ -207,8 +209,18 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t handle, cudaEvent_t event, unsigned
 }
 
 cudaError_t cudaLaunchHostFunc(cudaStream_t handle, cudaHostFn_t function, void* argument) {
-  submit(stream_of(handle), "a host function", {}, [=](const auto&) { function(argument); }, true);
+  Stream& stream = stream_of(handle);
+  const Work work = [=, &stream](const auto&) {
+    function(argument);
+    time_of(stream) = now();
+  };
+  submit(stream, "a host function", {}, work, Duration::zero(), true);
   return cudaSuccess;
+}
+
+// A kernel that only takes time. It stands for the computation of a large model.
+void stand_in_compute(cudaStream_t handle, int64_t microseconds) {
+  submit(stream_of(handle), "a computation", {}, [](const auto&) {}, std::chrono::microseconds(microseconds));
 }
 
 cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus* status) { return *status = cudaStreamCaptureStatusNone, cudaSuccess; }
@@ -245,8 +257,14 @@ cudaError_t cudaEventSynchronize(cudaEvent_t event) {
   return cudaSuccess;
 }
 
-// The stand-in knows nothing of time.
-cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t, cudaEvent_t) { return *milliseconds = 1, cudaSuccess; }
+cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t start, cudaEvent_t end) {
+  const auto first = std::atomic_load(&start->marker), last = std::atomic_load(&end->marker);
+  if (!first || !last) return cudaErrorInvalidResourceHandle;
+  const std::optional<Time> from = time_of(*first), to = time_of(*last);
+  if (!from || !to) return cudaErrorNotReady;
+  *milliseconds = std::chrono::duration<float, std::milli>(*to - *from).count();
+  return cudaSuccess;
+}
 
 // --- torch's own kernels
 

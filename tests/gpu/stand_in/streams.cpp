@@ -17,6 +17,7 @@ struct Stream {
   int device;
   int number = -1;  // given at the first use, since torch creates streams by the dozen
   Clock clock;
+  Time time;  // only the running task uses it
   std::deque<std::function<void()>> queue;
   bool is_running = false, has_thread = false;
   std::condition_variable has_work;
@@ -26,6 +27,7 @@ struct Marker {
   Clock clock;
   bool is_passed = false;
   int polls = 0;
+  Time time = now();  // of the record, and then of the passing
 };
 
 namespace {
@@ -119,7 +121,9 @@ bool is_idle(Stream& stream) {
   return !stream.is_running && stream.queue.empty();
 }
 
-void submit(Stream& stream, const std::string& name, std::vector<Access> accesses, Work work, bool may_block) {
+Time& time_of(Stream& stream) { return stream.time; }
+
+void submit(Stream& stream, const std::string& name, std::vector<Access> accesses, Work work, Duration duration, bool may_block) {
   for (const Access& access : accesses)
     if (access.bytes > 0 && is_device_address(access.address) && owner_of(access.address, access.bytes) == no_device)
       report("illegal access: " + name + " uses memory that is not allocated");
@@ -127,18 +131,21 @@ void submit(Stream& stream, const std::string& name, std::vector<Access> accesse
   stream.clock.join(all().known);
   stream.clock.tick(stream.number);
   auto operation = std::make_shared<const Operation>(Operation{name, stream.device, size_t(stream.number), stream.clock});
-  auto task = [operation, accesses = std::move(accesses), work = std::move(work)] {
+  auto task = [&stream, operation, duration, submitted = now(), accesses = std::move(accesses), work = std::move(work)] {
+    stream.time = std::max(stream.time, submitted);
     check_accesses(operation, accesses);
     work(operation);
+    std::this_thread::sleep_until(stream.time += duration);
   };
-  enqueue(stream, lock, std::move(task), may_block);
+  enqueue(stream, lock, std::move(task), may_block || duration > Duration::zero());
 }
 
 std::shared_ptr<Marker> record(Stream& stream) {
   Lock lock(all().mutex);
   auto marker = std::make_shared<Marker>(Marker{stream.clock});
-  const auto pass = [marker] {
+  const auto pass = [&stream, marker] {
     Lock lock(all().mutex);
+    marker->time = stream.time = std::max(stream.time, marker->time);
     marker->is_passed = true;
     all().marker_passed.notify_all();
   };
@@ -149,7 +156,11 @@ std::shared_ptr<Marker> record(Stream& stream) {
 void stream_wait(Stream& stream, const std::shared_ptr<Marker>& marker, bool orders) {
   Lock lock(all().mutex);
   if (orders) stream.clock.join(marker->clock);
-  if (!marker->is_passed) enqueue(stream, lock, [marker] { await(*marker); }, true);
+  const auto wait = [&stream, marker] {
+    const Lock lock = await(*marker);
+    stream.time = std::max(stream.time, marker->time);
+  };
+  if (!marker->is_passed) enqueue(stream, lock, wait, true);
 }
 
 void host_wait(Marker& marker) {
@@ -175,6 +186,11 @@ bool poll(Marker& marker) {
   if (!all().known.includes(marker.clock) && marker.polls++ < refused_polls) return false;
   learn(marker);
   return true;
+}
+
+std::optional<Time> time_of(const Marker& marker) {
+  Lock lock(all().mutex);
+  return marker.is_passed ? std::optional(marker.time) : std::nullopt;
 }
 
 void drain(Stream& stream) { await(*record(stream)); }

@@ -89,23 +89,31 @@ void Communicator::enqueue(NcclKernel kernel) {
   static std::atomic<uint64_t> launches;
   const uint64_t number = ++launches;
   count("nccl_launches");
+  uint64_t sent = 0, received = 0;
   for (Message& message : kernel.messages) {
     message.own = {message.own.bytes, std::hash<std::string>()(kernel.name), uint64_t(getpid()), number};
-    if (message.is_send) count("nccl_bytes_sent", message.own.bytes);
+    (message.is_send ? sent : received) += message.own.bytes;
   }
+  count("nccl_bytes_sent", sent);
   Stream& stream = *kernel.stream;
   if (const auto last = std::atomic_load(&last_kernel_)) stream_wait(stream, last);  // NCCL runs one kernel of a communicator at a time
-  submit(stream, kernel.name, kernel.accesses, [this, kernel](const auto&) mutable { run(kernel); }, true);
+  submit(stream, kernel.name, kernel.accesses, [this, kernel](const auto&) mutable { run(kernel); }, nccl_duration(std::max(sent, received)), true);
   std::atomic_store(&last_kernel_, record(stream));
 }
 
 void Communicator::run(NcclKernel& kernel) {
   std::lock_guard lock(device_mutex_);
+  Time& start = time_of(*kernel.stream);
+  for (Message& message : kernel.messages) message.own.start = start;
   if (transfer(device_links_, kernel.messages)) {
-    for (const Message& message : kernel.messages) immortal<LaunchOrder>().check(message, this, kernel.name);
+    for (const Message& message : kernel.messages) {
+      immortal<LaunchOrder>().check(message, this, kernel.name);
+      start = std::max(start, message.peers.start);  // the bytes move only when the last peer has begun
+    }
     if (kernel.finish) kernel.finish();
     return;
   }
+  start = now();
   for (const Access& access : kernel.accesses)
     if (access.writes) std::memset(storage_of(access.address), 0xFF, access.bytes);
 }

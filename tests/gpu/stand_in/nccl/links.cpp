@@ -14,10 +14,11 @@ namespace {
 
 constexpr int abort_check_ms = 20;
 
-// An address in the abstract namespace, which leaves no file behind.
+// A file, since an abstract address would not reach the network namespaces of `relaxc hosts`. It exists only during `connect`.
 sockaddr_un address_of(const std::string& name, int rank) {
   sockaddr_un address{AF_UNIX, {}};
-  (std::to_string(std::hash<std::string>()(name)) + "/" + std::to_string(rank)).copy(address.sun_path + 1, sizeof address.sun_path - 1);
+  const std::string path = "/tmp/stand-in-nccl-" + std::to_string(std::hash<std::string>()(name)) + "-" + std::to_string(rank);
+  path.copy(address.sun_path, sizeof address.sun_path - 1);
   return address;
 }
 
@@ -64,6 +65,7 @@ Outcome Links::connect(const std::string& name, int rank, int size) {
     if (int peer; recv(socket, &peer, sizeof peer, MSG_WAITALL) == sizeof peer) incoming_[peer] = socket, --missing;
   }
   ::close(listener);
+  if (listens) unlink(own.sun_path);
   return !listens ? Outcome::mismatch : is_aborted_ ? Outcome::aborted : Outcome::done;
 }
 

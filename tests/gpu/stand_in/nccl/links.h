@@ -5,12 +5,15 @@
 #include <string>
 #include <vector>
 
+#include "durations.h"
+
 namespace stand_in {
 
 // Both sides of a message send a header first, so a message waits until its receiver is ready, as a large message of NCCL does.
 struct Header {
   uint64_t bytes = 0, kind = 0;  // the sides must agree on these
   uint64_t process = 0, launch = 0;
+  Time start = {};  // of the kernel on its stream
 };
 
 struct Message {
