@@ -78,7 +78,7 @@ def torch_flags() -> TorchFlags:
     python = str(sysconfig.get_config_var("SOABI"))
     settings = re.findall(r"Build settings: .*", configuration)  # conda's builds of a version differ only in these
     return TorchFlags(
-        version=torch.__version__,
+        version=str(torch.__version__),
         binary=cache.key_of([torch.__version__, git, *settings, python, platform.machine(), str(abi)]),
         defines=(
             f"-std={_cxx_standard(configuration)}",
@@ -134,13 +134,15 @@ def python_include() -> str:
     raise BuildError("RX0506", message, "install them (on Debian: apt-get install python3-dev)")
 
 
-def build_runtime(report: Report | None = None) -> Path:
+def build_runtime(report: Report | None = None, torch: TorchFlags | None = None) -> Path:
     """Return the runtime library for the installed torch. Unless the cache has it, building it takes about a minute.
+
+    If the flags of `torch` are given, torch is not imported.
 
     Raises BuildError: RX0501 if there is no compiler, RX0502 no torch, RX0503 if compiling fails, RX0504 and RX0505
     from the cache, RX0506 if Python's headers are missing, RX0569 if torch is too old.
     """
-    torch = torch_flags()
+    torch = torch or torch_flags()
     sources = Sources.read()
     if library := find_cached_runtime(torch, sources):
         return library

@@ -1,0 +1,107 @@
+"""Calls a function in a new Python process, while the training goes on. A thread would take the GIL from the loop."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+import weakref
+from contextlib import ExitStack, suppress
+from pkgutil import resolve_name
+from tempfile import TemporaryFile
+from typing import IO, Generic, TypeVar, get_type_hints
+
+import msgspec
+
+from relaxc.errors import RelaxError
+
+Result = TypeVar("Result")
+
+PROGRAM = "from relaxc.background import serve; serve({function!r}, {parent})"
+
+
+class _Outcome(msgspec.Struct, Generic[Result], frozen=True):
+    """The last line of the process's output."""
+
+    result: Result | None = None
+    error: str = ""
+
+
+class BackgroundCall(Generic[Result]):
+    """Starts a process that calls `function(argument)`. The process ends with this object, or with its parent.
+
+    `function` has the form "module:name", and its parameter has a type annotation. The argument and the result travel
+    as JSON. The process prints nothing, and no method waits for it or raises an error.
+    """
+
+    def __init__(self, function: str, argument: msgspec.Struct, result_type: type[Result]) -> None:
+        self._result_type = result_type
+        self._outcome: _Outcome[Result] | None = None
+        try:
+            self._start(function, argument)
+        except OSError as error:  # For example, the disk is full. The training can go on without a result.
+            self._outcome = _Outcome(error=str(error))
+
+    @property
+    def result(self) -> Result | None:
+        """The result, or None while the process works and after it has failed."""
+        return self._poll().result
+
+    @property
+    def error(self) -> str:
+        """Why the process has failed, or else an empty string."""
+        return self._poll().error
+
+    def _start(self, function: str, argument: msgspec.Struct) -> None:
+        program = [sys.executable, "-P", "-c", PROGRAM.format(function=function, parent=os.getpid())]
+        environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, sys.path))}
+        with ExitStack() as on_failure, TemporaryFile() as file:  # A full pipe would make the training loop wait.
+            self._output = on_failure.enter_context(TemporaryFile())
+            file.write(msgspec.json.encode(argument))
+            file.seek(0)
+            self._process = subprocess.Popen(
+                program, stdin=file, stdout=self._output, stderr=self._output, env=environment, process_group=0
+            )
+            on_failure.pop_all()
+        weakref.finalize(self, _end, self._process, self._output, os.getpid())
+
+    def _poll(self) -> _Outcome[Result]:
+        if self._outcome is None and self._process.poll() is not None:
+            self._output.seek(0)
+            last = (self._output.read().strip().splitlines() or [b"the process was killed"])[-1]
+            try:
+                self._outcome = msgspec.json.decode(last, type=_Outcome[self._result_type])  # type: ignore[name-defined]
+            except msgspec.DecodeError:
+                self._outcome = _Outcome(error=last.decode(errors="replace"))
+        return self._outcome or _Outcome()
+
+
+def _end(process: subprocess.Popen[bytes], output: IO[bytes], parent: int) -> None:
+    output.close()
+    if os.getpid() == parent and process.poll() is None:  # A fork, such as a data loader, has a copy of the object.
+        with suppress(ProcessLookupError):  # the script may ignore or reap its children
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+
+def serve(function: str, parent: int) -> None:
+    """Call `function` with the argument on standard input, write the outcome, and end the process."""
+    threading.Thread(target=_end_with, args=(parent,), daemon=True).start()
+    call = resolve_name(function)
+    argument_type = next(iter(get_type_hints(call).values()))
+    try:
+        outcome = _Outcome(call(msgspec.json.decode(sys.stdin.buffer.read(), type=argument_type)))
+    except RelaxError as error:
+        outcome = _Outcome(error=f"{error.message} ({error.code})" + (f": {error.help}" if error.help else ""))
+    os.write(sys.stdout.fileno(), b"\n" + msgspec.json.encode(outcome))
+    os._exit(0)  # Python's own cleanup would delay the result, and could write further lines.
+
+
+def _end_with(parent: int) -> None:
+    """Kill this process and its compilers when `parent` has ended."""
+    while os.getppid() == parent:
+        time.sleep(0.5)
+    os.killpg(0, signal.SIGKILL)

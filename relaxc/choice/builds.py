@@ -1,0 +1,105 @@
+"""Builds all that a plan needs in a background process, so that a later `Plan.attach` compiles nothing.
+
+That process imports this module too. It never imports torch, and it imports the compiler only if it has to compile.
+"""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from relaxc import resources
+from relaxc.background import BackgroundCall
+from relaxc.build import cache
+from relaxc.build.compiler import find
+from relaxc.build.runtime_library import TorchFlags, build_runtime, import_torch, torch_flags
+from relaxc.errors import BuildError
+
+if TYPE_CHECKING:
+    import torch
+
+    from relaxc.training.plan import Plan
+
+
+class Order(msgspec.Struct, frozen=True):
+    """The spec to build, the GPU architectures to compile it for, and the torch that the runtime is for."""
+
+    spec: str
+    architectures: tuple[str, ...]
+    torch: TorchFlags
+
+
+class Built(msgspec.Struct, frozen=True):
+    """The folder of the plan, and the library of the runtime."""
+
+    folder: str
+    runtime: str
+
+
+class PlanBuild:
+    """Starts to build the kernels of `spec` for `device`, and the runtime if the cache lacks it. Nothing waits.
+
+    `spec` is the name of a spec of the library, or the text of a spec. If several processes of a machine build the
+    same spec, only one of them does the work. The build ends when this object is deleted.
+    """
+
+    def __init__(self, spec: str, device: torch.device) -> None:
+        self.spec = spec
+        self._call: BackgroundCall[Built] | None = None
+        self._plan: Plan | None = None
+        self._error = ""
+        try:
+            self._call = BackgroundCall(f"{__name__}:build", Order(spec, _architectures(device), torch_flags()), Built)
+        except BuildError as error:  # torch is too old
+            self._error = error.message
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the build has succeeded. Unlike `plan`, this property imports and reads nothing."""
+        return self._call is not None and self._call.result is not None
+
+    @property
+    def plan(self) -> Plan | None:
+        """The plan, or None while it is being built and after a failure."""
+        if self._plan is None and self._call is not None and (built := self._call.result) is not None:
+            from relaxc.training.plan import open_plan
+
+            self._plan = replace(open_plan(Path(built.folder)), runtime=Path(built.runtime))
+        return self._plan
+
+    @property
+    def error(self) -> str:
+        """Why the build has failed, or else an empty string."""
+        return self._error if self._call is None else self._call.error
+
+
+def _architectures(device: torch.device) -> tuple[str, ...]:
+    torch = import_torch()
+    if device.type != "cuda" or torch.version.hip:
+        return ()
+    return ("sm_{}{}".format(*torch.cuda.get_device_capability(device)),)
+
+
+def build(order: Order) -> Built:
+    """Build the plan and the runtime. The process of a `PlanBuild` runs this function."""
+
+    def write(folder: Path) -> None:
+        from relaxc import pipeline, plan_builder
+        from relaxc.build.kernels import Targets
+
+        # A file in the working directory must not hide a spec of the library.
+        in_library = resources.folder("specs") / f"{order.spec}.relax"
+        source = pipeline.read_spec(in_library if order.spec.isidentifier() else order.spec)
+        targets = Targets(architectures=order.architectures)
+        compiled = plan_builder.compile_plan(source, {}, Path(source.name).name, targets=targets)
+        shutil.copytree(compiled.folder, folder, dirs_exist_ok=True)
+
+    # The key of `compile_plan` needs the checked program. With this key, the other processes only wait for the lock.
+    compiler = find()
+    key = cache.key_of([cache.fingerprint(), order.spec, *order.architectures, compiler.version, str(compiler.cpu)])
+    folder = cache.get_or_build("rungs", key, write, what="the plan", report=cache.on_stderr)
+    return Built(str(folder), str(build_runtime(torch=order.torch)))

@@ -1,0 +1,35 @@
+"""A plan is built in the background."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+
+from relaxc.build.runtime_library import build_runtime
+from relaxc.choice.builds import PlanBuild
+from tests.support.waiting import until
+
+CPU = torch.device("cpu")
+
+
+def test_two_builds_give_one_plan_with_its_kernels_and_the_runtime(request: pytest.FixtureRequest) -> None:
+    runtime = build_runtime().parent
+    cache: Path = request.getfixturevalue("own_cache")
+    shutil.copytree(runtime, cache / "runtime" / runtime.name)
+    builds = [PlanBuild("bf16", CPU) for _ in range(2)]
+    until(lambda: all(build.is_ready or build.error for build in builds))
+    assert [build.error for build in builds] == ["", ""]
+    first, second = (build.plan for build in builds)
+    assert first is not None and first == second
+    assert all(file is not None and file.is_relative_to(cache) for file in (first.library, first.runtime))
+
+
+def test_a_missing_compiler_is_an_error(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setenv("PATH", "")
+    monkeypatch.delenv("CXX", raising=False)
+    build = PlanBuild("bf16", CPU)
+    assert "no C++ compiler was found" in until(lambda: build.error) and build.plan is None
+    assert tuple(capfd.readouterr()) == ("", "")
