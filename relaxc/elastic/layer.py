@@ -140,15 +140,15 @@ class Elastic:
     def after_step(self, worker: Worker, number: int) -> None:
         self.agree(worker)
         self._stepped.append(number)
-        is_left_out = worker.runner.is_void
-        if is_left_out and self._earlier_settings is None:
+        is_void = worker.runner.is_void
+        if is_void and self._earlier_settings is None:
             self._earlier_settings = worker.training.copy_settings()
         if number < len(worker.training.optimizers) - 1:
             if len(self._stepped) > MAX_STEPS_PER_ITERATION:
                 self._check_steps()
             return
         self._guard.end_iteration()
-        if is_left_out:
+        if is_void:
             self._membership.left_out_count += 1
         else:
             self._membership.iteration = self._progress.iterations + 1  # The worker counts the iteration next.
@@ -191,10 +191,10 @@ class ShardedElastic(Elastic):
     def agree(self, worker: Worker | None = None) -> None:
         """Share the end of the view, and decide whether the next iteration begins with a change of the members."""
         failures = self._connection.failures
-        self._changes_view = self._membership.replica.any(failures.view_ended or self._membership.change_requested)
+        self._changes_view = self._membership.replica.any(failures.is_void or self._membership.change_requested)
         if self._changes_view:
-            failures.share_end_of_view()
-        if failures.view_ended:
+            failures.share_void_step()
+        if failures.is_void:
             self._connection.reducer.enabled = False
 
     def _must_change_view(self, worker: Worker) -> bool:
@@ -209,7 +209,7 @@ class ShardedElastic(Elastic):
         `Worker.after_backward`, this hook also runs in a left-out iteration.
         """
         self.agree()
-        if not self._connection.failures.view_ended:
+        if not self._connection.failures.is_void:
             return
         for source in self._connection.sources:
             if source.grad is None:

@@ -214,15 +214,15 @@ class AttachedPlan:
         progress = self._worker.progress
         paced = self._worker.paced
         if paced is not None:
-            paced.note_period(period, is_after_step=progress.iterations != paced.t or self._failures.view_ended)
+            paced.note_period(period, is_after_step=progress.iterations != paced.t or self._failures.is_void)
         if self.iterations // period == progress.asked.get(period, 0) // period:
             return False
         if self._worker.options.is_fault_tolerant:
-            # If a worker has left the view, the all-gather fails, and all workers try again after the next iteration.
+            # If a worker is lost, the all-gather fails, and all workers try again after the next iteration.
             with self._worker.runner.collective():
                 self._worker.runner.connection.groups.gather_tensors(torch.zeros(1, device="cpu"))
-            self._failures.share_end_of_view()
-            if self._failures.view_ended:
+            self._failures.share_void_step()
+            if self._failures.is_void:
                 return False
         progress.asked[period] = progress.iterations
         if paced is not None:

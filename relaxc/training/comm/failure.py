@@ -1,4 +1,4 @@
-"""Raises an error that names the failed rank and the cause, in a run without a membership.
+"""Raises an error that names the failed rank and the cause, in a run that is not fault-tolerant.
 
 The failure detector finds lost workers, and reports explain the failure. Each worker whose exchange fails appends a
 report to the run's log in the store. The other workers, which may be computing, append a report as soon as they see the
@@ -208,7 +208,7 @@ class FailureMonitor:
     """
 
     _survivable: tuple[type[Exception], ...] = ()
-    """The errors that end only the view, and not the run."""
+    """The errors that make the step void, and don't end the run."""
 
     def __init__(self, groups: ProcessGroups) -> None:
         self._rank = groups.rank
@@ -217,7 +217,7 @@ class FailureMonitor:
         self._log = FailureLog(groups.store, groups.detector)
         self.loop = self._log.loop
         self._failure: ExchangeError | None = None
-        """Why no more exchanges can succeed. Only `on_failure` and `end_view` set it."""
+        """Why no more exchanges can succeed. Only `on_failure` and `void_step` set it."""
         self._wait: Wait | None = None
         """The last wait in the C++ runtime."""
         self._wait_seen = 0.0
@@ -230,13 +230,13 @@ class FailureMonitor:
         return self._failure is not None
 
     @property
-    def view_ended(self) -> bool:
-        """Whether the failure ends only the view, so that training goes on with other members (member.py)."""
+    def is_void(self) -> bool:
+        """Whether the failure has only made the step void, so that training goes on with other workers."""
         return isinstance(self._failure, self._survivable)
 
     @property
     def is_fault_tolerant(self) -> bool:
-        """Whether a lost worker ends only the view, and not the run."""
+        """Whether a lost worker makes the step void, and doesn't end the run."""
         return bool(self._survivable)
 
     def start(self) -> None:
@@ -264,13 +264,13 @@ class FailureMonitor:
     ) -> Iterator[None]:
         """Run a block that needs other workers.
 
-        If a call in the block fails, find out which worker has failed, and raise WorkerLost. With a membership, end the
-        view and leave the block without an error instead.
+        If a call in the block fails, find out which worker has failed, and raise WorkerLost. A fault-tolerant run
+        makes the step void, and leaves the block without an error instead.
 
         Args:
             name: The user's call, such as "consensus()", for reports and for the lines about long waits.
             iteration: Returns the iteration that a report names.
-            reraise: Raise the error also with a membership, so that an enclosing block is left too.
+            reraise: Raise the error also in a fault-tolerant run, so that an enclosing block is left too.
         """
         outer = self._detector.call
         self._detector.call = name or outer
@@ -280,20 +280,20 @@ class FailureMonitor:
             except CollectiveError as error:
                 self.on_failure(iteration(), -1, -1, str(error))
         except self._survivable as error:
-            self.end_view(first_line(str(error)))
+            self.void_step(first_line(str(error)))
             if reraise:
                 raise
         finally:
             self._detector.call = outer
 
-    def end_view(self, reason: str) -> None:
-        """Give up all exchanges with the current members. The next iteration begins with a change of the members."""
+    def void_step(self, reason: str) -> None:
+        """Give up all exchanges with the present workers. The next iteration begins with a restart."""
         if self._failure is None:
-            logger.debug("rank %d ends its view: %s", self._rank, reason)
+            logger.debug("rank %d makes its step void: %s", self._rank, reason)
             self._failure = WorkerLost("RX0603", reason)
 
-    def share_end_of_view(self) -> None:
-        """With a membership, end the view on all shards of this replica if it has ended on one. All shards call it."""
+    def share_void_step(self) -> None:
+        """Make the step void on all processes of this worker if it is void on one. All of them call it."""
 
     def on_wait(self, seconds: float, peer: int) -> None:
         """Called many times while this worker waits in the C++ runtime for `peer`, or for all ranks if `peer` is -1.

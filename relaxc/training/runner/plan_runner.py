@@ -123,7 +123,7 @@ class PlanRunner:
     @property
     def is_void(self) -> bool:
         """Whether a fault-tolerant run has given up its exchanges with the present workers."""
-        return self.connection.failures.view_ended
+        return self.connection.failures.is_void
 
     def collective(self, name: str = "") -> AbstractContextManager[None]:
         """Run a block that needs other workers. See FailureMonitor.collective."""
@@ -135,10 +135,10 @@ class PlanRunner:
         if not failures.is_fault_tolerant:
             return event(*arguments)
         result = None
-        if not failures.view_ended:
+        if not failures.is_void:
             with failures.collective():
                 result = event(*arguments)
-        if failures.view_ended:
+        if failures.is_void:
             self.connection.reducer.enabled = False  # backward() goes on without exchanges
         return result
 
@@ -156,7 +156,7 @@ class PlanRunner:
         self.attempt(connection.reducer.drain)  # another worker may still wait for a message of the last iteration
         connection.groups.abort()
         self.stop()
-        connection.failures.end_view("the workers change")  # the events do nothing from now on
+        connection.failures.void_step("the workers change")  # the events do nothing from now on
         state = take_dropped(self.scheduled, connection)
         connection.groups.close()
         for source in connection.sources:  # an exchange that was given up may still write to the gradients

@@ -142,7 +142,7 @@ class EqualReplicas:
     def _send(self, moment: str, iteration: int, delay: int, sketch: torch.Tensor | None = None) -> None:
         """Start to exchange the checksums."""
         groups, failures = self._connection.groups, self._connection.failures
-        if failures.view_ended:
+        if failures.is_void:
             return
         values = replicated_values(self._scheduled, self._connection)
         facts = {
@@ -175,15 +175,15 @@ class EqualReplicas:
                 self._refuse(totals, pending)
 
     def _leave_if_outvoted(self, totals: list[int], moment: str) -> None:
-        """End the view if this worker is in the minority.
+        """Make the step void if this worker is in the minority.
 
-        With the checksums 7, 7 and 9, only rank 2 ends the view. If rank 0 ended it, rank 2 might not have received all
+        With the checksums 7, 7 and 9, only rank 2 does so. If rank 0 did so too, rank 2 might not have received all
         checksums yet, and would not learn that it is in the minority.
         """
         common, rank = majority(totals), self._connection.groups.rank
         if totals[rank] != common:
             self.is_outvoted = True
-            self._connection.failures.end_view("this replica differs from the majority")
+            self._connection.failures.void_step("this replica differs from the majority")
         if totals[rank] != common or rank == totals.index(common):
             minority = ", ".join(str(other) for other, total in enumerate(totals) if total != common)
             winner = "the majority" if 2 * totals.count(common) > len(totals) else f"rank {totals.index(common)}"

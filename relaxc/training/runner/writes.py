@@ -96,7 +96,7 @@ class Writes:
         self._has_states = has_states
 
     def settled(self, is_pass: bool) -> None:
-        """Accept the weights after the caller has acted on `judge`. `is_pass` says that a training pass begins."""
+        """Accept the weights after the caller has acted on `classify`. `is_pass` says that a training pass begins."""
         self.accept(self._has_states and not is_pass)
 
     def step_ended(self) -> None:
@@ -118,7 +118,7 @@ class Writes:
 
     @property
     def expects_load(self) -> bool:
-        """Whether the next pass will find a load if the weights stay as they are. Unlike `judge`, it sends nothing."""
+        """Whether the next pass will find a load if the weights stay as they are. It sends nothing."""
         if self._is_first or self._has_states or not self._watches:
             return self.has_loaded
         size = self.sample.size_of_write(0) if self.calls or self.sample.is_on_cpu else 0
@@ -129,14 +129,14 @@ class Writes:
         self._restored_weights.check(t)
         return self._watches and self.has_loaded
 
-    def judge(self, follows_pass: bool) -> Write:
-        """Judge the writes since the last `accept`. `follows_pass` says that a training pass has followed the step.
+    def classify(self, follows_pass: bool) -> Write:
+        """Classify the writes since the last `accept`. `follows_pass` says that a training pass has followed the step.
 
         For a spec that can't restart on one worker alone, a possible load is collective.
         """
         if self._is_first or self._has_states:
             return Write.LOAD if self.has_loaded else Write.NONE
-        write = self._judge_alone(follows_pass)
+        write = self._classify_alone(follows_pass)
         # Rank 0 may have loaded its own checkpoint, which has changed the weights of the other workers only.
         may_be_load = write is Write.LOAD or (not self._watches and self.calls.is_single)
         if may_be_load and not self._restarts_alone and not self._options.is_fault_tolerant:
@@ -158,7 +158,7 @@ class Writes:
         if not self._restarts_alone:
             self._vote.has_any_loaded(True)
 
-    def _judge_alone(self, follows_pass: bool) -> Write:
+    def _classify_alone(self, follows_pass: bool) -> Write:
         # Reading a GPU's weights makes the host wait, so it needs a sign of a load. A collective call is such a sign,
         # since workers must communicate before they all go back to a checkpoint after a spike of the loss.
         has_sign = bool(self.calls) or (self._watches and count_user_calls(self._options.group) != self._user_calls)

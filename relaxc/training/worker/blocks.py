@@ -70,7 +70,7 @@ def _average_replicas(runner: PlanRunner, call: str) -> Tensors:
         with runner.collective(call):
             runner.programs.quiesce()
             means = runner.consensus.average(runner.connection.remaining_groups)
-    runner.connection.failures.share_end_of_view()
+    runner.connection.failures.share_void_step()
     if means is not None and not runner.is_void:
         return means
     # A second attempt could wait in vain: other workers may have got the average and gone on.

@@ -151,7 +151,7 @@ class PacedLoop:
     def _iteration(self, paced: PacedIteration) -> Iterator[int]:
         connection, pace = self._connection, self._pace
         computes = paced.is_first or self._ends_period(paced.t) or self._should_compute()
-        ends_round = not connection.failures.view_ended and _ends_round(connection)
+        ends_round = not connection.failures.is_void and _ends_round(connection)
         self._worker.paced = paced
         started = self._now()
         waited_before = _waited(connection)
@@ -159,7 +159,7 @@ class PacedLoop:
             checks = BodyChecks(self._worker, self._schedulers)
             yield paced.t
             self._worker.finish_skipped_step()
-            if not connection.failures.view_ended:
+            if not connection.failures.is_void:
                 checks.check(paced)
         else:
             self._skip()
@@ -254,7 +254,7 @@ def share_of(samples: float, worker: Worker) -> float:
     worker.between_steps()
     replica_mean = mean_over_replica(samples, worker.runner.checked.parameters)
     groups, failures = worker.runner.connection.groups, worker.runner.connection.failures
-    if not failures.view_ended:
+    if not failures.is_void:
         with worker.runner.collective("share()"):
             counts = groups.gather_tensors(torch.tensor([replica_mean], dtype=torch.float64, device="cpu"))
             total = float(torch.cat(counts).sum())

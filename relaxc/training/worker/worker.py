@@ -194,7 +194,7 @@ class Worker:
         A load restarts the plan, a reload of the result drops this worker's unsent updates, and an edit is kept.
         """
         runner = self.runner
-        write = runner.attempt(runner.writes.judge, self.phase in AWAITING_STEP)
+        write = runner.attempt(runner.writes.classify, self.phase in AWAITING_STEP)
         if write is Write.LOAD:
             self._log("the plan restarts from weights that the script has written")
             runner.attempt(self.restart, None, None, in_backward)
@@ -364,7 +364,7 @@ class Worker:
 
     def void_step(self, reason: str) -> None:
         """Give up all exchanges with the present workers. Only a `Recovery` may call it, since it must restart."""
-        self.runner.connection.failures.end_view(reason)
+        self.runner.connection.failures.void_step(reason)
         self.runner.connection.reducer.enabled = False  # backward() goes on without exchanges
 
     # --- the weights between two steps

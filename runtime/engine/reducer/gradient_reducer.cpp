@@ -119,7 +119,7 @@ std::shared_ptr<GradientWork> GradientReducer::make_work(size_t age) {
 void GradientReducer::autograd_hook(int index) {
   if (!enabled) return;
   if (backward_unfinished_) raise_unfinished_backward();
-  if (backward_.expired() && !run_in_view([&] { start_backward(index); })) return;
+  if (backward_.expired() && !run_unless_void([&] { start_backward(index); })) return;
   if (!host_mean) return add_gradient(index);
   const Parameter& parameter = parameters_[index];
   check_gradient(parameter, parameter.source->parameter().grad());
@@ -172,15 +172,15 @@ void GradientReducer::report_to_programs(int bucket) {
   programs_.sent = on_program_buckets(programs_.reported) || sent_before;
 }
 
-// Runs `part`, and returns whether it has completed. With relaxc.membership, `part` throws if the view (the current set
-// of workers) has ended, for example because a worker was lost. Only that exception is dropped. The iteration is then
+// Runs `part`, and returns whether it has completed. In a fault-tolerant run, `part` throws if the step has become
+// void, for example because a worker was lost. Only that exception is dropped. The iteration is then
 // skipped: nothing more is exchanged, and backward() returns as usual. The next iteration uses a new reducer.
-bool GradientReducer::run_in_view(const std::function<void()>& part) {
+bool GradientReducer::run_unless_void(const std::function<void()>& part) {
   try {
     part();
     return true;
   } catch (const std::exception&) {
-    if (!callbacks.view_ended()) throw;
+    if (!callbacks.is_void()) throw;
     enabled = false;
     return false;
   }
@@ -364,7 +364,7 @@ void GradientReducer::finalize_backward() {
   if (has_buckets()) queue_->mark_ready(*current_, current_->usage_bucket());
   ++iterations_;
   pending_parameters_.clear();
-  const bool complete = run_in_view([&] {
+  const bool complete = run_unless_void([&] {
     wait_launched();
     for (int b = 0; b < current_->usage_bucket(); ++b) {
       if (const ScaledWork& due = buckets_[b].exchanges.back(); due.work)

@@ -137,7 +137,7 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   void add_gradient(int parameter);
   void collect_gradients(bool wait);
   void report_to_programs(int bucket);
-  bool run_in_view(const std::function<void()>& part);
+  bool run_unless_void(const std::function<void()>& part);
   void start_backward(int first);
   void rescale_residuals();
   void prepare_shared_buckets(int first);

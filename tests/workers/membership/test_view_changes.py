@@ -174,7 +174,7 @@ def load_old_states(_rank: int, workers: int) -> None:
     with same_members(workers) as membership:
         relaxed, step = training(SPECS[0], membership)
         old = relaxed.state_dict()
-        relaxed._failures.end_view("a test")
+        relaxed._failures.void_step("a test")
         with warned("can't be loaded"):
             incomplete = relaxed.state_dict()
         with pytest.raises(ExchangeError, match="saved while the members of a run changed"):
@@ -198,7 +198,7 @@ def leave_one_out(_rank: int, workers: int) -> tuple[int, int]:
         for n in range(4):
             model(torch.ones(2)).backward()
             if n == 1:
-                relaxed._failures.end_view("a test")
+                relaxed._failures.void_step("a test")
             optimizer.step()
             scheduler.step()
         relaxed.detach()
