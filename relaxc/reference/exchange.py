@@ -15,8 +15,9 @@ chunk decodes the messages of all workers, adds them in rank order, encodes the 
 
 **Error feedback.** An encoder adds its residual r to the value, v = x + r, and sends encode(v). Its new residual is the
 compression error, v - decode(encode(v)). With `feedback = worker` each worker has a residual. With `both`, the
-owner of each chunk has a residual too. Residuals are rounded to bf16, unless the codec is sparse or the parameter is
-f64 (`Layout.has_bf16_residuals`). A residual keeps its old elements where the new ones are not finite in its type.
+owner of each chunk has a residual too. `fading(keep)` is like `both`, but each new residual is `keep` times the error.
+Residuals are rounded to bf16, unless the codec is sparse or the parameter is f64 (`Layout.has_bf16_residuals`). A
+residual keeps its old elements where the new ones are not finite in its type.
 
 **Low rank** (PowerSGD, Vogels et al. 2019). M_w = x_w + r_w is a matrix (protocol/low_rank.py), and Q has a few
 columns. P is the mean of M_w Q, with its columns made orthonormal; Q becomes the mean of M_w' P. The mean is P Q', and
@@ -199,7 +200,7 @@ class ExchangeInstance:
     def encode(self, value: Array, at: slice, worker: int, feedback: bool) -> Encoded:
         """Encode `value`, the part `at` of the parameter, on `worker`, which may be OWNER.
 
-        With `feedback` the residual is added first, and then replaced by the compression error.
+        With `feedback` the residual is added first, and then replaced by the kept share of the compression error.
         """
         states = {} if worker == OWNER else self.residuals.states[worker]
         if not feedback:
@@ -210,7 +211,7 @@ class ExchangeInstance:
             value = value if keeps_residual else value + residual
         message = self._encode(value, worker, at.start, states)
         with np.errstate(all="ignore"):
-            error = value - message.decoded()
+            error = (value - message.decoded()) * self.exchange.keep
         if not keeps_residual:
             store_residual(residual, error, self.codec, self.parameter)
         return message

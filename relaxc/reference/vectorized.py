@@ -208,7 +208,7 @@ class VectorizedExchange:
             value = value + residual  # not in place: `value` may be the weights
         messages = encode_all(codec, value, self.keys, at.start, shared)
         with np.errstate(all="ignore"):
-            error = value - messages.decoded()
+            error = (value - messages.decoded()) * self.exchange.keep
         store_residual(residual, error, codec, self.parameter)
         return messages
 

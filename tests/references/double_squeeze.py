@@ -10,9 +10,14 @@ from references.harness.team import Given, Team, step_with
 
 
 def rule(
-    team: Team, given: Given, code: Code = scaled_signs, owner_remembers: bool = True, route: str = "all"
+    team: Team,
+    given: Given,
+    code: Code = scaled_signs,
+    owner_remembers: bool = True,
+    route: str = "all",
+    keep: float = 1.0,
 ) -> Iterator[None]:
-    squeeze = Squeeze(code, owner_remembers, route)
+    squeeze = Squeeze(code, owner_remembers, route, keep)
     while True:
         step_with(team, squeeze.mean([w.gradient for w in team]))
         yield

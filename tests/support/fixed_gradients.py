@@ -23,6 +23,7 @@ SPECS = {
     "  after async(max = 1) { weight += (heard - own) / 2 } }\nrelax with a",
     "dense": "relax gradients",
     "lent": "relax weights",
+    "fading": "relax gradients { compress = 2bit, feedback = fading(0.6) }",
 }
 LOW_RANK = "relax gradients { compress = lowrank(2) }"
 """A spec whose results may differ between devices, because it uses torch's matrix products and QR decomposition."""

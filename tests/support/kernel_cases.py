@@ -72,7 +72,9 @@ def by_routes() -> list[BlockKernel]:
     for number, codec in enumerate(GUARDED):
         kernels = gather_kernels("mix", "none", has_decode_check=True)
         made += [(codec, kernel, ("f32", "f64")[number % 2]) for kernel in kernels]
-    return [build_kernel(_symbol("route", n, codec, k.name, d), codec, k, d) for n, (codec, k, d) in enumerate(made)]
+    kernels = [build_kernel(_symbol("route", n, codec, k.name, d), codec, k, d) for n, (codec, k, d) in enumerate(made)]
+    fading = [build_kernel(f"fading_{k.name}", codecs.onebit(64), k, "f32", keep=0.6) for k in ROUTES if k.residual]
+    return kernels + fading
 
 
 def _symbol(kind: str, number: int, codec: Codec | None, name: str, dtype: str) -> str:

@@ -36,12 +36,13 @@ from relaxc.protocol.routes import GATHER, Kernel, kernels_of, replaced_kernels
 from relaxc.protocol.topology.topology import to_plain
 
 
-def build_kernel(symbol: str, codec: Codec, kernel: Kernel, dtype: str) -> BlockKernel:
+def build_kernel(symbol: str, codec: Codec, kernel: Kernel, dtype: str, keep: float = 1.0) -> BlockKernel:
     """Return the kernel of one step of a route.
 
     `symbol` is the name of the generated function, `dtype` (f32, f16, bf16, f64) the type of the operand `value`.
+    A kernel with a residual stores `keep` times the compression error.
     """
-    return _RouteKernelBuilder(codec, kernel, dtype).build(symbol)
+    return _RouteKernelBuilder(codec, kernel, dtype, keep).build(symbol)
 
 
 @cache
@@ -65,6 +66,7 @@ class _RouteKernelBuilder:
     codec: Codec
     kernel: Kernel
     dtype: str
+    keep: float
     operands: Operands = field(default_factory=Operands)
     builder: Builder = field(default_factory=Builder)
     measure: tuple[tuple[TypedOperand, ...], Section] | None = None
@@ -115,7 +117,7 @@ class _RouteKernelBuilder:
         if self.kernel.contributes and self.codec != EXACT:
             self.measure = error_measurement(self.builder, self.operands, value, message)
         if self.kernel.residual:
-            store_residual(self.builder, self.operands, value, message)
+            store_residual(self.builder, self.operands, value, message, self.keep)
             if self.codec.near is not None:  # the decode reference is the value that was encoded, with the residual
                 self.operands.store(self.builder, VALUE, OperandType.TENSOR, value)
         return self.builder.section()
@@ -193,7 +195,7 @@ def _exchange_plan(
     """`value_types` gives the type of the operand `value` for each dtype of parameters."""
     codec, topology = exchange.codec, exchange.topology
     plans = [
-        kernels.plan(step.name, dtype, build_kernel("", codec, step, _kernel_type(step, value_type)))
+        kernels.plan(step.name, dtype, build_kernel("", codec, step, _kernel_type(step, value_type), exchange.keep))
         for step in steps
         if codec is not None
         for dtype, value_type in value_types.items()

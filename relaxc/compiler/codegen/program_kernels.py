@@ -249,7 +249,7 @@ class _KernelBuilder:
         if self.codec != EXACT:
             self.measure = error_measurement(self.builder, operands, value, message)
         if self.corrected is not None:
-            store_residual(self.builder, operands, value, message)
+            store_residual(self.builder, operands, value, message, self.exchange.keep)
         return message
 
     def arrived(self) -> int:

@@ -245,10 +245,12 @@ def load_residual(builder: Builder, operands: Operands, codec: Codec, dtype: str
     return operands.load(builder, RESIDUAL, type)
 
 
-def store_residual(builder: Builder, operands: Operands, value: int, decoded: int) -> None:
-    """Store the compression error of `value`. The old residual stays where its type can't hold the error."""
+def store_residual(builder: Builder, operands: Operands, value: int, decoded: int, keep: float) -> None:
+    """Store `keep` times the compression error of `value`. The old residual stays where its type can't hold this."""
     type = operands.types[RESIDUAL]
     error = builder.add("sub", value, decoded)
+    if keep != 1:
+        error = builder.add("mul", error, builder.constant(keep))
     old = operands.load(builder, RESIDUAL, type)
     if type == OperandType.BF16:
         fits = builder.add("le", builder.add("abs", error), builder.constant(LARGEST_BF16))

@@ -158,6 +158,7 @@ def _exchange(e: Exchange) -> str:
         parts += [f"compress = lowrank({e.matrix_rank})", f"feedback = {e.feedback}"]
     elif e.codec is not None or e.kind not in NEIGHBOURLY:
         feedback = "auto" if e.has_open_route and e.feedback == "both" else e.feedback  # `both` would close the route
+        feedback = feedback if e.keep == 1 else f"fading({e.keep})"
         parts += [f"compress = {e.codec.text if e.codec else 'none'}", f"feedback = {feedback}"]
     if e.route:
         parts.append(f"route = {'auto' if e.has_open_route else e.route}")

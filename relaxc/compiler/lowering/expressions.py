@@ -26,7 +26,7 @@ from relaxc.compiler.spec.builtins import AUTO, ELEMENTWISE, READABLE
 from relaxc.compiler.spec.codecs import rank_of
 from relaxc.compiler.spec.expression_reader import ValueReader
 from relaxc.compiler.spec.parameter_kinds import KEYWORD_KINDS
-from relaxc.compiler.spec.spec import Async, CodecUse, Feedback, Use
+from relaxc.compiler.spec.spec import Async, CodecUse, Fading, Feedback, Use
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Collector, Span, SpecError, did_you_mean
 from relaxc.kinds import ExchangeKind
@@ -283,7 +283,7 @@ class Expressions:
         if use is not None and rank_of(use):
             return self.low_rank_exchange(e, value, knobs, use)
         codec = None if use is None else self.codecs.lowered(use)
-        feedback = self.feedback(e, knobs, codec)
+        feedback, keep = self.feedback(e, knobs, codec)
         route = self.route(e, knobs, codec)
         if route == GATHER and feedback == "both":
             feedback = "worker"  # on this route sums are not encoded again
@@ -291,7 +291,7 @@ class Expressions:
             codec = EXACT
         exchange = Exchange(kind, value, codec, feedback, route, topology, self.encoding_ids.next(), self.span_of(e))
         is_open = route == DEFAULT_ROUTE and codec is not None and not self.needs_owners(knobs, codec)
-        return replace(exchange, has_open_route=is_open)
+        return replace(exchange, has_open_route=is_open, keep=keep)
 
     def needs_owners(self, knobs: Mapping[str, tree.Expression], codec: Codec) -> bool:
         """Whether the route `all` is written, or the feedback or the codec refers to the owners of chunks."""
@@ -308,12 +308,13 @@ class Expressions:
                 help_ = f"delete it, or exchange the value itself: {e.function}(x, {name} = ...)"
                 self.report.error("RX0322", message, self.span_of(value), "", help_)
 
-    def feedback(self, e: tree.Call, knobs: Mapping[str, tree.Expression], codec: Codec | None) -> str:
-        written = Feedback.AUTO
+    def feedback(self, e: tree.Call, knobs: Mapping[str, tree.Expression], codec: Codec | None) -> tuple[str, float]:
+        """Return which encoders have a residual, and the share of the compression error that they keep."""
+        written: Feedback | Fading = Feedback.AUTO
         if "feedback" in knobs:
             written = self.reader.feedback(knobs["feedback"]) or Feedback.AUTO
         if codec is not None:
-            return feedback_of(written, codec)
+            return ("both", written.keep) if isinstance(written, Fading) else (feedback_of(written, codec), 1.0)
         if "compress" not in knobs and written not in (Feedback.NONE, Feedback.AUTO):
             self.report.warn(
                 "RX0303",
@@ -322,7 +323,7 @@ class Expressions:
                 "without a codec there is no compression error",
                 "add `compress`, or delete `feedback`",
             )
-        return "none"
+        return "none", 1.0
 
     def route(self, e: tree.Call, knobs: Mapping[str, tree.Expression], codec: Codec | None) -> str:
         """The route of a mean or sum, "" for other exchanges. A codec that sends the largest elements needs `gather`: a
@@ -357,6 +358,14 @@ class Expressions:
                 "`lowrank` with feedback = both",
                 self.span_of(e),
                 "a low-rank exchange never encodes a sum again",
+                "use worker, or none",
+            )
+        if isinstance(written, Fading):
+            self.report.error(
+                "RX0382",
+                f"`lowrank` with feedback = {written}",
+                self.span_of(e),
+                "a low-rank exchange sends most of a value only through its residual",
                 "use worker, or none",
             )
         if self.route(e, knobs, None) != DEFAULT_ROUTE:

@@ -28,10 +28,11 @@ def drawn_mean(code: Drawing, values: list[Tensor], given: Given, iteration: int
 
 
 class Squeeze:
-    """DoubleSqueeze (Tang et al. 2019): contributions and mean are encoded, each with error feedback."""
+    """DoubleSqueeze (Tang et al. 2019): contributions and mean are encoded, each with error feedback. Only the share
+    `keep` of each error is remembered."""
 
-    def __init__(self, code: Code, owner_remembers: bool = True, route: str = "all") -> None:
-        self.code, self.owner_remembers, self.route = code, owner_remembers, route
+    def __init__(self, code: Code, owner_remembers: bool = True, route: str = "all", keep: float = 1.0) -> None:
+        self.code, self.owner_remembers, self.route, self.keep = code, owner_remembers, route, keep
         self.lost: dict[int, Tensor] = {}
         self.lost_by_owner: Tensor | float = 0.0
 
@@ -42,13 +43,13 @@ class Squeeze:
         wanted = average(sent) + self.lost_by_owner
         result = self.code(wanted)
         if self.owner_remembers:
-            self.lost_by_owner = wanted - result
+            self.lost_by_owner = self.keep * (wanted - result)
         return result
 
     def _sent(self, rank: int, value: Tensor) -> Tensor:
         wanted = value + self.lost.get(rank, 0.0)
         sent = self.code(wanted)
-        self.lost[rank] = wanted - sent
+        self.lost[rank] = self.keep * (wanted - sent)
         return sent
 
 

@@ -33,6 +33,11 @@ ARGUMENTS = {
     "4bit worker": Variant(
         "relax gradients { compress = 4bit, feedback = worker, route = all }", "double_squeeze", SQUEEZED
     ),
+    "fading": Variant(
+        "relax gradients { compress = 4bit, feedback = fading(0.6) }",
+        "double_squeeze",
+        {"code": quadratic, "route": "auto", "keep": 0.6},
+    ),
     "slow momentum": Variant(
         "relax with slowmo { period = 5, beta = 0.8, alpha = 0.7 }", "slowmo", {"period": 5, "beta": 0.8, "alpha": 0.7}
     ),

@@ -68,6 +68,8 @@ VARIANTS = {
     "bf16 gather": "relax gradients { compress = bf16, route = gather, delay = 1, compensate = none }",
     "two bodies": 'relax gradients for "matrix" { compress = 8bit, delay = 1, compensate = none }\n'
     "relax gradients for ndim < 2 { compress = bf16 }\nrelax gradients { compress = 2bit }",
+    "fading": "relax gradients { compress = 2bit, feedback = fading(0.6) }",
+    "topk fading": "relax gradients { compress = topk(3%), feedback = fading(90%) }",
 }
 
 
@@ -142,7 +144,10 @@ def interpreted(spec: str, workers: int) -> tuple[list[list[list[Any]]], Interpr
 
 @pytest.mark.parametrize(
     ("name", "workers"),
-    pairs([*some_of(LIBRARY, "quickstart", "bf16"), *one_in(9, list(VARIANTS))], worker_counts()[::-1]),
+    pairs(
+        [*some_of(LIBRARY, "quickstart", "bf16"), *dict.fromkeys([*one_in(9, list(VARIANTS)), "fading"])],
+        worker_counts()[::-1],
+    ),
 )
 def test_gradients_are_those_of_the_interpreter(pool: Pool, name: str, workers: int) -> None:
     spec = text_of(name)

@@ -136,6 +136,7 @@ algorithm nested { state best = weight  step
   every 2 { weight = mix(weight, ring)  every 2 { best = mean(weight, compress = 8bit)  weight = best } } }
 relax with nested
 """,
+    "fading": "relax updates { every = 2, compress = 2bit, feedback = fading(0.6) }",
     "sum": "algorithm s { step  every 2 { weight = sum(weight / workers, compress = 8bit, feedback = both) } }\nrelax with s",
     "late gradient": """
 algorithm lg { let a = mix(grad, ring)  after 2 { grad = a }  step  every 3 { weight = mix(weight, ring) } }
