@@ -247,6 +247,12 @@ class Chooser:
         self._observe_new_plan(worker)
         self.explain(f"the run goes on with {self.name}, since its checkpoint was saved with this plan", again=True)
 
+    def follow_restart(self, worker: Worker) -> None:
+        """Observe the steps anew after the plan has restarted with other optimizers."""
+        if self._observer is not None and self._observer.messages:
+            self._observer.wait_for_reports()
+        self._observe_new_plan(worker)
+
     def _observe_new_plan(self, worker: Worker, tolerated_slowdown: float = 1.0) -> None:
         with unfrozen(worker.runner.checked.parameters.tensors):
             self._observe(worker)

@@ -31,17 +31,16 @@ from relaxc.trace.tracer import trace_model
 from relaxc.training.comm.collectives import checksum, checksums, differing, own_calls
 from relaxc.training.model.callbacks import after_backward, unfrozen, weak_call
 from relaxc.training.model.parameters import KeepAlive, plain_parts, worker_of
-from relaxc.training.model.sharded_parameter import is_sharded, local_part
+from relaxc.training.model.sharded_parameter import is_sharded
 from relaxc.training.model.step_watchers import watch_steps
 from relaxc.training.model.training_objects import parameters_of
 from relaxc.training.plan import Plan
 from relaxc.training.remedies import WRAPPER_KEY
 from relaxc.training.runner.misuse import group_sizes
-from relaxc.training.runner.replica_checks import CHECKSUM
 from relaxc.training.session import AttachedPlan
 from relaxc.training.setup.checks import process_group
-from relaxc.training.state.in_optimizer import loaded_entry
 from relaxc.training.worker.model_calls import is_training_pass
+from relaxc.training.worker.new_optimizers import all_have_new_optimizers, keep_optimizers, replace_optimizers
 from relaxc.training.worker.phase import PAUSED, Phase, Sync
 from relaxc.training.worker.resume import restart_if_loaded
 from relaxc.training.worker.worker import Worker
@@ -157,7 +156,7 @@ class _PassReached(BaseException):
 
 
 class Attacher:
-    """Attaches the plan of `chooser` as late as possible, and again when the script changes its optimizers or scaler.
+    """Attaches the plan of `chooser` as late as possible, and restarts it when the script has new optimizers.
 
     `arguments` are the keyword arguments of `Plan.attach`. If they name an optimizer or a scaler, that object is not
     searched for. With `advises`, the first attach warns if the workers will evaluate different weights.
@@ -180,6 +179,8 @@ class Attacher:
         self._uncounted_broadcasts = 0
         """The bytes of the broadcasts before attach, which the plan counts when it is attached."""
         self._checked_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._lone_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        """The optimizers that only some workers have created. The plan doesn't follow them."""
         self._trace = self.plan.manifest.trace
         """The trace of the first batch, which also serves each later attach."""
         self._stops_at_pass = False
@@ -256,22 +257,42 @@ class Attacher:
             restart_if_loaded(worker, may_change_plan=True)
 
     def _update(self, get_sample: Callable[[], Sample] | None = None) -> None:
-        """Attach if the model has an optimizer that the plan doesn't know. The first attach traces the sample."""
-        if self.is_current():
+        """Attach, or let the attached plan follow new optimizers. The first attach traces the sample."""
+        if (worker := self.worker) is not None:
+            self._follow_script(worker)
             return
         self._newest_number = newest_number()
         optimizers = self._find_optimizers()
-        if not optimizers and self.relaxed is None and self._allows_plain_exchanges:
+        if not optimizers and self._allows_plain_exchanges:
             if self._plain_average is None:
                 with unfrozen(self.trainable()):
                     self._plain_average = PlainAverage(self._module, self.group)
             return
         scaler = self._find_scaler()
+        if self._trace is None and get_sample is not None and "sample" not in self._arguments:
+            self._trace = trace_model(self._module, get_sample)
+        self._attach(optimizers, scaler)
+
+    def _follow_script(self, worker: Worker) -> None:
+        """Restart the plan if all workers have new optimizers or a new scaler. One worker may create one alone."""
+        if self.is_current() or worker.phase in PAUSED or worker.runner.join:
+            keep_optimizers(worker)
+            return
+        self._newest_number = newest_number()
+        optimizers = self._find_optimizers()
+        scaler = self._find_scaler()
         same_objects = optimizers == self._optimizers and not self._has_other_scaler()
-        if self.relaxed is None or not same_objects or self._group_sizes != group_sizes(*optimizers):
-            if self._trace is None and get_sample is not None and "sample" not in self._arguments:
-                self._trace = trace_model(self._module, get_sample)
+        if same_objects and self._group_sizes == group_sizes(*optimizers):
+            keep_optimizers(worker)
+        elif all_have_new_optimizers(worker):
             self._attach(optimizers, scaler)
+        else:
+            advise(
+                f"rank {self.group.rank()} has changed the model's optimizers, and another worker has not, so the plan "
+                "keeps its optimizers. To replace them, create the new ones before the same pass on all workers"
+            )
+            self._lone_optimizers.update(optimizer for optimizer in optimizers if optimizer not in self._optimizers)
+            self._group_sizes = group_sizes(*self._optimizers)
 
     def attach(self, arguments: Mapping[str, Any]) -> AttachedPlan:
         """Attach now, unless the plan is attached and nothing has changed."""
@@ -279,7 +300,7 @@ class Attacher:
         if not arguments:
             self._update()
         if arguments or self.relaxed is None:
-            self._attach(self._find_optimizers(), self._find_scaler())
+            self._attach(self._find_optimizers(), self._find_scaler(), arguments.keys() <= {"optimizer", "scaler"})
         assert self._relaxed is not None
         return self._relaxed
 
@@ -342,6 +363,7 @@ class Attacher:
         if optimizer not in self._optimizers and optimizer not in self._checked_optimizers:
             self._checked_optimizers.add(optimizer)  # Two optimizers that alternate must not cause an attach each time.
             if self.updates_model(optimizer) and optimizer not in self._find_optimizers():
+                self._lone_optimizers.discard(optimizer)
                 count_as_newest(optimizer)
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if closure is not None and not self.is_current() and self.updates_model(optimizer):
@@ -378,7 +400,7 @@ class Attacher:
     def _find_optimizers(self) -> list[Optimizer]:
         given = self._arguments.get("optimizer")
         if given is None:
-            return find_optimizers(self.trainable())
+            return find_optimizers(self.trainable(), self._lone_optimizers)
         return [given] if isinstance(given, Optimizer) else list(given)
 
     def trainable(self) -> list[nn.Parameter]:
@@ -400,30 +422,36 @@ class Attacher:
 
     # --- attaching
 
-    def _attach(self, optimizers: list[Optimizer], scaler: Any) -> None:
-        """Attach, and continue from the state of the plan that was attached until now."""
+    def _attach(self, optimizers: list[Optimizer], scaler: Any, has_same_options: bool = True) -> None:
+        """Let the plan follow these objects. An attached plan keeps its state if the same parameters train."""
         self._refuse_attach(optimizers)
         optimized = {id(p) for optimizer in optimizers for p in parameters_of(optimizer)}
         trained = [p for p in self.trainable() if p.requires_grad or id(p) in optimized]
         previous = self.relaxed
-        state = None
-        writes = []
-        kept = [] if self._has_membership else [part for b in self._module.buffers() for part in plain_parts(b)]
         running = self.worker
-        if running is not None and not self._chooser.suits(running, optimizers):
+        if previous is None or running is None:
+            self._attach_anew(optimizers, scaler, trained)
+        elif not self._chooser.suits(running, optimizers):
             self._chooser.take_rung(0)
-        elif previous is not None and running is not None and _trained_ids_by_plan[previous] == list(map(id, trained)):
-            running.metrics.warns_of_old_result = False  # the run goes on
-            running.complete()
-            running.handle_writes()
-            running.runner.leave_result()  # as detach() does, so that the state belongs to the weights in the model
-            # The checksums would report the state of the new optimizer as a wrong checkpoint.
-            state = {key: value for key, value in previous.state_dict().items() if not key.startswith(CHECKSUM)}
-            writes = running.runner.writes.recent.history
-            if not self.plan.manifest.keeps_replicas_equal:
-                kept += map(local_part, trained)
-        elif previous is not None and self.group.rank() == 0:
-            advise("other parameters train now, so the plan starts anew from rank 0's weights")
+            self._attach_anew(optimizers, scaler, trained)
+        elif has_same_options and _trained_ids_by_plan[previous] == list(map(id, trained)):
+            replace_optimizers(running, optimizers, scaler)
+            self._chooser.follow_restart(running)
+        else:
+            if self.group.rank() == 0:
+                change = "other parameters train now" if has_same_options else "attach() has got new arguments"
+                advise(f"{change}, so the plan starts anew from rank 0's weights")
+            self._attach_anew(optimizers, scaler, trained)
+        self.set_sync(False)  # until a forward pass through the wrapper
+        self._optimizers = optimizers
+        self._scaler = scaler
+        if previous is None or "scaler" in self._arguments:
+            self._new_scalers = None if "scaler" in self._arguments else NewScalers(scaler)
+        self._group_sizes = group_sizes(*optimizers)
+
+    def _attach_anew(self, optimizers: list[Optimizer], scaler: Any, trained: list[nn.Parameter]) -> None:
+        """Attach from the weights of rank 0. Each worker keeps its buffers."""
+        kept = [] if self._has_membership else [part for b in self._module.buffers() for part in plain_parts(b)]
         values = [tensor.detach().to("cpu", copy=True) for tensor in kept]  # attach overwrites them with rank 0's
         averaged = 0 if self._plain_average is None else self._plain_average.bytes_sent
         self.detach()
@@ -435,21 +463,12 @@ class Attacher:
             self._worker = worker = worker_of(self._module)
         note_attached(None if self._chooser.chooses else self.plan.folder)
         _trained_ids_by_plan[self._relaxed] = list(map(id, trained))
-        self.set_sync(False)  # until a forward pass through the wrapper
         self._module.__dict__[WRAPPER_KEY] = KeepAlive(self._relaxed)  # for a later wrapper to detach
-        self._optimizers = optimizers
-        self._scaler = scaler
-        if previous is None or "scaler" in self._arguments:
-            self._new_scalers = None if "scaler" in self._arguments else NewScalers(scaler)
-        self._group_sizes = group_sizes(*optimizers)
         groups = worker.runner.connection.groups
         groups.traffic.bytes_sent += averaged + self._uncounted_broadcasts * groups.copies_in_broadcast(0)
         self._uncounted_broadcasts = 0
         if kept:
             _restore(worker, kept, values)
-        if state is not None and not loaded_entry(self._module, optimizers):  # else the script loads a checkpoint
-            self._relaxed.load_state_dict(state)
-            worker.runner.writes.recent.history = writes
         self._advise()
 
     def _refuse_attach(self, optimizers: Sequence[Optimizer]) -> None:

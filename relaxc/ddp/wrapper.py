@@ -142,7 +142,7 @@ class DistributedDataParallel(TorchDDP):
         Before the first training pass this attaches the plan, which all workers must do together.
 
         Returns:
-            The attached plan. A new object is returned after the script has replaced its optimizer.
+            The attached plan. It stays the same object as long as the same parameters train.
 
         Example:
             >>> model = relaxc.DistributedDataParallel(model, spec="local_sgd", advise=False)

@@ -19,6 +19,8 @@ from typing import Any
 
 import msgspec
 
+from relaxc.training.comm.proposals import Proposals
+
 STALL = 5.0
 """Seconds for which the loop stands still before a worker uses the store, and seconds between two such uses."""
 SKIP_HELP = (
@@ -52,8 +54,9 @@ class Position(msgspec.Struct, frozen=True):
 class LoopWatch:
     """Follows the loop of this worker. The loop calls `reach` and `skip`, and another thread calls `find_deadlock`."""
 
-    def __init__(self, store: Any, rank: int) -> None:
+    def __init__(self, store: Any, rank: int, workers: int) -> None:
         self.position = Position()
+        self.proposals = Proposals(store, workers)
         self.count_calls: Callable[[], int] = lambda: 0
         """Returns the number of the script's collective calls."""
         self._store = store

@@ -25,6 +25,7 @@ from relaxc.errors import ExchangeError, ModelError, WorkerLost
 from relaxc.log import logger
 from relaxc.training.comm.deadlock import SKIP_HELP, LoopWatch, describe_skip
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups
+from relaxc.training.comm.proposals import Proposal
 from relaxc.training.detection import FailureDetector, Lost, Poller, Wait, own_socket
 
 POLL_INTERVAL = 0.5
@@ -37,6 +38,8 @@ ANNOUNCE_TIMEOUT = 1.0
 """The longest time in seconds for which the store's host waits at its exit until the other workers have finished."""
 IDLE_AFTER = 0.5
 """Seconds without a call of `raise_if_failed` after which a worker counts as idle. A waiting worker calls it often."""
+VERDICT_INTERVAL = 0.02
+"""Seconds between two reads of the store by a worker that has proposed a change."""
 DELIVERY_TIMEOUT = 60.0
 """Seconds for which the last messages of a worker that has finished may still be on a slow link."""
 
@@ -81,7 +84,7 @@ class Deadlock(msgspec.Struct, frozen=True, tag=True):
     description: str
 
 
-LogRecord = FailureReport | Lost | Finished | Deadlock
+LogRecord = FailureReport | Lost | Finished | Deadlock | Proposal
 
 
 class FailureLog:
@@ -95,7 +98,7 @@ class FailureLog:
         """By rank, when this worker first read that the rank has finished."""
         self.last_wait = 0.0
         """When this worker last waited for an exchange, in seconds of the monotonic clock."""
-        self.loop = LoopWatch(store, detector.rank)
+        self.loop = LoopWatch(store, detector.rank, len(detector.processes))
         self.deadlock = ""
         """The description of a deadlock that any worker has found."""
         self.poller = Poller("relaxc failure log", self._poll, ends_with=DistError)  # RX0604 reports a lost store
@@ -131,7 +134,10 @@ class FailureLog:
         return rank in self._finished and time.monotonic() - self._finished[rank] < DELIVERY_TIMEOUT
 
     def publish(self, report: FailureReport) -> None:
-        self._unwritten.append(msgspec.structs.replace(report, call=self._detector.call))
+        self.append(msgspec.structs.replace(report, call=self._detector.call))
+
+    def append(self, record: LogRecord) -> None:
+        self._unwritten.append(record)
         self.poller.wake()
 
     def gather(self, report: FailureReport) -> Mapping[int, FailureReport]:
@@ -189,6 +195,8 @@ class FailureLog:
                 lost.setdefault(ranks[record.member], record.reason)
             elif isinstance(record, Deadlock):
                 self.deadlock = record.description
+            elif isinstance(record, Proposal):
+                self.loop.proposals.answer(record)
             elif isinstance(record, Finished):
                 self._finished.setdefault(record.rank, time.monotonic())
                 self._store_ends |= record.ends_store and record.rank != self._rank
@@ -213,6 +221,7 @@ class FailureMonitor:
     def __init__(self, groups: ProcessGroups) -> None:
         self._rank = groups.rank
         self._workers = groups.workers
+        self._timeout = groups.timeout.total_seconds()
         self._detector = groups.detector
         self._log = FailureLog(groups.store, groups.detector)
         self.loop = self._log.loop
@@ -285,6 +294,23 @@ class FailureMonitor:
                 raise
         finally:
             self._detector.call = outer
+
+    def propose(self, change: str, iteration: int) -> bool:
+        """Return whether all workers propose a change before this pass of `iteration`. See proposals.py.
+
+        Raises ExchangeError (RX0603) if another worker fails, or doesn't reach the pass within the timeout.
+        """
+        proposal = self.loop.proposals.support(iteration)
+        self._log.append(proposal)
+        with self._detector.waiting(f"the vote on {change}") as wait:
+            while (verdict := self.loop.proposals.verdict(proposal)) is None:
+                self.raise_if_failed()
+                if self._detector.lost or any(map(self._log.has_finished, wait.ranks)):
+                    return False
+                if time.monotonic() - wait.since > self._timeout:
+                    self.on_failure(iteration, -1, -1, f"the vote on {change} has timed out")
+                time.sleep(VERDICT_INTERVAL)
+        return verdict
 
     def void_step(self, reason: str) -> None:
         """Give up all exchanges with the present workers. The next iteration begins with a restart."""

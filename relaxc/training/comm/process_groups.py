@@ -203,11 +203,13 @@ class ProcessGroups:
     def for_next_plan(self) -> ProcessGroups:
         """Return the same connections for another plan, with new keys and counters. No message may be in flight.
 
-        The next plan may send gradients or the values of programs, but not both, since they would share connections.
+        If the first plan had no programs, the next plan may send gradients or the values of programs, but not both.
         """
         store = PrefixStore(f"next/{next(self._next_plans)}", self.store)
-        traffic = ControlTraffic()
-        return replace(self, programs=self.gradients, more_programs=self.more_gradients, store=store, traffic=traffic)
+        groups = replace(self, store=store, traffic=ControlTraffic())
+        if self.programs is None:
+            return replace(groups, programs=self.gradients, more_programs=self.more_gradients)
+        return groups
 
     def gather_in_ring(self, tensor: torch.Tensor) -> list[torch.Tensor]:
         """Like `gather_tensors`, but with Gloo's all-gather, which can't be mistaken for another call of a peer."""

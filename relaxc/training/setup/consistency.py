@@ -26,6 +26,7 @@ from relaxc.training.attach_results import CheckedModel, ScheduledPlan
 from relaxc.training.comm.collectives import checksum, tensors_of
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups, during_attach
 from relaxc.training.comm.transport import FAULT_TOLERANT, TransportChoice, Vote, choose_transport
+from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.network_interface import interface_speed
 from relaxc.training.setup.checks import OPTIMIZER_STATE, PASS_REPLICAS, AttachOptions, optimizer_facts, part_facts
 from relaxc.training.setup.facts import Facts, difference, hash_of
@@ -98,6 +99,15 @@ def compare_workers(
     transport = choose_transport([Vote(*a["vote"]) for a in answers])
     window = window_bytes(max(a["bandwidth"] for a in answers), max(a["latency"] for a in answers))
     return all(a["values"] == values for a in answers), window, transport
+
+
+def compare_optimizers(scheduled: ScheduledPlan, training: TrainingObjects, groups: ProcessGroups) -> None:
+    """Compare new optimizers of a running plan, as `compare_workers` compares the first optimizers. Collective."""
+    facts = optimizer_facts(scheduled.manifest, scheduled.parameters, training.optimizers)
+    answers = _gather(groups, {"facts": facts, "resumes": bool(loaded_entry(training.model, training.optimizers))})
+    _compare_facts([answer["facts"] for answer in answers], specs=())
+    if not all(answer["resumes"] for answer in answers):
+        forget_loads(training.model, training.optimizers)
 
 
 def report_failure(groups: ProcessGroups, reason: str) -> AttachFailedError:

@@ -358,7 +358,7 @@ def _register_model_hooks(worker: Worker) -> list[Any]:
         batches = RepeatedBatches(is_training=lambda: worker.phase in AWAITING_STEP)
         handles.append(layer.register_forward_pre_hook(ModuleHook(batches.pre_forward)))
     handles.append(model.register_forward_pre_hook(ModuleHook(model_calls.before_model, worker), prepend=True))
-    return handles + [_refuse_unfrozen(n, p, model) for n, p in checked.parameters.frozen if p.is_floating_point()]
+    return handles + [_refuse_unfrozen(n, p, worker) for n, p in checked.parameters.frozen if p.is_floating_point()]
 
 
 def _register_step_hooks(worker: Worker) -> list[Any]:
@@ -440,13 +440,17 @@ def register_module_hooks(worker: Worker) -> list[Any]:
     return [m.register_forward_pre_hook(hook, prepend=True) for m in modules]
 
 
-def _refuse_unfrozen(name: str, parameter: nn.Parameter, model: nn.Module) -> Any:
-    """Register a hook that refuses a gradient for a parameter that was frozen at attach, and so is not exchanged."""
-    alive = weakref.ref(model)
+def _refuse_unfrozen(name: str, parameter: nn.Parameter, worker: Worker) -> Any:
+    """Register a hook that refuses a gradient for a parameter that was frozen at attach, and so is not exchanged.
 
-    def refuse(_parameter: torch.Tensor) -> None:
-        message = f"parameter {name} was frozen when training began, and has a gradient now"
-        raise ModelError("RX0410", message, begin_again(alive()))
+    A pass without an exchange may train it with another optimizer, as a linear probe does.
+    """
+
+    def refuse(worker: Worker, tensor: torch.Tensor) -> None:
+        optimized = (p for optimizer in worker.training.optimizers for p in parameters_of(optimizer))
+        if worker.runner.connection.reducer.enabled or any(p is tensor for p in optimized):
+            message = f"parameter {name} was frozen when training began, and has a gradient now"
+            raise ModelError("RX0410", message, begin_again(worker.training.model))
 
     with unfrozen([parameter]):
-        return parameter.register_post_accumulate_grad_hook(refuse)  # type: ignore[no-untyped-call]
+        return parameter.register_post_accumulate_grad_hook(_weak_event(refuse, worker))  # type: ignore[no-untyped-call]

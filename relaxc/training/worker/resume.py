@@ -23,6 +23,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from torch.optim import Optimizer
+
 from relaxc.errors import ExchangeError, RelaxError
 from relaxc.log import logger
 from relaxc.training.attach_results import ScheduledPlan
@@ -131,19 +133,23 @@ def _place(scheduled: ScheduledPlan) -> list[int]:
 # --- restarting from a loaded optimizer
 
 
-def restart_if_loaded(worker: Worker, in_backward: bool = False, may_change_plan: bool = False) -> None:
+def restart_if_loaded(
+    worker: Worker, in_backward: bool = False, may_change_plan: bool = False, optimizers: Sequence[Optimizer] = ()
+) -> None:
     """Restart the plan if an optimizer was loaded. Collective if the workers share a part of its state.
 
     With `may_change_plan`, a run that chooses its plan changes to the saved rung, if that rung is allowed.
+    `optimizers` are about to replace the worker's optimizers.
     """
     if worker.phase in PAUSED:
         return
-    saved = loaded_entry(worker.training.model, worker.training.optimizers)
+    optimizers = (*optimizers, *worker.training.optimizers)
+    saved = loaded_entry(worker.training.model, optimizers)
     has_other_state = worker.has_loaded_state_dict
     worker.has_loaded_state_dict = False
     if saved is None:
         return
-    forget_loads(worker.training.model, worker.training.optimizers)
+    forget_loads(worker.training.model, optimizers)
     if worker.options.is_fault_tolerant:  # Members can't all return to a checkpoint in the same step.
         if saved and not _is_current(worker, saved):
             logger.warning("a member ignores the plan's state in an optimizer that is loaded after attach")

@@ -5,6 +5,7 @@ event, and lasts as long as the plan and the other workers stay the same. Each c
 
     the script has loaded other weights   restart(None)
     the script has loaded a checkpoint    restart(saved)
+    the script has a new optimizer        plan = connect_plan(...); restart(take(InFlight.KEEP), plan)
     the run takes another plan            plan = connect_plan(...); restart(take(InFlight.FINISH), plan)
     the run has other workers             state = take(InFlight.DROP); restart(state, plan)
 
@@ -160,8 +161,8 @@ class Worker:
 
         Args:
             state: A result of `take`, or a saved state. Without `plan`, it must fit the running plan.
-            plan: Another plan, or the same plan with other workers. Without it, the runner keeps its buffers, and all
-                workers need to restart together only if `can_restart_alone` is False for the plan.
+            plan: Another plan, or the same plan with other workers or optimizers. Without it, the runner keeps its
+                buffers, and all workers need to restart together only if `can_restart_alone` is False for the plan.
             in_backward: Whether a backward pass with the new weights has already sent its gradients.
         """
         if plan is None:
@@ -175,6 +176,7 @@ class Worker:
             if state is None:
                 old.programs.show_result()
             self.runner = PlanRunner(plan, self.options, state, is_new=not self.progress.iterations)
+            self.training = plan.checked.training
             old.stop(keeps_group=not has_new_group)
             self.metrics.carry_over(old, has_new_group)
             if not has_new_group:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from typing import Any
 
 import loops
@@ -10,12 +11,15 @@ import torch
 import torch.distributed as dist
 from cases import pairs, some_of
 from families import FAMILIES
+from log_lines import warned
 from pool import Pool
+from pretended_hosts import on_host
 from torch.distributed.algorithms.join import Join
 
 import relaxc
 
 SPECS = {**FAMILIES, "late updates": "late_updates"}
+MIXED = 'relax gradients for "0.*" { compress = 8bit }\nrelax updates { every = 2 }'
 
 
 def wrap(family: str) -> relaxc.DistributedDataParallel:
@@ -61,11 +65,13 @@ def second_phase(rank: int, _workers: int, family: str) -> None:
     results = []
     for counts in ([1, 1, 1], [1, 3, 2]):
         model = wrap(family)
-        parameters = list(model.parameters())
+        parameters, attached = list(model.parameters()), set()
         for phase, count in enumerate(counts):
             optimizer = torch.optim.SGD([{"params": parameters[n::count]} for n in reversed(range(count))], lr=0.1)
             for t in range(5):
                 loops.step(model, optimizer, rank, 5 * phase + t)
+            attached.add(model.relaxed)
+        assert len(attached) == 1 and model.relaxed.iterations == model.relaxed.stats()["steps"] == 15
         model.detach()
         results.append(loops.weights(model))
     if family != "asynchronous":
@@ -75,6 +81,102 @@ def second_phase(rank: int, _workers: int, family: str) -> None:
 @pytest.mark.parametrize("family", some_of(SPECS, "late updates", "streaming"))
 def test_a_new_optimizer_with_other_groups_continues_the_plan(pool: Pool, family: str) -> None:
     pool.run(second_phase, 2, family)
+
+
+def with_lone_optimizer(rank: int, _workers: int, family: str, use: str) -> list[str]:
+    """Rank 0 alone keeps another optimizer from step 2 on. In step 6 all ranks replace their optimizer."""
+    results = []
+    for has_lone in (False, True):
+        bare = loops.mlp()
+        bare.head = torch.nn.Identity()  # The forward pass of the model doesn't use its parameter.
+        bare.head.factor = torch.nn.Parameter(torch.ones(1), requires_grad=False)
+        trained = list(bare.parameters())[:-1]
+        model = relaxc.DistributedDataParallel(bare, spec=loops.plan(SPECS[family]), advise=False, timeout=60)
+        optimizer = torch.optim.SGD(trained, 0.1)
+        with warned() as messages:
+            for t in range(9):
+                if t == 6:
+                    optimizer = torch.optim.SGD(trained, 0.05)
+                loops.step(model, optimizer, rank, t)
+                if has_lone and rank == 0 and t == 2:
+                    lone = torch.optim.Adam(trained if use == "never" else bare.head.requires_grad_(True).parameters())
+                if has_lone and rank == 0 and t in (2, 3) and use == "frozen head":
+                    bare.head.factor.square().sum().backward()
+                    lone.step()
+                if t == 4:
+                    bare.head.requires_grad_(False)
+        assert model.relaxed.iterations == 9
+        model.detach()
+        results.append(loops.weights(model)[:-1])
+    loops.same(*results)
+    return messages
+
+
+@pytest.mark.parametrize(
+    ("family", "use"),
+    pairs(some_of([f for f in SPECS if f != "asynchronous"], "compressed", "diloco"), ["never", "frozen head"]),
+)
+def test_an_optimizer_that_one_rank_creates_alone_changes_nothing(pool: Pool, family: str, use: str) -> None:
+    messages, others = pool.run(with_lone_optimizer, 2, family, use)
+    assert "rank 0 has changed the model's optimizers, and another worker has not" in messages[-1] and not others
+
+
+def with_loaded_optimizer(rank: int, _workers: int, family: str) -> None:
+    """The script rebuilds its optimizer from a checkpoint of the present step, and later of an earlier step."""
+    model = wrap(family)
+    optimizer = loops.sgd(model)
+    results, saved = [], []
+    for t in range(9):
+        if t == 6:
+            saved = copy.deepcopy([model.state_dict(), optimizer.state_dict()])
+        loops.step(model, optimizer, rank, t)
+    results.append(loops.weights(model))
+    for steps in (range(6, 9), range(6, 6), range(6, 9)):
+        optimizer = loops.sgd(model)
+        for item, state in zip((model, optimizer), copy.deepcopy(saved), strict=True):
+            item.load_state_dict(state)
+        model.attach()
+        for t in steps:
+            loops.step(model, optimizer, rank, t)
+        if steps:
+            loops.same(loops.weights(model), results[0])
+    model.detach()
+
+
+@pytest.mark.parametrize("family", some_of([f for f in SPECS if f != "asynchronous"], "diloco", "streaming"))
+def test_a_new_optimizer_resumes_from_the_state_that_it_has_loaded(pool: Pool, family: str) -> None:
+    pool.run(with_loaded_optimizer, 2, family)
+
+
+def with_hosts(rank: int, _workers: int) -> None:
+    """The plan sends both gradients and updates, and each host is a worker."""
+    results = []
+    for period in (9, 3):
+        with on_host("aabb", rank):
+            model = relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan(MIXED), timeout=60)
+            for t in range(9):
+                optimizer = torch.optim.SGD(model.parameters(), 0.1) if t % period == 0 else optimizer  # noqa: F821
+                loops.step(model, optimizer, rank, t)
+        model.detach()
+        results.append(loops.weights(model))
+    loops.same(*results)
+
+
+@pytest.mark.slow
+def test_a_new_optimizer_keeps_the_connections_of_a_mixed_plan_on_two_hosts(pool: Pool) -> None:
+    pool.run(with_hosts, 4)
+
+
+def with_different_optimizers(rank: int, _workers: int) -> None:
+    model = wrap("compressed")
+    loops.step(model, loops.sgd(model), rank, 0)
+    optimizer = loops.sgd(model, lr=0.1 + rank)
+    assert "setting of an optimizer" in loops.refused("RX0601", lambda: loops.step(model, optimizer, rank, 1))
+    model.detach()
+
+
+def test_new_optimizers_that_differ_are_refused(pool: Pool) -> None:
+    pool.run(with_different_optimizers, 2)
 
 
 def join_with_zero(rank: int, workers: int, family: str, batches: tuple[int, int]) -> None:

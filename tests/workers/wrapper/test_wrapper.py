@@ -254,7 +254,8 @@ def with_shards(rank: int, workers: int) -> None:
 
     mesh = init_device_mesh("cpu", (workers, 1), mesh_dim_names=("replicate", "shard"))
     model = wrap(fully_shard(loops.mlp(), mesh=mesh["shard"]), "allreduce", device_mesh=mesh["replicate"])
-    train(model, torch.optim.SGD(model.parameters(), 0.1), rank, range(2))
+    for t in range(2):
+        train(model, torch.optim.SGD(model.parameters(), 0.1), rank, range(t, t + 1))
     model.detach()
     loops.close([p.full_tensor() for p in model.parameters()], by_hand("allreduce", rank, 2))
 

@@ -1,0 +1,73 @@
+"""Restarts a plan with other optimizers or another GradScaler, over the same connections."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from torch.optim import Optimizer
+
+from relaxc.log import advise
+from relaxc.training.model.callbacks import unfrozen
+from relaxc.training.model.parameters import is_first_process
+from relaxc.training.setup.checks import check_arguments, check_optimizers
+from relaxc.training.setup.consistency import compare_optimizers
+from relaxc.training.setup.steps import prepare
+from relaxc.training.state.checkpoint import fit_saved
+from relaxc.training.state.state import InFlight
+from relaxc.training.worker.model_calls import may_train_in_this_mode
+from relaxc.training.worker.resume import restart_if_loaded
+from relaxc.training.worker.worker import Worker
+
+
+def keep_optimizers(worker: Worker) -> None:
+    """Before a pass, let a worker that waits in `all_have_new_optimizers` learn that this worker has none."""
+    if _can_vote(worker) and may_train_in_this_mode(worker):  # One worker may evaluate alone.
+        worker.finish_skipped_step()
+        worker.runner.connection.failures.loop.proposals.go_past(worker.progress.iterations)
+
+
+def all_have_new_optimizers(worker: Worker) -> bool:
+    """Before a pass, return whether all workers call this function, and not `keep_optimizers`."""
+    if not _can_vote(worker):
+        return True
+    worker.finish_skipped_step()
+    return worker.runner.connection.failures.propose("a new optimizer", worker.progress.iterations)
+
+
+def _can_vote(worker: Worker) -> bool:
+    """Whether all workers are sure to reach each pass. An asynchronous worker may wait for another round instead."""
+    return not (worker.options.is_fault_tolerant or worker.runner.scheduled.manifest.has_asynchronous_exchanges)
+
+
+def replace_optimizers(worker: Worker, optimizers: Sequence[Optimizer], scaler: Any) -> None:
+    """Continue the plan with its state. The optimizers must suit the same trained parameters. Collective.
+
+    Raises ModelError if an optimizer doesn't suit the plan, and ExchangeError (RX0601) if the workers differ in them.
+    """
+    worker.finish_skipped_step()
+    unwrapped = check_arguments(worker.training.model, optimizers, scaler, worker.options.check_every)
+    training = replace(worker.training, optimizers=unwrapped, scaler=scaler)
+    training.drop_gathered_weights()
+    with worker.runner.collective("a new optimizer"):
+        if (exchanges := worker.runner.programs.async_exchanges) is not None:
+            exchanges.quiesce()  # Otherwise a worker could wait for a round, and never reach the comparison.
+        compare_optimizers(worker.runner.scheduled, training, worker.runner.connection.groups)
+    # This comes first, since weights that were loaded with the optimizers would count as a load of their own.
+    restart_if_loaded(worker, may_change_plan=True, optimizers=unwrapped)
+    old = worker.runner
+    warnings = check_optimizers(old.checked.compiled, old.checked.parameters, unwrapped)
+    if is_first_process(old.connection.groups.rank, old.checked.parameters):
+        for warning in warnings:
+            advise(warning)
+    checked = replace(old.checked, training=training)
+    with unfrozen(checked.parameters.tensors):
+        plan = worker.connect_plan(checked, prepare(checked, worker.options, old.scheduled.hosts))
+        state = fit_saved(worker.take(InFlight.KEEP), plan.scheduled, plan.connection)
+        shows_result = any(result.is_shown for result in old.programs.result_buckets)
+        worker.restart(state, plan)
+    if shows_result:  # A new runner begins its iteration at once, and no pass may follow.
+        worker.runner.programs.show_result()
+    worker.runner.writes.recent.history = old.writes.recent.history
+    worker.runner.checks.replicas.was_loaded = True
