@@ -1,7 +1,13 @@
-"""Calls a function in a new Python process, while the training goes on. A thread would take the GIL from the loop."""
+"""Calls a function in a new Python process, while the training goes on. A thread would take the GIL from the loop.
+
+With the usual priority, such a process slows the steps if it shares a core with a worker. With the *idle* priority it
+runs only on a core that has nothing else to do, so it would never finish if all cores are busy or spin. A process
+without privileges can't raise a priority again. So `SpareCores` measures beforehand which priority suits the machine.
+"""
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import subprocess
@@ -10,6 +16,7 @@ import threading
 import time
 import weakref
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from pkgutil import resolve_name
 from tempfile import TemporaryFile
 from typing import IO, Generic, TypeVar, get_type_hints
@@ -21,6 +28,39 @@ from relaxc.errors import RelaxError
 Result = TypeVar("Result")
 
 PROGRAM = "from relaxc.background import serve; serve({function!r}, {parent})"
+
+CORE_TIMES = Path("/proc/stat")
+ENOUGH_CORES = 0.5
+"""If this many cores are idle on average, a process with the idle priority makes good progress."""
+
+
+class SpareCores:
+    """Measures how many of this process's cores are idle."""
+
+    def __init__(self) -> None:
+        self._time, self._idle = time.monotonic(), _idle_seconds()
+
+    def are_enough(self) -> bool:
+        """Whether the idle cores since the last call, or since the start, would suffice for background work."""
+        start, idle = self._time, self._idle
+        self._time, self._idle = time.monotonic(), _idle_seconds()
+        return self._idle - idle > ENOUGH_CORES * (self._time - start)
+
+
+def _idle_seconds() -> float:
+    """Return the total idle time of the cores that this process may use, or 0 if the system doesn't tell it."""
+    try:
+        rows = [line.split() for line in CORE_TIMES.read_text().splitlines() if line.startswith("cpu")]
+    except OSError:
+        return 0.0
+    usable = {f"cpu{core}" for core in os.sched_getaffinity(0)}
+    return sum(int(row[4]) for row in rows if row[0] in usable) / os.sysconf("SC_CLK_TCK")
+
+
+def make_idle(process: int) -> None:
+    """Give the idle priority to a process that has just started. Its threads and children inherit the priority."""
+    with suppress(OSError):  # The process may have ended, or a sandbox may forbid the call.
+        os.sched_setscheduler(process, os.SCHED_IDLE, os.sched_param(0))
 
 
 class _Outcome(msgspec.Struct, Generic[Result], frozen=True):
@@ -34,14 +74,19 @@ class BackgroundCall(Generic[Result]):
     """Starts a process that calls `function(argument)`. The process ends with this object, or with its parent.
 
     `function` has the form "module:name", and its parameter has a type annotation. The argument and the result travel
-    as JSON. The process prints nothing, and no method waits for it or raises an error.
+    as JSON. The process prints nothing, and no method waits for it or raises an error. With `is_idle`, the process
+    has the idle priority.
     """
 
-    def __init__(self, function: str, argument: msgspec.Struct, result_type: type[Result]) -> None:
+    def __init__(
+        self, function: str, argument: msgspec.Struct, result_type: type[Result], is_idle: bool = False
+    ) -> None:
         self._result_type = result_type
         self._outcome: _Outcome[Result] | None = None
         try:
             self._start(function, argument)
+            if is_idle:
+                make_idle(self._process.pid)
         except OSError as error:  # For example, the disk is full. The training can go on without a result.
             self._outcome = _Outcome(error=str(error))
 
@@ -90,6 +135,7 @@ def _end(process: subprocess.Popen[bytes], output: IO[bytes], parent: int) -> No
 def serve(function: str, parent: int) -> None:
     """Call `function` with the argument on standard input, write the outcome, and end the process."""
     threading.Thread(target=_end_with, args=(parent,), daemon=True).start()
+    gc.disable()  # The process is short-lived, and most of its objects stay in use.
     call = resolve_name(function)
     argument_type = next(iter(get_type_hints(call).values()))
     try:

@@ -6,7 +6,7 @@ A plan contains the results for its *targets*. `attach` compiles for any other p
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -21,6 +21,7 @@ from relaxc.manifest import Manifest
 LIBRARY_KIND = "kernels"
 SOURCE = "kernels.cpp"
 LIBRARY = "kernels.so"
+KERNEL_PARAMETERS = "const relaxrt_segment*, int64_t, const relaxrt_call*, int64_t, int64_t"
 
 CUBIN_KIND = "cubins"
 CUDA_SOURCE = "kernels.cu"
@@ -59,6 +60,17 @@ def build_kernels(source: str, report: Report | None = None) -> Path:
         compile_file(compiler, arguments, folder, cache.log_path(folder, key))
 
     return cache.get_or_build(LIBRARY_KIND, key, build, what="these kernels", report=report or on_stderr) / LIBRARY
+
+
+def only_for_dtypes(source: str, plan: Manifest, dtypes: Collection[str]) -> str:
+    """Return the C++ source of a plan, of which the compiler translates only the kernels for parameters of `dtypes`.
+
+    The other kernels are first declared static, so the compiler drops them before it optimizes them.
+    """
+    kernels = [kernel for body in plan.bodies for kernel in body.kernels]
+    unused = {kernel.symbol for kernel in kernels} - {kernel.symbol for kernel in kernels if kernel.dtype in dtypes}
+    declarations = "".join(f"static void {symbol}({KERNEL_PARAMETERS});\n" for symbol in sorted(unused))
+    return f'#include "relaxrt/abi.h"\nextern "C" {{\n{declarations}}}\n{source}'
 
 
 def headers(runtime: Path) -> list[bytes]:

@@ -6,6 +6,7 @@ That process imports this module too. It never imports torch, and it imports the
 from __future__ import annotations
 
 import shutil
+from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -16,8 +17,12 @@ from relaxc import resources
 from relaxc.background import BackgroundCall
 from relaxc.build import cache
 from relaxc.build.compiler import find
+from relaxc.build.kernels import LIBRARY, SOURCE, Targets, build_kernels, only_for_dtypes
+from relaxc.build.plan_directory import MANIFEST
 from relaxc.build.runtime_library import TorchFlags, build_runtime, import_torch, torch_flags
 from relaxc.errors import BuildError
+from relaxc.manifest import decode
+from relaxc.protocol.parameters import ITEM_BYTES
 
 if TYPE_CHECKING:
     import torch
@@ -26,9 +31,10 @@ if TYPE_CHECKING:
 
 
 class Order(msgspec.Struct, frozen=True):
-    """The spec to build, the GPU architectures to compile it for, and the torch that the runtime is for."""
+    """The spec to build, the dtypes and GPU architectures to compile it for, and the torch of the runtime."""
 
     spec: str
+    dtypes: tuple[str, ...]
     architectures: tuple[str, ...]
     torch: TorchFlags
 
@@ -45,15 +51,21 @@ class PlanBuild:
 
     `spec` is the name of a spec of the library, or the text of a spec. If several processes of a machine build the
     same spec, only one of them does the work. The build ends when this object is deleted.
+
+    The plan fits only parameters of `dtypes`, since each further dtype takes as long to compile. It has the same hash
+    as the plan for all dtypes. `BackgroundCall` describes `is_idle`.
     """
 
-    def __init__(self, spec: str, device: torch.device) -> None:
-        self.spec = spec
+    def __init__(
+        self, spec: str, device: torch.device, dtypes: Collection[str] = tuple(ITEM_BYTES), is_idle: bool = False
+    ) -> None:
+        self.dtypes = frozenset(dtypes)
         self._call: BackgroundCall[Built] | None = None
         self._plan: Plan | None = None
         self._error = ""
         try:
-            self._call = BackgroundCall(f"{__name__}:build", Order(spec, _architectures(device), torch_flags()), Built)
+            order = Order(spec, tuple(sorted(self.dtypes)), _architectures(device), torch_flags())
+            self._call = BackgroundCall(f"{__name__}:build", order, Built, is_idle)
         except BuildError as error:  # torch is too old
             self._error = error.message
 
@@ -68,7 +80,9 @@ class PlanBuild:
         if self._plan is None and self._call is not None and (built := self._call.result) is not None:
             from relaxc.training.plan import open_plan
 
-            self._plan = replace(open_plan(Path(built.folder)), runtime=Path(built.runtime))
+            folder = Path(built.folder)
+            library = folder / LIBRARY if (folder / LIBRARY).is_file() else None
+            self._plan = replace(open_plan(folder), library=library, runtime=Path(built.runtime))
         return self._plan
 
     @property
@@ -89,17 +103,20 @@ def build(order: Order) -> Built:
 
     def write(folder: Path) -> None:
         from relaxc import pipeline, plan_builder
-        from relaxc.build.kernels import Targets
 
         # A file in the working directory must not hide a spec of the library.
         in_library = resources.folder("specs") / f"{order.spec}.relax"
         source = pipeline.read_spec(in_library if order.spec.isidentifier() else order.spec)
-        targets = Targets(architectures=order.architectures)
+        targets = Targets(cpu=False, architectures=order.architectures)
         compiled = plan_builder.compile_plan(source, {}, Path(source.name).name, targets=targets)
         shutil.copytree(compiled.folder, folder, dirs_exist_ok=True)
+        if (folder / SOURCE).is_file():
+            manifest = decode((folder / MANIFEST).read_bytes())
+            kernels = only_for_dtypes((folder / SOURCE).read_text(), manifest, order.dtypes)
+            shutil.copy(build_kernels(kernels), folder / LIBRARY)
 
     # The key of `compile_plan` needs the checked program. With this key, the other processes only wait for the lock.
     compiler = find()
-    key = cache.key_of([cache.fingerprint(), order.spec, *order.architectures, compiler.version, str(compiler.cpu)])
+    key = cache.key_of([cache.fingerprint(), repr(order), compiler.version, str(compiler.cpu)])
     folder = cache.get_or_build("rungs", key, write, what="the plan", report=cache.on_stderr)
     return Built(str(folder), str(build_runtime(torch=order.torch)))

@@ -24,6 +24,7 @@ import msgspec
 import torch
 from torch import nn
 
+from relaxc.background import make_idle
 from relaxc.manifest import ModelTrace
 from relaxc.trace.graph import OnCpu, Sample, export_model, read_graph
 from relaxc.user_code import describe
@@ -43,10 +44,10 @@ class BackgroundTrace:
     """Starts to trace a call of the model. `get_sample` returns the call's arguments, and runs in the forked process.
 
     That process sees the model and the sample as they are now, and ends when this object is deleted. A trace needs no
-    other worker, and raises no error. If it fails, its `failure` says why.
+    other worker, and raises no error. If it fails, its `failure` says why. `BackgroundCall` describes `is_idle`.
     """
 
-    def __init__(self, model: nn.Module, get_sample: Callable[[], Sample]) -> None:
+    def __init__(self, model: nn.Module, get_sample: Callable[[], Sample], is_idle: bool = False) -> None:
         self._trace: Future[ModelTrace] = Future()
         limit = os.environ.get(LIMIT, "60")
         if not limit.isdecimal():
@@ -55,7 +56,7 @@ class BackgroundTrace:
             self._trace.set_result(ModelTrace(failure=f"tracing is turned off ({LIMIT}=0)"))
         else:
             try:
-                self._fork(model, get_sample, int(limit))
+                self._fork(model, get_sample, int(limit), is_idle)
             except OSError as error:
                 self._trace.set_result(_process_failure(error))
 
@@ -67,12 +68,14 @@ class BackgroundTrace:
     def wait(self) -> ModelTrace:
         return self._trace.result()
 
-    def _fork(self, model: nn.Module, get_sample: Callable[[], Sample], limit: int) -> None:
+    def _fork(self, model: nn.Module, get_sample: Callable[[], Sample], limit: int, is_idle: bool) -> None:
         receiver, sender = Pipe(duplex=False)
         with sender, warnings.catch_warnings():
             warnings.simplefilter("ignore")  # Python warns of each fork in a process with threads
             if not (child := os.fork()):
                 _run_child(model, get_sample, sender, limit)
+        if is_idle:
+            make_idle(child)
         kill = weakref.finalize(self, _kill, child, os.getpid())
         Thread(target=_collect, args=(receiver, limit, child, kill, self._trace), daemon=True).start()
 

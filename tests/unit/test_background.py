@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 import sys
 import threading
+from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
+from waiting import until
 
-from relaxc.background import BackgroundCall
+from relaxc.background import BackgroundCall, SpareCores
 from relaxc.errors import BuildError
-from tests.support.waiting import until
 
 
 class Task(msgspec.Struct):
@@ -58,3 +60,24 @@ def test_the_process_ends_with_the_object() -> None:
     del call
     with pytest.raises(ProcessLookupError):
         os.kill(process, 0)
+
+
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_the_priority_is_idle_on_request(is_idle: bool) -> None:
+    call = BackgroundCall(f"{__name__}:perform", Task("hang"), Task, is_idle)
+    assert os.sched_getscheduler(call._process.pid) == (os.SCHED_IDLE if is_idle else os.sched_getscheduler(0))
+
+
+def test_only_the_idle_time_of_usable_cores_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def set_times(now: float, usable: int, other: int) -> None:
+        monkeypatch.setattr("relaxc.background.time", SimpleNamespace(monotonic=lambda: now))
+        (tmp_path / "stat").write_text(f"cpu  0 0 0 {usable + other}\ncpu0 0 0 0 {other}\ncpu1 0 0 0 {usable}\n")
+
+    monkeypatch.setattr("relaxc.background.CORE_TIMES", tmp_path / "stat")
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {1})
+    set_times(0.0, 0, 0)
+    cores = SpareCores()
+    set_times(1.0, 90, 0)
+    assert cores.are_enough()
+    set_times(2.0, 120, 100)
+    assert not cores.are_enough()

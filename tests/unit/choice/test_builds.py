@@ -2,29 +2,44 @@
 
 from __future__ import annotations
 
+import ctypes
 import shutil
 from pathlib import Path
 
 import pytest
 import torch
+from waiting import until
 
+import relaxc
 from relaxc.build.runtime_library import build_runtime
 from relaxc.choice.builds import PlanBuild
-from tests.support.waiting import until
 
 CPU = torch.device("cpu")
 
 
+@pytest.mark.slow
 def test_two_builds_give_one_plan_with_its_kernels_and_the_runtime(request: pytest.FixtureRequest) -> None:
     runtime = build_runtime().parent
     cache: Path = request.getfixturevalue("own_cache")
     shutil.copytree(runtime, cache / "runtime" / runtime.name)
-    builds = [PlanBuild("bf16", CPU) for _ in range(2)]
+    builds = [PlanBuild("bf16", CPU, ["f32"]) for _ in range(2)]
     until(lambda: all(build.is_ready or build.error for build in builds))
     assert [build.error for build in builds] == ["", ""]
     first, second = (build.plan for build in builds)
     assert first is not None and first == second
     assert all(file is not None and file.is_relative_to(cache) for file in (first.library, first.runtime))
+
+
+@pytest.mark.parametrize("spec", ["quickstart", pytest.param("late_updates", marks=pytest.mark.slow)])
+def test_only_the_kernels_of_the_given_dtypes_are_compiled(spec: str) -> None:
+    build = PlanBuild(spec, CPU, ["bf16"])
+    until(lambda: build.is_ready or build.error)
+    assert build.plan is not None, build.error
+    assert build.plan.manifest.hash == relaxc.compile(spec).manifest.hash
+    library = ctypes.CDLL(str(build.plan.library))
+    kernels = [kernel for body in build.plan.manifest.bodies for kernel in body.kernels]
+    compiled = {kernel.symbol for kernel in kernels if hasattr(library, kernel.symbol)}
+    assert compiled == {kernel.symbol for kernel in kernels if kernel.dtype == "bf16"}
 
 
 def test_a_missing_compiler_is_an_error(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:

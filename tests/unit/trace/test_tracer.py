@@ -17,11 +17,11 @@ import torch
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.utils.checkpoint import checkpoint
+from waiting import until
 
 from relaxc.manifest import ModelTrace
 from relaxc.trace.graph import Sample
 from relaxc.trace.tracer import LIMIT, BackgroundTrace, trace_model
-from tests.support.waiting import until
 
 X = torch.ones(2, 4)
 
