@@ -33,6 +33,7 @@ import torch.distributed as dist
 
 import relaxc
 from relaxc.choice.observation import SAMPLES, HabitFinder, MemoryMeter, ScriptHabit, StepTimer
+from relaxc.choice.switching import Prepared, prepare_plan, switch_plan
 from relaxc.errors import ExchangeError, ModelError, RelaxError
 from relaxc.log import logger
 from relaxc.manifest import Manifest
@@ -40,21 +41,17 @@ from relaxc.planner.inquiry import FAILED, FASTEST_LINK, NOTABLE_FACTOR, BestRun
 from relaxc.planner.predict.programs import periods
 from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.run_environment import UP_TO
-from relaxc.training.attach_results import CheckedModel, ScheduledPlan
+from relaxc.training.comm.failure import reason_of
 from relaxc.training.comm.process_groups import CollectiveError
 from relaxc.training.model.callbacks import unfrozen
 from relaxc.training.model.parameters import gather_over_replica, shard_of, worker_of
-from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.plan import Plan, open_plan
 from relaxc.training.session import AttachedPlan
 from relaxc.training.setup.checks import check_arguments
 from relaxc.training.setup.consistency import OptimizerStatesError
-from relaxc.training.setup.kernels import KernelFiles
-from relaxc.training.setup.next_plan import SwitchError, reason_of
-from relaxc.training.setup.steps import check_plan, prepare
+from relaxc.training.setup.next_plan import SwitchError
 from relaxc.training.state.checkpoint import RUNG
 from relaxc.training.state.in_optimizer import loaded_entry
-from relaxc.training.state.state import InFlight
 from relaxc.training.worker.model_calls import may_train_in_this_mode
 from relaxc.training.worker.phase import PAUSED
 from relaxc.training.worker.worker import Worker
@@ -77,7 +74,6 @@ REPORT_BYTES = 768
 REPORT_TAG = 17
 """No other message of the group `control` has this tag."""
 OUT_OF_MEMORY = "RX0425"
-Prepared = tuple[CheckedModel, ScheduledPlan]
 Switch = tuple[BestRung, Plan, Prepared]
 
 
@@ -202,7 +198,7 @@ class Chooser:
             if self.rung > 0:
                 training = worker.training
                 unwrapped = check_arguments(training.model, optimizers, None, 0)
-                _prepare(self.plan, worker, replace(training, optimizers=unwrapped))
+                prepare_plan(self.plan, worker, replace(training, optimizers=unwrapped))
         except RelaxError as error:
             return error.code == OUT_OF_MEMORY  # The running plan has allocated that memory already.
         return True
@@ -240,7 +236,7 @@ class Chooser:
         running = self.plan, self.rung, self.name
         self.take_rung(rung)
         try:
-            _switch_plan(worker, _prepare(self.plan, worker), keeps_unsent=False)
+            switch_plan(worker, prepare_plan(self.plan, worker), keeps_unsent=False)
         except RelaxError:
             self.plan, self.rung, self.name = running
             raise
@@ -282,7 +278,7 @@ class Chooser:
         """
         answer, plan, prepared = switch
         try:
-            _switch_plan(observer.worker, prepared, keeps_unsent=True)
+            switch_plan(observer.worker, prepared, keeps_unsent=True)
         except SwitchError as error:
             if self.writes_log:
                 logger.warning("the run stays with %s, and %s is ruled out: %s", self.name, answer.name, error.message)
@@ -374,7 +370,7 @@ class _Observer:
         try:
             if not answer.error:
                 plan = open_plan(Path(answer.folder))
-                self._switch = answer, plan, _prepare(plan, self.worker)
+                self._switch = answer, plan, prepare_plan(plan, self.worker)
             self._refusal = answer.error
         except Exception as error:  # noqa: BLE001 - the running plan is healthy, so no error of another plan ends it
             self._refusal = reason_of(error)
@@ -543,23 +539,3 @@ def span_of(manifest: Manifest, workers: int) -> int:
     """Return the steps of a span: one period of the plan, plus its staleness rounded up to whole periods."""
     period = max((p for body in manifest.bodies if body.program for p in periods(body.program, workers)), default=1)
     return period * (1 + math.ceil(max(body.staleness for body in manifest.bodies) / period))
-
-
-def _prepare(plan: Plan, worker: Worker, training: TrainingObjects | None = None) -> Prepared:
-    """Run the steps of attach that need no other worker. A warning about the model or kernels becomes an error."""
-    running = worker.runner.checked
-    options = replace(worker.options, trace=running.compiled.trace, offload=running.offloads)
-    files = KernelFiles(plan.manifest, plan.folder, plan.library)
-    checked = check_plan(files, training or running.training, running.parameters, options)
-    of_model = checked.warnings[len(plan.manifest.cautions) :]  # The spec's own cautions come first.
-    if warning := next(filter(None, of_model), checked.kernels.warning):
-        raise ModelError("RX0457", warning, "give the run a spec")
-    return checked, prepare(checked, options, worker.runner.scheduled.hosts)
-
-
-def _switch_plan(worker: Worker, prepared: Prepared, keeps_unsent: bool) -> None:
-    """Restart from the result of the running plan. With `keeps_unsent`, the new plan also sends its unsent values."""
-    checked, scheduled = prepared
-    with unfrozen(checked.parameters.tensors):
-        plan = worker.connect_plan(checked, scheduled)
-        worker.restart(worker.take(InFlight.FINISH) if keeps_unsent else None, plan)

@@ -144,6 +144,10 @@ class Connection:
     """None if each process is a worker."""
 
     @property
+    def all_groups(self) -> list[ProcessGroups]:
+        return [self.groups, *(self.host.all_groups if self.host else ())]
+
+    @property
     def remaining_groups(self) -> ProcessGroups:
         """The groups of the workers that take part. An asynchronous plan may have gone on without some workers."""
         exchanges = self.programs.async_exchanges

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from pathlib import Path
@@ -17,17 +18,18 @@ from relaxc.build.runtime_library import carried_runtime, load_runtime
 from relaxc.elastic.layer import attach_member
 from relaxc.elastic.membership import Membership
 from relaxc.elastic.next_view import check_member
-from relaxc.errors import BuildError, ExchangeError, RelaxError
+from relaxc.errors import ExchangeError, RelaxError
 from relaxc.log import advise, logger
 from relaxc.manifest import Manifest, decode
 from relaxc.training.attach_results import CheckedModel, ConnectedPlan
+from relaxc.training.comm.failure import reason_of
 from relaxc.training.comm.transport import check_transport
-from relaxc.training.model.parameters import is_first_process
+from relaxc.training.model.parameters import gather_over_shards, is_first_process, plain_parts
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.runner.plan_runner import PlanRunner
 from relaxc.training.session import AttachedPlan
 from relaxc.training.setup.checks import AttachOptions, bits_per_second, check_arguments, process_group
-from relaxc.training.setup.consistency import LowRankDeviceError, report_failure
+from relaxc.training.setup.consistency import AttachFailedError, LowRankDeviceError, failing_together
 from relaxc.training.setup.hosts import hosts_of
 from relaxc.training.setup.kernels import KernelFiles, has_kernels
 from relaxc.training.setup.scheduling import TracesDifferError, trace_sample
@@ -78,7 +80,7 @@ class Plan:
         """Exchange gradients and weights of `model` as the plan says, from the next iteration on.
 
         All workers of `group` (default: all processes) must call it. Parameters and buffers are copied from rank 0.
-        If it raises an error, the model is unchanged.
+        If it fails on one worker, it raises an error on all workers, and leaves no hook on the model.
 
         With a `membership`, the run goes on when workers fail, and takes them back. An iteration in which a worker is
         lost is left out: backward() returns, and the optimizer changes nothing. A worker that joins takes over the
@@ -152,43 +154,43 @@ class Plan:
             raise ExchangeError(
                 "RX0607", "attach got a group and a membership, which makes its own groups", "leave out one of the two"
             )
-        build_error = None
+        early_error = None
         try:
             load_runtime(self.runtime)  # before any collective call: a build takes long
-        except BuildError as error:
-            build_error = error  # raised once the other workers can be told
-        trace = self.manifest.trace if sample is None else trace_sample(model, sample)
-        options = replace(options, trace=trace)
+            options = replace(options, trace=self.manifest.trace if sample is None else trace_sample(model, sample))
+        except Exception as error:  # noqa: BLE001 - it is raised once the other workers can be told
+            early_error = error
         if membership is None:
-            worker = Worker(self._join_group(build_error, training, options), options, TorchHooks(), Progress())
+            with _undone_after_error(model, workers) as undo:
+                worker = self._join_group(early_error, training, options, undo)
         else:
             check_member(membership, model)
-            worker = attach_member(self._check_model(build_error, training, options), options, membership)
+            worker = attach_member(self._check_model(early_error, training, options), options, membership)
         _log_attach(worker.runner)
         return AttachedPlan(worker)
 
     def _check_model(
-        self, build_error: BuildError | None, training: TrainingObjects, options: AttachOptions
+        self, early_error: Exception | None, training: TrainingObjects, options: AttachOptions
     ) -> CheckedModel:
-        if build_error is not None:
-            raise build_error
+        if early_error is not None:
+            raise early_error
         return check_model(KernelFiles(self.manifest, self.folder, self.library), training, options)
 
     def _join_group(
-        self, build_error: BuildError | None, training: TrainingObjects, options: AttachOptions
-    ) -> ConnectedPlan:
-        """Run the three steps of attach together with all workers of the user's process group."""
-        groups = join_workers(self.manifest, options.group, options.timeout, has_runtime=build_error is None)
+        self, early_error: Exception | None, training: TrainingObjects, options: AttachOptions, undo: ExitStack
+    ) -> Worker:
+        """Run the three steps of attach and start the plan, together with all workers of the user's process group."""
+        groups = join_workers(self.manifest, options.group, options.timeout, has_runtime=early_error is None)
+        undo.callback(groups.close)
+        undo.callback(groups.detector.stop)
 
-        def run_steps(options: AttachOptions) -> ConnectedPlan:
+        def run_steps(options: AttachOptions) -> Worker:
+            checked = self._check_model(early_error, training, options)
+            scheduled = prepare(checked, options, hosts_of(groups))
+            for buffer in (part for each in training.model.buffers() for part in plain_parts(each)):
+                undo.callback(buffer.copy_, buffer.to("cpu", copy=True))  # `connect` gives it the values of rank 0
             try:
-                checked = self._check_model(build_error, training, options)
-                scheduled = prepare(checked, options, hosts_of(groups))
-            except RelaxError as error:
-                report_failure(groups, str(error))
-                raise
-            try:
-                return ConnectedPlan(checked, scheduled, connect(checked, scheduled, options, groups))
+                plan = ConnectedPlan(checked, scheduled, connect(checked, scheduled, options, groups))
             except TracesDifferError as error:  # on all workers
                 return run_steps(replace(options, trace=error.trace))
             except LowRankDeviceError:  # on all workers
@@ -196,8 +198,37 @@ class Plan:
                 if warning:
                     advise(f"rank {groups.rank}: {warning}")
                 return run_steps(replace(options, offload=True))
+            worker = Worker(plan, options, TorchHooks(), Progress())
+            undo.callback(worker.close)
+            return worker
 
-        return run_steps(options)
+        try:
+            with failing_together(groups):
+                return run_steps(options)
+        except AttachFailedError as error:
+            if isinstance(error.__cause__, RelaxError):  # This worker's own error says more.
+                raise error.__cause__ from None
+            raise
+
+
+@contextmanager
+def _undone_after_error(model: nn.Module, group: dist.ProcessGroup | None) -> Iterator[ExitStack]:
+    """If the block fails on any shard of this replica, raise a RelaxError on all, and call the stack's callbacks."""
+    with ExitStack() as undo:
+        failure = None
+        try:
+            yield undo
+        except RelaxError as error:
+            failure = error
+        except Exception as error:  # noqa: BLE001 - it is raised below
+            failure = AttachFailedError("RX0601", f"the plan could not be attached: {reason_of(error)}")
+            failure.__cause__ = error
+        of_shards = gather_over_shards(failure and failure.message, model, group)
+        if failure is not None:
+            raise failure
+        if message := next(filter(None, of_shards), ""):
+            raise AttachFailedError("RX0601", f"on another shard, {message}")
+        undo.pop_all()
 
 
 def _log_attach(runner: PlanRunner) -> None:

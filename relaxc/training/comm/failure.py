@@ -21,7 +21,7 @@ import msgspec
 import torch.distributed as dist
 from torch.distributed import DistError
 
-from relaxc.errors import ExchangeError, ModelError, WorkerLost
+from relaxc.errors import ExchangeError, ModelError, RelaxError, WorkerLost
 from relaxc.log import logger
 from relaxc.training.comm.deadlock import SKIP_HELP, LoopWatch, describe_skip
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups
@@ -68,6 +68,8 @@ class FailureReport(msgspec.Struct, frozen=True, tag=True):
     """Whether the worker took no part in an exchange at that time."""
     call: str = ""
     """The collective function that the worker's user had called, such as consensus()."""
+    gives_up: bool = False
+    """Whether the worker goes on without the plan. `error` then is the cause."""
 
 
 class Finished(msgspec.Struct, frozen=True, tag=True):
@@ -140,6 +142,14 @@ class FailureLog:
         self._unwritten.append(record)
         self.poller.wake()
 
+    def flush(self) -> None:
+        self._wait_until(lambda: not self._unwritten, REPORT_TIMEOUT, pause=0.001)
+
+    @property
+    def cause(self) -> str:
+        """Why any worker has given up the plan, or an empty string."""
+        return next((report.error for report in self.reports.values() if report.gives_up), "")
+
     def gather(self, report: FailureReport) -> Mapping[int, FailureReport]:
         """Write this worker's report, and return the reports of all workers by rank, or none if the store is lost.
 
@@ -148,8 +158,10 @@ class FailureLog:
         if len(self._detector.processes) == 1:
             return {self._rank: report}
         self.publish(report)
-        self._wait_until(lambda: self._complete and not self._unwritten, REPORT_TIMEOUT)
+        self._wait_until(lambda: bool(self.cause) or (self._complete and not self._unwritten), REPORT_TIMEOUT)
         reports = self.reports
+        if self.cause:
+            return reports
         for rank in set(self._detector.others) - reports.keys():  # a worker that was only stopped reads this later
             self._detector.declare_lost(rank, f"it has sent no report within {REPORT_TIMEOUT:g} s")
         self._wait_until(lambda: self._all_complete, READ_TIMEOUT)
@@ -178,6 +190,8 @@ class FailureLog:
             return POLL_INTERVAL
         if self._rank not in self.reports and not self._unwritten:
             self.publish(FailureReport(self._rank, OTHER_FAILED, idle=time.monotonic() - self.last_wait > IDLE_AFTER))
+        if self.cause:
+            return POLL_INTERVAL
         missing = set(self._detector.others) - self.reports.keys()
         self._detector.ask_soon(missing)
         if not missing and not self._complete and self._rank in self.reports:
@@ -226,7 +240,9 @@ class FailureMonitor:
         self._log = FailureLog(groups.store, groups.detector)
         self.loop = self._log.loop
         self._failure: ExchangeError | None = None
-        """Why no more exchanges can succeed. Only `on_failure` and `void_step` set it."""
+        """Why no more exchanges can succeed. Only `on_failure`, `void_step` and `give_up` set it."""
+        self.cause = ""
+        """Why this worker has given up the plan, or an empty string."""
         self._wait: Wait | None = None
         """The last wait in the C++ runtime."""
         self._wait_seen = 0.0
@@ -318,6 +334,23 @@ class FailureMonitor:
             logger.debug("rank %d makes its step void: %s", self._rank, reason)
             self._failure = WorkerLost("RX0603", reason)
 
+    def give_up(self, error: Exception | str) -> None:
+        """Tell all workers that the exchanges end because of `error`, or of a cause that another worker has reported.
+
+        Raises the error of a failed exchange if a worker is lost, or an exception has interrupted its backward().
+        """
+        if self._failure is None and isinstance(error, WorkerLost | CollectiveError):
+            self._failure = self._diagnose(FailureReport(self._rank, reason_of(error)))
+        if self._failure is not None and not self._log.cause and not isinstance(error, str):
+            reports = self._log.reports.values()
+            if len(reports) < self._workers or any(report.error == INTERRUPTED for report in reports):
+                raise self._failure
+        own = error if isinstance(error, str) else f"the plan has failed on rank {dist.get_rank()}: {reason_of(error)}"
+        self.cause = self._log.cause or own
+        self._failure = ExchangeError("RX0603", self.cause)
+        self._log.publish(FailureReport(self._rank, self.cause, gives_up=True))
+        self._log.flush()  # The other workers must find the cause when their connections break.
+
     def share_void_step(self) -> None:
         """Make the step void on all processes of this worker if it is void on one. All of them call it."""
 
@@ -373,6 +406,8 @@ class FailureMonitor:
     def _diagnose(self, own: FailureReport) -> ExchangeError:
         reports = self._log.gather(own)
         failed = f"rank {self._rank}: the exchange failed at {_place(own)}"
+        if self._log.cause:
+            return ExchangeError("RX0603", self._log.cause)
         if self._log.deadlock:
             return ExchangeError("RX0603", self._log.deadlock, SKIP_HELP)
         if not reports:
@@ -449,3 +484,10 @@ def _place(report: FailureReport) -> str:
 def first_line(text: str) -> str:
     """Return the first line of an error's text, at most 200 characters."""
     return textwrap.shorten(text.strip().splitlines()[0], 200, placeholder=" ...") if text.strip() else "no details"
+
+
+def reason_of(error: Exception) -> str:
+    """Return one line about an error, for the log."""
+    if isinstance(error, RelaxError):
+        return f"{error.message} ({error.code})"
+    return f"{type(error).__name__}: {first_line(str(error))}"

@@ -16,7 +16,7 @@ import timeit
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
@@ -356,12 +356,16 @@ def make_groups(
     is_view = detector is not None
     try:
         if detector is None:
-            store, processes = _meet(store, rank, workers, limit)
+            with withdrawing_after_error(rendezvous):
+                store, processes = _meet(store, rank, workers, limit)
             # A lost worker ends the run, so it may be silent for the whole timeout: it may have stopped in a debugger.
             detector = FailureDetector(processes, rank, limit.total_seconds(), Tracker())
             detector.call = "attach"
         wait_for_all = partial(_wait_for_all, store, rank, limit)
-        with detector.waiting():
+        with (
+            detector.waiting(),
+            nullcontext() if is_view else withdrawing_after_error(rendezvous._replace(store=store)),
+        ):
             control, *exchange = connect([make] * count, store, rank, workers, wait_for_all)
         latency = _measure_latency(store) if latency is None else latency
     except RuntimeError as error:
@@ -392,6 +396,17 @@ def withdraw(rendezvous: Rendezvous) -> None:
     """Tell the workers that wait in `make_groups` that this worker won't come. They raise WorkerLost (RX0602)."""
     with suppress(RuntimeError):  # The store may have ended with a lost worker.
         rendezvous.store.set(ABSENT, json.dumps([rendezvous.rank]))
+
+
+@contextmanager
+def withdrawing_after_error(rendezvous: Rendezvous) -> Iterator[None]:
+    """Call `withdraw` if the block raises an error that the other workers don't get by themselves."""
+    try:
+        yield
+    except Exception as error:
+        if not isinstance(error, ExchangeError):
+            withdraw(rendezvous)
+        raise
 
 
 def _meet(store: Store, rank: int, workers: int, limit: timedelta) -> tuple[Store, list[Process]]:

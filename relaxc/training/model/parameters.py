@@ -16,7 +16,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from relaxc.errors import ModelError
 from relaxc.manifest import Manifest
 from relaxc.protocol.parameters import Parameter, plain_name
-from relaxc.training.model.sharded_parameter import is_sharded, part_of
+from relaxc.training.model.sharded_parameter import is_sharded, part_of, sharded_parameters
 from relaxc.training.model.sharded_parameter import local_part as local_part  # noqa: PLC0414 - for the other folders
 from relaxc.training.remedies import COMPOSED_KEY, USE_BARE_MODEL
 
@@ -114,6 +114,13 @@ def gather_over_replica(value: Any, parameters: ModelParameters) -> list[Any]:
         dist.all_gather_object(gathered, values, group=group)
         values = [each for rank_values in gathered for each in rank_values]
     return values
+
+
+def gather_over_shards(value: Any, model: nn.Module, group: dist.ProcessGroup | None) -> list[Any]:
+    """Like `gather_over_replica`, for a model that may not have been read. `group` connects the workers."""
+    sharded = (*sharded_parameters(model), *filter(is_sharded, model.parameters()))
+    ranks = dist.get_process_group_ranks(group or dist.group.WORLD) if sharded else ()
+    return gather_over_replica(value, ModelParameters((), sharded, (), frozenset(ranks)))
 
 
 def shard_of(parameters: ModelParameters) -> tuple[int, int]:

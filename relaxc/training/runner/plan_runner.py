@@ -68,7 +68,7 @@ class PlanRunner:
         """Set within join(), if the workers wait for each other."""
         self.steps = 0
         """The iterations that this runner has completed."""
-        self._finalizer: weakref.finalize[..., PlanRunner] | None = None
+        self._finalizer = weakref.finalize(self, _stop, connection.reducer, _queues(connection), connection.failures)
 
     # --- the threads
 
@@ -82,7 +82,6 @@ class PlanRunner:
         for bucket in self.programs.early_buckets:
             connection.reducer.add_program_bucket(list(bucket.sources))
         connection.reducer.start(connection.failures)
-        self._finalizer = weakref.finalize(self, _stop, connection.reducer, _queues(connection), connection.failures)
         if self.programs.async_exchanges is not None:
             self.programs.async_exchanges.start()
         with torch.no_grad(), self.collective():
@@ -102,8 +101,15 @@ class PlanRunner:
 
     def stop(self, keeps_group: bool = False) -> None:
         """End the threads. With `keeps_group`, the failure monitor goes on for the next plan."""
-        if self._finalizer is not None and self._finalizer.detach():
+        if self._finalizer.detach():
             _stop(self.connection.reducer, _queues(self.connection), None if keeps_group else self.connection.failures)
+
+    def abort(self) -> None:
+        """Break the connections, so that the waits of all workers fail at once, and end the threads that exchange."""
+        for groups in self.connection.all_groups:
+            groups.abort()
+        for queue in _queues(self.connection):
+            queue.stop()
 
     def close(self) -> None:
         """End the threads, and close the connections."""
@@ -111,12 +117,12 @@ class PlanRunner:
         self.stop()
         if connection.failures.is_fault_tolerant:
             connection.groups.abort()  # `lazy_gloo` says why
-        for groups in (connection.groups, *(connection.host.all_groups if connection.host else ())):
+        for groups in connection.all_groups:
             groups.close()
 
     @property
     def is_stopped(self) -> bool:
-        return self._finalizer is None or not self._finalizer.alive
+        return not self._finalizer.alive
 
     # --- lost workers
 

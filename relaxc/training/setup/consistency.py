@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import timeit
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -24,6 +25,7 @@ from relaxc.schedule.routes import DEFAULT_BANDWIDTH, window_bytes
 from relaxc.schedule.transfers import Piece
 from relaxc.training.attach_results import CheckedModel, ScheduledPlan
 from relaxc.training.comm.collectives import checksum, tensors_of
+from relaxc.training.comm.failure import reason_of
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups, during_attach
 from relaxc.training.comm.transport import FAULT_TOLERANT, TransportChoice, Vote, choose_transport
 from relaxc.training.model.training_objects import TrainingObjects
@@ -110,18 +112,31 @@ def compare_optimizers(scheduled: ScheduledPlan, training: TrainingObjects, grou
         forget_loads(training.model, training.optimizers)
 
 
-def report_failure(groups: ProcessGroups, reason: str) -> AttachFailedError:
-    """Tell the other workers that attach has failed here, and return the error that they get.
+@contextmanager
+def failing_together(groups: ProcessGroups) -> Iterator[None]:
+    """Raises AttachFailedError (RX0601) on all workers if the block fails on any. Collective.
 
-    The other workers receive the report in their next call of `compare_workers`, `confirm_success` or this function.
+    While they connect, the workers gather messages from each other several times. A worker that fails sends its error
+    in the next of these gathers, so all workers learn of it at the same point. On a worker that has failed, the
+    `__cause__` of the exception is its own error.
     """
-    failure = _first_failure(_gather(groups, {"failure": reason}))
-    assert failure is not None
-    return failure
+    try:
+        yield
+        confirm_success(groups)
+    except AttachFailedError:
+        raise
+    except WorkerLost:
+        with suppress(WorkerLost):  # A process that fails to connect its host looks lost to the others of this host.
+            confirm_success(groups)
+        raise
+    except Exception as error:
+        with suppress(WorkerLost):  # If the connections have broken too, this worker's own error says more.
+            raise _first_failure(_gather(groups, {"failure": reason_of(error)})) or error from error
+        raise
 
 
 def confirm_success(groups: ProcessGroups) -> None:
-    """Raises AttachFailedError (RX0601) if another worker calls `report_failure` instead. Collective."""
+    """Raises AttachFailedError (RX0601) if another worker has failed within `failing_together`. Collective."""
     if failure := _first_failure(_gather(groups, {})):
         raise failure
 

@@ -32,6 +32,7 @@ from relaxc.training.comm.process_groups import (
     make_groups,
     rendezvous_of,
     to_timedelta,
+    withdrawing_after_error,
 )
 from relaxc.training.comm.transport import TransportChoice, nccl_channels
 from relaxc.training.detection import own_socket
@@ -59,9 +60,11 @@ def join_workers(
     """
     rendezvous = rendezvous_of(group)
     timeout = timeout if timeout is not None else _timeout_of(group)
-    find_interface(rendezvous, to_timedelta(timeout))
-    if has_runtime:
-        own_socket().start()
+    limit = to_timedelta(timeout)
+    with withdrawing_after_error(rendezvous):
+        find_interface(rendezvous, limit)
+        if has_runtime:
+            own_socket().start()
     return make_groups(rendezvous, timeout, has_programs(manifest), manifest.connections)
 
 
@@ -185,12 +188,18 @@ def connect(
     In a change of the plan, `running` is the monitor of the run, and the model stays as it is.
     """
     drop_gathered_weights(checked.training.model)  # A change of the plan may follow an evaluation.
+    if checked.device.type == "cuda":
+        torch.cuda.empty_cache()  # NCCL allocates outside of torch's cache, which may fill the device.
     models_are_equal, window, transport = compare_workers(checked, scheduled, options, groups, bool(running))
     if not models_are_equal:
-        with during_attach(groups.rank, CollectiveError):
-            broadcast_model(checked.training.model, groups)
+        try:
+            with during_attach(groups.rank, CollectiveError):
+                broadcast_model(checked.training.model, groups)
+        except Exception:
+            groups.abort()  # The other workers wait in a broadcast, in which they can't receive a report.
+            raise
     failures = running or FailureMonitor(groups)
-    return make_connection(checked, scheduled, options, groups, failures, window, transport, bool(running))
+    return make_connection(checked, scheduled, options, groups, failures, window, transport)
 
 
 def make_connection(
@@ -201,7 +210,6 @@ def make_connection(
     failures: FailureMonitor,
     window: int,
     transport: TransportChoice,
-    is_running: bool = False,
 ) -> Connection:
     """Make the engines that exchange gradients and weights, with the results of `compare_workers`. Collective."""
     parameters = checked.parameters
@@ -211,7 +219,7 @@ def make_connection(
         channels = gloo_channels(groups, window)
     sources = _sources(checked.training.model, parameters, options.gradient_as_bucket_view)
     schedule, worker_hosts = scheduled.schedule, scheduled.worker_hosts
-    if is_running and worker_hosts is not None:
+    if worker_hosts is not None:
         confirm_success(groups)  # A process that has failed above would not arrive in `connect_host`.
     host = None if worker_hosts is None else connect_host(checked, scheduled, options, groups, failures)
     engine = make_engine(checked, groups, failures, channels.gradients, hosts=worker_hosts)

@@ -28,7 +28,6 @@ def _fit_to_plan(state: State, scheduled: ScheduledPlan, connection: Connection)
     """Turn the unsent values of a finished plan into residuals, and keep the states that both plans have.
 
     Without a residual, an unsent update is added to the own weights, and an unsent gradient stays in the state.
-    Raises NotImplementedError for a switch from own weights to replicated weights, which the ladder never makes.
     """
     finished = state.values
     values: dict[str, Any] = {}
@@ -39,8 +38,7 @@ def _fit_to_plan(state: State, scheduled: ScheduledPlan, connection: Connection)
         elif entry.key in finished:
             values[entry.key] = finished[entry.key]
     for name, weights in state.below(WEIGHT).items():
-        if scheduled.bodies_by_name[name].replication == "replicated":
-            raise NotImplementedError("a return to equal weights must average the own weights and the optimizers first")
+        assert scheduled.bodies_by_name[name].replication != "replicated", "the caller must average the own weights"
         update = finished.get(UNSENT_UPDATE + name)
         values[WEIGHT + name] = weights if update is None else weights + update
     values |= {key: value for key, value in finished.items() if key.startswith(UNSENT_GRADIENT)}

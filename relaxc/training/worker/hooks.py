@@ -272,7 +272,8 @@ class TorchHooks:
         self.remove()
         self._checked = checked
         self._keep_alive = register(worker, checked.training.model, checked.parameters.tensors)
-        self._handles = _register_model_hooks(worker) + _register_step_hooks(worker)
+        self._handles.extend(_register_model_hooks(worker))  # one by one, so that `remove` works after an error
+        self._handles.extend(_register_step_hooks(worker))
         self._slots = [(carrier_of(o), slot_of(checked.training.model, o)) for o in checked.training.optimizers]
         for number, (carrier, slot) in enumerate(self._slots):
             carrier.make_entry[slot] = partial(_weak_event(make_entry, worker), number == 0)
@@ -333,8 +334,8 @@ def _follows_all_steps(worker: Worker) -> bool:
     return bool(worker.runner.programs) or worker.recovery is not None
 
 
-def _register_model_hooks(worker: Worker) -> list[Any]:
-    """Register the hooks on the modules and the frozen parameters, and return their handles.
+def _register_model_hooks(worker: Worker) -> Iterator[Any]:
+    """Register the hooks on the modules and the frozen parameters, and yield their handles.
 
     With `prepend`, the plan's forward pre-hooks run before all other hooks, such as the hooks by which FSDP gathers the
     weights. The hook that is registered last runs first.
@@ -342,40 +343,38 @@ def _register_model_hooks(worker: Worker) -> list[Any]:
     checked = worker.runner.checked
     programs = worker.runner.programs
     model = checked.training.model
-    handles = []
     if programs or any(body.gradient is not None and body.gradient.is_remembered for body in checked.compiled.bodies):
         load = ModuleHook(model_calls.before_load, worker)
-        handles += [m.register_load_state_dict_pre_hook(load) for m in model.modules()]  # type: ignore[no-untyped-call]
+        yield from (m.register_load_state_dict_pre_hook(load) for m in model.modules())  # type: ignore[no-untyped-call]
     if programs:
         read = ModuleHook(model_calls.before_state_dict, worker)
-        handles += [m.register_state_dict_pre_hook(read) for m in model.modules()]  # type: ignore[no-untyped-call]
+        yield from (m.register_state_dict_pre_hook(read) for m in model.modules())  # type: ignore[no-untyped-call]
     if programs.result_buckets:
-        handles.append(model.register_forward_hook(ModuleHook(model_calls.after_model, worker), always_call=True))
+        yield model.register_forward_hook(ModuleHook(model_calls.after_model, worker), always_call=True)
     if _follows_all_steps(worker):
-        handles += register_module_hooks(worker)
+        yield from register_module_hooks(worker)
     if programs.result_buckets:
         layer = next((m for m in model.modules() if m is not model and _owns_parameters(m)), model)
         batches = RepeatedBatches(is_training=lambda: worker.phase in AWAITING_STEP)
-        handles.append(layer.register_forward_pre_hook(ModuleHook(batches.pre_forward)))
-    handles.append(model.register_forward_pre_hook(ModuleHook(model_calls.before_model, worker), prepend=True))
-    return handles + [_refuse_unfrozen(n, p, worker) for n, p in checked.parameters.frozen if p.is_floating_point()]
+        yield layer.register_forward_pre_hook(ModuleHook(batches.pre_forward))
+    yield model.register_forward_pre_hook(ModuleHook(model_calls.before_model, worker), prepend=True)
+    yield from (_refuse_unfrozen(n, p, worker) for n, p in checked.parameters.frozen if p.is_floating_point())
 
 
-def _register_step_hooks(worker: Worker) -> list[Any]:
-    """Register the hooks on the optimizers and the scaler, and return their handles."""
+def _register_step_hooks(worker: Worker) -> Iterator[Any]:
+    """Register the hooks on the optimizers and the scaler, and yield their handles."""
     training = worker.training
-    handles: list[Any] = []
     step_hooks = [StepHooks(worker, number) for number in range(len(training.optimizers))]
     for hooks, optimizer in zip(step_hooks, training.optimizers, strict=True):
-        handles.append(optimizer.register_step_pre_hook(hooks.before))
-        handles.append(optimizer.register_step_post_hook(hooks.after))
+        yield optimizer.register_step_pre_hook(hooks.before)
+        yield optimizer.register_step_post_hook(hooks.after)
         if not _sends_within_step(worker.runner.programs):
             _move_before_other_hooks(optimizer)
     if training.scaler is not None:
         on_skip = _weak_event(_on_scaler_skip, worker)
-        handles += ScalerHooks(training.scaler, training.optimizers, on_skip, _follows_all_steps(worker)).handles
+        yield from ScalerHooks(training.scaler, training.optimizers, on_skip, _follows_all_steps(worker)).handles
     has_delay = any(body.gradient is not None and body.gradient.delay for body in worker.runner.checked.compiled.bodies)
-    return [*handles, _refuse_other_optimizers(worker, step_hooks, bool(worker.runner.programs) or has_delay)]
+    yield _refuse_other_optimizers(worker, step_hooks, bool(worker.runner.programs) or has_delay)
 
 
 def _sends_within_step(programs: PlanPrograms) -> bool:

@@ -133,6 +133,7 @@ class Worker:
         try:
             self._start(has_new_group=True)
         except BaseException:
+            self.runner.stop()
             hooks.remove()
             raise
 
@@ -216,7 +217,7 @@ class Worker:
         if self._hooks is None:
             return
         try:
-            if self.runner.is_stopped:  # a restart has stopped the runner, and then failed
+            if self.runner.is_stopped or self.runner.connection.failures.cause:  # a restart or the plan has failed
                 return
             self.finish_skipped_step()
             if self.recovery is not None:
@@ -227,11 +228,17 @@ class Worker:
             if self.runner.leave_result():
                 self.metrics.warn_of_old_result(self.runner, self.progress.iterations)
         finally:
-            self.runner.close()
-            self._hooks.remove()
-            self._hooks = None
-            if self.recovery is not None:
-                self.recovery.close()
+            self.close()
+
+    def close(self) -> None:
+        """End the threads and remove the hooks, without waiting for other workers. The weights stay as they are."""
+        if self._hooks is None:
+            return
+        self.runner.close()
+        self._hooks.remove()
+        self._hooks = None
+        if self.recovery is not None:
+            self.recovery.close()
 
     # --- passes
 

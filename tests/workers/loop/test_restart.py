@@ -79,7 +79,7 @@ def back_to_equal_weights(rank: int, _workers: int) -> None:
     optimizer = loops.sgd(model)
     relaxed = loops.plan(SPECS["local"]).attach(model, optimizer)
     loops.step(model, optimizer, rank, 0)
-    with pytest.raises(NotImplementedError, match="must average the own weights"):
+    with pytest.raises(AssertionError, match="must average the own weights"):
         change_plan(relaxed._worker, SPECS["exact"])
     relaxed.detach()
 

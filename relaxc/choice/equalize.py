@@ -1,0 +1,221 @@
+"""Makes the replicas of a model equal again, over the script's own process group and without a plan.
+
+DDP and FSDP2 only average gradients. So replicas whose weights or optimizers differ would drift apart without an error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import compress
+from typing import Any
+from zlib import crc32
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_map_only
+
+from relaxc.training.comm.collectives import ELEMENTS_PER_MESSAGE, checksums, in_parts, own_calls
+from relaxc.training.model.parameters import dense, flat_weights, is_plain, local_part, plain_parts
+from relaxc.training.model.sharded_parameter import drop_gathered_weights
+from relaxc.training.model.training_objects import NUMBER, parameters_of
+from relaxc.training.state.sharding import is_unwrapped, unwrap, wrap
+
+NOT_OWNED, NO_STATE = -2, -1
+"""The layouts of a parameter that is not in this rank's optimizer, and of a parameter without a state."""
+
+
+@torch.inference_mode(False)  # training can't write to tensors of inference mode
+def make_equal(model: nn.Module, optimizers: Sequence[Optimizer], scaler: Any, group: dist.ProcessGroup | None) -> int:
+    """Give all ranks the same weights, buffers, optimizers and loss scale. Collective.
+
+    Floating-point tensors are averaged. Step counters, quantized states, integer buffers, the optimizers' settings and
+    the scaler's state are copied from rank 0, and a state that only some ranks have is copied from the first of them.
+    Tensors that are equal already are neither sent nor written. A rank with a value that isn't finite is left out of
+    the average, unless all ranks have such values.
+
+    Args:
+        model: The bare model. `fully_shard` may have sharded it.
+        optimizers: Its optimizers. Partitioned states, as in ZeroRedundancyOptimizer, stay as they are.
+        scaler: The GradScaler, or None.
+        group: The script's group. For a sharded model it connects the ranks that have the same part.
+
+    Returns:
+        The bytes that this rank has sent.
+    """
+    drop_gathered_weights(model)
+    replicas = Replicas(group, local_part(next(model.parameters())).device)
+    with torch.no_grad():
+        averaged: list[torch.Tensor] = []
+        copied: list[torch.Tensor] = []
+        for tensor in (*model.parameters(), *_comparable_buffers(model, replicas)):
+            (averaged if _has_mean(tensor) else copied).append(tensor)
+        for state in _comparable_states(model, optimizers, replicas):
+            is_quantized = any(t.dim() and not _has_mean(t) for t in _tensors_in(state))
+            for key, value in state.items():
+                for tensor in _tensors_in(value):
+                    (averaged if key != "step" and _has_mean(tensor) and not is_quantized else copied).append(tensor)
+        _merge(averaged, copied, replicas)
+        _copy_settings(optimizers, scaler, replicas)
+    return replicas.bytes_sent
+
+
+class Replicas:
+    """Makes collective calls over the script's group, with tensors on `device`, and counts their bytes."""
+
+    def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
+        self._group = group or dist.distributed_c10d._get_default_group()  # noqa: SLF001 - there is no public name
+        self._device = device
+        self.rank, self.size = self._group.rank(), self._group.size()
+        self.bytes_sent = 0
+
+    def gather(self, numbers: Sequence[int]) -> list[tuple[int, ...]]:
+        """Return for each of `numbers` its value on each rank."""
+        if not numbers:
+            return []
+        own = torch.tensor(numbers, dtype=torch.int64, device=self._device)
+        rows = [torch.empty_like(own) for _ in range(self.size)]
+        with own_calls(self._group):
+            dist.all_gather(rows, own, self._group)
+        self.bytes_sent += (self.size - 1) * own.nbytes
+        return list(zip(*(row.tolist() for row in rows), strict=True))
+
+    def value_of(self, rank: int, value: Any) -> Any:
+        """Return the `value` of `rank`. The bytes of its tensors are counted."""
+        box = [value if rank == self.rank else None]
+        with own_calls(self._group):
+            dist.broadcast_object_list(box, dist.get_global_rank(self._group, rank), self._group, self._device)
+        if rank == self.rank:
+            self.bytes_sent += (self.size - 1) * sum(tensor.nbytes for tensor in _tensors_in(value))
+        return box[0]
+
+    def average(self, flats: Sequence[torch.Tensor], ranks: Sequence[int]) -> None:
+        """Replace flat tensors by their means over `ranks`. Only one part at a time needs more memory."""
+        dtype = torch.float64 if any(flat.dtype == torch.float64 for flat in flats) else torch.float32
+        for part in in_parts(flats, ELEMENTS_PER_MESSAGE):
+            total = torch.cat([values.to(self._device, dtype) for _, values in part]).div_(len(ranks))
+            if self.rank not in ranks:
+                total.zero_()
+            with own_calls(self._group):
+                dist.all_reduce(total, group=self._group)
+            self.bytes_sent += 2 * total.nbytes * (self.size - 1) // self.size
+            _write(part, total)
+
+    def copy_from(self, rank: int, flats: Sequence[torch.Tensor]) -> None:
+        """Replace flat tensors by their bits on `rank`."""
+        for part in in_parts([flat.view(torch.uint8) for flat in flats], ELEMENTS_PER_MESSAGE):
+            raw = torch.cat([values.to(self._device) for _, values in part])
+            with own_calls(self._group):
+                dist.broadcast(raw, dist.get_global_rank(self._group, rank), self._group)
+            self.bytes_sent += (self.size - 1) * raw.nbytes if rank == self.rank else 0
+            _write(part, raw)
+
+
+def _write(part: Sequence[tuple[int, torch.Tensor]], joined: torch.Tensor) -> None:
+    for (_, target), values in zip(part, torch.split(joined, [len(target) for _, target in part]), strict=True):
+        target.copy_(values)
+
+
+def _comparable_buffers(model: nn.Module, replicas: Replicas) -> list[torch.Tensor]:
+    """Return the persistent buffers that have the same shape on all ranks. The other buffers are caches."""
+    buffers = [
+        buffer
+        for module in model.modules()
+        for key, buffer in module._buffers.items()  # noqa: SLF001 - buffers() leaves out buffers that are None
+        if key not in module._non_persistent_buffers_set  # noqa: SLF001 - there is no public name
+    ]
+    layouts = replicas.gather(list(map(_layout, buffers)))
+    return _tensors_in([buffer for buffer, each in zip(buffers, layouts, strict=True) if len(set(each)) == 1])
+
+
+def _comparable_states(model: nn.Module, optimizers: Sequence[Optimizer], replicas: Replicas) -> list[dict[str, Any]]:
+    """Return the states that have the same layout on all ranks. Copy each other state from the first rank with one."""
+    comparable = []
+    parameters = list(model.parameters())
+    for optimizer in optimizers:
+        owned, states = set(map(id, parameters_of(optimizer))), optimizer.state
+        own = [
+            NOT_OWNED if id(p) not in owned else _layout(states[p]) if states.get(p) else NO_STATE for p in parameters
+        ]
+        for parameter, layouts in zip(parameters, replicas.gather(own), strict=True):
+            if min(layouts) == NOT_OWNED or max(layouts) == NO_STATE:
+                continue
+            if len(set(layouts)) == 1:
+                comparable.append(states[parameter])
+            else:
+                donor = next(rank for rank, layout in enumerate(layouts) if layout != NO_STATE)
+                states[parameter] = _state_of(donor, states.get(parameter, {}), parameter, replicas)
+    return comparable
+
+
+def _state_of(donor: int, own: dict[str, Any], parameter: nn.Parameter, replicas: Replicas) -> dict[str, Any]:
+    """Return the state of `parameter` on rank `donor`. It travels in host memory, since the ranks' devices differ."""
+    on_host = {key for key, value in own.items() if all(tensor.is_cpu for tensor in _tensors_in(value))}
+    on_host, state = replicas.value_of(donor, (on_host, _moved(tree_map(unwrap, own), torch.device("cpu"))))
+    if replicas.rank == donor:
+        return own
+    state = {key: value if key in on_host else _moved(value, parameter.device) for key, value in state.items()}
+    return dict(tree_map(lambda value: wrap(parameter, value), state, is_leaf=is_unwrapped))
+
+
+def _merge(averaged: Sequence[torch.Tensor], copied: Sequence[torch.Tensor], replicas: Replicas) -> None:
+    """Average or copy the tensors that differ, from the ranks whose values are finite."""
+    differs = [len(set(sums)) > 1 for sums in replicas.gather(checksums([*averaged, *copied]).tolist())]
+    if not any(differs):
+        return
+    to_average = _flat(list(compress(averaged, differs)))
+    to_copy = _flat(list(compress(copied, differs[len(averaged) :])))
+    is_finite = all(torch.stack(flat.aminmax()).isfinite().all() for flat in to_average)
+    ranks = list(range(replicas.size))
+    healthy = list(compress(ranks, replicas.gather([is_finite])[0])) or ranks
+    replicas.average(to_average, healthy)
+    replicas.copy_from(healthy[0], to_copy)
+
+
+def _copy_settings(optimizers: Sequence[Optimizer], scaler: Any, replicas: Replicas) -> None:
+    """Give all ranks the numbers in rank 0's parameter groups, and the state of its scaler."""
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+    own = [{key: value for key, value in group.items() if isinstance(value, NUMBER | tuple)} for group in groups]
+    scaler_state = {} if scaler is None else scaler.state_dict()
+    settings, first_state = replicas.value_of(0, (_moved(own, torch.device("cpu")), scaler_state))
+    for group, numbers in zip(groups, settings, strict=False):
+        for key, value in numbers.items():
+            if isinstance(group.get(key), torch.Tensor):
+                group[key].copy_(torch.as_tensor(value))
+            else:
+                group[key] = value
+    if first_state != scaler_state:
+        scaler.load_state_dict(first_state)
+
+
+def _layout(value: Any) -> int:
+    """Return a checksum of everything in a nested value, except for the elements of its tensors."""
+    leaves, structure = tree_flatten(value)
+    described = [
+        [(t.dtype, t.shape, t.stride()) for t in plain_parts(leaf)] if isinstance(leaf, torch.Tensor) else leaf
+        for leaf in leaves
+    ]
+    return crc32(repr((structure, described)).encode())
+
+
+def _has_mean(tensor: torch.Tensor) -> bool:
+    local = local_part(tensor)
+    return is_plain(local) and (local.is_floating_point() or local.is_complex()) and local.element_size() > 1
+
+
+def _tensors_in(value: Any) -> list[torch.Tensor]:
+    return [leaf for leaf in tree_leaves(value) if isinstance(leaf, torch.Tensor)]
+
+
+def _moved(value: Any, device: torch.device) -> Any:
+    return tree_map_only(torch.Tensor, lambda tensor: tensor.to(device), value)
+
+
+def _flat(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Return flat real views of the memory of `tensors`. A tensor with gaps first gets contiguous memory."""
+    for tensor in tensors:
+        if is_plain(tensor) and not dense(tensor):
+            tensor.data = tensor.contiguous()
+    flats = (flat_weights(part) for tensor in tensors for part in plain_parts(tensor) if part.numel())
+    return [torch.view_as_real(flat).view(-1) if flat.is_complex() else flat for flat in flats]

@@ -1,0 +1,149 @@
+"""Switches a running worker to another plan, or takes its plan away. An error on one worker doesn't end the run.
+
+All workers call these functions between the same two steps. A worker whose plan fails in them gives the plan up, which
+ends the waits of the other workers. Then all workers vote over the script's own process group, which no failure of a
+plan affects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+import torch
+import torch.distributed as dist
+
+from relaxc.choice.equalize import Replicas, make_equal
+from relaxc.errors import ExchangeError, ModelError
+from relaxc.training.attach_results import CheckedModel, ScheduledPlan
+from relaxc.training.model.callbacks import unfrozen
+from relaxc.training.model.parameters import copy_into_weights, gather_over_replica
+from relaxc.training.model.training_objects import TrainingObjects
+from relaxc.training.plan import Plan
+from relaxc.training.setup.kernels import KernelFiles
+from relaxc.training.setup.next_plan import SwitchError
+from relaxc.training.setup.steps import check_plan, prepare
+from relaxc.training.state.state import UNSENT_UPDATE, WEIGHT, InFlight, State
+from relaxc.training.worker.guard import cause_of_failure, give_up
+from relaxc.training.worker.worker import Worker
+
+Prepared = tuple[CheckedModel, ScheduledPlan]
+
+
+class BrokenSwitchError(ExchangeError):
+    """A switch has failed, and the old plan can't go on. All workers get this error, and must call `leave_plan`."""
+
+
+def prepare_plan(plan: Plan, worker: Worker, training: TrainingObjects | None = None) -> Prepared:
+    """Run the steps of attach that need no other worker. A warning about the model or kernels becomes an error."""
+    running = worker.runner.checked
+    options = replace(worker.options, trace=running.compiled.trace, offload=running.offloads)
+    files = KernelFiles(plan.manifest, plan.folder, plan.library)
+    checked = check_plan(files, training or running.training, running.parameters, options)
+    of_model = checked.warnings[len(plan.manifest.cautions) :]  # The spec's own cautions come first.
+    if warning := next(filter(None, of_model), checked.kernels.warning):
+        raise ModelError("RX0457", warning, "give the run a spec")
+    return checked, prepare(checked, options, worker.runner.scheduled.hosts)
+
+
+def switch_plan(worker: Worker, prepared: Prepared, keeps_unsent: bool) -> None:
+    """Restart from the result of the running plan. With `keeps_unsent`, the new plan also sends its unsent values.
+
+    With `keeps_unsent`, a plan with own weights can only be followed by another such plan. Use `leave_plan` otherwise.
+
+    Raises:
+        SwitchError: (RX0601) The new plan could not be connected. The old plan goes on.
+        BrokenSwitchError: (RX0601) The old plan has failed or ended. Each model holds its worker's own weights.
+        WorkerLost: (RX0603) Another worker is lost.
+    """
+    checked, scheduled = prepared
+    plan, state, refusal = None, None, ""
+    with unfrozen(checked.parameters.tensors):
+        with _giving_up_after_error(worker):
+            try:
+                plan = None if cause_of_failure(worker) else worker.connect_plan(checked, scheduled)
+            except SwitchError as error:
+                refusal = error.message
+        cause = _agree_on_failure(worker, worker.options.group)
+        if not cause:
+            if refusal := _first_of_all(refusal, worker, worker.options.group):
+                raise SwitchError("RX0601", refusal)  # The threads of the new connection end when it is freed.
+            with _giving_up_after_error(worker):
+                state = worker.take(InFlight.FINISH) if keeps_unsent else None
+                worker.restart(state, plan)
+            cause = _agree_on_failure(worker, worker.options.group)
+    if cause:
+        _write_own_weights(worker, state)
+        raise BrokenSwitchError("RX0601", cause)
+
+
+def leave_plan(worker: Worker, group: dist.ProcessGroup | None) -> None:
+    """Detach the plan, and leave equal models and optimizers on all workers, from which DDP or any plan can go on.
+
+    A later `AttachedPlan.detach()` does nothing. `group` is the script's group, as for `make_equal`.
+
+    - A plan with equal gradients leaves its result as it is. Residuals and delayed gradients are dropped.
+    - A plan with own weights finishes its rounds. The model gets the mean of the own weights and the unsent updates,
+      and the optimizers' states are averaged.
+    - If the plan has failed on any worker, the weights and states are averaged as they are.
+
+    Raises:
+        WorkerLost: (RX0603) Another worker is lost.
+    """
+    state = None
+    keeps_replicas_equal = worker.runner.scheduled.manifest.keeps_replicas_equal
+    try:
+        with _giving_up_after_error(worker), torch.inference_mode(False):
+            if not cause_of_failure(worker):
+                state = _finish(worker, keeps_replicas_equal)
+        has_failed = bool(_agree_on_failure(worker, group))
+    finally:
+        worker.close()
+    _write_own_weights(worker, state)
+    if has_failed or not keeps_replicas_equal:
+        make_equal(worker.training.model, worker.training.optimizers, worker.training.scaler, group)
+
+
+def _finish(worker: Worker, keeps_replicas_equal: bool) -> State | None:
+    """Wait for the exchanges in flight, and put the result into the model. Return the state, if it has own weights."""
+    worker.finish_skipped_step()
+    if not keeps_replicas_equal:
+        return worker.take(InFlight.FINISH)
+    worker.runner.drain()
+    worker.runner.leave_result()
+    return None
+
+
+@torch.no_grad()
+def _write_own_weights(worker: Worker, state: State | None) -> None:
+    """Put the own weights of a finished plan into the model, together with its unsent updates."""
+    if state is not None:
+        unsent = state.below(UNSENT_UPDATE)
+        for name, weights in state.below(WEIGHT).items():
+            copy_into_weights({name: weights + unsent.get(name, 0)}, worker.runner.checked.parameters)
+
+
+@contextmanager
+def _giving_up_after_error(worker: Worker) -> Iterator[None]:
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - `give_up` raises the errors that end the run
+        give_up(worker, error)
+
+
+def _agree_on_failure(worker: Worker, group: dist.ProcessGroup | None) -> str:
+    """If any process has given up the plan, give it up here too, and return the cause. Collective."""
+    if cause := _first_of_all(cause_of_failure(worker), worker, group):
+        give_up(worker, cause)
+    return cause
+
+
+def _first_of_all(text: str, worker: Worker, group: dist.ProcessGroup | None) -> str:
+    """Return the first `text` of any process that is not empty. Each shard of a replica has its own `group`."""
+    parameters = worker.runner.checked.parameters
+    replicas = Replicas(group, parameters.device)
+    (has_text,) = replicas.gather([bool(text)])
+    if any(has_text):
+        text = replicas.value_of(has_text.index(True), text)
+    return next(filter(None, gather_over_replica(text, parameters)), "")
