@@ -33,6 +33,7 @@ def compile(
             "compress=8bit, delay=1", or the folder of a plan. A plan is loaded as it is, unless `settings`, `sample` or
             `target` is given: then its spec is compiled again.
         model: The model to compile for. The plan then has kernels for this model's dtypes, and fits no other model.
+            It may be on the meta device.
         sample: An input of the model: a tensor, a tuple of positional arguments, or a mapping of named arguments.
         settings: Values that replace the defaults of the spec's params, by name.
         target: The devices to compile kernels for: "cpu", "cuda" or "cpu,cuda". Default: "cpu". `attach` compiles any

@@ -64,7 +64,7 @@ def compile_plan(
     if model is not None:
         from relaxc.training.model.parameters import read_parameters
 
-        parameters = read_parameters(model).parameters
+        parameters = read_parameters(model, needs_data=False).parameters
     if sample is not None:
         from relaxc.planner.profile.profile import trace_of
 

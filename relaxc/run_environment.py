@@ -21,6 +21,9 @@ ATTACH = "RELAXC_RUN_ATTACH"
 SHARDS = "RELAXC_RUN_SHARDS"
 """The value of `--shards`: the ranks of each replica into which a flat mesh is cut, or `host`. It may be empty."""
 
+PREDICT = "RELAXC_RUN_PREDICT"
+"""With `--predict`, the file to which the script's measurement is written. torch's classes then stay as they are."""
+
 MARKER = "RELAXC_RUN_MARKER"
 """A file that exists until a process of the command has attached this spec."""
 

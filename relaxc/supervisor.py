@@ -28,6 +28,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
@@ -88,6 +89,25 @@ def passing_signals(
     finally:
         for number, handler in handlers.items():
             signal.signal(number, handler)
+
+
+def kill_command(supervisor: subprocess.Popen[Any]) -> None:
+    """Kill all processes of a supervisor's command, so that none of them can react to the end of another one.
+
+    A launcher would report its dead workers, and torch.multiprocessing sends SIGINT to workers whose parent has died.
+    So all processes are stopped first, and children are killed before their parents.
+    """
+    if supervisor.poll() is not None:
+        return
+    generations = [{supervisor.pid}]
+    while children := _children(generations[-1]):
+        generations.append(children)
+        for pid in children:
+            _send(pid, signal.SIGSTOP)
+    for pid in chain.from_iterable(reversed(generations[2:])):
+        _send(pid, signal.SIGKILL)
+    # The supervisor kills its own children, and then waits until all processes are gone.
+    supervisor.send_signal(_request_for(signal.SIGKILL))
 
 
 def end_with_descendants(number: int) -> None:

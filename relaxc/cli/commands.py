@@ -102,7 +102,7 @@ def _check_quotes(namespace: Namespace, words: list[str]) -> None:
     import shlex
     import shutil
 
-    for option in ("spec", "network"):
+    for option in ("spec", "network", "predict"):
         if (start := getattr(namespace, option, None)) and not shutil.which(words[0]):
             value = shlex.quote(" ".join([start, *words]))
             raise UsageError(f"the value of --{option} has spaces, so it needs quotes: --{option} {value}")
@@ -123,7 +123,9 @@ def add_network(parser: ArgumentParser, help: str) -> None:
 
 
 def add_workers(parser: ArgumentParser, help: str, repeatable: bool = False) -> None:
+    """Add --workers, which has the same meaning in each command. `help` says what the command does with it."""
     count = integer(1, MAX_WORKERS)
+    help = f"the number of processes on all machines, {help}"
     if repeatable:
         parser.add_argument(
             "--workers", type=count, action="append", default=[], metavar="N", help=f"{help}; repeatable"
@@ -133,7 +135,7 @@ def add_workers(parser: ArgumentParser, help: str, repeatable: bool = False) -> 
 
 
 def add_shards(parser: ArgumentParser) -> None:
-    help = "the ranks over which fully_shard divides the model of each worker"
+    help = "the processes over which fully_shard divides each replica of the model"
     parser.add_argument("--shards", type=integer(1), default=1, metavar="N", help=help)
 
 
@@ -179,6 +181,13 @@ def _run(parser: ArgumentParser) -> None:
         metavar="N|host",
         help="cut the flat mesh of fully_shard into replicas of N ranks, or of one host",
     )
+    parser.add_argument(
+        "--predict",
+        metavar="NETWORK",
+        help='measure a few steps on this machine, end the command, and predict each plan for this network: "1Gbps, '
+        '200us"',
+    )
+    parser.add_argument("--hosts", type=integer(2, MAX_WORKERS), metavar="N", help="the machines to predict for")
     add_command(parser, "the command that starts the workers, such as torchrun or accelerate launch")
 
 
@@ -247,7 +256,7 @@ def _new(parser: ArgumentParser) -> None:
 def _check(parser: ArgumentParser) -> None:
     _add_specs_and_diagnostics(parser)
     add_settings(parser)
-    add_workers(parser, "also check that the spec works with this number of workers", repeatable=True)
+    add_workers(parser, "with which the spec must work", repeatable=True)
 
 
 def _format(parser: ArgumentParser) -> None:
@@ -275,19 +284,19 @@ def _explain(parser: ArgumentParser) -> None:
     add_settings(parser)
     add_model(parser, "the model to predict for")
     add_network(parser, "the network to predict for")
-    add_workers(parser, "a number of workers to show costs for", repeatable=True)
+    add_workers(parser, "to show costs for", repeatable=True)
     add_shards(parser)
     parser.add_argument("--html", type=Path, metavar="FILE", help="write a page with advice and the timeline")
     parser.add_argument("--trace", type=Path, metavar="FILE", help="write a trace for Chrome or Perfetto")
 
 
 def _tune(parser: ArgumentParser) -> None:
-    add_model(parser, "the model to predict for")
+    add_model(parser, "the model to predict for; it may be on the meta device")
     parser.add_argument(
         "--computation", type=float, metavar="SECONDS", help="in place of --sample: the time of a step on one GPU"
     )
     add_network(parser, "the network to predict for")
-    add_workers(parser, "the number of processes on all machines")
+    add_workers(parser, "to predict for")
     add_shards(parser)
     add_up_to(parser)
 
@@ -299,7 +308,7 @@ def _simulate(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--task", default="text", help="text (a small transformer; the default), quadratic, or package.module:task"
     )
-    add_workers(parser, "number of simulated workers (default: from the spec's cluster)")
+    add_workers(parser, "to simulate (default: from the spec's cluster)")
     add_network(parser, "also show times for this network")
     parser.add_argument(
         "--iterations", type=integer(1), default=200, metavar="N", help="iterations of each run (default: 200)"

@@ -31,11 +31,11 @@ def explain(
         print(find_entry(spec).as_text(), end="")
         return 0
     from relaxc import pipeline
-    from relaxc.cli import spec_commands
+    from relaxc.cli import predict, spec_commands
 
     source = spec_commands.read_spec(spec)
     program = spec_commands.check_spec(source, settings)
-    counts = list(workers) or pipeline.counts_of(program.spec)
+    counts = [predict.count_replicas(count, shards) for count in workers] or pipeline.counts_of(program.spec)
     if all(option is None for option in (model, sample, network, html, trace)):
         # The program is shown even if it can't run with one of these numbers.
         counted, errors = spec_commands.attempt(lambda: pipeline.with_worker_counts(program, counts))
@@ -46,19 +46,19 @@ def explain(
         raise UsageError('a prediction takes --model, --sample, --network "1Gbps, 200us" and --workers')
     if (html or trace) and len(counts) > 1:
         raise UsageError("--html and --trace show one prediction: give --workers only once")
-    from relaxc.cli import predict, report
+    from relaxc.cli import report
     from relaxc.planner.ladder import Target
     from relaxc.planner.network_text import parse_network
     from relaxc.planner.predict.forecast import parameters_of
 
     link = parse_network(network)  # mistakes are reported before the model is measured
-    for count in counts:
-        predict.require_full_nodes(link, count)
+    clusters = [predict.replicas_on(link, count * shards, shards) for count in counts]
     spec_commands.show(pipeline.with_worker_counts(program, counts).warnings)
     profile = predict.profile_of(model, sample, shards)
     _print_program(program, counts, parameters_of(profile))
-    for count in counts:
-        report.explain_iteration(spec_commands.name_of(source), program, Target(profile, link, count), html, trace)
+    for replicas, between_replicas in clusters:
+        target = Target(profile, between_replicas, replicas)
+        report.explain_iteration(spec_commands.name_of(source), program, target, html, trace)
     for note in predict.notes(profile):
         print(f"  note: {note}")
     return 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -55,11 +56,38 @@ def profile_of(model: str, sample: str, shards: int = 1) -> Profile:
     return with_shards(profile_model(load_model(model), parse_sample(sample)), shards)
 
 
-def require_full_nodes(network: Network, workers: int) -> None:
-    """Raises ModelError (RX0442) if the workers don't fill the nodes of the network."""
-    if workers % network.per_machine:
-        problem = f"{workers} workers don't fill nodes of {network.per_machine}"
+def count_replicas(workers: int, shards: int) -> int:
+    """Return the replicas that `--workers` processes hold. Raises ModelError (RX0442) if a replica is incomplete."""
+    if workers % shards:
+        problem = f"{workers} workers don't fill replicas of {shards} shards"
+        help = "--workers counts the processes on all machines, so give a multiple of --shards"
+        raise ModelError("RX0442", problem, help)
+    return workers // shards
+
+
+def replicas_on(network: Network, workers: int, shards: int = 1) -> tuple[int, Network]:
+    """Return the replicas that `--workers` processes hold, and the network with `per_machine` counted in replicas.
+
+    The planner counts replicas, while the options count processes. Without `per_machine`, a machine has one replica.
+
+    Raises:
+        ModelError: (RX0442) The processes don't fill the machines, or a machine doesn't hold whole replicas.
+    """
+    per_machine = shards if network.per_machine == 1 else network.per_machine
+    replicas = count_replicas(workers, shards)
+    if workers % per_machine:
+        problem = f"{workers} workers don't fill nodes of {per_machine}"
         raise ModelError("RX0442", problem, "give a multiple of per_machine")
+    return replicas, with_machines_of(network, per_machine, shards)
+
+
+def with_machines_of(network: Network, processes: int, shards: int) -> Network:
+    """Return the network whose machines each have `processes`. Raises ModelError (RX0442) if they split a replica."""
+    if processes % shards:
+        problem = f"nodes of {processes} processes don't hold whole replicas of {shards} shards"
+        help = "a prediction needs each replica within a machine, so give a per_machine that the shards divide"
+        raise ModelError("RX0442", problem, help)
+    return replace(network, per_machine=processes // shards)
 
 
 def console() -> Console:
@@ -86,7 +114,9 @@ def notes(profile: Profile) -> list[str]:
     """Reasons why the predicted times may be wrong."""
     reasons = []
     if profile.estimated:
-        reasons.append("times of the model are estimates from its operations and bytes, not measured")
+        reasons.append(
+            "times of the model are estimates from its operations and bytes, not measured: they assume a CPU"
+        )
     if profile.trace_failure:
         reasons.append(f"the weights are taken in the order of registration, since {profile.trace_failure}")
     if profile.late_gradients:

@@ -67,6 +67,8 @@ def explain_iteration(
 
 
 def _setting(target: Target, planned_workers: int) -> str:
-    shards = f" of {target.profile.shards} shards" if target.profile.shards > 1 else ""
+    shards = target.profile.shards
+    replicas = f" in {target.workers} replicas of {shards} shards" if shards > 1 else ""
+    network = replace(target.network, per_machine=target.network.per_machine * shards)
     nodes = f", whose {planned_workers} nodes act as one worker each," if planned_workers < target.workers else ""
-    return f"{target.workers} workers{shards}{nodes} over {describe_network(target.network)}"
+    return f"{target.workers * shards} workers{replicas}{nodes} over {describe_network(network)}"

@@ -46,18 +46,29 @@ def run(
     settings: dict[str, str],
     command: list[str],
     shards: str,
+    predict: str | None = None,
+    hosts: int | None = None,
     **attach_arguments: object,
 ) -> int:
     """Compile the spec, run the command, and return its exit status. The other options are for attach.
 
-    Without a spec, the workers choose the plan among the rungs up to `up_to`.
+    Without a spec, the workers choose the plan among the rungs up to `up_to`. With the network `predict`, the
+    command runs only for a few steps, which are then predicted for `hosts` machines.
 
     Raises:
-        UsageError: There are settings but no spec, or `spec` names no spec.
+        UsageError: The options contradict each other, or `spec` names no spec.
         SpecError: The spec has a mistake.
         BuildError: (RX05) The plan can't be built or read.
     """
     environment = {name: value for name, value in os.environ.items() if name not in (SPEC, SOURCE, UP_TO)}
+    environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(STARTUP), os.environ.get("PYTHONPATH")]))
+    if predict is not None or hosts is not None:
+        from relaxc.cli.run_prediction import predict_run
+
+        if predict is None or hosts is None:
+            raise UsageError('a prediction needs a network and a number of machines: --predict "1Gbps" --hosts 2')
+        _check_prediction(spec is not None or bool(settings), attach_arguments["worker_per"], command)
+        return predict_run(predict, hosts, up_to, shards, bool(attach_arguments["offload"]), command, environment)
     if spec is not None and up_to is not None:
         raise UsageError("--spec and --up-to can't be combined, since --up-to applies only if the run chooses its plan")
     if up_to is not None:
@@ -70,12 +81,24 @@ def run(
     with tempfile.TemporaryDirectory(prefix="relaxc-run-") as folder:
         marker = Path(folder, "nothing-attached")
         marker.touch()
-        search_path = os.pathsep.join(filter(None, [str(STARTUP), os.environ.get("PYTHONPATH")]))
-        own = {"PYTHONPATH": search_path, MARKER: str(marker), ATTACH: json.dumps(attach_arguments), SHARDS: shards}
+        own = {MARKER: str(marker), ATTACH: json.dumps(attach_arguments), SHARDS: shards}
         status = _run(command, environment | own)
         if status == 0 and marker.exists() and not _only_submits_job(command):
             sys.stderr.write(NOTHING_ATTACHED)
     return status
+
+
+def _check_prediction(has_spec: bool, worker_per: object, command: list[str]) -> None:
+    """Raises UsageError if `--predict` doesn't suit the other options or the command."""
+    if has_spec:
+        raise UsageError(
+            "--predict compares all plans of the ladder, so it takes neither --spec nor --set. "
+            "`relaxc explain SPEC` predicts one spec"
+        )
+    if worker_per != "auto":
+        raise UsageError("--predict assumes the default workers, so it doesn't take --worker-per")
+    if _only_submits_job(command):
+        raise UsageError(f"--predict measures on this machine, so put `relaxc run` into the job of {command[0]}")
 
 
 def _plan_folder(spec: str, settings: dict[str, str]) -> Path:

@@ -93,11 +93,15 @@ def _workers(options: SimulateOptions, program: CheckedProgram) -> int:
 
 
 def _network(text: str, workers: int) -> Network:
-    from relaxc.cli.predict import require_full_nodes
+    from relaxc.cli.predict import replicas_on
     from relaxc.planner.network_text import parse_network
 
-    network = parse_network(text)
-    require_full_nodes(network, workers)
+    _, network = replicas_on(parse_network(text), workers)
+    if 1 < network.per_machine < workers:
+        sys.stderr.write(
+            "warning: the losses are simulated with each process as a worker, while the times let the processes of a "
+            "machine act as one worker if a real run would\n"
+        )
     return network
 
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from rich.table import Table
 
 from relaxc.cli import predict as prediction
+from relaxc.compiler.syntax.diagnostics import join_words
 from relaxc.errors import UsageError
 from relaxc.planner import ladder
 from relaxc.planner.ladder import Choice, Prediction, Target
@@ -35,8 +36,9 @@ def tune(
         raise UsageError("tune predicts for a model: give --model, and either --sample or --computation")
     if network is None or workers is None or workers < 2:
         raise UsageError('tune compares plans for several workers: give --network "1Gbps, 200us" and --workers 4')
-    link = parse_network(network)
-    prediction.require_full_nodes(link, workers)
+    replicas, link = prediction.replicas_on(parse_network(network), workers, shards)
+    if replicas < 2:
+        raise UsageError(f"tune compares plans for several replicas: give --workers {2 * shards} for 2 replicas")
     if sample is None:
         profile = _on_a_gpu(model, computation or 0.0, shards)
     else:
@@ -44,14 +46,33 @@ def tune(
         for note in prediction.notes(profile):
             print(f"note: {note}")
     limit = ladder.shipped().limit(up_to)
-    choice = ladder.choose(Target(profile, link, workers), limit=limit)
+    target = Target(profile, link, replicas)
+    print_choice(ladder.choose(target, limit=limit), limit, target.hosts)
+    return 0
+
+
+def print_choice(choice: Choice, limit: int, hosts: int, options: str = "") -> None:
+    """Print the table of all rungs, the conclusions, and the command that trains, which ends with `options`."""
     _print_table(choice, limit)
-    _print_paragraph(" ".join(_verdict(choice, limit)))
+    print_paragraph(" ".join(_verdict(choice, limit)))
     if (faster := choice.much_faster_than(choice.best.time_to_loss)) is not None:
         print()
-        _print_paragraph(f"{faster.offer}.")
-    print(f"\n    relaxc run {choice.best.option} -- COMMAND")
-    return 0
+        print_paragraph(f"{faster.offer}.")
+    if choice.alone.efficiency is not None:
+        print()
+        print_paragraph(_gain_over_one_machine(choice, hosts))
+    print(f"\n    relaxc run {choice.best.option}{options} -- COMMAND")
+
+
+def _gain_over_one_machine(choice: Choice, hosts: int) -> str:
+    """Return a sentence that says whether the further machines pay: with DDP, with the choice, and beyond the limit."""
+    plans = {"DDP": choice.predictions[0]}
+    if choice.best is not choice.predictions[0]:
+        plans[choice.best.rung.name] = choice.best
+    if choice.best_without_limit.time_to_loss < choice.best.time_to_loss:
+        plans[f"`--up-to {choice.best_without_limit.rung.name}`"] = choice.best_without_limit
+    gains = [f"{choice.alone.time_to_loss / p.time_to_loss:.2f} times as fast with {name}" for name, p in plans.items()]
+    return f"Compared with one machine alone, {hosts} machines reach a loss {join_words(gains, 'and')}."
 
 
 def _on_a_gpu(model: str, seconds: float, shards: int) -> Profile:
@@ -59,11 +80,11 @@ def _on_a_gpu(model: str, seconds: float, shards: int) -> Profile:
 
     if not 0 < seconds < float("inf"):
         raise UsageError("--computation takes seconds above 0")
-    parameters = read_parameters(prediction.load_model(model)).parameters
+    parameters = read_parameters(prediction.load_model(model), needs_data=False).parameters
     return with_shards(estimated_profile(parameters, seconds, "cuda"), shards)
 
 
-def _print_paragraph(text: str) -> None:
+def print_paragraph(text: str) -> None:
     print(textwrap.fill(text, TEXT_WIDTH, break_on_hyphens=False))
 
 

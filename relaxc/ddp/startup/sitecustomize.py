@@ -18,6 +18,8 @@ CHANGES = {
     "torch.distributed.checkpoint._dedup_save_plans": ("composable", "save_first_replica"),
 }
 """Maps a module of torch to the module and function in relaxc.ddp that patch it at the end of its import."""
+if "RELAXC_RUN_PREDICT" in os.environ:
+    CHANGES = {"torch": ("prediction", "measure_script")}
 
 
 class TorchFinder:

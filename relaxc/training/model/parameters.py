@@ -144,12 +144,15 @@ def _groups_of(parameters: ModelParameters) -> list[dist.ProcessGroup]:
     return [g for g in groups if len(parameters.worker_ranks.intersection(dist.get_process_group_ranks(g))) <= 1]
 
 
-def read_parameters(model: nn.Module) -> ModelParameters:
-    """Describe the parameters of a model. Raises ModelError (RX04) if no plan can serve the model."""
+def read_parameters(model: nn.Module, needs_data: bool = True) -> ModelParameters:
+    """Describe the parameters of a model. Raises ModelError (RX04) if no plan can serve the model.
+
+    Without `needs_data` the model may be on the meta device, as for a prediction.
+    """
     _refuse_wrapped(model)
     named = [(plain_name(name), tensor) for name, tensor in model.named_parameters()]
     for name, tensor in named:
-        _refuse_storage(name, local_part(tensor))
+        _refuse_storage(name, local_part(tensor), needs_data)
         if tensor.requires_grad:
             _refuse_layout(name, local_part(tensor))
     for name, buffer in model.named_buffers():
@@ -203,9 +206,11 @@ def _wrapper(module: nn.Module) -> str | None:
     return classes[0] if classes and "FSDPModule" not in classes and COMPOSED_KEY not in vars(module) else None
 
 
-def _refuse_storage(name: str, tensor: torch.Tensor) -> None:
+def _refuse_storage(name: str, tensor: torch.Tensor, needs_data: bool) -> None:
     if isinstance(tensor, nn.parameter.UninitializedParameter):
         raise ModelError("RX0404", f"parameter {name} has no shape yet", "run one forward pass before training begins")
+    if tensor.is_meta and not needs_data:
+        return
     if tensor.is_meta:
         raise ModelError(
             "RX0404",

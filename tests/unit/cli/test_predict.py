@@ -21,6 +21,9 @@ from torch import nn
 def model():
     return nn.Sequential(nn.Linear(16, 32), nn.ReLU(), nn.Linear(32, 4))
 
+def on_meta():
+    return model().to("meta")
+
 def leaves():
     raise SystemExit(0)
 
@@ -112,6 +115,9 @@ def test_missing_options_are_named(
             )
             for command in (["explain", "s.relax"], ["tune"])
         ),
+        (["tune", *ON, *NETWORK, "--workers", "2", "--shards", "8"], 1, "--workers counts the processes"),
+        (["tune", *ON, *NETWORK, "--workers", "8", "--shards", "8"], 2, "give --workers 16 for 2 replicas"),
+        (["tune", *ON, "--network", "1Gbps, per_machine=4", "--workers", "16", "--shards", "8"], 1, "whole replicas"),
     ],
 )
 def test_invalid_input_is_refused_before_any_output(
@@ -181,7 +187,7 @@ def test_settings_are_written_into_the_spec_of_the_plan(folder: Path) -> None:
 
 def test_a_cluster_in_the_spec_gives_the_workers(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert status("explain", "cluster { workers = 4 } relax gradients", *ON, *NETWORK, "--shards", "2") == 0
-    assert "predicted: 4 workers of 2 shards over 1 Gbit/s" in capsys.readouterr().out
+    assert "predicted: 8 workers in 4 replicas of 2 shards over 1 Gbit/s" in capsys.readouterr().out
 
 
 def test_an_unsupported_number_of_workers_is_refused(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -192,5 +198,28 @@ def test_an_unsupported_number_of_workers_is_refused(folder: Path, capsys: pytes
 def test_tune_takes_the_seconds_of_a_step_in_place_of_a_sample(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert status("tune", *ON[:2], "--computation", "3", *NETWORK, "--workers", "2", "--shards", "2") == 0
+    assert status("tune", *ON[:2], "--computation", "3", *NETWORK, "--workers", "4", "--shards", "2") == 0
     assert re.search(r"-> +allreduce +1.000 +3 s", capsys.readouterr().out)
+
+
+@pytest.mark.parametrize("time", [["--computation", "3"], ON[2:]])
+def test_tune_takes_a_model_on_the_meta_device(
+    folder: Path, capsys: pytest.CaptureFixture[str], time: list[str]
+) -> None:
+    assert status("tune", "--model", "toy_to_predict:on_meta", *time, *NETWORK, "--workers", "2") == 0
+    assert ("estimates" in capsys.readouterr().out) == ("--sample" in time)
+
+
+def test_compile_takes_a_model_on_the_meta_device(folder: Path) -> None:
+    assert status("compile", "s.relax", "--model", "toy_to_predict:on_meta", "-o", "plan") == 0
+
+
+def test_workers_counts_processes_also_with_shards(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def output(*command: str, network: str) -> str:
+        assert status(*command, "--network", network, "--workers", "16", "--shards", "8") == 0
+        return " ".join(capsys.readouterr().out.split())
+
+    tune = ["tune", *ON[:2], "--computation", "0.001"]
+    assert "2 machines reach a loss" in (out := output(*tune, network="1Gbps, per_machine=8"))
+    assert out == output(*tune, network="1Gbps")
+    assert "16 workers in 2 replicas of 8 shards" in output("explain", "s.relax", *ON, network="1Gbps, per_machine=8")

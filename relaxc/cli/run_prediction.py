@@ -1,0 +1,134 @@
+"""`relaxc run --predict`: measures a few steps of a script on this machine, and predicts them on several machines.
+
+relaxc/ddp/prediction.py measures the steps in the processes of the command.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from math import prod
+from pathlib import Path
+
+from relaxc.cli import predict as prediction
+from relaxc.cli.tune import print_choice, print_paragraph
+from relaxc.errors import ModelError
+from relaxc.planner import ladder
+from relaxc.planner.inquiry import COPY_RATE
+from relaxc.planner.ladder import Choice, Prediction
+from relaxc.planner.network import BITS, LinearCost
+from relaxc.planner.network_text import describe_network, parse_measures, parse_network
+from relaxc.planner.profile.profile import Profile, with_shards
+from relaxc.planner.profile.script_profile import STEPS, ScriptProfile
+from relaxc.run_environment import PREDICT
+from relaxc.supervisor import exit_status, kill_command, passing_signals, supervised
+from relaxc.units import format_seconds
+
+POLL_SECONDS = 0.1
+
+
+def predict_run(
+    network: str,
+    hosts: int,
+    up_to: str | None,
+    shards: str,
+    offload: bool,
+    command: list[str],
+    environment: Mapping[str, str],
+) -> int:
+    """Measure the command, end it, and print the prediction for `hosts` machines. Return the exit status.
+
+    Raises:
+        ModelError: RX0440 if `network` is wrong, RX0442 if the shards don't fit a machine, and RX0491 if the script
+            can't be measured.
+    """
+    link = parse_network(network)  # Mistakes are reported before the script starts.
+    if offload and link.offload is None:
+        link = replace(link, offload=LinearCost(0.0, BITS / COPY_RATE))
+    sys.stderr.write(f"relaxc: measuring the first {STEPS} steps of the optimizer, and then ending the command\n")
+    measured, status = _measure(command, environment)
+    if measured is None:
+        return status
+    if measured.profile is None:
+        raise _failure(measured, status)
+    per_machine = int(parse_measures(network).get("per_machine", measured.processes))
+    profile, option = measured.profile, ""
+    if measured.has_flat_mesh:
+        profile = with_shards(profile, int(shards) if shards.isdecimal() else per_machine)
+        option = f" --shards {shards or 'host'}"
+    of_replicas = prediction.with_machines_of(link, per_machine, profile.shards)
+    limit = ladder.shipped().limit(up_to)
+    choice = ladder.choose(ladder.Target(profile, of_replicas, hosts * of_replicas.per_machine), limit=limit)
+    print("\n")  # The script's last line may be unfinished, as with a progress bar.
+    print_paragraph(" ".join(_description(measured, profile)))
+    print(f"\nPredicted for {hosts} machines over {describe_network(replace(link, per_machine=per_machine))}:\n")
+    print_choice(_repeated(choice, measured.exchanges), limit, hosts, option + (" --offload" if offload else ""))
+    return 0
+
+
+def _measure(command: list[str], environment: Mapping[str, str]) -> tuple[ScriptProfile | None, int]:
+    """Run the command until its measurement is final, or until it ends. Return the measurement and the exit status.
+
+    The measurement is None if a signal has ended the command early.
+    """
+    with tempfile.TemporaryDirectory(prefix="relaxc-run-") as folder:
+        path = Path(folder, "profile.json")
+        ScriptProfile().write(path)
+
+        def start() -> list[subprocess.Popen[bytes]]:
+            return [subprocess.Popen(supervised(command), env={**environment, PREDICT: str(path)}, close_fds=False)]
+
+        with passing_signals(start) as ([supervisor], signals):
+            while supervisor.poll() is None and not ScriptProfile.read(path).is_final:
+                with suppress(subprocess.TimeoutExpired):
+                    supervisor.wait(POLL_SECONDS)
+            kill_command(supervisor)  # On any other signal, frameworks save a checkpoint or print a traceback.
+            status = exit_status(supervisor.wait())
+        measured = ScriptProfile.read(path)
+    return None if signals and not measured.is_final else measured, status
+
+
+def _failure(measured: ScriptProfile, status: int) -> ModelError:
+    if measured.refusal:
+        help = "`relaxc tune` predicts from a model and the seconds of its step"
+        return ModelError("RX0491", f"the script can't be measured: {measured.refusal}", help)
+    if status:
+        message = f"the command has failed with the status {status}, after {measured.steps} of {STEPS} steps"
+        return ModelError("RX0491", message, "see that the command trains on this machine without `relaxc run`")
+    if measured.steps:
+        message = f"the command has ended after {measured.steps} of the {STEPS} steps that a prediction needs"
+        return ModelError("RX0491", message, f"let the script train for at least {STEPS} steps")
+    return ModelError(
+        "RX0491",
+        "the command has ended, and no torch.optim.Optimizer has made a step after a backward pass",
+        "give a command that trains on this machine and keeps PYTHONPATH, such as torchrun or python",
+    )
+
+
+def _description(measured: ScriptProfile, profile: Profile) -> Iterator[str]:
+    processes = "1 process" if measured.processes == 1 else f"{measured.processes} processes"
+    elements = sum(prod(parameter.shape) for parameter in profile.parameters)
+    step = format_seconds(measured.exchanges * profile.iteration)
+    yield f"Measured with {processes} on {profile.device}: a step takes {step}, and trains {elements:,} parameters."
+    if measured.exchanges > 1:
+        yield f"A step exchanges the gradients {measured.exchanges:.3g} times."
+    if profile.shards > 1:
+        yield f"Each replica has {profile.shards} shards within a machine, so DDP stands for torch's HSDP below."
+    if measured.has_hook:
+        yield "The prediction for DDP leaves out the script's communication hook."
+    yield "The prediction assumes that each further process has the same speed and the same batch size."
+
+
+def _repeated(choice: Choice, exchanges: float) -> Choice:
+    """Turn the prediction for one exchange into the prediction for a step with several exchanges."""
+
+    def of_step(predicted: Prediction) -> Prediction:
+        return replace(predicted, step=exchanges * predicted.step, bytes=exchanges * predicted.bytes)
+
+    rungs = {predicted.spec: of_step(predicted) for predicted in choice.predictions}
+    best, best_without_limit = rungs[choice.best.spec], rungs[choice.best_without_limit.spec]
+    return Choice(tuple(rungs.values()), best, best_without_limit, of_step(choice.alone))

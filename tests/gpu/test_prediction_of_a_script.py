@@ -1,0 +1,23 @@
+"""`relaxc run --predict` times a script on a GPU with events."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from relaxc.cli.main import status
+
+SCRIPT = Path(__file__).parents[1] / "product" / "ddp_scripts" / "to_predict.py"
+
+
+def test_a_script_on_a_gpu_is_measured(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("DEVICE", "cuda")
+    assert status(["run", "--predict", "1Mbps", "--hosts", "2", "--offload", "--", sys.executable, str(SCRIPT)]) == 0
+    output = capsys.readouterr().out
+    assert "Measured with 1 process on cuda" in output and "with offload" in output
+    assert output.endswith("--offload -- COMMAND\n")
