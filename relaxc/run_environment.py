@@ -24,6 +24,9 @@ SHARDS = "RELAXC_RUN_SHARDS"
 PREDICT = "RELAXC_RUN_PREDICT"
 """With `--predict`, the file to which the script's measurement is written. torch's classes then stay as they are."""
 
+REPORT = "RELAXC_RUN_REPORT"
+"""The file of `--report`, into which rank 0 writes the account of the run."""
+
 MARKER = "RELAXC_RUN_MARKER"
 """A file that exists until a process of the command has attached this spec."""
 

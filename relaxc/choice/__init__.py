@@ -1,1 +1,1 @@
-"""The layer that chooses the plan of a run, and changes it through `Worker.take` and `Worker.restart`."""
+"""Chooses the plan of a run without a spec, while the run trains. chooser.py describes how the files work together."""

@@ -9,21 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 
 import torch
 import torch.distributed as dist
 
 from relaxc.choice.equalize import Replicas, make_equal
-from relaxc.errors import ExchangeError, ModelError
+from relaxc.errors import ExchangeError
 from relaxc.training.attach_results import CheckedModel, ScheduledPlan
 from relaxc.training.model.callbacks import unfrozen
 from relaxc.training.model.parameters import copy_into_weights, gather_over_replica
-from relaxc.training.model.training_objects import TrainingObjects
-from relaxc.training.plan import Plan
-from relaxc.training.setup.kernels import KernelFiles
 from relaxc.training.setup.next_plan import SwitchError
-from relaxc.training.setup.steps import check_plan, prepare
 from relaxc.training.state.state import UNSENT_UPDATE, WEIGHT, InFlight, State
 from relaxc.training.worker.guard import cause_of_failure, give_up
 from relaxc.training.worker.worker import Worker
@@ -33,18 +28,6 @@ Prepared = tuple[CheckedModel, ScheduledPlan]
 
 class BrokenSwitchError(ExchangeError):
     """A switch has failed, and the old plan can't go on. All workers get this error, and must call `leave_plan`."""
-
-
-def prepare_plan(plan: Plan, worker: Worker, training: TrainingObjects | None = None) -> Prepared:
-    """Run the steps of attach that need no other worker. A warning about the model or kernels becomes an error."""
-    running = worker.runner.checked
-    options = replace(worker.options, trace=running.compiled.trace, offload=running.offloads)
-    files = KernelFiles(plan.manifest, plan.folder, plan.library)
-    checked = check_plan(files, training or running.training, running.parameters, options)
-    of_model = checked.warnings[len(plan.manifest.cautions) :]  # The spec's own cautions come first.
-    if warning := next(filter(None, of_model), checked.kernels.warning):
-        raise ModelError("RX0457", warning, "give the run a spec")
-    return checked, prepare(checked, options, worker.runner.scheduled.hosts)
 
 
 def switch_plan(worker: Worker, prepared: Prepared, keeps_unsent: bool) -> None:

@@ -181,6 +181,7 @@ def _run(parser: ArgumentParser) -> None:
         metavar="N|host",
         help="cut the flat mesh of fully_shard into replicas of N ranks, or of one host",
     )
+    parser.add_argument("--report", type=Path, metavar="FILE", help="write the account of the run as JSON")
     parser.add_argument(
         "--predict",
         metavar="NETWORK",
@@ -331,8 +332,8 @@ GROUPS = {
         "run": Command(
             "run:run", _run, "Run an unchanged DDP or FSDP2 script with the best plan, or with a spec.",
             "It starts COMMAND, in whose Python processes relaxc.DistributedDataParallel takes "
-            "the place of torch's class. Without --spec, the workers start as DDP does, measure their steps and their "
-            "link, and switch to the plan that reaches a loss soonest. The exit status comes from the command. "
+            "the place of torch's class. Without --spec, torch's own DDP trains until a plan makes the measured steps "
+            "faster. The last lines give an account of the run. The exit status comes from the command. "
             "Example: relaxc run "
             "-- torchrun --nproc-per-node 4 train.py",
         ),

@@ -4,28 +4,22 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 import subprocess
 import sys
 import tempfile
-import threading
-import time
 from collections.abc import Mapping
 from pathlib import Path
-
-import msgspec
 
 from relaxc import plan_builder
 from relaxc.build import cache
 from relaxc.build.cache import on_stderr
-from relaxc.build.kernels import Targets
 from relaxc.build.plan_directory import is_plan, read_plan
 from relaxc.cli import spec_commands
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.errors import RelaxError, UsageError
-from relaxc.planner import inquiry, ladder
+from relaxc.errors import UsageError
+from relaxc.planner import ladder
 from relaxc.resources import PACKAGE, PLAN_SPEC
-from relaxc.run_environment import ATTACH, MARKER, SHARDS, SOURCE, SPEC, UP_TO
+from relaxc.run_environment import ATTACH, MARKER, REPORT, SHARDS, SOURCE, SPEC, UP_TO
 from relaxc.supervisor import exit_status, passing_signals, supervised
 
 STARTUP = PACKAGE / "ddp" / "startup"
@@ -48,31 +42,39 @@ def run(
     shards: str,
     predict: str | None = None,
     hosts: int | None = None,
+    report: Path | None = None,
     **attach_arguments: object,
 ) -> int:
     """Compile the spec, run the command, and return its exit status. The other options are for attach.
 
     Without a spec, the workers choose the plan among the rungs up to `up_to`. With the network `predict`, the
-    command runs only for a few steps, which are then predicted for `hosts` machines.
+    command runs only for a few steps, which are then predicted for `hosts` machines. Rank 0 writes the account of the
+    run into the file `report`.
 
     Raises:
         UsageError: The options contradict each other, or `spec` names no spec.
         SpecError: The spec has a mistake.
         BuildError: (RX05) The plan can't be built or read.
     """
-    environment = {name: value for name, value in os.environ.items() if name not in (SPEC, SOURCE, UP_TO)}
+    environment = {name: value for name, value in os.environ.items() if name not in (SPEC, SOURCE, UP_TO, REPORT)}
     environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(STARTUP), os.environ.get("PYTHONPATH")]))
     if predict is not None or hosts is not None:
         from relaxc.cli.run_prediction import predict_run
 
         if predict is None or hosts is None:
             raise UsageError('a prediction needs a network and a number of machines: --predict "1Gbps" --hosts 2')
+        if report is not None:
+            raise UsageError("--predict doesn't train, so it has no account for --report")
         _check_prediction(spec is not None or bool(settings), attach_arguments["worker_per"], command)
         return predict_run(predict, hosts, up_to, shards, bool(attach_arguments["offload"]), command, environment)
     if spec is not None and up_to is not None:
         raise UsageError("--spec and --up-to can't be combined, since --up-to applies only if the run chooses its plan")
     if up_to is not None:
         environment[UP_TO] = up_to
+    if report is not None:
+        if report.is_dir() or not os.access(report.absolute().parent, os.W_OK):
+            raise UsageError(f"--report can't write the file {report}: give a file in a folder that exists")
+        environment[REPORT] = str(report.absolute())
     if spec is not None:
         plan = _plan_folder(spec, settings)
         environment |= {SPEC: str(plan), SOURCE: (plan / PLAN_SPEC).read_text()}
@@ -128,31 +130,6 @@ def _read_spec(spec: str) -> Source:
                 f"{spec!r} is not a spec, but a limit for the run's choice: write --up-to {spec}"
             ) from None
         raise
-
-
-def answer_inquiry(parent: int) -> None:
-    """Answer the question of a worker on standard input, and compile the rung that its run is going to switch to.
-
-    The process of an `Inquiry` runs this function. When `parent` has ended, the process kills itself and its compilers.
-    """
-
-    def end_with_parent() -> None:
-        while os.getppid() == parent:
-            time.sleep(0.5)
-        os.killpg(0, signal.SIGKILL)
-
-    threading.Thread(target=end_with_parent, daemon=True).start()
-    question = msgspec.json.decode(sys.stdin.buffer.read(), type=inquiry.Question)
-    answer = inquiry.answer(question)
-    if question.rung not in (None, answer.rung):
-        source = spec_commands.read_spec(ladder.shipped().specs[answer.rung])
-        targets = Targets(architectures=question.architectures)
-        try:
-            built = plan_builder.compile_plan(source, {}, Path(source.name).name, targets=targets)
-            answer = msgspec.structs.replace(answer, folder=str(built.folder))
-        except RelaxError as error:
-            answer = msgspec.structs.replace(answer, error=f"its kernels can't be built: {error.message}")
-    print(msgspec.json.encode(answer).decode())
 
 
 def _only_submits_job(command: list[str]) -> bool:

@@ -51,7 +51,7 @@ def sort_arguments(
             f"DDP is told to ignore parameter {min(ignored)}, but a plan serves all parameters of its model",
             "wrap only the modules whose parameters all workers share",
         )
-    attach_names = inspect.signature(relaxc.Plan.attach).parameters.keys() - {"self", "model"}
+    attach_names = _attach_names()
     attach_arguments = {name: value for name, value in kwargs.items() if name in attach_names}
     signature = inspect.signature(ddp_init)
     bound = signature.bind(None, module, *args, **{k: v for k, v in kwargs.items() if k not in attach_names})
@@ -78,6 +78,20 @@ def sort_arguments(
         remedy = REMEDIES.get(unsupported[0], "leave it out")
         raise ModelError("RX0457", f"relaxc has no counterpart of DDP's argument {unsupported[0]}", remedy)
     return arguments
+
+
+def torch_arguments(ddp_init: Callable[..., None], args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments for torch's constructor by name, without the module and the arguments of `Plan.attach`."""
+    from relaxc.training.setup.checks import process_group
+
+    of_attach = _attach_names() - {"gradient_as_bucket_view"}
+    own = {name: value for name, value in kwargs.items() if name not in of_attach}
+    named = dict(list(inspect.signature(ddp_init).bind(None, None, *args, **own).arguments.items())[2:])
+    return named if kwargs.get("group") is None else {"process_group": process_group(kwargs["group"]), **named}
+
+
+def _attach_names() -> set[str]:
+    return inspect.signature(relaxc.Plan.attach).parameters.keys() - {"self", "model"}
 
 
 def ignored_names(module: nn.Module) -> set[str]:

@@ -18,7 +18,8 @@ from torch._compile import _disable_dynamo
 from torch.distributed.utils import _verify_param_shape_across_processes
 from torch.optim import Optimizer
 
-from relaxc.choice.chooser import Chooser
+from relaxc.choice.suitability import suits
+from relaxc.choice.switching import leave_plan
 from relaxc.ddp.arguments import ignored_names
 from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers, newest_number
 from relaxc.ddp.scalers import NewScalers
@@ -30,7 +31,7 @@ from relaxc.trace.graph import Sample
 from relaxc.trace.tracer import trace_model
 from relaxc.training.comm.collectives import checksum, checksums, differing, own_calls
 from relaxc.training.model.callbacks import after_backward, unfrozen, weak_call
-from relaxc.training.model.parameters import KeepAlive, plain_parts, worker_of
+from relaxc.training.model.parameters import KeepAlive, attached_workers, is_first_process, plain_parts, worker_of
 from relaxc.training.model.sharded_parameter import is_sharded
 from relaxc.training.model.step_watchers import watch_steps
 from relaxc.training.model.training_objects import parameters_of
@@ -52,6 +53,25 @@ _trained_ids_by_plan: weakref.WeakKeyDictionary[AttachedPlan, list[int]] = weakr
 """The plans that wrappers have attached, with the ids of their parameters. A plan may outlive its wrapper."""
 
 NO_BATCH = ModelTrace(failure="the plan was attached before the first batch, and the wrapper got no `sample=`")
+
+
+def take_model(module: nn.Module, group: dist.ProcessGroup | None, with_buffers: bool) -> int:
+    """Detach the plan of an earlier wrapper, give `group` the weights of rank 0, and return the bytes sent."""
+    _detach_others(module)
+    if group is None:
+        return 0
+    refuse_workers_with_ddp(module, group)
+    return broadcast_weights(module, group, with_buffers)
+
+
+def _detach_others(module: nn.Module) -> None:
+    own = set(map(id, module.parameters()))
+    for worker in attached_workers():
+        if worker.rung and not own.isdisjoint(map(id, worker.runner.checked.parameters.tensors)):
+            leave_plan(worker, worker.options.group)  # The run has chosen it, so the script expects equal replicas.
+    for relaxed in [relaxed for relaxed, ids in _trained_ids_by_plan.items() if not own.isdisjoint(ids)]:
+        del _trained_ids_by_plan[relaxed]
+        relaxed.detach()
 
 
 def refuse_workers_with_ddp(module: nn.Module, group: dist.ProcessGroup) -> None:
@@ -156,15 +176,26 @@ class _PassReached(BaseException):
 
 
 class Attacher:
-    """Attaches the plan of `chooser` as late as possible, and restarts it when the script has new optimizers.
+    """Attaches `plan` as late as possible, and restarts it when the script has new optimizers.
 
     `arguments` are the keyword arguments of `Plan.attach`. If they name an optimizer or a scaler, that object is not
     searched for. With `advises`, the first attach warns if the workers will evaluate different weights.
+
+    For a plan that the run has chosen, `leave` goes back to torch's own exchange. It is called if the plan can't follow
+    a change of the script.
     """
 
-    def __init__(self, module: nn.Module, chooser: Chooser, arguments: Mapping[str, Any], advises: bool) -> None:
+    def __init__(
+        self,
+        module: nn.Module,
+        plan: Plan,
+        arguments: Mapping[str, Any],
+        advises: bool,
+        leave: Callable[[], None] | None = None,
+    ) -> None:
+        self.plan = plan
         self._module = module
-        self._chooser = chooser
+        self._leave = leave
         self._arguments = dict(arguments)
         self._advises = advises
         self._trainable_at_wrap = {id(p) for p in module.parameters() if p.requires_grad}
@@ -192,12 +223,7 @@ class Attacher:
         # At exit, Python may have cleared the globals of this module. If `__init__` has raised, there is no watcher.
         if not is_finalizing() and hasattr(self, "_watcher"):
             self._watcher.remove()
-            self._chooser.stop()
             self.set_sync(False)
-
-    @property
-    def plan(self) -> Plan:
-        return self._chooser.plan
 
     @property
     def relaxed(self) -> AttachedPlan | None:
@@ -235,26 +261,19 @@ class Attacher:
 
     def take_model(self, sync_weights: bool, sync_buffers: bool) -> None:
         """Detach the plan of an earlier wrapper, and give all workers the weights of rank 0."""
-        self._detach_others()
-        if sync_weights and self._allows_plain_exchanges:
-            refuse_workers_with_ddp(self._module, self.group)
-            self._uncounted_broadcasts += broadcast_weights(self._module, self.group, sync_buffers)
+        group = self.group if sync_weights and self._allows_plain_exchanges else None
+        self._uncounted_broadcasts += take_model(self._module, group, sync_buffers)
 
-    def before_training_pass(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any], is_in_join: bool = False, is_local: bool = False
-    ) -> None:
+    def before_training_pass(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if self._stops_at_pass:
             raise _PassReached(Sample(args, kwargs))
         self._update(lambda: Sample(args, kwargs))
         self._restart_if_loaded()
-        if not is_in_join:  # Within torch's `Join`, another worker may have no batch for this pass.
-            self._chooser.before_step()
-            self._chooser.local_passes += is_local
 
     def _restart_if_loaded(self) -> None:
-        """Restart from a loaded optimizer before the model is called, since its checkpoint may name another plan."""
+        """Restart from a loaded optimizer before the model is called."""
         if (worker := self.worker) is not None:
-            restart_if_loaded(worker, may_change_plan=True)
+            restart_if_loaded(worker)
 
     def _update(self, get_sample: Callable[[], Sample] | None = None) -> None:
         """Attach, or let the attached plan follow new optimizers. The first attach traces the sample."""
@@ -305,7 +324,6 @@ class Attacher:
         return self._relaxed
 
     def detach(self) -> None:
-        self._chooser.stop()
         if (relaxed := self.relaxed) is not None:
             del _trained_ids_by_plan[relaxed]
             self._module.__dict__.pop(WRAPPER_KEY, None)
@@ -370,7 +388,6 @@ class Attacher:
             self._update(lambda: self._batch_of(closure))
         if closure is not None and optimizer in self._optimizers and self.relaxed is not None:
             self._restart_if_loaded()
-            self._chooser.before_step(has_closure=True)
 
     def _batch_of(self, closure: Callable[[], Any]) -> Sample:
         """Run the closure until it calls the wrapper. Only the process of a trace may do this."""
@@ -429,14 +446,14 @@ class Attacher:
         trained = [p for p in self.trainable() if p.requires_grad or id(p) in optimized]
         previous = self.relaxed
         running = self.worker
+        has_same_parameters = previous is not None and _trained_ids_by_plan[previous] == list(map(id, trained))
         if previous is None or running is None:
             self._attach_anew(optimizers, scaler, trained)
-        elif not self._chooser.suits(running, optimizers):
-            self._chooser.take_rung(0)
-            self._attach_anew(optimizers, scaler, trained)
-        elif has_same_options and _trained_ids_by_plan[previous] == list(map(id, trained)):
+        elif self._leave is not None and not (has_same_parameters and suits(self.plan, running, optimizers)):
+            self._leave()
+            return
+        elif has_same_options and has_same_parameters:
             replace_optimizers(running, optimizers, scaler)
-            self._chooser.follow_restart(running)
         else:
             if self.group.rank() == 0:
                 change = "other parameters train now" if has_same_options else "attach() has got new arguments"
@@ -455,13 +472,13 @@ class Attacher:
         values = [tensor.detach().to("cpu", copy=True) for tensor in kept]  # attach overwrites them with rank 0's
         averaged = 0 if self._plain_average is None else self._plain_average.bytes_sent
         self.detach()
-        self._detach_others()
+        _detach_others(self._module)
         arguments = {"sample": self._trace or NO_BATCH, **self._arguments, "optimizer": optimizers, "scaler": scaler}
         # An evaluation before the first step may attach. Training can't write to tensors of inference mode.
         with unfrozen(trained), torch.inference_mode(False):
-            self._relaxed = self._chooser.attach(self._module, arguments)
+            self._relaxed = self.plan.attach(self._module, **arguments)
             self._worker = worker = worker_of(self._module)
-        note_attached(None if self._chooser.chooses else self.plan.folder)
+        note_attached(self.plan.folder)
         _trained_ids_by_plan[self._relaxed] = list(map(id, trained))
         self._module.__dict__[WRAPPER_KEY] = KeepAlive(self._relaxed)  # for a later wrapper to detach
         groups = worker.runner.connection.groups
@@ -478,12 +495,6 @@ class Attacher:
                 "the plan can't be attached, because no optimizer has the model's parameters",
                 "create the optimizer first",
             )
-        if self._chooser.chooses and self._has_membership:
-            raise ModelError(
-                "RX0457",
-                "a run with a membership can't choose its plan, and the wrapper has no spec",
-                'give one, such as spec="late_updates"; `relaxc tune` names the best spec for a network',
-            )
         if self.relaxed is not None and self._has_membership:
             raise ModelError(
                 "RX0458",
@@ -491,14 +502,11 @@ class Attacher:
                 "create both before the first training pass, and keep them",
             )
 
-    def _detach_others(self) -> None:
-        own = set(map(id, self._module.parameters()))
-        for relaxed in [relaxed for relaxed, ids in _trained_ids_by_plan.items() if not own.isdisjoint(ids)]:
-            del _trained_ids_by_plan[relaxed]
-            relaxed.detach()
-
     def _advise(self) -> None:
-        is_first_of_several = self._chooser.writes_log and self.group.size() > 1
+        assert self._worker is not None
+        runner = self._worker.runner
+        is_first_of_several = is_first_process(runner.scheduled.hosts.rank, runner.checked.parameters)
+        is_first_of_several = is_first_of_several and self.group.size() > 1
         if self._advises and is_first_of_several and not self.plan.manifest.shows_one_model:
             advise(
                 "with this spec the workers have different weights, so each evaluates and saves its own, and they may "

@@ -1,7 +1,7 @@
 """Lets `relaxc run` reach `fully_shard` and `replicate`, which change a model in place and have no wrapper.
 
-The script keeps its mesh, its DTensors and its settings. The call of the outermost module attaches the plan, which
-takes the place of FSDP's all-reduce between the replicas. Until then FSDP averages the gradients itself.
+The script keeps its mesh, its DTensors and its settings. A plan takes the place of FSDP's all-reduce between the
+replicas. The call of the outermost module attaches a given plan, or lets the run choose one.
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ from torch.optim import Optimizer
 
 from relaxc.ddp import flat_mesh
 from relaxc.ddp.optimizers import find_optimizers
-from relaxc.ddp.wrapper import DistributedDataParallel, new_attacher, plan_of
+from relaxc.ddp.wrapper import DistributedDataParallel, plan_of
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.run_environment import ATTACH
+from relaxc.log import advise
+from relaxc.run_environment import ATTACH, SPEC, note_attached
 from relaxc.trace.graph import tensors_in
-from relaxc.training.model.parameters import is_attached
+from relaxc.training.model.parameters import attached_workers, is_attached
 from relaxc.training.model.sharded_parameter import (
     drop_gathered_weights,
     fsdp_groups,
@@ -38,7 +39,7 @@ from relaxc.training.model.step_watchers import watch_steps
 from relaxc.training.remedies import COMPOSED_KEY
 
 if TYPE_CHECKING:
-    from relaxc.ddp.attacher import Attacher
+    from relaxc.ddp.models import GivenModel, ModelWithChoice
 
 _outermost: weakref.WeakKeyDictionary[nn.Module, Callable[[nn.Module], None]] = weakref.WeakKeyDictionary()
 """The outermost modules that have not trained yet, each with the function that prepares its training."""
@@ -67,13 +68,15 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
         for module, prepare in list(_outermost.items()):
             prepare(module)
             if (prepared := vars(module).get(COMPOSED_KEY)) is not None:
-                prepared._attacher.before_step(optimizer, args, kwargs)  # noqa: SLF001 - its watcher missed this step
+                prepared._model.before_step(optimizer, args, kwargs)  # noqa: SLF001 - its watcher missed this step
 
 
-def _expose_plan(module: nn.Module, attacher: Attacher) -> None:
+def _expose_plan(module: nn.Module, model: GivenModel | ModelWithChoice) -> None:
     """Give the model the attribute `relaxed` of the wrapper, unless the model has its own attribute of this name."""
-    if (relaxed := attacher.relaxed) is not None and isinstance(getattr(module, "relaxed", relaxed), type(relaxed)):
-        vars(module)["relaxed"] = relaxed
+    if model.attacher is None or model.attacher.relaxed is not None:
+        relaxed = model.relaxed
+        if isinstance(getattr(module, "relaxed", relaxed), type(relaxed)):
+            vars(module)["relaxed"] = relaxed
 
 
 # --- fully_shard, and the replicate that is built on FSDP
@@ -97,7 +100,7 @@ def reach_fully_shard(source: Any) -> None:
         try:
             return model.watch_backward(module, forward(*args, **kwargs))
         finally:
-            model.is_in_forward = False
+            model.after_forward(module)
 
     @wraps(register)
     def register_and_watch(module: nn.Module, method_name: str) -> None:
@@ -120,7 +123,7 @@ def _call_method(module: nn.Module, method: Callable[..., Any], /, *args: Any, *
         with model.forward_hooks(module):
             return model.watch_backward(module, method(*args, **kwargs))
     finally:
-        model.is_in_forward = False
+        model.after_forward(module)
 
 
 @_disable_dynamo
@@ -168,22 +171,35 @@ class ShardedModel:
     """
 
     def __init__(self, module: nn.Module, replicas: Any) -> None:
-        from relaxc.training.model.callbacks import weak_call  # Only processes that train need the runtime.
+        # Only processes that train need these modules.
+        from relaxc.ddp.models import GivenModel, ModelWithChoice, limit_of
+        from relaxc.ddp.torch_exchange import FsdpAllReduce
+        from relaxc.training.model.callbacks import weak_call
 
         arguments = {**json.loads(os.environ.get(ATTACH, "{}")), "group": replicas}
         self._module = module
-        self._attacher = new_attacher(module, plan_of(None, None), arguments, advise=True)
+        self._model = (
+            ModelWithChoice(module, FsdpAllReduce(module), arguments, limit_of(None))
+            if (plan := plan_of(None, None)) is None
+            else GivenModel(module, plan, arguments, advises=True)
+        )
         self.is_in_forward = self._awaits_backward = self._has_unsent_part = False
         weakref.finalize(self, watch_steps(weak_call(self._before_step)).remove)
 
     def before_forward(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if module is self._module:
-            if not self._attacher.is_current():
+            if self._model.attacher is not None and not self._model.attacher.is_current():
                 drop_gathered_weights(module)
-            self._attacher.before_training_pass(args, kwargs)
-            self._attacher.set_sync(True, once=False)
-            _expose_plan(module, self._attacher)
+            self._model.before_call(args, kwargs, exchanges=True)
+            self._model.set_sync(True, once=False)
+            _expose_plan(module, self._model)
         self.is_in_forward = True
+
+    @_disable_dynamo
+    def after_forward(self, module: nn.Module) -> None:
+        self.is_in_forward = False
+        if module is self._module:
+            self._model.after_call()
 
     @contextmanager
     def forward_hooks(self, module: nn.Module) -> Iterator[None]:
@@ -191,7 +207,7 @@ class ShardedModel:
         from relaxc.training.worker import model_calls  # Only processes that train need the runtime.
 
         with ExitStack() as stack:
-            if module is self._module and (worker := self._attacher.worker) is not None:
+            if module is self._module and (worker := self._model.worker) is not None:
                 stack.callback(model_calls.after_model, worker)
                 model_calls.before_model(worker, module)
             yield
@@ -199,6 +215,8 @@ class ShardedModel:
     @_disable_dynamo
     def watch_backward(self, module: nn.Module, output: Any) -> Any:
         """Return `output`, with hooks that tell a backward pass of the whole model from a pass of only a part."""
+        if self._model.attacher is None:  # FSDP's own all-reduce serves any pass.
+            return output
         tensors = [tensor for tensor in tensors_in(output) if tensor.grad_fn is not None]
         if module is self._module:
             self._awaits_backward = bool(tensors)
@@ -209,22 +227,24 @@ class ShardedModel:
     def _part_backward(self, _gradient: torch.Tensor) -> None:
         if self._awaits_backward:
             self._has_unsent_part = True
-            self._attacher.set_sync(False)
+            self._model.set_sync(False)
 
     def _model_backward(self, _gradient: torch.Tensor) -> None:
         self._awaits_backward = self._has_unsent_part = False
-        self._attacher.set_sync(True, once=False)
+        self._model.set_sync(True, once=False)
 
     def _before_step(self, optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
-        if self._attacher.updates_model(optimizer):
+        if self._model.is_updated_by(optimizer):
             self._awaits_backward = False
-            if self._has_unsent_part:
-                raise ExchangeError(
+            has_unsent_part, self._has_unsent_part = self._has_unsent_part, False
+            if has_unsent_part:
+                error = ExchangeError(
                     "RX0613",
                     "optimizer.step() on gradients that were not exchanged: a backward pass has gone through "
                     "a part of the model, and none has gone through the last output of the whole model",
                     "call the whole model within torch.no_grad() if its output gets no gradient",
                 )
+                self._model.fail(error)
 
 
 # --- the replicate that is built on DistributedDataParallel
@@ -233,20 +253,34 @@ class ShardedModel:
 def reach_replicate(source: Any) -> None:
     """Change `source`, the module of torch that defines `replicate`, so that a call goes through relaxc's wrapper."""
 
+    state_class = source._ReplicateState  # noqa: SLF001
+    record_for_torch = state_class.record_init_args
+    own_hooks = {"pre": state_class.forward_pre_hook, "post": state_class.forward_post_hook}
+
+    def call_own_hook(name: str) -> Callable[..., Any]:
+        """Return a hook that does nothing, unless the model stays with torch."""
+        return lambda state, *arguments: own_hooks[name](state, *arguments) if hasattr(state, "_is_torchs") else None
+
     def record(state: Any, module: nn.Module, ignored_modules: set[nn.Module], **arguments: Any) -> None:
-        _note_outermost(module, lambda module: _wrap(module, state, ignored_modules, arguments), call)
+        if _replicates_all(module, ignored_modules) or SPEC in os.environ:
+            _note_outermost(module, lambda module: _wrap(module, state, ignored_modules, arguments), call)
+        else:
+            advise("the run stays with torch's replicate(), since it leaves out or shards some parameters")
+            note_attached(None)
+            state._is_torchs = True  # noqa: SLF001
+            record_for_torch(state, module, ignored_modules, **arguments)
 
     def call(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         wrapper = _wrapper_of(module, source.replicate.state(module))
         if wrapper is None:
             return super(source.DDP, module).__call__(*args, **kwargs)
         output = wrapper(*args, **kwargs)
-        _disable_dynamo(_expose_plan)(module, wrapper._attacher)  # noqa: SLF001
+        _disable_dynamo(_expose_plan)(module, wrapper._wrapped)  # noqa: SLF001
         return output
 
     source.DDP.__call__ = call
-    source._ReplicateState.record_init_args = record  # noqa: SLF001
-    source._ReplicateState.forward_pre_hook = source._ReplicateState.forward_post_hook = lambda *_: None  # noqa: SLF001
+    state_class.record_init_args = record
+    state_class.forward_pre_hook, state_class.forward_post_hook = call_own_hook("pre"), call_own_hook("post")
 
 
 @_disable_dynamo
@@ -261,9 +295,13 @@ def _wrapper_of(module: nn.Module, state: Any) -> DistributedDataParallel | None
     return wrapper
 
 
-def _wrap(module: nn.Module, state: Any, ignored_modules: set[nn.Module], arguments: dict[str, Any]) -> None:
+def _replicates_all(module: nn.Module, ignored_modules: set[nn.Module]) -> bool:
     ignores = any(p.requires_grad for ignored in ignored_modules for p in ignored.parameters())
-    if ignores or uses_fsdp(module) or any(map(is_sharded, module.parameters())):
+    return not (ignores or uses_fsdp(module) or any(map(is_sharded, module.parameters())))
+
+
+def _wrap(module: nn.Module, state: Any, ignored_modules: set[nn.Module], arguments: dict[str, Any]) -> None:
+    if not _replicates_all(module, ignored_modules):
         raise ModelError(
             "RX0457",
             "replicate() leaves out or shards some parameters, but a plan serves all parameters of its model",
@@ -288,7 +326,9 @@ def save_first_replica(source: Any) -> None:
     """
     deduplicate = source.dedup_save_plans
 
-    def save_to_lowest_rank(all_plans: Any, *_args: Any, **_kwargs: Any) -> Any:
+    def save_to_lowest_rank(all_plans: Any, *args: Any, **kwargs: Any) -> Any:
+        if all(worker.runner.scheduled.manifest.keeps_replicas_equal for worker in attached_workers()):
+            return deduplicate(all_plans, *args, **kwargs)
         return deduplicate(all_plans, save_to_lowest_rank=True)
 
     source.dedup_save_plans = save_to_lowest_rank

@@ -1,12 +1,17 @@
-"""A DistributedDataParallel whose workers exchange as a spec says."""
+"""A DistributedDataParallel whose workers exchange as a spec says.
+
+Without a spec, the wrapper is torch's own DDP until the run has chosen a plan. So each method that `relaxc run`
+overwrites in torch's class calls torch's method as long as `_runs_torch` is true.
+"""
 
 from __future__ import annotations
 
 import json
 import os
+import weakref
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
-from functools import cached_property
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import cached_property, partial, wraps
 from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -22,23 +27,28 @@ from torch.nn.parallel.distributed import DistributedDataParallel as TorchDDP
 import relaxc
 from relaxc import log
 from relaxc.ddp import optimizers  # noqa: F401 - its import starts to note optimizers
-from relaxc.ddp.arguments import ignored_names, sort_arguments
+from relaxc.ddp.arguments import ignored_names, sort_arguments, torch_arguments
 from relaxc.errors import ModelError
 from relaxc.run_environment import ATTACH, SHARDS, SOURCE, SPEC, lacks_plan
 
 if TYPE_CHECKING:
     from relaxc.ddp.attacher import Attacher
+    from relaxc.ddp.models import GivenModel, ModelWithChoice
+    from relaxc.ddp.torch_exchange import DdpReducer
 
-_TORCH_INIT = TorchDDP.__init__
-"""The constructor of torch's class, which `relaxc run` overwrites."""
+_TORCH: dict[str, Any] = dict(vars(TorchDDP))
+"""The methods of torch's class, which `relaxc run` overwrites."""
 
 
 class DistributedDataParallel(TorchDDP):
     """Wraps a model as torch's DistributedDataParallel does, and exchanges as a spec says.
 
-    All workers get the weights of rank 0 when they wrap the model. The plan is attached in the first forward pass that
-    records gradients once an optimizer exists, so all workers must run this pass. The wrapper finds the optimizers and
-    the GradScaler itself. If the script replaces them, the plan goes on with the new ones and keeps its state.
+    Without a spec, the wrapper is torch's own DDP, and only times the steps. If they wait for the network, it tries a
+    plan, and keeps the plan only if the steps become faster.
+
+    All workers get the weights of rank 0 when they wrap the model. A given spec is attached in the first forward pass
+    that records gradients once an optimizer exists, so all workers must run this pass. The wrapper finds the optimizers
+    and the GradScaler itself. If the script replaces them, the plan goes on with the new ones and keeps its state.
 
     The batch of this pass is traced with torch.export, and the buckets follow the FX graph. If the script needs the
     plan earlier, for example for `model.relaxed.load_state_dict()`, pass `sample=`.
@@ -49,20 +59,19 @@ class DistributedDataParallel(TorchDDP):
         module: The model.
         *args: The positional arguments of DDP.
         spec: A plan, or an argument for `relaxc.compile`, such as the name of a spec. Default: the spec of `relaxc
-            run`. Without any spec, the run starts as DDP does, measures its steps and its link, and switches to the
-            plan that reaches a loss soonest among the plans that `up_to` allows.
+            run`. Without any spec, the run chooses among the plans that `up_to` allows.
         up_to: The last rung of the ladder that a run without a spec may take, such as "late_updates", or "fastest" for
             all rungs. If `relaxc run` has `--up-to` too, the lower limit holds. If neither is given, the run takes
             only plans that change nothing but the precision of gradients.
         settings: Values for the params of the spec.
         advise: Warn once if the workers have different weights and the spec has no result.
         **kwargs: The keyword arguments of DDP and of `Plan.attach`. DDP's arguments about buckets and unused parameters
-            have no effect on the plan, and `mixed_precision` is refused. `broadcast_buffers` applies to persistent
+            have no effect on a plan, and no plan takes `mixed_precision`. `broadcast_buffers` applies to persistent
             buffers, if the spec keeps the weights of all workers equal and there is no membership. With local steps
             and a result, it applies only to the first evaluation after training.
 
     Raises:
-        ModelError: (RX0457) relaxc doesn't support one of the arguments.
+        ModelError: (RX0457) The given spec doesn't support one of the arguments.
 
     Example:
         >>> model = relaxc.DistributedDataParallel(torch.nn.Linear(4, 2), spec="quickstart")
@@ -85,6 +94,9 @@ class DistributedDataParallel(TorchDDP):
     is_multi_device_module = use_side_stream_for_tensor_copies = False
     _require_backward_grad_sync = True
     _in_forward = False
+    _model: GivenModel | ModelWithChoice | None = None
+    _torch_reducer: DdpReducer | None = None
+    _join: ExitStack | None = None
 
     def __init__(
         self,
@@ -96,14 +108,52 @@ class DistributedDataParallel(TorchDDP):
         advise: bool = True,
         **kwargs: Any,
     ) -> None:
-        nn.Module.__init__(self)  # DDP's own constructor would make a second reducer.
-        Joinable.__init__(self)
-        arguments = sort_arguments(_TORCH_INIT, module, args, json.loads(os.environ.get(ATTACH, "{}")) | kwargs)
-        self.module = module
         if spec is not None and up_to is not None:
             message = "`spec` and `up_to` can't be combined, since `up_to` applies only if the run chooses its plan"
             raise ModelError("RX0457", message, "pass only one of them")
-        self._given_plan, self._up_to = plan_of(spec, settings), up_to
+        plan, kwargs = plan_of(spec, settings), json.loads(os.environ.get(ATTACH, "{}")) | kwargs
+        if plan is None:
+            self._init_with_torch(module, args, kwargs, up_to)
+        else:
+            self._init_with_plan(module, args, kwargs, plan, advise)
+        self._given_plan, self._up_to = plan, up_to
+        advise_unused_shards("a model of DistributedDataParallel")
+
+    def _init_with_torch(self, module: nn.Module, args: Any, kwargs: dict[str, Any], up_to: str | None) -> None:
+        from relaxc.ddp.attacher import take_model
+        from relaxc.ddp.models import limit_of, refuse_choice
+
+        refuse_choice(module, kwargs)
+        limit, of_torch = limit_of(up_to), torch_arguments(_TORCH["__init__"], args, kwargs)
+        try:
+            arguments = sort_arguments(_TORCH["__init__"], module, args, kwargs)
+        except ModelError as error:
+            _TORCH["__init__"](self, module, **of_torch)
+            self._start_choice(limit, {}, obstacle=error.message)
+            return
+        # relaxc's own broadcast leaves out the tensors that are equal already, which saves minutes on a slow link.
+        _TORCH["__init__"](self, module, **of_torch | {"init_sync": False})
+        take_model(module, self.process_group if arguments.init_sync else None, arguments.init_sync_buffers)
+        self._start_choice(limit, arguments.attach_arguments).start_observer()
+
+    def _start_choice(self, limit: int, arguments: dict[str, Any], obstacle: str = "") -> ModelWithChoice:
+        from relaxc.ddp.models import ModelWithChoice
+        from relaxc.ddp.torch_exchange import DdpReducer
+
+        self._torch_reducer = DdpReducer(self, _reducer_stand_in(self))
+        arguments = {**arguments, "group": self.process_group}
+        self._model = ModelWithChoice(self.module, self._torch_reducer, arguments, limit, obstacle)
+        return self._model
+
+    def _init_with_plan(
+        self, module: nn.Module, args: Any, kwargs: dict[str, Any], plan: relaxc.Plan, advise: bool
+    ) -> None:
+        from relaxc.ddp.models import GivenModel
+
+        nn.Module.__init__(self)  # DDP's own constructor would make a second reducer.
+        Joinable.__init__(self)
+        arguments = sort_arguments(_TORCH["__init__"], module, args, kwargs)
+        self.module = module
         self.device = next(module.parameters(), torch.empty(0)).device
         self.device_type = self.device.type
         self.device_ids = self.output_device = None
@@ -115,10 +165,23 @@ class DistributedDataParallel(TorchDDP):
         self.require_forward_param_sync = False
         self.parameters_to_ignore = ignored_names(module)
         self.gradient_as_bucket_view = arguments.attach_arguments.get("gradient_as_bucket_view", False)
-        self._join: ExitStack | None = None
-        self._attacher = new_attacher(module, self._given_plan, arguments.attach_arguments, advise, up_to)
+        self._model = GivenModel(module, plan, arguments.attach_arguments, advise)
         self._attacher.take_model(arguments.init_sync, arguments.init_sync_buffers)
-        advise_unused_shards("a model of DistributedDataParallel")
+
+    @property
+    def _runs_torch(self) -> bool:
+        return self._model is None or self._model.attacher is None
+
+    @property
+    def _attacher(self) -> Attacher:
+        assert self._model is not None and self._model.attacher is not None
+        return self._model.attacher
+
+    @property
+    def _wrapped(self) -> GivenModel | ModelWithChoice:
+        if self._model is None:
+            raise AttributeError("a subclass has skipped the constructor, so relaxc doesn't know this model")
+        return self._model
 
     # --- the plan
 
@@ -127,19 +190,20 @@ class DistributedDataParallel(TorchDDP):
         """The compiled spec.
 
         Returns:
-            The given plan, or the plan that the run has chosen so far.
+            The given plan, or the plan that the run has chosen. While torch's own DDP runs, the plan `allreduce`.
 
         Example:
             >>> relaxc.DistributedDataParallel(model).plan.manifest.spec
             'allreduce.relax'
         """
-        return self._attacher.plan
+        return self._wrapped.plan
 
     @property
     def relaxed(self) -> relaxc.AttachedPlan:
         """The attached plan, for `consensus()`, `state_dict()` and the like.
 
-        Before the first training pass this attaches the plan, which all workers must do together.
+        Before the first training pass this attaches a given plan, which all workers must do together. Without a spec,
+        the result follows the run's choice, and also answers while torch's own DDP runs.
 
         Returns:
             The attached plan. It stays the same object as long as the same parameters train.
@@ -149,23 +213,25 @@ class DistributedDataParallel(TorchDDP):
             >>> with model.relaxed.consensus():
             ...     torch.save(model.module.state_dict(), f"average{dist.get_rank()}.pt")
         """
-        return self._attacher.relaxed or self.attach()
+        return self._wrapped.relaxed
 
     @property
     def is_attached(self) -> bool:
         """Whether the plan is attached. One worker may read this property alone.
 
         Returns:
-            False before the first training pass, and after `detach()`.
+            False before the first training pass, after `detach()`, and while torch's own DDP runs.
 
         Example:
             >>> relaxc.DistributedDataParallel(model, spec="quickstart").is_attached
             False
         """
-        return self._attacher.relaxed is not None
+        return self._wrapped.worker is not None
 
     def attach(self, optimizer: Any = None, **arguments: Any) -> relaxc.AttachedPlan:
         """Attach the plan now, and not in the next training pass. All workers must call it.
+
+        Without a spec, the arguments are kept for a plan that the run may choose.
 
         Args:
             optimizer: The optimizer or optimizers, if the wrapper should not look for them.
@@ -181,7 +247,7 @@ class DistributedDataParallel(TorchDDP):
             >>> model = relaxc.DistributedDataParallel(model, spec="quickstart")
             >>> relaxed = model.attach(optimizer, timeout=60)
         """
-        return self._attacher.attach(arguments if optimizer is None else {**arguments, "optimizer": optimizer})
+        return self._wrapped.attach(arguments if optimizer is None else {**arguments, "optimizer": optimizer})
 
     def detach(self) -> None:
         """Detach the plan, so that `module` is a plain model. All workers must call it.
@@ -194,27 +260,48 @@ class DistributedDataParallel(TorchDDP):
             >>> optimizer.step()
             >>> model.detach()
         """
-        self._attacher.detach()
+        self._wrapped.detach()
 
     # --- forward and backward
 
     @_disable_dynamo(recursive=False)  # torch.compile compiles the module within, as it does with DDP
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
         """Call the module. Whether the backward pass exchanges gradients is decided here, as in DDP."""
-        inputs, kwargs = self._before_forward(inputs, kwargs)
-        self._in_forward = True
+        runs_torch = self._begin_call(inputs, kwargs)
         try:
+            if runs_torch:
+                return self._watch_output(_TORCH["forward"](self, *inputs, **kwargs))
+            inputs, kwargs = self._before_plan_forward(inputs, kwargs)
             with self._inside_ddp_forward():  # torch.compile then cuts its graph, so that gradients are ready early
-                return self.module(*inputs, **kwargs)
+                return self._watch_output(self.module(*inputs, **kwargs))
         finally:
-            self._in_forward = False
+            self._end_call()
 
     @_disable_dynamo
-    def _before_forward(self, inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
+    def _begin_call(self, inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+        """Let the plan be attached or changed, and return whether torch's DDP serves this call."""
+        if self._model is not None:
+            self._model.before_call(inputs, kwargs, self._require_backward_grad_sync)
+        self._in_forward = True
+        return self._runs_torch
+
+    @_disable_dynamo
+    def _end_call(self) -> None:
+        self._in_forward = False
+        if self._model is not None:
+            self._model.after_call()
+
+    @_disable_dynamo
+    def _watch_output(self, output: Any) -> Any:
+        """Let the model notice its backward pass, even if this process uses none of the parameters that it watches."""
+        if self.find_unused_parameters and self._model is not None:
+            self._model.watch_output(output)
+        return output
+
+    @_disable_dynamo
+    def _before_plan_forward(self, inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any]:
         training = torch.is_grad_enabled()
         if training:
-            is_local = not self._require_backward_grad_sync
-            self._attacher.before_training_pass(inputs, kwargs, self._join_config.enable, is_local)
             if self._join_config.enable:
                 self._enter_join()
             self._attacher.set_sync(self._require_backward_grad_sync)
@@ -234,32 +321,37 @@ class DistributedDataParallel(TorchDDP):
     @require_backward_grad_sync.setter
     def require_backward_grad_sync(self, value: bool) -> None:
         self._require_backward_grad_sync = value
-        if self._in_forward:  # With manual optimization, Lightning runs backward passes within the forward pass.
-            self._attacher.set_sync(value)
+        if self._in_forward and self._model is not None:
+            self._model.set_sync(value)  # With manual optimization, Lightning runs backward passes within the forward.
 
-    @property
+    @cached_property
     def reducer(self) -> Any:  # type: ignore[override]
-        """The part of DDP's reducer by which Lightning and accelerate ask for an exchange without a forward pass."""
-        return SimpleNamespace(
-            prepare_for_backward=lambda _outputs: self._attacher.set_sync(True), _rebuild_buckets=lambda: False
-        )
+        """A stand-in for DDP's reducer. torch's constructor replaces it with the true reducer."""
+        return _reducer_stand_in(self)
 
-    @property
+    @cached_property
     def process_group(self) -> dist.ProcessGroup:  # type: ignore[override]
         """The process group of the workers."""
         return self._attacher.group
 
     # --- uneven inputs
 
-    @contextmanager
     def join(
         self, divide_by_initial_world_size: bool = True, enable: bool = True, throw_on_early_termination: bool = False
-    ) -> Iterator[None]:
+    ) -> AbstractContextManager[Any]:
         """Let workers have different numbers of batches in the loop within the block. See `AttachedPlan.join`.
 
         Raises:
-            ModelError: (RX0457) `divide_by_initial_world_size` is False, or `throw_on_early_termination` is True.
+            ModelError: (RX0457) The wrapper has a spec, and `divide_by_initial_world_size` is False or
+                `throw_on_early_termination` is True.
         """
+        join = _TORCH["join"] if self._model is None or self._torch_reducer else type(self)._join_with_plan  # noqa: SLF001
+        return join(self, divide_by_initial_world_size, enable, throw_on_early_termination)
+
+    @contextmanager
+    def _join_with_plan(
+        self, divide_by_initial_world_size: bool, enable: bool, throw_on_early_termination: bool
+    ) -> Iterator[None]:
         if not enable:
             yield
             return
@@ -272,23 +364,27 @@ class DistributedDataParallel(TorchDDP):
 
     def join_hook(self, **kwargs: Any) -> JoinHook:
         """Return the hook by which torch's `Join([model])` works like `join()`."""
-        _refuse_join_options(kwargs.get("divide_by_initial_world_size", True), False)
+        if self._runs_torch:
+            return _TORCH["join_hook"](self, **kwargs)  # type: ignore[no-any-return]
         return _EndOfJoin(self._enter_join, self._leave_join)
 
     @property
     def join_device(self) -> torch.device:
-        return torch.device("cpu")
+        return self.device if self._runs_torch else torch.device("cpu")
+
+    @property
+    def join_process_group(self) -> Any:
+        return self.process_group if self._runs_torch else self._own_group
 
     @cached_property
-    def join_process_group(self) -> Any:
+    def _own_group(self) -> Any:
         """A group of this worker alone. `Join` then waits for nobody, and leaves the waiting to the plan."""
         return dist.new_group([dist.get_rank()], backend="gloo", use_local_synchronization=True)
 
     def _enter_join(self) -> None:
         if self._join is None:
-            _refuse_join_options(True, self._join_config.throw_on_early_termination)
             self._join = ExitStack()
-            self._join.enter_context(self.attach().join())
+            self._join.enter_context(self._attacher.attach({}).join())
 
     def _leave_join(self) -> None:
         join, self._join = self._join, None
@@ -300,28 +396,66 @@ class DistributedDataParallel(TorchDDP):
     # --- the rest of DDP's interface
 
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
-        """Warn that the hook is not called, since the spec says how gradients are exchanged."""
-        name = getattr(hook, "__name__", hook)
-        log.advise(f"relaxc's spec replaces the communication hook {name}")
+        """Register a hook as DDP does. A plan says how gradients are exchanged, so it doesn't call the hook."""
+        if self._runs_torch:
+            _TORCH["register_comm_hook"](self, state, hook)
+        self._note_hook(state, hook)
 
     def _register_builtin_comm_hook(self, comm_hook_type: Any) -> None:
-        self.register_comm_hook(None, comm_hook_type)
+        if self._runs_torch:
+            _TORCH["_register_builtin_comm_hook"](self, comm_hook_type)
+        self._note_hook(None, comm_hook_type)
+
+    def _note_hook(self, state: object, hook: Any) -> None:
+        if self._torch_reducer is not None:
+            self._torch_reducer.hook = state, hook
+        if not self._runs_torch:
+            log.advise(f"relaxc's spec replaces the communication hook {getattr(hook, '__name__', hook)}")
 
     def _set_static_graph(self) -> None:
-        pass
+        if self._runs_torch:
+            _TORCH["_set_static_graph"](self)
+        elif self._torch_reducer is not None:
+            self.static_graph = True  # for the next reducer
 
     def _get_ddp_logging_data(self) -> dict[str, Any]:
-        return {}
+        return _TORCH["_get_ddp_logging_data"](self) if self._runs_torch else {}
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the objects of this process. A copy uses the default group, and attaches its own plan."""
-        left_out = ("_attacher", "join_process_group", "_compiled_call_impl")
-        return {**{k: v for k, v in self.__dict__.items() if k not in left_out}, "_join": None}
+        state = self.__dict__ if vars(self).get("_given_plan") else _TORCH["__getstate__"](self)
+        return {name: value for name, value in state.items() if name not in _OF_THIS_PROCESS}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        nn.Module.__setstate__(self, state)  # type: ignore[no-untyped-call]
-        self.require_forward_param_sync = False
-        self._attacher = new_attacher(self.module, self._given_plan, {}, advise=False, up_to=self._up_to)
+        from relaxc.ddp.models import GivenModel, limit_of
+
+        if state.get("_given_plan") is None:
+            _TORCH["__setstate__"](self, state)
+            self._start_choice(limit_of(state.get("_up_to")), {})
+        else:
+            nn.Module.__setstate__(self, state)  # type: ignore[no-untyped-call]
+            self.require_forward_param_sync = False
+            self._model = GivenModel(self.module, state["_given_plan"], {}, advises=False)
+
+
+_OF_THIS_PROCESS = (
+    "_model",
+    "_torch_reducer",
+    "_join",
+    "_own_group",
+    "reducer",
+    "process_group",
+    "_compiled_call_impl",
+)
+
+
+def _reducer_stand_in(wrapper: DistributedDataParallel) -> Any:
+    """Return the part of DDP's reducer by which Lightning and accelerate ask for an exchange without a forward pass."""
+    owner = weakref.proxy(wrapper)
+    return SimpleNamespace(
+        prepare_for_backward=lambda _outputs: owner._model.set_sync(True),  # noqa: SLF001
+        _rebuild_buckets=lambda: False,
+    )
 
 
 class _EndOfJoin(JoinHook):
@@ -334,26 +468,36 @@ class _EndOfJoin(JoinHook):
         self._leave()
 
 
-_TORCH_EXTRACT = Join._extract_dist_info  # noqa: SLF001
+def _before_join(init: Callable[..., None]) -> Callable[..., None]:
+    """Wrap the constructor of `Join`. A run may change its plan here, and a plan then serves the whole block."""
+
+    @wraps(init)
+    def before(
+        join: Join, joinables: list[Any], enable: bool = True, throw_on_early_termination: bool = False, **kwargs: Any
+    ) -> None:
+        wrappers = [joinable for joinable in joinables if enable and getattr(joinable, "_model", None) is not None]
+        for wrapper in wrappers:
+            others = [joinable for joinable in joinables if joinable is not wrapper]
+            divides = kwargs.get("divide_by_initial_world_size", True)
+            wrapper._model.before_join(partial(_refuse_join, others, divides, throw_on_early_termination))  # noqa: SLF001
+        with_plan = [wrapper for wrapper in wrappers if not wrapper._runs_torch]  # noqa: SLF001
+        for joinable in joinables if with_plan else ():
+            Joinable.__init__(joinable)  # The plan's join() makes the steps of an optimizer, which must not notify.
+        init(join, with_plan or joinables, enable, throw_on_early_termination, **kwargs)
+
+    return before
 
 
-def _leave_waiting_to_plan(join: Any) -> None:
-    """Let `Join([model, optimizer])` work like `Join([model])`. The plan's join() makes the optimizer's steps itself.
-
-    Raises ModelError (RX0457) if `Join` has the wrapper together with an object that is no optimizer.
-    """
-    joinables = join._joinables  # noqa: SLF001
-    if wrapper := next((joinable for joinable in joinables if hasattr(joinable, "_attacher")), None):
-        for other in (joinable for joinable in joinables if joinable is not wrapper):
-            if not isinstance(other, torch.optim.Optimizer):
-                message = f"Join has a {type(other).__name__} beside the model, and a plan shadows only its own model"
-                raise ModelError("RX0457", message, "give Join only one model and its optimizers")
-            Joinable.__init__(other)  # type: ignore[arg-type]  # It then sends no notifications.
-        join._joinables = [wrapper]  # noqa: SLF001
-    _TORCH_EXTRACT(join)
+Join.__init__ = _before_join(Join.__init__)  # type: ignore[method-assign]
 
 
-Join._extract_dist_info = _leave_waiting_to_plan  # type: ignore[method-assign, assignment]  # noqa: SLF001
+def _refuse_join(others: list[Any], divide_by_initial_world_size: bool, throw_on_early_termination: bool) -> None:
+    """Raises ModelError (RX0457) if no plan can serve a `Join` with these other joinables and these options."""
+    _refuse_join_options(divide_by_initial_world_size, throw_on_early_termination)
+    for other in others:
+        if not isinstance(other, torch.optim.Optimizer):
+            message = f"Join has a {type(other).__name__} beside the model, and a plan shadows only its own model"
+            raise ModelError("RX0457", message, "give Join only one model and its optimizers")
 
 
 def _refuse_join_options(divide_by_initial_world_size: bool, throw_on_early_termination: bool) -> None:
@@ -369,16 +513,6 @@ def advise_unused_shards(subject: str) -> None:
     """Warn that `--shards`, if it was given, doesn't apply to `subject`."""
     if os.environ.get(SHARDS) and dist.is_initialized() and dist.get_rank() == 0:
         log.advise(f"--shards doesn't change {subject}: it only cuts a flat mesh of fully_shard into replicas")
-
-
-def new_attacher(
-    module: nn.Module, plan: relaxc.Plan | None, arguments: Mapping[str, Any], advise: bool, up_to: str | None = None
-) -> Attacher:
-    # Under `relaxc run` each process with torch imports this module. Only processes that wrap a model need the runtime.
-    from relaxc.choice.chooser import Chooser
-    from relaxc.ddp.attacher import Attacher
-
-    return Attacher(module, Chooser(plan, up_to), arguments, advise)
 
 
 def plan_of(spec: str | Path | relaxc.Plan | None, settings: Mapping[str, Any] | None) -> relaxc.Plan | None:

@@ -367,7 +367,7 @@ def make_groups(
             nullcontext() if is_view else withdrawing_after_error(rendezvous._replace(store=store)),
         ):
             control, *exchange = connect([make] * count, store, rank, workers, wait_for_all)
-        latency = _measure_latency(store) if latency is None else latency
+        latency = measure_latency(store) if latency is None else latency
     except RuntimeError as error:
         if detector is not None and not is_view and (names := detector.never_reached()):
             message = f"rank {rank} can't connect to {names}"
@@ -436,7 +436,7 @@ def _meet(store: Store, rank: int, workers: int, limit: timedelta) -> tuple[Stor
     return PrefixStore(prefix(), store), [msgspec.json.decode(value, type=Process) for value in values]
 
 
-def _measure_latency(store: Store) -> float:
+def measure_latency(store: Store) -> float:
     """Return half of the shortest of several round trips to the store, in seconds. A busy machine answers late."""
     measure = partial(timeit.repeat, lambda: store.check([ABSENT]), number=1)
     shortest = min(measure(repeat=2))

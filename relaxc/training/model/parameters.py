@@ -285,6 +285,12 @@ def is_attached(parameter: torch.Tensor) -> bool:
     return parameter in _attached and _attached[parameter]() is not None
 
 
+def attached_workers() -> list[Any]:
+    """Return the `Worker` of each plan that is attached in this process."""
+    workers = (reference() for reference in _attached.values())  # type: ignore[no-untyped-call]
+    return [worker for worker in dict.fromkeys(workers) if worker is not None]
+
+
 def worker_of(model: nn.Module) -> Any:
     """Return the `Worker` that has just been attached to the trained parameters of `model`."""
     return _attached[next(parameter for parameter in model.parameters() if parameter.requires_grad)]()

@@ -264,20 +264,20 @@ class GatheredWeights:
 class MasterWeights:
     """Finds an optimizer whose state has a copy of the weights, from which each step would undo the plan's changes.
 
-    It watches `source`, a parameter of the optimizer whose weights the plan changes.
+    It watches `parameter`, a parameter of the optimizer whose weights the plan changes.
     """
 
-    def __init__(self, optimizer: torch.optim.Optimizer, source: native.GradientSource) -> None:
+    def __init__(self, optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> None:
         self._optimizer = optimizer
-        self._source = source
+        self._parameter = parameter
         self._steps_with_copy = dict[str, int]()
         self._before = torch.empty(0, device="cpu")
 
     def pre_update(self) -> None:
-        self._before = self._sample(self._source.local).clone()
+        self._before = self._sample(self._parameter).clone()
 
     def post_update(self) -> None:
-        weights = self._sample(self._source.local)
+        weights = self._sample(self._parameter)
         if torch.equal(weights, self._before):
             return
         copies = self.copies()
@@ -294,17 +294,17 @@ class MasterWeights:
 
     def copies(self) -> list[str]:
         """Return the keys of the optimizer's states that equal the weights now."""
-        state = self._optimizer.state.get(self._source.parameter, {})
-        weights = self._sample(self._source.local)
+        state = self._optimizer.state.get(self._parameter, {})
+        weights = self._sample(self._parameter)
         return [key for key, value in state.items() if key not in AVERAGES and self._is_copy(value, weights)]
 
     def _is_copy(self, value: Any, weights: torch.Tensor) -> bool:
-        if type(value) not in {torch.Tensor, type(self._source.parameter)} or not value.is_floating_point():
+        if type(value) not in {torch.Tensor, type(self._parameter)} or not value.is_floating_point():
             return False
-        return value.shape == self._source.parameter.shape and torch.equal(self._sample(value), weights)
+        return value.shape == self._parameter.shape and torch.equal(self._sample(value), weights)
 
     def _sample(self, tensor: torch.Tensor) -> torch.Tensor:
-        like = self._source.local
+        like = local_part(self._parameter)
         return local_part(tensor).detach().reshape(-1)[:SAMPLE].to(like.device, like.dtype)
 
 
@@ -359,7 +359,9 @@ def first_checks(
             sources = {p.name: bucket.sources[p.number] for bucket in local for p in bucket.members}
             checks[number].append(GatheredWeights(optimizers[number], sources, workers, connection))
         if written := [source for b in buckets if b.program.writes_weights for source in b.sources.values()]:
-            checks[number].append(MasterWeights(optimizers[number], written[-1]))  # its gradient is the densest
+            checks[number].append(
+                MasterWeights(optimizers[number], written[-1].parameter)
+            )  # its gradient is the densest
     if scheduled.manifest.exchanges_seldom:
         checks[len(optimizers) - 1].append(BlockingCalls(workers, programs))
     return checks

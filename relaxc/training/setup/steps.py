@@ -59,7 +59,7 @@ def join_workers(
     Raises ExchangeError: RX0600 if torch.distributed is not initialized, RX0602 if a worker doesn't arrive.
     """
     rendezvous = rendezvous_of(group)
-    timeout = timeout if timeout is not None else _timeout_of(group)
+    timeout = timeout if timeout is not None else timeout_of(group)
     limit = to_timedelta(timeout)
     with withdrawing_after_error(rendezvous):
         find_interface(rendezvous, limit)
@@ -72,7 +72,7 @@ def has_programs(manifest: Manifest) -> bool:
     return any(body.program is not None for body in manifest.bodies)
 
 
-def _timeout_of(group: dist.ProcessGroup | None) -> timedelta | None:
+def timeout_of(group: dist.ProcessGroup | None) -> timedelta | None:
     """Return the timeout of the user's process group, or None if its backend doesn't say."""
     users = group if group is not None else dist.group.WORLD
     for device in ("cpu", "cuda"):

@@ -59,6 +59,9 @@ class StateDictHook:
     Several models may share the optimizer. Each has its own plan, so both dictionaries have the keys of `slot_of`.
     """
 
+    loaded_entries = 0
+    """How often any optimizer of this process has loaded an entry."""
+
     def __init__(self) -> None:
         self.loaded: dict[int, Saved] = {}
         """The entries that the script has loaded, until their plans restart from them."""
@@ -150,6 +153,7 @@ def _note_loads() -> None:
         load(optimizer, state_dict)
         if (carrier := carrier_of(optimizer) if KEY in state_dict else _find_carrier(optimizer)) is not None:
             carrier.note_load(state_dict)
+            StateDictHook.loaded_entries += KEY in state_dict
 
     Optimizer.load_state_dict = load_and_note  # type: ignore[method-assign, assignment]
 

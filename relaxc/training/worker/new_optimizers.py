@@ -55,7 +55,7 @@ def replace_optimizers(worker: Worker, optimizers: Sequence[Optimizer], scaler: 
             exchanges.quiesce()  # Otherwise a worker could wait for a round, and never reach the comparison.
         compare_optimizers(worker.runner.scheduled, training, worker.runner.connection.groups)
     # This comes first, since weights that were loaded with the optimizers would count as a load of their own.
-    restart_if_loaded(worker, may_change_plan=True, optimizers=unwrapped)
+    restart_if_loaded(worker, optimizers=unwrapped)
     old = worker.runner
     warnings = check_optimizers(old.checked.compiled, old.checked.parameters, unwrapped)
     if is_first_process(old.connection.groups.rank, old.checked.parameters):

@@ -42,7 +42,7 @@ from relaxc.training.state.checkpoint import (
     to_state_dict,
 )
 from relaxc.training.state.counters import with_prefix
-from relaxc.training.state.entries import Key, entries
+from relaxc.training.state.entries import entries
 from relaxc.training.state.fitting import depends_on_neighbours, without_residuals
 from relaxc.training.state.in_optimizer import LazySavedState, Saved, forget_loads, loaded_entry, state_of_entry
 from relaxc.training.state.state import InFlight, State
@@ -93,7 +93,7 @@ def _entry_without_state(worker: Worker) -> dict[str, Any]:
 
 
 def _rung(worker: Worker) -> dict[str, int]:
-    return {} if worker.choice is None else {RUNG: worker.choice.rung}
+    return {} if worker.rung is None else {RUNG: worker.rung}
 
 
 def _read_state(worker: Worker) -> dict[str, Any]:
@@ -133,12 +133,9 @@ def _place(scheduled: ScheduledPlan) -> list[int]:
 # --- restarting from a loaded optimizer
 
 
-def restart_if_loaded(
-    worker: Worker, in_backward: bool = False, may_change_plan: bool = False, optimizers: Sequence[Optimizer] = ()
-) -> None:
+def restart_if_loaded(worker: Worker, in_backward: bool = False, optimizers: Sequence[Optimizer] = ()) -> None:
     """Restart the plan if an optimizer was loaded. Collective if the workers share a part of its state.
 
-    With `may_change_plan`, a run that chooses its plan changes to the saved rung, if that rung is allowed.
     `optimizers` are about to replace the worker's optimizers.
     """
     if worker.phase in PAUSED:
@@ -163,7 +160,7 @@ def restart_if_loaded(
     elif _has_trained(worker.runner) and _has_only_residuals(worker.runner):
         _resume_alone(worker, saved, in_backward)
     else:
-        _resume(worker, saved, in_backward, may_change_plan)
+        _resume(worker, saved, in_backward)
 
 
 def ignore_load_within_step(worker: Worker) -> None:
@@ -220,16 +217,10 @@ def _resume_alone(worker: Worker, saved: Saved, in_backward: bool) -> None:
         worker.restart(replace(state, passes=runner.connection.reducer.iterations))
 
 
-def _resume(worker: Worker, saved: Saved, in_backward: bool, may_change_plan: bool) -> None:
+def _resume(worker: Worker, saved: Saved, in_backward: bool) -> None:
     if (exchanges := worker.runner.programs.async_exchanges) is not None:
         with worker.runner.collective("optimizer.load_state_dict()"):
             exchanges.quiesce()  # Otherwise a worker could wait for a round, and never reach the gather.
-    if may_change_plan and worker.choice is not None:
-        rung = min(_gather(worker.runner, saved.get(RUNG, -1)))
-        if worker.choice.allows(rung):
-            _take_saved_rung(worker, rung)
-        elif worker.runner.scheduled.hosts.rank == 0:
-            logger.info("the checkpoint's plan is beyond this run's limit (see --up-to), so the run chooses anew")
     runner = worker.runner
     scheduled = runner.scheduled
     state, problem = _check_entry(saved, runner, in_backward)
@@ -249,17 +240,6 @@ def _resume(worker: Worker, saved: Saved, in_backward: bool, may_change_plan: bo
     if scheduled.hosts.rank == 0:
         source = "each rank's own state" if is_exact else "the loaded state, without its compression errors"
         logger.info("the plan resumes at iteration %d from %s", saved["iterations"], source)
-
-
-def _take_saved_rung(worker: Worker, rung: int) -> bool:
-    """Change to the plan that a saved state names, and return whether the plan has changed. A change is collective.
-
-    `rung` is -1 if the state names no plan.
-    """
-    if rung < 0 or worker.choice is None or worker.choice.rung == rung:
-        return False
-    worker.choice.resume(worker, rung)
-    return True
 
 
 def _gather(runner: PlanRunner, value: Any) -> list[Any]:
@@ -348,9 +328,6 @@ def load_state_dict(worker: Worker, values: Mapping[str, Any]) -> None:
     if worker.options.is_fault_tolerant and worker.progress.iterations:
         message = "with a membership, load_state_dict() can't be called after the run has begun to train"
         raise ExchangeError("RX0606", message, USE_OPTIMIZER)
-    # torch.distributed.checkpoint loads only the keys of the current plan. The saved plan then starts anew.
-    if _take_saved_rung(worker, values.get(RUNG, -1)) and all(Key.parse(key).rank is None for key in values):
-        return
     runner = worker.runner
     without_checksums = {key: value for key, value in values.items() if not key.startswith(CHECKSUM)}
     worker.restart(from_state_dict(without_checksums, runner.scheduled, runner.connection))

@@ -9,7 +9,7 @@ event, and lasts as long as the plan and the other workers stay the same. Each c
     the run takes another plan            plan = connect_plan(...); restart(take(InFlight.FINISH), plan)
     the run has other workers             state = take(InFlight.DROP); restart(state, plan)
 
-Layers decide on the last two changes. A `Worker` knows them only as a `Recovery` and a `PlanChoice`.
+Layers decide on the last two changes. A `Worker` knows only one of them, as a `Recovery`.
 """
 
 from __future__ import annotations
@@ -79,17 +79,6 @@ class Recovery(Protocol):
         """At the end of a detach, also after an error."""
 
 
-class PlanChoice(Protocol):
-    """A layer that chooses the plan. A saved state names its `rung`, so that a resumed run takes the same plan."""
-
-    rung: int
-
-    def allows(self, rung: int) -> bool: ...
-
-    def resume(self, worker: Worker, rung: int) -> None:
-        """Restart with the plan of a checkpoint that is about to be loaded. Collective."""
-
-
 class Worker:
     """Follows the training loop of one model. In an ordinary iteration, the hooks call these events:
 
@@ -115,7 +104,8 @@ class Worker:
         self.options = options
         self.progress = progress
         self.recovery = recovery
-        self.choice: PlanChoice | None = None
+        self.rung: int | None = None
+        """The rung of a plan that the run has chosen. A saved state names it, so a resumed run takes the same plan."""
         self.runner = PlanRunner(plan, options, state, is_new=not progress.iterations)
         self.metrics = RunMetrics(self.runner)
         self.phase = Phase.BETWEEN

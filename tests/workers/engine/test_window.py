@@ -28,7 +28,7 @@ SMALL = {"piece_bytes": 4000, "first_bucket_bytes": 1, "coded_bucket_bytes": 250
 def attach(model: Any, spec: str, sizes: dict[str, int], latency: float, **options: Any) -> tuple[Any, Any]:
     plan, optimizer = loops.plan(spec), loops.sgd(model)
     sized = type(plan)(msgspec.structs.replace(plan.manifest, **sizes), plan.library, plan.runtime)
-    with patch.object(process_groups, "_measure_latency", return_value=latency):
+    with patch.object(process_groups, "measure_latency", return_value=latency):
         return sized.attach(model, optimizer, **options), optimizer
 
 

@@ -1,0 +1,219 @@
+"""The account of a run: its plans, their measured steps and bytes, and the time that they have saved.
+
+Rank 0 logs the account when its process ends, and writes it into the file of `relaxc run --report`.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from statistics import median
+
+import msgspec
+
+from relaxc.choice.times import TypicalStep
+from relaxc.log import logger
+from relaxc.run_environment import REPORT
+from relaxc.training.worker.worker import Worker
+from relaxc.units import format_bytes, format_seconds
+from relaxc.version import __version__
+
+KEPT_TIMES = 10_000
+"""The step of a period is the median of at most this many measurements."""
+
+
+class PlanRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """The steps that a run has made in a row with one plan. docs/how-to/run.md describes the fields."""
+
+    plan: str
+    first_step: int
+    steps: int
+    step_seconds: float | None
+    wait_seconds: float | None
+    torch_step_seconds: float | None
+    switch_seconds: float
+    bytes: int
+    reason: str
+
+
+class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of the file of `--report`."""
+
+    version: str
+    plans: list[PlanRecord]
+    steps: int
+    bytes: int
+    torch_bytes: int
+    saved_seconds: float | None
+    further_steps: tuple[float, float] | None
+    """The range of the additional steps that relaxc's test tasks would have needed to reach DDP's loss."""
+
+
+@dataclass
+class PlanPeriod:
+    """The measurements of one plan, from a switch to the next switch."""
+
+    plan: str
+    reason: str = ""
+    is_torchs: bool = False
+    efficiency: tuple[float, float] | None = None
+    """The lowest and the highest efficiency of a plan beyond the default tier."""
+    switch_seconds: float = 0.0
+    torch_step: float | None = None
+    """The last step that was measured with torch's own exchange."""
+    steps: int = 0
+    bytes_per_exchange: float = 0.0
+    """The bytes of torch's own exchange, which has no counters."""
+    bytes_per_step: float = 0.0
+    torch_bytes_per_step: float = 0.0
+    times: deque[TypicalStep] = field(default_factory=lambda: deque(maxlen=KEPT_TIMES))
+    earlier_bytes: float = 0.0
+    """The bytes that the workers had sent when the period began."""
+
+    @property
+    def step(self) -> float | None:
+        return median(times.step for times in self.times) if self.times else None
+
+    @property
+    def waiting(self) -> float | None:
+        return median(times.waiting for times in self.times) if self.times else None
+
+
+class Account:
+    """Adds up the periods of a run. Only an account that `is_written` appears in the log and in the report."""
+
+    def __init__(self, is_written: bool) -> None:
+        self._periods: list[PlanPeriod] = []
+        self._before_writing: Callable[[], None] = lambda: None
+        self._process = os.getpid()
+        if is_written:
+            atexit.register(self._write)
+
+    def before_writing(self, record: Callable[[], None]) -> None:
+        self._before_writing = record
+
+    def begin(self, period: PlanPeriod, workers: Sequence[Worker] = (), continues_step: bool = False) -> None:
+        """Begin a period. With `continues_step`, the step that has just begun belongs to it."""
+        if self._periods:
+            last = self._periods[-1]
+            if last.is_torchs and period.is_torchs:
+                return
+            of_last = last.times[-1].step if last.is_torchs and last.times else last.torch_step
+            period.torch_step = period.torch_step or of_last
+            last.steps -= continues_step
+            period.steps += continues_step
+        period.earlier_bytes = _sent_bytes(workers)
+        self._periods.append(period)
+
+    def explain(self, reason: str) -> None:
+        """Say why the run has taken or keeps its current plan."""
+        self._periods[-1].reason = reason
+
+    def count_step(self, torch_bytes: float) -> None:
+        """Count a step of models whose exchange has `torch_bytes` without a plan."""
+        self._periods[-1].steps += 1
+        self._periods[-1].bytes_per_exchange = torch_bytes
+
+    def record(self, times: TypicalStep, workers: Sequence[Worker]) -> None:
+        """Enter a measurement of the current period."""
+        period = self._periods[-1]
+        period.times.append(times)
+        period.torch_bytes_per_step = period.bytes_per_exchange * times.exchanges
+        if period.is_torchs:
+            period.bytes_per_step = period.torch_bytes_per_step
+        elif workers:
+            period.bytes_per_step = (_sent_bytes(workers) - period.earlier_bytes) / max(period.steps - 1, 1)
+
+    def summary(self) -> RunRecord:
+        periods = [period for period in self._periods if period.steps]
+        plans, first_step = [], 0
+        for period in periods:
+            plans.append(_plan_record(period, first_step))
+            first_step += period.steps
+        relaxed = [period for period in periods if period.efficiency]
+        further = [sum(p.steps * (1 / p.efficiency[end] - 1) for p in relaxed if p.efficiency) for end in (1, 0)]
+        return RunRecord(
+            version=__version__,
+            plans=plans,
+            steps=first_step,
+            bytes=sum(plan.bytes for plan in plans),
+            torch_bytes=round(sum(period.steps * period.torch_bytes_per_step for period in periods)),
+            saved_seconds=_saved_seconds(periods),
+            further_steps=(further[0], further[1]) if relaxed else None,
+        )
+
+    def _write(self) -> None:
+        if os.getpid() != self._process:  # A fork has a copy of this object.
+            return
+        self._before_writing()
+        record = self.summary()
+        for line in describe(record):
+            logger.info("%s", line)
+        if path := os.environ.get(REPORT):
+            try:
+                Path(path).write_bytes(msgspec.json.format(msgspec.json.encode(record)) + b"\n")
+            except OSError as error:
+                logger.warning("the report can't be written: %s", error)
+
+
+def _sent_bytes(workers: Sequence[Worker]) -> float:
+    """Return the bytes that have left this host. On a single machine, the bytes that have left this process."""
+    stats = [worker.metrics.stats(worker.runner) for worker in workers]
+    return sum(each.get("host_bytes", each["bytes_sent"]) for each in stats)
+
+
+def _plan_record(period: PlanPeriod, first_step: int) -> PlanRecord:
+    return PlanRecord(
+        plan=period.plan,
+        first_step=first_step,
+        steps=period.steps,
+        step_seconds=period.step,
+        wait_seconds=period.waiting,
+        torch_step_seconds=period.step if period.is_torchs else period.torch_step,
+        switch_seconds=period.switch_seconds,
+        bytes=round(period.steps * period.bytes_per_step),
+        reason=period.reason,
+    )
+
+
+def _saved_seconds(periods: Sequence[PlanPeriod]) -> float | None:
+    """Return the time that the plans have saved, or None if the run has no steps of torch's own exchange to compare."""
+    plans = [period for period in periods if not period.is_torchs]
+    if any(period.torch_step is None for period in plans):
+        return None
+    saved = sum(p.steps * (p.torch_step - p.step) for p in plans if p.torch_step is not None and p.step is not None)
+    return saved - sum(period.switch_seconds for period in periods)
+
+
+def describe(record: RunRecord) -> list[str]:
+    """Return the lines of the log for an account."""
+    if not record.plans:
+        return []
+    lines = [_describe_plan(plan) for plan in record.plans]
+    if record.bytes != record.torch_bytes:
+        sent, of_torch = format_bytes(record.bytes), format_bytes(record.torch_bytes)
+        total = f"{record.steps} steps have sent {sent} instead of {of_torch}"
+        if (saved := record.saved_seconds) is not None:
+            total += f", and have {'saved' if saved >= 0 else 'lost'} about {format_seconds(abs(saved))}"
+        lines.append(total)
+    if record.further_steps is not None:
+        fewest, most = (round(steps) for steps in record.further_steps)
+        lines.append(
+            "the loss at this step is probably higher than with DDP. With these plans, relaxc's test tasks needed "
+            f"{fewest} to {most} more steps to reach DDP's loss"
+        )
+    return lines
+
+
+def _describe_plan(plan: PlanRecord) -> str:
+    line = f"steps {plan.first_step + 1} to {plan.first_step + plan.steps}: {plan.plan}"
+    if plan.step_seconds is None or plan.wait_seconds is None:
+        return line
+    line += f", {format_seconds(plan.step_seconds)} per step"
+    if plan.torch_step_seconds not in (None, plan.step_seconds):
+        line += f" instead of {format_seconds(plan.torch_step_seconds or 0.0)}"
+    return f"{line}, of which {plan.wait_seconds / plan.step_seconds:.0%} was waiting"

@@ -1,0 +1,153 @@
+"""Finds the habits of a script that work with DDP, but not with a plan that has a delay or local steps."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from enum import StrEnum
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch._compile import _disable_dynamo
+from torch.optim import Optimizer
+
+from relaxc.protocol.weight_prediction import momentum_warnings
+from relaxc.training.comm.collectives import count_user_calls
+from relaxc.training.model.callbacks import weak_call
+from relaxc.training.model.sharded_parameter import local_part
+from relaxc.training.model.training_objects import TrainingObjects, parameters_of
+from relaxc.training.runner.misuse import MasterWeights
+from relaxc.training.runner.writes import take_sample
+from relaxc.training.worker.hooks import Step
+
+STEPS_FOR_HABITS = 2
+"""`HabitFinder` needs this many steps to find a `ScriptHabit`."""
+
+
+class ScriptHabit(StrEnum):
+    """A habit of a script. The last two habits rule out only some of the plans with a delay or local steps."""
+
+    COMMUNICATES = "the optimizer makes collective calls"
+    MASTER_WEIGHTS = "the optimizer keeps a copy of the weights"
+    EVALUATES_OTHER_WEIGHTS = "the optimizer has a method eval(), which changes the weights"
+    SEVERAL_CLOSURES = "the optimizer calls its closure several times in a step"
+    CHANGES_WEIGHTS = "the script changes the weights between a forward pass and its step"
+    HALF_WEIGHTS = "the weights are in float16 under a GradScaler"
+    COMPILED = "module.compile() has compiled the model with its hooks"
+    JOINS = "the script uses join()"
+    PASS_WITHOUT_GRADIENTS = "each step has a forward pass under no_grad(), which would see old weights"
+    NO_MOMENTUM = "the optimizer has no momentum"
+
+
+class HabitFinder:
+    """Watches the steps of one model for a `ScriptHabit`. Only `habits` waits for an accelerator."""
+
+    def __init__(self, module: nn.Module, group: dist.ProcessGroup, weights: list[nn.Parameter]) -> None:
+        self._group = group
+        self._weights = weights
+        self._seen: set[ScriptHabit] = set()
+        self._fingerprint: tuple[list[int], torch.Tensor] | None = None
+        self._has_changed: torch.Tensor | bool = False
+        self._calls = self._closures = self._steps = 0
+        self._is_in_pass = self._has_pass_without_gradients = False
+        self._steps_with_such_a_pass = 0
+        self._optimizers = weakref.WeakSet[Optimizer]()
+        # A script may call the parts of its model directly, as for the embeddings of a contrastive loss.
+        hook = _OwnHook(self.before_call)
+        self._handles = [part.register_forward_pre_hook(hook) for part in (module, *module.children())]
+
+    def remove(self) -> None:
+        while self._handles:
+            self._handles.pop().remove()
+
+    def watch(self, optimizer: Optimizer) -> None:
+        """Watch the steps of an optimizer, beginning with the step that it is about to make."""
+        if optimizer not in self._optimizers:
+            self._optimizers.add(optimizer)
+            self._handles.append(optimizer.register_step_pre_hook(weak_call(self._pre_step)))
+            self._handles.append(optimizer.register_step_post_hook(weak_call(self._post_step)))
+
+    def begin_step(self) -> None:
+        self._steps_with_such_a_pass = self._steps_with_such_a_pass + 1 if self._has_pass_without_gradients else 0
+        self._has_pass_without_gradients = False
+        self._fingerprint = self._take_fingerprint()
+
+    def set_in_pass(self, is_in_pass: bool) -> None:
+        """Note that a training pass begins or ends. Reentrant checkpointing uses no_grad() within such a pass."""
+        self._is_in_pass = is_in_pass
+
+    def before_call(self) -> None:
+        if not torch.is_grad_enabled() and not self._is_in_pass:
+            self._has_pass_without_gradients = True
+
+    def habits(self, training: TrainingObjects) -> list[ScriptHabit] | None:
+        """Return the habits of the script, or None while the finder has seen too few steps."""
+        if self._steps < STEPS_FOR_HABITS:
+            return None
+        optimizers = training.optimizers
+        has_half_weights = any(weight.dtype == torch.float16 for weight in self._weights)
+        found = {
+            ScriptHabit.MASTER_WEIGHTS: any(map(_keeps_master_weights, optimizers)),
+            ScriptHabit.EVALUATES_OTHER_WEIGHTS: any(callable(getattr(each, "eval", None)) for each in optimizers),
+            ScriptHabit.CHANGES_WEIGHTS: bool(self._has_changed),
+            ScriptHabit.HALF_WEIGHTS: training.scaler is not None and has_half_weights,
+            ScriptHabit.COMPILED: getattr(training.model, "_compiled_call_impl", None) is not None,
+            ScriptHabit.PASS_WITHOUT_GRADIENTS: self._steps_with_such_a_pass >= STEPS_FOR_HABITS,
+            ScriptHabit.NO_MOMENTUM: bool(momentum_warnings([(o, g) for o in optimizers for g in o.param_groups])),
+        }
+        return [habit for habit in ScriptHabit if habit in self._seen or found.get(habit)]
+
+    def _take_fingerprint(self) -> tuple[list[int], torch.Tensor]:
+        """Return the weights' version counters, and some elements, since the counters miss changes through `.data`."""
+        local = list(map(local_part, self._weights))
+        return [weight._version for weight in local], take_sample(local)  # noqa: SLF001
+
+    @_disable_dynamo
+    def _pre_step(self, _optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step | None:
+        if (old := self._fingerprint) is not None:
+            versions, sample = self._take_fingerprint()
+            self._has_changed = (sample != old[1]).any() | self._has_changed | (versions != old[0])
+        self._calls = count_user_calls(self._group)
+        self._closures = 0
+        closure: Callable[[], Any] | None = args[1] if len(args) > 1 else kwargs.get("closure")
+        if closure is None:
+            return None
+
+        def counted() -> Any:
+            loss = closure()
+            self._calls = count_user_calls(self._group)  # not the closure's calls
+            self._closures += 1
+            return loss
+
+        return (args[0], counted, *args[2:]), {key: value for key, value in kwargs.items() if key != "closure"}
+
+    @_disable_dynamo
+    def _post_step(self, *_: Any) -> None:
+        self._steps += self._fingerprint is not None  # once for all optimizers
+        self._fingerprint = None
+        if count_user_calls(self._group) > self._calls:
+            self._seen.add(ScriptHabit.COMMUNICATES)
+        if self._closures > 1:
+            self._seen.add(ScriptHabit.SEVERAL_CLOSURES)
+
+
+class _OwnHook:
+    """A forward hook that calls a method weakly. In a copy or a pickle of the model, it does nothing."""
+
+    def __init__(self, method: Callable[[], None] | None = None) -> None:
+        self._call = None if method is None else weak_call(method)
+
+    def __call__(self, *_: Any) -> None:
+        if not torch.compiler.is_compiling() and self._call is not None:
+            self._call()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _OwnHook, ()
+
+
+def _keeps_master_weights(optimizer: Optimizer) -> bool:
+    with_state = [parameter for parameter in parameters_of(optimizer) if parameter in optimizer.state]
+    largest = max(with_state, key=lambda parameter: local_part(parameter).numel(), default=None)
+    return largest is not None and bool(MasterWeights(optimizer, largest).copies())

@@ -1,0 +1,64 @@
+"""Handles the checkpoints that a script loads while torch exchanges the gradients.
+
+A checkpoint of a plan with local steps has other optimizer states on each rank. DDP would let such replicas drift apart
+without an error, so the processes compare the loaded states.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+import torch.distributed as dist
+
+from relaxc.choice.equalize import make_equal
+from relaxc.choice.model import ChosenModel
+from relaxc.training.comm.collectives import checksum
+from relaxc.training.model.sharded_parameter import local_part
+from relaxc.training.state.checkpoint import RUNG
+from relaxc.training.state.in_optimizer import StateDictHook, forget_loads, loaded_entry
+
+
+def saved_rung(model: ChosenModel) -> int:
+    """Return the rung that a loaded optimizer of the model names, or 0."""
+    entry = loaded_entry(model.module, model.training().optimizers) or {}
+    return int(entry.get(RUNG, 0))
+
+
+class LoadedStates:
+    """Collects the checksums of loaded optimizer states for the next report."""
+
+    def __init__(self) -> None:
+        self._checksums: dict[str, list[int]] = {}
+        self._loaded_entries = StateDictHook.loaded_entries
+
+    def note_new_loads(self, models: Sequence[ChosenModel]) -> None:
+        """Note the models, if the script has loaded an optimizer with the state of a plan since the last call."""
+        if self._loaded_entries != StateDictHook.loaded_entries:
+            self._loaded_entries = StateDictHook.loaded_entries
+            for model in models:
+                self.note(model)
+
+    def note(self, model: ChosenModel) -> None:
+        """Note the optimizers' states of a model without a plan. A state of a plan in them is dropped."""
+        if model.worker is not None:
+            return
+        optimizers = model.training().optimizers
+        forget_loads(model.module, optimizers)
+        values = [value for optimizer in optimizers for state in optimizer.state.values() for value in state.values()]
+        if tensors := [local_part(value) for value in values if isinstance(value, torch.Tensor)]:
+            # Only the replicas of one shard of one model must be equal.
+            replicas, sizes = dist.get_process_group_ranks(model.group), sum(tensor.numel() for tensor in tensors)
+            self._checksums[f"{replicas[0]}/{sizes}/{len(self._checksums)}"] = [int(checksum(tensors))]
+
+    def take_checksums(self) -> dict[str, list[int]]:
+        checksums, self._checksums = self._checksums, {}
+        return checksums
+
+
+def make_models_equal(models: Sequence[ChosenModel]) -> None:
+    """Average the models that have no plan, with their optimizers. Collective."""
+    for model in models:
+        if model.worker is None:
+            training = model.training()
+            make_equal(model.module, training.optimizers, training.scaler, model.group)

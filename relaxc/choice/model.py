@@ -1,0 +1,155 @@
+"""The interface of a model whose steps are timed, and whose plan the run may choose. relaxc/ddp/ implements it."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+
+from relaxc.choice.fallback import Fallback
+from relaxc.choice.habits import HabitFinder
+from relaxc.choice.timer import BackwardWaits, StepTimer
+from relaxc.choice.times import StepSample
+from relaxc.manifest import ModelTrace
+from relaxc.protocol.parameters import Parameter
+from relaxc.trace.graph import tensors_in
+from relaxc.training.model.callbacks import weak_call
+from relaxc.training.model.sharded_parameter import local_part
+from relaxc.training.model.training_objects import TrainingObjects, parameters_of
+from relaxc.training.plan import Plan
+from relaxc.training.state.state import Progress
+from relaxc.training.worker.worker import Worker
+
+
+class WatchedModel(ABC):
+    """A model that the script trains in parallel. At rung 0 torch exchanges its gradients, and it has no `worker`."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self.module = module
+        self.weights = [parameter for parameter in module.parameters() if parameter.requires_grad]
+        """The parameters that required gradients when the script wrapped the model."""
+        self.progress = Progress()
+        """The iterations at rung 0. A plan goes on counting them."""
+        self.habits: HabitFinder | None = None
+        self.exchanges = True
+        """Whether the backward pass of the last forward pass is outside of no_sync()."""
+        self.has_exchanged = False
+        """Whether a backward pass has exchanged gradients since the observer last looked."""
+        self._trains_in_train_mode = False
+        self._ids = frozenset(map(id, module.parameters()))
+        self._waits: BackwardWaits | None = None
+
+    @property
+    def device(self) -> torch.device:
+        return local_part(self.weights[0]).device
+
+    @property
+    def iterations(self) -> int:
+        return (self.progress if self.worker is None else self.worker.progress).iterations
+
+    @cached_property
+    def torch_bytes(self) -> float:
+        """The bytes that this process sends in an exchange without a plan."""
+        replicas = self.group.size()
+        return 2 * (replicas - 1) / replicas * sum(local_part(weight).nbytes for weight in self.weights)
+
+    def is_updated_by(self, optimizer: Optimizer) -> bool:
+        return not self._ids.isdisjoint(map(id, parameters_of(optimizer)))
+
+    @property
+    def may_train(self) -> bool:
+        """Whether a pass with gradients may be a training pass. One rank alone may evaluate without no_grad()."""
+        return self.module.training or not self._trains_in_train_mode
+
+    def note_backward(self, *_: Any) -> None:
+        self.has_exchanged |= self.exchanges
+        self._trains_in_train_mode = self.module.training
+
+    def watch_output(self, output: Any) -> None:
+        """Notice the backward pass of this output."""
+        for tensor in tensors_in(output):
+            if tensor.grad_fn is not None:
+                tensor.register_hook(weak_call(self.note_backward))  # type: ignore[no-untyped-call]
+
+    def begin_step(self, timer: StepTimer) -> None:
+        """Let `timer` mark the waits for this model's exchanges in the step that begins."""
+        if self.habits is not None:
+            self.habits.begin_step()
+        if self._waits is None:
+            self._waits = BackwardWaits(timer, self.weights, weak_call(self.note_backward))
+        else:
+            self._waits.end_step()
+
+    # --- what depends on the kind of the model
+
+    @property
+    @abstractmethod
+    def group(self) -> dist.ProcessGroup:
+        """The script's process group of the replicas."""
+
+    @property
+    @abstractmethod
+    def worker(self) -> Worker | None:
+        """The worker of the attached plan."""
+
+
+class ChosenModel(WatchedModel):
+    """A model without a spec. All processes call the methods that change its plan between the same two passes."""
+
+    def __init__(self, module: nn.Module, name: str, limit: int, obstacle: str, offloads: bool) -> None:
+        super().__init__(module)
+        self.name = name
+        """The name of torch's own exchange for the log, such as "torch's DDP"."""
+        self.limit = limit
+        """The position of the last rung that the user allows."""
+        self.obstacle = obstacle
+        """Why no plan can train the model, or an empty string."""
+        self.offloads = offloads
+        self.rung = 0
+        self.uses_join = False
+        self.parameters: tuple[Parameter, ...] = ()
+        """The trained parameters, after `find_obstacle`."""
+        self.fallback: Fallback | None = None
+
+    @cached_property
+    def torch_bytes(self) -> float:
+        return super().torch_bytes / (2 if self.own_rung else 1)
+
+    @abstractmethod
+    def training(self) -> TrainingObjects:
+        """Return the model with the optimizers and the GradScaler that the script uses now."""
+
+    @property
+    @abstractmethod
+    def own_rung(self) -> int:
+        """The rung that sends as many bytes as torch's own exchange with the script's communication hook."""
+
+    @abstractmethod
+    def resume(self, rung: int) -> None:
+        """Go on with a rung, and choose anew from there. Collective."""
+
+    @abstractmethod
+    def samples(self) -> list[StepSample]:
+        """Return this process's recent samples."""
+
+    @abstractmethod
+    def find_obstacle(self) -> None:
+        """Set `obstacle` and `parameters`. Called before the first training pass."""
+
+    @abstractmethod
+    def trace(self) -> ModelTrace | None:
+        """Return the trace of a batch, or None while there is none. The first call lets the next pass start a trace."""
+
+    @abstractmethod
+    def prepare(self, rung: int, plan: Plan | None) -> Callable[[], None]:
+        """Run the checks of a switch that need no other process, and return the function that makes the switch.
+
+        `plan` is None for rung 0. The returned function is collective. If it fails, it raises a RelaxError on all
+        processes, and the model is on its old rung or on rung 0.
+        """

@@ -1,0 +1,35 @@
+"""Decides after how many exchanges the processes send and read their reports, so that the reports cost no time."""
+
+from __future__ import annotations
+
+import math
+
+from relaxc.choice.reports import StepReport
+from relaxc.choice.times import SAMPLES, TypicalStep
+
+SECONDS_BETWEEN_REPORTS = 0.5
+SECONDS_WHILE_SEARCHING = 0.1
+SECONDS_PER_PROCESS = 0.01
+"""Rank 0 merges all reports, so a run with many processes reports less often."""
+ROUND_TRIPS, POLLING_SECONDS = 4, 0.01
+"""A round of reports takes this many round trips to the store, and these seconds in addition."""
+MOST_STEPS = 8
+"""A report is read after at most this many steps, since the steps may have become much slower."""
+NEGLIGIBLE_SHARE = 0.01
+"""If a round takes less than this share of a step, a run that searches for a plan waits for the round at once."""
+
+
+def exchanges_until_report(report: StepReport, times: TypicalStep, is_searching: bool) -> int:
+    """Return the exchanges from reading `report` until sending the next one. The first steps are all reported."""
+    if times.steps < SAMPLES and not is_searching:
+        return 0
+    seconds = SECONDS_WHILE_SEARCHING if is_searching else SECONDS_BETWEEN_REPORTS
+    return int(max(seconds, SECONDS_PER_PROCESS * sum(report.machines.values())) / times.step * times.exchanges)
+
+
+def exchanges_until_read(last: StepReport, times: TypicalStep, is_searching: bool, stride: int) -> int:
+    """Return the exchanges after which a report has arrived. A plan waits for all workers within `stride` exchanges."""
+    steps = (2 * ROUND_TRIPS * last.latency + POLLING_SECONDS) / times.step
+    if is_searching and steps < NEGLIGIBLE_SHARE:
+        return 0
+    return max(math.ceil(min(steps, MOST_STEPS) * times.exchanges), stride)

@@ -1,0 +1,186 @@
+"""Merges the reports of all processes through the store, so that the choice needs no process group of its own.
+
+Each process appends its report to a key. Rank 0 merges the reports, and the other processes read the merged report.
+A thread makes these calls, so the training loop waits for no round trip.
+"""
+
+from __future__ import annotations
+
+import secrets
+import threading
+import weakref
+from collections import Counter, deque
+from collections.abc import Sequence
+from datetime import timedelta
+
+import msgspec
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore  # not exported to type checkers
+
+from relaxc.choice.habits import ScriptHabit
+from relaxc.choice.times import StepSample, merge_samples
+from relaxc.planner.inquiry import Predictions
+from relaxc.training.comm.collectives import own_calls
+from relaxc.training.comm.failure import first_line
+from relaxc.training.comm.process_groups import Rendezvous, measure_latency, to_timedelta
+from relaxc.training.detection import Poller, machine
+from relaxc.training.setup.steps import timeout_of
+
+FIRST_PAUSE, LONGEST_PAUSE = 0.002, 0.1
+"""The seconds between two looks into the store. The pause doubles after each look."""
+
+
+class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What one process knows. After `merge`, what all processes know together."""
+
+    step: int = 0
+    exchanges: int = 0
+    """The exchanges since the last switch."""
+    is_within_step: bool = False
+    """In a vote on a switch, whether the loop is between two passes of a step."""
+    samples: list[StepSample] = []
+    machines: dict[str, int] = {}
+    """The number of processes on each machine."""
+    latency: float = 0.0
+    spare_memory: int | None = None
+    limits: list[int] = []
+    """The last rung that each wrapper allows. The machines may have been started with different options."""
+    error: str = ""
+    """Why the run can't take any plan. In a vote on a switch, why the switch can't be made."""
+    habits: list[ScriptHabit] | None = None
+    """None while they are unknown."""
+    answer: Predictions | None = None
+    """Only rank 0 asks the planner."""
+    ready: list[int] = []
+    """The rungs that are built, if the models are traced too."""
+    refusals: dict[int, str] = {}
+    """The rungs that can't be built, with the reasons."""
+    saved_rung: int = 0
+    """The rung of the checkpoint that the script has loaded before its first step."""
+    loaded_states: dict[str, list[int]] = {}
+    """The checksums of optimizer states that the script has loaded. DDP needs equal states under each key."""
+
+
+def merge(reports: Sequence[StepReport]) -> StepReport:
+    """Merge the reports of all processes."""
+    habits = [report.habits for report in reports]
+    loaded_states: dict[str, set[int]] = {}
+    for report in reports:
+        for key, checksums in report.loaded_states.items():
+            loaded_states.setdefault(key, set()).update(checksums)
+    return StepReport(
+        step=max(report.step for report in reports),
+        exchanges=max(report.exchanges for report in reports),
+        is_within_step=any(report.is_within_step for report in reports),
+        samples=merge_samples([report.samples for report in reports]),
+        machines=dict(sum((Counter(report.machines) for report in reports), Counter())),
+        latency=max(report.latency for report in reports),
+        spare_memory=min((r.spare_memory for r in reports if r.spare_memory is not None), default=None),
+        limits=sorted({limit for report in reports for limit in report.limits}),
+        error=next((report.error for report in reports if report.error), ""),
+        habits=None if None in habits else [h for h in ScriptHabit if any(h in (each or ()) for each in habits)],
+        answer=next((report.answer for report in reports if report.answer), None),
+        ready=sorted(set.intersection(*(set(report.ready) for report in reports))),
+        refusals={rung: reason for report in reports for rung, reason in report.refusals.items()},
+        saved_rung=min(report.saved_rung for report in reports),
+        loaded_states={key: sorted(checksums) for key, checksums in loaded_states.items()},
+    )
+
+
+class ReportError(Exception):
+    """The reports have not arrived, since the store or another process has ended, or a process is too late."""
+
+
+class ReportRound:
+    """Sends this process's report, and fetches the merged report. All processes of `place` use the same `number`."""
+
+    def __init__(self, place: Rendezvous, number: int, report: StepReport) -> None:
+        self._place: Rendezvous | None = place
+        self._number = number
+        self._unsent: StepReport | None = report
+        self._pause = FIRST_PAUSE / 2
+        self._has_ended = threading.Event()
+        self._error = ""
+        self.merged: StepReport | None = None
+        """None until all reports have arrived."""
+        self._poller = Poller("relaxc reports", self._poll)
+        weakref.finalize(self, self._poller.stop)
+        self._poller.start()
+
+    def wait(self, timeout: timedelta) -> StepReport:
+        """Return the merged report. Raises ReportError if it doesn't arrive."""
+        if not self._has_ended.is_set():
+            self._pause = FIRST_PAUSE / 2
+            self._poller.wake()
+            self._has_ended.wait(timeout.total_seconds())
+        if self.merged is None:
+            raise ReportError(self._error or f"a process has sent no report within {timeout.total_seconds():g} s")
+        return self.merged
+
+    def _poll(self) -> float:
+        assert self._place is not None
+        try:
+            self._send(self._place)
+            self.merged = self._merge(self._place) if self._place.rank == 0 else self._fetch(self._place)
+        except RuntimeError as error:  # the base class of torch's errors
+            self._error = f"the store doesn't answer: {first_line(str(error))}"
+        if self.merged is not None or self._error:
+            self._place = None  # It would keep the store open.
+            self._has_ended.set()
+            self._poller.stop()
+        self._pause = min(2 * self._pause, LONGEST_PAUSE)
+        return self._pause
+
+    def _send(self, place: Rendezvous) -> None:
+        if (report := self._unsent) is not None:
+            self._unsent = None
+            place.store.append(f"reports/{self._number}", msgspec.json.encode(report).decode() + "\n")  # type: ignore[attr-defined]
+
+    def _merge(self, place: Rendezvous) -> StepReport | None:
+        store = place.store
+        lines = store.get(f"reports/{self._number}").splitlines()
+        if len(lines) < place.workers:
+            return None
+        merged = merge([msgspec.json.decode(line, type=StepReport) for line in lines])
+        store.set(f"merged/{self._number}", msgspec.json.encode(merged).decode())
+        store.delete_key(f"reports/{self._number}")
+        store.delete_key(
+            f"merged/{self._number - 1}"
+        )  # Each process has sent a later report, so it needs this no more.
+        return merged
+
+    def _fetch(self, place: Rendezvous) -> StepReport | None:
+        store, key = place.store, f"merged/{self._number}"
+        return msgspec.json.decode(store.get(key), type=StepReport) if store.check([key]) else None
+
+
+class Reports:
+    """Starts the rounds of all processes of the run. Creating it is collective."""
+
+    def __init__(self, device: torch.device) -> None:
+        # torchrun keeps its store when it restarts the workers, so each run needs keys of its own.
+        token = torch.tensor([secrets.randbits(62)], device=device)
+        with own_calls(dist.distributed_c10d._get_default_group()):  # noqa: SLF001
+            dist.broadcast(token, 0)
+        self._prefix = f"relaxc/choice/{int(token)}"
+        self._rounds = 0
+        self._timeout = to_timedelta(timeout_of(None))
+        self._recent: deque[ReportRound] = deque(maxlen=4)
+        """Another process may wait for a round that this process doesn't read, so the round must go on."""
+        self._latency = measure_latency(self._store())
+
+    def _store(self) -> PrefixStore:
+        """Return the store. A lasting reference would keep its port open after destroy_process_group()."""
+        return PrefixStore(self._prefix, dist.distributed_c10d._get_default_store())  # noqa: SLF001
+
+    def send(self, report: StepReport) -> None:
+        """Start the next round."""
+        self._rounds += 1
+        report = msgspec.structs.replace(report, machines={machine(): 1}, latency=self._latency)
+        place = Rendezvous(self._store(), dist.get_rank(), dist.get_world_size())
+        self._recent.append(ReportRound(place, self._rounds, report))
+
+    def receive(self) -> StepReport:
+        """Wait for the merged report of the last round. Raises ReportError if it doesn't arrive."""
+        return self._recent[-1].wait(self._timeout)

@@ -1,0 +1,76 @@
+"""Takes the models of a process to the rung that the policy has chosen. All processes switch before the same step."""
+
+from __future__ import annotations
+
+import gc
+import time
+from collections.abc import Callable, Sequence
+
+import torch
+
+from relaxc.choice.messages import ChoiceLog
+from relaxc.choice.model import ChosenModel
+from relaxc.choice.policy import Policy
+from relaxc.choice.reports import ReportError, Reports, StepReport
+from relaxc.choice.search import Search
+from relaxc.errors import RelaxError, WorkerLost
+from relaxc.training.comm.failure import reason_of
+
+
+class Switcher:
+    """Lets the processes vote on a switch, and makes it. A rung that fails on any process is ruled out on all."""
+
+    def __init__(self, policy: Policy, reports: Reports, search: Search, log: ChoiceLog) -> None:
+        self._policy = policy
+        self._reports = reports
+        self._search = search
+        self._log = log
+
+    def is_due(self, models: Sequence[ChosenModel]) -> bool:
+        return any(model.rung != self._policy.rung for model in models)
+
+    def switch(self, models: Sequence[ChosenModel], begins_step: bool) -> float | None:
+        """Return the seconds that the switch has taken, or None if the loop of some process is within a step.
+
+        Raises:
+            WorkerLost: (RX0602) A process doesn't take part.
+        """
+        start = time.perf_counter()
+        while moving := [model for model in models if model.rung != self._policy.rung]:
+            vote, switches = self._vote(moving, begins_step)
+            if vote.is_within_step:
+                return None
+            if failure := vote.error or self._make(switches):
+                self.rule_out(self._policy.rung, failure)
+        gc.collect()  # Reference cycles hold the buffers of the old plan.
+        return time.perf_counter() - start
+
+    def rule_out(self, rung: int, reason: str) -> None:
+        if self._policy.rule_out(rung):
+            self._log.rules_out(rung, reason, self._policy.rung)
+
+    def _vote(self, models: Sequence[ChosenModel], begins_step: bool) -> tuple[StepReport, list[Callable[[], None]]]:
+        """Prepare the switch of each model, and learn whether all processes are prepared."""
+        rung, error = self._policy.rung, ""
+        switches = []
+        try:
+            switches = [model.prepare(rung, self._search.plan(rung)) for model in models if begins_step]
+        except Exception as failure:  # noqa: BLE001 - the running exchange is healthy, so no error of a plan ends it
+            error = reason_of(failure)
+        self._reports.send(StepReport(is_within_step=not begins_step, error=error))
+        try:
+            return self._reports.receive(), switches
+        except ReportError as failure:
+            raise WorkerLost("RX0602", f"the run can't change its plan, since {failure}") from None
+
+    @torch.inference_mode(False)  # training can't write to tensors of inference mode
+    def _make(self, switches: Sequence[Callable[[], None]]) -> str:
+        """Make the switches, and return why one has failed, or an empty string. All processes get the same result."""
+        try:
+            for switch in switches:
+                switch()
+        except RelaxError as error:
+            if isinstance(error, WorkerLost) or self._policy.rung == 0:
+                raise
+            return error.message
+        return ""

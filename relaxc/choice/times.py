@@ -1,0 +1,98 @@
+"""The times of steps: the samples that each process takes, and the typical step that follows from all samples."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from statistics import median_low
+from typing import NamedTuple
+
+import msgspec
+
+from relaxc.units import format_seconds
+
+SAMPLES = 8
+"""The number of recent samples that a decision is based on."""
+
+
+class StepSample(msgspec.Struct, frozen=True, array_like=True):
+    """The totals of one step. With a plan that has a period or a delay, the totals of a few steps."""
+
+    number: int
+    """All processes give this number to their samples of the same steps."""
+    steps: int
+    seconds: float
+    waits: list[float]
+    """The seconds of each wait for an exchange."""
+    in_flight: float = 0.0
+    """The seconds in which an exchange of a plan was in flight."""
+    passes: int = 1
+    """The backward passes."""
+    exchanges: int = 1
+    """The backward passes outside of no_sync()."""
+
+
+class TypicalStep(NamedTuple):
+    """A typical step. The times are in seconds."""
+
+    step: float
+    waiting: float
+    link: float
+    """The time for which the exchange needs the link, also while the step computes."""
+    passes: float = 1.0
+    exchanges: float = 1.0
+    steps: int = SAMPLES
+    """The steps that the samples cover."""
+
+    @property
+    def computing(self) -> float:
+        """All of the step but its waits. This includes the data loader and the kernels of a plan."""
+        return max(self.step - self.waiting, 1e-6)
+
+    @property
+    def slowdown(self) -> float:
+        return self.step / self.computing
+
+    def __str__(self) -> str:
+        return f"a step computes for {format_seconds(self.computing)} and waits for {format_seconds(self.waiting)}"
+
+
+def merge_samples(by_process: Sequence[Sequence[StepSample]]) -> list[StepSample]:
+    """Merge the samples that all processes have.
+
+    In each exchange, all processes wait for the slowest process, which itself waits only for the network. So the
+    shortest wait of each exchange counts. With uneven batches, another process is the slowest in each exchange.
+    """
+    by_number = [{sample.number: sample for sample in samples} for samples in by_process]
+    numbers = [number for number in by_number[0] if all(number in samples for samples in by_number)]
+    return [_merge([samples[number] for samples in by_number]) for number in numbers]
+
+
+def _merge(samples: Sequence[StepSample]) -> StepSample:
+    if len({len(sample.waits) for sample in samples}) == 1:
+        waits = sum(map(min, zip(*(sample.waits for sample in samples), strict=True)))
+    else:
+        waits = min(sum(sample.waits) for sample in samples)
+    return msgspec.structs.replace(
+        max(samples, key=lambda sample: sample.steps),
+        seconds=max(sample.seconds for sample in samples),
+        waits=[waits],
+        in_flight=min(sample.in_flight for sample in samples),
+    )
+
+
+def typical_step(samples: Sequence[StepSample]) -> TypicalStep | None:
+    """Return the medians of the samples, which ignore an occasional evaluation or save. None if there is no sample."""
+    if not samples:
+        return None
+
+    def median(total: Callable[[StepSample], float]) -> float:
+        return median_low(total(sample) / sample.steps for sample in samples)
+
+    return TypicalStep(
+        step=median(lambda sample: sample.seconds),
+        waiting=median(lambda sample: sum(sample.waits)),
+        link=median(lambda sample: max(sum(sample.waits), sample.in_flight)),
+        passes=max(median(lambda sample: sample.passes), 1),
+        exchanges=max(median(lambda sample: sample.exchanges), 1),
+        steps=sum(sample.steps for sample in samples),
+    )

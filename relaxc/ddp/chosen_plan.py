@@ -1,0 +1,81 @@
+"""The attribute `relaxed` of a model whose plan the run chooses."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+from relaxc.choice.model import ChosenModel
+from relaxc.choice.times import typical_step
+from relaxc.errors import ModelError
+from relaxc.training.session import AttachedPlan
+from relaxc.training.state.checkpoint import RUNG
+from relaxc.training.state.entries import Key
+
+
+class ChosenPlan:
+    """Has the methods of the `AttachedPlan` that runs now, or else of `NoPlan`. It stays valid after a switch."""
+
+    def __init__(self, model: ChosenModel) -> None:
+        self._model = weakref.proxy(model)
+
+    def __getattr__(self, name: str) -> Any:
+        if name in ("paced", "share", "record", "join", "no_sync"):
+            raise ModelError(
+                "RX0457",
+                f"relaxed.{name}() needs a given plan, and this run chooses its plan",
+                "give the run a spec. For join() and no_sync(), call the methods of the wrapper",
+            )
+        worker = self._model.worker
+        return getattr(NoPlan(self._model) if worker is None else AttachedPlan(worker), name)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return tuple, ()  # A copy of the model has a plan of its own.
+
+    def detach(self) -> None:
+        """Go back to torch's own exchange. All workers must call it."""
+        self._model.resume(0)
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Change to the plan of `state`, and go on from this state. All workers must call it."""
+        rung, has_same_plan = int(state.get(RUNG, 0)), state.get(RUNG) == self._model.rung
+        self._model.resume(rung)
+        # torch.distributed.checkpoint loads only the keys of the current plan. Another plan then starts anew.
+        has_state = has_same_plan or any(Key.parse(key).rank is not None for key in state)
+        if rung and rung == self._model.rung and has_state:
+            AttachedPlan(self._model.worker).load_state_dict(state)
+
+
+class NoPlan:
+    """Answers for `AttachedPlan` while torch's own exchange runs. All workers have the same weights then."""
+
+    def __init__(self, model: ChosenModel) -> None:
+        self._model = model
+        self.iterations = model.iterations
+
+    def consensus(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def swap(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def every(self, period: int) -> bool:
+        asked = self._model.progress.asked
+        if is_due := self.iterations // period != asked.get(period, 0) // period:
+            asked[period] = self.iterations
+        return is_due
+
+    def state_dict(self) -> dict[str, Any]:
+        return {RUNG: 0}
+
+    def stats(self) -> dict[str, Any]:
+        sent = round(self.iterations * self._model.torch_bytes)
+        counters = {"iterations": self.iterations, "steps": self.iterations, "workers": self._model.group.size()}
+        return {**counters, "bytes_sent": sent, "ddp_bytes": sent, "transport": self._model.group.name().lower()}
+
+    def metrics(self, reader: str = "") -> dict[str, float | str]:
+        metrics: dict[str, float | str] = {"bytes_share": 1.0, "staleness": 0, "members": self._model.group.size()}
+        times = typical_step(self._model.samples())
+        return metrics if times is None else metrics | {"wait_share": times.waiting / times.step}

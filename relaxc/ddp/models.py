@@ -1,0 +1,367 @@
+"""The two kinds of models that a wrapper or `fully_shard` trains: with a given plan, or with the run's choice.
+
+Both kinds have the same methods for the wrapper. `attacher` is None while torch's own exchange runs.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Callable, Mapping
+from functools import cached_property, partial
+from typing import Any, cast
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch._compile import _disable_dynamo
+from torch.optim import Optimizer
+
+import relaxc
+from relaxc.choice import suitability, switching
+from relaxc.choice.advisor import Advisor
+from relaxc.choice.chooser import Chooser, chooser_for
+from relaxc.choice.fallback import Fallback
+from relaxc.choice.habits import HabitFinder
+from relaxc.choice.model import ChosenModel, WatchedModel
+from relaxc.choice.observer import Timekeeper
+from relaxc.choice.times import StepSample
+from relaxc.ddp.attacher import Attacher
+from relaxc.ddp.chosen_plan import ChosenPlan
+from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers
+from relaxc.ddp.torch_exchange import TorchExchange
+from relaxc.errors import ModelError, RelaxError
+from relaxc.manifest import ModelTrace
+from relaxc.planner import ladder
+from relaxc.run_environment import UP_TO, note_attached
+from relaxc.trace.graph import Sample
+from relaxc.trace.tracer import BackgroundTrace
+from relaxc.training.model.callbacks import unfrozen, weak_call
+from relaxc.training.model.parameters import read_parameters
+from relaxc.training.model.sharded_parameter import drop_gathered_weights, is_sharded, uses_fsdp
+from relaxc.training.model.step_watchers import watch_steps
+from relaxc.training.model.training_objects import TrainingObjects
+from relaxc.training.plan import Plan
+from relaxc.training.session import AttachedPlan
+from relaxc.training.worker.guard import give_up
+from relaxc.training.worker.worker import Worker
+
+
+class GivenModel(WatchedModel):
+    """A model with the user's plan. `arguments` are the keyword arguments of `Plan.attach`."""
+
+    def __init__(self, module: nn.Module, plan: Plan, arguments: Mapping[str, Any], advises: bool) -> None:
+        super().__init__(module)
+        self.plan = plan
+        self.attacher = Attacher(module, plan, arguments, advises)
+        self._has_members = arguments.get("membership") is not None
+        self._advisor: Advisor | None = None
+
+    @property
+    def group(self) -> dist.ProcessGroup:
+        return self.attacher.group
+
+    @property
+    def worker(self) -> Worker | None:
+        return self.attacher.worker
+
+    @property
+    def relaxed(self) -> AttachedPlan:
+        return self.attacher.relaxed or self.attach({})
+
+    def attach(self, arguments: Mapping[str, Any]) -> AttachedPlan:
+        return self.attacher.attach(arguments)
+
+    def detach(self) -> None:
+        self.attacher.detach()
+
+    def before_call(self, args: tuple[Any, ...], kwargs: dict[str, Any], exchanges: bool) -> None:
+        if not torch.is_grad_enabled():
+            return
+        self.attacher.before_training_pass(args, kwargs)
+        if self.worker is not None and not self._has_members:  # Members have no common steps and no common store.
+            self._advisor = self._advisor or Advisor(self)
+            self._advisor.before_pass(self)
+        self.exchanges = exchanges
+
+    def after_call(self) -> None:
+        pass
+
+    def set_sync(self, exchanges: bool, once: bool = True) -> None:
+        self.attacher.set_sync(exchanges, once)
+
+    def before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self.attacher.before_step(optimizer, args, kwargs)
+
+    def before_join(self, refuse: Callable[[], None]) -> None:
+        refuse()
+
+    def fail(self, error: RelaxError) -> None:
+        raise error
+
+
+class ModelWithChoice(ChosenModel):
+    """A model that torch's own `exchange` trains, unless the run has chosen a plan.
+
+    With an `obstacle`, no plan can train the model, and only its steps are timed.
+    """
+
+    def __init__(
+        self, module: nn.Module, exchange: TorchExchange, arguments: Mapping[str, Any], limit: int, obstacle: str = ""
+    ) -> None:
+        super().__init__(module, exchange.name, limit, obstacle, bool(arguments.get("offload")))
+        self.attacher: Attacher | None = None
+        self._exchange = exchange
+        self._arguments = dict(arguments)
+        self._observer: Chooser | Timekeeper | None = None
+        self._trace: BackgroundTrace | None = None
+        self._wants_trace = False
+        self._batch: Sample | None = None
+        """The arguments of the pass that begins. A resumed run traces them at once."""
+        self._known_optimizers = weakref.WeakSet[Optimizer]()
+        weakref.finalize(self, watch_steps(weak_call(self.before_step)).remove)
+
+    def start_observer(self) -> Chooser | Timekeeper:
+        """Return the observer of this model. The first call is collective."""
+        if self._observer is None:
+            self.obstacle = self.obstacle or _obstacle_of_group(self.module, self.group)
+            self._observer = Timekeeper(self, self.obstacle) if self.obstacle else chooser_for(self)
+            self._exchange.mark_waits(self._observer.watch.timer)
+            self._watch_habits()
+        return self._observer
+
+    def _watch_habits(self) -> None:
+        """Look for habits only if they matter. A plan with a program has its own checks."""
+        has_programs = self.worker is not None and bool(self.worker.runner.programs)
+        is_needed = self.limit > ladder.shipped().limit() and not self.obstacle and not has_programs
+        if is_needed and self.habits is None:
+            self.habits = HabitFinder(self.module, self.group, self.weights)
+        elif not is_needed and self.habits is not None:
+            self.habits.remove()
+            self.habits = None
+
+    # --- for the wrapper
+
+    @property
+    def plan(self) -> Plan:
+        return relaxc.compile(ladder.shipped().specs[0]) if self.attacher is None else self.attacher.plan
+
+    @cached_property
+    def relaxed(self) -> AttachedPlan:
+        return cast("AttachedPlan", ChosenPlan(self))
+
+    def attach(self, arguments: Mapping[str, Any]) -> AttachedPlan:
+        self._arguments.update(arguments)
+        return self.relaxed
+
+    def detach(self) -> None:
+        self.resume(0)
+
+    def resume(self, rung: int) -> None:
+        if isinstance(chooser := self.start_observer(), Chooser) and rung != self.rung:
+            chooser.add(self)
+            chooser.resume(self, rung)
+
+    def before_call(self, args: tuple[Any, ...], kwargs: dict[str, Any], exchanges: bool) -> None:
+        if self.attacher is not None and self.attacher.relaxed is None:  # Another wrapper has taken the model.
+            self._resume_torch()
+        if not torch.is_grad_enabled():
+            if self.habits is not None:
+                self.habits.before_call()
+            return
+        if self._observer is None or not self._observer.loop.steps:
+            note_attached(None)
+        self._batch = Sample(args, kwargs)
+        try:
+            self.start_observer().before_pass(self)
+        finally:
+            self._batch = None
+        self.exchanges = exchanges
+        if self._wants_trace and self._trace is None and self.may_train:
+            drop_gathered_weights(self.module)
+            self._trace = BackgroundTrace(self.module, lambda: Sample(args, kwargs))
+        if self.attacher is not None:
+            self.attacher.before_training_pass(args, kwargs)
+        if self.habits is not None:
+            self.habits.set_in_pass(True)
+
+    def after_call(self) -> None:
+        if self.habits is not None:
+            self.habits.set_in_pass(False)
+
+    def set_sync(self, exchanges: bool, once: bool = True) -> None:
+        self.exchanges = exchanges
+        if self.attacher is not None:
+            self.attacher.set_sync(exchanges, once)
+
+    def before_join(self, refuse: Callable[[], None]) -> None:
+        """Let the run change its plan now. `refuse` raises an error if no plan can serve the block."""
+        if isinstance(chooser := self.start_observer(), Chooser):
+            chooser.add(self)
+            try:
+                refuse()
+            except ModelError as error:
+                self.obstacle = error.message
+            chooser.before_join(self)
+
+    def fail(self, error: RelaxError) -> None:
+        """Give up the plan after its error. The run then goes back, unless it is within join()."""
+        if self.worker is None or self.fallback is None:
+            raise error
+        give_up(self.worker, error)
+
+    @_disable_dynamo
+    def before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        """Note the optimizers that really step. A step with a closure, as in Lightning, contains its forward pass."""
+        if optimizer not in self._known_optimizers:
+            if not self.is_updated_by(optimizer):
+                return
+            self._known_optimizers.add(optimizer)
+            if self.attacher is None and optimizer not in find_optimizers(self.weights):
+                count_as_newest(optimizer)
+        if (args[1] if len(args) > 1 else kwargs.get("closure")) is not None:
+            self.start_observer().before_pass(self, has_closure=True)
+            if self.attacher is not None:
+                self.attacher.before_step(optimizer, args, kwargs)  # A new attacher has missed this step.
+        if self.habits is not None:
+            self.habits.watch(optimizer)
+
+    # --- for the chooser
+
+    @property
+    def group(self) -> dist.ProcessGroup:
+        return cast("dist.ProcessGroup", self._arguments["group"])
+
+    @property
+    def worker(self) -> Worker | None:
+        return None if self.attacher is None else self.attacher.worker
+
+    @property
+    def own_rung(self) -> int:
+        return ladder.shipped().names.index("bf16") if self._exchange.sends_16_bits else 0
+
+    def training(self) -> TrainingObjects:
+        if self.worker is not None:
+            return self.worker.training
+        return TrainingObjects(self.module, tuple(find_optimizers(self.weights)), next(reversed(find_scalers()), None))
+
+    def samples(self) -> list[StepSample]:
+        return [] if self._observer is None else self._observer.watch.samples()
+
+    def find_obstacle(self) -> None:
+        try:
+            drop_gathered_weights(self.module)
+            with unfrozen(self.weights):
+                self.parameters = read_parameters(self.module).parameters
+        except ModelError as error:
+            self.obstacle = error.message
+        self.obstacle = self.obstacle or self._exchange.obstacle()
+        self._watch_habits()
+
+    def trace(self) -> ModelTrace | None:
+        self._wants_trace = True
+        return None if self._trace is None else self._trace.result
+
+    def prepare(self, rung: int, plan: Plan | None) -> Callable[[], None]:
+        if plan is None:
+            return self._leave_plan
+        if obstacle := self._exchange.obstacle():  # The script may have registered a hook since its first pass.
+            raise ModelError("RX0457", obstacle)
+        if self.worker is None:
+            suitability.check_first_plan(plan, self)
+        elif rung > self.rung:
+            return partial(self._switch_plan, rung, plan, suitability.prepare_plan(plan, self.worker))
+        return partial(self._attach_plan, rung, plan)
+
+    def _switch_plan(self, rung: int, plan: Plan, prepared: switching.Prepared) -> None:
+        """Change to a later rung over the same connections. The new plan sends what the old plan has not sent."""
+        assert self.attacher is not None and self.worker is not None
+        try:
+            switching.switch_plan(self.worker, prepared, keeps_unsent=True)
+        except switching.BrokenSwitchError:
+            self._leave_plan()
+            raise
+        self.attacher.plan = plan
+        self._set_rung(rung)
+
+    def _attach_plan(self, rung: int, plan: Plan) -> None:
+        """Attach a plan in place of torch's exchange. If that fails, torch's exchange goes on."""
+        self._leave_plan()
+        drop_gathered_weights(self.module)
+        if self._trace is None and (batch := self._batch) is not None:
+            self._trace = BackgroundTrace(self.module, lambda: batch)
+        trace = None if self._trace is None else self._trace.wait()
+        with unfrozen(self.weights):
+            attacher = Attacher(self.module, plan, self._arguments, advises=False, leave=weak_call(self._leave_plan))
+        try:
+            attacher.attach({} if trace is None else {"sample": trace})
+        except RelaxError:
+            attacher.detach()
+            raise
+        assert attacher.worker is not None
+        attacher.worker.progress = self.progress
+        self.attacher = attacher
+        self._exchange.stop()
+        self._set_rung(rung)
+
+    def _leave_plan(self) -> None:
+        if (worker := self.worker) is not None:
+            switching.leave_plan(worker, self.group)
+        if self.attacher is not None:
+            self._resume_torch()
+
+    def _resume_torch(self) -> None:
+        assert self.attacher is not None
+        self.attacher.detach()
+        if self.fallback is not None:
+            self.fallback.remove()
+        self.attacher = self.fallback = None
+        self._exchange.resume()
+        self._set_rung(0)
+
+    def _set_rung(self, rung: int) -> None:
+        self.rung = rung
+        if self.worker is not None:
+            self.worker.rung = rung
+            if self.fallback is None and not self.uses_join:
+                self.fallback = Fallback(self.worker)
+        self._watch_habits()
+
+
+def limit_of(up_to: str | None) -> int:
+    """Return the lower limit of the wrapper's `up_to` and the option of `relaxc run`, or else the default limit.
+
+    Raises:
+        ModelError: (RX0457) `up_to` is not the name of a rung.
+    """
+    try:
+        given = [ladder.shipped().limit(value) for value in (up_to, os.environ.get(UP_TO)) if value is not None]
+    except ValueError as error:
+        raise ModelError("RX0457", f"`up_to` of relaxc.DistributedDataParallel is invalid: {error}") from None
+    return min(given, default=ladder.shipped().limit())
+
+
+def refuse_choice(module: nn.Module, arguments: Mapping[str, Any]) -> None:
+    """Raises ModelError (RX0457) for arguments of the wrapper with which torch's DDP can't train the first steps."""
+    if arguments.get("membership") is not None:
+        subject = "a run with a membership"
+    elif arguments.get("group") is not None and uses_fsdp(module):
+        subject = "a wrapper around a model of fully_shard"
+    else:
+        return
+    raise ModelError(
+        "RX0457",
+        f"{subject} can't choose its plan, and the wrapper has no spec",
+        'give one, such as spec="quickstart"; `relaxc tune` names the best spec for a network',
+    )
+
+
+def _obstacle_of_group(module: nn.Module, group: dist.ProcessGroup) -> str:
+    """Return why the replicas of a model can't choose a plan together with all other processes."""
+    meshes = [cast("Any", p).device_mesh for p in module.parameters() if is_sharded(p)]
+    if group.size() == 1:
+        return "the model has only one replica"
+    if max((mesh.size() for mesh in meshes if uses_fsdp(module)), default=group.size()) < dist.get_world_size():
+        # Another group could choose another plan, and weights that both groups hold would then drift apart.
+        return "the model's group lacks some ranks. Give it a spec"
+    return ""
