@@ -99,6 +99,11 @@ class ScheduledPlan:
         pairs = zip(self.parameters.parameters, self.schedule.bodies, strict=True)
         return {parameter.name: self.manifest.bodies[body] for parameter, body in pairs}
 
+    @cached_property
+    def has_local_gradients(self) -> bool:
+        """Whether some gradients differ between the workers after backward()."""
+        return not all(body.has_replicated_gradient for body in self.manifest.bodies)
+
     def weights_with(self, *replications: str) -> list[torch.Tensor]:
         """Return this rank's weights of the bodies whose `BodyPlan.replication` is one of `replications`."""
         bodies = zip(self.schedule.bodies, self.parameters.local, strict=True)
@@ -113,8 +118,8 @@ class HostConnection:
     """Averages the gradients within the host."""
     groups: ProcessGroups
     leaders: ProcessGroups | None
-    """Connects the leaders of all hosts for consensus(). None on a follower, and if all weights are replicated."""
-    consensus_bytes: int = 0
+    """Connects the leaders of all hosts for messages of Python. None on a follower, and if no value is local."""
+    leader_bytes: int = 0
     """The bytes that the leader of this host has sent over `leaders`. The followers count them too."""
 
     @property

@@ -1,4 +1,4 @@
-"""Finds the deadlock that can follow a step that one worker has skipped alone.
+"""Finds the deadlock that can follow a step that one worker has skipped alone, for example for its own loss.
 
 The plan counts a skipped step as an iteration. A loop that counts only real steps therefore makes its own collective
 calls in different iterations. For example, rank 1 has skipped 2 steps, and the loop averages its loss after 10 steps:

@@ -36,6 +36,11 @@ class TrainingObjects:
     shared: tuple[Any, ...] = ()
     """With a membership, the objects that are the same on all workers, such as a learning-rate scheduler."""
 
+    @property
+    def has_loss_scale(self) -> bool:
+        """Whether the scaler has scaled a loss. A script may never use its scaler."""
+        return getattr(self.scaler, "_scale", None) is not None
+
     def drop_gathered_weights(self) -> None:
         """Let FSDP gather the weights again before the next forward, since they have changed outside of a step."""
         drop_gathered_weights(self.model)

@@ -96,7 +96,7 @@ class Consensus:
             average(tensors, groups)
         else:
             average_over_hosts(tensors, host.groups, host.leaders)
-            host.consensus_bytes += 2 * sum(t.nbytes for t in tensors) * (self._hosts - 1) // self._hosts
+            host.leader_bytes += 2 * sum(t.nbytes for t in tensors) * (self._hosts - 1) // self._hosts
 
     @contextmanager
     def replaced(self, values: Tensors) -> Iterator[None]:

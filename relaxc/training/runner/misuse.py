@@ -61,8 +61,8 @@ def check_forward(model: nn.Module, places: Sequence[Place], lacks_scaler: bool)
         refuse_replaced(model, places)
     if lacks_scaler and _uses_fp16_autocast(model):
         advise(
-            f"fp16 autocast with residuals, delays or a membership: {name_the_scaler(model)}, so that the plan "
-            "follows the loss scale and its overflows"
+            f"fp16 autocast with residuals, delays, local steps or a membership: {name_the_scaler(model)}, so that "
+            "the plan follows the loss scale and its overflows"
         )
 
 
@@ -70,10 +70,11 @@ def needs_scaler(scheduled: ScheduledPlan, connection: Connection) -> bool:
     """Whether the plan must know the script's GradScaler, since it keeps scaled gradients for later iterations.
 
     A fault-tolerant worker replaces gradients that overflow by zeros, so an unknown scaler would never lower its scale.
+    With local gradients it would lower its scale late, and too often (shared_skips.py).
     """
     gradients = [body.gradient for body in scheduled.manifest.bodies if body.gradient is not None]
     keeps_gradients = connection.programs.has_backward_stage or any(g.is_remembered for g in gradients)
-    return keeps_gradients or connection.failures.is_fault_tolerant
+    return keeps_gradients or scheduled.has_local_gradients or connection.failures.is_fault_tolerant
 
 
 def _uses_fp16_autocast(module: nn.Module) -> bool:

@@ -13,8 +13,8 @@ The next pass replaces the exchange in flight, and gets the same delayed mean. O
     pass 2   `.grad` gets 2, the mean of pass 1. The ranks add 4 and 6, and send 6 and 8. `.grad` gets 9 again.
     step     The optimizer applies 9. With a delay of 1, the next step applies 7, the mean of 6 and 8.
 
-With local gradients one worker may drop its gradients and skip the step alone, for example because their norm isn't
-finite. The other workers then wait for its part of the step's exchanges, so `Passes` reports the skip.
+With local gradients one worker may drop its gradients and skip the step alone, for example because their norm is
+large. The other workers then wait for its part of the step's exchanges, so `Passes` reports the skip.
 """
 
 from __future__ import annotations
@@ -100,6 +100,11 @@ class Passes:
         self._unused = None if source is None else (source, change_mark(source.parameter.grad))
         self._update_watch()
 
+    @property
+    def awaits_step(self) -> bool:
+        """Whether neither a step of any optimizer nor a skip has followed the last pass outside no_sync()."""
+        return self._unused is not None
+
     def has_skipped(self) -> bool:
         """Whether the loop has dropped the gradients of the last pass outside no_sync() before any step."""
         return self._unused is not None and _graph_task() == -1 and self._are_gradients_dropped()
@@ -184,7 +189,7 @@ class OptimizerGradients:
         self, number: int, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection
     ) -> None:
         owners = [group.optimizer for group in scheduled.optimizer_groups]
-        self._scaler = training.scaler
+        self._training = training
         self._connection = connection
         self._tensors = scheduled.parameters.tensors
         buckets = [b for b in connection.buckets if any(owners[p] == number for p in b.sources)]
@@ -253,8 +258,7 @@ class OptimizerGradients:
         due = self._results(is_due=True) if zeroed and is_delivered else {}
         dropped = {p for p in zeroed if not is_delivered or not self._is_delivered_zero(p, due)}
         if dropped and len(dropped) == len(self._delivered):
-            is_scaled = getattr(self._scaler, "_scale", None) is not None  # a script may never use its scaler
-            if not is_scaled and not all(result.isfinite().all() for result in due.values()):
+            if not self._training.has_loss_scale and not all(result.isfinite().all() for result in due.values()):
                 self.end_iteration()  # the loop has rejected the delayed mean, so the gradients of this pass stay
                 return
             dropped = set(self.parameters)  # also the gradients that only other workers had

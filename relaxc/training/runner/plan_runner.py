@@ -24,6 +24,7 @@ from relaxc.training.runner.misuse import Closure
 from relaxc.training.runner.owed_gradients import OwedGradients
 from relaxc.training.runner.passes import Passes
 from relaxc.training.runner.replicated_gradients import ReplicatedGradients
+from relaxc.training.runner.shared_skips import SharedSkips
 from relaxc.training.runner.writes import Writes
 from relaxc.training.setup.checks import AttachOptions
 from relaxc.training.state.entries import release_unused
@@ -54,12 +55,13 @@ class PlanRunner:
             state = fit_state(state, scheduled, connection)
             load_state(state, scheduled, connection)
         checked.training.drop_gathered_weights()
-        if not all(body.has_replicated_gradient for body in scheduled.manifest.bodies):
+        if scheduled.has_local_gradients:
             # With equal gradients all workers skip together, so the search for a deadlock could only be wrong.
             connection.failures.loop.count_calls = partial(count_user_calls, options.group, of_all=True)
         self.owed = OwedGradients(state, scheduled, connection)
         self.writes = Writes(scheduled, connection, options, is_new)
         self.passes = Passes(checked.training, scheduled, connection)
+        self.skips = SharedSkips(len(checked.training.optimizers), scheduled, connection)
         self.checks = LoopChecks(plan, options)
         self.replicated_gradients = ReplicatedGradients(checked.training, scheduled, connection)
         self.host_processes = None if connection.host is None else HostProcesses(options, scheduled, connection)
@@ -98,6 +100,7 @@ class PlanRunner:
             self.programs.quiesce()
             self.programs.drain()
             self.checks.replicas.finish()
+            self.skips.drain()
 
     def stop(self, keeps_group: bool = False) -> None:
         """End the threads. With `keeps_group`, the failure monitor goes on for the next plan."""
@@ -182,6 +185,7 @@ class PlanRunner:
         self.owed = OwedGradients(state, self.scheduled, self.connection)
         self.writes.accept(has_states=state is not None)
         self.passes.forget()
+        self.skips.forget()
 
     def leave_result(self) -> bool:
         """Put the result into the model, unless the script has loaded other weights. Return whether it was put."""
@@ -214,6 +218,8 @@ class PlanRunner:
             self.programs.backward_done(used, reducer.scale)
         if self.checked.training.scaler is not None:
             self.replicated_gradients.share_overflows(self.programs.waits_in_step and not (self.join or is_paced))
+        if not (self.join or self.checked.training.has_loss_scale):  # a GradScaler must lower its scale at once
+            self.skips.after_backward(self.passes.awaits_step)
         self.passes.backward_done(expects_step)
         self.writes.sample.renew()
 
@@ -265,16 +271,20 @@ class PlanRunner:
         self.programs.allow_changes()
         self.checks.after_update(number, is_uneven=self.join is not None)
         if (programs := self.programs.for_optimizer(number)) is not None:
+            if not self.join:
+                self.skips.end_step(number, iterations, is_skipped=False)
             with torch.no_grad():
                 programs.post_step()
                 self.programs.complete_step(programs)
         self._end_step(number)
 
-    def skip_step(self, number: int) -> None:
+    def skip_step(self, number: int, iterations: int) -> None:
         """Run the programs of a skipped step, because the other workers wait for them."""
         self.checks.before_programs_end(number, is_uneven=self.join is not None)
         if (programs := self.programs.for_optimizer(number)) is not None and programs.backwards:
             self._announce_step(number)
+            if not self.join:
+                self.skips.end_step(number, iterations, is_skipped=True)
             self.programs.skip_step(programs)
         self._end_step(number)
 

@@ -281,7 +281,8 @@ class FiniteValues:
             raise ExchangeError(
                 "RX0701", f"the weights of rank {connection.groups.rank} were not finite in {DROPPED_ROUNDS} rounds in "
                 "a row, so the workers have dropped the results of these rounds",
-                f"resume from the last checkpoint; {REMEDY}; with a membership it would take over a healthy state",
+                f"resume from the last checkpoint. Unless the log names the gradients of another rank, {REMEDY}; with "
+                "a membership it would take over a healthy state",
             )  # fmt: skip
 
     def _buffers(self) -> Iterator[tuple[str, torch.Tensor]]:

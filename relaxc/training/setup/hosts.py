@@ -85,7 +85,7 @@ def connect_host(
             takes_nccl = local.workers > 1 and all(local.gather(prefers_nccl_within_host(checked, options)))
         channels = nccl_channels(None, local, checked.device) if takes_nccl else gloo_channels(local, window=0)
         leaders = None
-        if local.rank == 0 and scheduled.weights_with("local", "runs"):
+        if local.rank == 0 and (scheduled.has_local_gradients or scheduled.weights_with("local", "runs")):
             leaders = make_groups(of_leaders, groups.timeout, detector=groups.detector)
     except Exception:
         withdraw(of_host)

@@ -101,8 +101,8 @@ def host_bytes(stats: dict[str, float | int], scheduled: ScheduledPlan, connecti
         return 0
     worker_bytes = stats["predicted_bytes" if scheduled.worker_hosts else "bytes_sent"]  # a follower sends no message
     control = stats["control_bytes"] * local * (processes - local) / (processes - 1)
-    consensus = 0 if connection.host is None else connection.host.consensus_bytes
-    return round(worker_bytes * scheduled.host_factor + control + consensus)
+    of_leader = 0 if connection.host is None else connection.host.leader_bytes
+    return round(worker_bytes * scheduled.host_factor + control + of_leader)
 
 
 def stats_of(scheduled: ScheduledPlan, connection: Connection, steps: int) -> dict[str, float | int]:

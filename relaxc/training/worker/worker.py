@@ -194,6 +194,7 @@ class Worker:
         elif runner.writes.calls:
             if write is Write.RELOAD and drop_own_updates(runner.connection):
                 self._log("the script has loaded the result again, so its unsent updates are dropped")
+                runner.skips.forget()
             runner.programs.accept_weights()
         runner.writes.settled(is_pass)
 
@@ -329,7 +330,7 @@ class Worker:
             self.recovery.before_step(self, has_closure=False)
         self._end_pass()
         self.runner.connection.failures.loop.skip(self.progress.iterations)
-        self.runner.attempt(self.runner.skip_step, number)
+        self.runner.attempt(self.runner.skip_step, number, self.progress.iterations)
         if self.recovery is None or self.phase is not Phase.BETWEEN:  # all workers must count the same iterations
             self._finish_step(number)
 

@@ -1,7 +1,8 @@
-"""A worker whose loop skips a step takes part in the exchanges of that step, as after a GradScaler's skip."""
+"""All workers skip a step for the NaN of one worker. A worker that skips alone takes part in the step's exchanges."""
 
 from __future__ import annotations
 
+import io
 from contextlib import suppress
 from unittest.mock import patch
 
@@ -10,7 +11,9 @@ import pytest
 import torch
 import torch.distributed as dist
 from families import FAMILIES
+from log_lines import warned
 from pool import Pool
+from pretended_hosts import on_host
 from same_members import same_members
 
 from relaxc.errors import ExchangeError
@@ -19,6 +22,86 @@ from relaxc.training.comm import deadlock
 STEPS = 8
 BAD_STEPS = (3, 4, 7)
 """Two steps in a row, of which the first ends a round, and the last step of the run."""
+
+DAMAGED = {(1, 2), (1, 3), (0, 3), (0, 11), (1, 12)}
+"""Ranks and their batches with a NaN. With DDP, four steps are skipped."""
+
+
+def count_real_steps(rank: int, workers: int, spec: str, passes: int = 1, hosts: str = "") -> tuple[int, list[str]]:
+    """Return how many batches 30 steps take, and the warnings. After each step the loop makes a collective call."""
+    model = loops.mlp()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    with on_host(hosts or "abcd"[:workers], rank):
+        relaxed = loops.plan(spec).attach(model, optimizer)
+    steps = batches = 0
+    with warned() as lines:
+        while steps < 30:
+            for number in range(passes):
+                factor = torch.nan if (rank, batches) in DAMAGED and number == 0 else 1
+                (loops.loss(model, loops.batch(rank, batches)) * factor).backward()
+            batches += 1
+            if torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0).isfinite():
+                optimizer.step()
+                steps += 1
+                dist.barrier()
+            optimizer.zero_grad()
+    relaxed.detach()
+    assert all(weight.isfinite().all() for weight in loops.weights(model))
+    return batches, lines
+
+
+def test_all_workers_skip_as_many_steps_as_with_ddp_and_the_log_names_the_cause(pool: Pool) -> None:
+    (first, log), (second, other_log) = pool.run(count_real_steps, 2, "late_updates")
+    assert first == second == 34
+    assert "iteration 2: the gradients of rank 1 weren't finite, so it has used zeros instead" in other_log
+    assert any("2 steps. With DDP they would have got them in iteration 2, in which" in line for line in log)
+
+
+SYNCHRONOUS = [spec for family, spec in FAMILIES.items() if family != "asynchronous"]
+MORE = ["late_signs", "relax with late_rounds { period = 4, late = 2 }", "dpsgd", "osgp", "demo", "late_gradients"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("spec", [*SYNCHRONOUS, *MORE])
+def test_each_family_skips_as_many_steps_as_ddp(pool: Pool, spec: str) -> None:
+    assert [batches for batches, _ in pool.run(count_real_steps, 2, spec)] == [34, 34]
+
+
+def test_a_nan_in_an_earlier_pass_of_the_step_counts(pool: Pool) -> None:
+    assert [batches for batches, _ in pool.run(count_real_steps, 2, "late_updates", 2)] == [34, 34]
+
+
+@pytest.mark.slow
+def test_the_processes_of_all_hosts_skip_together(pool: Pool) -> None:
+    assert [batches for batches, _ in pool.run(count_real_steps, 3, "late_updates", 1, "aab")] == [34] * 3
+
+
+def without_a_test_of_the_gradients(rank: int, _workers: int, remedy: str) -> bool:
+    """Rank 1 has a NaN in iteration 2. Return whether all losses of the last iterations are finite."""
+    model = loops.mlp()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    relaxed = loops.plan(FAMILIES["local"]).attach(model, optimizer)
+    file = io.BytesIO()
+    torch.save(model.state_dict(), file)
+    losses = []
+    for t in range(32):
+        loss = loops.loss(model, loops.batch(rank, t)) * (torch.nan if (rank, t) == (1, 2) else 1)
+        loss.backward()
+        dist.all_reduce(total := loss.detach().clone())
+        losses.append(total)
+        if remedy != "skip" or total.isfinite():
+            optimizer.step()
+        optimizer.zero_grad()
+        if remedy == "load" and t > 2 and not total.isfinite():
+            file.seek(0)
+            model.load_state_dict(torch.load(file))
+    relaxed.detach()
+    return bool(torch.stack(losses[16:]).isfinite().all())
+
+
+@pytest.mark.parametrize(("remedy", "survives"), [("none", False), ("skip", True), ("load", True)])
+def test_a_loop_that_tests_only_its_mean_loss_fares_as_with_ddp(pool: Pool, remedy: str, survives: bool) -> None:
+    assert pool.run(without_a_test_of_the_gradients, 2, remedy) == [survives] * 2
 
 
 def train(rank: int, spec: str, zero_grad: str, skips: bool) -> list[torch.Tensor]:
@@ -31,7 +114,7 @@ def train(rank: int, spec: str, zero_grad: str, skips: bool) -> list[torch.Tenso
         loss = loops.loss(model, loops.batch(rank, t))
         if zero_grad == "before backward":
             optimizer.zero_grad()
-        (loss * (torch.nan if is_bad else 1)).backward()
+        (loss * (torch.nan if is_bad and skips else 1)).backward()
         if is_bad and not skips:
             optimizer.zero_grad()
         if not (is_bad and skips):

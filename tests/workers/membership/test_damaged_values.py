@@ -173,7 +173,9 @@ def test_a_worker_that_has_no_finite_gradient_any_more_ends(pool: Pool) -> None:
 
 
 def fixed_worker(rank: int, _workers: int, family: str, fault: str) -> str:
-    training = Training(family, **({"check_every": 8} if fault == "bit" else {}))
+    """With a damaged optimizer the loop has a GradScaler, so gradients that are NaN stay on their worker."""
+    options: dict[str, Any] = {"bit": {"check_every": 8}, "optimizer": {"scaler": torch.amp.GradScaler("cpu")}}
+    training = Training(family, **options.get(fault, {}))
     try:
         for t in range(40):
             training.step(t, spoil(training, fault) if (rank, t) == (1, 5) else 1.0)
@@ -184,9 +186,13 @@ def fixed_worker(rank: int, _workers: int, family: str, fault: str) -> str:
 
 @pytest.mark.parametrize("family", one_in(2, ["diloco", "streaming", "gossip"]))
 def test_dropped_rounds_raise_an_error_that_names_the_worker(pool: Pool, family: str) -> None:
-    healthy, sick = pool.run(fixed_worker, 2, family, "batch")
+    healthy, sick = pool.run(fixed_worker, 2, family, "optimizer")
     assert "RX0701" in healthy and "aren't finite on rank 1" in healthy
     assert "RX0701: the weights of rank 1 were not finite in 3 rounds" in sick
+
+
+def test_a_nan_that_the_loop_applies_ends_all_workers(pool: Pool) -> None:
+    assert all("RX0701" in message for message in pool.run(fixed_worker, 2, "diloco", "batch"))
 
 
 @pytest.mark.parametrize("family", ["diloco", "streaming"])

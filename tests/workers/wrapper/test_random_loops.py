@@ -30,6 +30,8 @@ FROZEN = 60
 """The feature whose weights a loop copies back. No pass has it as its own, and relaxc's sample of the weights has it."""
 IDLE_STEPS = 16
 """Steps without gradients at the end of a loop, in which all that is late or was rounded away arrives."""
+STEPS_UNTIL_SKIP = 10
+"""With local gradients, all ranks get the NaN of one rank within this many steps."""
 DROPS = ("none", "zeros", "data")
 LAYOUTS = {"one group": 1, "two groups": 1, "two optimizers": 2}
 """The ways to divide the parameters, each with its number of optimizers."""
@@ -46,6 +48,8 @@ class Loop:
     """With two wrappers, each head has its own."""
     has_hooks: bool
     copies_back: bool
+    tests_loss: bool
+    """Whether a rank with local gradients also skips a step if its own loss isn't finite. It then skips alone."""
     events: list[Event]
 
 
@@ -57,6 +61,7 @@ def draw_loop(seed: int) -> Loop:
         wrappers=draw.choice([1, 1, 2]),
         has_hooks=draw.random() < 0.5,
         copies_back=draw.random() < 0.25,
+        tests_loss=seed % 2 == 1,
         events=[],
     )
     events = loop.events
@@ -86,7 +91,7 @@ def draw_loop(seed: int) -> Loop:
             events.append(("new_phase", layout))
             everyone = tuple(range(LAYOUTS[layout]))
         if is_damaged:  # limits.md: a dropped pass that gets a delayed NaN keeps its own gradient
-            events.append(("idle", 1, loop.copies_back))
+            events.append(("idle", 1 if loop.has_scaler or loop.tests_loss else STEPS_UNTIL_SKIP, loop.copies_back))
     events += [("backward", "sync"), ("step", everyone), ("drop", everyone, "none")]
     return loop
 
@@ -231,6 +236,7 @@ class Script:
                 stack.enter_context(wrapper.no_sync())
             y = (self.module if kind.startswith("module") else self.model)(x)
             loss = (y - self.target).tanh().prod() if self.curved else y[:2].sum() - y[2:].sum()
+            self.has_bad_loss = self.loop.tests_loss and self.spec in LOCAL and not loss.isfinite()
             if drop is not None:
                 self.drop(*drop)
             self.scaler.scale(loss * (torch.inf if kind == "overflow" else 1)).backward()
@@ -257,7 +263,7 @@ class Script:
             self.scaler.unscale_(optimizer)
         parameters = [p for optimizer in optimizers for p in parameters_of(optimizer)]
         norm = nn.utils.clip_grad_norm_(parameters, 0.25 if self.curved else 100.0)
-        is_skipped = not self.loop.has_scaler and not norm.isfinite()
+        is_skipped = not self.loop.has_scaler and (self.has_bad_loss or not norm.isfinite())
         for optimizer in () if is_skipped else optimizers:
             self.scaler.step(optimizer)
         self.scaler.update()
@@ -326,7 +332,7 @@ def same_bits(rank: int, _workers: int, seeds: range) -> None:
 
 
 def test_allreduce_has_the_bits_of_ddp(pool: Pool) -> None:
-    pool.run(same_bits, 2, range(short_or_full(8, 60)))
+    pool.run(same_bits, 2, range(short_or_full(8, 200)))
 
 
 def applied_once(rank: int, workers: int, spec: str, seeds: Sequence[int]) -> None:
@@ -344,16 +350,17 @@ def applied_once(rank: int, workers: int, spec: str, seeds: Sequence[int]) -> No
 
 ROUNDS = "relax with late_rounds { period = 2, late = 1, momentum = 0, rate = 1 }"
 """A rising momentum would give each round another length."""
-RECOMMENDED = ["quickstart", "late_gradients", "late_updates", ROUNDS]
+LOCAL = ["late_updates", ROUNDS]
+RECOMMENDED = ["quickstart", "late_gradients", *LOCAL]
 
 
 @pytest.mark.parametrize(("number", "spec"), list(enumerate(RECOMMENDED)))
 def test_each_gradient_is_applied_as_with_ddp_and_all_ranks_see_one_model(pool: Pool, number: int, spec: str) -> None:
-    own_seeds = range(5 * number, 5 * (number + 1))
-    pool.run(applied_once, 2, spec, [*own_seeds, *range(20, short_or_full(20, 40))])
+    count = short_or_full(5, 100)
+    pool.run(applied_once, 2, spec, range(number * count, (number + 1) * count))
 
 
 def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool: Pool) -> None:
     """language.md: with such a spec, an overflow skips a second step. So the loops with an overflow are left out."""
-    seeds = [seed for seed in range(5) if ("backward", "overflow") not in draw_loop(seed).events]
+    seeds = [seed for seed in range(short_or_full(5, 150)) if ("backward", "overflow") not in draw_loop(seed).events]
     pool.run(applied_once, 2, loops.partly_late("heads.0.*"), seeds)

@@ -1,0 +1,36 @@
+"""The NaN in the local gradients of one worker reaches all workers, and the host doesn't wait for its backward pass."""
+
+from __future__ import annotations
+
+import gpu
+import loops
+import pytest
+import torch
+from pool import Pool
+
+
+def skipped_steps(rank: int, _workers: int, offload: bool) -> list[int]:
+    device = gpu.use_device(rank)
+    model, data = loops.mlp().to(device), tuple(part.to(device) for part in loops.batch(rank, 0))
+    optimizer = loops.sgd(model)
+    relaxed = loops.plan("late_updates").attach(model, optimizer, offload=offload)
+    skipped = []
+    for t in range(12):
+        loss = loops.loss(model, data) * (torch.nan if (rank, t) == (1, 2) else 1)
+        with gpu.counting() as counts:
+            loss.backward()
+        assert t < 2 or counts.host_waits == 0
+        if torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0).isfinite():
+            optimizer.step()
+        else:
+            skipped.append(t)
+        optimizer.zero_grad()
+    relaxed.detach()
+    assert all(weight.isfinite().all() for weight in model.parameters())
+    return skipped
+
+
+@gpu.only_stand_in
+@pytest.mark.parametrize("offload", [False, True])
+def test_all_workers_skip_one_later_step(pool: Pool, offload: bool) -> None:
+    assert pool.run(skipped_steps, 2, offload) == [[9], [9]]
