@@ -50,7 +50,7 @@ def switch_plan(worker: Worker, prepared: Prepared, keeps_unsent: bool) -> None:
                 refusal = error.message
         cause = _agree_on_failure(worker, worker.options.group)
         if not cause:
-            if refusal := _first_of_all(refusal, worker, worker.options.group):
+            if refusal := first_of_all(refusal, worker, worker.options.group):
                 raise SwitchError("RX0601", refusal)  # The threads of the new connection end when it is freed.
             with _giving_up_after_error(worker):
                 state = worker.take(InFlight.FINISH) if keeps_unsent else None
@@ -117,12 +117,12 @@ def _giving_up_after_error(worker: Worker) -> Iterator[None]:
 
 def _agree_on_failure(worker: Worker, group: dist.ProcessGroup | None) -> str:
     """If any process has given up the plan, give it up here too, and return the cause. Collective."""
-    if cause := _first_of_all(cause_of_failure(worker), worker, group):
+    if cause := first_of_all(cause_of_failure(worker), worker, group):
         give_up(worker, cause)
     return cause
 
 
-def _first_of_all(text: str, worker: Worker, group: dist.ProcessGroup | None) -> str:
+def first_of_all(text: str, worker: Worker, group: dist.ProcessGroup | None) -> str:
     """Return the first `text` of any process that is not empty. Each shard of a replica has its own `group`."""
     parameters = worker.runner.checked.parameters
     replicas = Replicas(group, parameters.device)

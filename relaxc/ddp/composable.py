@@ -208,7 +208,7 @@ class ShardedModel:
 
         with ExitStack() as stack:
             if module is self._module and (worker := self._model.worker) is not None:
-                stack.callback(model_calls.after_model, worker)
+                stack.callback(model_calls.outside_of_graph, model_calls.after_model, worker)
                 model_calls.before_model(worker, module)
             yield
 

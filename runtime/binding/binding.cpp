@@ -231,6 +231,18 @@ class PyGradientReducer {
     reducer->on_accumulate = [call](int parameter) { with_gil([&] { call(parameter); }); };
   }
 
+  void set_on_error(const py::function& call) {
+    reducer->on_error = [call](const std::exception_ptr& error) {
+      bool goes_on = false;
+      with_gil([&] {
+        torch::translate_exception_to_python(error);
+        const py::error_already_set translated;
+        goes_on = call(translated.value()).cast<bool>();
+      });
+      return goes_on;
+    };
+  }
+
   void set_on_backward(const std::optional<py::function>& call) {
     reducer->on_backward = nullptr;
     if (call) reducer->on_backward = [call = *call] { with_gil([&] { call(); }); };
@@ -362,6 +374,8 @@ void define_gradient_reducer(py::module_& module) {
       .def("watch", [](Self& self, bool watches) { self.reducer->watches = watches; })
       .def("set_on_accumulate", &Self::set_on_accumulate)
       .def("set_loss_scale", &Self::set_loss_scale)
+      .def("set_on_error", &Self::set_on_error)
+      .def("give_up", [](Self& self) { self.reducer->is_given_up = true; })
       .def("set_on_backward", &Self::set_on_backward)
       .def("set_on_program_buckets", &Self::set_on_program_buckets)
       .def("first_lost_hook", [](const Self& self) { return self.reducer->first_lost_hook(); })

@@ -128,8 +128,9 @@ class FailureLog:
             self._wait_until(lambda: self._finished.keys() >= set(self._detector.others), ANNOUNCE_TIMEOUT)
         self.poller.stop()
 
-    def has_finished(self, rank: int) -> bool:
-        return rank in self._finished
+    @property
+    def finished_ranks(self) -> set[int]:
+        return set(self._finished)
 
     def is_delivering(self, rank: int) -> bool:
         """Whether `rank` has finished so recently that its last messages may still arrive."""
@@ -263,6 +264,11 @@ class FailureMonitor:
     def is_fault_tolerant(self) -> bool:
         """Whether a lost worker makes the step void, and doesn't end the run."""
         return bool(self._survivable)
+
+    @property
+    def finished_ranks(self) -> set[int]:
+        """The ranks that have stopped their plans without an error."""
+        return self._log.finished_ranks
 
     def start(self) -> None:
         self._detector.call = ""
@@ -420,7 +426,7 @@ class FailureMonitor:
         if sick := [rank for rank, report in reports.items() if report.error == NOT_FINITE]:
             return ExchangeError("RX0701", f"rank {self._rank}: {NOT_FINITE} on rank {_list(sick)}", RESTART)
         missing = [r for r in range(self._workers) if r not in reports]
-        if self.loop.position.skips and missing and all(map(self._log.has_finished, missing)):
+        if self.loop.position.skips and missing and self.finished_ranks.issuperset(missing):
             skip = describe_skip(self._rank, self.loop.position.last_skip)
             message = f"{failed}: the loop of rank {_list(missing)} has ended earlier, and {skip}"
             return WorkerLost("RX0603", message, f"{SKIP_HELP}; {UNEVEN_LOOPS}")

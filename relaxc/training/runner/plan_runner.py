@@ -109,6 +109,7 @@ class PlanRunner:
 
     def abort(self) -> None:
         """Break the connections, so that the waits of all workers fail at once, and end the threads that exchange."""
+        self.connection.reducer.give_up()
         for groups in self.connection.all_groups:
             groups.abort()
         for queue in _queues(self.connection):

@@ -1,17 +1,74 @@
-"""Gives up a plan after an error, so that the script can train on without it."""
+"""Gives up a plan after an error, so that the script can train on without it.
+
+Each hook runs its event through `guarded`, and the reducer passes its errors to `survives`. Both let an error through
+unless the worker has an `on_give_up`. Once the plan is given up, the hooks do nothing, and the worker trains alone.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
+from typing import Any
 
 import torch
 
+from relaxc.errors import ExchangeError
+from relaxc.training.runner.misuse import Closure
 from relaxc.training.worker.worker import Worker
+
+OF_SCRIPT = "_relaxc_of_script"
+"""The attribute that marks an error of the script's closure, which passes through the plan's code."""
 
 
 def cause_of_failure(worker: Worker) -> str:
     """Return why this worker has given up its plan, or an empty string."""
     return worker.runner.connection.failures.cause
+
+
+def guarded(event: Callable[..., Any], worker: Worker, *arguments: Any) -> Any:
+    """Return `event(worker, *arguments)`, or None if the plan has been given up before or during the call."""
+    if cause_of_failure(worker):
+        return None
+    try:
+        return event(worker, *arguments)
+    except Exception as error:
+        if not survives(worker, error):
+            raise
+    return None
+
+
+def survives(worker: Worker, error: BaseException) -> bool:
+    """Give up the plan if the worker may go on after this error, and return whether it goes on."""
+    if worker.on_give_up is None or not isinstance(error, Exception) or hasattr(error, OF_SCRIPT):
+        return False
+    give_up(worker, error)
+    return True
+
+
+def guarded_step(worker: Worker, number: int, closure: Closure | None) -> Closure | None:
+    """Like `guarded` for `Worker.before_step`. The closure runs once for each call by the optimizer, also if the plan
+    fails before or after it."""
+    if closure is None or worker.on_give_up is None:
+        return guarded(Worker.before_step, worker, number, closure)  # type: ignore[no-any-return]
+    losses = []
+
+    def for_plan() -> Any:
+        try:
+            losses.append(closure())
+        except Exception as error:
+            setattr(error, OF_SCRIPT, True)
+            raise
+        if cause := cause_of_failure(worker):
+            raise ExchangeError("RX0603", cause)  # skips the rest of the plan's event
+        return losses[-1]
+
+    with_plan = guarded(Worker.before_step, worker, number, for_plan)
+
+    def for_optimizer() -> Any:
+        guarded(lambda _: with_plan(), worker)
+        return losses.pop() if losses else closure()
+
+    return for_optimizer
 
 
 def give_up(worker: Worker, error: Exception | str) -> None:
@@ -39,3 +96,5 @@ def give_up(worker: Worker, error: Exception | str) -> None:
         with torch.no_grad(), suppress(Exception):
             programs.result.hide(keep_leads=True)
         programs.result.forget()
+    if worker.on_give_up is not None:
+        worker.on_give_up(cause_of_failure(worker))

@@ -33,6 +33,7 @@ from relaxc.training.runner.misuse import refuse_step_in_backward
 from relaxc.training.runner.repeated_batches import RepeatedBatches
 from relaxc.training.state.in_optimizer import StateDictHook, carrier_of, slot_of
 from relaxc.training.worker import model_calls
+from relaxc.training.worker.guard import guarded, guarded_step, survives
 from relaxc.training.worker.phase import AWAITING_STEP
 from relaxc.training.worker.resume import ignore_load_within_step, make_entry, restart_if_loaded
 from relaxc.training.worker.worker import Worker
@@ -76,11 +77,16 @@ class MethodWrapper:
 class ScalerHooks:
     """Calls `on_skip(index)` when the scaler skips the step of `optimizers[index]`.
 
-    A fused optimizer skips within its own step, which no hook sees. `sees_all_skips` makes the scaler skip it instead.
+    A fused optimizer skips within its own step, which no hook sees. If `sees_all_skips(optimizer)`, the scaler skips it
+    instead.
     """
 
     def __init__(
-        self, scaler: Any, optimizers: Sequence[Optimizer], on_skip: Callable[[int], None], sees_all_skips: bool
+        self,
+        scaler: Any,
+        optimizers: Sequence[Optimizer],
+        on_skip: Callable[[int], None],
+        sees_all_skips: Callable[[Optimizer], bool],
     ) -> None:
         self._scaler = scaler
         self._on_skip = on_skip
@@ -105,7 +111,7 @@ class ScalerHooks:
         if first not in self._first_parameter_ids or not self._scaler.is_enabled():
             return step(optimizer, *args, **kwargs)
         _check_again_after_overflow(self._scaler, optimizer)
-        with _without_fused_unscaling(optimizer) if self._sees_all_skips else nullcontext():
+        with _without_fused_unscaling(optimizer) if self._sees_all_skips(optimizer) else nullcontext():
             result = step(optimizer, *args, **kwargs)
         if not self._optimizer_stepped:
             self._on_skip(self._first_parameter_ids.index(first))
@@ -127,23 +133,28 @@ class ScalerHooks:
                 self._on_skip(index)
 
 
-@contextmanager
-def _without_fused_unscaling(optimizer: Any) -> Iterator[None]:
-    """Make the scaler, not the optimizer, unscale the gradients and skip the step.
+def has_fused_unscaling(optimizer: Optimizer) -> bool:
+    """Return whether the optimizer unscales its gradients within its step.
 
-    A fused optimizer would do both inside of its kernel, after the plan's hooks have used the gradients.
-
-    Raises ExchangeError (RX0614) for a fused optimizer with float16 gradients, which the scaler refuses to unscale.
+    Raises ExchangeError (RX0614) if the scaler can't do that in its place, since it refuses float16 gradients.
     """
     if not getattr(optimizer, FUSED_UNSCALING, False):
-        yield
-        return
+        return False
     if any(p.requires_grad and p.dtype == torch.float16 for p in parameters_of(optimizer)):
         raise ExchangeError(
             "RX0614",
             "relaxc must know of an overflow before the step, and a GradScaler can't unscale float16",
             "keep the parameters in float32 and use torch.autocast, or use bfloat16 without a GradScaler",
         )
+    return True
+
+
+@contextmanager
+def _without_fused_unscaling(optimizer: Any) -> Iterator[None]:
+    """Make the scaler, not the optimizer, unscale the gradients and skip the step.
+
+    A fused optimizer would do both inside of its kernel, after the plan's hooks have used the gradients.
+    """
     setattr(optimizer, FUSED_UNSCALING, False)
     try:
         yield
@@ -217,8 +228,8 @@ class StepHooks:
         self._step = _frame_of_step()
         self._inner_steps = 0
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
-        ignore_load_within_step(worker)
-        replaced = worker.before_step(self._number, closure)
+        guarded(ignore_load_within_step, worker)
+        replaced = guarded_step(worker, self._number, closure)
         if replaced is None:
             return None
         return (args[0], replaced, *args[2:]), {k: v for k, v in kwargs.items() if k != "closure"}
@@ -230,7 +241,7 @@ class StepHooks:
             return
         self._step = None
         if (worker := self._worker()) is not None:
-            worker.after_step(self._number)
+            guarded(Worker.after_step, worker, self._number)
 
     @property
     def running(self) -> bool:
@@ -276,7 +287,7 @@ class TorchHooks:
         self._handles.extend(_register_step_hooks(worker))
         self._slots = [(carrier_of(o), slot_of(checked.training.model, o)) for o in checked.training.optimizers]
         for number, (carrier, slot) in enumerate(self._slots):
-            carrier.make_entry[slot] = partial(_weak_event(make_entry, worker), number == 0)
+            carrier.make_entry[slot] = partial(_guarded_event(make_entry, worker), number == 0)
 
     def remove(self) -> None:
         if (checked := self._checked) is None:
@@ -300,12 +311,22 @@ def _weak_event(event: Callable[..., Any], worker: Worker) -> Callable[..., Any]
     return call
 
 
+def _guarded_event(event: Callable[..., Any], worker: Worker) -> Callable[..., Any]:
+    """Like `_weak_event`, for a hook that the reducer doesn't call. The reducer guards its own callbacks."""
+    return _weak_event(partial(guarded, event), worker)
+
+
+def _guarded_hook(event: Callable[..., None], worker: Worker) -> ModuleHook:
+    return ModuleHook(model_calls.outside_of_graph, event, worker)
+
+
 def _set_reducer_callbacks(worker: Worker) -> None:
     runner = worker.runner
     reducer = runner.connection.reducer
     reducer.set_on_program_buckets(weak_call(runner.buckets_ready))
     reducer.set_on_accumulate(_weak_event(_on_accumulate, worker))
     reducer.set_on_backward(_weak_event(_on_backward, worker))
+    reducer.set_on_error(_weak_event(survives, worker))
     if (processes := runner.host_processes) is not None:
         reducer.set_host_callbacks(weak_call(processes.begin_pass), weak_call(processes.before_sending))
 
@@ -334,6 +355,10 @@ def _follows_all_steps(worker: Worker) -> bool:
     return bool(worker.runner.programs) or worker.recovery is not None
 
 
+def _must_see_skips(worker: Worker, optimizer: Optimizer) -> bool:
+    return _follows_all_steps(worker) and has_fused_unscaling(optimizer)
+
+
 def _register_model_hooks(worker: Worker) -> Iterator[Any]:
     """Register the hooks on the modules and the frozen parameters, and yield their handles.
 
@@ -344,13 +369,13 @@ def _register_model_hooks(worker: Worker) -> Iterator[Any]:
     programs = worker.runner.programs
     model = checked.training.model
     if programs or any(body.gradient is not None and body.gradient.is_remembered for body in checked.compiled.bodies):
-        load = ModuleHook(model_calls.before_load, worker)
+        load = _guarded_hook(model_calls.before_load, worker)
         yield from (m.register_load_state_dict_pre_hook(load) for m in model.modules())  # type: ignore[no-untyped-call]
     if programs:
-        read = ModuleHook(model_calls.before_state_dict, worker)
+        read = _guarded_hook(model_calls.before_state_dict, worker)
         yield from (m.register_state_dict_pre_hook(read) for m in model.modules())  # type: ignore[no-untyped-call]
     if programs.result_buckets:
-        yield model.register_forward_hook(ModuleHook(model_calls.after_model, worker), always_call=True)
+        yield model.register_forward_hook(_guarded_hook(model_calls.after_model, worker), always_call=True)
     if _follows_all_steps(worker):
         yield from register_module_hooks(worker)
     if programs.result_buckets:
@@ -371,8 +396,9 @@ def _register_step_hooks(worker: Worker) -> Iterator[Any]:
         if not _sends_within_step(worker.runner.programs):
             _move_before_other_hooks(optimizer)
     if training.scaler is not None:
-        on_skip = _weak_event(_on_scaler_skip, worker)
-        yield from ScalerHooks(training.scaler, training.optimizers, on_skip, _follows_all_steps(worker)).handles
+        on_skip = _guarded_event(_on_scaler_skip, worker)
+        sees_all_skips = _guarded_event(_must_see_skips, worker)
+        yield from ScalerHooks(training.scaler, training.optimizers, on_skip, sees_all_skips).handles
     has_delay = any(body.gradient is not None and body.gradient.delay for body in worker.runner.checked.compiled.bodies)
     yield _refuse_other_optimizers(worker, step_hooks, bool(worker.runner.programs) or has_delay)
 
@@ -428,7 +454,7 @@ def _refuse_other_optimizers(worker: Worker, step_hooks: Sequence[StepHooks], ne
             )
         runner.passes.stepped(None)
 
-    return watch_steps(_weak_event(refuse, worker))
+    return watch_steps(_guarded_event(refuse, worker))
 
 
 def register_module_hooks(worker: Worker) -> list[Any]:
@@ -452,4 +478,4 @@ def _refuse_unfrozen(name: str, parameter: nn.Parameter, worker: Worker) -> Any:
             raise ModelError("RX0410", message, begin_again(worker.training.model))
 
     with unfrozen([parameter]):
-        return parameter.register_post_accumulate_grad_hook(_weak_event(refuse, worker))  # type: ignore[no-untyped-call]
+        return parameter.register_post_accumulate_grad_hook(_guarded_event(refuse, worker))  # type: ignore[no-untyped-call]

@@ -15,9 +15,13 @@ from torch._compile import _disable_dynamo
 
 from relaxc.kinds import Stage
 from relaxc.training.detection import own_socket
+from relaxc.training.worker.guard import guarded
 from relaxc.training.worker.phase import AWAITING_STEP, PAUSED, Phase, Sync
 from relaxc.training.worker.resume import restart_if_loaded
 from relaxc.training.worker.worker import Worker
+
+outside_of_graph = _disable_dynamo(guarded)
+"""Like `guarded`, for an event that torch.compile must not trace."""
 
 # --- forward
 
@@ -56,18 +60,18 @@ def _prepare_model(worker: Worker, model: nn.Module) -> None:
         worker.sync.set(Sync.ALL if flag else Sync.NONE)
     if not torch.compiler.is_compiling():
         own_socket().record_event(worker.progress.iterations)
-        runner.checks.before_forward(model)
+        guarded(lambda _: runner.checks.before_forward(model), worker)
     if runner.programs or runner.join:
-        _start_forward(worker, whole=True)
+        outside_of_graph(_start_forward, worker, True)
     elif not torch.compiler.is_compiling() and torch.is_grad_enabled():
-        begin_pass(worker)
+        guarded(begin_pass, worker)
 
 
 def _prepare_submodule(worker: Worker) -> None:
     runner = worker.runner
     is_ready = worker.phase is Phase.TRAINING and runner.programs.reads_are_safe
     if runner.join or (runner.programs and not is_ready):
-        _start_forward(worker, whole=False)
+        outside_of_graph(_start_forward, worker, False)
 
 
 def begin_pass(worker: Worker, whole: bool = True) -> None:
@@ -76,7 +80,6 @@ def begin_pass(worker: Worker, whole: bool = True) -> None:
     worker.before_pass(whole)
 
 
-@_disable_dynamo
 def _start_forward(worker: Worker, whole: bool) -> None:
     """Put the weights for this forward into the model. A training pass also starts the programs' iteration."""
     runner = worker.runner
@@ -118,7 +121,6 @@ def _interrupts_training(worker: Worker) -> bool:
     return worker.progress.iterations > 0 and not is_sending and runner.writes.sample.is_untouched
 
 
-@_disable_dynamo
 def after_model(worker: Worker, *_: Any) -> None:
     """After a forward of the whole model, also if it raised an exception."""
     if worker.phase is Phase.FORWARD:

@@ -99,7 +99,7 @@ def _rung(worker: Worker) -> dict[str, int]:
 def _read_state(worker: Worker) -> dict[str, Any]:
     """Return the state, or nothing if the plan has no complete state now. It neither sends nor raises."""
     runner = worker.runner
-    if runner.is_stopped or runner.is_void or worker.phase is not Phase.BETWEEN:
+    if runner.is_stopped or runner.connection.failures.has_failed or worker.phase is not Phase.BETWEEN:
         return {}
     try:
         with runner.collective("optimizer.state_dict()"):

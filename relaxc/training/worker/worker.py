@@ -15,7 +15,7 @@ Layers decide on the last two changes. A `Worker` knows only one of them, as a `
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any, Protocol
 
@@ -104,6 +104,8 @@ class Worker:
         self.options = options
         self.progress = progress
         self.recovery = recovery
+        self.on_give_up: Callable[[str], None] | None = None
+        """If it is set, an error in a hook only ends the plan (guard.py), and this function gets the cause."""
         self.rung: int | None = None
         """The rung of a plan that the run has chosen. A saved state names it, so a resumed run takes the same plan."""
         self.runner = PlanRunner(plan, options, state, is_new=not progress.iterations)

@@ -61,10 +61,11 @@ void GradientReducer::attach() {
     make_views(static_cast<int>(i));
     const auto before = [self, i] {
       auto reducer = self.lock();
-      if (reducer && reducer->watches && reducer->backward_.expired()) reducer->on_accumulate(static_cast<int>(i));
+      if (reducer && reducer->watches && reducer->backward_.expired())
+        reducer->run_hook([&] { reducer->on_accumulate(static_cast<int>(i)); });
     };
     const auto on_ready = [self, i] {
-      if (auto reducer = self.lock()) reducer->autograd_hook(static_cast<int>(i));
+      if (auto reducer = self.lock()) reducer->run_hook([&] { reducer->autograd_hook(static_cast<int>(i)); });
     };
     const auto on_compiled = [self] {
       if (auto reducer = self.lock()) reducer->raise_compiled_autograd();
@@ -115,6 +116,15 @@ std::shared_ptr<GradientWork> GradientReducer::make_work(size_t age) {
 }
 
 // --- during backward
+
+void GradientReducer::run_hook(const std::function<void()>& hook) {
+  if (is_given_up) return;
+  try {
+    hook();
+  } catch (const std::exception&) {
+    if (!on_error || !on_error(std::current_exception())) throw;
+  }
+}
 
 void GradientReducer::autograd_hook(int index) {
   if (!enabled) return;
@@ -285,7 +295,7 @@ void GradientReducer::check_gradient(const Parameter& parameter, const at::Tenso
 
 void GradientReducer::queue_callback(std::shared_ptr<Backward> backward) {
   torch::autograd::Engine::get_default_engine().queue_callback([backward = std::move(backward)] {
-    if (auto reducer = backward->reducer.lock()) reducer->end_of_backward(backward);
+    if (auto reducer = backward->reducer.lock()) reducer->run_hook([&] { reducer->end_of_backward(backward); });
   });
 }
 
@@ -309,7 +319,7 @@ void GradientReducer::end_of_backward(const std::shared_ptr<Backward>& backward)
 
 void GradientReducer::backward_failed() {
   auto work = std::exchange(current_, nullptr);
-  if (!work) return;
+  if (!work || is_given_up) return;
   const bool gradients_sent = has_buckets() && (!queue_->cancel(work) || work->has_encoded);
   const bool host_has_sent = host_mean && host_mean->has_sent();
   if (!(gradients_sent || programs_.sent || host_has_sent) || queue_->failure()) return;

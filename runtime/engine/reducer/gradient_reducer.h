@@ -15,6 +15,7 @@
 #include <ATen/core/Tensor.h>
 
 #include <deque>
+#include <exception>
 #include <functional>
 #include <map>
 #include <memory>
@@ -85,6 +86,10 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   std::function<void(const std::string&, const std::string&, const std::string&)> raise_error;
   // Called with the iteration if an exception ends backward after a bucket was sent, so the exchange can't complete.
   std::function<void(uint64_t)> on_backward_exception;
+  // Called with an exception of the reducer or its callbacks. Returns whether backward goes on without it.
+  std::function<bool(const std::exception_ptr&)> on_error;
+  // Set when Python has given up the plan. The hooks stay, but do nothing, so `.grad` keeps this worker's gradients.
+  bool is_given_up = false;
 
   uint64_t iterations() const { return iterations_; }  // counts the backward passes outside of no_sync()
   // The loss scale that gradients and residuals are multiplied by.
@@ -133,6 +138,7 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   const at::Tensor& bucket_view(int parameter, const Work& work) const;
 
   // During backward.
+  void run_hook(const std::function<void()>& hook);
   void autograd_hook(int parameter);
   void add_gradient(int parameter);
   void collect_gradients(bool wait);
