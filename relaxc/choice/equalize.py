@@ -46,6 +46,7 @@ def make_equal(model: nn.Module, optimizers: Sequence[Optimizer], scaler: Any, g
     """
     drop_gathered_weights(model)
     replicas = Replicas(group, local_part(next(model.parameters())).device)
+    optimizers = optimizers[: min(replicas.gather([len(optimizers)])[0])]  # One rank alone may have a further one.
     with torch.no_grad():
         averaged: list[torch.Tensor] = []
         copied: list[torch.Tensor] = []

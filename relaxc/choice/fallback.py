@@ -18,6 +18,7 @@ import time
 import uuid
 import weakref
 from contextlib import suppress
+from typing import Any
 
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore  # not exported to type checkers
@@ -43,7 +44,8 @@ class Fallback:
     def __init__(self, worker: Worker) -> None:
         parameters = worker.runner.checked.parameters
         name = first_of_all(uuid.uuid4().hex, worker, worker.options.group)  # The shards have no common keys yet.
-        self._store = PrefixStore(f"relaxc/fallback/{name}", dist.distributed_c10d._get_default_store())  # noqa: SLF001
+        store = dist.distributed_c10d._get_default_store()  # noqa: SLF001 - there is no public function
+        self._store: Any = PrefixStore(f"relaxc/fallback/{name}", store)
         self._worker = weakref.ref(worker)
         self._failures = worker.runner.connection.failures
         self._groups = worker.runner.connection.groups

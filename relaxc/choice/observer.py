@@ -23,6 +23,7 @@ from relaxc.choice.timer import StepTimer, mark_waits_of_steps
 from relaxc.choice.times import SAMPLES, StepSample, typical_step
 from relaxc.log import logger
 from relaxc.training.runner.plan_runner import PlanRunner
+from relaxc.training.worker.guard import cause_of_failure
 from relaxc.training.worker.phase import PAUSED
 from relaxc.training.worker.worker import Worker
 
@@ -85,7 +86,7 @@ class StepFinder(Generic[Model]):
             if model not in self._updated and model.is_updated_by(optimizer):
                 self._updated.add(model)
                 self._last_steps[model] = self.steps
-                model.progress.iterations += model.worker is None
+                model.progress.iterations += model.worker is None or bool(cause_of_failure(model.worker))
 
 
 @cache

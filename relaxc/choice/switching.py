@@ -7,11 +7,12 @@ plan affects.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
 import torch.distributed as dist
+from torch.optim import Optimizer
 
 from relaxc.choice.equalize import Replicas, make_equal
 from relaxc.errors import ExchangeError
@@ -61,10 +62,11 @@ def switch_plan(worker: Worker, prepared: Prepared, keeps_unsent: bool) -> None:
         raise BrokenSwitchError("RX0601", cause)
 
 
-def leave_plan(worker: Worker, group: dist.ProcessGroup | None) -> None:
+def leave_plan(worker: Worker, group: dist.ProcessGroup | None, others: Sequence[Optimizer] = ()) -> None:
     """Detach the plan, and leave equal models and optimizers on all workers, from which DDP or any plan can go on.
 
-    A later `AttachedPlan.detach()` does nothing. `group` is the script's group, as for `make_equal`.
+    A later `AttachedPlan.detach()` does nothing. `group` is the script's group, as for `make_equal`. `others` are
+    optimizers of the model that the plan doesn't follow, since the script has begun to use them after a failure.
 
     - A plan with equal gradients leaves its result as it is. Residuals and delayed gradients are dropped.
     - A plan with own weights finishes its rounds. The model gets the mean of the own weights and the unsent updates,
@@ -85,7 +87,10 @@ def leave_plan(worker: Worker, group: dist.ProcessGroup | None) -> None:
         worker.close()
     _write_own_weights(worker, state)
     if has_failed or not keeps_replicas_equal:
-        make_equal(worker.training.model, worker.training.optimizers, worker.training.scaler, group)
+        optimizers = list(dict.fromkeys([*worker.training.optimizers, *others]))
+        make_equal(worker.training.model, optimizers, worker.training.scaler, group)
+    if has_failed:  # The workers have stopped counting in different steps.
+        worker.progress.iterations = int(first_of_all(str(worker.progress.iterations), worker, group))
 
 
 def _finish(worker: Worker, keeps_replicas_equal: bool) -> State | None:

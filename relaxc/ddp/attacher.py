@@ -40,6 +40,7 @@ from relaxc.training.remedies import WRAPPER_KEY
 from relaxc.training.runner.misuse import group_sizes
 from relaxc.training.session import AttachedPlan
 from relaxc.training.setup.checks import process_group
+from relaxc.training.worker.guard import guarded
 from relaxc.training.worker.model_calls import is_training_pass
 from relaxc.training.worker.new_optimizers import all_have_new_optimizers, keep_optimizers, replace_optimizers
 from relaxc.training.worker.phase import PAUSED, Phase, Sync
@@ -273,12 +274,12 @@ class Attacher:
     def _restart_if_loaded(self) -> None:
         """Restart from a loaded optimizer before the model is called."""
         if (worker := self.worker) is not None:
-            restart_if_loaded(worker)
+            guarded(restart_if_loaded, worker)
 
     def _update(self, get_sample: Callable[[], Sample] | None = None) -> None:
         """Attach, or let the attached plan follow new optimizers. The first attach traces the sample."""
         if (worker := self.worker) is not None:
-            self._follow_script(worker)
+            guarded(self._follow_script, worker)
             return
         self._newest_number = newest_number()
         optimizers = self._find_optimizers()

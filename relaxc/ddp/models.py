@@ -43,6 +43,7 @@ from relaxc.training.model.step_watchers import watch_steps
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.plan import Plan
 from relaxc.training.session import AttachedPlan
+from relaxc.training.setup.next_plan import SwitchError
 from relaxc.training.worker.guard import give_up
 from relaxc.training.worker.worker import Worker
 
@@ -295,9 +296,10 @@ class ModelWithChoice(ChosenModel):
             attacher = Attacher(self.module, plan, self._arguments, advises=False, leave=weak_call(self._leave_plan))
         try:
             attacher.attach({} if trace is None else {"sample": trace})
-        except RelaxError:
+        except RelaxError as error:
             attacher.detach()
-            raise
+            # A worker that the plan can't reach may still be reachable for torch, which reports a lost worker itself.
+            raise SwitchError(error.code, error.message) from error
         assert attacher.worker is not None
         attacher.worker.progress = self.progress
         self.attacher = attacher
@@ -306,7 +308,8 @@ class ModelWithChoice(ChosenModel):
 
     def _leave_plan(self) -> None:
         if (worker := self.worker) is not None:
-            switching.leave_plan(worker, self.group)
+            used = [optimizer for optimizer in find_optimizers(self.weights) if optimizer in self._known_optimizers]
+            switching.leave_plan(worker, self.group, used)
         if self.attacher is not None:
             self._resume_torch()
 

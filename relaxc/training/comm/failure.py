@@ -327,7 +327,7 @@ class FailureMonitor:
         with self._detector.waiting(f"the vote on {change}") as wait:
             while (verdict := self.loop.proposals.verdict(proposal)) is None:
                 self.raise_if_failed()
-                if self._detector.lost or any(map(self._log.has_finished, wait.ranks)):
+                if self._detector.lost or self.finished_ranks.intersection(wait.ranks):
                     return False
                 if time.monotonic() - wait.since > self._timeout:
                     self.on_failure(iteration, -1, -1, f"the vote on {change} has timed out")

@@ -39,7 +39,9 @@ def guarded(event: Callable[..., Any], worker: Worker, *arguments: Any) -> Any:
 
 def survives(worker: Worker, error: BaseException) -> bool:
     """Give up the plan if the worker may go on after this error, and return whether it goes on."""
-    if worker.on_give_up is None or not isinstance(error, Exception) or hasattr(error, OF_SCRIPT):
+    if worker.on_give_up is None or worker.runner.is_stopped:
+        return False
+    if not isinstance(error, Exception) or hasattr(error, OF_SCRIPT):
         return False
     give_up(worker, error)
     return True
