@@ -11,8 +11,8 @@ SECONDS_BETWEEN_REPORTS = 0.5
 SECONDS_WHILE_SEARCHING = 0.1
 SECONDS_PER_PROCESS = 0.01
 """Rank 0 merges all reports, so a run with many processes reports less often."""
-ROUND_TRIPS, POLLING_SECONDS = 4, 0.01
-"""A round of reports takes this many round trips to the store, and these seconds in addition."""
+ROUND_TRIPS, POLLING_SECONDS = 2, 0.01
+"""On an idle link, a round of reports takes this many round trips to the store, and these seconds in addition."""
 MOST_STEPS = 8
 """A report is read after at most this many steps, since the steps may have become much slower."""
 NEGLIGIBLE_SHARE = 0.01
@@ -29,7 +29,8 @@ def exchanges_until_report(report: StepReport, times: TypicalStep, is_searching:
 
 def exchanges_until_read(last: StepReport, times: TypicalStep, is_searching: bool, stride: int) -> int:
     """Return the exchanges after which a report has arrived. A plan waits for all workers within `stride` exchanges."""
-    steps = (2 * ROUND_TRIPS * last.latency + POLLING_SECONDS) / times.step
-    if is_searching and steps < NEGLIGIBLE_SHARE:
+    on_idle_link = 2 * ROUND_TRIPS * last.latency + POLLING_SECONDS
+    if is_searching and on_idle_link < NEGLIGIBLE_SHARE * times.step:
         return 0
+    steps = max(on_idle_link, last.round_seconds) / times.step  # The reports may queue behind the gradients.
     return max(math.ceil(min(steps, MOST_STEPS) * times.exchanges), stride)

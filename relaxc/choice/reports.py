@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import secrets
 import threading
+import time
 import weakref
 from collections import Counter, deque
 from collections.abc import Sequence
@@ -16,7 +17,7 @@ from datetime import timedelta
 import msgspec
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore  # not exported to type checkers
+from torch._C._distributed_c10d import PrefixStore, Store  # not exported to type checkers
 
 from relaxc.choice.habits import ScriptHabit
 from relaxc.choice.times import StepSample, merge_samples
@@ -27,6 +28,7 @@ from relaxc.training.comm.process_groups import Rendezvous, measure_latency, to_
 from relaxc.training.detection import Poller, machine
 from relaxc.training.setup.steps import timeout_of
 
+ABSENT = "absent"
 FIRST_PAUSE, LONGEST_PAUSE = 0.002, 0.1
 """The seconds between two looks into the store. The pause doubles after each look."""
 
@@ -43,6 +45,8 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     machines: dict[str, int] = {}
     """The number of processes on each machine."""
     latency: float = 0.0
+    round_seconds: float = 0.0
+    """The time that the last round of reports has taken."""
     spare_memory: int | None = None
     limits: list[int] = []
     """The last rung that each wrapper allows. The machines may have been started with different options."""
@@ -76,6 +80,7 @@ def merge(reports: Sequence[StepReport]) -> StepReport:
         samples=merge_samples([report.samples for report in reports]),
         machines=dict(sum((Counter(report.machines) for report in reports), Counter())),
         latency=max(report.latency for report in reports),
+        round_seconds=max(report.round_seconds for report in reports),
         spare_memory=min((r.spare_memory for r in reports if r.spare_memory is not None), default=None),
         limits=sorted({limit for report in reports for limit in report.limits}),
         error=next((report.error for report in reports if report.error), ""),
@@ -104,6 +109,9 @@ class ReportRound:
         self._error = ""
         self.merged: StepReport | None = None
         """None until all reports have arrived."""
+        self.seconds = 0.0
+        """The time until the merged report has arrived."""
+        self._start = time.monotonic()
         self._poller = Poller("relaxc reports", self._poll)
         weakref.finalize(self, self._poller.stop)
         self._poller.start()
@@ -126,6 +134,7 @@ class ReportRound:
         except RuntimeError as error:  # the base class of torch's errors
             self._error = f"the store doesn't answer: {first_line(str(error))}"
         if self.merged is not None or self._error:
+            self.seconds = time.monotonic() - self._start
             self._place = None  # It would keep the store open.
             self._has_ended.set()
             self._poller.stop()
@@ -139,7 +148,7 @@ class ReportRound:
 
     def _merge(self, place: Rendezvous) -> StepReport | None:
         store = place.store
-        lines = store.get(f"reports/{self._number}").splitlines()
+        lines = _peek(store, f"reports/{self._number}").splitlines()
         if len(lines) < place.workers:
             return None
         merged = merge([msgspec.json.decode(line, type=StepReport) for line in lines])
@@ -151,8 +160,14 @@ class ReportRound:
         return merged
 
     def _fetch(self, place: Rendezvous) -> StepReport | None:
-        store, key = place.store, f"merged/{self._number}"
-        return msgspec.json.decode(store.get(key), type=StepReport) if store.check([key]) else None
+        value = _peek(place.store, f"merged/{self._number}")
+        return msgspec.json.decode(value, type=StepReport) if value else None
+
+
+def _peek(store: Store, key: str) -> bytes:
+    """Return the value of a key, or no bytes. This takes one round trip, where `check` and `get` take three."""
+    value = store.compare_set(key, ABSENT, ABSENT)  # For a missing key, it sets nothing and returns the expected value.
+    return b"" if value == ABSENT.encode() else value
 
 
 class Reports:
@@ -177,7 +192,8 @@ class Reports:
     def send(self, report: StepReport) -> None:
         """Start the next round."""
         self._rounds += 1
-        report = msgspec.structs.replace(report, machines={machine(): 1}, latency=self._latency)
+        seconds = self._recent[-1].seconds if self._recent else 0.0
+        report = msgspec.structs.replace(report, machines={machine(): 1}, latency=self._latency, round_seconds=seconds)
         place = Rendezvous(self._store(), dist.get_rank(), dist.get_world_size())
         self._recent.append(ReportRound(place, self._rounds, report))
 

@@ -102,5 +102,6 @@ def simulated_link(
         stack.enter_context(patch.object(BackgroundTrace, "result", property(BackgroundTrace.wait)))
         stack.enter_context(patch.object(Account, "_write"))
         stack.enter_context(patch("relaxc.choice.reports.measure_latency", return_value=50e-6))
+        stack.enter_context(patch("relaxc.choice.reports.time", SimpleNamespace(monotonic=lambda: 0.0)))
         link.lines = stack.enter_context(logged())
         yield link
