@@ -104,6 +104,7 @@ class Chooser(Observer[ChosenModel]):
         So from now on, the processes decide and switch only here, and a plan has no fallback.
         """
         model.uses_join = True
+        self._log.notes_join()
         self.add(model)
         models = _with(model, self.loop.models)
         if self._policy.rung > self._policy.default_limit or any(each.fallback for each in models):

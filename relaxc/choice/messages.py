@@ -53,6 +53,11 @@ class ChoiceLog:
     def stays_for_good(self, reason: str) -> None:
         self._decide(f"the run stays with {self._own_name}, since {reason}", stays=True)
 
+    def notes_join(self) -> None:
+        self._say(
+            "the script uses join(), so the run changes its plan only where the script enters join()", once="join"
+        )
+
     def has_no_reports(self, reason: str) -> None:
         self._say(f"the run no longer changes its plan, since {reason}", logging.WARNING)
 
