@@ -36,6 +36,8 @@ FIRST_PAUSE, LONGEST_PAUSE = 0.002, 0.1
 class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What one process knows. After `merge`, what all processes know together."""
 
+    rank: int = 0
+    """It makes the reports differ, since a FileStore may drop the second of two equal texts."""
     step: int = 0
     exchanges: int = 0
     """The exchanges since the last switch."""
@@ -103,7 +105,7 @@ class ReportRound:
     def __init__(self, place: Rendezvous, number: int, report: StepReport) -> None:
         self._place: Rendezvous | None = place
         self._number = number
-        self._unsent: StepReport | None = report
+        self._unsent: StepReport | None = msgspec.structs.replace(report, rank=place.rank)
         self._pause = FIRST_PAUSE / 2
         self._has_ended = threading.Event()
         self._error = ""

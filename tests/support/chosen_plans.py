@@ -42,7 +42,7 @@ class Run:
 
     def train(self, steps: int, model: nn.Module | None = None) -> None:
         for _ in range(steps):
-            loops.step(model or self.model, self.optimizer, self.rank, self.steps)
+            loops.step(self.model if model is None else model, self.optimizer, self.rank, self.steps)
             self.steps += 1
 
     def values(self) -> list[torch.Tensor]:

@@ -17,7 +17,8 @@ from pool import Pool
 from torch import nn
 from waiting import until
 
-from relaxc.choice.switching import BrokenSwitchError, leave_plan, prepare_plan, switch_plan
+from relaxc.choice.suitability import prepare_plan
+from relaxc.choice.switching import BrokenSwitchError, leave_plan, switch_plan
 from relaxc.errors import RelaxError
 from relaxc.training.setup.next_plan import SwitchError
 

@@ -1,0 +1,148 @@
+"""No error of a plan that the run has chosen ends the run, and no failed switch does."""
+
+from __future__ import annotations
+
+import itertools
+from contextlib import nullcontext
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+import loops
+import pytest
+import torch
+import torch.distributed as dist
+from chosen_plans import Run
+from pool import Pool
+from simulated_link import Link, only, simulated_link
+from waiting import until
+
+import relaxc
+from relaxc.ddp import composable
+
+SLOW = pytest.mark.slow
+SLOW_LINK = 1.0
+TORCH = "allreduce"
+
+
+class WrappedRun(Run):
+    """Trains without a spec, and averages its loss in each step."""
+
+    def __init__(self, link: Link, hosts: str, shards: int = 1, is_compiled: bool = False) -> None:
+        super().__init__(hosts, shards)
+        self.link, self.rungs = link, [TORCH]
+        self.called: Any = self.model
+        if shards > 1:
+            composable._outermost[self.model] = composable._prepare_sharded  # as `relaxc run` does
+            self.called = partial(composable._call_method, self.model, self.model)
+        else:
+            self.wrapper = relaxc.DistributedDataParallel(self.model)
+            self.called = torch.compile(self.wrapper, backend="aot_eager") if is_compiled else self.wrapper
+
+    def step(self, failing: str = "") -> str:
+        """Make a step, and return its rung. The function `failing` of relaxc/training/ fails on the last rank."""
+        fails = failing and self.is_last
+        with patch(f"relaxc.training.{failing}", side_effect=MemoryError("no room")) if fails else nullcontext():
+            self.train(1, self.called)
+        dist.all_reduce(torch.ones(1))
+        self.rungs.append(self.link.rung)
+        return self.link.rung
+
+    def check_end(self, *rungs: str) -> None:
+        for _ in range(3):
+            self.step()
+        assert [rung for rung, _ in itertools.groupby(self.rungs)] == list(rungs), self.link.lines
+        self.check_equal()
+        assert self.shards > 1 or self.wrapper.relaxed.iterations == self.steps
+
+
+def with_failing_plan(rank: int, workers: int, hosts: str, name: str, function: str, options: dict) -> list[str]:
+    with simulated_link(hosts, SLOW_LINK, "fastest", wanted=only(name)) as link:
+        run = WrappedRun(link, hosts, **options)
+        until(lambda: run.step() == name)
+        run.step()
+        until(lambda: run.step(function) == TORCH)
+        run.check_end(TORCH, name, TORCH)
+    return link.lines
+
+
+BEFORE_UPDATE = "runner.loop_checks.LoopChecks.before_update"
+BEFORE_FORWARD = "execution.plan_programs.PlanPrograms.pre_forward"
+
+
+@pytest.mark.parametrize(
+    ("hosts", "name", "function", "options"),
+    [
+        ("ab", "quickstart", "runner.passes.Passes.backward_done", {}),
+        pytest.param("ab", "late_gradients", "worker.resume.loaded_entry", {}, marks=SLOW),
+        pytest.param("ab", "late_updates", BEFORE_FORWARD, {"is_compiled": True}, marks=SLOW),
+        pytest.param("aabb", "late_updates", BEFORE_UPDATE, {}, marks=SLOW),
+        pytest.param("aabb", "quickstart", BEFORE_UPDATE, {"shards": 2}, marks=SLOW),
+        pytest.param("aabb", "late_updates", BEFORE_FORWARD, {"shards": 2}, marks=SLOW),
+    ],
+)
+def test_the_run_goes_back_after_an_error_and_says_why(
+    pool: Pool, hosts: str, name: str, function: str, options: dict
+) -> None:
+    lines = pool.run(with_failing_plan, len(hosts), hosts, name, function, options)[0]
+    (line,) = (line for line in lines if "is ruled out" in line)
+    assert line.startswith(name) and line.endswith(f"failed on rank {len(hosts) - 1}: MemoryError: no room")
+
+
+def with_failing_attach(rank: int, workers: int, function: str, shards: int) -> None:
+    hosts = "a" * shards + "b" * shards
+    with simulated_link(hosts, SLOW_LINK, wanted=only("quickstart")) as link:
+        run = WrappedRun(link, hosts, shards)
+        for _ in range(12):
+            run.step(function)
+        run.check_end(TORCH)
+    assert rank or any(line.startswith("quickstart is ruled out") for line in link.lines), link.lines
+    if shards == 1:
+        plain = Run(hosts)
+        plain.train(run.steps, torch.nn.parallel.DistributedDataParallel(plain.model))
+        loops.same(run.values(), plain.values())
+
+
+@pytest.mark.parametrize(
+    ("function", "shards"),
+    [
+        ("comm.process_groups.connect", 1),
+        pytest.param("runner.plan_runner.PlanRunner.start", 1, marks=SLOW),
+        pytest.param("setup.steps.make_reducer", 2, marks=SLOW),
+    ],
+)
+def test_after_a_failed_attach_torch_goes_on(pool: Pool, function: str, shards: int) -> None:
+    pool.run(with_failing_attach, 2 * shards, function, shards)
+
+
+def with_broken_switch(rank: int, workers: int) -> None:
+    with simulated_link("ab", SLOW_LINK, "fastest", wanted=only("quickstart")) as link:
+        run = WrappedRun(link, "ab")
+        for _ in range(30):
+            run.step()
+        link.wait, link.wanted = 10 * SLOW_LINK, only("late_updates")
+        for _ in range(60):
+            run.step("runner.plan_runner.fit_state")
+        run.check_end(TORCH, "quickstart")
+        assert run.wrapper.is_attached
+    line = "late_updates is ruled out, and the run goes on with quickstart"
+    assert rank or any(line in each and "MemoryError" in each for each in link.lines), link.lines
+
+
+@SLOW
+def test_after_a_broken_switch_the_run_is_on_its_old_plan(pool: Pool) -> None:
+    pool.run(with_broken_switch, 2)
+
+
+def with_new_optimizer(rank: int, workers: int) -> None:
+    with simulated_link("ab", SLOW_LINK, wanted=only("quickstart")) as link:
+        run = WrappedRun(link, "ab")
+        until(lambda: run.step() == "quickstart")
+        run.optimizer = loops.sgd(run.model)
+        until(lambda: run.step("setup.steps.make_reducer") == TORCH)
+        run.check_end(TORCH, "quickstart", TORCH)
+
+
+@SLOW
+def test_an_optimizer_that_the_plan_could_not_follow_becomes_equal_too(pool: Pool) -> None:
+    pool.run(with_new_optimizer, 2)
