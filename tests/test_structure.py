@@ -258,6 +258,12 @@ def test_the_layers_use_only_the_public_names_of_a_worker() -> None:
     assert not private_reads_of_layers()
 
 
+def test_the_membership_does_not_use_the_runner_of_a_worker() -> None:
+    assert not [
+        file for file, tree in syntax_trees(ROOT / "relaxc" / "elastic").items() if "runner" in identifiers(tree)
+    ]
+
+
 def test_only_the_runner_replaces_the_state_of_a_plan() -> None:
     assert files_that_write_the_state() == {"state/loading.py", "runner/plan_runner.py"}
 

@@ -39,7 +39,6 @@ class CarriedState(NamedTuple):
     state: State
     checksum: int = 0
     is_finite: bool = True
-    is_outvoted: bool = False
     is_loaded: bool = False
     """Whether the state comes from a checkpoint, and this worker has not trained in the run."""
 
@@ -79,7 +78,7 @@ def member_status(carried: CarriedState | None, progress: MemberProgress, iterat
         carried.state.has_lost_a_round,
         carried.checksum,
         carried.is_finite,
-        carried.is_outvoted,
+        carried.state.is_outvoted,
     )
 
 
@@ -166,7 +165,7 @@ class Handover:
             state = state or empty
             # A checkpoint counts as a result, so a member that returns later can't replace it by an older state.
             last_result = membership.view.number if best.iterations else 0, 0
-            progress.take_over(MemberProgress(best.iterations, progress.asked, last_result))
+            progress.take_over(MemberProgress(best.iterations, progress.asked, last_result=last_result))
             if best.iterations == 0:
                 broadcast_model(training.model, groups)
         is_donor = groups.rank == self._donor
@@ -222,7 +221,7 @@ class Handover:
             self._state, self._latest = receive_state(self._training, self._scheduled, self._donor, self._groups)
         self._progress.take_over(MemberProgress(**self._common["progress"]))
         state = self._state.where(lambda key: key.kind != "control").updated(self._common["control"])
-        return replace(state, passes=self._common["passes"], has_lost_a_round=False)
+        return replace(state, passes=self._common["passes"], has_lost_a_round=False, is_outvoted=False)
 
     def _restart_mixes(self) -> None:
         """Reset all states of programs that exchange with neighbours, because the neighbours have changed.

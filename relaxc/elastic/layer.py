@@ -39,13 +39,10 @@ def attach_member(checked: CheckedModel, options: AttachOptions, membership: Mem
     kind = ShardedElastic if membership.replica.is_sharded else Elastic
     layer = kind(membership, progress, view)
     try:
-        worker = Worker(view.plan, options, TorchHooks(), progress, view.state, layer)
+        return Worker(view.plan, options, TorchHooks(), progress, view.state, layer)
     except BaseException:
         layer.remove_hooks()
         raise
-    if progress.iterations:  # The run has trained before, so the model must hold its result.
-        worker.runner.programs.show_result()
-    return worker
 
 
 class Elastic:
@@ -67,6 +64,7 @@ class Elastic:
         return [p.register_post_accumulate_grad_hook(hook) for p in self._checked.parameters.tensors]  # type: ignore[no-untyped-call]
 
     def _enter(self, view: JoinedView) -> None:
+        self._plan = view.plan
         connection = view.plan.connection
         self._before_iteration = view.before_iteration
         self._guard.connect(connection, f"rank {connection.groups.rank} on {gethostname()}")
@@ -89,18 +87,13 @@ class Elastic:
         self._membership.current.begun = self._progress.iterations + 1
 
     def _must_change_view(self, worker: Worker) -> bool:
-        return worker.runner.is_void or self._membership.change_requested
+        return worker.is_void or self._membership.change_requested
 
     def _change_view(self, worker: Worker) -> None:
         state = worker.take(InFlight.DROP)
-        old = worker.runner
-        self._progress.add_results(self._membership.view.number, old.programs.results)
-        carried = CarriedState(
-            state,
-            replicated_checksum(state, old.scheduled),
-            is_finite=self._guard.values.all_are_finite(),
-            is_outvoted=old.checks.replicas.is_outvoted,
-        )
+        self._progress.add_results(self._membership.view.number, self._plan.connection.programs.results)
+        checksum = replicated_checksum(state, self._plan.scheduled)
+        carried = CarriedState(state, checksum, is_finite=self._guard.values.all_are_finite())
         view = join_next_view(self._checked, worker.options, self._membership, self._progress, carried)
         self._enter(view)
         worker.restart(view.state, view.plan)
@@ -129,18 +122,18 @@ class Elastic:
 
     def after_update(self, worker: Worker) -> None:
         self._void_if_not_finite(worker, has_stepped=True)
-        if self._checked.compiled.exchanges_gradients and not worker.runner.is_void:
+        if self._checked.compiled.exchanges_gradients and not worker.is_void:
             self._progress.add_results(self._membership.view.number, 1)
 
     def _void_if_not_finite(self, worker: Worker, has_stepped: bool) -> None:
         """End the view before this worker sends values that aren't finite. The next handover replaces them."""
-        if not worker.runner.is_void and not self._guard.is_healthy(has_stepped):
+        if not worker.is_void and not self._guard.is_healthy(has_stepped):
             worker.void_step("values aren't finite")
 
     def after_step(self, worker: Worker, number: int) -> None:
         self.agree(worker)
         self._stepped.append(number)
-        is_void = worker.runner.is_void
+        is_void = worker.is_void
         if is_void and self._earlier_settings is None:
             self._earlier_settings = worker.training.copy_settings()
         if number < len(worker.training.optimizers) - 1:
@@ -185,17 +178,16 @@ class ShardedElastic(Elastic):
 
     def _enter(self, view: JoinedView) -> None:
         super()._enter(view)
-        self._connection = view.plan.connection
         self._changes_view = False
 
     def agree(self, worker: Worker | None = None) -> None:
         """Share the end of the view, and decide whether the next iteration begins with a change of the members."""
-        failures = self._connection.failures
+        failures = self._plan.connection.failures
         self._changes_view = self._membership.replica.any(failures.is_void or self._membership.change_requested)
         if self._changes_view:
             failures.share_void_step()
         if failures.is_void:
-            self._connection.reducer.enabled = False
+            self._plan.connection.reducer.enabled = False
 
     def _must_change_view(self, worker: Worker) -> bool:
         if self._changes_view:
@@ -209,9 +201,9 @@ class ShardedElastic(Elastic):
         `Worker.after_backward`, this hook also runs in a left-out iteration.
         """
         self.agree()
-        if not self._connection.failures.is_void:
+        if not self._plan.connection.failures.is_void:
             return
-        for source in self._connection.sources:
+        for source in self._plan.connection.sources:
             if source.grad is None:
                 source.grad = torch.zeros_like(source.local)
 

@@ -109,6 +109,11 @@ class Passes:
         """Whether the loop has dropped the gradients of the last pass outside no_sync() before any step."""
         return self._unused is not None and _graph_task() == -1 and self._are_gradients_dropped()
 
+    @property
+    def are_settled(self) -> bool:
+        """Whether no backward pass is running, or has changed the state of the plan without a step."""
+        return _graph_task() == -1 and all(owned.last is LastPass.USED for owned in self.all)
+
     def _are_gradients_dropped(self) -> bool:
         """Whether the loop has cleared nonzero gradients without using them. SAM uses them to change the weights."""
         if self._unused is None or change_mark(self._unused[0].parameter.grad) == self._unused[1]:

@@ -6,6 +6,7 @@ import threading
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -167,7 +168,7 @@ class PlanRunner:
         connection.groups.abort()
         self.stop()
         connection.failures.void_step("the workers change")  # the events do nothing from now on
-        state = take_dropped(self.scheduled, connection)
+        state = replace(take_dropped(self.scheduled, connection), is_outvoted=self.checks.replicas.is_outvoted)
         connection.groups.close()
         for source in connection.sources:  # an exchange that was given up may still write to the gradients
             source.grad = None

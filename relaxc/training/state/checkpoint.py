@@ -46,10 +46,8 @@ class SavedState:
     ExchangeError RX0606 if a value is missing or has another size.
     """
 
-    def __init__(self, state: Mapping[str, Any], workers: Placement, other_parts: frozenset[str] = frozenset()) -> None:
+    def __init__(self, state: Mapping[str, Any], workers: Placement) -> None:
         self.state = state
-        self.other_parts = other_parts
-        """The keys that were saved with another number of shards. They keep their current values."""
         self._saved = saved_workers(state)
         self.workers = self._saved.count
         """The number of workers that saved the state."""
@@ -184,8 +182,8 @@ def from_state_dict(state_dict: Mapping[str, Any], scheduled: ScheduledPlan, con
     numbers = [state_dict.get(key) for key in ("workers", "iterations", "delayed")]
     if state_dict.get("format") != FORMAT or not all(isinstance(n, int) for n in numbers) or state_dict["workers"] < 1:
         raise ExchangeError("RX0606", "this is not the state of a plan", STATE_DICT)
-    local, other_parts = _converter(scheduled, connection).to_local(state_dict)
-    return _read(SavedState(local, scheduled.workers, other_parts), scheduled, connection)
+    local = _converter(scheduled, connection).to_local(state_dict)
+    return _read(SavedState(local, scheduled.workers), scheduled, connection)
 
 
 def fit_saved(state: State, scheduled: ScheduledPlan, connection: Connection) -> State:
@@ -218,10 +216,7 @@ def _with_rank(state: State, scheduled: ScheduledPlan) -> dict[str, Any]:
 def _read(saved: SavedState, scheduled: ScheduledPlan, connection: Connection) -> State:
     own = list(entries(connection))
     _refuse_unknown_keys(saved, own, connection)
-    loaded = [entry for entry in own if entry.elements and entry.key not in saved.other_parts]
-    if saved.other_parts:  # with other shards this worker owns other blocks, for which the state may have no key
-        loaded = [entry for entry in loaded if entry.buffer.kind != "owner"]
-    values: dict[str, Any] = {entry.key: _value(saved, entry, scheduled) for entry in loaded}
+    values: dict[str, Any] = {entry.key: _value(saved, entry, scheduled) for entry in own if entry.elements}
     for group in connection.programs.lockstep_groups:
         values |= saved_scalars(saved, group, scheduled)
     for result in connection.programs.result_buckets:
@@ -263,7 +258,7 @@ def _value(saved: SavedState, entry: Entry, scheduled: ScheduledPlan) -> torch.T
     saved_owned = [residual_of(as_saved, parameter, saved.workers, rank).owner for rank in range(saved.workers)]
     if entry.buffer.kind == "residual":
         residual = saved.worker_residual(entry.key, parameter)
-        if as_saved.route == exchange.route or saved.other_parts:  # the owners of other shards have other blocks
+        if as_saved.route == exchange.route:
             return residual
         # On the route `gather` no owner is left to send the residual of the mean, so each worker sends it.
         key = entry.key.replace("residual", "owner", 1)

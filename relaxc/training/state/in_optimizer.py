@@ -12,6 +12,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property, partial, wraps
+from inspect import isfunction
 from typing import Any
 
 from torch import nn
@@ -25,6 +26,7 @@ Saved = Mapping[str, Any]
 """The value of KEY in a file. It is empty for a dictionary that lacks the key."""
 BY_SLOT = "plans"
 """If several plans share the optimizer, the value of KEY has only this key, with the entry of each plan."""
+HOOKS = "_optimizer_state_dict_post_hooks"
 ANY_SLOT = -1
 """The slot of a single entry that was loaded before any plan was attached."""
 
@@ -80,6 +82,7 @@ class StateDictHook:
             state_dict[KEY] = LazySavedState(lambda: {BY_SLOT: {n: e.value if e else {} for n, e in entries.items()}})
 
     def note_load(self, state_dict: Mapping[str, Any]) -> None:
+        StateDictHook.loaded_entries += KEY in state_dict
         entry = state_dict.get(KEY, {})
         saved = entry.value if isinstance(entry, LazySavedState) else entry
         if BY_SLOT in saved:
@@ -98,7 +101,7 @@ def slot_of(model: nn.Module, optimizer: Optimizer) -> int:
 
 def _find_carrier(optimizer: Optimizer) -> StateDictHook | None:
     """Look among the hooks, since wrappers such as Lightning's share them with the optimizer, and copies have none."""
-    hooks = getattr(optimizer, "_optimizer_state_dict_post_hooks", {}).values()
+    hooks = getattr(optimizer, HOOKS, {}).values()
     return next((hook for hook in hooks if isinstance(hook, StateDictHook)), None)
 
 
@@ -153,9 +156,34 @@ def _note_loads() -> None:
         load(optimizer, state_dict)
         if (carrier := carrier_of(optimizer) if KEY in state_dict else _find_carrier(optimizer)) is not None:
             carrier.note_load(state_dict)
-            StateDictHook.loaded_entries += KEY in state_dict
 
     Optimizer.load_state_dict = load_and_note  # type: ignore[method-assign, assignment]
 
 
+def _note_loads_of_subclass(owner: type[Optimizer]) -> None:
+    """Wrap the methods of a subclass and its subclasses. In bitsandbytes, they don't call the method of `Optimizer`."""
+    for subclass in owner.__subclasses__():
+        _note_loads_of_subclass(subclass)
+    if owner is Optimizer or not isfunction(load := vars(owner).get("load_state_dict")):
+        return
+
+    @wraps(load)
+    def load_and_note(optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+        result = load(optimizer, *args, **kwargs)
+        state_dict = next(iter((*args, *kwargs.values())), None)
+        # A wrapper may nest the dictionary of its inner optimizer, and the wrapper of accelerate has no hooks.
+        if isinstance(state_dict, Mapping) and KEY in state_dict and HOOKS in vars(optimizer):
+            carrier_of(optimizer).note_load(state_dict)
+        return result
+
+    owner.load_state_dict = load_and_note  # type: ignore[method-assign, assignment]
+
+
+def _init_subclass(owner: type[Optimizer], /, **kwargs: Any) -> None:
+    super(Optimizer, owner).__init_subclass__(**kwargs)
+    _note_loads_of_subclass(owner)
+
+
 _note_loads()
+_note_loads_of_subclass(Optimizer)
+Optimizer.__init_subclass__ = classmethod(_init_subclass)  # type: ignore[method-assign, assignment]

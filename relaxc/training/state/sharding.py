@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from math import prod
 from typing import Any
 
 import torch
@@ -23,10 +22,10 @@ PART = "part of a DTensor"
 class DTensorConverter:
     """Converts the state of a plan between the flat values of this rank and DTensors.
 
-    A value with the shape of a parameter becomes a DTensor, which any number of shards can load. The other values
-    (`KINDS_OF_BLOCKS`) fit only the shard that saved them. For example, shard 1 of 2 of worker 0 saves:
+    A value with the shape of a parameter becomes a DTensor. The other values (`KINDS_OF_BLOCKS`) stay flat. Only the
+    same number of shards can load the state. For example, shard 1 of 2 of worker 0 saves:
 
-        residual/grad/bias/rank0           a DTensor, which a run with 4 shards loads too
+        residual/grad/bias/rank0           a DTensor
         owner/grad/bias/rank0/shard1.2     a flat tensor, which only shard 1 of 2 loads
         shard/1                            names the shard, since a file of `torch.save` has only the local values
     """
@@ -54,52 +53,42 @@ class DTensorConverter:
         part = value.as_strided(source.local.shape, source.local.stride()).contiguous()
         return str(key), as_dtensor(part, source.parameter)
 
-    def to_local(self, state: Mapping[str, Any]) -> tuple[dict[str, Any], frozenset[str]]:
-        """Return the flat values of this rank, and the stems of the keys that only another number of shards can load.
-
-        Raises ExchangeError (RX0606) if `state` is from files of other shards.
-        """
+    def to_local(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the flat values of this rank. Raises ExchangeError (RX0606) if `state` is from other shards."""
         shards = {key for key in state if key.startswith(SHARD)}
-        if shards and shards != set(self._shard):
-            raise ExchangeError(
-                "RX0606", "the state has the values of other shards than this rank's",
-                "use torch.distributed.checkpoint, or pass only the files of ranks with this shard",
-            )  # fmt: skip
-        local, others = {}, set()
+        if shards != set(self._shard):
+            raise _other_shards()
+        local = {}
         for key, value in ((Key.parse(text), value) for text, value in state.items() if text not in shards):
-            source = self._source_of(key) if key.kind in KINDS_OF_BLOCKS else None
-            saved, own = key.part or (0, 1), (0, 1) if source is None else part_of(source.parameter)
-            if saved == own:
-                local[str(key._replace(part=None))] = self._flat(key, value)
-            elif saved[1] != own[1]:
-                others.add(key.stem)
-        return local, frozenset(others)
+            source = self._source_of(key)
+            if key.part is not None and (source is None or key.part != part_of(source.parameter)):
+                raise _other_shards()
+            local[str(key._replace(part=None))] = _flat(value, source)
+        return local
 
     def _source_of(self, key: Key) -> native.GradientSource | None:
         """Return the parameter that a worker's value belongs to, if it is sharded."""
         return None if key.rank is None else self._sources.get(key.parameter)
 
-    def _flat(self, key: Key, value: Any) -> Any:
-        """Return this rank's part of a saved value, in the memory order of the weights."""
-        source = self._source_of(key)
-        if not isinstance(value, torch.Tensor) or key.kind in KINDS_OF_BLOCKS:
-            return value
-        if is_sharded(value):
-            assert source is not None
-            weight, part = source.local, local_part(value)
-        elif source is not None and value.numel() == prod(source.shape) and key.stem not in self._scalars:
-            weight, part = source.local, _part_of_whole(source.parameter, value)  # saved without shards
-        else:
-            return value.flatten()
-        flat = torch.empty_strided(weight.shape, weight.stride(), dtype=part.dtype, device=part.device).copy_(part)
-        return flat.as_strided((flat.numel(),), (1,))
+
+def _flat(value: Any, source: native.GradientSource | None) -> Any:
+    """Return this rank's part of a saved value, in the memory order of the weights."""
+    if not is_sharded(value):
+        return value.flatten() if isinstance(value, torch.Tensor) else value
+    part = local_part(value)
+    if source is None or part.shape != source.local.shape:
+        raise _other_shards()
+    flat = torch.empty_strided(part.shape, source.local.stride(), dtype=part.dtype, device=part.device).copy_(part)
+    return flat.as_strided((flat.numel(),), (1,))
 
 
-def _part_of_whole(parameter: Any, value: torch.Tensor) -> torch.Tensor:
-    from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
-
-    shape, offsets = compute_local_shape_and_global_offset(parameter.shape, parameter.device_mesh, parameter.placements)
-    return value.view(parameter.shape)[tuple(slice(o, o + n) for o, n in zip(offsets, shape, strict=True))]
+def _other_shards() -> ExchangeError:
+    return ExchangeError(
+        "RX0606",
+        "the state has the values of other shards than this rank's",
+        "pass only the states of ranks with this shard. With another number of shards, load only the model and the "
+        "optimizer",
+    )
 
 
 def unwrap(value: Any) -> Any:

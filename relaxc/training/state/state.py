@@ -63,6 +63,8 @@ class State:
     """Whether DROP has left states that differ between the workers. For example, ranks 0 and 1 start a round by adding
     their own updates, 3 and 5, to a state. The round's result would replace both by the mean, 4, but it never arrives.
     So one worker must take over the whole state of the other."""
+    is_outvoted: bool = False
+    """After DROP, whether this worker has found that its values differ from the values of the majority."""
 
     @classmethod
     def of(cls, scheduled: ScheduledPlan, values: Mapping[str, Any], passes: int = 0) -> State:
@@ -109,3 +111,5 @@ class Progress:
     """The iterations that the run has completed. Each ends with the step of the last optimizer."""
     asked: dict[int, int] = field(default_factory=dict)
     """By period, the iteration in which `AttachedPlan.every` last returned True."""
+    open_steps: int = 0
+    """The steps of other optimizers since the step of the last optimizer, which may pause for a long time."""

@@ -35,7 +35,7 @@ from relaxc.training.state.in_optimizer import StateDictHook, carrier_of, slot_o
 from relaxc.training.worker import model_calls
 from relaxc.training.worker.guard import guarded, guarded_step, survives
 from relaxc.training.worker.phase import AWAITING_STEP
-from relaxc.training.worker.resume import ignore_load_within_step, make_entry, restart_if_loaded
+from relaxc.training.worker.resume import confirm_load, ignore_load_within_step, make_entry, restart_if_loaded
 from relaxc.training.worker.worker import Worker
 
 FUSED_UNSCALING = "_step_supports_amp_scaling"
@@ -336,6 +336,7 @@ def _on_accumulate(worker: Worker, parameter: int) -> None:
 
 
 def _on_backward(worker: Worker) -> None:
+    confirm_load(worker)
     if worker.phase not in AWAITING_STEP:  # no hook has seen a forward
         restart_if_loaded(worker, in_backward=True)
     worker.runner.attempt(worker.after_backward)

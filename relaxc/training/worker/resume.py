@@ -1,7 +1,7 @@
 """Saves the state of a plan, and restarts the plan when the script has loaded that state.
 
 The state travels with the optimizers. The entry of each optimizer (state/in_optimizer.py) has `plan`, the hash of the
-plan, the `iterations` and `asked` of `Progress`, and the `rung` of a run that chooses its plan. Between two steps, the
+plan, the fields of `Progress`, and the `rung` of a run that chooses its plan. Between two steps, the
 first optimizer's entry also has:
 
     state       this worker's `State`, with the own weights that differ between the models of the workers
@@ -21,14 +21,17 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 from torch.optim import Optimizer
 
 from relaxc.errors import ExchangeError, RelaxError
+from relaxc.kinds import Stage
 from relaxc.log import logger
 from relaxc.training.attach_results import ScheduledPlan
 from relaxc.training.comm.collectives import checksum
+from relaxc.training.execution.optimizer_programs import Reached
 from relaxc.training.model.parameters import gather_over_replica
 from relaxc.training.runner.plan_runner import PlanRunner
 from relaxc.training.runner.replica_checks import CHECKSUM
@@ -45,10 +48,10 @@ from relaxc.training.state.counters import with_prefix
 from relaxc.training.state.entries import entries
 from relaxc.training.state.fitting import depends_on_neighbours, without_residuals
 from relaxc.training.state.in_optimizer import LazySavedState, Saved, forget_loads, loaded_entry, state_of_entry
-from relaxc.training.state.state import InFlight, State
+from relaxc.training.state.state import OWN, InFlight, State
 from relaxc.training.state.taking import own_weights_in_model
 from relaxc.training.worker.phase import PAUSED, Phase
-from relaxc.training.worker.worker import Worker
+from relaxc.training.worker.worker import UnconfirmedLoad, Worker
 
 OTHER_WEIGHTS = "the model had other weights when the optimizer was saved"
 
@@ -60,6 +63,8 @@ class LoadReport(NamedTuple):
     """Why the process has no state that fits the plan, or an empty string."""
     iterations: int
     is_own: bool
+    shows_result: bool
+    """Whether the model held the result at the save."""
     saved_checksum: int
     checksum: int
     """The checksum of the weights that are in the model now."""
@@ -69,14 +74,15 @@ def finished_iterations(worker: Worker) -> int:
     """Return the iterations that the run has finished. After a load, they are the iterations of the checkpoint."""
     training = worker.training
     saved = None if worker.options.is_fault_tolerant else loaded_entry(training.model, training.optimizers)
-    return int(saved["iterations"] if saved else worker.progress.iterations)
+    shift = 0 if worker.unconfirmed_load is None else worker.unconfirmed_load.shift
+    return int(saved["iterations"] if saved else worker.progress.iterations + shift)
 
 
 # --- saving with the optimizers
 
 
 def make_entry(worker: Worker, with_state: bool) -> LazySavedState | None:
-    """Return the entry for an optimizer's `state_dict()`, or None before the first iteration."""
+    """Return the entry for an optimizer's `state_dict()`, or None before the first step."""
     head = _entry_without_state(worker)
 
     def read() -> Saved:
@@ -84,11 +90,12 @@ def make_entry(worker: Worker, with_state: bool) -> LazySavedState | None:
         is_safe = worker.runner.connection.groups.traffic.is_in_training_thread()
         return head | _read_state(worker) if with_state and is_safe and _entry_without_state(worker) == head else head
 
-    return LazySavedState(read) if head["iterations"] else None
+    return LazySavedState(read) if head["iterations"] or head["open_steps"] else None
 
 
 def _entry_without_state(worker: Worker) -> dict[str, Any]:
-    counters = {"iterations": worker.progress.iterations, "asked": dict(worker.progress.asked)}
+    progress = worker.progress
+    counters = {"iterations": progress.iterations, "open_steps": progress.open_steps, "asked": dict(progress.asked)}
     return {"plan": worker.runner.scheduled.manifest.hash, **counters, **_rung(worker)}
 
 
@@ -99,7 +106,7 @@ def _rung(worker: Worker) -> dict[str, int]:
 def _read_state(worker: Worker) -> dict[str, Any]:
     """Return the state, or nothing if the plan has no complete state now. It neither sends nor raises."""
     runner = worker.runner
-    if runner.is_stopped or runner.connection.failures.has_failed or worker.phase is not Phase.BETWEEN:
+    if runner.is_stopped or runner.connection.failures.has_failed or not _is_between_steps(worker):
         return {}
     try:
         with runner.collective("optimizer.state_dict()"):
@@ -109,6 +116,18 @@ def _read_state(worker: Worker) -> dict[str, Any]:
     except (RelaxError, RuntimeError) as error:  # A script may save because a worker or a device has failed.
         logger.warning("the optimizer is saved without the plan's state: %s", error)
     return {}
+
+
+def _is_between_steps(worker: Worker) -> bool:
+    """Whether the plan has a complete state. An open iteration has one until it sends anything or reaches a step."""
+    if worker.options.is_fault_tolerant or worker.phase not in (Phase.OPEN, Phase.TRAINING):
+        return worker.phase is Phase.BETWEEN
+    for programs in worker.runner.programs.per_optimizer:
+        has_begun = programs.reached is Reached.STARTED and not programs.has_work(Stage.START)
+        awaits_step = worker.phase is Phase.TRAINING and programs.backwards
+        if awaits_step or not (has_begun or programs.reached is Reached.IDLE):
+            return False
+    return worker.runner.passes.are_settled
 
 
 def _entry_of(state: State, runner: PlanRunner) -> dict[str, Any]:
@@ -182,8 +201,11 @@ def _is_current(worker: Worker, saved: Saved) -> bool:
     writes = worker.runner.writes
     manifest = worker.runner.scheduled.manifest
     has_other_weights = writes.has_loaded if manifest.shows_one_model else bool(writes.calls)
-    is_same_step = saved["plan"] == manifest.hash and saved["iterations"] == worker.progress.iterations
-    return is_same_step and not has_other_weights
+    is_same_step = (saved["iterations"], saved["open_steps"]) == (
+        worker.progress.iterations,
+        worker.progress.open_steps,
+    )
+    return saved["plan"] == manifest.hash and is_same_step and not has_other_weights
 
 
 def _keep_state(runner: PlanRunner) -> None:
@@ -195,7 +217,9 @@ def _keep_state(runner: PlanRunner) -> None:
 
 def _take_progress(worker: Worker, saved: Saved) -> None:
     if saved:
+        worker.unconfirmed_load = None
         worker.progress.iterations = saved["iterations"]
+        worker.progress.open_steps = saved["open_steps"]
         worker.progress.asked = dict(saved["asked"])
 
 
@@ -206,15 +230,38 @@ def _has_only_residuals(runner: PlanRunner) -> bool:
 def _resume_alone(worker: Worker, saved: Saved, in_backward: bool) -> None:
     """Load the residuals, which are private, and keep the count of the exchanges, which the workers share.
 
-    So rank 0 may go back to a checkpoint alone, and then broadcast its tensors, as it may with DDP.
+    So rank 0 may go back to a checkpoint alone, and then broadcast its tensors, as it may with DDP. The
+    workers share the count of the iterations too, so it changes only in `confirm_load`.
     """
     runner = worker.runner
+    groups = runner.connection.groups
+    passes = runner.connection.reducer.iterations
+    keys = [f"loaded/{passes}/{saved['iterations']}/{rank}" for rank in range(groups.workers)]
+    groups.store.add(keys[groups.rank], 1)  # Unlike `set`, it waits until the store has the key.
+    shift = saved["iterations"] - worker.progress.iterations
+    worker.unconfirmed_load = UnconfirmedLoad(partial(groups.store.check, keys), shift, saved["asked"])
     state, problem = _check_entry(saved, runner, in_backward)
-    _take_progress(worker, saved)
     if state is None or saved["checksum"] != int(checksum(runner.scheduled.parameters.local)):
         _start_anew(worker, problem or OTHER_WEIGHTS, in_backward)
     else:
-        worker.restart(replace(state, passes=runner.connection.reducer.iterations))
+        worker.restart(replace(state, passes=passes))
+        _log_resume(worker, saved, "the loaded state")
+
+
+def confirm_load(worker: Worker) -> None:
+    """After an exchange of gradients, take the progress of a checkpoint if all workers have loaded it.
+
+    Each worker has taken part in the exchange, so each one that has loaded the checkpoint has written its key.
+    """
+    load, worker.unconfirmed_load = worker.unconfirmed_load, None
+    if load is not None and load.have_all_loaded():
+        worker.progress.iterations += load.shift
+        worker.progress.asked = dict(load.asked)
+
+
+def _log_resume(worker: Worker, saved: Saved, source: str) -> None:
+    if worker.runner.scheduled.hosts.rank == 0:
+        logger.info("the plan resumes at iteration %d from %s", saved["iterations"], source)
 
 
 def _resume(worker: Worker, saved: Saved, in_backward: bool) -> None:
@@ -225,9 +272,9 @@ def _resume(worker: Worker, saved: Saved, in_backward: bool) -> None:
     scheduled = runner.scheduled
     state, problem = _check_entry(saved, runner, in_backward)
     is_own = saved.get("place") == _place(scheduled)
-    own = LoadReport(
-        problem, saved["iterations"], is_own, saved.get("checksum", 0), int(checksum(scheduled.parameters.local))
-    )
+    shows_result = state is not None and bool(state.below(OWN))
+    checksums = saved.get("checksum", 0), int(checksum(scheduled.parameters.local))
+    own = LoadReport(problem, saved["iterations"], is_own, shows_result, *checksums)
     offers = [LoadReport(*offer) for offer in _gather(runner, own)]
     _take_progress(worker, {**saved, "iterations": max(offer.iterations for offer in offers)})
     if (obstacle := why_not_resumable(offers, scheduled)) or state is None:
@@ -235,11 +282,11 @@ def _resume(worker: Worker, saved: Saved, in_backward: bool) -> None:
         return
     is_exact = all(offer.is_own for offer in offers)
     worker.restart(state if is_exact else without_residuals(state, runner.connection))
+    runner.programs.show_result()  # The replicas are compared next, and only some may have saved after a forward.
     runner.writes.recent.history = saved["writes"]
     runner.checks.replicas.was_loaded = True
-    if scheduled.hosts.rank == 0:
-        source = "each rank's own state" if is_exact else "the loaded state, without its compression errors"
-        logger.info("the plan resumes at iteration %d from %s", saved["iterations"], source)
+    source = "each rank's own state" if is_exact else "the loaded state, without its compression errors"
+    _log_resume(worker, saved, source)
 
 
 def _gather(runner: PlanRunner, value: Any) -> list[Any]:
@@ -257,7 +304,8 @@ def _start_anew(worker: Worker, reason: str, in_backward: bool) -> None:
     worker.restart(None, in_backward=in_backward)
     manifest = scheduled.manifest
     has_state = manifest.compresses or any(body.program or body.staleness for body in manifest.bodies)
-    if has_state and worker.progress.iterations and scheduled.hosts.rank == 0:
+    has_stepped = finished_iterations(worker) or worker.progress.open_steps
+    if has_state and has_stepped and scheduled.hosts.rank == 0:
         logger.info("the plan starts anew from the weights in the model, since %s", reason)
 
 
@@ -289,7 +337,8 @@ def why_not_resumable(offers: Sequence[LoadReport], scheduled: ScheduledPlan) ->
     if len({offer.iterations for offer in offers}) > 1 and not is_asynchronous:
         return "the ranks have loaded optimizers of different steps"
     # A script may save the model only on rank 0, and an optimizer on each rank.
-    if not {offer.checksum for offer in offers} <= {offer.saved_checksum for offer in offers}:
+    saved_models = {(offer.shows_result, offer.saved_checksum) for offer in offers}
+    if any((offer.shows_result, offer.checksum) not in saved_models for offer in offers):
         return OTHER_WEIGHTS
     # With choco, rank 0 has a copy of rank 1's weights. The copy is wrong if rank 1 continues from another state.
     is_exact = all(offer.is_own for offer in offers) and not is_asynchronous

@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 
@@ -79,6 +79,15 @@ class Recovery(Protocol):
         """At the end of a detach, also after an error."""
 
 
+class UnconfirmedLoad(NamedTuple):
+    """A checkpoint that this worker may have loaded alone. Its progress counts only if all workers have loaded it."""
+
+    have_all_loaded: Callable[[], bool]
+    shift: int
+    """The iterations of the checkpoint, minus the iterations of this worker."""
+    asked: dict[int, int]
+
+
 class Worker:
     """Follows the training loop of one model. In an ordinary iteration, the hooks call these events:
 
@@ -120,10 +129,13 @@ class Worker:
         """Whether the model was in train() mode in the last backward pass."""
         self.has_loaded_state_dict = False
         """Whether `AttachedPlan.load_state_dict` ran since the last pass. Its state overrides an optimizer's."""
+        self.unconfirmed_load: UnconfirmedLoad | None = None
         self._hooks: Hooks | None = hooks
         """None after the detach."""
         try:
             self._start(has_new_group=True)
+            if progress.iterations:  # The run has trained before, so the model must hold its result.
+                self.runner.programs.show_result()
         except BaseException:
             self.runner.stop()
             hooks.remove()
@@ -353,7 +365,9 @@ class Worker:
             self.recovery.after_step(self, number)
         runner.passes.expect_no_step()
         if number < len(self.training.optimizers) - 1:
+            self.progress.open_steps += 1
             return
+        self.progress.open_steps = 0
         if self.phase in LOOP_PHASES:
             self.phase = Phase.BETWEEN
         if runner.is_void:
@@ -363,6 +377,11 @@ class Worker:
             runner.connection.failures.loop.reach(self.progress.iterations, LoopEvent.NONE)
             runner.count_iteration()
             self.metrics.log_if_due(runner, self.progress.iterations)
+
+    @property
+    def is_void(self) -> bool:
+        """Whether this worker has given up its exchanges with the present workers, until the next restart."""
+        return self.runner.is_void
 
     def void_step(self, reason: str) -> None:
         """Give up all exchanges with the present workers. Only a `Recovery` may call it, since it must restart."""

@@ -201,6 +201,123 @@ def test_a_copy_in_memory_rolls_a_run_back(pool: Pool, family: str, parts: int) 
     pool.run(roll_back, 2, family, parts)
 
 
+def resume_with(script: Script, spec: str, snapshot: list[Any]) -> Script:
+    script.model.detach()
+    resumed = Script(spec, len(script.optimizers), seed=1)
+    resumed.load(snapshot)
+    return resumed
+
+
+def without_a_result(_rank: int, _workers: int, spec: str) -> None:
+    script = Script(spec)
+    script.train(0, SAVED)
+    snapshot, wanted = script.snapshot(), script.train(SAVED, END)
+    for model in (snapshot[0], from_rank_0(snapshot[0])):
+        script = resume_with(script, spec, [model, *snapshot[1:]])
+        loops.same(script.train(SAVED, END), wanted)
+    script.model.detach()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("statement", ["relax updates { every = 4,", "relax with late_updates {"])
+def test_a_spec_without_its_result_resumes_with_the_same_bits(pool: Pool, statement: str) -> None:
+    pool.run(without_a_result, 2, f"{statement} result = none }}")
+
+
+def after_an_evaluation(rank: int, _workers: int, spec: str, ranks: list[int]) -> str:
+    """Some `ranks` evaluate with gradients before the save. Return the log of a resume from the model of rank 0."""
+    script = Script(spec)
+    script.train(0, SAVED)
+    if rank in ranks:
+        script.model(loops.batch(9, 0)[0])
+    snapshot, wanted = script.snapshot(), script.train(SAVED, END)
+    script.load(snapshot)
+    loops.same(script.train(SAVED, END), wanted)
+    script = resume_with(script, spec, [from_rank_0(snapshot[0]), *snapshot[1:]])
+    with logged() as lines:
+        found = script.train(SAVED, END)
+    log = from_rank_0("\n".join(lines))
+    if "starts anew" not in log:
+        loops.same(found, wanted)
+    script.model.detach()
+    return log
+
+
+@pytest.mark.parametrize(
+    ("family", "ranks"),
+    pairs(some_of(["compressed", "delayed", "local", "diloco", "streaming"], "compressed", "diloco"), [[0], [0, 1]]),
+)
+def test_a_save_after_an_evaluation_with_gradients_has_the_state(pool: Pool, family: str, ranks: list[int]) -> None:
+    log = pool.run(after_an_evaluation, 2, FAMILIES[family], ranks)[0]
+    has_result = family in ("delayed", "diloco", "streaming")
+    assert ("starts anew" in log) == (has_result and ranks == [0]), "rank 0 has saved its own weights as the model"
+
+
+def with_a_pause(rank: int, _workers: int, spec: str, first: int) -> None:
+    """The second optimizer pauses from step `first` until after the save."""
+
+    def train(script: Script, steps: range) -> list[torch.Tensor]:
+        for t in steps:
+            script.model.zero_grad()
+            loops.backward(script.model, rank, t)
+            for optimizer in script.optimizers[: 1 if first <= t < SAVED + 2 else 2]:
+                optimizer.step()
+        return loops.weights(script.model)
+
+    script = Script(spec, parts=2)
+    train(script, range(SAVED))
+    snapshot, wanted = script.snapshot(), train(script, range(SAVED, END))
+    script = resume_with(script, spec, snapshot)
+    loops.same(train(script, range(SAVED, END)), wanted)
+    script.model.detach()
+
+
+@pytest.mark.parametrize(("family", "first"), pairs(some_of(["local", "diloco", "streaming"], "diloco"), [0, 6]))
+def test_a_save_while_the_last_optimizer_pauses_has_the_state(pool: Pool, family: str, first: int) -> None:
+    pool.run(with_a_pause, 2, FAMILIES[family], first)
+
+
+def with_own_load(_rank: int, _workers: int) -> None:
+    class OwnLoad(torch.optim.SGD):
+        def load_state_dict(self, state: dict[str, Any]) -> None:
+            self.param_groups[0]["lr"] = state["param_groups"][0]["lr"]
+
+    def start(seed: int) -> Script:
+        script = Script(FAMILIES["diloco"], seed=seed)
+        script.optimizers = [OwnLoad(script.model.parameters(), 0.1)]
+        return script
+
+    script = start(0)
+    script.train(0, SAVED)
+    snapshot, wanted = script.snapshot(), script.train(SAVED, END)
+    script.model.detach()
+    script = start(1)
+    script.load(snapshot)
+    loops.same(script.train(SAVED, END), wanted)
+    script.model.detach()
+
+
+def test_an_optimizer_whose_load_skips_the_base_class_resumes(pool: Pool) -> None:
+    pool.run(with_own_load, 2)
+
+
+def with_a_change_after_the_load(_rank: int, _workers: int) -> list[str]:
+    """A schedule-free optimizer changes the weights in its `train()`."""
+    script = Script(FAMILIES["diloco"])
+    script.train(0, SAVED)
+    script = resume_with(script, FAMILIES["diloco"], script.snapshot())
+    for parameter in script.model.parameters():
+        parameter.data.add_(0.001)
+    with logged() as lines:
+        script.train(SAVED, END)
+    script.model.detach()
+    return lines
+
+
+def test_the_log_says_that_a_change_after_the_load_drops_the_state(pool: Pool) -> None:
+    assert any("the model had other weights" in line for line in pool.run(with_a_change_after_the_load, 2)[0])
+
+
 def without_entry(_rank: int, _workers: int, family: str) -> None:
     """torch's helpers drop the entry. The spike must be gone, although the weights are loaded in place."""
     results = []
@@ -325,7 +442,7 @@ def test_a_run_in_which_only_rank_0_has_loaded_starts_from_its_weights(pool: Poo
     pool.run(only_rank_0_loads, 2)
 
 
-def rank_0_goes_back(rank: int, workers: int, family: str) -> None:
+def rank_0_goes_back(rank: int, workers: int, family: str) -> list[str]:
     script = Script(FAMILIES[family])
     script.train(0, 3)
     snapshot = script.snapshot()
@@ -335,13 +452,19 @@ def rank_0_goes_back(rank: int, workers: int, family: str) -> None:
     states = (tensor for state in script.optimizers[0].state.values() for tensor in state.values())
     for tensor in (*script.model.parameters(), *states):
         dist.broadcast(tensor.detach(), 0)
-    loops.same(*loops.everywhere(script.train(3, 6), workers))
+    with logged() as lines:
+        loops.same(*loops.everywhere(script.train(3, 6), workers))
+    assert script.model.relaxed.iterations == 8, "the count goes on, since rank 1 knows of no load"
+    script.load(snapshot)
+    script.train(3, 4)
+    assert script.model.relaxed.iterations == 4
     script.model.detach()
+    return lines
 
 
 @pytest.mark.parametrize("family", ["exact", "compressed"])
 def test_rank_0_alone_goes_back_and_broadcasts_if_the_plan_only_rounds(pool: Pool, family: str) -> None:
-    pool.run(rank_0_goes_back, 2, family)
+    assert pool.run(rank_0_goes_back, 2, family) == [["the plan resumes at iteration 3 from the loaded state"], []]
 
 
 def incomplete(rank: int, _workers: int) -> None:

@@ -97,6 +97,8 @@ def resume_distributed(rank: int, _workers: int, folder: Path, shards: int) -> l
     relaxed = loops.plan(PLAN).attach(model, optimizer, group=mesh["replicate"])
     if shards == 2:
         relaxed.load_state_dict(plan)
+    else:
+        assert "other shards" in loops.refused("RX0606", lambda: relaxed.load_state_dict(plan))
     set_state_dict(model, optimizer, model_state_dict=weights, optim_state_dict=moments)
     train(model, optimizer, mesh, STEPS)
     relaxed.detach()
