@@ -14,7 +14,7 @@ from waiting import HANG, until
 
 from relaxc.cli.main import status
 from relaxc.tools.demo import comparison
-from relaxc.tools.demo.comparison import SCRIPT, Evaluation, summary
+from relaxc.tools.demo.comparison import SCRIPT, Evaluation, ScriptOutput, summary
 from relaxc.tools.hosts import hosts
 
 
@@ -25,13 +25,26 @@ def test_the_script_never_mentions_relaxc() -> None:
 def test_the_runs_are_compared_at_the_loss_that_both_have_reached() -> None:
     plain = [Evaluation(40, 8.0, 2.6), Evaluation(80, 16.0, 2.2), Evaluation(120, 24.0, 2.0)]
     relaxed = [Evaluation(40, 8.0, 2.6), Evaluation(80, 9.0, 2.3), Evaluation(120, 10.0, 2.1)]
-    assert summary(plain, relaxed, has_links=True) == [
+    assert summary(ScriptOutput([], plain), ScriptOutput([], relaxed), 0, has_links=True) == [
         "                                         DDP    relaxc run",
         "time of a step, at the end            200 ms         25 ms",
         "time to a held-out loss of 2.100      20.0 s        10.0 s",
         "final held-out loss                    2.000         2.100",
         "",
         "Under `relaxc run`, the script reached the same loss 2.0 times as fast.",
+    ]
+
+
+def test_the_steps_before_the_switch_are_compared_with_the_same_steps_of_ddp() -> None:
+    evaluations = [Evaluation(5, 3.0, 2.6)]
+    plain, relaxed = (
+        ScriptOutput([1.0, 1.2, 1.4, 1.6, 2.9], evaluations),
+        ScriptOutput([1.0, 1.2, 1.5, 2.2, 2.3], evaluations),
+    )
+    assert summary(plain, relaxed, 3, has_links=True)[1:4] == [
+        "mean of steps 2 to 3                  200 ms        250 ms",
+        "slowest of these steps                200 ms        300 ms",
+        "time to the switch in step 4                         2.2 s",
     ]
 
 
@@ -52,11 +65,11 @@ def test_the_script_runs_on_emulated_hosts_with_and_without_relaxc(capfd: pytest
         if trial.link is None:
             pytest.skip(trial.reason)
     commands, output, log = runs_of_the_demo(capfd)
-    assert commands == [
+    assert [re.sub(r"--report \S+", "--report FILE", command) for command in commands] == [
         f"relaxc hosts --network 100Mbps -- python {SCRIPT} --steps 2",
-        f"relaxc hosts --network 100Mbps -- relaxc run -- python {SCRIPT} --steps 2",
+        f"relaxc hosts --network 100Mbps -- relaxc run --report FILE -- python {SCRIPT} --steps 2",
     ]
-    assert log.count("attached allreduce") == 1 and "times as fast" in output
+    assert "steps 1 to 2: torch's DDP" in log and "times as fast" in output
 
 
 @pytest.mark.slow

@@ -1,5 +1,6 @@
 """Runs train.py as it is and under `relaxc run`, and compares the lines that the two runs print."""
 
+import json
 import os
 import re
 import shlex
@@ -9,6 +10,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
+from statistics import mean
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from relaxc.build.runtime_library import build_runtime
@@ -17,10 +20,10 @@ from relaxc.tools.hosts.hosts import Link, hosts_or_loopback, loopback_hosts
 from relaxc.units import format_seconds
 
 SCRIPT = Path(__file__).with_name("train.py")
-EVALUATION = re.compile(r"step +(\d+) +(\S+) s +held-out loss (\S+)")
+STEP = re.compile(r"step +(\d+) +(\S+) s(?: +held-out loss (\S+))?")
 HOSTS = 2
 SPEC_WITHOUT_LINKS = "quickstart"
-"""The spec to use if hosts can't be emulated. On one machine, a run without a spec would stay with `allreduce`."""
+"""The spec to use if hosts can't be emulated. Without a slow link, a run without a spec may stay with DDP."""
 PROGRAMS = {
     "python": [sys.executable],
     "relaxc": [sys.executable, "-m", "relaxc"],
@@ -41,8 +44,20 @@ class Evaluation(NamedTuple):
     loss: float
 
 
+class ScriptOutput(NamedTuple):
+    """The output of train.py. `ends` has the seconds from the model's creation to the end of each step."""
+
+    ends: list[float]
+    evaluations: list[Evaluation]
+
+
 def compare(network: str, steps: int | None) -> None:
     """Run the script twice, and print the comparison. Raises CalledProcessError if a run fails."""
+    with TemporaryDirectory(prefix="relaxc-demo-") as folder:
+        _compare(network, steps, Path(folder, "report.json"))
+
+
+def _compare(network: str, steps: int | None, report: Path) -> None:
     with hosts_or_loopback(HOSTS, Link.parse(network)) as trial:
         obstacle = trial.reason
     script = [str(SCRIPT), *(["--steps", str(steps)] if steps else [])]
@@ -55,14 +70,17 @@ def compare(network: str, steps: int | None) -> None:
     else:
         on_hosts = ["relaxc", "hosts", "--network", network, "--"]
         plain = [*on_hosts, "python", *script]
-        relaxed = [*on_hosts, "relaxc", "run", "--", "python", *script]
+        relaxed = [*on_hosts, "relaxc", "run", "--report", str(report), "--", "python", *script]
     with loopback_hosts(1) as background:  # The runtime is built while the first run waits for the link.
         build = background.spawn(0, supervised(BUILD), stderr=subprocess.DEVNULL)
         with _low_priority(build.pid):
             first = _train(plain)
         if build.poll() != 0:
             build_runtime()  # waits for the build and shows its progress, or raises its error
-    print("", *summary(first, _train(relaxed), has_links=not obstacle), sep="\n")
+    second = _train(relaxed)
+    plans = [] if obstacle else json.loads(report.read_bytes())["plans"]
+    steps_before_switch = plans[1]["first_step"] if len(plans) > 1 else 0
+    print("", *summary(first, second, steps_before_switch, has_links=not obstacle), sep="\n")
 
 
 @contextmanager
@@ -80,28 +98,32 @@ def _low_priority(process: int) -> Iterator[None]:
     set_niceness(0)
 
 
-def _train(command: list[str]) -> list[Evaluation]:
-    """Print a command, run it, show its output, and return its evaluations."""
+def _train(command: list[str]) -> ScriptOutput:
+    """Print a command, run it, and show its output. Steps without an evaluation are left out."""
     print(f"\n$ {shlex.join(command)}", flush=True)
     words = supervised([part for word in command for part in PROGRAMS.get(word, [word])])
-    evaluations = []
+    run = ScriptOutput([], [])
     with subprocess.Popen(words, env=os.environ | ENVIRONMENT, stdout=subprocess.PIPE, text=True) as process:
         for line in process.stdout or ():
+            if found := STEP.match(line):
+                run.ends.append(float(found[2]))
+                if found[3] is None:
+                    continue
+                run.evaluations.append(Evaluation(int(found[1]), float(found[2]), float(found[3])))
             print(line, end="", flush=True)
-            if found := EVALUATION.match(line):
-                evaluations.append(Evaluation(int(found[1]), float(found[2]), float(found[3])))
     if process.returncode:
         raise subprocess.CalledProcessError(process.returncode, command)
-    return evaluations
+    return run
 
 
-def summary(plain: Sequence[Evaluation], relaxed: Sequence[Evaluation], has_links: bool) -> list[str]:
+def summary(plain: ScriptOutput, relaxed: ScriptOutput, steps_before_switch: int, has_links: bool) -> list[str]:
     """Return a table and a conclusion. The runs are compared at the higher final loss, since both have reached it."""
-    runs = (plain, relaxed)
-    loss = max(plain[-1].loss, relaxed[-1].loss)
+    runs = (plain.evaluations, relaxed.evaluations)
+    loss = max(run[-1].loss for run in runs)
     seconds = [_seconds_to(loss, run) for run in runs]
     rows = {
         "": ["DDP", "relaxc run"],
+        **_switch_rows(plain, relaxed, steps_before_switch),
         "time of a step, at the end": [format_seconds(_last_step_seconds(run)) for run in runs],
         f"time to a held-out loss of {loss:.3f}": [f"{value:.1f} s" for value in seconds],
         "final held-out loss": [f"{run[-1].loss:.3f}" for run in runs],
@@ -112,6 +134,18 @@ def summary(plain: Sequence[Evaluation], relaxed: Sequence[Evaluation], has_link
         else "Without a slow link, the times say nothing about relaxc. The log shows the bytes that it saves."
     )
     return [*(f"{title:34}{left:>10}{right:>14}" for title, (left, right) in rows.items()), "", conclusion]
+
+
+def _switch_rows(plain: ScriptOutput, relaxed: ScriptOutput, steps: int) -> dict[str, list[str]]:
+    """Return the rows about the first `steps` steps, after which `relaxed` has switched. Step 1 includes the setup."""
+    if steps < 2:
+        return {}
+    times = [[end - start for start, end in pairwise(run.ends[:steps])] for run in (plain, relaxed)]
+    return {
+        f"mean of steps 2 to {steps}": [format_seconds(mean(each)) for each in times],
+        "slowest of these steps": [format_seconds(max(each)) for each in times],
+        f"time to the switch in step {steps + 1}": ["", f"{relaxed.ends[steps]:.1f} s"],
+    }
 
 
 def _last_step_seconds(run: Sequence[Evaluation]) -> float:

@@ -84,10 +84,12 @@ def main() -> None:
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()
-        if dist.get_rank() == 0 and (step % EVALUATE_EVERY == 0 or step == steps):
-            with torch.no_grad():
-                loss = loss_of(model.module, held_out)
-            print(f"step {step:4}  {time.perf_counter() - start:6.2f} s  held-out loss {loss:.3f}", flush=True)
+        if dist.get_rank() == 0:
+            line = f"step {step:4}  {time.perf_counter() - start:7.3f} s"
+            if step % EVALUATE_EVERY == 0 or step == steps:
+                with torch.no_grad():
+                    line += f"  held-out loss {loss_of(model.module, held_out):.3f}"
+            print(line, flush=True)
     dist.destroy_process_group()
 
 
