@@ -143,8 +143,12 @@ class ChosenModel(WatchedModel):
         """Set `obstacle` and `parameters`. Called before the first training pass."""
 
     @abstractmethod
+    def request_trace(self, is_idle: bool) -> None:
+        """Let the next training pass start a `BackgroundTrace`, unless the model has one."""
+
+    @abstractmethod
     def trace(self) -> ModelTrace | None:
-        """Return the trace of a batch, or None while there is none. The first call lets the next pass start a trace."""
+        """Return the trace of a batch, or None while there is none."""
 
     @abstractmethod
     def prepare(self, rung: int, plan: Plan | None) -> Callable[[], None]:

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 import relaxc
-from relaxc.background import BackgroundCall
+from relaxc.background import BackgroundCall, SpareCores
 from relaxc.choice.builds import PlanBuild
 from relaxc.choice.model import ChosenModel, WatchedModel
 from relaxc.choice.reports import StepReport
@@ -60,9 +60,9 @@ def question_of(
     )
 
 
-def ask(question: Question) -> BackgroundCall[Predictions]:
+def ask(question: Question, is_idle: bool = False) -> BackgroundCall[Predictions]:
     """Start the *inquiry*: the process that answers a question."""
-    return BackgroundCall("relaxc.planner.inquiry:answer", question, Predictions)
+    return BackgroundCall("relaxc.planner.inquiry:answer", question, Predictions, is_idle)
 
 
 def describe_link(step: int, times: TypicalStep, answer: Predictions, report: StepReport) -> str:
@@ -83,17 +83,23 @@ class Search:
     def __init__(self, device: torch.device) -> None:
         self.times: TypicalStep | None = None
         self._device = device
+        self._cores = SpareCores()
+        self._is_idle = False
+        """Whether the background processes get the idle priority."""
         self._inquiry: BackgroundCall[Predictions] | None = None
         self._builds: dict[int, PlanBuild] = {}
         self._of_checkpoints: dict[int, Plan] = {}
 
     def start(self, models: Sequence[ChosenModel], rung: int, times: TypicalStep, report: StepReport) -> None:
         """Ask which rungs would be faster than `rung`, whose steps have the `times`."""
+        if self.times is None:  # During a search, its own processes keep the cores busy.
+            self._is_idle = self._cores.are_enough()
         self.times, self._inquiry = times, None  # ends the old process before the new one starts
         if dist.get_rank() == 0:
             running = rung or min(model.own_rung for model in models)
             of_models = [model.parameters for model in models]
-            self._inquiry = ask(question_of(running, of_models, models[0], times, report, models[0].offloads))
+            question = question_of(running, of_models, models[0], times, report, models[0].offloads)
+            self._inquiry = ask(question, self._is_idle)
 
     def stop(self, keeps_builds: bool = False) -> None:
         """Forget the question, and end the background processes. The plans that are ready stay."""
@@ -124,9 +130,9 @@ class Search:
         }
         for rung in rungs:
             if rung not in self._builds:
-                self._builds[rung] = PlanBuild(ladder.shipped().specs[rung], self._device, dtypes)
+                self._builds[rung] = PlanBuild(ladder.shipped().specs[rung], self._device, dtypes, self._is_idle)
             for model in models:
-                model.trace()
+                model.request_trace(self._is_idle)
 
     def build_now(self, rung: int, limit: int) -> str:
         """Build the rung of a checkpoint, and wait for it. Return why the run can't take it, or an empty string."""

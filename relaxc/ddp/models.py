@@ -116,7 +116,7 @@ class ModelWithChoice(ChosenModel):
         self._arguments = dict(arguments)
         self._observer: Chooser | Timekeeper | None = None
         self._trace: BackgroundTrace | None = None
-        self._wants_trace = False
+        self._wants_trace = self._is_trace_idle = False
         self._batch: Sample | None = None
         """The arguments of the pass that begins. A resumed run traces them at once."""
         self._known_optimizers = weakref.WeakSet[Optimizer]()
@@ -180,7 +180,7 @@ class ModelWithChoice(ChosenModel):
         self.exchanges = exchanges
         if self._wants_trace and self._trace is None and self.may_train:
             drop_gathered_weights(self.module)
-            self._trace = BackgroundTrace(self.module, lambda: Sample(args, kwargs))
+            self._trace = BackgroundTrace(self.module, lambda: Sample(args, kwargs), self._is_trace_idle)
         if self.attacher is not None:
             self.attacher.before_training_pass(args, kwargs)
         if self.habits is not None:
@@ -259,8 +259,10 @@ class ModelWithChoice(ChosenModel):
         self.obstacle = self.obstacle or self._exchange.obstacle()
         self._watch_habits()
 
+    def request_trace(self, is_idle: bool) -> None:
+        self._wants_trace, self._is_trace_idle = True, is_idle
+
     def trace(self) -> ModelTrace | None:
-        self._wants_trace = True
         return None if self._trace is None else self._trace.result
 
     def prepare(self, rung: int, plan: Plan | None) -> Callable[[], None]:

@@ -8,13 +8,15 @@ import shlex
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
 import torch
 from waiting import HANG
 
+from relaxc.build.compiler import find
+from relaxc.build.runtime_library import build_runtime
 from relaxc.cli.main import status
 from relaxc.planner import ladder
 from relaxc.tools.hosts.hosts import Hosts, Link, hosts_or_loopback
@@ -41,10 +43,11 @@ def run_on_hosts(
     script: list[str],
     on_line: Callable[[Hosts, str], None] = lambda *_: None,
     link: str = "20Mbps, 1ms",
+    prefix: Sequence[str] = (),
 ) -> str:
     """Run a script with its arguments under `relaxc run` on two hosts, and return the output of rank 0."""
     python = [sys.executable, str(SCRIPTS / script[0]), *script[1:]]
-    command = [sys.executable, "-m", "relaxc", "run", *options, "--", *python]
+    command = [*prefix, sys.executable, "-m", "relaxc", "run", *options, "--", *python]
     with hosts_or_loopback(2, Link.parse(link)) as hosts:
         if hosts.link is None:
             pytest.skip(hosts.reason)
@@ -112,3 +115,25 @@ def test_a_worker_that_ends_delivers_the_round_that_rank_0_saves(tmp_path: Path)
     file = tmp_path / "optimizer.pt"
     run_on_hosts(["--spec", "late_updates"], ["short.py", str(file)], link="100kbps, 100ms")
     assert "state" in torch.load(file, weights_only=True)["relaxc"]
+
+
+HELD_COMPILER = """#!/bin/sh
+case "$*" in
+    *unit.cpp*) touch {folder}/compiles object.o; until [ -e {folder}/go ]; do sleep 0.1; done ;;
+    *{runtime.name}*) cp {runtime} . ;;
+    *) exec {compiler} "$@" ;;
+esac
+"""
+"""Compiles the runtime only when the file `go` exists. A real build would take minutes, so it copies the library."""
+
+
+def test_no_step_waits_for_a_missing_runtime(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    compiler = tmp_path / "compiler"
+    compiler.write_text(
+        HELD_COMPILER.format(folder=tmp_path, runtime=build_runtime(), compiler=shlex.join(find().command))
+    )
+    compiler.chmod(0o755)
+    # The switch of the emulated hosts is compiled too, so only the workers get the empty cache.
+    variables = ["env", f"CXX={compiler}", f"RELAXC_CACHE={tmp_path / 'cache'}"]
+    run_on_hosts([], ["until_files.py", str(tmp_path)], prefix=variables)
+    assert f"{SWITCH} quickstart" in (tmp_path / "log").read_text()

@@ -81,7 +81,7 @@ def simulated_link(
         seconds = sample.steps * link.computing.get(link.rung, COMPUTING) + waited
         return msgspec.structs.replace(sample, seconds=seconds, waits=[waited], in_flight=waited)
 
-    def ask(question: inquiry.Question) -> Any:
+    def ask(question: inquiry.Question, *_: Any) -> Any:
         link.questions.append(question)
         answer = inquiry.answer(msgspec.structs.replace(question, latency=50e-6))
         kept = tuple(filter(link.wanted, answer.candidates))
