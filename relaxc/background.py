@@ -28,10 +28,14 @@ from relaxc.errors import RelaxError
 Result = TypeVar("Result")
 
 PROGRAM = "from relaxc.background import serve; serve({function!r}, {parent})"
+IDLE = "--idle"
 
 CORE_TIMES = Path("/proc/stat")
 ENOUGH_CORES = 0.5
 """If this many cores are idle on average, a process with the idle priority makes good progress."""
+SESSION_PRIORITY = Path("/proc/self/autogroup")
+SESSION_TRIES, SESSION_PAUSE = 30, 0.1
+"""Linux lets the users of a machine change the priority of only one session in each such pause."""
 
 
 class SpareCores:
@@ -63,6 +67,24 @@ def make_idle(process: int) -> None:
         os.sched_setscheduler(process, os.SCHED_IDLE, os.sched_param(0))
 
 
+def start_idle_session() -> None:
+    """Move this process into a new session with the lowest priority.
+
+    Linux may first share a core between sessions, and only then between their processes. In the session of its own
+    worker, an idle process would take time from the other workers of the machine.
+    """
+    os.setsid()
+    for _ in range(SESSION_TRIES):
+        try:
+            SESSION_PRIORITY.write_text("19")
+        except BlockingIOError:
+            time.sleep(SESSION_PAUSE)
+        except OSError:  # This kernel doesn't share cores between sessions.
+            return
+        else:
+            return
+
+
 class _Outcome(msgspec.Struct, Generic[Result], frozen=True):
     """The last line of the process's output."""
 
@@ -84,9 +106,7 @@ class BackgroundCall(Generic[Result]):
         self._result_type = result_type
         self._outcome: _Outcome[Result] | None = None
         try:
-            self._start(function, argument)
-            if is_idle:
-                make_idle(self._process.pid)
+            self._start(function, argument, is_idle)
         except OSError as error:  # For example, the disk is full. The training can go on without a result.
             self._outcome = _Outcome(error=str(error))
 
@@ -100,17 +120,21 @@ class BackgroundCall(Generic[Result]):
         """Why the process has failed, or else an empty string."""
         return self._poll().error
 
-    def _start(self, function: str, argument: msgspec.Struct) -> None:
+    def _start(self, function: str, argument: msgspec.Struct, is_idle: bool) -> None:
         program = [sys.executable, "-P", "-c", PROGRAM.format(function=function, parent=os.getpid())]
+        program += [IDLE] if is_idle else []
+        group = None if is_idle else 0  # An idle process starts a session, which the leader of a group can't do.
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, sys.path))}
         with ExitStack() as on_failure, TemporaryFile() as file:  # A full pipe would make the training loop wait.
             self._output = on_failure.enter_context(TemporaryFile())
             file.write(msgspec.json.encode(argument))
             file.seek(0)
             self._process = subprocess.Popen(
-                program, stdin=file, stdout=self._output, stderr=self._output, env=environment, process_group=0
+                program, stdin=file, stdout=self._output, stderr=self._output, env=environment, process_group=group
             )
             on_failure.pop_all()
+        if is_idle:
+            make_idle(self._process.pid)
         weakref.finalize(self, _end, self._process, self._output, os.getpid())
 
     def _poll(self) -> _Outcome[Result]:
@@ -127,13 +151,16 @@ class BackgroundCall(Generic[Result]):
 def _end(process: subprocess.Popen[bytes], output: IO[bytes], parent: int) -> None:
     output.close()
     if os.getpid() == parent and process.poll() is None:  # A fork, such as a data loader, has a copy of the object.
-        with suppress(ProcessLookupError):  # the script may ignore or reap its children
+        process.kill()
+        with suppress(ProcessLookupError):  # The process may have had no group of its own yet.
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
 
 
 def serve(function: str, parent: int) -> None:
     """Call `function` with the argument on standard input, write the outcome, and end the process."""
+    if IDLE in sys.argv:
+        start_idle_session()
     threading.Thread(target=_end_with, args=(parent,), daemon=True).start()
     gc.disable()  # The process is short-lived, and most of its objects stay in use.
     call = resolve_name(function)

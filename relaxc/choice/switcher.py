@@ -36,13 +36,16 @@ class Switcher:
             WorkerLost: (RX0602) A process doesn't take part.
         """
         start = time.perf_counter()
+        drops_plan = any(model.rung for model in models)
         while moving := [model for model in models if model.rung != self._policy.rung]:
             vote, switches = self._vote(moving, begins_step)
             if vote.is_within_step:
                 return None
             if failure := vote.error or self._make(switches):
                 self.rule_out(self._policy.rung, failure)
-        gc.collect()  # Reference cycles hold the buffers of the old plan.
+                drops_plan = True
+        if drops_plan:
+            gc.collect()  # Reference cycles hold the buffers of an old or a failed plan.
         return time.perf_counter() - start
 
     def rule_out(self, rung: int, reason: str) -> None:

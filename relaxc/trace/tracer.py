@@ -24,7 +24,7 @@ import msgspec
 import torch
 from torch import nn
 
-from relaxc.background import make_idle
+from relaxc.background import make_idle, start_idle_session
 from relaxc.manifest import ModelTrace
 from relaxc.trace.graph import OnCpu, Sample, export_model, read_graph
 from relaxc.user_code import describe
@@ -73,7 +73,7 @@ class BackgroundTrace:
         with sender, warnings.catch_warnings():
             warnings.simplefilter("ignore")  # Python warns of each fork in a process with threads
             if not (child := os.fork()):
-                _run_child(model, get_sample, sender, limit)
+                _run_child(model, get_sample, sender, limit, is_idle)
         if is_idle:
             make_idle(child)
         kill = weakref.finalize(self, _kill, child, os.getpid())
@@ -106,9 +106,13 @@ def _process_failure(error: Exception) -> ModelTrace:
     return ModelTrace(failure=f"the process of the trace has failed: {describe(error)}")
 
 
-def _run_child(model: nn.Module, get_sample: Callable[[], Sample], sender: Connection, limit: int) -> NoReturn:
+def _run_child(
+    model: nn.Module, get_sample: Callable[[], Sample], sender: Connection, limit: int, is_idle: bool
+) -> NoReturn:
     try:
         _isolate(sender.fileno(), limit)
+        if is_idle:
+            start_idle_session()
         import_module("torch.export._trace")
         with OnCpu():
             sample = get_sample()
@@ -122,6 +126,7 @@ def _run_child(model: nn.Module, get_sample: Callable[[], Sample], sender: Conne
 def _isolate(pipe: int, limit: int) -> None:
     """Cut this process off from the files, sockets, signal handlers and finalizers of the script."""
     gc.freeze()
+    gc.disable()  # The process is short-lived.
     signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - {signal.SIGALRM})
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.alarm(2 * limit)  # in case the parent is killed

@@ -62,10 +62,12 @@ def test_the_process_ends_with_the_object() -> None:
         os.kill(process, 0)
 
 
-@pytest.mark.parametrize("is_idle", [False, True])
+@pytest.mark.parametrize("is_idle", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_the_priority_is_idle_on_request(is_idle: bool) -> None:
     call = BackgroundCall(f"{__name__}:perform", Task("hang"), Task, is_idle)
     assert os.sched_getscheduler(call._process.pid) == (os.SCHED_IDLE if is_idle else os.sched_getscheduler(0))
+    until(lambda: os.getpgid(call._process.pid) == call._process.pid)
+    assert (os.getsid(call._process.pid) != os.getsid(0)) == is_idle
 
 
 def test_only_the_idle_time_of_usable_cores_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
