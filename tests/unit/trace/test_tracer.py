@@ -186,3 +186,13 @@ def test_a_background_trace_ends_with_its_object() -> None:
     future = trace._trace
     del trace
     assert "the process of the trace has failed" in future.result().failure
+
+
+@pytest.mark.slow
+def test_an_idle_trace_has_the_idle_priority_and_its_own_session() -> None:
+    def get_sample() -> Sample:
+        until(lambda: os.sched_getscheduler(0) == os.SCHED_IDLE)
+        raise ValueError(f"own session: {os.getsid(0) == os.getpid()}")
+
+    traced(Layers())  # imports torch.export, which an idle process would take long for on a busy machine
+    assert "own session: True" in BackgroundTrace(Layers(), get_sample, is_idle=True).wait().failure
