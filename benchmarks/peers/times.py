@@ -18,12 +18,13 @@ from benchmarks.peers.launch import in_new_process, with_mpi
 from benchmarks.peers.settings import NO_EXCHANGE, TIMES, WITHOUT_SPEC, Method, Network, libraries_on
 from benchmarks.peers.worker import time_library
 from benchmarks.steps import timing
-from benchmarks.steps.choice import period_of, time_choice
+from benchmarks.steps.choice import time_choice
 from benchmarks.steps.timing import Cluster, on_cluster
 from benchmarks.support.accelerator import Accelerated, Layers, gpt2_layers
 from benchmarks.support.results import Row
 from benchmarks.support.timing import rounded
 from relaxc.planner import ladder
+from relaxc.planner.inquiry import period_of
 
 SLOW_MBIT = 100
 """On such a link an exchange of the whole model takes up to a minute, in which the workers only wait."""

@@ -21,14 +21,14 @@ from benchmarks.support.accelerator import gpt2
 from benchmarks.support.results import Results, Row
 from benchmarks.support.training import DDP, NO_EXCHANGE
 from relaxc import units
-from relaxc.choice import chooser
-from relaxc.manifest import Manifest
+from relaxc.background import BackgroundCall
+from relaxc.choice import search
 from relaxc.planner import ladder
-from relaxc.planner.inquiry import Inquiry, Question
+from relaxc.planner.inquiry import Predictions, Question, period_of
 from relaxc.planner.network import network_from_rates
-from relaxc.planner.predict.programs import periods
 from relaxc.planner.profile.profile import estimated_profile
 from relaxc.planner.traffic import gpt2_parameters
+from relaxc.training.plan import Plan
 
 RESULTS = Results.beside(__file__)
 CLUSTERS = {
@@ -47,10 +47,6 @@ PLAUSIBLE, MOST_RUNGS = 1.25, 2
 """A rung is measured if its predicted time to a loss is within this factor of the best one, and among the shortest."""
 
 
-def period_of(manifest: Manifest, workers: int) -> int:
-    return max((p for body in manifest.bodies if body.program for p in periods(body.program, workers)), default=1)
-
-
 def timed_steps(period: int, seconds: float) -> int:
     """Return the steps of the whole periods that take about TIMED_SECONDS, if a step takes `seconds`."""
     return period * max(1, round(TIMED_SECONDS / seconds / period))
@@ -65,28 +61,34 @@ def time_method(cluster: Cluster, spec: str, seconds: float) -> Row:
     return {"step": mean_seconds(step, period + 2, timed_steps(period, seconds))}
 
 
-def ask_about_gpt2(scale: int, question: Question) -> Inquiry:
-    parameters = tuple(replace(p, shape=real.shape) for p, real in zip(question.parameters, PARAMETERS, strict=True))
-    manifest = scaled(question.manifest, 1 / scale)
-    real = {"parameters": parameters, "manifest": manifest, "device": "cuda", "spare_memory": None}
-    return Inquiry(msgspec.structs.replace(question, **real))
+def scale_the_choice(scale: int) -> None:
+    """Let this process ask about GPT-2's real shapes, and take scaled plans."""
+    ask, plan_of = search.ask, search.Search.plan
+
+    def ask_about_gpt2(question: Question) -> BackgroundCall[Predictions]:
+        shapes = zip(question.parameters, PARAMETERS, strict=True)
+        parameters = tuple(replace(parameter, shape=real.shape) for parameter, real in shapes)
+        return ask(msgspec.structs.replace(question, parameters=parameters, device="cuda", spare_memory=None))
+
+    def scaled_plan(own_search: search.Search, rung: int) -> Plan | None:
+        plan = plan_of(own_search, rung)
+        return plan and replace(plan, manifest=scaled(plan.manifest, scale))
+
+    search.ask, search.Search.plan = ask_about_gpt2, scaled_plan
 
 
 def time_choice(cluster: Cluster, scale: int) -> Row:
     """Train with torch's class, which `relaxc run` has replaced."""
-    open_plan, compile = chooser.open_plan, chooser.relaxc.compile
-    chooser.open_plan = lambda folder: replace(plan := open_plan(folder), manifest=scaled(plan.manifest, scale))
-    chooser.relaxc.compile = lambda spec: replace(plan := compile(spec), manifest=scaled(plan.manifest, scale))
-    chooser.Inquiry = partial(ask_about_gpt2, scale)
+    scale_the_choice(scale)
     torch.manual_seed(0)
-    model = nn.parallel.DistributedDataParallel(gpt2(scale, cluster.seconds))
+    model = nn.parallel.DistributedDataParallel(gpt2(scale, cluster.seconds), bucket_cap_mb=25 / scale)
     optimizer, rungs = torch.optim.SGD(model.parameters(), lr=1e-6, momentum=0.9, fused=True), []
 
     def step() -> None:
         model(torch.zeros(())).backward()
         optimizer.step()
         optimizer.zero_grad()
-        rungs.append(model.relaxed._worker.choice.rung)  # noqa: SLF001 - plans of a text have no name
+        rungs.append(model._model.rung)  # noqa: SLF001 - plans of a text have no name
 
     first = mean_seconds(step, 1, 1)  # No run switches before its third step.
     mean_seconds(step, 0, FIRST_TIMED_STEP - 2)
@@ -140,7 +142,7 @@ def measure() -> None:
 
 
 if __name__ == "__main__":  # under `relaxc run`
-    prepare({"": Method(chooser.FIRST_RUNG)}, 1)
+    prepare({}, 1)
     for each, divisor in CLUSTERS.items():
         chooses = partial(time_choice, each, divisor)
         RESULTS.measure(partial(on_cluster, each, chooses, divisor), method=CHOSEN, **asdict(each))

@@ -72,11 +72,24 @@ class Chooser(Observer[ChosenModel]):
         """Begin anew, since the times so far don't apply to this model. A checkpoint may name a rung to go on with."""
         if self.loop.steps:
             gc.collect()  # A model that the script has dropped must be gone in all processes.
+        self._replace_other_wrappers(model)
+        if not any(each.worker for each in self.loop.models):
+            self.account.begin(PlanPeriod(model.name, is_torchs=True))
         model.find_obstacle()
         self._last = StepReport()
         rung = 0 if model.obstacle else loads.saved_rung(model)
         self.resume(model, rung, waits=rung > 0)
         self._loads.note(model)
+
+    def _replace_other_wrappers(self, model: ChosenModel) -> None:
+        """Forget older wrappers of the same weights, since a weight has one plan. If one returns, no plan is taken."""
+        for other in self.loop.sharing_weights(model):
+            other.prepare(0, None)()
+            if model.was_replaced:
+                model.obstacle = "several wrappers train the same parameters"
+            else:
+                other.was_replaced = True
+                self.loop.remove(other)
 
     def resume(self, model: ChosenModel, rung: int, waits: bool = True) -> None:
         """Take a model to the rung of a checkpoint, if all processes have loaded this rung and can build it.

@@ -11,8 +11,9 @@ from collections.abc import Sequence
 import torch
 import torch.distributed as dist
 
-from relaxc.choice.equalize import make_equal
+from relaxc.choice.equalize import Replicas, make_equal
 from relaxc.choice.model import ChosenModel
+from relaxc.log import logger
 from relaxc.training.comm.collectives import checksum
 from relaxc.training.model.sharded_parameter import local_part
 from relaxc.training.state.checkpoint import RUNG
@@ -45,8 +46,7 @@ class LoadedStates:
             return
         optimizers = model.training().optimizers
         forget_loads(model.module, optimizers)
-        values = [value for optimizer in optimizers for state in optimizer.state.values() for value in state.values()]
-        if tensors := [local_part(value) for value in values if isinstance(value, torch.Tensor)]:
+        if tensors := _state_tensors(model):
             # Only the replicas of one shard of one model must be equal.
             replicas, sizes = dist.get_process_group_ranks(model.group), sum(tensor.numel() for tensor in tensors)
             self._checksums[f"{replicas[0]}/{sizes}/{len(self._checksums)}"] = [int(checksum(tensors))]
@@ -54,6 +54,21 @@ class LoadedStates:
     def take_checksums(self) -> dict[str, list[int]]:
         checksums, self._checksums = self._checksums, {}
         return checksums
+
+
+def _state_tensors(model: ChosenModel) -> list[torch.Tensor]:
+    states = [state for optimizer in model.training().optimizers for state in optimizer.state.values()]
+    return [local_part(value) for state in states for value in state.values() if isinstance(value, torch.Tensor)]
+
+
+def make_equal_if_states_differ(model: ChosenModel) -> None:
+    """Prepare a plan that needs equal optimizers. DDP lets them differ after join() or a skipped step. Collective."""
+    tensors = _state_tensors(model)
+    (checksums,) = Replicas(model.group, model.device).gather([int(checksum(tensors)) if tensors else 0])
+    if len(set(checksums)) > 1:
+        if dist.get_rank() == 0:
+            logger.info("the optimizer states of the ranks differ, so the run averages the weights and the states")
+        make_models_equal([model])
 
 
 def make_models_equal(models: Sequence[ChosenModel]) -> None:

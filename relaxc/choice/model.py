@@ -62,6 +62,9 @@ class WatchedModel(ABC):
     def is_updated_by(self, optimizer: Optimizer) -> bool:
         return not self._ids.isdisjoint(map(id, parameters_of(optimizer)))
 
+    def shares_weights(self, other: WatchedModel) -> bool:
+        return not self._ids.isdisjoint(map(id, other.weights))
+
     @property
     def may_train(self) -> bool:
         """Whether a pass with gradients may be a training pass. One rank alone may evaluate without no_grad()."""
@@ -113,6 +116,8 @@ class ChosenModel(WatchedModel):
         self.offloads = offloads
         self.rung = 0
         self.uses_join = False
+        self.was_replaced = False
+        """Whether a later wrapper has trained parameters of this model."""
         self.parameters: tuple[Parameter, ...] = ()
         """The trained parameters, after `find_obstacle`."""
         self.fallback: Fallback | None = None

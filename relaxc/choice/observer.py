@@ -40,8 +40,9 @@ _loops: weakref.WeakSet[StepFinder[Any]] = weakref.WeakSet()
 class StepFinder(Generic[Model]):
     """Finds the beginning of each step of a loop that may train several models.
 
-    A step begins when the model that came first in the last step is called again, after a step of its optimizer. In a
-    GAN this is the generator. The second pass of the critic also follows a step, but the generator's graph still waits.
+    A step is due when the model that came first is called again, after a step of its optimizer. But no plan can change
+    between a forward pass and its backward pass. So while the graph of another trained model waits, as the graph of a
+    GAN's generator does in the last pass of the critic, the step begins only with a later pass.
     """
 
     def __init__(self) -> None:
@@ -53,6 +54,10 @@ class StepFinder(Generic[Model]):
         """The models whose optimizers have stepped since their last pass."""
         self._updates = Counter[int]()
         """By the id of a model, its updates in the current step."""
+        self._open_passes: weakref.WeakKeyDictionary[Model, int] = weakref.WeakKeyDictionary()
+        """The number of each last pass whose backward pass may follow. An update ends it, and the later passes."""
+        self._passes = 0
+        self._is_step_due = False
         _loops.add(self)
         _watch_updates()
 
@@ -67,6 +72,15 @@ class StepFinder(Generic[Model]):
             self._last_steps[model] = NEVER
         return is_new
 
+    def sharing_weights(self, model: Model) -> list[Model]:
+        """Return the other models that have some parameters of this model."""
+        return [other for other in self._last_steps if other is not model and other.shares_weights(model)]
+
+    def remove(self, model: Model) -> None:
+        del self._last_steps[model]
+        if self._first is not None and self._first() is model:
+            self._first = None
+
     def before_pass(self, model: Model) -> bool:
         """Note a training pass, and return whether it begins a step."""
         first = None if self._first is None else self._first()
@@ -74,16 +88,24 @@ class StepFinder(Generic[Model]):
         self._updated.discard(model)
         self._updates[id(model)] += was_updated
         is_first = first is model or first is None or self._updates[id(model)] > IDLE_STEPS
-        if begins := self._first is None or (was_updated and is_first):
-            self.steps += self._first is not None
-            self._first = weakref.ref(model)
+        if self._first is None or (was_updated and is_first):
+            self._first, self._is_step_due = weakref.ref(model), True
             self._updated.clear()
             self._updates.clear()
+        self._open_passes.pop(model, None)
+        if begins := self._is_step_due and not any(other in self._open_passes for other in self.models):
+            self.steps += self._passes > 0
+            self._is_step_due = False
+        self._passes += 1
+        self._open_passes[model] = self._passes
         return begins
 
     def after_update(self, optimizer: Optimizer) -> None:
         for model in self._last_steps:
             if model not in self._updated and model.is_updated_by(optimizer):
+                own_pass = self._open_passes.get(model, self._passes + 1)
+                for ended in [other for other, number in self._open_passes.items() if number >= own_pass]:
+                    del self._open_passes[ended]
                 self._updated.add(model)
                 self._last_steps[model] = self.steps
                 model.progress.iterations += model.worker is None or bool(cause_of_failure(model.worker))

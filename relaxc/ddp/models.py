@@ -18,7 +18,7 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 import relaxc
-from relaxc.choice import suitability, switching
+from relaxc.choice import loads, suitability, switching
 from relaxc.choice.advisor import Advisor
 from relaxc.choice.chooser import Chooser, chooser_for
 from relaxc.choice.fallback import Fallback
@@ -291,6 +291,8 @@ class ModelWithChoice(ChosenModel):
         """Attach a plan in place of torch's exchange. If that fails, torch's exchange goes on."""
         self._leave_plan()
         drop_gathered_weights(self.module)
+        if plan.manifest.keeps_replicas_equal:
+            loads.make_equal_if_states_differ(self)
         if self._trace is None and (batch := self._batch) is not None:
             self._trace = BackgroundTrace(self.module, lambda: batch)
         trace = None if self._trace is None else self._trace.wait()

@@ -13,10 +13,10 @@ import torch.distributed as dist
 from log_lines import logged
 from pool import Pool
 from pretended_hosts import on_host
+from relaxc.choice.observation import MemoryMeter, StepTimer
 from waiting import until
 
 import relaxc
-from relaxc.choice.observation import MemoryMeter, StepTimer
 from relaxc.training.comm import transport
 
 ACTIVATION_BYTES = 64 << 20

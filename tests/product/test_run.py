@@ -24,7 +24,6 @@ from waiting import HANG
 
 import relaxc
 from relaxc.build.plan_directory import read_plan
-from relaxc.choice.chooser import REPORT_BYTES
 from relaxc.cli.main import status
 
 SCRIPTS = Path(__file__).with_name("ddp_scripts")
@@ -133,12 +132,11 @@ def test_each_family_trains_on_two_hosts_with_a_trace(family: str, monkeypatch: 
         return
     assert "on 2 hosts, which act as one worker each" in output, output
     tolerance = 0.02 if family in ("compressed", "gossip") else 1e-4  # a last bit can change a rounded value
-    reports = 12 * 2 * 3 * REPORT_BYTES  # In each step, 2 processes may send their step times to the 3 others.
     for leader, follower in (ranks[:2], ranks[2:]):
         assert torch.equal(leader["change"], follower["change"])
         assert (leader["change"] - leader["alone"]).norm() < tolerance * leader["alone"].norm()
         for found in (leader, follower):
-            assert 0.95 * leader["bytes_alone"] < found["host_bytes"] < 1.05 * leader["bytes_alone"] + reports
+            assert 0.95 * leader["bytes_alone"] < found["host_bytes"] < 1.05 * leader["bytes_alone"]
     assert all(map(torch.equal, torch.load("model.pt").values(), ranks[0]["weights"]))
 
 
@@ -261,7 +259,6 @@ def test_a_script_with_unusual_habits_gets_advice_that_it_can_follow() -> None:
 ENDS_LATE = """
 import os, sys, time, torch, torch.distributed as dist
 import relaxc
-from relaxc.choice.chooser import REPORT_BYTES
 
 rank = int(sys.argv[1])
 dist.init_process_group("gloo", init_method=f"tcp://127.0.0.1:{sys.argv[2]}", rank=rank, world_size=2)

@@ -161,7 +161,7 @@ def test_evaluations_and_checkpoints_see_one_model_and_a_load_is_the_truth(spec:
 def test_without_a_spec_all_shards_switch_to_one_plan_on_a_slow_link() -> None:
     found = run("", "plain", "until_switch", network="10Mbps")["until_switch"]
     assert "the run switches to" in found["log"] and "no effect" not in found["log"], found["log"]
-    assert all(specs == found["specs"][0] for specs in found["specs"]) and len(set(found["bits"])) == 1
+    assert all(rungs == found["rungs"][0] for rungs in found["rungs"]) and len(set(found["bits"])) == 1
     assert found["losses"][-1] < found["losses"][0]
 
 

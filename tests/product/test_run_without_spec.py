@@ -24,7 +24,7 @@ from relaxc.tools.hosts.hosts import Hosts, Link, hosts_or_loopback
 pytestmark = pytest.mark.slow
 
 SCRIPTS = Path(__file__).with_name("ddp_scripts")
-SWITCH = "the run switches to"
+SWITCH, KEEPS = "the run switches to", "the run keeps"
 ROOT = Path(__file__).resolve().parents[2]
 VALUE = re.compile(
     r"\d[\d.]*(?: m?s\b| Mbit/s| steps?| bits?)?|(?<=switches to )\w+|(?<=--spec )\w+|(?<=--up-to )\w+|\.\.\."
@@ -34,7 +34,7 @@ VALUE = re.compile(
 def documented_lines(page: str) -> list[str]:
     """Return a pattern for each line of the log that a page shows about the choice. Figures and specs may differ."""
     text = (ROOT / page).read_text().replace("\n  ", " ")
-    lines = re.findall(rf"^relaxc: ((?:iteration|{SWITCH}|`--up-to) .*)", text, re.MULTILINE)
+    lines = re.findall(rf"^relaxc: ((?:iteration|{SWITCH}|{KEEPS}|`--up-to) .*)", text, re.MULTILINE)
     return [".+".join(map(re.escape, VALUE.split(line))) for line in lines]
 
 
@@ -68,7 +68,9 @@ def run_on_hosts(
 
 
 def test_without_an_option_a_training_sends_4_bits_and_logs_the_lines_of_the_documents() -> None:
-    output = run_on_hosts([], ["until_lines.py", SWITCH, "allows a faster plan", "of the time"], link="5Mbps, 1ms")
+    output = run_on_hosts(
+        [], ["until_lines.py", SWITCH, "allows a faster plan", KEEPS, "of the time"], link="5Mbps, 1ms"
+    )
     assert re.findall(rf"{SWITCH} (\w+)", output) == ["quickstart"]
     assert output.count("allows a faster plan") == 1
     for page in ("README.md", "docs/tutorial.md", "docs/how-to/run.md"):
@@ -78,11 +80,11 @@ def test_without_an_option_a_training_sends_4_bits_and_logs_the_lines_of_the_doc
 
 def test_a_training_moves_down_the_ladder_when_its_link_falls_to_a_tenth(capfd: pytest.CaptureFixture[str]) -> None:
     def slow_down(hosts: Hosts, line: str) -> None:
-        if SWITCH in line:
+        if KEEPS in line:
             print(2e6, file=hosts.switch.stdin, flush=True)  # the new rate of all links
 
-    output = run_on_hosts(["--up-to", "fastest"], ["until_lines.py", SWITCH, SWITCH], slow_down)
-    options = re.findall(rf"{SWITCH} .* of DDP's bytes.* `(.*)` repeats this choice", output)
+    output = run_on_hosts(["--up-to", "fastest"], ["until_lines.py", KEEPS, KEEPS], slow_down)
+    options = re.findall(rf"{KEEPS} .* `(.*)` repeats this choice", output)
     rungs = [ladder.shipped().specs.index(shlex.split(option)[1]) for option in options]
     assert 0 < rungs[0] < rungs[1], output
     assert "no process on this machine" not in capfd.readouterr().err
@@ -104,7 +106,7 @@ def test_a_run_that_waits_with_its_own_spec_names_a_better_one_once() -> None:
 def test_a_trainer_switches_evaluates_saves_and_resumes(tmp_path: Path) -> None:
     output = run_on_hosts([], ["resuming_trainer.py", str(tmp_path)])
     first, resumed = output.split("a new run\n")[1:]
-    chosen = re.findall(f"{SWITCH} (\\w+):", first)[-1]
+    chosen = re.findall(f"{SWITCH} (\\w+) for a trial", first)[-1]
     assert f"the run goes on with {chosen}, since its checkpoint was saved with this plan" in resumed
     assert "the plan resumes at iteration" in resumed
     saved, loaded = re.search("last evaluation: (.*)", first), re.search("first evaluation: (.*)", resumed)

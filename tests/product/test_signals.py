@@ -216,10 +216,11 @@ def test_a_script_below_a_shell_gets_one_signal_and_its_time_to_save(
 
 ASKS = """
 import time
-from relaxc.planner import inquiry
+import msgspec
+from relaxc import background
 
-inquiry.PROGRAM = "import subprocess; subprocess.run(['sleep', '3000'])"  # an inquiry that waits for its compiler
-asked = inquiry.Inquiry(None)
+background.PROGRAM = "import subprocess; subprocess.run(['sleep', '3000'])"  # a build that waits for its compiler
+call = background.BackgroundCall("", msgspec.Struct(), int)
 time.sleep(3000)
 """
 

@@ -9,7 +9,8 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from relaxc.planner import inquiry, ladder, measurements
+from relaxc import background
+from relaxc.planner import ladder, measurements
 from relaxc.planner.measurements import Measurement
 
 FOUR_BITS = "relax gradients { compress = 4bit }"
@@ -51,6 +52,6 @@ def invent_for_shipped_ladder(monkeypatch: pytest.MonkeyPatch | None = None) -> 
 
 
 def invented_in_inquiries() -> Any:
-    """Return a patch with which the process of each `Inquiry` calls `invent_for_shipped_ladder` first."""
+    """Return a patch with which each background process calls `invent_for_shipped_ladder` first."""
     first = "import efficiencies; efficiencies.invent_for_shipped_ladder(); "
-    return patch.object(inquiry, "PROGRAM", first + inquiry.PROGRAM)
+    return patch.object(background, "PROGRAM", first + background.PROGRAM)

@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from functools import cache
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -34,6 +35,7 @@ COMPUTING = 0.1
 SHARES = {"allreduce": 1.0, "bf16": 0.5, "quickstart": 0.14, "late_embeddings": 0.14, "late_gradients": 0.1}
 """The wait of a rung as a share of DDP's wait. The rungs with local steps have `OTHER_SHARE`."""
 OTHER_SHARE = 0.001
+AMPLE_MEMORY = 100_000_000
 
 
 @dataclass
@@ -53,7 +55,7 @@ class Link:
     @property
     def rung(self) -> str:
         """The name of the rung that the run has chosen."""
-        return ladder.shipped().names[_chooser()._policy.rung]
+        return ladder.shipped().names[_chooser()._policy.rung if chooser._choosers else 0]
 
     def account(self) -> RunRecord:
         _chooser().watch.record()
@@ -62,6 +64,12 @@ class Link:
 
 def _chooser() -> chooser.Chooser:
     return chooser._choosers[dist.group.WORLD]
+
+
+@cache
+def _answer(question: bytes) -> inquiry.Predictions:
+    """Many tests ask the same question, and an answer takes a second."""
+    return inquiry.answer(msgspec.json.decode(question, type=inquiry.Question))
 
 
 def only(*names: str) -> Callable[[inquiry.Candidate], bool]:
@@ -83,7 +91,8 @@ def simulated_link(
 
     def ask(question: inquiry.Question, *_: Any) -> Any:
         link.questions.append(question)
-        answer = inquiry.answer(msgspec.structs.replace(question, latency=50e-6))
+        spare = None if question.spare_memory is None else min(question.spare_memory, AMPLE_MEMORY)
+        answer = _answer(msgspec.json.encode(msgspec.structs.replace(question, latency=50e-6, spare_memory=spare)))
         kept = tuple(filter(link.wanted, answer.candidates))
         return SimpleNamespace(result=msgspec.structs.replace(answer, candidates=kept), error="")
 

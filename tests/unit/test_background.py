@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import signal
+import subprocess
 import sys
 import threading
 from pathlib import Path
@@ -10,9 +12,9 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from waiting import until
+from waiting import HANG, until
 
-from relaxc.background import BackgroundCall, SpareCores
+from relaxc.background import PROGRAM, BackgroundCall, SpareCores
 from relaxc.errors import BuildError
 
 
@@ -83,3 +85,9 @@ def test_only_the_idle_time_of_usable_cores_counts(tmp_path: Path, monkeypatch: 
     assert cores.are_enough()
     set_times(2.0, 120, 100)
     assert not cores.are_enough()
+
+
+def test_the_process_kills_itself_if_its_parent_is_gone() -> None:
+    command = [sys.executable, "-c", PROGRAM.format(function="relaxc.choice.builds:build", parent=-1)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, process_group=0) as process:
+        assert process.wait(HANG) == -signal.SIGKILL

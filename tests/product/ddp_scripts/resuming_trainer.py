@@ -31,7 +31,7 @@ class AfterSwitch(TrainerCallback):
         self.trainer, self.resumes, self.steps = trainer, resumes, 0
 
     def on_step_end(self, args, state, control, **_):
-        self.steps += self.resumes or not self.trainer.model_wrapped.plan.manifest.spec.startswith("allreduce")
+        self.steps += self.resumes or self.trainer.model_wrapped.is_attached
         if self.steps == STEPS_AFTER_SWITCH:
             control.should_evaluate = control.should_save = control.should_training_stop = True
 

@@ -261,15 +261,15 @@ def checkpoint():
 
 
 def until_switch():
-    """Train until a run without a spec has left its first plan, and then for 8 more steps. Evaluate all the time."""
+    """Train until a run without a spec has taken a plan, and then for 8 more steps. Evaluate all the time."""
     model = make(width=512)
-    optimizer, losses, specs = torch.optim.AdamW(model.parameters(), lr=1e-4), [], []
-    while len(specs) < 8 or specs[-8] == specs[0]:
-        train(model, steps=[len(specs)], optimizer=optimizer)
-        specs.append(model.relaxed._worker.runner.scheduled.manifest.spec)
+    optimizer, losses, rungs = torch.optim.AdamW(model.parameters(), lr=1e-4), [], []
+    while len(rungs) < 8 or rungs[-8] == rungs[0]:
+        train(model, steps=[len(rungs)], optimizer=optimizer)
+        rungs.append(model.relaxed._model.rung)
         with torch.no_grad():
             losses.append(loss_of(model, batch(99, rank=0)).item())
-    return {"bits": report(model)["bits"], "losses": losses, "specs": of_all_ranks(specs)}
+    return {"bits": report(model)["bits"], "losses": losses, "rungs": of_all_ranks(rungs)}
 
 
 def unfinished():

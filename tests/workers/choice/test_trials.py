@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import copy
-import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 from unittest.mock import patch
 
@@ -12,39 +11,24 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
+from choosing import (
+    FAST_LINK,
+    SLOW,
+    SLOW_LINK,
+    assert_equal_on_all_ranks,
+    count,
+    in_order,
+    reach,
+    train,
+    with_two_replicas,
+)
 from pool import Pool
-from simulated_link import COMPUTING, Link, only, simulated_link
+from simulated_link import COMPUTING, only, simulated_link
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 import relaxc
 from relaxc.choice.account import describe
-from relaxc.training.model.sharded_parameter import local_part
-
-FAST, SLOW_LINK = 0.005, 1.0
-"""The seconds for which a step of DDP waits."""
-SLOW = pytest.mark.slow
-
-
-def train(model: nn.Module, optimizer: Any, link: Link, steps: int, first: int = 0) -> list[str]:
-    """Return the rung of each step."""
-    rungs = []
-    for step in range(first, first + steps):
-        loops.step(model, optimizer, dist.get_rank(), step)
-        rungs.append(link.rung)
-    return rungs
-
-
-def in_order(rungs: list[str]) -> list[str]:
-    return [rung for rung, _ in itertools.groupby(rungs)]
-
-
-def assert_equal_on_all_ranks(tensors: Iterator[torch.Tensor] | list[torch.Tensor], group: Any = None) -> None:
-    own = [local_part(tensor).detach() for tensor in tensors]
-    gathered: list[Any] = [None] * dist.get_world_size(group)
-    dist.all_gather_object(gathered, own, group)
-    for other in gathered:
-        loops.same(own, other)
 
 
 def with_hook(model: Any, hook: str) -> Any:
@@ -62,7 +46,7 @@ def on_fast_link(rank: int, workers: int, hook: str) -> list[str]:
     plain = with_hook(nn.parallel.DistributedDataParallel(loops.mlp()), hook)
     groups = len(dist.distributed_c10d._world.pg_map)
     refused = patch("relaxc.training.plan.Plan.attach", side_effect=AssertionError)
-    with simulated_link("ab", FAST) as link, refused:
+    with simulated_link("ab", FAST_LINK) as link, refused:
         wrapped = with_hook(relaxc.DistributedDataParallel(loops.mlp()), hook)
         for model in (plain, wrapped):
             train(model, loops.sgd(model), link, 24)
@@ -115,23 +99,11 @@ def test_a_plan_that_is_slower_than_predicted_is_left_for_good(pool: Pool, name:
     pool.run(with_slow_plan, 2, name, options, hook)
 
 
-def hsdp_model(workers: int) -> tuple[nn.Module, Any]:
-    """Return a model with two replicas, as `relaxc run` prepares it, and the group of its replicas."""
-    from torch.distributed.fsdp import fully_shard
-
-    from relaxc.ddp import composable
-
-    mesh = dist.init_device_mesh("cpu", (2, workers // 2), mesh_dim_names=("replicate", "shard"))
-    module = fully_shard(loops.mlp(), mesh=mesh)
-    composable._prepare_sharded(module)
-    return module, mesh["replicate"].get_group()
-
-
 def with_recovering_link(rank: int, workers: int, hosts: str, name: str, wrap: Callable[[nn.Module], Any]) -> Any:
-    with simulated_link(hosts, FAST, "fastest", wanted=only(name)) as link:
+    with simulated_link(hosts, FAST_LINK, "fastest", wanted=only(name)) as link:
         model = relaxc.DistributedDataParallel(loops.mlp())
         called, optimizer, rungs = wrap(model), torch.optim.AdamW(model.parameters(), lr=0.01), []
-        for link.wait in (FAST, SLOW_LINK, FAST):
+        for link.wait in (FAST_LINK, SLOW_LINK, FAST_LINK):
             rungs += train(called, optimizer, link, 60, len(rungs))
         assert model.relaxed.iterations == len(rungs)
         account = link.account()
@@ -166,3 +138,57 @@ def test_the_run_follows_a_link_that_falls_and_recovers(pool: Pool, hosts: str, 
     assert plan.torch_step_seconds == pytest.approx(COMPUTING + SLOW_LINK)
     assert account.saved_seconds > plan.steps * SLOW_LINK / 2
     assert ("probably higher than with DDP" in describe(account)[-1]) == (name != "quickstart")
+
+
+def with_shards(rank: int, workers: int, name: str, waits: list[float]) -> None:
+    with simulated_link("a" * (workers // 2) + "b" * (workers // 2), FAST_LINK, "fastest", wanted=only(name)) as link:
+        (plain, _), (module, replicas) = with_two_replicas(loops.mlp()), with_two_replicas(loops.mlp())
+        optimizer, rungs = torch.optim.AdamW(module.parameters(), lr=0.01), []
+        model, groups = reach(module), len(dist.distributed_c10d._world.pg_map)
+        for link.wait in waits:
+            rungs += train(model, optimizer, link, 50, len(rungs))
+        assert link.account().plans[-1].plan == "torch's FSDP2"
+        if SLOW_LINK not in waits:
+            assert not link.questions and len(dist.distributed_c10d._world.pg_map) == groups
+            train(plain, torch.optim.AdamW(plain.parameters(), lr=0.01), link, len(rungs))
+            loops.same(*([weight.to_local() for weight in each.parameters()] for each in (module, plain)))
+    assert in_order(rungs) == (["allreduce", name, "allreduce"] if SLOW_LINK in waits else ["allreduce"]), link.lines
+    states = [state["exp_avg"] for state in optimizer.state.values()]
+    assert_equal_on_all_ranks([*module.parameters(), *states], replicas)
+
+
+@SLOW
+def test_where_no_plan_pays_a_sharded_run_has_the_bits_of_fsdp(pool: Pool) -> None:
+    pool.run(with_shards, 4, "quickstart", [FAST_LINK])
+
+
+@SLOW
+@pytest.mark.parametrize("name", ["quickstart", "late_updates"])
+def test_a_run_with_two_shards_follows_a_link_that_falls_and_recovers(pool: Pool, name: str) -> None:
+    pool.run(with_shards, 4, name, [FAST_LINK, SLOW_LINK, FAST_LINK])
+
+
+def on_one_machine(rank: int, workers: int) -> None:
+    with simulated_link("aa", 10 * SLOW_LINK, "fastest") as link:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        rungs = train(model, loops.sgd(model), link, 40)
+    assert in_order(rungs) == ["allreduce", "quickstart"], link.lines
+    assert count("on this machine's own link", link) and not count("--up-to", link) and not count("alone", link)
+
+
+def test_one_machine_tries_only_the_default_tier(pool: Pool) -> None:
+    pool.run(on_one_machine, 2)
+
+
+def with_long_wait(rank: int, workers: int, wait: float) -> tuple[int, list[str]]:
+    with simulated_link("ab", wait) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        rungs = train(model, loops.sgd(model), link, 8)
+    assert len(link.questions) == (rank == 0)
+    return rungs.count("allreduce"), link.lines
+
+
+def test_with_long_waits_one_question_leads_to_a_switch_within_four_steps(pool: Pool) -> None:
+    for steps, lines in pool.run(with_long_wait, 2, 500.0):
+        assert steps <= 4
+        assert not lines or any("One machine alone would probably reach a loss sooner" in line for line in lines)

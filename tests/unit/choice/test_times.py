@@ -1,0 +1,80 @@
+"""Only the time that all processes wait for the network counts as a wait."""
+
+from __future__ import annotations
+
+import pytest
+
+from relaxc.choice import pacing
+from relaxc.choice.habits import ScriptHabit
+from relaxc.choice.reports import StepReport, merge
+from relaxc.choice.times import SAMPLES, StepSample, TypicalStep, merge_samples, typical_step
+
+
+def step_of(*waits_by_process: list[float]) -> TypicalStep:
+    """Return the typical step of processes whose steps take a second, and have these waits."""
+    times = typical_step(merge_samples([[StepSample(1, 1, 1.0, waits)] for waits in waits_by_process]))
+    assert times is not None
+    return times
+
+
+def test_a_wait_for_a_slow_process_is_no_wait_for_the_network() -> None:
+    assert step_of([0.9], [0.01]).waiting == 0.01
+
+
+def test_each_exchange_of_a_step_may_have_another_slowest_process() -> None:
+    assert step_of([0.4, 0.01], [0.02, 0.4]).waiting == pytest.approx(0.03)
+
+
+def test_processes_with_different_numbers_of_waits_compare_their_sums() -> None:
+    assert step_of([0.1, 0.1, 0.1], [0.05, 0.2]).waiting == pytest.approx(0.25)
+
+
+def test_processes_may_be_slow_in_turns() -> None:
+    by_process = [[StepSample(n, 1, 1.0, [0.01 if n % 2 == rank else 0.9]) for n in range(SAMPLES)] for rank in (0, 1)]
+    assert typical_step(merge_samples(by_process)).waiting == 0.01
+
+
+def test_only_the_samples_that_all_processes_have_are_merged() -> None:
+    by_process = [[StepSample(number, 1, 1.0, [0.5]) for number in numbers] for numbers in ((1, 2, 3), (2, 3, 4))]
+    assert [sample.number for sample in merge_samples(by_process)] == [2, 3]
+    assert typical_step(merge_samples([by_process[0], []])) is None
+
+
+def test_an_occasional_evaluation_and_a_slow_first_step_do_not_count() -> None:
+    samples = [StepSample(n, 1, 12.0, [3.0]) if n % 4 == 0 else StepSample(n, 1, 1.0, [0.01]) for n in range(SAMPLES)]
+    assert typical_step(samples)[:2] == typical_step(samples[:2])[:2] == (1.0, 0.01)
+
+
+def test_a_sample_of_several_steps_gives_the_times_of_one_step() -> None:
+    times = typical_step([StepSample(8, 4, 4.0, [0.5, 0.5], in_flight=3.0, passes=12, exchanges=8)])
+    assert times == TypicalStep(step=1.0, waiting=0.25, link=0.75, passes=3, exchanges=2, steps=4)
+
+
+def test_the_merged_report_has_what_holds_for_all_processes() -> None:
+    first = StepReport(machines={"a": 1}, ready=[2, 5], habits=[], saved_rung=5, spare_memory=9, limits=[9])
+    second = StepReport(machines={"a": 1}, ready=[2], habits=[ScriptHabit.JOINS], refusals={5: "full"}, limits=[2])
+    merged = merge([first, second])
+    assert (merged.machines, merged.ready, merged.refusals, merged.limits) == ({"a": 2}, [2], {5: "full"}, [2, 9])
+    assert (merged.habits, merged.saved_rung, merged.spare_memory) == ([ScriptHabit.JOINS], 0, 9)
+    assert merge([first, StepReport()]).habits is None
+
+
+SHORT, LONG = TypicalStep(0.01, 0.0, 0.0), TypicalStep(5.0, 4.0, 4.0)
+TWO_MACHINES = StepReport(machines={"a": 1, "b": 1}, latency=1e-4)
+
+
+def test_reports_are_rare_unless_the_run_begins_or_searches() -> None:
+    assert pacing.exchanges_until_report(TWO_MACHINES, SHORT, is_searching=False) == 50
+    assert pacing.exchanges_until_report(TWO_MACHINES, SHORT._replace(exchanges=4), is_searching=False) == 200
+    assert pacing.exchanges_until_report(StepReport(machines={"a": 1000}), SHORT, is_searching=False) == 1000
+    assert pacing.exchanges_until_report(TWO_MACHINES, SHORT, is_searching=True) == 10
+    assert pacing.exchanges_until_report(TWO_MACHINES, SHORT._replace(steps=2), is_searching=False) == 0
+
+
+def test_a_report_is_read_when_it_has_probably_arrived() -> None:
+    assert pacing.exchanges_until_read(TWO_MACHINES, SHORT, is_searching=False, stride=1) == 2
+    assert (
+        pacing.exchanges_until_read(StepReport(latency=1.0), SHORT, is_searching=False, stride=1) == pacing.MOST_STEPS
+    )
+    assert pacing.exchanges_until_read(TWO_MACHINES, LONG, is_searching=False, stride=32) == 32
+    assert pacing.exchanges_until_read(TWO_MACHINES, LONG, is_searching=True, stride=1) == 0

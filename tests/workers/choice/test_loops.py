@@ -1,0 +1,252 @@
+"""The choice under the loops of real scripts: several models, ranks that differ, pauses, copies and join()."""
+
+from __future__ import annotations
+
+import copy
+import gc
+import pickle
+from typing import Any
+
+import loops
+import pytest
+import torch
+import torch.distributed as dist
+from choosing import FAST_LINK, SLOW, SLOW_LINK, assert_equal_on_all_ranks, count, in_order, rung_of, rungs_of, train
+from pool import Pool
+from pretended_hosts import on_host
+from simulated_link import only, simulated_link
+from torch import nn
+from torch.distributed.algorithms.join import Join
+
+import relaxc
+from relaxc.planner.inquiry import span_of
+
+STEPS = 20
+"""Within these steps a run on a slow link has tried and kept its first plan."""
+
+
+def wrapped(module: nn.Module | None = None, **options: Any) -> relaxc.DistributedDataParallel:
+    return relaxc.DistributedDataParallel(module or loops.mlp(), timeout=60, **options)
+
+
+def with_two_models(rank: int, workers: int, loop: str, name: str) -> None:
+    with simulated_link("ab", SLOW_LINK, "fastest", wanted=only(name)) as link:
+        first, second = wrapped(), wrapped(nn.Linear(3, 3))
+        both, of_first, of_second = None, None, None
+        if loop == "shared optimizer":
+            both = loops.sgd(nn.ModuleList([first, second]))
+        else:
+            of_first, of_second = loops.sgd(first), loops.sgd(second)
+        for step in range(STEPS + 10):
+            inputs, real = loops.batch(rank, step)
+            if loop == "gan":  # as in the DCGAN tutorial of PyTorch
+                of_second.zero_grad()
+                second(real).square().mean().backward()
+            output = first(inputs)
+            if loop == "gan":
+                second(output.detach()).mean().backward()
+                of_second.step()
+            optimizer = both or of_first
+            optimizer.zero_grad()
+            second(output).square().mean().backward()
+            optimizer.step()
+            assert rung_of(first) == rung_of(second)
+        assert rung_of(first) == name, link.lines
+        assert count("switches to", link) == count("the run keeps", link) == 1, link.lines
+        assert rank or len(link.questions[0].parameters) == 8
+        assert link.account().steps == STEPS + 10
+    assert_equal_on_all_ranks([*first.parameters(), *second.parameters()])
+
+
+@pytest.mark.parametrize(
+    ("loop", "name"),
+    [
+        ("shared optimizer", "quickstart"),
+        ("gan", "quickstart"),
+        pytest.param("shared optimizer", "late_updates", marks=SLOW),
+        pytest.param("gan", "late_gradients", marks=SLOW),
+    ],
+)
+def test_all_models_of_a_process_choose_together(pool: Pool, loop: str, name: str) -> None:
+    pool.run(with_two_models, 2, loop, name)
+
+
+def with_later_model(rank: int, workers: int, case: str) -> None:
+    with simulated_link("ab", SLOW_LINK) as link:
+        first = wrapped()
+        of_first = loops.sgd(first)
+        assert train(first, of_first, link, STEPS)[-1] == "quickstart"
+        second = wrapped(first.module if case == "same module" else None)
+        of_second = of_first if case == "same module" else loops.sgd(second)
+        if case == "dropped":
+            first = of_first = None
+        for step in range(2 * STEPS):
+            if case == "joins in":
+                loops.step(first, of_first, rank, step)
+            loops.step(second, of_second, rank, step)
+            assert_equal_on_all_ranks(second.parameters())
+        assert rung_of(second) == "quickstart", link.lines
+        assert [plan.plan for plan in link.account().plans] == ["torch's DDP", "quickstart"] * 2
+        if first is not None:
+            train(first, of_first, link, STEPS)
+            assert rung_of(first) == ("allreduce" if case == "same module" else "quickstart"), link.lines
+            assert count("since several wrappers train the same parameters", link) == (case == "same module")
+            assert_equal_on_all_ranks(first.parameters())
+
+
+@pytest.mark.parametrize(
+    "case", ["joins in", *(pytest.param(case, marks=SLOW) for case in ("same module", "in turn", "dropped"))]
+)
+def test_a_model_that_starts_later_gets_a_plan_too(pool: Pool, case: str) -> None:
+    pool.run(with_later_model, 2, case)
+
+
+def with_odd_rank(rank: int, workers: int, case: str, odd_rank: int) -> list[str]:
+    with simulated_link("ab", SLOW_LINK) as link:
+        model = wrapped(broadcast_buffers=False)
+        optimizer = loops.sgd(model)
+
+        def make_step(step: int) -> None:
+            optimizer.zero_grad()
+            loops.backward(model, rank, step)
+            if rank != odd_rank or case != "skips" or step != 2:
+                optimizer.step()
+            if rank == odd_rank and case.startswith("evaluates"):
+                with torch.set_grad_enabled(case == "evaluates with gradients"):
+                    model.eval()(loops.batch(rank, step)[0])
+                model.train()
+
+        rungs = rungs_of(make_step, link, STEPS)
+    assert in_order(rungs) == ["allreduce", "quickstart"], link.lines
+    assert count("the optimizer states of the ranks differ", link) == (case == "skips" and odd_rank >= 0)
+    assert_equal_on_all_ranks(model.parameters())
+    return rungs
+
+
+@pytest.mark.parametrize(
+    ("case", "odd_rank"), [("skips", 1), ("evaluates", 0), pytest.param("evaluates with gradients", 0, marks=SLOW)]
+)
+def test_a_step_or_an_evaluation_of_only_some_ranks_does_not_shift_the_choice(
+    pool: Pool, case: str, odd_rank: int
+) -> None:
+    (rungs, of_rank_1), (usual, _) = pool.run(with_odd_rank, 2, case, odd_rank), pool.run(with_odd_rank, 2, case, -1)
+    assert rungs == of_rank_1
+    assert abs(rungs.count("allreduce") - usual.count("allreduce")) <= 2 * (case == "skips")
+
+
+def with_pause(rank: int, workers: int, first_pause: int) -> None:
+    """The optimizer of the second model pauses for a while, as a discriminator or a frozen backbone does."""
+    with simulated_link("ab", SLOW_LINK) as link:
+        first, second = wrapped(), wrapped(nn.Linear(3, 3))
+        of_first, of_second = loops.sgd(first), loops.sgd(second)
+        for step in range(first_pause + 3 * STEPS):
+            of_first.zero_grad()
+            of_second.zero_grad()
+            second(first(loops.batch(rank, step)[0])).square().mean().backward()
+            of_second.step()
+            if not first_pause <= step < first_pause + 2 * STEPS:
+                of_first.step()
+            assert step != first_pause + 2 * STEPS - 1 or rung_of(second) == "quickstart", link.lines
+        assert rung_of(first) == rung_of(second) == "quickstart", link.lines
+        assert not count("goes back", link) and not count("ruled out", link), link.lines
+    assert_equal_on_all_ranks([*first.parameters(), *second.parameters()])
+
+
+@pytest.mark.parametrize("first_pause", [0, pytest.param(2, marks=SLOW), pytest.param(STEPS, marks=SLOW)])
+def test_an_optimizer_that_pauses_does_not_stop_the_choice(pool: Pool, first_pause: int) -> None:
+    pool.run(with_pause, 2, first_pause)
+
+
+def with_copies(rank: int, workers: int, wait: float) -> None:
+    with simulated_link("ab", wait, "fastest", wanted=only("quickstart")) as link:
+        model = wrapped()
+        optimizer = loops.sgd(model)
+        train(model, optimizer, link, STEPS)
+        assert model.is_attached == (wait == SLOW_LINK)
+        for twin in (copy.deepcopy(model), pickle.loads(pickle.dumps(model))):
+            assert not twin.is_attached
+            loops.same(loops.weights(twin), before := loops.weights(model))
+            train(twin, loops.sgd(twin), link, 3)
+            assert_equal_on_all_ranks(twin.parameters())
+            loops.same(loops.weights(model), before)
+            assert not torch.equal(loops.weights(twin)[0], before[0])
+        train(model, optimizer, link, STEPS)
+        assert model.is_attached == (wait == SLOW_LINK), link.lines
+    assert_equal_on_all_ranks(model.parameters())
+
+
+@pytest.mark.parametrize("wait", [FAST_LINK, SLOW_LINK])
+def test_a_copy_of_the_wrapper_trains_by_itself(pool: Pool, wait: float) -> None:
+    pool.run(with_copies, 2, wait)
+
+
+def in_epochs(rank: int, workers: int, case: str, wait: float) -> tuple[list[str], list[torch.Tensor]]:
+    """Train for some epochs within join(). Return the rung of each epoch, and the weights."""
+    from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    with simulated_link("ab", wait or FAST_LINK, "fastest") as link:
+        model = wrapped() if wait else nn.parallel.DistributedDataParallel(loops.mlp())
+        if case == "hook":
+            model.register_comm_hook(None, default_hooks.allreduce_hook)
+        is_sharded = case == "zero"
+        optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW) if is_sharded else loops.sgd(model)
+        rungs = []
+        for epoch in range(6):
+            has_no_batches = case == "no batches" and rank == 1 and epoch % 3 == 0
+            with Join([model, optimizer]) if is_sharded else model.join():
+                of_epoch = train(model, optimizer, link, 0 if has_no_batches else 10 + 3 * rank)
+                assert set(of_epoch) <= {link.rung}
+            rungs.append(link.rung)
+            assert_equal_on_all_ranks(model.parameters())
+    assert wait != SLOW_LINK or in_order(rungs) == ["allreduce", "quickstart"], (rungs, link.lines)
+    return rungs, loops.weights(model)
+
+
+JOINS = ["uneven", *(pytest.param(case, marks=SLOW) for case in ("hook", "zero", "no batches"))]
+
+
+@pytest.mark.parametrize("case", JOINS)
+def test_without_a_plan_join_gives_the_bits_of_ddp(pool: Pool, case: str) -> None:
+    loops.same(*(pool.run(in_epochs, 2, case, wait)[0][1] for wait in (FAST_LINK, 0)))
+
+
+@pytest.mark.parametrize("case", JOINS)
+def test_a_script_with_join_switches_between_two_blocks_and_only_within_the_default_tier(pool: Pool, case: str) -> None:
+    (rungs, _), (of_rank_1, _) = pool.run(in_epochs, 2, case, SLOW_LINK)
+    assert rungs == of_rank_1
+
+
+def with_late_join(rank: int, workers: int, steps: int) -> None:
+    with simulated_link("ab", SLOW_LINK, "fastest", wanted=only("late_updates")) as link:
+        model = wrapped()
+        optimizer = loops.sgd(model)
+        train(model, optimizer, link, steps)
+        with Join([model]):
+            assert set(train(model, optimizer, link, 3 * rank)) <= {"allreduce"} and not model.is_attached
+    assert_equal_on_all_ranks(model.parameters())
+
+
+def test_the_first_join_ends_a_plan_with_local_steps_and_any_switch_that_is_under_way(pool: Pool) -> None:
+    for steps in (3, 4, 5, 6, STEPS):
+        pool.run(with_late_join, 2, steps)
+
+
+def with_late_last_step(rank: int, workers: int) -> None:
+    """As in nanoGPT, rank 0 evaluates alone before the last step. Rank 1 makes this step meanwhile, and ends."""
+    with on_host("ab", rank):
+        model = wrapped(spec=loops.plan("relax with late_updates { compress = none, boost = 1 }"))
+        optimizer = loops.sgd(model)
+        for step in range(2 * span_of(model.plan.manifest, workers)):
+            loops.step(model, optimizer, rank, step)
+        if rank == 0:
+            dist.barrier()
+        loops.step(model, optimizer, rank, 0)
+        if rank == 1:
+            del model, optimizer
+            gc.collect()  # closes the plan's connections
+            dist.barrier()
+
+
+def test_a_worker_may_end_before_another_one_begins_its_last_step(pool: Pool) -> None:
+    pool.run(with_late_last_step, 2)
