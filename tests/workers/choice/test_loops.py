@@ -61,7 +61,7 @@ def with_two_models(rank: int, workers: int, loop: str, name: str) -> None:
 @pytest.mark.parametrize(
     ("loop", "name"),
     [
-        ("shared optimizer", "quickstart"),
+        pytest.param("shared optimizer", "quickstart", marks=SLOW),
         ("gan", "quickstart"),
         pytest.param("shared optimizer", "late_updates", marks=SLOW),
         pytest.param("gan", "late_gradients", marks=SLOW),
@@ -94,9 +94,8 @@ def with_later_model(rank: int, workers: int, case: str) -> None:
             assert_equal_on_all_ranks(first.parameters())
 
 
-@pytest.mark.parametrize(
-    "case", ["joins in", *(pytest.param(case, marks=SLOW) for case in ("same module", "in turn", "dropped"))]
-)
+@pytest.mark.parametrize("case", ["joins in", "same module", "in turn", "dropped"])
+@SLOW
 def test_a_model_that_starts_later_gets_a_plan_too(pool: Pool, case: str) -> None:
     pool.run(with_later_model, 2, case)
 
@@ -124,7 +123,8 @@ def with_odd_rank(rank: int, workers: int, case: str, odd_rank: int) -> list[str
 
 
 @pytest.mark.parametrize(
-    ("case", "odd_rank"), [("skips", 1), ("evaluates", 0), pytest.param("evaluates with gradients", 0, marks=SLOW)]
+    ("case", "odd_rank"),
+    [("skips", 1), pytest.param("evaluates", 0, marks=SLOW), pytest.param("evaluates with gradients", 0, marks=SLOW)],
 )
 def test_a_step_or_an_evaluation_of_only_some_ranks_does_not_shift_the_choice(
     pool: Pool, case: str, odd_rank: int
@@ -152,7 +152,8 @@ def with_pause(rank: int, workers: int, first_pause: int) -> None:
     assert_equal_on_all_ranks([*first.parameters(), *second.parameters()])
 
 
-@pytest.mark.parametrize("first_pause", [0, pytest.param(2, marks=SLOW), pytest.param(STEPS, marks=SLOW)])
+@pytest.mark.parametrize("first_pause", [0, 2, STEPS])
+@SLOW
 def test_an_optimizer_that_pauses_does_not_stop_the_choice(pool: Pool, first_pause: int) -> None:
     pool.run(with_pause, 2, first_pause)
 
@@ -227,6 +228,7 @@ def with_late_join(rank: int, workers: int, steps: int) -> None:
     assert_equal_on_all_ranks(model.parameters())
 
 
+@SLOW
 def test_the_first_join_ends_a_plan_with_local_steps_and_any_switch_that_is_under_way(pool: Pool) -> None:
     for steps in (3, 4, 5, 6, STEPS):
         pool.run(with_late_join, 2, steps)

@@ -114,7 +114,8 @@ def with_unused_passes(rank: int, workers: int, case: str) -> float:
     return error_of(model.module.weight, workers, range(TWO_SWITCHES))
 
 
-@pytest.mark.parametrize("case", ["frozen", pytest.param("dropped", marks=SLOW)])
+@pytest.mark.parametrize("case", ["frozen", "dropped"])
+@SLOW
 def test_the_critic_of_a_gan_switches_in_the_pass_of_the_generator(pool: Pool, case: str) -> None:
     assert max(pool.run(with_unused_passes, 2, case)) < 0.3  # the first dropped pass of a plan clears its residuals
 
@@ -174,9 +175,8 @@ def in_usual_loop(rank: int, workers: int, loop: str) -> float:
     return max(error_of(model.module.weight, workers, range(TWO_SWITCHES)) for model in models)
 
 
-@pytest.mark.parametrize(
-    "loop", ["no_sync", *(pytest.param(x, marks=SLOW) for x in ("accumulation", "closure", "evaluation", "two models"))]
-)
+@pytest.mark.parametrize("loop", ["no_sync", "accumulation", "closure", "evaluation", "two models"])
+@SLOW
 def test_usual_loops_lose_no_gradient_in_a_switch(pool: Pool, loop: str) -> None:
     assert max(pool.run(in_usual_loop, 2, loop)) < 0.02
 

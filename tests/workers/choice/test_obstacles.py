@@ -139,11 +139,11 @@ def with_habit(rank: int, workers: int, case: str, name: str, habit: ScriptHabit
 @pytest.mark.parametrize(
     ("case", "name", "habit"),
     [
-        ("zero", "late_gradients", ScriptHabit.COMMUNICATES),
-        ("lbfgs", "late_gradients", ScriptHabit.SEVERAL_CLOSURES),
-        ("copy", "late_gradients", ScriptHabit.MASTER_WEIGHTS),
-        ("noise", "late_gradients", ScriptHabit.CHANGES_WEIGHTS),
-        ("no momentum", "late_gradients", ScriptHabit.NO_MOMENTUM),
+        pytest.param("zero", "late_gradients", ScriptHabit.COMMUNICATES, marks=SLOW),
+        pytest.param("lbfgs", "late_gradients", ScriptHabit.SEVERAL_CLOSURES, marks=SLOW),
+        pytest.param("copy", "late_gradients", ScriptHabit.MASTER_WEIGHTS, marks=SLOW),
+        pytest.param("noise", "late_gradients", ScriptHabit.CHANGES_WEIGHTS, marks=SLOW),
+        pytest.param("no momentum", "late_gradients", ScriptHabit.NO_MOMENTUM, marks=SLOW),
         ("targets", "late_updates", ScriptHabit.PASS_WITHOUT_GRADIENTS),
         pytest.param("evaluations", "late_updates", None, marks=SLOW),
         pytest.param("closure", "late_gradients", None, marks=SLOW),
@@ -167,6 +167,7 @@ def with_early_overflows(rank: int, workers: int) -> None:
     assert count(ScriptHabit.MASTER_WEIGHTS, link), link.lines
 
 
+@SLOW
 def test_steps_that_a_scaler_skips_hide_no_habit(pool: Pool) -> None:
     pool.run(with_early_overflows, 2)
 
@@ -180,6 +181,7 @@ def with_new_optimizers(rank: int, workers: int) -> None:
             assert rung_of(model) == link.rung == name, link.lines
 
 
+@SLOW
 def test_an_optimizer_without_momentum_ends_the_delay(pool: Pool) -> None:
     pool.run(with_new_optimizers, 2)
 
@@ -192,6 +194,7 @@ def with_little_memory(rank: int, workers: int) -> None:
     assert rank or [question.spare_memory for question in link.questions] == [0]
 
 
+@SLOW
 def test_a_plan_must_fit_into_the_memory_of_each_worker(pool: Pool) -> None:
     pool.run(with_little_memory, 2)
 
@@ -248,7 +251,7 @@ def with_limit(rank: int, workers: int, option: str | None, arguments: list[str 
     ("option", "arguments", "last"),
     [
         (None, [None, None], "quickstart"),
-        ("allreduce", ["fastest", "fastest"], "allreduce"),
+        pytest.param("allreduce", ["fastest", "fastest"], "allreduce", marks=SLOW),
         pytest.param("fastest", ["bf16", "bf16"], "bf16", marks=SLOW),
         pytest.param(None, [None, "late_updates"], "quickstart", marks=SLOW),
         pytest.param(None, ["fastest", "bf16"], "bf16", marks=SLOW),
