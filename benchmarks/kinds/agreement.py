@@ -1,0 +1,34 @@
+"""Repeats runs of the interpreter on real workers, to show that both give the same efficiencies."""
+
+from dataclasses import replace
+
+from benchmarks.kinds.command import parser_of, runs_within
+from benchmarks.kinds.tasks import TASKS
+from benchmarks.kinds.training import Run
+from benchmarks.publish import publish
+
+CASES = (
+    ("fine_tuning", "allreduce"),
+    ("fine_tuning", "quickstart"),
+    ("fine_tuning", "late_updates"),
+    ("batch_norm", "quickstart"),
+    ("clicks", "late_embeddings"),
+    ("policy", "late_rounds"),
+)
+"""Pairs of a task and a spec. They cover clipping, buffers, delays, local steps, and sampling from a spec's result."""
+
+
+def pairs_of_runs() -> list[tuple[Run, Run]]:
+    """Return each case as a run of the interpreter and as a run of real workers."""
+    return [(Run(TASKS[name], spec), Run(replace(TASKS[name], on_workers=True), spec)) for name, spec in CASES]
+
+
+def main() -> None:
+    with runs_within(parser_of(__doc__).parse_args().minutes) as saved:
+        for simulated, real in pairs_of_runs():
+            print(f"{real.task.name}, {real.spec}: {saved.loss(simulated)}, and on real workers {saved.loss(real)}")
+    publish("kinds")
+
+
+if __name__ == "__main__":
+    main()

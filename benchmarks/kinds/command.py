@@ -1,0 +1,39 @@
+"""The options that the commands of this folder share."""
+
+import argparse
+import math
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from benchmarks.kinds.results import OutOfTimeError, SavedRuns
+from benchmarks.kinds.tasks import REAL, SMALL, TASKS, Task
+
+GROUPS = {"small": SMALL, "real": REAL, "tuning": tuple(task for task in SMALL if not task.is_test)}
+
+
+def parser_of(description: str | None, tasks: Sequence[str] = ()) -> argparse.ArgumentParser:
+    """Return a parser with the option --minutes. If `tasks` names a default, it also has the option --tasks."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--minutes", type=float, default=math.inf, help="start no run after this time")
+    if tasks:
+        text = (
+            f"names of tasks, or the groups small, real, and tuning (small without test) (default: {' '.join(tasks)})"
+        )
+        parser.add_argument("--tasks", nargs="+", choices=[*GROUPS, *TASKS], default=tasks, metavar="TASK", help=text)
+    return parser
+
+
+def tasks_named(names: Sequence[str]) -> list[Task]:
+    """Return the tasks for the values of --tasks."""
+    return list(dict.fromkeys(task for name in names for task in GROUPS.get(name) or [TASKS[name]]))
+
+
+@contextmanager
+def runs_within(minutes: float) -> Iterator[SavedRuns]:
+    """Give the saved runs to a block, and exit with the status 3 if it needs a new run after `minutes`."""
+    try:
+        yield SavedRuns(minutes=minutes)
+    except OutOfTimeError:
+        print("The time is over. The same command continues with the next run.", file=sys.stderr)
+        sys.exit(3)

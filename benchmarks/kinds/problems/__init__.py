@@ -1,0 +1,1 @@
+"""The models of the tasks, each with its data."""

@@ -1,0 +1,139 @@
+"""Trains a task with a spec, in the interpreter or on real workers.
+
+A run starts with exact steps and then changes to its plan, as a run under `relaxc run` does. Both loops draw the same
+batches for all specs, and evaluate the weights that the script of rank 0 would save.
+"""
+
+import copy
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import relaxc
+from benchmarks.kinds.interpreter import KernelInterpreter
+from benchmarks.kinds.problems.problem import WORKERS, Problem
+from benchmarks.kinds.tasks import Task
+from benchmarks.quality.results import program_of
+from benchmarks.support.workers import on_workers
+from relaxc.compiler.codegen.plan import SEED
+from relaxc.planner.measurements import DDP
+from relaxc.protocol.parameters import Parameter
+from relaxc.reference.vectorized import Rows
+from relaxc.tools.simulate.tasks import TorchOptimizer
+
+EXACT_STEPS = 4
+"""On a slow link, `relaxc run` switches to a plan after about this many steps."""
+
+
+@dataclass(frozen=True)
+class Run:
+    """One training. `spec` is as `relaxc.compile` takes it. `seed` selects the first weights and the batches."""
+
+    task: Task
+    spec: str = DDP
+    seed: int = 0
+
+
+def train(run: Run) -> float | None:
+    """Return the held-out loss after the last step, or None if the training diverged."""
+    torch.set_num_threads(1)
+    torch.manual_seed(run.seed)
+    model = run.task.problem.model()
+    if run.task.on_workers:
+        run.task.problem.held_out()  # loads the data once, for all forked workers
+        loss = on_workers(partial(_train_worker, run, model, relaxc.compile(run.spec)), WORKERS)
+    else:
+        loss = _train_in_interpreter(run, model)
+    return round(loss, 5) if math.isfinite(loss) else None
+
+
+def _trained(model: nn.Module) -> dict[str, nn.Parameter]:
+    return {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
+
+
+def _seed(run: Run, worker: int, step: int) -> None:
+    torch.default_generator.manual_seed((run.seed * WORKERS + worker + 1) * 1_000_000 + step)
+
+
+# --- real workers
+
+
+def _train_worker(run: Run, model: nn.Module, plan: "relaxc.Plan") -> float:
+    task, rank, parameters = run.task, dist.get_rank(), _trained(model)
+    optimizer = task.recipe.make_optimizer(parameters)
+    relaxed = None
+    for step in range(task.steps):
+        if step == EXACT_STEPS:
+            relaxed = plan.attach(model, optimizer)
+        for group in optimizer.param_groups:
+            group["lr"] = task.rate * task.recipe.rate_factor(step, task.steps)
+        _seed(run, rank, step)
+        model(*task.problem.batch(rank, model)).backward()
+        if relaxed is None:
+            for parameter in parameters.values():
+                dist.all_reduce(parameter.grad.div_(WORKERS))
+        if task.recipe.clip is not None:
+            nn.utils.clip_grad_norm_(parameters.values(), task.recipe.clip)
+        optimizer.step()
+        optimizer.zero_grad()
+    loss = task.problem.held_out_loss(model) if rank == 0 else math.nan
+    if relaxed is not None:
+        relaxed.detach()
+    return loss
+
+
+# --- the interpreter
+
+
+def _train_in_interpreter(run: Run, model: nn.Module) -> float:
+    task, named = run.task, _trained(model)
+    parameters = [Parameter(number, name, tuple(p.shape), "f32") for number, (name, p) in enumerate(named.items())]
+    optimizer = TorchOptimizer(task.recipe.make_optimizer, parameters, task.rate)
+    replicas = [_Replica(task.problem, copy.deepcopy(model), worker) for worker in range(WORKERS)]
+
+    def start(spec: str, weights: Sequence[np.ndarray]) -> KernelInterpreter:
+        return KernelInterpreter(program_of(spec), parameters, WORKERS, SEED, weights, optimizer, task.recipe.clip)
+
+    world = start(DDP, [p.detach().numpy() for p in named.values()])
+    for step in range(task.steps):
+        if step == EXACT_STEPS:
+            world = start(run.spec, world.weights[0])
+        optimizer.factor = task.recipe.rate_factor(step, task.steps)
+        own = [world.rows(p.number) for p in parameters]
+        visible = [world.visible_rows(p) for p in parameters] if task.problem.is_on_policy else None
+        if not all(np.isfinite(rows).all() for rows in own):
+            return math.nan
+        gradients = []
+        for replica in replicas:
+            _seed(run, replica.worker, step)
+            gradients.append(replica.gradients(own, visible))
+        with np.errstate(all="ignore"):
+            world.advance([np.stack(rows) for rows in zip(*gradients, strict=True)])
+    replicas[0].load([world.visible_rows(p) for p in parameters])
+    return task.problem.held_out_loss(replicas[0].model)
+
+
+class _Replica:
+    """The model of one simulated worker. It has its own buffers, and gets its weights from the interpreter."""
+
+    def __init__(self, problem: Problem, model: nn.Module, worker: int) -> None:
+        self.problem, self.model, self.worker = problem, model, worker
+        self._parameters = list(_trained(model).values())
+
+    def load(self, weights: Sequence[Rows]) -> None:
+        for parameter, rows in zip(self._parameters, weights, strict=True):
+            parameter.data = torch.from_numpy(rows[self.worker]).view(parameter.shape)
+
+    def gradients(self, own: Sequence[Rows], visible: Sequence[Rows] | None) -> list[np.ndarray]:
+        """Draw a batch, with the `visible` weights if it needs the model. Return its gradients at the `own` weights."""
+        if visible is not None:
+            self.load(visible)
+        batch = self.problem.batch(self.worker, self.model)
+        self.load(own)
+        return [gradient.numpy().ravel() for gradient in torch.autograd.grad(self.model(*batch), self._parameters)]

@@ -1,0 +1,157 @@
+"""The benchmark of kinds: its two training loops, its saved runs, its efficiencies, and its rule for test tasks."""
+
+from __future__ import annotations
+
+import math
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from cases import some_of
+
+from benchmarks.kinds import report, results, scaling, trial
+from benchmarks.kinds.efficiency import efficiency, saved_seeds
+from benchmarks.kinds.interpreter import KernelInterpreter
+from benchmarks.kinds.rates import with_best_rate
+from benchmarks.kinds.results import OutOfTimeError, SavedRuns
+from benchmarks.kinds.tasks import SMALL, TASKS
+from benchmarks.kinds.training import EXACT_STEPS, Run, train
+from benchmarks.quality import data
+from benchmarks.quality.results import program_of
+from benchmarks.support import plots
+from relaxc.protocol.parameters import Parameter
+from relaxc.reference.vectorized import VectorizedInterpreter
+from relaxc.tools.simulate.tasks import TorchOptimizer
+
+needs_data = pytest.mark.skipif(
+    not (data.DICTIONARY.exists() and data.FASHION.exists()), reason="needs dict-gcide and dataset-fashion-mnist"
+)
+POLICY = TASKS["policy"]
+"""A task that needs no files."""
+COSTS = {"allreduce": 1.0, "quickstart": 0.8, "late_updates": 0.4}
+
+
+@pytest.fixture
+def trained(monkeypatch: pytest.MonkeyPatch) -> list[Run]:
+    """Replace training by a formula, in which each spec has a known efficiency. Return the runs that it gets."""
+    runs = []
+
+    def loss_by_formula(run: Run) -> float | None:
+        runs.append(run)
+        if run.spec == "late_signs":
+            return None
+        wrong_rate = math.log2(run.task.rate / 0.004) ** 2
+        return 20 + run.seed + wrong_rate - math.log(run.task.steps * COSTS.get(run.spec, 0.5))
+
+    monkeypatch.setattr(results, "train", loss_by_formula)
+    return runs
+
+
+@pytest.mark.parametrize(
+    "spec",
+    some_of(
+        ["compress = 2bit, feedback = fading(0.6)", "bf16", "late_signs", "late_embeddings", "random_k", "qsgd"],
+        "compress = 2bit, feedback = fading(0.6)",
+    ),
+)
+def test_the_kernels_give_the_bits_of_the_plain_interpreter(spec: str) -> None:
+    parameters = [Parameter(0, "embedding.weight", (37, 19), "f32"), Parameter(1, "bias", (7,), "f32")]
+    weights = []
+    for kind in (VectorizedInterpreter, KernelInterpreter):
+        optimizer, draw = TorchOptimizer(POLICY.recipe.make_optimizer, parameters, 0.01), np.random.default_rng(0)
+        world = kind(program_of(spec), parameters, 4, 0, None, optimizer)
+        for _ in range(9):
+            world.advance([draw.standard_normal((4, p.elements), np.float32) for p in parameters])
+        weights.append([world.rows(p.number).tobytes() for p in parameters])
+    assert weights[0] == weights[1]
+
+
+def test_a_plan_starts_after_the_exact_steps() -> None:
+    def losses(steps: int) -> set[float | None]:
+        return {train(Run(replace(POLICY, steps=steps), spec)) for spec in ("allreduce", "local_sgd")}
+
+    assert (len(losses(EXACT_STEPS)), len(losses(EXACT_STEPS + 2))) == (1, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("spec", ["quickstart", "late_gradients", "late_updates"])
+def test_the_interpreter_agrees_with_real_workers(spec: str) -> None:
+    task = replace(POLICY, steps=12)
+    simulated, real = (train(Run(replace(task, on_workers=on_workers), spec)) for on_workers in (False, True))
+    assert abs(simulated - real) < abs(simulated - train(Run(task))) / 4
+
+
+@pytest.mark.slow
+@needs_data
+@pytest.mark.parametrize("name", [task.name for task in SMALL])
+def test_each_small_task_learns(name: str) -> None:
+    task = replace(TASKS[name], rate=TASKS[name].rate / 8)
+    assert train(Run(replace(task, steps=8))) < train(Run(replace(task, steps=0)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("path", report.CANDIDATES, ids=lambda path: path.stem)
+def test_each_candidate_trains(path: Path) -> None:
+    assert train(Run(replace(POLICY, steps=24), str(path))) < train(Run(replace(POLICY, steps=EXACT_STEPS)))
+
+
+def test_an_efficiency_is_the_share_of_the_steps_that_ddp_needs(trained: list[Run], tmp_path: Path) -> None:
+    saved = SavedRuns(tmp_path / "results.jsonl")
+    found = {spec: efficiency(saved, POLICY, spec, seeds=2).value for spec in (*COSTS, "late_signs")}
+    assert found == pytest.approx(COSTS | {"late_signs": 0.0})
+
+
+def test_only_missing_runs_are_trained(trained: list[Run], tmp_path: Path) -> None:
+    path = tmp_path / "results.jsonl"
+    efficiency(SavedRuns(path), POLICY, "quickstart", seeds=1)
+    trained.clear()
+    efficiency(SavedRuns(path), POLICY, "quickstart", seeds=2)
+    assert {run.seed for run in trained} == {1}
+    saved = SavedRuns(path, minutes=0)
+    assert [saved_seeds(saved, task, "quickstart") for task in (POLICY, replace(POLICY, rate=1.0))] == [2, 0]
+    with pytest.raises(OutOfTimeError):
+        efficiency(saved, POLICY, "late_updates", seeds=1)
+
+
+def test_a_table_has_only_complete_columns(trained: list[Run], tmp_path: Path) -> None:
+    saved, tasks = SavedRuns(tmp_path / "results.jsonl"), [POLICY, TASKS["masked"]]
+    for task, spec in ((tasks[0], "quickstart"), (tasks[1], "quickstart"), (tasks[0], "late_updates")):
+        efficiency(saved, task, spec, seeds=1)
+    lines = report.efficiency_table(saved, tasks, {spec: spec for spec in ("quickstart", "late_updates")}).splitlines()
+    assert lines[0] == "| task | `quickstart` |"
+    assert {"| `masked` (test) | 0.80 |", "| **median** | **0.80** |"} <= set(lines)
+
+
+def test_a_trial_refuses_test_tasks(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr(sys, "argv", ["trial", "compress=2bit", "--tasks", "small", "--minutes", "0"])
+    with pytest.raises(SystemExit):
+        trial.main()
+    assert "only rungs may run on the test tasks masked, " in capsys.readouterr().err
+
+
+def test_the_tuned_rates_are_the_best_ones_of_the_saved_runs() -> None:
+    saved, tuned = SavedRuns(minutes=0), [task for task in TASKS.values() if task.is_tuned]
+    assert [with_best_rate(saved, task) for task in tuned] == tuned
+
+
+def test_the_study_of_sizes_tunes_rates_and_tries_fewer_settings_on_larger_models(
+    trained: list[Run], tmp_path: Path
+) -> None:
+    points = scaling.study(SavedRuns(tmp_path / "results.jsonl"))
+    for point, size in zip(points, scaling.SIZES, strict=True):
+        assert (point.task.rate, point.diloco.inner) == (0.004, 1.0)
+        assert list(point.efficiencies.values()) == pytest.approx([0.8, 0.4, 0.5], abs=0.01)
+        assert sum("diloco" in run.spec and run.task.name == point.task.name for run in trained) == size.finalists
+
+
+@pytest.mark.slow
+def test_a_complete_study_of_sizes_has_a_table_and_a_plot(
+    trained: list[Run], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    points = scaling.study(SavedRuns(tmp_path / "results.jsonl"))
+    monkeypatch.setattr(report, "_points", lambda: points)
+    plots.save(report.draw_sizes, tmp_path / "plot.svg")
+    assert "tuned DiLoCo" in (tmp_path / "plot.svg").read_text()
+    assert f"| {points[-1].parameters:,} | {points[-1].task.steps} | 0.80 | 0.40 | 0.50 |" in report.sizes()
