@@ -54,6 +54,8 @@ LACKS_RELAXC_RUN = (
 )
 ABSENT = "absent"
 """The key with the ranks that did not call attach in time. The first worker that gives up writes it."""
+ARRIVED = "arrived"
+"""The start of the key that each worker writes in `find_interface`."""
 REMOTE = "remote"
 """The key with the address of any worker that is not on the store's host."""
 BACKEND_TIMEOUT_FACTOR = 4
@@ -313,6 +315,7 @@ def find_interface(rendezvous: Rendezvous, limit: timedelta, place: str = "attac
     with during_attach(rank):
         if store.check([ABSENT]) and rank not in json.loads(store.get(ABSENT)):
             store.delete_key(ABSENT)  # This rank was there when the key was written, so torchrun has restarted it.
+        store.set(f"{ARRIVED}/{rank}", "")
         store.set(REMOTE if is_remote else keys[rank], own)
         if not is_remote:
             _wait_for_all(store, rank, limit, keys, lambda: [REMOTE] if store.check([REMOTE]) else keys, place)
@@ -356,7 +359,7 @@ def make_groups(
     is_view = detector is not None
     try:
         if detector is None:
-            with withdrawing_after_error(rendezvous):
+            with withdrawing_after_error(rendezvous, limit):
                 store, processes = _meet(store, rank, workers, limit)
             # A lost worker ends the run, so it may be silent for the whole timeout: it may have stopped in a debugger.
             detector = FailureDetector(processes, rank, limit.total_seconds(), Tracker())
@@ -366,8 +369,8 @@ def make_groups(
             detector.waiting(),
             nullcontext() if is_view else withdrawing_after_error(rendezvous._replace(store=store)),
         ):
+            latency = measure_latency(store) if latency is None else latency
             control, *exchange = connect([make] * count, store, rank, workers, wait_for_all)
-        latency = measure_latency(store) if latency is None else latency
     except RuntimeError as error:
         if detector is not None and not is_view and (names := detector.never_reached()):
             message = f"rank {rank} can't connect to {names}"
@@ -399,12 +402,20 @@ def withdraw(rendezvous: Rendezvous) -> None:
 
 
 @contextmanager
-def withdrawing_after_error(rendezvous: Rendezvous) -> Iterator[None]:
-    """Call `withdraw` if the block raises an error that the other workers don't get by themselves."""
+def withdrawing_after_error(rendezvous: Rendezvous, limit: timedelta | None = None) -> Iterator[None]:
+    """Call `withdraw` if the block raises an error that the other workers don't get by themselves.
+
+    With a `limit`, first wait this long for all workers to reach `find_interface`, which clears an earlier withdrawal.
+    """
     try:
         yield
     except Exception as error:
         if not isinstance(error, ExchangeError):
+            if limit is not None:
+                with suppress(ExchangeError, RuntimeError):
+                    keys = [f"{ARRIVED}/{r}" for r in range(rendezvous.workers)]
+                    rendezvous.store.set(keys[rendezvous.rank], "")
+                    _wait_for_all(rendezvous.store, rendezvous.rank, limit, keys)
             withdraw(rendezvous)
         raise
 

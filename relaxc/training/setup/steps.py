@@ -61,7 +61,7 @@ def join_workers(
     rendezvous = rendezvous_of(group)
     timeout = timeout if timeout is not None else timeout_of(group)
     limit = to_timedelta(timeout)
-    with withdrawing_after_error(rendezvous):
+    with withdrawing_after_error(rendezvous, limit):
         find_interface(rendezvous, limit)
         if has_runtime:
             own_socket().start()

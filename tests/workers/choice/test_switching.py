@@ -56,17 +56,17 @@ class Sums(Run):
         loops.close(self.values(), [self.wanted.chunk(self.shards)[self.rank % self.shards]], 0.02)  # rounding
 
 
-def leave_own_weights(rank: int, workers: int, hosts: str, spec: str, shards: int) -> None:
-    for run in (Sums(hosts, shards), Run(hosts, shards)):
-        worker = run.attach(spec)
-        run.train(9)
-        with warned() as lines:
-            leave_plan(worker, run.group)
-            worker.detach()
-        assert not lines
-        if isinstance(run, Sums):
-            run.check_no_step_is_lost()
-        run.go_on_with_torch()
+def leave_own_weights(rank: int, workers: int, hosts: str, spec: str, shards: int, has_states: bool) -> None:
+    run = Run(hosts, shards) if has_states else Sums(hosts, shards)
+    worker = run.attach(spec)
+    run.train(9)
+    with warned() as lines:
+        leave_plan(worker, run.group)
+        worker.detach()
+    assert not lines
+    if isinstance(run, Sums):
+        run.check_no_step_is_lost()
+    run.go_on_with_torch()
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,8 @@ def leave_own_weights(rank: int, workers: int, hosts: str, spec: str, shards: in
     ],
 )
 def test_leaving_a_plan_with_own_weights_loses_no_step(pool: Pool, hosts: str, spec: str, shards: int) -> None:
-    pool.run(leave_own_weights, len(hosts), hosts, spec, shards)
+    for has_states in (False, True):
+        pool.run(leave_own_weights, len(hosts), hosts, spec, shards, has_states)
 
 
 def leave_equal_gradients(rank: int, workers: int, hosts: str, spec: str, shards: int) -> None:
@@ -176,7 +177,7 @@ def test_after_a_refused_switch_the_old_plan_goes_on(pool: Pool, shards: int) ->
 
 ATTACH_STEPS = [
     "plan.load_runtime", "setup.steps.find_interface", "comm.process_groups._meet", "comm.process_groups.connect",
-    "comm.process_groups._measure_latency", "plan.check_model", "plan.prepare", "setup.consistency.transport_vote",
+    "comm.process_groups.measure_latency", "plan.check_model", "plan.prepare", "setup.consistency.transport_vote",
     "comm.collectives.bytes_of", "setup.steps.gloo_channels", "setup.steps.make_programs", "runner.plan_runner.Writes",
     "worker.hooks._register_step_hooks", "execution.plan_programs.PlanPrograms.start",
 ]  # fmt: skip
