@@ -65,10 +65,10 @@ def scale_the_choice(scale: int) -> None:
     """Let this process ask about GPT-2's real shapes, and take scaled plans."""
     ask, plan_of = search.ask, search.Search.plan
 
-    def ask_about_gpt2(question: Question) -> BackgroundCall[Predictions]:
+    def ask_about_gpt2(question: Question, is_idle: bool) -> BackgroundCall[Predictions]:
         shapes = zip(question.parameters, PARAMETERS, strict=True)
         parameters = tuple(replace(parameter, shape=real.shape) for parameter, real in shapes)
-        return ask(msgspec.structs.replace(question, parameters=parameters, device="cuda", spare_memory=None))
+        return ask(msgspec.structs.replace(question, parameters=parameters, device="cuda", spare_memory=None), is_idle)
 
     def scaled_plan(own_search: search.Search, rung: int) -> Plan | None:
         plan = plan_of(own_search, rung)
