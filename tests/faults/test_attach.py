@@ -189,11 +189,11 @@ def test_every_worker_names_the_first_difference(differing: Any, name: str) -> N
 
 def test_a_refusal_on_one_worker_ends_attach_on_all(differing: Any) -> None:
     kinds = [answers["sparse"][0] for answers in differing]
-    assert kinds == ["ExchangeError", "ExchangeError", "ModelError"]
+    assert kinds == ["AttachFailedError", "AttachFailedError", "ModelError"]
     assert differing[2]["sparse"][1].startswith("RX0406: module 3 makes sparse gradients")
     for answers in differing[:2]:
         assert answers["sparse"][1].startswith(
-            "RX0601: the plan could not be attached on rank 2: RX0406: module 3 makes sparse"
+            "RX0601: the plan could not be attached on rank 2: module 3 makes sparse gradients (RX0406)"
         )
 
 
