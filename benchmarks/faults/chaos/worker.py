@@ -23,6 +23,8 @@ from benchmarks.faults.chaos import task
 from relaxc.tools.hosts import in_host
 from relaxc.training.state.entries import entries
 
+LOOP_FOLDERS = tuple(str(Path(relaxc.__file__).parent / name) for name in ("training", "elastic"))
+"""A signal can interrupt the calls of the functions in these folders."""
 SAVE_EVERY, EVALUATE_EVERY = 200, 20
 
 
@@ -201,7 +203,7 @@ class Worker:
         def count(frame: FrameType, event: str, _: object) -> None:
             nonlocal remaining
             code = frame.f_code
-            if event != "call" or "relaxc/training" not in code.co_filename:
+            if event != "call" or not code.co_filename.startswith(LOOP_FOLDERS):
                 return
             if remaining is None:
                 remaining = calls if code.co_qualname == first else None
