@@ -7,7 +7,8 @@ from benchmarks.support.results import Results, Row
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 
-LINKS, TRACING, PROCESSOR, CHOICE = Results.of_scripts(__file__, "links", "tracing", "processor_time", "choice")
+SCRIPTS = ("links", "tracing", "processor_time", "choice", "overhead")
+LINKS, TRACING, PROCESSOR, CHOICE, OVERHEAD = Results.of_scripts(__file__, *SCRIPTS)
 CHOSEN, FIRST_TIMED_STEP = "relaxc run --up-to fastest", 30
 HIDDEN, NEAR_BEST = 1.1, 1.1
 """The bounds of a step relative to its computing, and of a time to a loss relative to the best rung's time."""
@@ -38,6 +39,19 @@ def tracing() -> str:
     names = {False: "in the order of their use", True: "in the opposite order"}
     rows = ([name, *(f"{each:.2f} s" for each in _traced_and_untraced(reverse))] for reverse, name in names.items())
     return table(["the layers are registered", "step with the trace", "step without it"], rows)
+
+
+def overhead() -> str:
+    rows = (
+        [
+            name,
+            *(f"{1000 * row[each]:.2f} ms" for each in ("torch", "relaxc")),
+            f"{row['relaxc'] / row['torch']:.3f}",
+            "yes" if row["same_bits"] else "no",
+        ]
+        for name, row in OVERHEAD.one().items()
+    )
+    return table(["script", "step without relaxc", "under `relaxc run`", "ratio", "same bits"], rows)
 
 
 def _added(method: str) -> float:
@@ -104,5 +118,5 @@ def targets() -> Iterator[Target]:
     return (Target(name, bound, measured, at_most=True) for name, (bound, measured) in bounds.items())
 
 
-TEXTS = {"links": links, "tracing": tracing, "processor_time": processor_time, "choice": choice}
+TEXTS = {"links": links, "tracing": tracing, "processor_time": processor_time, "choice": choice, "overhead": overhead}
 PLOTS = {}
