@@ -437,6 +437,8 @@ class ModelTrace(msgspec.Struct, frozen=True):
     weights: dict[str, WeightUse] = {}
     seconds: float = 0.0
     failure: str = ""
+    is_observed: bool = False
+    """Whether the order comes from a backward pass of the training, and not from the FX graph."""
 
     def ready(self, name: str) -> float:
         """Return a key that sorts weights by when their gradients are ready.
@@ -452,6 +454,8 @@ class ModelTrace(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         if self.failure:
             return f"the buckets follow the order of registration, since {self.failure}"
+        if self.is_observed:
+            return "the buckets follow the order of the gradients in the first step"
         return f"the buckets follow the FX graph of the model, which reads {len(self.weights)} weights"
 
 

@@ -5,7 +5,7 @@ A run begins at rung 0, where torch's own DDP or FSDP2 exchanges the gradients. 
 same exchange, so their copies of the `Policy` (policy.py) make the same decision:
 
     before step 3    The report says that a step computes for 0.5 s and waits for 1 s. In the background, rank 0 asks
-                     the planner, and all processes trace their models and build `quickstart` (search.py).
+                     the planner, and all processes build `quickstart` (search.py).
     before step 6    The report has the answer, and all builds are ready. The models take `quickstart` for a trial.
     before step 13   The report says that a step now takes 0.6 s, so the run keeps the plan.
 
@@ -158,7 +158,7 @@ class Chooser(Observer[ChosenModel]):
             error=next((model.obstacle for model in models if model.obstacle), self._search.error),
             habits=self._habits(models) if is_searching else None,
             answer=self._search.answer,
-            ready=self._search.ready(models),
+            ready=self._search.ready,
             refusals=self._search.refusals,
             loaded_states=self._loads.take_checksums(),
         )

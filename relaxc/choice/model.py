@@ -17,6 +17,7 @@ from relaxc.choice.habits import HabitFinder
 from relaxc.choice.timer import BackwardWaits, StepTimer
 from relaxc.choice.times import StepSample
 from relaxc.manifest import ModelTrace
+from relaxc.planner.profile.profile import in_order_of_registration
 from relaxc.protocol.parameters import Parameter
 from relaxc.trace.graph import tensors_in
 from relaxc.training.model.callbacks import weak_call
@@ -118,13 +119,23 @@ class ChosenModel(WatchedModel):
         self.uses_join = False
         self.was_replaced = False
         """Whether a later wrapper has trained parameters of this model."""
-        self.parameters: tuple[Parameter, ...] = ()
-        """The trained parameters, after `find_obstacle`."""
+        self.parameters: dict[int, Parameter] = {}
+        """The trained parameters by their ids, after `find_obstacle`."""
         self.fallback: Fallback | None = None
 
     @cached_property
     def torch_bytes(self) -> float:
         return super().torch_bytes / (2 if self.own_rung else 1)
+
+    def observed_order(self) -> ModelTrace | None:
+        """Return the order of the gradients in the first step, or None before this step.
+
+        It serves in place of a trace, which would fork the process and so slow down a step.
+        """
+        if self._waits is None or not self._waits.order:
+            return None
+        in_forward = (self.parameters[key] for key in reversed(self._waits.order) if key in self.parameters)
+        return ModelTrace(in_order_of_registration({p.name: p.elements for p in in_forward}), is_observed=True)
 
     @abstractmethod
     def training(self) -> TrainingObjects:
@@ -146,14 +157,6 @@ class ChosenModel(WatchedModel):
     @abstractmethod
     def find_obstacle(self) -> None:
         """Set `obstacle` and `parameters`. Called before the first training pass."""
-
-    @abstractmethod
-    def request_trace(self, is_idle: bool) -> None:
-        """Let the next training pass start a `BackgroundTrace`, unless the model has one."""
-
-    @abstractmethod
-    def trace(self) -> ModelTrace | None:
-        """Return the trace of a batch, or None while there is none."""
 
     @abstractmethod
     def prepare(self, rung: int, plan: Plan | None) -> Callable[[], None]:

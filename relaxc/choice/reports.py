@@ -59,7 +59,7 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     answer: Predictions | None = None
     """Only rank 0 asks the planner."""
     ready: list[int] = []
-    """The rungs that are built, if the models are traced too."""
+    """The rungs that are built."""
     refusals: dict[int, str] = {}
     """The rungs that can't be built, with the reasons."""
     saved_rung: int = 0

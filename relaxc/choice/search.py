@@ -97,7 +97,7 @@ class Search:
         self.times, self._inquiry = times, None  # ends the old process before the new one starts
         if dist.get_rank() == 0:
             running = rung or min(model.own_rung for model in models)
-            of_models = [model.parameters for model in models]
+            of_models = [tuple(model.parameters.values()) for model in models]
             question = question_of(running, of_models, models[0], times, report, models[0].offloads)
             self._inquiry = ask(question, self._is_idle)
 
@@ -121,8 +121,8 @@ class Search:
         return error and f"the planner has failed: {error}"
 
     def build(self, rungs: Collection[int], models: Sequence[ChosenModel]) -> None:
-        """Build these rungs, and trace the models for them. End all other builds that still run."""
-        dtypes = {parameter.dtype for model in models for parameter in model.parameters}
+        """Build these rungs for the dtypes of the models. End all other builds that still run."""
+        dtypes = {parameter.dtype for model in models for parameter in model.parameters.values()}
         self._builds = {
             rung: build
             for rung, build in self._builds.items()
@@ -131,8 +131,6 @@ class Search:
         for rung in rungs:
             if rung not in self._builds:
                 self._builds[rung] = PlanBuild(ladder.shipped().specs[rung], self._device, dtypes, self._is_idle)
-            for model in models:
-                model.request_trace(self._is_idle)
 
     def build_now(self, rung: int, limit: int) -> str:
         """Build the rung of a checkpoint, and wait for it. Return why the run can't take it, or an empty string."""
@@ -146,10 +144,9 @@ class Search:
             return error.message
         return ""
 
-    def ready(self, models: Sequence[ChosenModel]) -> list[int]:
-        """Return the rungs that the models could take now."""
-        rungs = [rung for rung, build in self._builds.items() if build.is_ready]
-        return rungs if rungs and self.times is not None and all(model.trace() for model in models) else []
+    @property
+    def ready(self) -> list[int]:
+        return [rung for rung, build in self._builds.items() if build.is_ready]
 
     @property
     def refusals(self) -> dict[int, str]:

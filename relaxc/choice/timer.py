@@ -147,6 +147,8 @@ class BackwardWaits:
         self._handles: dict[int, Any] = {}
         self._last: int | None = None
         self._task = -1
+        self.order: dict[int, None] = {}
+        """The ids of the parameters, in the order in which they have got their first gradients."""
         self.end_step()
 
     def end_step(self) -> None:
@@ -168,6 +170,7 @@ class BackwardWaits:
     @_disable_dynamo
     def _on_gradient(self, parameter: torch.Tensor) -> None:
         self._last = id(parameter)
+        self.order[self._last] = None
         task = torch._C._current_graph_task_id()  # noqa: SLF001 - there is no public name
         if task not in (self._task, -1):
             self._task = task

@@ -31,11 +31,10 @@ from relaxc.ddp.chosen_plan import ChosenPlan
 from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers
 from relaxc.ddp.torch_exchange import TorchExchange
 from relaxc.errors import ModelError, RelaxError
-from relaxc.manifest import ModelTrace
 from relaxc.planner import ladder
 from relaxc.run_environment import UP_TO, note_attached
 from relaxc.trace.graph import Sample
-from relaxc.trace.tracer import BackgroundTrace
+from relaxc.trace.tracer import trace_model
 from relaxc.training.model.callbacks import unfrozen, weak_call
 from relaxc.training.model.parameters import read_parameters
 from relaxc.training.model.sharded_parameter import drop_gathered_weights, is_sharded, uses_fsdp
@@ -115,10 +114,8 @@ class ModelWithChoice(ChosenModel):
         self._exchange = exchange
         self._arguments = dict(arguments)
         self._observer: Chooser | Timekeeper | None = None
-        self._trace: BackgroundTrace | None = None
-        self._wants_trace = self._is_trace_idle = False
         self._batch: Sample | None = None
-        """The arguments of the pass that begins. A resumed run traces them at once."""
+        """The arguments of the pass that begins. A resumed run traces them, since it has observed no step yet."""
         self._known_optimizers = weakref.WeakSet[Optimizer]()
         weakref.finalize(self, watch_steps(weak_call(self.before_step)).remove)
 
@@ -178,9 +175,6 @@ class ModelWithChoice(ChosenModel):
         finally:
             self._batch = None
         self.exchanges = exchanges
-        if self._wants_trace and self._trace is None and self.may_train:
-            drop_gathered_weights(self.module)
-            self._trace = BackgroundTrace(self.module, lambda: Sample(args, kwargs), self._is_trace_idle)
         if self.attacher is not None:
             self.attacher.before_training_pass(args, kwargs)
         if self.habits is not None:
@@ -253,17 +247,12 @@ class ModelWithChoice(ChosenModel):
         try:
             drop_gathered_weights(self.module)
             with unfrozen(self.weights):
-                self.parameters = read_parameters(self.module).parameters
+                found = read_parameters(self.module)
+            self.parameters = dict(zip(map(id, found.tensors), found.parameters, strict=True))
         except ModelError as error:
             self.obstacle = error.message
         self.obstacle = self.obstacle or self._exchange.obstacle()
         self._watch_habits()
-
-    def request_trace(self, is_idle: bool) -> None:
-        self._wants_trace, self._is_trace_idle = True, is_idle
-
-    def trace(self) -> ModelTrace | None:
-        return None if self._trace is None else self._trace.result
 
     def prepare(self, rung: int, plan: Plan | None) -> Callable[[], None]:
         if plan is None:
@@ -293,9 +282,9 @@ class ModelWithChoice(ChosenModel):
         drop_gathered_weights(self.module)
         if plan.manifest.keeps_replicas_equal:
             loads.make_equal_if_states_differ(self)
-        if self._trace is None and (batch := self._batch) is not None:
-            self._trace = BackgroundTrace(self.module, lambda: batch)
-        trace = None if self._trace is None else self._trace.wait()
+        trace = self.observed_order()
+        if trace is None and (batch := self._batch) is not None:
+            trace = trace_model(self.module, lambda: batch)
         with unfrozen(self.weights):
             attacher = Attacher(self.module, plan, self._arguments, advises=False, leave=weak_call(self._leave_plan))
         try:

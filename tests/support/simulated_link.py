@@ -28,7 +28,6 @@ from relaxc.choice.account import Account, RunRecord
 from relaxc.choice.timer import StepTimer
 from relaxc.planner import inquiry, ladder
 from relaxc.run_environment import UP_TO
-from relaxc.trace.tracer import BackgroundTrace
 
 COMPUTING = 0.1
 """The seconds for which each step computes."""
@@ -108,7 +107,6 @@ def simulated_link(
         stack.enter_context(patch.object(StepTimer, "_read", read_invented))
         stack.enter_context(patch.object(search, "ask", ask))
         stack.enter_context(patch.object(search, "PlanBuild", build))
-        stack.enter_context(patch.object(BackgroundTrace, "result", property(BackgroundTrace.wait)))
         stack.enter_context(patch.object(Account, "_write"))
         stack.enter_context(patch("relaxc.choice.reports.measure_latency", return_value=50e-6))
         stack.enter_context(patch("relaxc.choice.reports.time", SimpleNamespace(monotonic=lambda: 0.0)))

@@ -175,4 +175,4 @@ def compare_traces(facts: Sequence[Sequence[str]]) -> None:
     """Raises TracesDifferError unless all workers have the same order. `facts` has `trace_facts` of each rank."""
     if (other := next((rank for rank, (order, _) in enumerate(facts) if order != facts[0][0]), None)) is not None:
         failures = (f"on rank {rank} {failure}" for rank, (_, failure) in enumerate(facts) if failure)
-        raise TracesDifferError(next(failures, f"the FX graphs of ranks 0 and {other} read the weights differently"))
+        raise TracesDifferError(next(failures, f"ranks 0 and {other} use the weights in different orders"))

@@ -17,11 +17,10 @@ import torch
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.utils.checkpoint import checkpoint
-from waiting import until
 
 from relaxc.manifest import ModelTrace
 from relaxc.trace.graph import Sample
-from relaxc.trace.tracer import LIMIT, BackgroundTrace, trace_model
+from relaxc.trace.tracer import LIMIT, trace_model
 
 X = torch.ones(2, 4)
 
@@ -166,33 +165,3 @@ def test_a_failure_has_a_reason_and_prints_nothing(
     trace = traced(Layers(forward))
     assert reason in trace.failure and not trace.weights
     assert tuple(capfd.readouterr()) == ("", "")
-
-
-def test_a_background_trace_lets_the_caller_go_on_and_sees_the_model_of_its_start(tmp_path: Path) -> None:
-    def get_sample() -> Sample:
-        until((tmp_path / "go").exists)
-        return Sample((X,))
-
-    model = Layers()
-    trace = BackgroundTrace(model, get_sample)
-    model._forward = lambda m, x: m.a(x)
-    assert trace.result is None
-    (tmp_path / "go").touch()
-    assert orders(until(lambda: trace.result)) == ("abc", "cba")
-
-
-def test_a_background_trace_ends_with_its_object() -> None:
-    trace = BackgroundTrace(Layers(lambda m, x: threading.Event().wait()), lambda: Sample((X,)))
-    future = trace._trace
-    del trace
-    assert "the process of the trace has failed" in future.result().failure
-
-
-@pytest.mark.slow
-def test_an_idle_trace_has_the_idle_priority_and_its_own_session() -> None:
-    def get_sample() -> Sample:
-        until(lambda: os.sched_getscheduler(0) == os.SCHED_IDLE)
-        raise ValueError(f"own session: {os.getsid(0) == os.getpid()}")
-
-    traced(Layers())  # imports torch.export, which an idle process would take long for on a busy machine
-    assert "own session: True" in BackgroundTrace(Layers(), get_sample, is_idle=True).wait().failure

@@ -192,3 +192,27 @@ def test_with_long_waits_one_question_leads_to_a_switch_within_four_steps(pool: 
     for steps, lines in pool.run(with_long_wait, 2, 500.0):
         assert steps <= 4
         assert not lines or any("One machine alone would probably reach a loss sooner" in line for line in lines)
+
+
+class Backwards(nn.Sequential):
+    """Uses its layers in the opposite order of their registration."""
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return self[0](self[1](x))
+
+
+def with_observed_order(rank: int, workers: int) -> list[str]:
+    with simulated_link("ab", SLOW_LINK) as link, patch("os.fork", side_effect=AssertionError("a trace")):
+        model = relaxc.DistributedDataParallel(Backwards(nn.Linear(64, 64, bias=False), nn.Linear(64, 64, bias=False)))
+        optimizer = loops.sgd(model)
+        while not model.is_attached:
+            model(torch.ones(64)).sum().backward()
+            optimizer.step()
+    assert rank or "the buckets follow the order of the gradients in the first step" in link.lines
+    trace = model._model.worker.runner.scheduled.manifest.trace
+    model.detach()
+    return sorted(trace.weights, key=trace.ready)
+
+
+def test_a_chosen_plan_sends_the_gradients_in_their_observed_order(pool: Pool) -> None:
+    assert pool.run(with_observed_order, 2) == [["0.weight", "1.weight"]] * 2

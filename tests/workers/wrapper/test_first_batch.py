@@ -106,7 +106,7 @@ def with_orders(rank: int, _workers: int, orders: tuple[str, str]) -> tuple[str,
     ("orders", "buckets", "said"),
     [
         (("bca", "bca"), "acb", FX),
-        (("bca", "cba"), "cba", REGISTRATION + "the FX graphs of ranks 0 and 1 read the weights differently"),
+        (("bca", "cba"), "cba", REGISTRATION + "ranks 0 and 1 use the weights in different orders"),
         (("bca", "bc?a"), "cba", REGISTRATION + "on rank 1 torch.export has failed"),
     ],
 )
