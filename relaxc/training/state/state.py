@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
-from typing import Any
+from typing import Any, NamedTuple
 
 from relaxc.manifest import BodyPlan
 from relaxc.training.attach_results import ScheduledPlan
@@ -103,6 +103,15 @@ def _is_shared(key: Key, bodies: Mapping[str, BodyPlan]) -> bool:
     return key.kind in COUNTER_KINDS
 
 
+class UnconfirmedLoad(NamedTuple):
+    """A checkpoint that this worker may have loaded alone. Its progress counts only if all workers have loaded it."""
+
+    have_all_loaded: Callable[[], bool]
+    shift: int
+    """The iterations of the checkpoint, minus the iterations of this worker."""
+    asked: dict[int, int]
+
+
 @dataclass
 class Progress:
     """How far a worker has come in the run. Unlike a `State`, it doesn't depend on the plan."""
@@ -113,3 +122,4 @@ class Progress:
     """By period, the iteration in which `AttachedPlan.every` last returned True."""
     open_steps: int = 0
     """The steps of other optimizers since the step of the last optimizer, which may pause for a long time."""
+    unconfirmed_load: UnconfirmedLoad | None = None

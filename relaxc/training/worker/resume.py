@@ -48,10 +48,10 @@ from relaxc.training.state.counters import with_prefix
 from relaxc.training.state.entries import entries
 from relaxc.training.state.fitting import depends_on_neighbours, without_residuals
 from relaxc.training.state.in_optimizer import LazySavedState, Saved, forget_loads, loaded_entry, state_of_entry
-from relaxc.training.state.state import OWN, InFlight, State
+from relaxc.training.state.state import OWN, InFlight, State, UnconfirmedLoad
 from relaxc.training.state.taking import own_weights_in_model
 from relaxc.training.worker.phase import PAUSED, Phase
-from relaxc.training.worker.worker import UnconfirmedLoad, Worker
+from relaxc.training.worker.worker import Worker
 
 OTHER_WEIGHTS = "the model had other weights when the optimizer was saved"
 
@@ -74,7 +74,7 @@ def finished_iterations(worker: Worker) -> int:
     """Return the iterations that the run has finished. After a load, they are the iterations of the checkpoint."""
     training = worker.training
     saved = None if worker.options.is_fault_tolerant else loaded_entry(training.model, training.optimizers)
-    shift = 0 if worker.unconfirmed_load is None else worker.unconfirmed_load.shift
+    shift = 0 if worker.progress.unconfirmed_load is None else worker.progress.unconfirmed_load.shift
     return int(saved["iterations"] if saved else worker.progress.iterations + shift)
 
 
@@ -217,7 +217,7 @@ def _keep_state(runner: PlanRunner) -> None:
 
 def _take_progress(worker: Worker, saved: Saved) -> None:
     if saved:
-        worker.unconfirmed_load = None
+        worker.progress.unconfirmed_load = None
         worker.progress.iterations = saved["iterations"]
         worker.progress.open_steps = saved["open_steps"]
         worker.progress.asked = dict(saved["asked"])
@@ -239,7 +239,7 @@ def _resume_alone(worker: Worker, saved: Saved, in_backward: bool) -> None:
     keys = [f"loaded/{passes}/{saved['iterations']}/{rank}" for rank in range(groups.workers)]
     groups.store.add(keys[groups.rank], 1)  # Unlike `set`, it waits until the store has the key.
     shift = saved["iterations"] - worker.progress.iterations
-    worker.unconfirmed_load = UnconfirmedLoad(partial(groups.store.check, keys), shift, saved["asked"])
+    worker.progress.unconfirmed_load = UnconfirmedLoad(partial(groups.store.check, keys), shift, saved["asked"])
     state, problem = _check_entry(saved, runner, in_backward)
     if state is None or saved["checksum"] != int(checksum(runner.scheduled.parameters.local)):
         _start_anew(worker, problem or OTHER_WEIGHTS, in_backward)
@@ -253,7 +253,7 @@ def confirm_load(worker: Worker) -> None:
 
     Each worker has taken part in the exchange, so each one that has loaded the checkpoint has written its key.
     """
-    load, worker.unconfirmed_load = worker.unconfirmed_load, None
+    load, worker.progress.unconfirmed_load = worker.progress.unconfirmed_load, None
     if load is not None and load.have_all_loaded():
         worker.progress.iterations += load.shift
         worker.progress.asked = dict(load.asked)

@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import torch
 
@@ -79,15 +79,6 @@ class Recovery(Protocol):
         """At the end of a detach, also after an error."""
 
 
-class UnconfirmedLoad(NamedTuple):
-    """A checkpoint that this worker may have loaded alone. Its progress counts only if all workers have loaded it."""
-
-    have_all_loaded: Callable[[], bool]
-    shift: int
-    """The iterations of the checkpoint, minus the iterations of this worker."""
-    asked: dict[int, int]
-
-
 class Worker:
     """Follows the training loop of one model. In an ordinary iteration, the hooks call these events:
 
@@ -129,7 +120,6 @@ class Worker:
         """Whether the model was in train() mode in the last backward pass."""
         self.has_loaded_state_dict = False
         """Whether `AttachedPlan.load_state_dict` ran since the last pass. Its state overrides an optimizer's."""
-        self.unconfirmed_load: UnconfirmedLoad | None = None
         self._hooks: Hooks | None = hooks
         """None after the detach."""
         try:
