@@ -23,7 +23,7 @@ from relaxc.units import format_bytes, format_seconds
 from relaxc.version import __version__
 
 KEPT_TIMES = 10_000
-"""The step of a period is the median of at most this many measurements."""
+"""The step time of a `PlanPeriod` is the median of at most this many measurements."""
 
 
 class PlanRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,11 +60,12 @@ class PlanPeriod:
     plan: str
     reason: str = ""
     is_torchs: bool = False
+    """Whether torch's own exchange runs in this period, and no plan."""
     efficiency: tuple[float, float] | None = None
     """The lowest and the highest efficiency of a plan beyond the default tier."""
     switch_seconds: float = 0.0
     torch_step: float | None = None
-    """The last step that was measured with torch's own exchange."""
+    """The last step time that was measured with torch's own exchange."""
     steps: int = 0
     bytes_per_exchange: float = 0.0
     """The bytes of torch's own exchange, which has no counters."""
@@ -114,7 +115,7 @@ class Account:
         self._periods[-1].reason = reason
 
     def count_step(self, torch_bytes: float) -> None:
-        """Count a step of models whose exchange has `torch_bytes` without a plan."""
+        """Count a step. `torch_bytes` are the bytes that one exchange of all models would send without a plan."""
         self._periods[-1].steps += 1
         self._periods[-1].bytes_per_exchange = torch_bytes
 

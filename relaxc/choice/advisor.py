@@ -103,7 +103,10 @@ def _has_regular_steps(worker: Worker) -> bool:
 
 
 def _log_advice(answer: Predictions, times: TypicalStep, report: StepReport, step: int) -> bool:
-    """Log the most exact rung that comes close to the shortest time to a loss, if it is notably faster."""
+    """Log the best rung if it is notably faster than the given plan, and return whether it was logged.
+
+    The best rung is the most exact one that comes close to the shortest time to a loss.
+    """
     longest = (1 + ladder.shipped().tolerance) * min((each.time_to_loss for each in answer.candidates), default=0.0)
     best = next((each for each in answer.candidates if each.time_to_loss <= longest), None)
     if best is None or (gain := times.step / answer.running_efficiency / best.time_to_loss) <= NOTABLE_FACTOR:

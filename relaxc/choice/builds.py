@@ -1,4 +1,4 @@
-"""Builds all that a plan needs in a background process, so that a later `Plan.attach` compiles nothing.
+"""Builds a plan and the runtime in a background process, so that a later `Plan.attach` compiles nothing.
 
 That process imports this module too. It never imports torch, and it imports the compiler only if it has to compile.
 """
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 class Order(msgspec.Struct, frozen=True):
-    """The spec to build, the dtypes and GPU architectures to compile it for, and the torch of the runtime."""
+    """The spec to build, the dtypes and GPU architectures to compile it for, and the flags of torch for the runtime."""
 
     spec: str
     dtypes: tuple[str, ...]
@@ -52,7 +52,7 @@ class PlanBuild:
     `spec` is the name of a spec of the library, or the text of a spec. If several processes of a machine build the
     same spec, only one of them does the work. The build ends when this object is deleted.
 
-    The plan fits only parameters of `dtypes`, since each further dtype takes as long to compile. It has the same hash
+    The plan fits only parameters of `dtypes`, since each dtype adds to the time of the build. It has the same hash
     as the plan for all dtypes. `BackgroundCall` describes `is_idle`.
     """
 
@@ -115,7 +115,8 @@ def build(order: Order) -> Built:
             kernels = only_for_dtypes((folder / SOURCE).read_text(), manifest, order.dtypes)
             shutil.copy(build_kernels(kernels), folder / LIBRARY)
 
-    # The key of `compile_plan` needs the checked program. With this key, the other processes only wait for the lock.
+    # `compile_plan` must check the spec to find its key. The key here needs no such work, so the other processes of the
+    # machine only wait for the lock.
     compiler = find()
     key = cache.key_of([cache.fingerprint(), repr(order), compiler.version, str(compiler.cpu)])
     folder = cache.get_or_build("rungs", key, write, what="the plan", report=cache.on_stderr)

@@ -6,11 +6,11 @@ same exchange, so their copies of the `Policy` (policy.py) make the same decisio
 
     before step 3    The report says that a step computes for 0.5 s and waits for 1 s. In the background, rank 0 asks
                      the planner, and all processes build `quickstart` (search.py).
-    before step 6    The report has the answer, and all builds are ready. The models take `quickstart` for a trial.
+    before step 6    The report has the planner's answer, and all builds are ready. A trial of `quickstart` begins.
     before step 13   The report says that a step now takes 0.6 s, so the run keeps the plan.
 
-Whenever a model is not on the policy's rung, the processes vote on a switch (switcher.py). So a trial, a return, a
-plan that has failed (fallback.py) and a model that begins to train later all take the same path.
+Whenever a model is not on the policy's rung, the processes vote on a switch (switcher.py). So the same code begins
+a trial, returns to an earlier rung, leaves a failed plan (fallback.py), and serves a model that begins to train later.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def chooser_for(model: ChosenModel) -> Chooser:
 
 
 class Chooser(Observer[ChosenModel]):
-    """Exchanges the reports, lets the policy decide, and takes the models to the policy's rung."""
+    """Exchanges the reports, lets the policy decide, and switches the models to the policy's rung."""
 
     def __init__(self, model: ChosenModel) -> None:
         super().__init__(model)
@@ -61,15 +61,15 @@ class Chooser(Observer[ChosenModel]):
         self._last = StepReport()
         """The last merged report that had samples."""
         self._next_report: float = 0
-        """The exchanges after which the processes send a report. Infinite if the run no longer changes its plan."""
+        """The count of exchanges at which the next report is sent. It is infinite if the run no longer reports."""
         self._next_read: int | None = None
-        """The exchanges after which they read the report that is under way, if any."""
+        """The count of exchanges at which the merged report is read, or None if no report is under way."""
         self.account.begin(PlanPeriod(model.name, is_torchs=True))
 
     # --- events
 
     def _add(self, model: ChosenModel) -> None:
-        """Begin anew, since the times so far don't apply to this model. A checkpoint may name a rung to go on with."""
+        """Restart the choice at rung 0, or at the rung of a checkpoint. The times so far lack this model."""
         if self.loop.steps:
             gc.collect()  # A model that the script has dropped must be gone in all processes.
         self._replace_other_wrappers(model)
@@ -82,7 +82,10 @@ class Chooser(Observer[ChosenModel]):
         self._loads.note(model)
 
     def _replace_other_wrappers(self, model: ChosenModel) -> None:
-        """Forget older wrappers of the same weights, since a weight has one plan. If one returns, no plan is taken."""
+        """Detach and forget older wrappers of the same weights, since a weight can have only one plan.
+
+        If a forgotten wrapper trains again, the script uses several wrappers in turns, and the run stays with torch.
+        """
         for other in self.loop.sharing_weights(model):
             other.prepare(0, None)()
             if model.was_replaced:
@@ -92,9 +95,10 @@ class Chooser(Observer[ChosenModel]):
                 self.loop.remove(other)
 
     def resume(self, model: ChosenModel, rung: int, waits: bool = True) -> None:
-        """Take a model to the rung of a checkpoint, if all processes have loaded this rung and can build it.
+        """Reset the choice, and switch a model to `rung` without a trial, as after the load of a checkpoint.
 
-        A process that has loaded no rung only tells the other processes, and passes False for `waits`.
+        The model goes to the lowest rung that any process names, or to rung 0 if a process can't build its rung.
+        With `waits=False`, this process only sends its report. A new model without a saved rung needs no more.
         """
         self._policy.reset(model.limit)
         self._search.stop()
@@ -112,9 +116,10 @@ class Chooser(Observer[ChosenModel]):
         self._switch([model], begins_step=True, is_counted=False)
 
     def before_join(self, model: ChosenModel) -> None:
-        """Called when the script enters join(). Within the block, a process may run out of batches, and stop reporting.
+        """Exchange a report, and switch if that is due. Called when the script enters join().
 
-        So from now on, the processes decide and switch only here, and a plan has no fallback.
+        Within the block, a process may run out of batches, and stop reporting. So from now on, the processes decide
+        and switch only here, and a plan has no `Fallback`.
         """
         model.uses_join = True
         self._log.notes_join()
@@ -181,7 +186,10 @@ class Chooser(Observer[ChosenModel]):
         return found
 
     def _receive(self) -> StepReport | None:
-        """Return the merged report. If it doesn't arrive, the run keeps its plan, and torch reports a lost process."""
+        """Return the merged report, or None if it doesn't arrive.
+
+        The run then keeps its plan and stops reporting. If a process is lost, the next exchange raises the error.
+        """
         self._next_read = None
         try:
             return self._reports.receive()
@@ -236,7 +244,7 @@ class Chooser(Observer[ChosenModel]):
             self._search.start(models, policy.rung, times, report)
             likely = min(policy.limit, policy.default_limit)
             if times.waiting > times.computing / 2 and policy.may_try(likely, times):
-                self._search.build([likely], models)  # It is probably the answer, or serves until the answer is built.
+                self._search.build([likely], models)  # The planner probably names it, or it serves in the meantime.
         elif report.answer is not None and report.habits is not None:
             self._follow_answer(models, report, times)
 
@@ -261,7 +269,10 @@ class Chooser(Observer[ChosenModel]):
     # --- switches
 
     def _switch(self, models: Sequence[ChosenModel], begins_step: bool, is_counted: bool = True) -> None:
-        """Switch if that is due. `is_counted` says that the account has counted the step that begins."""
+        """Switch the models that are not on the policy's rung.
+
+        `is_counted` says that the account has already counted the step that begins now.
+        """
         if not self._switcher.is_due(models):
             return
         self.watch.record()
@@ -277,7 +288,7 @@ class Chooser(Observer[ChosenModel]):
         self._measure_anew(_with(models[0], self.loop.models), self._next_report < math.inf)
 
     def _measure_anew(self, models: Sequence[ChosenModel], is_choosing: bool = True) -> None:
-        """Restart the measurements. The first span doesn't count, since a plan with a delay waits less in it."""
+        """Restart the measurements. The first steps don't count, since a plan with a delay waits less in them."""
         workers = [model.worker for model in models if model.worker]
         schedules = [worker.runner.scheduled for worker in workers]
         span = max((span_of(each.manifest, each.schedule.workers) for each in schedules), default=1)

@@ -8,7 +8,8 @@ the store. A thread of each process finds the cause, and answers with the number
     rank 1   has begun step 8 when its thread finds the cause, and answers 8.
     both     wait for all answers before their next step, and leave the plan before step 9.
 
-No process can pass the agreed step, and no answer depends on the progress of a loop.
+No process can pass the agreed step. The threads answer, so a loop that is blocked delays no answer. A *step* here is
+the time between two calls of `Fallback.reason`, which the chooser calls after each exchange.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class Fallback:
         self._lock = threading.Lock()
         self._step = 0
         self._cause = ""
-        """Set when this process answers."""
+        """The cause of the failure, or an empty string until this process has answered."""
         self._last_step: float | None = None
         """The highest answer, once all processes have answered."""
         self._warning: weakref.finalize[..., Fallback] | None = None

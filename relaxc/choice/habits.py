@@ -42,7 +42,7 @@ class ScriptHabit(StrEnum):
 
 
 class HabitFinder:
-    """Watches the steps of one model for a `ScriptHabit`. Only `habits` waits for an accelerator."""
+    """Watches the steps of one model for a `ScriptHabit`. Only the method `habits` waits for an accelerator."""
 
     def __init__(self, module: nn.Module, group: dist.ProcessGroup, weights: list[nn.Parameter]) -> None:
         self._group = group

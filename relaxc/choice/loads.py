@@ -1,7 +1,7 @@
 """Handles the checkpoints that a script loads while torch exchanges the gradients.
 
-A checkpoint of a plan with local steps has other optimizer states on each rank. DDP would let such replicas drift apart
-without an error, so the processes compare the loaded states.
+A checkpoint of a plan with local steps has different optimizer states on each rank. DDP would let such replicas drift
+apart without an error, so the processes compare the loaded states.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from relaxc.training.state.in_optimizer import StateDictHook, forget_loads, load
 
 
 def saved_rung(model: ChosenModel) -> int:
-    """Return the rung that a loaded optimizer of the model names, or 0."""
+    """Return the rung with which the model's loaded optimizer was saved, or 0."""
     entry = loaded_entry(model.module, model.training().optimizers) or {}
     return int(entry.get(RUNG, 0))
 
@@ -34,14 +34,14 @@ class LoadedStates:
         self._loaded_entries = StateDictHook.loaded_entries
 
     def note_new_loads(self, models: Sequence[ChosenModel]) -> None:
-        """Note the models, if the script has loaded an optimizer with the state of a plan since the last call."""
+        """Call `note` for each model, if the script has loaded the state of a plan since the last call."""
         if self._loaded_entries != StateDictHook.loaded_entries:
             self._loaded_entries = StateDictHook.loaded_entries
             for model in models:
                 self.note(model)
 
     def note(self, model: ChosenModel) -> None:
-        """Note the optimizers' states of a model without a plan. A state of a plan in them is dropped."""
+        """If a model has no plan, keep the checksum of its optimizers' states, and drop any loaded state of a plan."""
         if model.worker is not None:
             return
         optimizers = model.training().optimizers
@@ -62,7 +62,10 @@ def _state_tensors(model: ChosenModel) -> list[torch.Tensor]:
 
 
 def make_equal_if_states_differ(model: ChosenModel) -> None:
-    """Prepare a plan that needs equal optimizers. DDP lets them differ after join() or a skipped step. Collective."""
+    """Average the replicas if their optimizers' states differ, before a plan that needs equal states. Collective.
+
+    Under DDP the states differ after join(), or after a step that one rank has skipped.
+    """
     tensors = _state_tensors(model)
     (checksums,) = Replicas(model.group, model.device).gather([int(checksum(tensors)) if tensors else 0])
     if len(set(checksums)) > 1:

@@ -24,7 +24,10 @@ class MemoryMeter:
             self._peak = max(self._peak, stats["allocated_bytes"]["all"]["peak"])
 
     def spare_bytes(self, processes: int) -> int | None:
-        """Return the bytes that this process can take in addition, or None. Its host has this many `processes`."""
+        """Return the further bytes that this process can allocate, or None if they are unknown.
+
+        On a CPU, it shares the free memory with the other processes of its host. `processes` counts all of them.
+        """
         if self._device.type != "cuda":
             available = memory_check.available_bytes()
             return None if available is None else available // processes

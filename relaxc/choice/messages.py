@@ -33,12 +33,13 @@ class ChoiceLog:
         return ladder.shipped().names[rung] if rung else self._own_name
 
     def _say(self, line: str, level: int = logging.INFO, once: str = "") -> None:
-        """Log a line. Of all lines with the same `once`, only the first one is logged."""
+        """Log a line on rank 0. If `once` names a topic, only the first line of this topic is logged."""
         if self._is_first_process and once not in self._said:
             logger.log(level, "%s", line)
         self._said |= {once} - {""}
 
     def _decide(self, line: str, level: int = logging.INFO, stays: bool = False, once: str = "") -> None:
+        """Log a decision. With `stays`, no switch follows, so the account gets the line for the current plan."""
         self.reason = line
         if stays:
             self._account.explain(line)

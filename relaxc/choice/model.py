@@ -36,7 +36,7 @@ class WatchedModel(ABC):
         self.weights = [parameter for parameter in module.parameters() if parameter.requires_grad]
         """The parameters that required gradients when the script wrapped the model."""
         self.progress = Progress()
-        """The iterations at rung 0. A plan goes on counting them."""
+        """The observer counts the iterations here at rung 0. The worker of a chosen plan counts on in this object."""
         self.habits: HabitFinder | None = None
         self.exchanges = True
         """Whether the backward pass of the last forward pass is outside of no_sync()."""
@@ -90,7 +90,7 @@ class WatchedModel(ABC):
         else:
             self._waits.end_step()
 
-    # --- what depends on the kind of the model
+    # --- implemented by each kind of model
 
     @property
     @abstractmethod
@@ -148,7 +148,7 @@ class ChosenModel(WatchedModel):
 
     @abstractmethod
     def resume(self, rung: int) -> None:
-        """Go on with a rung, and choose anew from there. Collective."""
+        """Switch to `rung` without a trial, and restart the choice from there. Rung 0 leaves the plan. Collective."""
 
     @abstractmethod
     def samples(self) -> list[StepSample]:

@@ -33,6 +33,7 @@ IDLE_STEPS = 8
 """A model no longer counts as trained when other models have made this many steps without it."""
 
 NEVER = -2 * IDLE_STEPS
+"""The last step of a model that no optimizer has updated yet. Such a model doesn't count as trained."""
 
 _loops: weakref.WeakSet[StepFinder[Any]] = weakref.WeakSet()
 
@@ -41,8 +42,8 @@ class StepFinder(Generic[Model]):
     """Finds the beginning of each step of a loop that may train several models.
 
     A step is due when the model that came first is called again, after a step of its optimizer. But no plan can change
-    between a forward pass and its backward pass. So while the graph of another trained model waits, as the graph of a
-    GAN's generator does in the last pass of the critic, the step begins only with a later pass.
+    between a forward pass and its backward pass. So while another trained model awaits its backward pass, the step
+    begins only with a later pass. For example, a GAN's generator awaits it during the last pass of the critic.
     """
 
     def __init__(self) -> None:
@@ -55,7 +56,8 @@ class StepFinder(Generic[Model]):
         self._updates = Counter[int]()
         """By the id of a model, its updates in the current step."""
         self._open_passes: weakref.WeakKeyDictionary[Model, int] = weakref.WeakKeyDictionary()
-        """The number of each last pass whose backward pass may follow. An update ends it, and the later passes."""
+        """By model, the number of its last forward pass, as long as a backward pass may still follow. An update of the
+        model ends this pass, and all passes that have begun later."""
         self._passes = 0
         self._is_step_due = False
         _loops.add(self)
@@ -122,7 +124,7 @@ def _watch_updates() -> None:
 
 
 class Stopwatch:
-    """Takes the samples of one plan after another, and enters them into the account."""
+    """Decides where each sample of the `StepTimer` ends, and enters the samples into the account."""
 
     def __init__(self, model: WatchedModel, account: Account) -> None:
         self.timer = StepTimer(model.device)
@@ -227,7 +229,7 @@ class Observer(ABC, Generic[Model]):
 
 
 class Timekeeper(Observer[ChosenModel]):
-    """Only keeps the account of a model that no plan can train, for this `reason`."""
+    """Keeps the account of a model that no plan can train, and chooses nothing. `reason` says why no plan can."""
 
     def __init__(self, model: ChosenModel, reason: str) -> None:
         super().__init__(model)

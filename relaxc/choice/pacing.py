@@ -28,7 +28,10 @@ def exchanges_until_report(report: StepReport, times: TypicalStep, is_searching:
 
 
 def exchanges_until_read(last: StepReport, times: TypicalStep, is_searching: bool, stride: int) -> int:
-    """Return the exchanges after which a report has arrived. A plan waits for all workers within `stride` exchanges."""
+    """Return the exchanges from sending a report until reading the merged report, which should have arrived by then.
+
+    Under a plan, a worker may be up to `stride` exchanges ahead of the others. An earlier read would wait for them.
+    """
     on_idle_link = 2 * ROUND_TRIPS * last.latency + POLLING_SECONDS
     if is_searching and on_idle_link < NEGLIGIBLE_SHARE * times.step:
         return 0

@@ -2,9 +2,12 @@
 
 The run remembers the rungs that it has kept, with rung 0 first. A *trial* measures the whole step of another rung:
 
-    a later rung     It is tried if the planner predicts a gain, and kept if the measured gain exceeds its cost in
-                     efficiency. Otherwise it is barred until the run becomes slower than this rung has been.
-    the rung before  It is tried when the link has recovered, and kept unless it is notably slower.
+    a later rung      It is tried if the planner predicts a gain, and kept if the measured gain exceeds its cost in
+                      efficiency. Otherwise it is *barred* until the run is notably slower than it was in the trial.
+    the earlier rung  This is the rung that the run has kept before the current one. It is tried when the link has
+                      recovered, or after many steps that hardly wait. It is kept unless it is notably slower.
+
+A rung that can't be built or attached, or whose plan has failed, is *ruled out* until the next `reset`.
 """
 
 from __future__ import annotations
@@ -24,14 +27,15 @@ LONG_WAIT = 3.0
 FAILED_TRIALS = 2
 """After this many failed trials in a row, the run tries no further rung until its waits grow."""
 RECOVERY_FACTOR = 2
-"""The link has recovered if an exchange needs it for this many times less than when the rung was kept."""
+"""The link has recovered if the time of an exchange has fallen by this factor since the rung was kept."""
 STEPS_BEFORE_RETURN = 16
-"""The run keeps a rung for at least this many steps. The number doubles with each return, so the run can't swing."""
+"""The run tries the earlier rung only after this many steps. The number doubles with each such trial, so that the run
+doesn't alternate between two rungs."""
 STEPS_BEFORE_RETRY = 1000
-"""A run that hardly waits tries the rung before again after the time of this many steps of that rung. So these trials
-take about 1 % of the time, and find a recovery that the measurements have missed."""
+"""A run that hardly waits tries the earlier rung again, after as much time as this many steps of that rung take. These
+trials take about 1 % of the time, and find a recovery that the measurements have missed."""
 LAG_STEPS, LAG_SHARE = 4, 0.05
-"""A saved model may lack this many steps, or this share of the run."""
+"""A saved model may lack the updates of this many steps, or of this share of the steps so far."""
 MUCH_FASTER = 1.25
 """A rung beyond the limit is offered if it reaches a loss this many times as fast as the best allowed rung."""
 
@@ -45,9 +49,9 @@ class Kept:
     rung: int
     efficiency: float = 1.0
     link: float = 0.0
-    """`TypicalStep.link` when the rung was last found to be faster than the rung before."""
+    """`TypicalStep.link` when the rung was last found to be faster than the earlier rung."""
     gain: float = 1.0
-    """The step of the rung before, divided by the step of this rung."""
+    """The step time of the earlier rung, divided by the step time of this rung."""
 
 
 class Trial(NamedTuple):
@@ -94,7 +98,7 @@ class Policy:
         self._kept.append(Kept(rung, efficiency))
 
     def rule_out(self, rung: int) -> bool:
-        """Never take a rung again, and leave it if the run is on it. Return False if it was ruled out already."""
+        """Exclude a rung until the next `reset`, and leave it if the run is on it. Return False if it was excluded."""
         if rung in self._ruled_out:
             return False
         self._ruled_out.add(rung)
@@ -111,7 +115,7 @@ class Policy:
         """Whether the run waits so long that it should ask the planner for a later rung."""
         needed = 1 if times.waiting > LONG_WAIT else 2 if times.waiting > times.computing else SAMPLES
         tolerated = NOTABLE_FACTOR if step >= self._longer_run else self._tolerated_slowdown
-        has_later_rung = self.rung < self.limit or self.rung == 0  # At rung 0, the answer may at least offer a rung.
+        has_later_rung = self.rung < self.limit or self.rung == 0  # At rung 0, the log may suggest an `--up-to`.
         return has_later_rung and times.steps >= needed and times.slowdown > tolerated
 
     def may_try(self, rung: int, times: TypicalStep) -> bool:
@@ -120,7 +124,10 @@ class Policy:
         return rung > self.rung and rung not in self._ruled_out and not is_barred
 
     def wanted(self, answer: Predictions, times: TypicalStep, habits: Habits, step: int) -> list[Candidate]:
-        """Return the rung to try, if any. If it is beyond the default tier, a second rung serves while it is built."""
+        """Return the rungs to build: the best rung, if any, and then the best rung of the default tier.
+
+        The run tries the first of these rungs that is ready, so the second rung can serve while the first one is built.
+        """
         best = self._best(answer, times, habits, step, self.limit)
         meanwhile = self._best(answer, times, habits, step, min(self.limit, self.default_limit))
         return [candidate for candidate in dict.fromkeys([best, meanwhile]) if candidate is not None]
@@ -133,7 +140,7 @@ class Policy:
         return best if best and best.rung > self.limit and MUCH_FASTER * best.time_to_loss <= to_beat else None
 
     def stay(self, answer: Predictions, times: TypicalStep, habits: Habits, step: int) -> None:
-        """Ask again only if the waits grow, or if the run becomes long enough for a rung with longer rounds."""
+        """Keep the current rung. Ask again only if the waits grow, or the run gets long enough for longer rounds."""
         self._tolerated_slowdown = NOTABLE_FACTOR * times.slowdown
         suitable = self._gainful(answer, times, habits, self.limit)
         self._longer_run = min((c.lag / LAG_SHARE for c in suitable if not _fits_run(c, step)), default=float("inf"))
@@ -169,7 +176,7 @@ class Policy:
     # --- earlier rungs
 
     def has_recovered(self, times: TypicalStep, steps: int) -> bool:
-        """Whether the run should try the rung before. It has been on its rung for `steps` steps."""
+        """Whether the run should try the earlier rung. It has been on its rung for `steps` steps."""
         kept = self._kept[-1]
         if kept.rung == 0 or steps < self._steps_before_return:
             return False
@@ -193,7 +200,7 @@ class Policy:
         return self._judge_later(trial, times) if trial.rung > self.rung else self._judge_earlier(trial, times)
 
     def _judge_later(self, trial: Trial, times: TypicalStep) -> bool:
-        # A cache may have become warm during the trial. That gain is not the plan's, so only the old wait counts.
+        # A cache may have become warm during the trial. So the plan is credited with at most the old wait.
         to_beat = min(trial.before.step, times.computing + trial.before.waiting) / self._kept[-1].efficiency
         time_to_loss = times.step / trial.efficiency
         if (1 + self._tolerance) * time_to_loss <= to_beat:
@@ -225,5 +232,5 @@ def obstacle_for(candidate: Candidate, habits: Habits) -> ScriptHabit | None:
 
 
 def _fits_run(candidate: Candidate, step: int) -> bool:
-    """Whether a model that is saved after `step` steps lacks only few of them. Nobody knows when the script ends."""
+    """Whether a model that is saved after `step` steps would lack only a few of them. A script may end any time."""
     return candidate.lag <= max(LAG_STEPS, LAG_SHARE * step)

@@ -34,13 +34,13 @@ FIRST_PAUSE, LONGEST_PAUSE = 0.002, 0.1
 
 
 class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What one process knows. After `merge`, what all processes know together."""
+    """The measurements and findings of one process, or after `merge` of all processes. Votes use it too."""
 
     rank: int = 0
     """It makes the reports differ, since a FileStore may drop the second of two equal texts."""
     step: int = 0
     exchanges: int = 0
-    """The exchanges since the last switch."""
+    """The exchanges since the measurements were last restarted, as they are after a switch."""
     is_within_step: bool = False
     """In a vote on a switch, whether the loop is between two passes of a step."""
     samples: list[StepSample] = []
@@ -50,14 +50,16 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     round_seconds: float = 0.0
     """The time that the last round of reports has taken."""
     spare_memory: int | None = None
+    """The bytes that a plan could take. A `Chooser` measures them only if the steps wait notably."""
     limits: list[int] = []
     """The last rung that each wrapper allows. The machines may have been started with different options."""
     error: str = ""
-    """Why the run can't take any plan. In a vote on a switch, why the switch can't be made."""
+    """Why the run can't take any plan: it then goes back to torch, and stops reporting. In a vote on a switch or on the
+    rung of a checkpoint, why this rung can't be taken."""
     habits: list[ScriptHabit] | None = None
-    """None while they are unknown."""
+    """The habits of the script. None outside of a search, and while a process has seen too few steps."""
     answer: Predictions | None = None
-    """Only rank 0 asks the planner."""
+    """The planner's predictions, once they are ready. Only rank 0 asks the planner."""
     ready: list[int] = []
     """The rungs that are built."""
     refusals: dict[int, str] = {}
@@ -156,9 +158,8 @@ class ReportRound:
         merged = merge([msgspec.json.decode(line, type=StepReport) for line in lines])
         store.set(f"merged/{self._number}", msgspec.json.encode(merged).decode())
         store.delete_key(f"reports/{self._number}")
-        store.delete_key(
-            f"merged/{self._number - 1}"
-        )  # Each process has sent a later report, so it needs this no more.
+        # Each process has sent a later report, so none of them needs the previous result.
+        store.delete_key(f"merged/{self._number - 1}")
         return merged
 
     def _fetch(self, place: Rendezvous) -> StepReport | None:
@@ -173,7 +174,7 @@ def _peek(store: Store, key: str) -> bytes:
 
 
 class Reports:
-    """Starts the rounds of all processes of the run. Creating it is collective."""
+    """Sends and receives this process's reports, with one `ReportRound` for each report. Creating it is collective."""
 
     def __init__(self, device: torch.device) -> None:
         # torchrun keeps its store when it restarts the workers, so each run needs keys of its own.

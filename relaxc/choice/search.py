@@ -78,7 +78,10 @@ def alone_note(answer: Predictions, time_to_loss: float, report: StepReport) -> 
 
 
 class Search:
-    """The inquiry of rank 0 and the builds of this process. `times` is the step that was asked about, or None."""
+    """Runs the inquiry on rank 0, and the builds of this process.
+
+    `times` has the step times about which the planner was asked. It is None while no question is open.
+    """
 
     def __init__(self, device: torch.device) -> None:
         self.times: TypicalStep | None = None
@@ -108,7 +111,10 @@ class Search:
             self.build((), ())
 
     def is_stale(self, times: TypicalStep) -> bool:
-        """Whether the steps have changed since the question. The builds themselves may slow them somewhat."""
+        """Whether the planner must be asked: no question is open, or the waits have changed since the question.
+
+        The waits may grow more than they may shrink, since the builds themselves slow the steps.
+        """
         return self.times is None or not 1 / NOTABLE_FACTOR <= times.waiting / self.times.waiting <= SLOWER_FACTOR
 
     @property

@@ -1,4 +1,7 @@
-"""Checks whether a plan suits a model, without any other process. A run doesn't choose a plan that attach warns of."""
+"""Checks whether a plan suits a model, without any other process.
+
+A warning that `Plan.attach` would give about the model counts as an error here, so the run doesn't choose that plan.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ OUT_OF_MEMORY = "RX0425"
 
 
 def check_first_plan(plan: Plan, model: ChosenModel) -> None:
-    """Raises ModelError or BuildError if a plan doesn't suit a model that has no plan yet."""
+    """Check a plan for a model that has no plan yet. Raises ModelError or BuildError if it doesn't suit the model."""
     load_runtime(plan.runtime)
     training = model.training()
     training = replace(training, optimizers=check_arguments(model.module, training.optimizers, None, 0))

@@ -1,4 +1,4 @@
-"""Takes the models of a process to the rung that the policy has chosen. All processes switch before the same step."""
+"""Switches the models of a process to the policy's rung. All processes switch before the same step."""
 
 from __future__ import annotations
 
@@ -30,7 +30,9 @@ class Switcher:
         return any(model.rung != self._policy.rung for model in models)
 
     def switch(self, models: Sequence[ChosenModel], begins_step: bool) -> float | None:
-        """Return the seconds that the switch has taken, or None if the loop of some process is within a step.
+        """Switch the models, and return the seconds that this has taken. Return None if a process is within a step.
+
+        If a rung fails, it is ruled out, and the models switch to the rung that the policy names then.
 
         Raises:
             WorkerLost: (RX0602) A process doesn't take part.

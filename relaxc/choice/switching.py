@@ -1,4 +1,4 @@
-"""Switches a running worker to another plan, or takes its plan away. An error on one worker doesn't end the run.
+"""Switches a running worker to another plan, or detaches its plan. An error on one worker doesn't end the run.
 
 All workers call these functions between the same two steps. A worker whose plan fails in them gives the plan up, which
 ends the waits of the other workers. Then all workers vote over the script's own process group, which no failure of a
@@ -32,9 +32,10 @@ class BrokenSwitchError(ExchangeError):
 
 
 def switch_plan(worker: Worker, prepared: Prepared, keeps_unsent: bool) -> None:
-    """Restart from the result of the running plan. With `keeps_unsent`, the new plan also sends its unsent values.
+    """Restart the worker with the `prepared` plan, from the result of the running plan.
 
-    With `keeps_unsent`, a plan with own weights can only be followed by another such plan. Use `leave_plan` otherwise.
+    With `keeps_unsent`, the new plan sends the values that the old plan has not sent. A plan with own weights can then
+    only be followed by another such plan. Before any other plan, call `leave_plan`.
 
     Raises:
         SwitchError: (RX0601) The new plan could not be connected. The old plan goes on.
@@ -128,7 +129,10 @@ def _agree_on_failure(worker: Worker, group: dist.ProcessGroup | None) -> str:
 
 
 def first_of_all(text: str, worker: Worker, group: dist.ProcessGroup | None) -> str:
-    """Return the first `text` of any process that is not empty. Each shard of a replica has its own `group`."""
+    """Gather `text` from all processes, and return the first text that is not empty. Collective.
+
+    With a sharded model, `group` connects only the ranks that have the same shard, so the shards gather afterwards.
+    """
     parameters = worker.runner.checked.parameters
     replicas = Replicas(group, parameters.device)
     (has_text,) = replicas.gather([bool(text)])

@@ -136,7 +136,7 @@ class BackwardWaits:
     """Marks the wait at the end of each backward pass of one model. DDP's reducer and a plan both wait there.
 
     A reducer queues its wait as a callback when the last gradient is ready. A hook on this gradient runs earlier, and
-    so can queue a callback before the wait, and one after it. At first all parameters have a hook, to find this one.
+    so can queue a callback before the wait, and one after it. To find that gradient, each parameter is hooked at first.
     """
 
     def __init__(self, timer: StepTimer, parameters: Sequence[torch.nn.Parameter], on_pass: Callable[[], None]) -> None:
@@ -152,7 +152,7 @@ class BackwardWaits:
         self.end_step()
 
     def end_step(self) -> None:
-        """Keep only the hook of the last gradient. If no hook has run, the step has used other parameters."""
+        """Keep only the hook of the last gradient. If no hook has run in this step, hook all parameters again."""
         if self._last is None:
             with unfrozen(self._parameters):
                 hook = weak_call(self._on_gradient)
@@ -178,7 +178,7 @@ class BackwardWaits:
             self._on_pass()
             queue = torch.autograd.Variable._execution_engine.queue_callback  # noqa: SLF001 - as FSDP does
             queue(self._timer.begin_wait)
-            queue(lambda: queue(self._timer.end_wait))  # A callback's own callback runs after all others.
+            queue(lambda: queue(self._timer.end_wait))  # Queued by a callback, it runs after the reducer's wait.
 
 
 def mark_waits_of_steps(timer: StepTimer, worker: Worker) -> list[Any]:

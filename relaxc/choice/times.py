@@ -37,7 +37,7 @@ class TypicalStep(NamedTuple):
     step: float
     waiting: float
     link: float
-    """The time for which the exchange needs the link, also while the step computes."""
+    """The time for which the exchanges occupy the link, including the part that overlaps with computing."""
     passes: float = 1.0
     exchanges: float = 1.0
     steps: int = SAMPLES
@@ -45,11 +45,12 @@ class TypicalStep(NamedTuple):
 
     @property
     def computing(self) -> float:
-        """All of the step but its waits. This includes the data loader and the kernels of a plan."""
+        """The time of the step without its waits. This includes the data loader and the kernels of a plan."""
         return max(self.step - self.waiting, 1e-6)
 
     @property
     def slowdown(self) -> float:
+        """The factor by which the waits lengthen the step."""
         return self.step / self.computing
 
     def __str__(self) -> str:
