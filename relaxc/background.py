@@ -35,7 +35,7 @@ ENOUGH_CORES = 0.5
 """If this many cores are idle on average, a process with the idle priority makes good progress."""
 SESSION_PRIORITY = Path("/proc/self/autogroup")
 SESSION_TRIES, SESSION_PAUSE = 30, 0.1
-"""Linux lets the users of a machine change the priority of only one session in each such pause."""
+"""On the whole machine, Linux allows only one change of a session's priority in SESSION_PAUSE seconds."""
 
 
 class SpareCores:

@@ -57,7 +57,7 @@ def profile_of(model: str, sample: str, shards: int = 1) -> Profile:
 
 
 def count_replicas(workers: int, shards: int) -> int:
-    """Return the replicas that `--workers` processes hold. Raises ModelError (RX0442) if a replica is incomplete."""
+    """Return how many replicas `--workers` processes hold. Raises ModelError (RX0442) if a replica is incomplete."""
     if workers % shards:
         problem = f"{workers} workers don't fill replicas of {shards} shards"
         help = "--workers counts the processes on all machines, so give a multiple of --shards"

@@ -16,7 +16,7 @@ from relaxc.training.state.entries import Key
 
 
 class ChosenPlan:
-    """Has the methods of the `AttachedPlan` that runs now, or else of `NoPlan`. It stays valid after a switch."""
+    """Forwards each call to the `AttachedPlan` that runs now, or else to `NoPlan`. It stays valid after a switch."""
 
     def __init__(self, model: ChosenModel) -> None:
         self._model = weakref.proxy(model)
@@ -49,7 +49,7 @@ class ChosenPlan:
 
 
 class NoPlan:
-    """Answers for `AttachedPlan` while torch's own exchange runs. All workers have the same weights then."""
+    """Stands in for `AttachedPlan` while torch's own exchange runs. All workers have the same weights then."""
 
     def __init__(self, model: ChosenModel) -> None:
         self._model = model

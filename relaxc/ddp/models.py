@@ -1,6 +1,7 @@
 """The two kinds of models that a wrapper or `fully_shard` trains: with a given plan, or with the run's choice.
 
-Both kinds have the same methods for the wrapper. `attacher` is None while torch's own exchange runs.
+Both kinds have the same methods for the wrapper. `ModelWithChoice` is the only implementation of `ChosenModel`, the
+interface that relaxc/choice/ uses. Its `attacher` is None while torch's own exchange runs.
 """
 
 from __future__ import annotations
@@ -129,7 +130,10 @@ class ModelWithChoice(ChosenModel):
         return self._observer
 
     def _watch_habits(self) -> None:
-        """Look for habits only if they matter. A plan with a program has its own checks."""
+        """Start or stop the `HabitFinder`. It is needed only if the run may take a first plan with a program.
+
+        The default tier has no programs, and a plan with a program has its own checks.
+        """
         has_programs = self.worker is not None and bool(self.worker.runner.programs)
         is_needed = self.limit > ladder.shipped().limit() and not self.obstacle and not has_programs
         if is_needed and self.habits is None:
@@ -200,14 +204,18 @@ class ModelWithChoice(ChosenModel):
             chooser.before_join(self)
 
     def fail(self, error: RelaxError) -> None:
-        """Give up the plan after its error. The run then goes back, unless it is within join()."""
+        """Give up the plan after its error. Without a `Fallback`, as in a script with join(), raise the error."""
         if self.worker is None or self.fallback is None:
             raise error
         give_up(self.worker, error)
 
     @_disable_dynamo
     def before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        """Note the optimizers that really step. A step with a closure, as in Lightning, contains its forward pass."""
+        """Note an optimizer that steps, since the script may have created others that it doesn't use.
+
+        A step with a closure, as in Lightning, contains its forward pass, and no plan can change within a step. So the
+        observer gets this pass now.
+        """
         if optimizer not in self._known_optimizers:
             if not self.is_updated_by(optimizer):
                 return
@@ -338,7 +346,7 @@ def limit_of(up_to: str | None) -> int:
 
 
 def refuse_choice(module: nn.Module, arguments: Mapping[str, Any]) -> None:
-    """Raises ModelError (RX0457) for arguments of the wrapper with which torch's DDP can't train the first steps."""
+    """Refuse (RX0457) the wrapper's arguments that need a spec, since torch's DDP can't train with them."""
     if arguments.get("membership") is not None:
         subject = "a run with a membership"
     elif arguments.get("group") is not None and uses_fsdp(module):
@@ -353,7 +361,7 @@ def refuse_choice(module: nn.Module, arguments: Mapping[str, Any]) -> None:
 
 
 def _obstacle_of_group(module: nn.Module, group: dist.ProcessGroup) -> str:
-    """Return why the replicas of a model can't choose a plan together with all other processes."""
+    """Return why the replicas of a model can't choose a plan together with all processes, or an empty string."""
     meshes = [cast("Any", p).device_mesh for p in module.parameters() if is_sharded(p)]
     if group.size() == 1:
         return "the model has only one replica"

@@ -136,7 +136,7 @@ class _TrainedModels:
                 yield from keys
 
     def refusal(self) -> str:
-        """Return why no prediction can be made for these parameters, or an empty text."""
+        """Return why no prediction can be made for these parameters, or an empty string."""
         for key, tensor in self.tensors.items():
             if hasattr(tensor, "_is_flat_param") or hasattr(tensor, "_fsdp_flattened"):
                 return "it trains with the old FullyShardedDataParallel, which `relaxc run` doesn't reach"
@@ -229,7 +229,7 @@ class _Recorder:
 
 
 def _exchange_before_update(keys: set[int], passes: Sequence[_BackwardPass]) -> None:
-    """Count the gradients that no wrapper has exchanged in `passes`, as DDP would exchange them with no_sync()."""
+    """Mark the gradients that no wrapper has exchanged as exchanged in their last pass, as by DDP with no_sync()."""
     reaching = [backward for backward in reversed(passes) if not keys.isdisjoint(backward.ready)]
     if reaching:
         for key in keys.difference(*(backward.exchanged for backward in passes)):

@@ -52,8 +52,8 @@ class TorchExchange(Protocol):
 class DdpReducer:
     """The reducer of a DistributedDataParallel that torch's constructor has set up.
 
-    DDP takes only one communication hook, for good, and the script may have used it. So a plan can't be a hook.
-    Instead the wrapper drops its reducer, which also frees the buckets, and later builds a new reducer.
+    DDP takes only one communication hook, which can't be removed, and the script may have used it. So a plan can't
+    be a hook. Instead the wrapper drops its reducer, which also frees the buckets, and later builds a new one.
     """
 
     name = "torch's DDP"
@@ -118,7 +118,7 @@ class DdpReducer:
 
 
 def _only_averages(hook: Callable[..., Any]) -> bool:
-    """Whether a hook is one of torch's averages. fp16_compress_wrapper holds another hook in its closure."""
+    """Whether a hook is one of torch's hooks that only average. A hook that it wraps must be such a hook too."""
     module = getattr(hook, "__module__", None) or ""
     inner = [cell.cell_contents for cell in getattr(hook, "__closure__", None) or ()]
     return module.removeprefix(TORCH_HOOKS) in AVERAGING_HOOKS and all(map(_only_averages, filter(callable, inner)))
@@ -140,7 +140,7 @@ def _register_again(reducer: Any, state: Any, hook: Any) -> None:
 
 
 class FsdpAllReduce:
-    """FSDP2's all-reduce between the replicas. A plan hides the replicas from FSDP as long as it is attached."""
+    """FSDP2's all-reduce between the replicas. An attached plan turns it off, so `stop` and `resume` do nothing."""
 
     name = "torch's FSDP2"
     sends_16_bits = False

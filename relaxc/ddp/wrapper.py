@@ -238,10 +238,11 @@ class DistributedDataParallel(TorchDDP):
             **arguments: Arguments of `Plan.attach` whose values didn't exist at the wrap, such as `state=[scheduler]`.
 
         Returns:
-            The attached plan.
+            The same object as `relaxed`.
 
         Raises:
-            ModelError: (RX0458) No optimizer has the model's parameters. `Plan.attach` raises further errors.
+            ModelError: (RX0458) A spec is given, and no optimizer has the model's parameters.
+                `Plan.attach` raises further errors.
 
         Example:
             >>> model = relaxc.DistributedDataParallel(model, spec="quickstart")
@@ -252,7 +253,8 @@ class DistributedDataParallel(TorchDDP):
     def detach(self) -> None:
         """Detach the plan, so that `module` is a plain model. All workers must call it.
 
-        The next training pass through the wrapper attaches the plan anew.
+        The next training pass through the wrapper attaches a given plan anew. Without a spec, the run goes back to
+        torch's own DDP, and may choose a plan again.
 
         Example:
             >>> model = relaxc.DistributedDataParallel(model, spec="quickstart")
@@ -293,7 +295,7 @@ class DistributedDataParallel(TorchDDP):
 
     @_disable_dynamo
     def _watch_output(self, output: Any) -> Any:
-        """Let the model notice its backward pass, even if this process uses none of the parameters that it watches."""
+        """Hook the output, so that its backward pass is noticed even if it reaches none of the hooked parameters."""
         if self.find_unused_parameters and self._model is not None:
             self._model.watch_output(output)
         return output
@@ -469,7 +471,7 @@ class _EndOfJoin(JoinHook):
 
 
 def _before_join(init: Callable[..., None]) -> Callable[..., None]:
-    """Wrap the constructor of `Join`. A run may change its plan here, and a plan then serves the whole block."""
+    """Wrap the constructor of `Join`. A run may change its plan in it, but not within the block that follows."""
 
     @wraps(init)
     def before(
@@ -482,7 +484,7 @@ def _before_join(init: Callable[..., None]) -> Callable[..., None]:
             wrapper._model.before_join(partial(_refuse_join, others, divides, throw_on_early_termination))  # noqa: SLF001
         with_plan = [wrapper for wrapper in wrappers if not wrapper._runs_torch]  # noqa: SLF001
         for joinable in joinables if with_plan else ():
-            Joinable.__init__(joinable)  # The plan's join() makes the steps of an optimizer, which must not notify.
+            Joinable.__init__(joinable)  # The plan's join() steps the optimizers, which must not notify `Join`.
         init(join, with_plan or joinables, enable, throw_on_early_termination, **kwargs)
 
     return before
@@ -516,6 +518,7 @@ def advise_unused_shards(subject: str) -> None:
 
 
 def plan_of(spec: str | Path | relaxc.Plan | None, settings: Mapping[str, Any] | None) -> relaxc.Plan | None:
+    """Return the plan of `spec`, or else of `relaxc run --spec`. None means that the run chooses its plan."""
     if spec is None and SPEC in os.environ:
         spec = os.environ[SOURCE if lacks_plan() else SPEC]
     if spec is None:

@@ -19,7 +19,7 @@ class ScriptProfile(msgspec.Struct, frozen=True, kw_only=True):
 
     steps: int = 0
     profile: Profile | None = None
-    """The time in which the script exchanges each gradient once. This time is a step divided by `exchanges`."""
+    """The profile of the work for one exchange of each gradient. Its iteration is a step divided by `exchanges`."""
     exchanges: float = 1.0
     """How often a step exchanges each gradient. Accumulation without no_sync() exchanges in each backward pass."""
     processes: int = 1

@@ -1,6 +1,7 @@
 """Lets a worker find out whether all workers want a change before the same pass, without a collective call.
 
-A worker that wants a change proposes it in the run's log, and waits. The other workers train on, and send nothing:
+A worker that wants a change appends a proposal to the `FailureLog` in the store, and waits. The other workers train on,
+and send nothing:
 
     all ranks propose before the same pass   The last rank accepts the proposal.
     rank 1 goes past this pass instead       The thread that reads the log on rank 1 rejects the proposal.
@@ -17,7 +18,7 @@ REJECTED = b"rejected"
 
 
 class Proposal(msgspec.Struct, frozen=True, order=True, tag=True):
-    """A proposal is known by its place in the loop."""
+    """Identifies a proposal by its place in the loop."""
 
     accepted: int = 0
     """The number of accepted proposals so far. It keeps the places apart if a load repeats an iteration."""

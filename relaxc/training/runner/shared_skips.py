@@ -4,7 +4,7 @@ With DDP all workers get such gradients in the same step, so a loop may test the
 local gradients, the same decision would need a round trip in each step. So the bad gradients arrive late instead:
 
     iteration 9    Rank 1 has NaN in a gradient. Its `.grad` is set to zero, so its loop steps like all other loops.
-    iteration 12   Each worker reports its bad iterations to the others, beside an exchange of the plan.
+    iteration 12   Each worker reports its bad iterations to the others, when the plan starts an exchange.
     iteration 16   Each worker reads these reports, which have long arrived, and sends its next report.
     iteration 17   `.grad` is NaN on all workers. All loops skip the step, or all go on with NaN, as with DDP.
 
@@ -30,11 +30,12 @@ from relaxc.training.execution.optimizer_programs import OptimizerPrograms
 from relaxc.training.model.parameters import is_first_process, is_plain
 
 FIRST_TAG = 32
-"""The tag of the reports of optimizer 0 in a group `control`. No other message has this tag or a higher one."""
+"""The tag of the reports of optimizer 0 in `ProcessGroups.control`. No other message has this tag or a higher one."""
 SHORTEST_PERIOD = 4
 """At most one report is sent in this many iterations, since it is a message to every other worker."""
 BITS = 63
-"""A report has a bit for each iteration, modulo this number. So workers that are bad in one iteration cost one skip."""
+"""A report has a bit for each iteration, modulo this number. So an iteration that is bad on several workers
+causes only one skip."""
 INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 

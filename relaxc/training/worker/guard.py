@@ -48,8 +48,10 @@ def survives(worker: Worker, error: BaseException) -> bool:
 
 
 def guarded_step(worker: Worker, number: int, closure: Closure | None) -> Closure | None:
-    """Like `guarded` for `Worker.before_step`. The closure runs once for each call by the optimizer, also if the plan
-    fails before or after it."""
+    """Call `Worker.before_step` through `guarded`, and return the closure for the optimizer.
+
+    The script's closure runs once for each call by the optimizer, even if the plan fails before or after it.
+    """
     if closure is None or worker.on_give_up is None:
         return guarded(Worker.before_step, worker, number, closure)  # type: ignore[no-any-return]
     losses = []

@@ -22,7 +22,7 @@ from relaxc.training.worker.worker import Worker
 
 
 def keep_optimizers(worker: Worker) -> None:
-    """Before a pass, let a worker that waits in `all_have_new_optimizers` learn that this worker has none."""
+    """Vote against new optimizers before a pass. Another worker may be waiting in `all_have_new_optimizers`."""
     if _can_vote(worker) and may_train_in_this_mode(worker):  # One worker may evaluate alone.
         worker.finish_skipped_step()
         worker.runner.connection.failures.loop.proposals.go_past(worker.progress.iterations)

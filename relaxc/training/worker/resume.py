@@ -1,8 +1,8 @@
 """Saves the state of a plan, and restarts the plan when the script has loaded that state.
 
 The state travels with the optimizers. The entry of each optimizer (state/in_optimizer.py) has `plan`, the hash of the
-plan, the fields of `Progress`, and the `rung` of a run that chooses its plan. Between two steps, the
-first optimizer's entry also has:
+plan, the fields `iterations`, `open_steps` and `asked` of `Progress`, and the `rung` of a run that chooses its plan.
+Between two steps, the first optimizer's entry also has:
 
     state       this worker's `State`, with the own weights that differ between the models of the workers
     place       this rank, and then the worker of each rank

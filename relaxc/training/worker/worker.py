@@ -9,7 +9,7 @@ event, and lasts as long as the plan and the other workers stay the same. Each c
     the run takes another plan            plan = connect_plan(...); restart(take(InFlight.FINISH), plan)
     the run has other workers             state = take(InFlight.DROP); restart(state, plan)
 
-Layers decide on the last two changes. A `Worker` knows only one of them, as a `Recovery`.
+The choice and the membership decide on the last two changes. A `Worker` knows only the membership, as a `Recovery`.
 """
 
 from __future__ import annotations
