@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from relaxc.training.plan import Plan
 
 
-class Order(msgspec.Struct, frozen=True):
+class BuildRequest(msgspec.Struct, frozen=True):
     """The spec to build, the dtypes and GPU architectures to compile it for, and the flags of torch for the runtime."""
 
     spec: str
@@ -39,7 +39,7 @@ class Order(msgspec.Struct, frozen=True):
     torch: TorchFlags
 
 
-class Built(msgspec.Struct, frozen=True):
+class BuildResult(msgspec.Struct, frozen=True):
     """The folder of the plan, and the library of the runtime."""
 
     folder: str
@@ -60,12 +60,12 @@ class PlanBuild:
         self, spec: str, device: torch.device, dtypes: Collection[str] = tuple(ITEM_BYTES), is_idle: bool = False
     ) -> None:
         self.dtypes = frozenset(dtypes)
-        self._call: BackgroundCall[Built] | None = None
+        self._call: BackgroundCall[BuildResult] | None = None
         self._plan: Plan | None = None
         self._error = ""
         try:
-            order = Order(spec, tuple(sorted(self.dtypes)), _architectures(device), torch_flags())
-            self._call = BackgroundCall(f"{__name__}:build", order, Built, is_idle)
+            request = BuildRequest(spec, tuple(sorted(self.dtypes)), _architectures(device), torch_flags())
+            self._call = BackgroundCall(f"{__name__}:build", request, BuildResult, is_idle)
         except BuildError as error:  # torch is too old
             self._error = error.message
 
@@ -98,26 +98,26 @@ def _architectures(device: torch.device) -> tuple[str, ...]:
     return ("sm_{}{}".format(*torch.cuda.get_device_capability(device)),)
 
 
-def build(order: Order) -> Built:
+def build(request: BuildRequest) -> BuildResult:
     """Build the plan and the runtime. The process of a `PlanBuild` runs this function."""
 
     def write(folder: Path) -> None:
         from relaxc import pipeline, plan_builder
 
         # A file in the working directory must not hide a spec of the library.
-        in_library = resources.folder("specs") / f"{order.spec}.relax"
-        source = pipeline.read_spec(in_library if order.spec.isidentifier() else order.spec)
-        targets = Targets(cpu=False, architectures=order.architectures)
+        in_library = resources.folder("specs") / f"{request.spec}.relax"
+        source = pipeline.read_spec(in_library if request.spec.isidentifier() else request.spec)
+        targets = Targets(cpu=False, architectures=request.architectures)
         compiled = plan_builder.compile_plan(source, {}, Path(source.name).name, targets=targets)
         shutil.copytree(compiled.folder, folder, dirs_exist_ok=True)
         if (folder / SOURCE).is_file():
             manifest = decode((folder / MANIFEST).read_bytes())
-            kernels = only_for_dtypes((folder / SOURCE).read_text(), manifest, order.dtypes)
+            kernels = only_for_dtypes((folder / SOURCE).read_text(), manifest, request.dtypes)
             shutil.copy(build_kernels(kernels), folder / LIBRARY)
 
     # `compile_plan` must check the spec to find its key. The key here needs no such work, so the other processes of the
     # machine only wait for the lock.
     compiler = find()
-    key = cache.key_of([cache.fingerprint(), repr(order), compiler.version, str(compiler.cpu)])
+    key = cache.key_of([cache.fingerprint(), repr(request), compiler.version, str(compiler.cpu)])
     folder = cache.get_or_build("rungs", key, write, what="the plan", report=cache.on_stderr)
-    return Built(str(folder), str(build_runtime(torch=order.torch)))
+    return BuildResult(str(folder), str(build_runtime(torch=request.torch)))

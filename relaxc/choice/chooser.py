@@ -102,7 +102,7 @@ class Chooser(Observer[ChosenModel]):
         """
         self._policy.reset(model.limit)
         self._search.stop()
-        self._measure_anew(_with(model, self.loop.models))
+        self._measure_anew(_including(model, self.loop.models))
         self._reports.send(StepReport(saved_rung=rung, error=self._search.build_now(rung, model.limit)))
         if not waits or (merged := self._receive()) is None:
             return
@@ -124,9 +124,9 @@ class Chooser(Observer[ChosenModel]):
         model.uses_join = True
         self._log.notes_join()
         self.add(model)
-        models = _with(model, self.loop.models)
+        models = _including(model, self.loop.models)
         if self._policy.rung > self._policy.default_limit or any(each.fallback for each in models):
-            self._log.goes_back_for_good(ScriptHabit.JOINS)
+            self._log.goes_back(ScriptHabit.JOINS)
             self._policy.reset(self._policy.limit)
         elif self._next_report < math.inf:
             self._send_report(models)
@@ -214,7 +214,7 @@ class Chooser(Observer[ChosenModel]):
         of_one_machine = [self._policy.default_limit] if len(report.machines) == 1 else []
         self._policy.limit = min([self._policy.limit, *report.limits, *of_one_machine])
         if report.error:
-            (self._log.goes_back_for_good if self._policy.rung else self._log.stays_for_good)(report.error)
+            (self._log.goes_back if self._policy.rung else self._log.stays_for_good)(report.error)
             self._policy.reset(limit=0)
             self._search.stop()
             self._next_report = math.inf
@@ -232,7 +232,7 @@ class Chooser(Observer[ChosenModel]):
             if times.steps >= TRIAL_STEPS:
                 last_rung = policy.kept_rung
                 self._log.ends_trial(trial, times, last_rung, is_kept=policy.end_trial(times))
-        elif policy.has_recovered(times, round(report.exchanges / times.exchanges)):
+        elif policy.should_try_earlier(times, round(report.exchanges / times.exchanges)):
             self._search.stop()
             policy.try_earlier(times)
             self._log.tries_earlier(policy.rung, times, report)
@@ -285,7 +285,7 @@ class Chooser(Observer[ChosenModel]):
         if self._policy.trial is not None and self._policy.kept_rung == 0:
             period.torch_step = self._policy.trial.before.step
         self.account.begin(period, [model.worker for model in models if model.worker], is_counted)
-        self._measure_anew(_with(models[0], self.loop.models), self._next_report < math.inf)
+        self._measure_anew(_including(models[0], self.loop.models), self._next_report < math.inf)
 
     def _measure_anew(self, models: Sequence[ChosenModel], is_choosing: bool = True) -> None:
         """Restart the measurements. The first steps don't count, since a plan with a delay waits less in them."""
@@ -301,7 +301,7 @@ class Chooser(Observer[ChosenModel]):
         self._next_report = first_report if is_choosing else math.inf
 
 
-def _with(model: ChosenModel, others: Sequence[ChosenModel]) -> list[ChosenModel]:
+def _including(model: ChosenModel, others: Sequence[ChosenModel]) -> list[ChosenModel]:
     return list(dict.fromkeys([*others, model]))
 
 

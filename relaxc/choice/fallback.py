@@ -24,7 +24,7 @@ from typing import Any
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore  # not exported to type checkers
 
-from relaxc.choice.switching import first_of_all
+from relaxc.choice.switching import first_nonempty
 from relaxc.errors import WorkerLost
 from relaxc.log import logger
 from relaxc.training.comm import failure, process_groups
@@ -44,7 +44,7 @@ class Fallback:
 
     def __init__(self, worker: Worker) -> None:
         parameters = worker.runner.checked.parameters
-        name = first_of_all(uuid.uuid4().hex, worker, worker.options.group)  # The shards have no common keys yet.
+        name = first_nonempty(uuid.uuid4().hex, worker, worker.options.group)  # The shards have no common keys yet.
         store = dist.distributed_c10d._get_default_store()  # noqa: SLF001 - there is no public function
         self._store: Any = PrefixStore(f"relaxc/fallback/{name}", store)
         self._worker = weakref.ref(worker)

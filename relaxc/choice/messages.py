@@ -19,10 +19,10 @@ from relaxc.units import format_seconds
 
 
 class ChoiceLog:
-    """Logs each decision with its reason. `own_name` is the name of torch's own exchange."""
+    """Logs each decision with its reason. `torch_name` is the name of torch's own exchange."""
 
-    def __init__(self, own_name: str, account: Account) -> None:
-        self._own_name = own_name
+    def __init__(self, torch_name: str, account: Account) -> None:
+        self._torch_name = torch_name
         self._account = account
         self._is_first_process = dist.get_rank() == 0
         self._said: set[str] = set()
@@ -30,7 +30,7 @@ class ChoiceLog:
         """The last line that has explained a decision."""
 
     def name_of(self, rung: int) -> str:
-        return ladder.shipped().names[rung] if rung else self._own_name
+        return ladder.shipped().names[rung] if rung else self._torch_name
 
     def _say(self, line: str, level: int = logging.INFO, once: str = "") -> None:
         """Log a line on rank 0. If `once` names a topic, only the first line of this topic is logged."""
@@ -49,10 +49,10 @@ class ChoiceLog:
 
     def stays_while_fast(self, times: TypicalStep) -> None:
         if not self.reason:
-            self._decide(f"{times}, so the run stays with {self._own_name}", stays=True)
+            self._decide(f"{times}, so the run stays with {self._torch_name}", stays=True)
 
     def stays_for_good(self, reason: str) -> None:
-        self._decide(f"the run stays with {self._own_name}, since {reason}", stays=True)
+        self._decide(f"the run stays with {self._torch_name}, since {reason}", stays=True)
 
     def notes_join(self) -> None:
         self._say(
@@ -110,8 +110,8 @@ class ChoiceLog:
         line = f"{self.name_of(rung)} is ruled out, and the run goes on with {self.name_of(next_rung)}: {reason}"
         self._decide(line, logging.WARNING)
 
-    def goes_back_for_good(self, reason: str) -> None:
-        self._decide(f"the run goes back to {self._own_name}, since {reason}")
+    def goes_back(self, reason: str) -> None:
+        self._decide(f"the run goes back to {self._torch_name}, since {reason}")
 
     def resumes(self, rung: int) -> None:
         self._decide(f"the run goes on with {self.name_of(rung)}, since its checkpoint was saved with this plan")
@@ -122,6 +122,6 @@ class ChoiceLog:
     def makes_equal(self) -> None:
         line = (
             "the ranks have loaded different optimizer states, as a plan with local steps saves them. With "
-            f"{self._own_name} their weights would drift apart, so the run averages the weights and the states"
+            f"{self._torch_name} their weights would drift apart, so the run averages the weights and the states"
         )
         self._say(line, logging.WARNING)

@@ -125,7 +125,7 @@ class ChosenModel(WatchedModel):
 
     @cached_property
     def torch_bytes(self) -> float:
-        return super().torch_bytes / (2 if self.own_rung else 1)
+        return super().torch_bytes / (2 if self.equivalent_rung else 1)
 
     def observed_order(self) -> ModelTrace | None:
         """Return the order of the gradients in the first step, or None before this step.
@@ -143,7 +143,7 @@ class ChosenModel(WatchedModel):
 
     @property
     @abstractmethod
-    def own_rung(self) -> int:
+    def equivalent_rung(self) -> int:
         """The rung that sends as many bytes as torch's own exchange with the script's communication hook."""
 
     @abstractmethod

@@ -43,7 +43,7 @@ Habits = Collection[ScriptHabit]
 
 
 @dataclass
-class Kept:
+class KeptRung:
     """A rung that the run has kept."""
 
     rung: int
@@ -75,7 +75,7 @@ class Policy:
         """Return to rung 0, and forget all measurements."""
         self.limit = limit
         self.trial: Trial | None = None
-        self._kept = [Kept(0)]
+        self._kept = [KeptRung(0)]
         self._ruled_out: set[int] = set()
         self._barred: dict[int, float] = {}
         """The rungs whose trial has failed, each with its measured time to a loss."""
@@ -95,7 +95,7 @@ class Policy:
 
     def resume(self, rung: int, efficiency: float) -> None:
         """Take the rung of a checkpoint, without a trial."""
-        self._kept.append(Kept(rung, efficiency))
+        self._kept.append(KeptRung(rung, efficiency))
 
     def rule_out(self, rung: int) -> bool:
         """Exclude a rung until the next `reset`, and leave it if the run is on it. Return False if it was excluded."""
@@ -142,7 +142,7 @@ class Policy:
     def stay(self, answer: Predictions, times: TypicalStep, habits: Habits, step: int) -> None:
         """Keep the current rung. Ask again only if the waits grow, or the run gets long enough for longer rounds."""
         self._tolerated_slowdown = NOTABLE_FACTOR * times.slowdown
-        suitable = self._gainful(answer, times, habits, self.limit)
+        suitable = self._faster_rungs(answer, times, habits, self.limit)
         self._longer_run = min((c.lag / LAG_SHARE for c in suitable if not _fits_run(c, step)), default=float("inf"))
 
     def _best(
@@ -154,11 +154,15 @@ class Policy:
         limit: int | None,
     ) -> Candidate | None:
         """Return the most exact rung that comes close to the shortest time to a loss."""
-        rungs = [each for each in self._gainful(answer, times, habits, limit) if step is None or _fits_run(each, step)]
+        rungs = [
+            each for each in self._faster_rungs(answer, times, habits, limit) if step is None or _fits_run(each, step)
+        ]
         longest = (1 + self._tolerance) * min((each.time_to_loss for each in rungs), default=0.0)
         return next((each for each in rungs if each.time_to_loss <= longest), None)
 
-    def _gainful(self, answer: Predictions, times: TypicalStep, habits: Habits, limit: int | None) -> list[Candidate]:
+    def _faster_rungs(
+        self, answer: Predictions, times: TypicalStep, habits: Habits, limit: int | None
+    ) -> list[Candidate]:
         """Return the rungs that suit the script, and that are predicted to be notably faster."""
         to_beat = self._time_to_loss(times) / NOTABLE_FACTOR
         return [
@@ -175,7 +179,7 @@ class Policy:
 
     # --- earlier rungs
 
-    def has_recovered(self, times: TypicalStep, steps: int) -> bool:
+    def should_try_earlier(self, times: TypicalStep, steps: int) -> bool:
         """Whether the run should try the earlier rung. It has been on its rung for `steps` steps."""
         kept = self._kept[-1]
         if kept.rung == 0 or steps < self._steps_before_return:
@@ -204,7 +208,7 @@ class Policy:
         to_beat = min(trial.before.step, times.computing + trial.before.waiting) / self._kept[-1].efficiency
         time_to_loss = times.step / trial.efficiency
         if (1 + self._tolerance) * time_to_loss <= to_beat:
-            self._kept.append(Kept(trial.rung, trial.efficiency, times.link, trial.before.step / times.step))
+            self._kept.append(KeptRung(trial.rung, trial.efficiency, times.link, trial.before.step / times.step))
             self._failed_trials = 0
             return True
         self._barred[trial.rung] = max(time_to_loss, self._time_to_loss(trial.before))

@@ -99,7 +99,7 @@ class Search:
             self._is_idle = self._cores.are_enough()
         self.times, self._inquiry = times, None  # ends the old process before the new one starts
         if dist.get_rank() == 0:
-            running = rung or min(model.own_rung for model in models)
+            running = rung or min(model.equivalent_rung for model in models)
             of_models = [tuple(model.parameters.values()) for model in models]
             question = question_of(running, of_models, models[0], times, report, models[0].offloads)
             self._inquiry = ask(question, self._is_idle)

@@ -52,7 +52,7 @@ def switch_plan(worker: Worker, prepared: Prepared, keeps_unsent: bool) -> None:
                 refusal = error.message
         cause = _agree_on_failure(worker, worker.options.group)
         if not cause:
-            if refusal := first_of_all(refusal, worker, worker.options.group):
+            if refusal := first_nonempty(refusal, worker, worker.options.group):
                 raise SwitchError("RX0601", refusal)  # The threads of the new connection end when it is freed.
             with _giving_up_after_error(worker):
                 state = worker.take(InFlight.FINISH) if keeps_unsent else None
@@ -91,7 +91,7 @@ def leave_plan(worker: Worker, group: dist.ProcessGroup | None, others: Sequence
         optimizers = list(dict.fromkeys([*worker.training.optimizers, *others]))
         make_equal(worker.training.model, optimizers, worker.training.scaler, group)
     if has_failed:  # The workers have stopped counting in different steps.
-        worker.progress.iterations = int(first_of_all(str(worker.progress.iterations), worker, group))
+        worker.progress.iterations = int(first_nonempty(str(worker.progress.iterations), worker, group))
 
 
 def _finish(worker: Worker, keeps_replicas_equal: bool) -> State | None:
@@ -123,12 +123,12 @@ def _giving_up_after_error(worker: Worker) -> Iterator[None]:
 
 def _agree_on_failure(worker: Worker, group: dist.ProcessGroup | None) -> str:
     """If any process has given up the plan, give it up here too, and return the cause. Collective."""
-    if cause := first_of_all(cause_of_failure(worker), worker, group):
+    if cause := first_nonempty(cause_of_failure(worker), worker, group):
         give_up(worker, cause)
     return cause
 
 
-def first_of_all(text: str, worker: Worker, group: dist.ProcessGroup | None) -> str:
+def first_nonempty(text: str, worker: Worker, group: dist.ProcessGroup | None) -> str:
     """Gather `text` from all processes, and return the first text that is not empty. Collective.
 
     With a sharded model, `group` connects only the ranks that have the same shard, so the shards gather afterwards.

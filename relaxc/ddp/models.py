@@ -240,7 +240,7 @@ class ModelWithChoice(ChosenModel):
         return None if self.attacher is None else self.attacher.worker
 
     @property
-    def own_rung(self) -> int:
+    def equivalent_rung(self) -> int:
         return ladder.shipped().names.index("bf16") if self._exchange.sends_16_bits else 0
 
     def training(self) -> TrainingObjects:

@@ -19,7 +19,7 @@ TORCH_HOOKS = "torch.distributed.algorithms.ddp_comm_hooks."
 AVERAGING_HOOKS = ("default_hooks", "powerSGD_hook", "quantization_hooks")
 """The modules of torch whose hooks only average the gradients. A plan may replace these hooks."""
 HOOKS_OF_16_BITS = ("fp16_compress_hook", "bf16_compress_hook", "FP16_COMPRESS")
-REBUILD = (
+REBUILD_METHODS = (
     "_remove_autograd_hooks",
     "_build_params_for_reducer",
     "_build_debug_param_to_name_mapping",
@@ -86,7 +86,7 @@ class DdpReducer:
             return "the script exchanges some tensors with hooks of its own"
         if getattr(wrapper, "_use_python_reducer", False):
             return "torch.compile compiles DDP's exchange"
-        if missing := next((name for name in REBUILD if not hasattr(wrapper, name)), None):
+        if missing := next((name for name in REBUILD_METHODS if not hasattr(wrapper, name)), None):
             return f"the run couldn't go back to DDP, which lacks the method {missing} in torch {torch.__version__}"
         return ""
 

@@ -99,31 +99,31 @@ def slot_of(model: nn.Module, optimizer: Optimizer) -> int:
     return next((position for position, p in enumerate(parameters_of(optimizer)) if id(p) in own), 0)
 
 
-def _find_carrier(optimizer: Optimizer) -> StateDictHook | None:
+def _find_hook(optimizer: Optimizer) -> StateDictHook | None:
     """Look among the hooks, since wrappers such as Lightning's share them with the optimizer, and copies have none."""
     hooks = getattr(optimizer, HOOKS, {}).values()
     return next((hook for hook in hooks if isinstance(hook, StateDictHook)), None)
 
 
-def carrier_of(optimizer: Optimizer) -> StateDictHook:
-    """Return the carrier of an optimizer. The first call registers it."""
-    if (carrier := _find_carrier(optimizer)) is None:
-        optimizer.register_state_dict_post_hook(carrier := StateDictHook())
-    return carrier
+def state_dict_hook_of(optimizer: Optimizer) -> StateDictHook:
+    """Return the `StateDictHook` of an optimizer. The first call registers it."""
+    if (hook := _find_hook(optimizer)) is None:
+        optimizer.register_state_dict_post_hook(hook := StateDictHook())
+    return hook
 
 
 def _loads(model: nn.Module, optimizers: Sequence[Optimizer]) -> Iterator[tuple[StateDictHook, int]]:
-    """Yield each carrier that has a loaded entry for the model, with the key of this entry."""
+    """Yield each hook that has a loaded entry for the model, with the key of this entry."""
     for optimizer in optimizers:
-        if (carrier := _find_carrier(optimizer)) is not None and carrier.loaded:
-            slot = ANY_SLOT if ANY_SLOT in carrier.loaded else slot_of(model, optimizer)
-            if slot in carrier.loaded:
-                yield carrier, slot
+        if (hook := _find_hook(optimizer)) is not None and hook.loaded:
+            slot = ANY_SLOT if ANY_SLOT in hook.loaded else slot_of(model, optimizer)
+            if slot in hook.loaded:
+                yield hook, slot
 
 
 def loaded_entry(model: nn.Module, optimizers: Sequence[Optimizer]) -> Saved | None:
     """Return the model's entry that the first optimizer has loaded, or else any other. None if none was loaded."""
-    return next((carrier.loaded[slot] for carrier, slot in _loads(model, optimizers)), None)
+    return next((hook.loaded[slot] for hook, slot in _loads(model, optimizers)), None)
 
 
 def state_of_entry(saved: Saved) -> State:
@@ -132,19 +132,19 @@ def state_of_entry(saved: Saved) -> State:
 
 
 def forget_loads(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
-    for carrier, slot in _loads(model, optimizers):
-        del carrier.loaded[slot]
+    for hook, slot in _loads(model, optimizers):
+        del hook.loaded[slot]
 
 
 @contextmanager
 def without_restart(optimizer: Optimizer) -> Iterator[None]:
     """Let relaxc itself load the optimizer within the block, without a restart of the plan."""
-    carrier = carrier_of(optimizer)
-    loaded = carrier.loaded
+    hook = state_dict_hook_of(optimizer)
+    loaded = hook.loaded
     try:
         yield
     finally:
-        carrier.loaded = loaded
+        hook.loaded = loaded
 
 
 def _note_loads() -> None:
@@ -154,8 +154,8 @@ def _note_loads() -> None:
     @wraps(load)
     def load_and_note(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
         load(optimizer, state_dict)
-        if (carrier := carrier_of(optimizer) if KEY in state_dict else _find_carrier(optimizer)) is not None:
-            carrier.note_load(state_dict)
+        if (hook := state_dict_hook_of(optimizer) if KEY in state_dict else _find_hook(optimizer)) is not None:
+            hook.note_load(state_dict)
 
     Optimizer.load_state_dict = load_and_note  # type: ignore[method-assign, assignment]
 
@@ -173,7 +173,7 @@ def _note_loads_of_subclass(owner: type[Optimizer]) -> None:
         state_dict = next(iter((*args, *kwargs.values())), None)
         # A wrapper may nest the dictionary of its inner optimizer, and the wrapper of accelerate has no hooks.
         if isinstance(state_dict, Mapping) and KEY in state_dict and HOOKS in vars(optimizer):
-            carrier_of(optimizer).note_load(state_dict)
+            state_dict_hook_of(optimizer).note_load(state_dict)
         return result
 
     owner.load_state_dict = load_and_note  # type: ignore[method-assign, assignment]

@@ -31,7 +31,7 @@ from relaxc.training.model.training_objects import inner_optimizers, parameters_
 from relaxc.training.remedies import begin_again, change_the_optimizer
 from relaxc.training.runner.misuse import refuse_step_in_backward
 from relaxc.training.runner.repeated_batches import RepeatedBatches
-from relaxc.training.state.in_optimizer import StateDictHook, carrier_of, slot_of
+from relaxc.training.state.in_optimizer import StateDictHook, slot_of, state_dict_hook_of
 from relaxc.training.worker import model_calls
 from relaxc.training.worker.guard import guarded, guarded_step, survives
 from relaxc.training.worker.phase import AWAITING_STEP
@@ -285,17 +285,17 @@ class TorchHooks:
         self._keep_alive = register(worker, checked.training.model, checked.parameters.tensors)
         self._handles.extend(_register_model_hooks(worker))  # one by one, so that `remove` works after an error
         self._handles.extend(_register_step_hooks(worker))
-        self._slots = [(carrier_of(o), slot_of(checked.training.model, o)) for o in checked.training.optimizers]
-        for number, (carrier, slot) in enumerate(self._slots):
-            carrier.make_entry[slot] = partial(_guarded_event(make_entry, worker), number == 0)
+        self._slots = [(state_dict_hook_of(o), slot_of(checked.training.model, o)) for o in checked.training.optimizers]
+        for number, (hook, slot) in enumerate(self._slots):
+            hook.make_entry[slot] = partial(_guarded_event(make_entry, worker), number == 0)
 
     def remove(self) -> None:
         if (checked := self._checked) is None:
             return
         self._checked = None
         unregister(self._keep_alive, checked.training.model, checked.parameters.tensors)
-        for carrier, slot in self._slots:
-            carrier.make_entry.pop(slot, None)
+        for hook, slot in self._slots:
+            hook.make_entry.pop(slot, None)
         while self._handles:
             self._handles.pop().remove()
 

@@ -132,12 +132,14 @@ def test_a_rung_that_is_ruled_out_is_left_and_never_tried_again() -> None:
 def test_the_run_returns_rung_by_rung_when_its_link_recovers() -> None:
     policy = new_policy()
     assert keeps(policy, FOUR_BITS, SLOW, times(2.0)) and keeps(policy, LOCAL, times(2.0), times(0.4))
-    assert not policy.has_recovered(times(0.3), 100) and not policy.has_recovered(times(0.01), STEPS_BEFORE_RETURN - 1)
+    assert not policy.should_try_earlier(times(0.3), 100) and not policy.should_try_earlier(
+        times(0.01), STEPS_BEFORE_RETURN - 1
+    )
     for rung in (2, 0):
-        assert policy.has_recovered(times(0.01), 100)
+        assert policy.should_try_earlier(times(0.01), 100)
         policy.try_earlier(times(0.01))
         assert policy.end_trial(times(0.05)) and policy.rung == rung
-    assert not policy.has_recovered(times(0.0), 10**6)
+    assert not policy.should_try_earlier(times(0.0), 10**6)
 
 
 def test_a_return_that_is_slower_is_undone_and_is_retried_only_rarely() -> None:
@@ -145,7 +147,7 @@ def test_a_return_that_is_slower_is_undone_and_is_retried_only_rarely() -> None:
     assert keeps(policy, FOUR_BITS, SLOW, times(1.0))
     policy.try_earlier(times(0.1))
     assert not policy.end_trial(times(1.2)) and policy.rung == 2
-    assert [policy.has_recovered(times(0.1), n * STEPS_BEFORE_RETRY) for n in (1, 3)] == [False, True]
+    assert [policy.should_try_earlier(times(0.1), n * STEPS_BEFORE_RETRY) for n in (1, 3)] == [False, True]
 
 
 def test_a_flapping_link_does_not_make_the_run_swing() -> None:
@@ -155,7 +157,7 @@ def test_a_flapping_link_does_not_make_the_run_swing() -> None:
         now, rung = times(wait / 7 if policy.rung else wait), policy.rung
         if policy.trial is not None:
             policy.end_trial(now)
-        elif policy.has_recovered(now, step - since):
+        elif policy.should_try_earlier(now, step - since):
             policy.try_earlier(now)
         elif policy.needs_answer(now, step) and policy.may_try(2, now):
             policy.try_later(FOUR_BITS, now)
