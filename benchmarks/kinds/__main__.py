@@ -5,7 +5,6 @@ It can be stopped at any time, and continues where it stopped. It completes one 
 
 from benchmarks.kinds.command import parser_of, runs_within, tasks_named
 from benchmarks.kinds.efficiency import efficiency
-from benchmarks.publish import publish
 from relaxc.planner import ladder
 
 
@@ -20,7 +19,6 @@ def main() -> None:
             for rung in arguments.rungs:
                 for task in tasks_named(arguments.tasks):
                     efficiency(saved, task, specs[rung], seeds)
-    publish("kinds")
 
 
 if __name__ == "__main__":

@@ -5,7 +5,6 @@ from dataclasses import replace
 from benchmarks.kinds.command import parser_of, runs_within
 from benchmarks.kinds.tasks import TASKS
 from benchmarks.kinds.training import Run
-from benchmarks.publish import publish
 
 CASES = (
     ("fine_tuning", "allreduce"),
@@ -27,7 +26,6 @@ def main() -> None:
     with runs_within(parser_of(__doc__).parse_args().minutes) as saved:
         for simulated, real in pairs_of_runs():
             print(f"{real.task.name}, {real.spec}: {saved.loss(simulated)}, and on real workers {saved.loss(real)}")
-    publish("kinds")
 
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 from benchmarks.kinds.results import OutOfTimeError, SavedRuns
 from benchmarks.kinds.tasks import REAL, SMALL, TASKS, Task
+from benchmarks.publish import publish
 
 GROUPS = {"small": SMALL, "real": REAL, "tuning": tuple(task for task in SMALL if not task.is_test)}
 
@@ -31,9 +32,14 @@ def tasks_named(names: Sequence[str]) -> list[Task]:
 
 @contextmanager
 def runs_within(minutes: float) -> Iterator[SavedRuns]:
-    """Give the saved runs to a block, and exit with the status 3 if it needs a new run after `minutes`."""
+    """Give the saved runs to a block, and then update RESULTS.md.
+
+    Exits with the status 3 if the block needs a new run after `minutes`.
+    """
     try:
         yield SavedRuns(minutes=minutes)
     except OutOfTimeError:
         print("The time is over. The same command continues with the next run.", file=sys.stderr)
         sys.exit(3)
+    finally:
+        publish("kinds")

@@ -19,8 +19,8 @@ CANDIDATES = sorted(FOLDER.glob("candidates/*.relax"))
 NOT_MEASURED = "This has not been measured yet."
 
 
-@cache
 def _saved() -> SavedRuns:
+    """Read the saved runs. A report never starts a run."""
     return SavedRuns(minutes=0)
 
 
@@ -84,12 +84,13 @@ def candidates_on_real_models() -> str:
 
 
 def real_workers() -> str:
+    saved = _saved()
     try:
         rows = [
             [
                 _label(real.task),
                 f"`{real.spec}`",
-                *(f"{_saved().loss(run):.4f}" for run in (simulated, real, Run(simulated.task))),
+                *(f"{saved.loss(run):.4f}" for run in (simulated, real, Run(simulated.task))),
             ]
             for simulated, real in agreement.pairs_of_runs()
         ]

@@ -14,7 +14,6 @@ from benchmarks.kinds.rates import with_best_rate
 from benchmarks.kinds.results import SavedRuns
 from benchmarks.kinds.tasks import PRETRAINING, Task
 from benchmarks.kinds.training import Run
-from benchmarks.publish import publish
 from benchmarks.quality.models import CONTEXT
 
 TOKENS_PER_PARAMETER = 20
@@ -98,7 +97,6 @@ def main() -> None:
     with runs_within(arguments.minutes) as saved:
         for point in study(saved, SIZES[: arguments.sizes]):
             print(f"{point.parameters} parameters: {point.efficiencies}, {point.diloco}")
-    publish("kinds")
 
 
 if __name__ == "__main__":
