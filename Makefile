@@ -11,6 +11,7 @@ PYTHON ?= python3
 VENV ?= .venv
 ENVIRONMENTS ?= build/versions
 GPU_VENV ?= build/gpu
+DEEPSPEED := build/deepspeed/installed
 BIN := $(VENV)/bin
 ON_GPU := $(GPU_VENV)/bin/python tests/gpu/run.py
 PIP := $(BIN)/pip --disable-pip-version-check --quiet
@@ -29,13 +30,13 @@ demo: $(VENV)/.demo
 check: lint
 	$(BIN)/python -m pytest -q tests/test_layering.py tests/test_structure.py
 
-test: runtime
+test: runtime $(DEEPSPEED)
 	$(BIN)/python -m pytest $(PYTEST_ARGS)
 
-test-all: runtime
+test-all: runtime $(DEEPSPEED)
 	$(BIN)/python -m pytest $(PYTEST_ARGS) --all
 
-test-gpu: gpu-runtime
+test-gpu: gpu-runtime $(DEEPSPEED)
 	$(ON_GPU) -m pytest $(GPU_PYTEST_ARGS) tests/gpu
 
 test-gpu-quick: gpu-runtime
@@ -52,7 +53,7 @@ test-versions: $(VENV)/.dev
 runtime: $(VENV)/.dev
 	$(BIN)/python -c "from relaxc.build.runtime_library import build_runtime; build_runtime()"
 
-set-up: $(VENV)/.dev
+set-up: $(VENV)/.dev $(DEEPSPEED)
 
 bench: $(VENV)/.dev
 	$(BIN)/python -m benchmarks
@@ -76,7 +77,7 @@ docs: $(VENV)/.dev
 	@echo "open build/docs/index.html"
 
 clean:
-	rm -rf $(VENV) $(GPU_VENV) dist .pytest_cache .mypy_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) $(GPU_VENV) $(dir $(DEEPSPEED)) dist .pytest_cache .mypy_cache .ruff_cache .hypothesis
 
 # --- set-up. A stamp file is older than $(INSTALLED) if packages must be installed again.
 
@@ -93,4 +94,11 @@ $(VENV)/.demo: $(VENV)/.venv $(INSTALLED)
 $(VENV)/.dev: $(VENV)/.demo
 	@echo "installing the packages for development into $(VENV); this happens once"
 	@$(PIP) install --constraint constraints.txt --editable '.[dev]'
+	@touch $@
+
+# accelerate imports DeepSpeed if it is installed, which would slow all tests of Trainer. So DeepSpeed has its own folder,
+# and only the tests of ZeRO put this folder on their path. Its other requirements are in $(VENV).
+$(DEEPSPEED): constraints.txt | $(VENV)/.dev
+	@rm -rf $(@D)
+	@$(PIP) install --constraint constraints.txt --no-deps --target $(@D) deepspeed einops hjson msgpack py-cpuinfo
 	@touch $@

@@ -42,6 +42,8 @@ class WatchedModel(ABC):
         """Whether the backward pass of the last forward pass is outside of no_sync()."""
         self.has_exchanged = False
         """Whether a backward pass has exchanged gradients since the observer last looked."""
+        self.overlaps = True
+        """Whether an exchange begins during the backward pass. ZeRO's begins only afterwards."""
         self._trains_in_train_mode = False
         self._ids = frozenset(map(id, module.parameters()))
         self._waits: BackwardWaits | None = None

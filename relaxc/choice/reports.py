@@ -178,8 +178,10 @@ class Reports:
 
     def __init__(self, device: torch.device) -> None:
         # torchrun keeps its store when it restarts the workers, so each run needs keys of its own.
-        token = torch.tensor([secrets.randbits(62)], device=device)
-        with own_calls(dist.distributed_c10d._get_default_group()):  # noqa: SLF001
+        world = dist.distributed_c10d._get_default_group()  # noqa: SLF001
+        can_send = device.type in (each.type for each in world._device_types)  # noqa: SLF001 - NCCL can't with offloading
+        token = torch.tensor([secrets.randbits(62)], device=device if can_send else "cuda")
+        with own_calls(world):
             dist.broadcast(token, 0)
         self._prefix = f"relaxc/choice/{int(token)}"
         self._rounds = 0

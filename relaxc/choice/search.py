@@ -55,6 +55,7 @@ def question_of(
         waiting=times.waiting,
         passes=times.passes,
         exchanges=times.exchanges,
+        overlaps=model.overlaps,
         latency=report.latency,
         spare_memory=report.spare_memory,
     )

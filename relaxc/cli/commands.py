@@ -179,7 +179,7 @@ def _run(parser: ArgumentParser) -> None:
         type=_shards,
         default="",
         metavar="N|host",
-        help="cut the flat mesh of fully_shard into replicas of N ranks, or of one host",
+        help="let ZeRO or fully_shard shard within replicas of N ranks, or of one host",
     )
     parser.add_argument("--report", type=Path, metavar="FILE", help="write the account of the run as JSON")
     parser.add_argument(

@@ -29,8 +29,8 @@ NOTHING_ATTACHED = (
     "relaxc: no process on this machine has trained with a plan\n"
     "  = help: unless the workers ran on other machines, `relaxc run` had no effect. Start several workers, for "
     "example with torchrun, and let the command keep PYTHONPATH. `relaxc run` reaches only forward passes through "
-    "DistributedDataParallel, or through a model of fully_shard that has replicas (see --shards), in a script that "
-    "names no spec itself.\n"
+    "DistributedDataParallel, or through a model of fully_shard or ZeRO that has replicas (see --shards), in a script "
+    "that names no spec itself.\n"
 )
 
 

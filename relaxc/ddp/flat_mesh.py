@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, wraps
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -21,6 +21,9 @@ from relaxc.log import advise
 from relaxc.run_environment import SHARDS
 from relaxc.training.model.sharded_parameter import fsdp_groups
 from relaxc.units import format_bytes
+
+if TYPE_CHECKING:
+    from relaxc.protocol.parameters import Parameter
 
 NAMES = ("relaxc_replicate", "relaxc_shard")
 LIKELY_SPEC = "quickstart"
@@ -68,8 +71,19 @@ def _flat(mesh: Any, dimensions: Any) -> Any:
 @cache
 def _cut(mesh: Any, option: str) -> Any:
     """Return a mesh of replicas and shards with the ranks of `mesh`. Collective."""
-    ranks = mesh.size()
-    shards = _ranks_of_a_host(mesh.get_group()) if option == "host" else int(option)
+    ranks, shards = mesh.size(), count_shards(mesh.get_group(), option)
+    # A mesh from `_unflatten` can be joined with a mesh of tensor parallelism.
+    if mesh.mesh_dim_names and hasattr(mesh, "_unflatten"):
+        return mesh._unflatten(0, (ranks // shards, shards), NAMES)  # noqa: SLF001
+    if ranks < dist.get_world_size():
+        raise ModelError("RX0490", "--shards can't cut this mesh, which has only some of the ranks", OWN_MESH)
+    return type(mesh)(mesh.device_type, mesh.mesh.view(-1, shards), mesh_dim_names=NAMES)
+
+
+def count_shards(group: dist.ProcessGroup, option: str) -> int:
+    """Return the ranks of each replica for a value of `--shards`. Collective. Raises ModelError (RX0490)."""
+    ranks = group.size()
+    shards = _ranks_of_a_host(group) if option == "host" else int(option)
     if shards is None:
         raise ModelError(
             "RX0490",
@@ -82,12 +96,7 @@ def _cut(mesh: Any, option: str) -> Any:
             f"--shards {shards} doesn't divide the {ranks} ranks over which the script shards its model",
             "give it a divisor, or `host`. The ranks of tensor parallelism don't count",
         )
-    # A mesh from `_unflatten` can be joined with a mesh of tensor parallelism.
-    if mesh.mesh_dim_names and hasattr(mesh, "_unflatten"):
-        return mesh._unflatten(0, (ranks // shards, shards), NAMES)  # noqa: SLF001
-    if ranks < dist.get_world_size():
-        raise ModelError("RX0490", "--shards can't cut this mesh, which has only some of the ranks", OWN_MESH)
-    return type(mesh)(mesh.device_type, mesh.mesh.view(-1, shards), mesh_dim_names=NAMES)
+    return shards
 
 
 def _ranks_of_a_host(group: dist.ProcessGroup) -> int | None:
@@ -100,27 +109,63 @@ def _ranks_of_a_host(group: dist.ProcessGroup) -> int | None:
     return count if machines == [name for name in dict.fromkeys(machines) for _ in range(count)] else None
 
 
+class ReplicaCosts(NamedTuple):
+    """Compares one replica of all ranks with a replica on each host."""
+
+    parts: list[Parameter]
+    """The trained parameters of one rank, with a replica on each host."""
+    sent: int
+    """The bytes that now leave a host in each iteration, at least."""
+    memory_now: int
+    """The bytes of a rank's weights, gradients and Adam's states."""
+    memory_then: int
+
+
 def advise_replicas(model: nn.Module) -> None:
-    """Say that the spec has no effect on a model with one replica, and what `--shards` would change. Collective."""
+    """Call `advise_one_replica` for a model of FSDP."""
+    ranks = getattr(next(iter(fsdp_groups(model).values())).mesh_info, "shard_process_group", None)
+    advise_one_replica(ranks, lambda shards: _costs_of_fsdp(model, ranks.size(), shards))  # type: ignore[union-attr]
+
+
+def advise_one_replica(ranks: dist.ProcessGroup | None, costs_of: Callable[[int], ReplicaCosts]) -> None:
+    """Say that the spec has no effect on a model with one replica, and what `--shards` would change. Collective.
+
+    The model is sharded over `ranks`. `costs_of` takes the number of ranks on each host.
+    """
     global has_advised  # noqa: PLW0603
     has_advised = True
-    ranks = getattr(next(iter(fsdp_groups(model).values())).mesh_info, "shard_process_group", None)
     count = 1 if ranks is None else ranks.size()
     shards = 1 if ranks is None else _ranks_of_a_host(ranks)
     if dist.get_rank() != 0:
         return
     remedy = "`--shards N` makes replicas of N ranks, each of which must have room for the model"
     if shards is not None and shards < count:
-        remedy = _gain_and_memory(model, count, shards)
+        try:
+            remedy = _gain_and_memory(costs_of(shards), count // shards, shards)
+        except (RelaxError, ValueError, IndexError) as error:
+            remedy = f"`--shards host` makes a replica on each host, but the spec can't serve these replicas: {error}"
     advise(f"`relaxc run` has no effect, since the model has one replica of {count} shards. {remedy}")
 
 
-def _gain_and_memory(model: nn.Module, ranks: int, shards: int) -> str:
-    """Compare a replica of `shards` ranks on each host with one replica of all `ranks`."""
+def _gain_and_memory(costs: ReplicaCosts, hosts: int, shards: int) -> str:
     from relaxc.planner import ladder
     from relaxc.schedule.mean_bytes import own_mean_bytes
     from relaxc.schedule.memory_use import count_memory
     from relaxc.schedule.plan_schedule import schedule_plan
+
+    plan = plan_of(None, None)
+    manifest = ladder.manifest_of(LIKELY_SPEC) if plan is None else plan.manifest
+    relaxed = shards * own_mean_bytes(schedule_plan(manifest, costs.parts, hosts, 0)).size
+    likely = "" if plan else f". This assumes {LIKELY_SPEC}, which the run chooses on a slow link"
+    return (
+        f"With `--shards host`, each of the {hosts} hosts holds a replica, and sends {format_bytes(relaxed)} per "
+        f"iteration instead of at least {format_bytes(costs.sent)}{likely}. A rank then needs "
+        f"{format_bytes(costs.memory_then)} instead of {format_bytes(costs.memory_now)} for its weights, gradients and "
+        f"Adam's states, and {format_bytes(count_memory(manifest, costs.parts, hosts).total)} for the plan"
+    )
+
+
+def _costs_of_fsdp(model: nn.Module, ranks: int, shards: int) -> ReplicaCosts:
     from relaxc.training.model.parameters import read_parameters
 
     hosts = ranks // shards
@@ -128,21 +173,8 @@ def _gain_and_memory(model: nn.Module, ranks: int, shards: int) -> str:
     parts = [(p, p.to_local().numel(), groups[id(p)]) for p in model.parameters() if id(p) in groups]  # type: ignore[attr-defined]
     sent = (ranks - 1) * sum(elements * _bytes_of_fsdp(p, group) for p, elements, group in parts)
     memory = sum(elements * p.element_size() * (4 if p.requires_grad else 1) for p, elements, _ in parts)
-    plan = plan_of(None, None)
-    try:
-        manifest = ladder.manifest_of(LIKELY_SPEC) if plan is None else plan.manifest
-        larger = [replace(p, shape=(hosts * p.shape[0], *p.shape[1:])) for p in read_parameters(model).parameters]
-        relaxed = shards * own_mean_bytes(schedule_plan(manifest, larger, hosts, 0)).size
-        plan_memory = count_memory(manifest, larger, hosts).total
-    except (RelaxError, ValueError, IndexError) as error:
-        return f"`--shards host` makes a replica on each host, but the spec can't serve these replicas: {error}"
-    likely = "" if plan else f". This assumes {LIKELY_SPEC}, which the run chooses on a slow link"
-    return (
-        f"With `--shards host`, each of the {hosts} hosts holds a replica, and sends {format_bytes(relaxed)} per "
-        f"iteration instead of at least {format_bytes(sent)}{likely}. A rank then needs {format_bytes(hosts * memory)} "
-        f"instead of {format_bytes(memory)} for its weights, gradients and Adam's states, and "
-        f"{format_bytes(plan_memory)} for the plan"
-    )
+    larger = [replace(p, shape=(hosts * p.shape[0], *p.shape[1:])) for p in read_parameters(model).parameters]
+    return ReplicaCosts(larger, sent, memory, hosts * memory)
 
 
 def _bytes_of_fsdp(parameter: torch.Tensor, group: Any) -> int:

@@ -38,7 +38,7 @@ from relaxc.trace.graph import Sample
 from relaxc.trace.tracer import trace_model
 from relaxc.training.model.callbacks import unfrozen, weak_call
 from relaxc.training.model.parameters import read_parameters
-from relaxc.training.model.sharded_parameter import drop_gathered_weights, is_sharded, uses_fsdp
+from relaxc.training.model.sharded_parameter import Fragment, drop_gathered_weights, is_sharded, uses_fsdp
 from relaxc.training.model.step_watchers import watch_steps
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.plan import Plan
@@ -291,7 +291,7 @@ class ModelWithChoice(ChosenModel):
         if plan.manifest.keeps_replicas_equal:
             loads.make_equal_if_states_differ(self)
         trace = self.observed_order()
-        if trace is None and (batch := self._batch) is not None:
+        if trace is None and "sample" not in self._arguments and (batch := self._batch) is not None:
             trace = trace_model(self.module, lambda: batch)
         with unfrozen(self.weights):
             attacher = Attacher(self.module, plan, self._arguments, advises=False, leave=weak_call(self._leave_plan))
@@ -363,9 +363,10 @@ def refuse_choice(module: nn.Module, arguments: Mapping[str, Any]) -> None:
 def _obstacle_of_group(module: nn.Module, group: dist.ProcessGroup) -> str:
     """Return why the replicas of a model can't choose a plan together with all processes, or an empty string."""
     meshes = [cast("Any", p).device_mesh for p in module.parameters() if is_sharded(p)]
+    ranks = group.size() * next((p.replica.size() for p in module.parameters() if isinstance(p, Fragment)), 1)
     if group.size() == 1:
         return "the model has only one replica"
-    if max((mesh.size() for mesh in meshes if uses_fsdp(module)), default=group.size()) < dist.get_world_size():
+    if max((mesh.size() for mesh in meshes if uses_fsdp(module)), default=ranks) < dist.get_world_size():
         # Another group could choose another plan, and weights that both groups hold would then drift apart.
         return "the model's group lacks some ranks. Give it a spec"
     return ""

@@ -43,6 +43,8 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     """The backward passes of a step."""
     exchanges: float
     """The passes of a step outside of no_sync(). An exchange can overlap only with its own pass."""
+    overlaps: bool = True
+    """Whether an exchange begins during the backward pass."""
     latency: float
     spare_memory: int | None
     """The bytes that each process can take in addition to the memory of the running plan."""
@@ -150,7 +152,7 @@ def _infer_target(question: Question, running: Manifest) -> tuple[Target, float]
     from relaxc.planner.profile.profile import BACKWARD_SHARE, estimated_profile
 
     computing, waiting = question.computing / question.exchanges, question.waiting / question.exchanges
-    backward = BACKWARD_SHARE * question.computing / question.passes
+    backward = BACKWARD_SHARE * question.computing / question.passes if question.overlaps else 0.0
     profile = estimated_profile(question.parameters, computing, question.device, question.trace, backward)
     offload = COPY_RATE if question.offloads else None
     # Within a single machine, the link is the bus between its processes.

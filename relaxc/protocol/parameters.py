@@ -105,7 +105,7 @@ def _value(side: Any, parameter: Parameter) -> Any:
         case "name":
             return parameter.name
         case "ndim":
-            return len(parameter.shape)
+            return len(parameter.full_shape)
         case "numel":
             return parameter.full_elements
         case "dtype":

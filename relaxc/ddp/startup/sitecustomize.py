@@ -1,4 +1,4 @@
-"""Changes DDP and FSDP as soon as a process imports them. Other processes import nothing of relaxc.
+"""Changes DDP, FSDP and DeepSpeed as soon as a process imports them. Other processes import nothing of relaxc.
 
 `relaxc run` puts this folder first in PYTHONPATH, so each Python process of its command imports this file at its start.
 Such a process may have any version of Python.
@@ -16,8 +16,9 @@ CHANGES = {
     "torch.distributed.fsdp._fully_shard._fully_shard": ("composable", "reach_fully_shard"),
     "torch.distributed._composable.replicate": ("composable", "reach_replicate"),
     "torch.distributed.checkpoint._dedup_save_plans": ("composable", "save_first_replica"),
+    "deepspeed": ("zero.reach", "reach_deepspeed"),
 }
-"""Maps a module of torch to the module and function in relaxc.ddp that patch it at the end of its import."""
+"""Maps a module to the module and function in relaxc.ddp that patch it at the end of its import."""
 if "RELAXC_RUN_PREDICT" in os.environ:
     CHANGES = {"torch": ("prediction", "measure_script")}
 

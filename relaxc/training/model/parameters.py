@@ -16,7 +16,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from relaxc.errors import ModelError
 from relaxc.manifest import Manifest
 from relaxc.protocol.parameters import Parameter, plain_name
-from relaxc.training.model.sharded_parameter import is_sharded, part_of, sharded_parameters
+from relaxc.training.model.sharded_parameter import Fragment, is_sharded, part_of, sharded_parameters
 from relaxc.training.model.sharded_parameter import local_part as local_part  # noqa: PLC0414 - for the other folders
 from relaxc.training.remedies import COMPOSED_KEY, USE_BARE_MODEL
 
@@ -118,7 +118,7 @@ def gather_over_replica(value: Any, parameters: ModelParameters) -> list[Any]:
 
 def gather_over_shards(value: Any, model: nn.Module, group: dist.ProcessGroup | None) -> list[Any]:
     """Like `gather_over_replica`, for a model that may not have been read. `group` connects the workers."""
-    sharded = (*sharded_parameters(model), *filter(is_sharded, model.parameters()))
+    sharded = (*sharded_parameters(model), *(p for p in model.parameters() if _unsharded_shape(p) is not None))
     ranks = dist.get_process_group_ranks(group or dist.group.WORLD) if sharded else ()
     return gather_over_replica(value, ModelParameters((), sharded, (), frozenset(ranks)))
 
@@ -139,6 +139,8 @@ def is_first_process(rank: int, parameters: ModelParameters) -> bool:
 
 def _groups_of(parameters: ModelParameters) -> list[dist.ProcessGroup]:
     """Return a process group for each dimension of the model's mesh that stays within this worker."""
+    if fragments := [tensor for tensor in parameters.tensors if isinstance(tensor, Fragment)]:
+        return [fragments[0].replica]
     meshes = [tensor.device_mesh for tensor in parameters.tensors if is_sharded(tensor)]  # type: ignore[attr-defined]
     groups = max(meshes, key=lambda mesh: mesh.size()).get_all_groups() if meshes else []
     return [g for g in groups if len(parameters.worker_ranks.intersection(dist.get_process_group_ranks(g))) <= 1]
@@ -169,12 +171,18 @@ def read_parameters(model: nn.Module, needs_data: bool = True) -> ModelParameter
             name,
             tuple(local_part(tensor).shape),
             DTYPES[tensor.dtype],
-            tuple(tensor.shape) if is_sharded(tensor) else None,
+            _unsharded_shape(tensor),
         )
         for number, (name, tensor) in enumerate(trained)
     )
     frozen = tuple((name, tensor) for name, tensor in named if not tensor.requires_grad)
     return ModelParameters(parameters, tuple(tensor for _, tensor in trained), frozen)
+
+
+def _unsharded_shape(tensor: torch.Tensor) -> tuple[int, ...] | None:
+    if isinstance(tensor, Fragment):
+        return tensor.whole_shape
+    return tuple(tensor.shape) if is_sharded(tensor) else None
 
 
 def refuse_other_model(manifest: Manifest, model: ModelParameters) -> None:

@@ -72,6 +72,21 @@ def first_element(parameter: Any) -> int:
     return part_of(parameter)[0] * prod(largest)
 
 
+class Fragment(nn.Parameter):
+    """The flat part of a parameter that a rank has, if a library such as DeepSpeed shards without DTensors."""
+
+    whole_shape: tuple[int, ...]
+    replica: dist.ProcessGroup
+    """The ranks that together have the whole parameter."""
+
+    @classmethod
+    def of(cls, part: torch.Tensor, whole_shape: Sequence[int], replica: dist.ProcessGroup) -> Fragment:
+        """Return a fragment that shares the memory of `part`."""
+        fragment = cls(part)
+        fragment.whole_shape, fragment.replica = tuple(whole_shape), replica
+        return fragment
+
+
 class ShardedParameter:
     """Access to this rank's part of a DTensor, for the C++ runtime's `ShardedSource`.
 

@@ -1,0 +1,50 @@
+"""The exchange between the replicas of ZeRO while a run without a spec has no plan. It needs no compiler."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+import torch.distributed as dist
+
+from relaxc.choice.timer import StepTimer
+
+BUCKET_BYTES = 250 << 20
+"""Gradients are joined up to this size, since each all-reduce costs a latency, and each copy costs memory."""
+
+
+class AllReduce:
+    """Averages gradients exactly, with torch.distributed. It is a `TorchExchange`."""
+
+    name = "torch's all-reduce"
+    sends_16_bits = False
+
+    def __init__(self, peers: dist.ProcessGroup) -> None:
+        self._peers = peers
+        self._timer: StepTimer | None = None
+
+    def average(self, gradients: Sequence[torch.Tensor]) -> None:
+        """Replace flat gradients by their mean."""
+        assert self._timer is not None
+        self._timer.count_pass()
+        filled = [gradient for gradient in gradients if gradient.numel()]
+        numbers, _ = dist._compute_bucket_assignment_by_size(filled, [BUCKET_BYTES])  # type: ignore[attr-defined]  # noqa: SLF001 - as DDP does
+        for bucket in ([filled[number] for number in of_bucket] for of_bucket in numbers):
+            joined = torch.cat(bucket).div_(self._peers.size())  # A sum could overflow in fp16.
+            self._timer.begin_wait()
+            dist.all_reduce(joined, group=self._peers)
+            self._timer.end_wait()
+            for gradient, mean in zip(bucket, joined.split(list(map(len, bucket))), strict=True):  # type: ignore[no-untyped-call]
+                gradient.copy_(mean)
+
+    def mark_waits(self, timer: StepTimer) -> None:
+        self._timer = timer
+
+    def obstacle(self) -> str:
+        return ""
+
+    def stop(self) -> None:
+        pass
+
+    def resume(self) -> None:
+        pass

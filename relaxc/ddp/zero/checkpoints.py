@@ -1,0 +1,66 @@
+"""Lets one replica write DeepSpeed's checkpoints, and checks that all replicas can load a checkpoint.
+
+The replicas are equal, so a checkpoint is the same as that of a run with only the ranks of one replica.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+
+from relaxc.ddp.zero import seams
+from relaxc.errors import ModelError
+
+
+def follow_replicas(engine: Any, shards: int) -> None:
+    """Let the first replica save, or the first replica of each host if the hosts have no common storage."""
+    seams.require(engine, seams.OF_SAVING)
+    writes = (engine.local_rank if engine.use_node_local_storage() else dist.get_rank()) < shards
+    engine.save_non_zero_checkpoint &= writes
+    engine.save_zero_checkpoint = writes and engine.basic_optimizer is not None
+    seams.wrap(engine, "load_checkpoint", partial(_check_and_load, engine, shards))
+
+
+def _check_and_load(engine: Any, shards: int, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Raises ModelError (RX0494) if only some ranks see the checkpoint, or if it has another number of shards."""
+    call = inspect.signature(load).bind(*args, **kwargs)
+    call.apply_defaults()
+    options = call.arguments
+    is_universal = engine.load_universal_checkpoint()
+    folder = _folder(Path(options["load_dir"]), options["tag"], "latest_universal" if is_universal else "latest")
+    own = (str(folder and folder.name), _count_shards(folder))
+    found: list[Any] = [None] * dist.get_world_size()
+    dist.all_gather_object(found, own)
+    if other := next((rank for rank, seen in enumerate(found) if seen != found[0]), None):
+        raise ModelError(
+            "RX0494",
+            f"ranks 0 and {other} don't find the same checkpoint in {options['load_dir']}",
+            "copy the folder to each host, since only the first replica saves. With `use_node_local_storage` in "
+            "DeepSpeed's section `checkpoint`, each host saves its own copy",
+        )
+    skips_optimizer = options["load_module_only"] or not options["load_optimizer_states"]
+    needs_same_shards = not is_universal and (engine.zero_optimization_stage() == 3 or not skips_optimizer)
+    if needs_same_shards and own[1] not in (0, shards):
+        raise ModelError(
+            "RX0494",
+            f"the checkpoint {folder} has {own[1]} shards, and a replica of this run has {shards}",
+            f"convert it with `python -m deepspeed.checkpoint.ds_to_universal --input_folder {folder} --output_folder "
+            f'{folder}_universal`, and set "checkpoint": {{"load_universal": true}} in DeepSpeed\'s configuration',
+        )
+    return load(*args, **kwargs)
+
+
+def _folder(parent: Path, tag: object, file_with_tag: str) -> Path | None:
+    """Return the folder that DeepSpeed is going to load, or None if it doesn't exist."""
+    if tag is None and (parent / file_with_tag).is_file():
+        tag = (parent / file_with_tag).read_text().strip()
+    return parent / str(tag) if tag is not None and (parent / str(tag)).is_dir() else None
+
+
+def _count_shards(folder: Path | None) -> int:
+    return 0 if folder is None else len(list(folder.glob("*zero_pp_rank_*_optim_states.pt")))

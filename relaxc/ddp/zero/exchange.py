@@ -1,0 +1,165 @@
+"""Averages the gradients of a ZeRO partition over the replicas, before ZeRO checks, clips and applies them."""
+
+from __future__ import annotations
+
+import json
+import os
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, cast
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from relaxc.choice.equalize import Replicas
+from relaxc.ddp.models import GivenModel, ModelWithChoice, limit_of
+from relaxc.ddp.wrapper import plan_of
+from relaxc.ddp.zero import seams
+from relaxc.ddp.zero.all_reduce import AllReduce
+from relaxc.ddp.zero.partitions import CutPartition, JoinedPartition, measure_again
+from relaxc.ddp.zero.refusals import refuse_spec
+from relaxc.ddp.zero.replicas import Groups, make_peers
+from relaxc.errors import ExchangeError
+from relaxc.log import advise
+from relaxc.manifest import ModelTrace
+from relaxc.planner import ladder
+from relaxc.run_environment import ATTACH
+from relaxc.training.comm.collectives import checksum
+from relaxc.training.model.sharded_parameter import Fragment
+from relaxc.training.worker.guard import cause_of_failure
+from relaxc.training.worker.worker import Worker
+
+NO_TRACE = ModelTrace(failure="ZeRO has computed all gradients when the exchange begins")
+
+_exchanges: weakref.WeakSet[ZeroExchange] = weakref.WeakSet()
+
+
+def exchange_gradients_of(parameters: Sequence[nn.Parameter]) -> None:
+    """Exchange now, if these parameters have gradients that were not exchanged yet. Collective."""
+    for exchange in _exchanges:
+        if parameters and parameters[0] in exchange.fragments:
+            exchange.run()
+
+
+class FragmentModel(nn.Module):
+    """The model to which a plan is attached. It has the fragments under the names of their parameters."""
+
+    def __init__(self, fragments: Mapping[str, Fragment]) -> None:
+        super().__init__()
+        for name, fragment in fragments.items():
+            *path, last = name.split(".")
+            owner: Any = self
+            for part in path:
+                owner = owner._modules.setdefault(part, nn.Module())  # noqa: SLF001 - add_module refuses some names
+            owner.register_parameter(last, fragment)
+
+    def forward(self) -> None:
+        """Do nothing. The call tells the plan that an iteration begins."""
+
+
+class NoUpdate(torch.optim.Optimizer):
+    """The optimizer whose step ends an iteration of the plan. ZeRO updates the weights afterwards."""
+
+    def step(self, closure: Any = None) -> Any:
+        pass
+
+
+class ZeroExchange:
+    """Hooks into the ZeRO optimizer of an engine, which then keeps this object alive.
+
+    Each exchange is a whole iteration of a `FragmentModel`. So a plan and the run's choice see an ordinary loop.
+    """
+
+    def __init__(self, engine: Any, groups: Groups) -> None:
+        zero = engine.optimizer
+        self._partition = CutPartition(zero) if engine.zero_optimization_stage() == 3 else JoinedPartition(zero)
+        # Offloaded gradients are in host memory, which NCCL can't send.
+        peers = make_peers(groups.replica.size(), "gloo") if self._partition.is_offloaded else groups.peers
+        weights = self._partition.weights()
+        names = {p: name for name, p in engine.module.named_parameters() if p in weights}
+        self.fragments = {p: Fragment.of(weights[p], getattr(p, "ds_shape", p.shape), groups.replica) for p in names}
+        self._optimizer = NoUpdate(self.fragments.values(), {})
+        self._all_reduce = AllReduce(peers)
+        self._model = self._make_model(FragmentModel({names[p]: part for p, part in self.fragments.items()}), peers)
+        self._exchanges = 0
+        self._is_exchanged = False
+        engine.relaxed = self._model.relaxed  # This attaches a given plan.
+        for name in seams.ADD_GRADIENTS:
+            seams.wrap(zero, name, self._add_gradients)
+        seams.wrap(zero, "step", self._step)
+        _exchanges.add(self)
+
+    def _make_model(self, module: FragmentModel, peers: dist.ProcessGroup) -> GivenModel | ModelWithChoice:
+        own = {"group": peers, "optimizer": self._optimizer, "scaler": None, "sample": NO_TRACE}
+        arguments = json.loads(os.environ.get(ATTACH, "{}")) | own
+        model: GivenModel | ModelWithChoice
+        if (plan := plan_of(None, None)) is not None:
+            refuse_spec(plan.manifest)
+            model = GivenModel(module, plan, arguments, advises=False)
+        else:
+            limit, default = limit_of(None), ladder.shipped().limit()
+            if limit > default and dist.get_rank() == 0:
+                advise(f"with ZeRO, the run chooses only up to {ladder.shipped().names[default]}, despite --up-to")
+            model = ModelWithChoice(module, self._all_reduce, arguments, min(limit, default))
+        model.overlaps = False
+        return model
+
+    def _add_gradients(self, add: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        add(*args, **kwargs)
+        self._is_exchanged = False
+
+    def _step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self.run()
+        self._is_exchanged = False
+        return step(*args, **kwargs)
+
+    @torch.enable_grad()
+    def run(self) -> None:
+        """Replace the gradients of the partition by their mean over the replicas, unless that has been done."""
+        if self._is_exchanged:
+            return
+        self._is_exchanged = True
+        self._exchanges += 1
+        if self._exchanges.bit_count() == 1:
+            self._compare_replicas()
+        gradients = self._partition.gradients()
+        self._model.before_call((), {}, exchanges=True)  # The run may change its plan here.
+        for parameter, fragment in self.fragments.items():
+            gradient = gradients.get(parameter)
+            fragment.grad = torch.zeros_like(fragment) if gradient is None else gradient.detach().flatten().to(fragment)
+        if (worker := self._model.worker) is None or not self._average_by_plan(worker):
+            self._all_reduce.average([cast("torch.Tensor", fragment.grad) for fragment in self.fragments.values()])
+        for parameter, gradient in gradients.items():
+            mean: Any = self.fragments[parameter].grad
+            gradient.detach().copy_(mean.view_as(gradient))  # no copy if they share their memory
+        self._optimizer.step()
+        self._optimizer.zero_grad()
+        measure_again(self._partition, gradients)
+
+    def _average_by_plan(self, worker: Worker) -> bool:
+        """Average `.grad` of the fragments in place, and return whether that has succeeded in all replicas.
+
+        After a chosen plan has failed, the run can't make ZeRO's states equal again. So no replica may step alone.
+        """
+        fragments, scale = list(self.fragments.values()), self._partition.zero.loss_scale
+        worker.runner.connection.reducer.set_loss_scale(lambda: scale)
+        self._model.set_sync(True)
+        self._model.module()
+        # A backward pass that adds zeros starts the exchange, and needs no copy of the gradients.
+        torch.autograd.backward(fragments, [fragment.new_zeros(()).expand_as(fragment) for fragment in fragments])
+        return isinstance(self._model, GivenModel) or not any(self._gather(bool(cause_of_failure(worker))))
+
+    def _gather(self, number: int) -> Sequence[int]:
+        """Return the `number` of each replica."""
+        return Replicas(self._model.group, self._model.device).gather([number])[0]
+
+    def _compare_replicas(self) -> None:
+        """Raises ExchangeError (RX0605). ZeRO alone updates each weight on only one rank, so its ranks may differ."""
+        if len(set(self._gather(int(checksum(list(self.fragments.values())))))) > 1:
+            raise ExchangeError(
+                "RX0605",
+                f"the replicas of ZeRO have different weights before their exchange {self._exchanges}",
+                "with --shards, several ranks update each weight. Give all ranks the same settings, and the same "
+                "seed if the optimizer draws random numbers",
+            )

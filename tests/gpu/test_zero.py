@@ -1,0 +1,18 @@
+"""DeepSpeed's ZeRO on GPUs under `relaxc run --shards host`, with NCCL within and between two pretended hosts."""
+
+from __future__ import annotations
+
+import gpu
+import pytest
+from zero_runs import assert_same_training, run
+
+CASES = ("train_1", "train_2_bf16", "train_3", "train_2_offload", "train_3_offload")
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_each_stage_trains_with_4_bits_nearly_as_one_process_does(case: str) -> None:
+    gpu.needs_devices(4)
+    found = run("--spec quickstart --shards host", "alone_0", *CASES)
+    transport = "Gloo" if "offload" in case else "NCCL"
+    assert f"attached quickstart on 2 workers over {transport}" in found[case]["log"], found[case]["log"]
+    assert_same_training(found[case], found["alone_0"], tolerance=0.05)
