@@ -10,6 +10,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from multiprocessing.util import Finalize
 from pathlib import Path
 from statistics import median
 
@@ -67,8 +68,9 @@ class PlanPeriod:
     torch_step: float | None = None
     """The last step time that was measured with torch's own exchange."""
     steps: int = 0
-    bytes_per_exchange: float = 0.0
-    """The bytes of torch's own exchange, which has no counters."""
+    exchanges: int = 0
+    torch_bytes: float = 0.0
+    """The bytes of these exchanges without a plan. torch's own exchange has no counters."""
     bytes_per_step: float = 0.0
     torch_bytes_per_step: float = 0.0
     times: deque[TypicalStep] = field(default_factory=lambda: deque(maxlen=KEPT_TIMES))
@@ -90,9 +92,9 @@ class Account:
     def __init__(self, is_written: bool) -> None:
         self._periods: list[PlanPeriod] = []
         self._before_writing: Callable[[], None] = lambda: None
-        self._process = os.getpid()
         if is_written:
-            atexit.register(self._write)
+            # A forked process of multiprocessing ends without atexit. Finalize runs once, and only in this process.
+            atexit.register(Finalize(None, self._write, exitpriority=0))
 
     def before_writing(self, record: Callable[[], None]) -> None:
         self._before_writing = record
@@ -114,16 +116,19 @@ class Account:
         """Say why the run has taken or keeps its current plan."""
         self._periods[-1].reason = reason
 
-    def count_step(self, torch_bytes: float) -> None:
-        """Count a step. `torch_bytes` are the bytes that one exchange of all models would send without a plan."""
+    def count_step(self) -> None:
         self._periods[-1].steps += 1
-        self._periods[-1].bytes_per_exchange = torch_bytes
+
+    def count_exchange(self, torch_bytes: float) -> None:
+        """Count an exchange that has `torch_bytes` without a plan."""
+        self._periods[-1].exchanges += 1
+        self._periods[-1].torch_bytes += torch_bytes
 
     def record(self, times: TypicalStep, workers: Sequence[Worker]) -> None:
         """Enter a measurement of the current period."""
         period = self._periods[-1]
         period.times.append(times)
-        period.torch_bytes_per_step = period.bytes_per_exchange * times.exchanges
+        period.torch_bytes_per_step = period.torch_bytes / max(period.exchanges, 1) * times.exchanges
         if period.is_torchs:
             period.bytes_per_step = period.torch_bytes_per_step
         elif workers:
@@ -148,8 +153,6 @@ class Account:
         )
 
     def _write(self) -> None:
-        if os.getpid() != self._process:  # A fork has a copy of this object.
-            return
         self._before_writing()
         record = self.summary()
         for line in describe(record):

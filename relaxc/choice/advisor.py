@@ -57,8 +57,8 @@ class Advisor(Observer[WatchedModel]):
             self._next_report = SAMPLES * span
         return worker
 
-    def _after_exchange(self, begins_step: bool) -> None:
-        for model in self.loop.models:
+    def _after_exchange(self, models: list[WatchedModel], begins_step: bool) -> None:
+        for model in models:
             if (worker := self._follow(model)) is not None and _has_regular_steps(worker):
                 self._report_if_due(worker)
                 if is_first_process(worker.runner.scheduled.hosts.rank, worker.runner.checked.parameters):

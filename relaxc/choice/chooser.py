@@ -134,9 +134,8 @@ class Chooser(Observer[ChosenModel]):
         self._switch(models, begins_step=True, is_counted=False)
         self._measure_anew(models, is_choosing=self._next_report < math.inf)
 
-    def _after_exchange(self, begins_step: bool) -> None:
-        models = self.loop.models
-        if not models or _use_join(models):
+    def _after_exchange(self, models: list[ChosenModel], begins_step: bool) -> None:
+        if _use_join(models):
             return
         self._loads.note_new_loads(models)
         for model in models:
@@ -206,9 +205,8 @@ class Chooser(Observer[ChosenModel]):
     def _read_report(self, models: Sequence[ChosenModel]) -> None:
         if (report := self._receive()) is None:
             return
-        if any(len(checksums) > 1 for checksums in report.loaded_states.values()):
+        if any(len(checksums) > 1 for checksums in report.loaded_states.values()) and loads.make_models_equal(models):
             self._log.makes_equal()
-            loads.make_models_equal(models)
         if len(report.limits) > 1:
             self._log.has_several_limits(report.limits[0])
         of_one_machine = [self._policy.default_limit] if len(report.machines) == 1 else []
@@ -218,7 +216,9 @@ class Chooser(Observer[ChosenModel]):
             self._policy.reset(limit=0)
             self._search.stop()
             self._next_report = math.inf
-        elif (times := typical_step(report.samples)) is not None and not self._switcher.is_due(models):
+        elif (times := typical_step(report.samples)) is None:
+            self._next_report = pacing.next_report_without_steps(self.watch.exchanges)
+        elif not self._switcher.is_due(models):
             self._last = report
             self._decide(models, report, times)
             pause = pacing.exchanges_until_report(report, times, is_searching=self._search.times is not None)

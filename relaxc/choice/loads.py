@@ -57,7 +57,9 @@ class LoadedStates:
 
 
 def _state_tensors(model: ChosenModel) -> list[torch.Tensor]:
-    states = [state for optimizer in model.training().optimizers for state in optimizer.state.values()]
+    """Return the states of the model's own weights. An optimizer may also have weights that belong to one rank."""
+    optimizers = model.training().optimizers
+    states = [optimizer.state.get(weight, {}) for optimizer in optimizers for weight in model.module.parameters()]
     return [local_part(value) for state in states for value in state.values() if isinstance(value, torch.Tensor)]
 
 
@@ -68,15 +70,24 @@ def make_equal_if_states_differ(model: ChosenModel) -> None:
     """
     tensors = _state_tensors(model)
     (checksums,) = Replicas(model.group, model.device).gather([int(checksum(tensors)) if tensors else 0])
-    if len(set(checksums)) > 1:
-        if dist.get_rank() == 0:
-            logger.info("the optimizer states of the ranks differ, so the run averages the weights and the states")
-        make_models_equal([model])
+    if len(set(checksums)) > 1 and make_models_equal([model]) and dist.get_rank() == 0:
+        logger.info("the optimizer states of the ranks differ, so the run averages the weights and the states")
 
 
-def make_models_equal(models: Sequence[ChosenModel]) -> None:
-    """Average the models that have no plan, with their optimizers. Collective."""
-    for model in models:
-        if model.worker is None:
-            training = model.training()
-            make_equal(model.module, training.optimizers, training.scaler, model.group)
+def make_models_equal(models: Sequence[ChosenModel]) -> bool:
+    """Average the models that have no plan, with their optimizers, and return whether there were any. Collective."""
+    averaged = [model for model in models if model.worker is None and not _may_shard_states(model)]
+    for model in averaged:
+        training = model.training()
+        make_equal(model.module, training.optimizers, training.scaler, model.group)
+    return bool(averaged)
+
+
+def _may_shard_states(model: ChosenModel) -> bool:
+    """Whether an optimizer that is not torch's has kept the weights equal, although its states differ. Collective.
+
+    Each rank of such an optimizer may hold the states of other elements, which an average would mix up.
+    """
+    are_torchs = all(type(each).__module__.startswith("torch.optim.") for each in model.training().optimizers)
+    of_ranks, checksums = Replicas(model.group, model.device).gather([are_torchs, int(checksum(model.weights))])
+    return not (all(of_ranks) or model.uses_join) and len(set(checksums)) == 1

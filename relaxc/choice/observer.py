@@ -199,18 +199,34 @@ class Observer(ABC, Generic[Model]):
             return
         is_new = self.add(model)
         begins_step = self.loop.before_pass(model)
-        models = self.loop.models or [model]
-        has_exchanged = any(each.has_exchanged for each in (model, *models)) or (begins_step and not is_new)
-        for each in (model, *models):
-            each.has_exchanged = False
-        self.watch.exchanges += has_exchanged
+        models = self.loop.models or [model]  # One process alone may have skipped its first step.
+        has_exchanged = self._count_exchange(model, models, follows_update=begins_step and not is_new)
         if begins_step:
             self.watch.begin_step()
-            self.account.count_step(sum(each.torch_bytes for each in models))
+            self.account.count_step()
             for each in models:
                 each.begin_step(self.watch.timer)
         if has_exchanged:
-            self._after_exchange(begins_step)
+            self._after_exchange(models, begins_step)
+
+    def catch_up(self, model: Model) -> None:
+        """Called in the backward pass of a pass that has seemed to be an evaluation.
+
+        One process alone may have stayed in eval() mode, and the other processes have then acted before this pass.
+        """
+        models = self.loop.models or [model]
+        if self._count_exchange(model, models, follows_update=False):
+            self._after_exchange(models, begins_step=False)
+
+    def _count_exchange(self, model: Model, models: list[Model], follows_update: bool) -> bool:
+        """Count the exchange since the last pass, and return whether there was one."""
+        exchanged = {each for each in (model, *models) if each.has_exchanged}
+        for each in exchanged:
+            each.has_exchanged = False
+        if has_exchanged := bool(exchanged) or follows_update:
+            self.watch.exchanges += 1
+            self.account.count_exchange(sum(each.torch_bytes for each in exchanged or models))
+        return has_exchanged
 
     def add(self, model: Model) -> bool:
         """Observe a model from now on, and return whether it is new."""
@@ -224,7 +240,7 @@ class Observer(ABC, Generic[Model]):
         """Called before the first training pass of a model."""
 
     @abstractmethod
-    def _after_exchange(self, begins_step: bool) -> None:
+    def _after_exchange(self, models: list[Model], begins_step: bool) -> None:
         """Called before the first training pass after an exchange. All processes get the same sequence of calls."""
 
 
@@ -240,5 +256,5 @@ class Timekeeper(Observer[ChosenModel]):
         if dist.get_rank() == 0:
             logger.info("the run stays with %s, since %s", model.name, self._reason)
 
-    def _after_exchange(self, begins_step: bool) -> None:
+    def _after_exchange(self, models: list[ChosenModel], begins_step: bool) -> None:
         pass

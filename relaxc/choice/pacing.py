@@ -27,6 +27,11 @@ def exchanges_until_report(report: StepReport, times: TypicalStep, is_searching:
     return int(max(seconds, SECONDS_PER_PROCESS * sum(report.machines.values())) / times.step * times.exchanges)
 
 
+def next_report_without_steps(exchanges: int) -> int:
+    """Return when to report again if no step has ended yet. A script without an optimizer never ends a step."""
+    return exchanges + exchanges // SAMPLES
+
+
 def exchanges_until_read(last: StepReport, times: TypicalStep, is_searching: bool, stride: int) -> int:
     """Return the exchanges from sending a report until reading the merged report, which should have arrived by then.
 

@@ -31,7 +31,7 @@ from relaxc.ddp.attacher import Attacher
 from relaxc.ddp.chosen_plan import ChosenPlan
 from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers
 from relaxc.ddp.torch_exchange import TorchExchange
-from relaxc.errors import ModelError, RelaxError
+from relaxc.errors import ExchangeError, ModelError, RelaxError
 from relaxc.planner import ladder
 from relaxc.run_environment import UP_TO, note_attached
 from relaxc.trace.graph import Sample
@@ -42,6 +42,7 @@ from relaxc.training.model.sharded_parameter import Fragment, drop_gathered_weig
 from relaxc.training.model.step_watchers import watch_steps
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.plan import Plan
+from relaxc.training.runner.misuse import is_capturing
 from relaxc.training.session import AttachedPlan
 from relaxc.training.setup.next_plan import SwitchError
 from relaxc.training.worker.guard import give_up
@@ -117,6 +118,7 @@ class ModelWithChoice(ChosenModel):
         self._observer: Chooser | Timekeeper | None = None
         self._batch: Sample | None = None
         """The arguments of the pass that begins. A resumed run traces them, since it has observed no step yet."""
+        self._is_in_pass = self._seemed_to_evaluate = False
         self._known_optimizers = weakref.WeakSet[Optimizer]()
         weakref.finalize(self, watch_steps(weak_call(self.before_step)).remove)
 
@@ -173,6 +175,12 @@ class ModelWithChoice(ChosenModel):
             return
         if self._observer is None or not self._observer.loop.steps:
             note_attached(None)
+        if self._only_evaluates():
+            return
+        if is_capturing():
+            self._before_capture()
+            return
+        self._seemed_to_evaluate = not self.may_train
         self._batch = Sample(args, kwargs)
         try:
             self.start_observer().before_pass(self)
@@ -181,10 +189,33 @@ class ModelWithChoice(ChosenModel):
         self.exchanges = exchanges
         if self.attacher is not None:
             self.attacher.before_training_pass(args, kwargs)
+        self._is_in_pass = True
         if self.habits is not None:
             self.habits.set_in_pass(True)
 
+    def note_backward(self, *_: Any) -> None:
+        if self._seemed_to_evaluate and self._observer is not None:
+            self._seemed_to_evaluate = False
+            self._observer.catch_up(self)
+        super().note_backward()
+
+    def _only_evaluates(self) -> bool:
+        """Whether this is a model like a teacher or an average of weights, which one rank may call alone."""
+        if self._known_optimizers or (self.module.training and any(weight.requires_grad for weight in self.weights)):
+            return False
+        return not find_optimizers(self.weights)
+
+    def _before_capture(self) -> None:
+        """Keep the timer's events out of a CUDA graph, and keep torch's exchange, whose buffers the graph will use."""
+        if self.attacher is not None:  # A plan that is given up would let the graph train each rank alone.
+            message = "a step is captured in a CUDA graph, but the run has already switched to a plan"
+            raise ExchangeError("RX0631", message, "run with `--up-to allreduce`, or train without a graph")
+        self.obstacle = "the script captures its step in a CUDA graph"
+        if self._observer is not None:
+            self._observer.watch.timer.restart()
+
     def after_call(self) -> None:
+        self._is_in_pass = False
         if self.habits is not None:
             self.habits.set_in_pass(False)
 
@@ -223,7 +254,8 @@ class ModelWithChoice(ChosenModel):
             if self.attacher is None and optimizer not in find_optimizers(self.weights):
                 count_as_newest(optimizer)
         if (args[1] if len(args) > 1 else kwargs.get("closure")) is not None:
-            self.start_observer().before_pass(self, has_closure=True)
+            if not self._is_in_pass:  # With manual optimization, Lightning makes its updates within the pass.
+                self.start_observer().before_pass(self, has_closure=True)
             if self.attacher is not None:
                 self.attacher.before_step(optimizer, args, kwargs)  # A new attacher has missed this step.
         if self.habits is not None:
@@ -265,7 +297,7 @@ class ModelWithChoice(ChosenModel):
     def prepare(self, rung: int, plan: Plan | None) -> Callable[[], None]:
         if plan is None:
             return self._leave_plan
-        if obstacle := self._exchange.obstacle():  # The script may have registered a hook since its first pass.
+        if obstacle := self.obstacle or self._exchange.obstacle():  # Both may be newer than the last report.
             raise ModelError("RX0457", obstacle)
         if self.worker is None:
             suitability.check_first_plan(plan, self)

@@ -42,6 +42,11 @@ CALLS_IN_A_ROW = 5
 """The warning needs a collective call in this many successive iterations, so that an evaluation causes none."""
 
 
+def is_capturing() -> bool:
+    """Whether a CUDA graph is being captured. A build of torch without CUDA can't be asked about its stream."""
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
+
+
 def check_forward(model: nn.Module, places: Sequence[Place], lacks_scaler: bool) -> None:
     """Check a forward of the whole model. With `lacks_scaler`, warn of fp16 autocast.
 
@@ -53,8 +58,7 @@ def check_forward(model: nn.Module, places: Sequence[Place], lacks_scaler: bool)
         message = "DistributedDataParallel calls this model, so each gradient is exchanged twice"
         raise ModelError("RX0403", message, USE_BARE_MODEL)
     if torch.is_grad_enabled():
-        # A build of torch without CUDA can't be asked whether a stream is captured.
-        if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():  # type: ignore[no-untyped-call]
+        if is_capturing():
             raise ExchangeError(
                 "RX0631",
                 "a step is captured in a CUDA graph, in whose replay no hook runs and nothing is exchanged",

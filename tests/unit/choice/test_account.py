@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import multiprocessing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -24,7 +25,8 @@ def add(account: Account, period: PlanPeriod, steps: int, times: TypicalStep, st
     workers = [] if period.is_torchs else [worker]
     account.begin(period, workers)
     for _ in range(steps):
-        account.count_step(DDP_BYTES)
+        account.count_step()
+        account.count_exchange(DDP_BYTES)
     stats["bytes_sent"] += (steps - 1) * step_bytes
     account.record(times, workers)
 
@@ -69,6 +71,14 @@ def test_the_report_has_the_figures_of_the_last_lines(tmp_path: Path, monkeypatc
     assert lines == describe(account.summary())
     assert [report[key] for key in ("steps", "bytes", "torch_bytes", "saved_seconds")] == [50, 15e6, 50e6, 35]
     assert [(plan["first_step"], plan["reason"]) for plan in report["plans"]] == [(0, ""), (10, "it is faster")]
+
+
+def test_a_forked_worker_writes_its_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(REPORT, str(file := tmp_path / "report.json"))
+    worker = multiprocessing.get_context("fork").Process(target=Account, args=(True,))
+    worker.start()
+    worker.join()
+    assert json.loads(file.read_text())["steps"] == 0
 
 
 def test_a_report_that_cannot_be_written_is_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

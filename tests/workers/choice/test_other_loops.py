@@ -1,0 +1,192 @@
+"""The choice under loops in which a call of the wrapper or of the optimizer is not what it seems to be."""
+
+from __future__ import annotations
+
+import copy
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
+
+import loops
+import pytest
+import torch
+import torch.distributed as dist
+from choosing import FAST_LINK, SLOW, SLOW_LINK, assert_equal_on_all_ranks, count, in_order, rungs_of, train
+from pool import Pool
+from simulated_link import simulated_link
+from torch import nn
+
+import relaxc
+
+STEPS = 20
+"""Within these steps a run on a slow link has tried and kept its first plan."""
+
+
+class StepsInForward(nn.Module):
+    """Makes its steps as Lightning does with manual optimization: within the wrapper, and with empty closures."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = loops.mlp()
+        self.optimizers = [loops.sgd(self.layers[:1]), loops.sgd(self.layers[1:])]
+
+    def forward(self, wrapper: Any, batch: Any) -> None:
+        self.zero_grad()
+        loss = loops.loss(self.layers, batch)
+        wrapper.reducer._rebuild_buckets()
+        wrapper.reducer.prepare_for_backward([])
+        loss.backward()
+        for optimizer in self.optimizers:
+            optimizer.step(lambda: None)
+        wrapper.require_backward_grad_sync = False
+
+
+def with_steps_in_forward(rank: int, workers: int) -> None:
+    with simulated_link("ab", SLOW_LINK) as link:
+        model = relaxc.DistributedDataParallel(StepsInForward())
+
+        def make_step(step: int) -> None:
+            model.require_backward_grad_sync = True
+            model(model, loops.batch(rank, step))
+
+        assert in_order(rungs_of(make_step, link, STEPS)) == ["allreduce", "quickstart"], link.lines
+        assert link.account().steps == STEPS
+        assert link.account().torch_bytes == STEPS * sum(weight.nbytes for weight in model.parameters())
+    assert_equal_on_all_ranks(model.parameters())
+
+
+def test_an_update_within_the_forward_pass_begins_no_step(pool: Pool) -> None:
+    pool.run(with_steps_in_forward, 2)
+
+
+def with_odd_rank(rank: int, workers: int, case: str) -> list[str]:
+    with simulated_link("ab", SLOW_LINK) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        optimizer, average = loops.sgd(model), copy.deepcopy(model).eval()
+
+        def make_step(step: int) -> None:
+            optimizer.zero_grad()
+            loops.backward(model, rank, step)
+            if (case, rank, step) != ("skips its first step", 1, 0):
+                optimizer.step()
+            if (case, rank, step) == ("evaluates a copy", 0, 2):
+                average(loops.batch(rank, step)[0])
+            if (case, rank) == ("stays in eval mode", 0):
+                model.train(step % 3 == 2)
+
+        rungs = rungs_of(make_step, link, STEPS)
+    assert in_order(rungs) == ["allreduce", "quickstart"], link.lines
+    return rungs
+
+
+@pytest.mark.parametrize("case", ["skips its first step", "evaluates a copy", "stays in eval mode"])
+def test_the_ranks_decide_alike_if_one_rank(pool: Pool, case: str) -> None:
+    rungs, of_rank_1 = pool.run(with_odd_rank, 2, case)
+    assert rungs == of_rank_1
+
+
+class ShardedMomentum(torch.optim.Optimizer):
+    """Each rank keeps the momentum of its own rows, and the ranks gather the new weights."""
+
+    def __init__(self, parameters: Any) -> None:
+        super().__init__(parameters, {})
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> None:
+        for weight in self.param_groups[0]["params"]:
+            rows, gradient = (each.chunk(dist.get_world_size())[dist.get_rank()] for each in (weight, weight.grad))
+            momentum = self.state[weight].setdefault("momentum", torch.zeros_like(rows)).mul_(0.9).add_(gradient)
+            dist.all_gather(list(weight.chunk(dist.get_world_size())), rows - 0.1 * momentum)
+
+
+def with_own_states(rank: int, workers: int, case: str, wait: float) -> None:
+    """The first step takes the place of a checkpoint, since it leaves states in the optimizer before the wrap."""
+    found = []
+    with simulated_link("ab", wait) as link:
+        for wrap in (nn.parallel.DistributedDataParallel, relaxc.DistributedDataParallel):
+            torch.manual_seed(0)
+            module, head = nn.Sequential(nn.Linear(6, 4), nn.BatchNorm1d(4)), nn.Linear(4, 3)
+            is_sharded = case == "sharded states"
+            optimizer = ShardedMomentum(module.parameters()) if is_sharded else loops.sgd(nn.Sequential(module, head))
+            loops.step(nn.Sequential(nn.parallel.DistributedDataParallel(module), head), optimizer, rank, 0)
+            train(nn.Sequential(wrap(module), head), optimizer, link, STEPS)
+            found.append([*module.parameters(), *module.buffers()])
+    assert not count("averages the weights", link), link.lines
+    if link.rung == "allreduce":
+        loops.same(*found)
+
+
+@pytest.mark.parametrize("wait", [FAST_LINK, pytest.param(SLOW_LINK, marks=SLOW)])
+@pytest.mark.parametrize("case", ["sharded states", "a head on each rank"])
+def test_optimizer_states_that_belong_to_one_rank_are_not_averaged(pool: Pool, case: str, wait: float) -> None:
+    pool.run(with_own_states, 2, case, wait)
+
+
+@contextmanager
+def capturing() -> Any:
+    """Pretend that a CUDA graph is captured, in which a use of the timer's events is an error."""
+    with (
+        patch("torch.cuda.is_initialized", return_value=True),
+        patch("torch.cuda.is_current_stream_capturing", return_value=True),
+        patch("relaxc.choice.timer.StepTimer._mark", side_effect=AssertionError),
+    ):
+        yield
+
+
+def with_graph(rank: int, workers: int, warm_up: int) -> None:
+    with simulated_link("ab", SLOW_LINK) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        optimizer = loops.sgd(model)
+        train(model, optimizer, link, warm_up)
+        if model.is_attached:
+            with capturing():
+                assert "--up-to allreduce" in loops.refused("RX0631", lambda: loops.backward(model, rank, 0))
+            return
+        with capturing():
+            loops.backward(model, rank, 0)
+        assert set(train(model, optimizer, link, STEPS)) == {"allreduce"}
+    assert count("CUDA graph", link), link.lines
+
+
+@pytest.mark.parametrize("warm_up", [2, STEPS])
+def test_a_cuda_graph_captures_only_torchs_own_exchange(pool: Pool, warm_up: int) -> None:
+    pool.run(with_graph, 2, warm_up)
+
+
+def with_gan(rank: int, workers: int) -> None:
+    with simulated_link("ab", FAST_LINK) as link:
+        generator, critic = map(relaxc.DistributedDataParallel, (loops.mlp(), nn.Linear(3, 1)))
+        optimizers = loops.sgd(critic), loops.sgd(generator)
+        for step in range(STEPS):
+            inputs, real = loops.batch(rank, step)
+            critic(real).mean().backward()
+            critic((fake := generator(inputs)).detach()).mean().backward()
+            optimizers[0].step()
+            critic(fake).mean().backward()
+            optimizers[1].step()
+        of_generator, of_critic = (sum(p.nbytes for p in model.parameters()) for model in (generator, critic))
+        assert link.account().torch_bytes == pytest.approx(STEPS * (of_generator + 3 * of_critic), rel=0.1)
+
+
+def test_the_account_counts_only_the_models_of_each_exchange(pool: Pool) -> None:
+    pool.run(with_gan, 2)
+
+
+class Experts(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.experts = nn.ModuleList([loops.mlp(), loops.mlp(width=8)])
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        return self.experts[dist.get_rank()](inputs)
+
+
+def with_experts(rank: int, workers: int) -> None:
+    with simulated_link("ab", SLOW_LINK) as link:
+        model = relaxc.DistributedDataParallel(Experts(), find_unused_parameters=True)
+        assert in_order(train(model, loops.sgd(model), link, STEPS)) == ["allreduce", "quickstart"], link.lines
+    assert_equal_on_all_ranks(model.parameters())
+
+
+def test_ranks_that_use_different_parameters_get_one_plan(pool: Pool) -> None:
+    pool.run(with_experts, 2)
