@@ -1,4 +1,4 @@
-"""The tables and the targets of GPU memory and of the CUDA kernels."""
+"""The tables and the targets of GPU memory, of the waits on the stand-in, and of the CUDA kernels."""
 
 from collections.abc import Iterator
 
@@ -6,7 +6,7 @@ from benchmarks.support.results import Results
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 
-MEMORY, KERNELS = Results.of_scripts(__file__, "memory", "kernel_speed")
+MEMORY, OVERLAP, KERNELS = Results.of_scripts(__file__, "memory", "overlap", "kernel_speed")
 COLUMNS = {"peak": "measured peak", "predicted": "`relaxc explain`", "peak_with_offload": "peak with `offload=True`"}
 
 
@@ -22,6 +22,28 @@ def memory() -> str:
         f"parameters with 2 workers, by the allocator of torch on {device}:\n\n"
         f"{table(['spec', *COLUMNS.values()], rows)}"
     )
+
+
+def synchronize() -> str:
+    rows = [
+        (
+            "DDP" if row["spec"] == "DDP" else f"`{row['spec']}`",
+            {"nccl": "NCCL", "gloo": "Gloo"}[row["used"]] + ("" if row["transport"] == "auto" else ", forced"),
+            *(f"{row[name] / row['seconds']:.2f}" for name in ("without", "with")),
+            f"{row['with'] / row['without']:.2f}",
+        )
+        for row in OVERLAP.rows(times="step")
+    ]
+    return table(["step on the stand-in, relative to its computation", "transport", "without", "with", "ratio"], rows)
+
+
+def host_time() -> str:
+    row = OVERLAP.one(times="host")
+    rows = [
+        (label, *(f"{row[f'{name} {part}'] / row['seconds']:.3f}" for part in ("backward", "step")))
+        for name, label in (("DDP", "DDP"), ("relaxc", "relaxc before a switch"))
+    ]
+    return table(["time on the host, relative to the stand-in's computation", "`backward()`", "whole step"], rows)
 
 
 def kernel_speed() -> str:
@@ -41,7 +63,9 @@ def targets() -> Iterator[Target]:
     yield Target("`relaxc explain`: largest error of the GPU memory in percent", 10, error, at_most=True)
     offloaded = max(row["peak_with_offload"] for row in plans)
     yield Target("`offload=True`: bytes per parameter on the GPU", 0.5, offloaded, at_most=True)
+    slowdown = max(row["with"] / row["without"] for row in OVERLAP.rows(transport="auto") if row["spec"] != "DDP")
+    yield Target("on the stand-in for a GPU: step with `synchronize()` relative to none", 1.05, slowdown, at_most=True)
 
 
-TEXTS = {"memory": memory, "kernel_speed": kernel_speed}
+TEXTS = {"memory": memory, "synchronize": synchronize, "host_time": host_time, "kernel_speed": kernel_speed}
 PLOTS = {}
