@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from collections import deque
 from collections.abc import Callable
 from enum import StrEnum
 from typing import Any
@@ -42,14 +43,15 @@ class ScriptHabit(StrEnum):
 
 
 class HabitFinder:
-    """Watches the steps of one model for a `ScriptHabit`. Only the method `habits` waits for an accelerator."""
+    """Watches the steps of one model for a `ScriptHabit`. It never waits for an accelerator."""
 
     def __init__(self, module: nn.Module, group: dist.ProcessGroup, weights: list[nn.Parameter]) -> None:
         self._group = group
         self._weights = weights
         self._seen: set[ScriptHabit] = set()
         self._fingerprint: tuple[list[int], torch.Tensor] | None = None
-        self._has_changed: torch.Tensor | bool = False
+        self._comparisons: deque[tuple[torch.Tensor, Any]] = deque()
+        """Whether the weights have changed in a step, each with the event after which the host can read this."""
         self._calls = self._closures = self._steps = 0
         self._is_in_pass = self._has_pass_without_gradients = False
         self._steps_with_such_a_pass = 0
@@ -84,14 +86,14 @@ class HabitFinder:
 
     def habits(self, training: TrainingObjects) -> list[ScriptHabit] | None:
         """Return the habits of the script, or None while the finder has seen too few steps."""
-        if self._steps < STEPS_FOR_HABITS:
+        self._read_comparisons()
+        if self._steps - len(self._comparisons) < STEPS_FOR_HABITS:
             return None
         optimizers = training.optimizers
         has_half_weights = any(weight.dtype == torch.float16 for weight in self._weights)
         found = {
             ScriptHabit.MASTER_WEIGHTS: any(map(_keeps_master_weights, optimizers)),
             ScriptHabit.EVALUATES_OTHER_WEIGHTS: any(callable(getattr(each, "eval", None)) for each in optimizers),
-            ScriptHabit.CHANGES_WEIGHTS: bool(self._has_changed),
             ScriptHabit.HALF_WEIGHTS: training.scaler is not None and has_half_weights,
             ScriptHabit.COMPILED: getattr(training.model, "_compiled_call_impl", None) is not None,
             ScriptHabit.PASS_WITHOUT_GRADIENTS: self._steps_with_such_a_pass >= STEPS_FOR_HABITS,
@@ -104,11 +106,19 @@ class HabitFinder:
         local = list(map(local_part, self._weights))
         return [weight._version for weight in local], take_sample(local)  # noqa: SLF001
 
+    def _read_comparisons(self) -> None:
+        while self._comparisons and ((event := self._comparisons[0][1]) is None or event.query()):
+            if self._comparisons.popleft()[0]:
+                self._seen.add(ScriptHabit.CHANGES_WEIGHTS)
+
     @_disable_dynamo
     def _pre_step(self, _optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step | None:
         if (old := self._fingerprint) is not None:
             versions, sample = self._take_fingerprint()
-            self._has_changed = (sample != old[1]).any() | self._has_changed | (versions != old[0])
+            has_changed = ((sample != old[1]).any() | (versions != old[0])).to("cpu", non_blocking=True)
+            event = None if sample.is_cpu else torch.accelerator.current_stream(sample.device).record_event()
+            self._comparisons.append((has_changed, event))
+            self._read_comparisons()
         self._calls = count_user_calls(self._group)
         self._closures = 0
         closure: Callable[[], Any] | None = args[1] if len(args) > 1 else kwargs.get("closure")

@@ -89,8 +89,7 @@ class WatchedModel(ABC):
             self.habits.begin_step()
         if self._waits is None:
             self._waits = BackwardWaits(timer, self.weights, weak_call(self.note_backward))
-        else:
-            self._waits.end_step()
+        self._waits.begin_step(has_plan=self.worker is not None)
 
     # --- implemented by each kind of model
 

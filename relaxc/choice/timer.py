@@ -135,8 +135,9 @@ def _engine_seconds(workers: Sequence[Worker]) -> tuple[float, float]:
 class BackwardWaits:
     """Marks the wait at the end of each backward pass of one model. DDP's reducer and a plan both wait there.
 
-    A reducer queues its wait as a callback when the last gradient is ready. A hook on this gradient runs earlier, and
-    so can queue a callback before the wait, and one after it. To find that gradient, each parameter is hooked at first.
+    DDP's reducer queues its wait as a callback when the last gradient is ready, and a plan when the first one is. A
+    hook on this gradient runs earlier, and so can queue a callback before the wait, and one after it. At first all
+    parameters have a hook, to find this gradient.
     """
 
     def __init__(self, timer: StepTimer, parameters: Sequence[torch.nn.Parameter], on_pass: Callable[[], None]) -> None:
@@ -145,23 +146,24 @@ class BackwardWaits:
         self._parameters = parameters
         self._on_pass = on_pass
         self._handles: dict[int, Any] = {}
-        self._last: int | None = None
+        self._needed: int | None = None
+        """The id of the parameter whose hook must stay."""
+        self._has_plan = False
         self._task = -1
         self.order: dict[int, None] = {}
         """The ids of the parameters, in the order in which they have got their first gradients."""
-        self.end_step()
 
-    def end_step(self) -> None:
-        """Keep only the hook of the last gradient. If no hook has run in this step, hook all parameters again."""
-        if self._last is None:
+    def begin_step(self, has_plan: bool) -> None:
+        """Keep only the needed hook. If no hook has run in the last step, hook all parameters again."""
+        if self._needed is None or has_plan != self._has_plan:
             with unfrozen(self._parameters):
                 hook = weak_call(self._on_gradient)
                 missing = [p for p in self._parameters if id(p) not in self._handles]
                 self._handles |= {id(p): p.register_post_accumulate_grad_hook(hook) for p in missing}  # type: ignore[no-untyped-call]
         elif len(self._handles) > 1:
-            for other in self._handles.keys() - {self._last}:
+            for other in self._handles.keys() - {self._needed}:
                 self._handles.pop(other).remove()
-        self._last = None
+        self._needed, self._has_plan = None, has_plan
 
     def remove(self) -> None:
         while self._handles:
@@ -169,8 +171,9 @@ class BackwardWaits:
 
     @_disable_dynamo
     def _on_gradient(self, parameter: torch.Tensor) -> None:
-        self._last = id(parameter)
-        self.order[self._last] = None
+        self.order[id(parameter)] = None
+        if self._needed is None or not self._has_plan:
+            self._needed = id(parameter)
         task = torch._C._current_graph_task_id()  # noqa: SLF001 - there is no public name
         if task not in (self._task, -1):
             self._task = task

@@ -375,11 +375,9 @@ void ExchangeQueue::run_work(Work& work) {
     while (started < pieces.size() || !in_flight.empty()) {
       if (starts_next()) {
         if (!wait_ready(work, pieces[started].bucket)) return;  // cancelled
-        if (!start_time) {
-          start_time = Clock::now();
-          ++counters.exchanges;  // counted now, so that a caller who sees the result also sees the count
-        }
+        if (started == 0) ++counters.exchanges;  // now, so that a caller who sees the result also sees the count
         advance(started++);
+        if (!start_time) start_time = Clock::now();  // not earlier, since the first piece may have waited for the GPU
       } else {
         if (is_ordered_ && in_flight.begin()->slot == last_slot) mark_launched();
         advance(in_flight.extract(in_flight.begin()).value().piece);

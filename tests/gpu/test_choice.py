@@ -1,8 +1,13 @@
-"""A run on GPUs chooses its plan: events time its waits, and the background process compiles for its GPU."""
+"""A run without a spec over NCCL: it is torch's own, times its steps with events, hands over to a plan and goes back."""
 
 from __future__ import annotations
 
+import copy
+import time
+from collections import deque
 from collections.abc import Callable
+from contextlib import ExitStack, nullcontext
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import gpu
@@ -10,82 +15,311 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
-from log_lines import logged
 from pool import Pool
 from pretended_hosts import on_host
-from relaxc.choice.observation import MemoryMeter, StepTimer
-from waiting import until
+from simulated_link import Link, only, simulated_link
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp._fully_shard import _fully_shard
+from waiting import drain, until, while_waiting
 
 import relaxc
+from relaxc.choice import chooser, search
+from relaxc.choice.builds import PlanBuild
+from relaxc.choice.memory import MemoryMeter
+from relaxc.choice.times import StepSample, merge_samples
+from relaxc.ddp.composable import reach_fully_shard
 from relaxc.training.comm import transport
+from relaxc.training.model.sharded_parameter import local_part
 
+FAST, SLOW = 0.005, 1.0
+"""The invented seconds for which a step of DDP waits."""
+LEAD = 2
+"""The steps by which the host is ahead of the GPU at most. On a card, the queue of launches sets such a limit."""
+COMPUTING, EXCHANGE = 0.03, 0.02
+"""The seconds that the stand-in takes for the passes of a step, and for a kernel of NCCL."""
+
+
+def the_chooser() -> chooser.Chooser:
+    return chooser._choosers[dist.group.WORLD]
+
+
+class Training:
+    """A loop that never waits for its current step."""
+
+    def __init__(self, model: nn.Module, device: torch.device) -> None:
+        self.model, self.optimizer = model, torch.optim.AdamW(model.parameters(), lr=0.01)
+        self.steps = 0
+        self._batches = [[part.to(device) for part in loops.batch(dist.get_rank(), step)] for step in range(3)]
+        self._events: deque[torch.cuda.Event] = deque()
+
+    def launch(self, steps: int = 1) -> None:
+        for _ in range(steps):
+            self.optimizer.zero_grad()
+            loops.loss(self.model, self._batches[self.steps % len(self._batches)]).backward()
+            self.optimizer.step()
+            self.steps += 1
+
+    def train(self, steps: int = 1) -> None:
+        for _ in range(steps):
+            self.launch()
+            self._events.append(torch.cuda.current_stream().record_event())
+            if len(self._events) > LEAD:
+                self._events.popleft().synchronize()
+
+    def train_until_kept(self, link: Link, rung: str) -> None:
+        """Train until the run has tried and kept this rung. The times are invented, so the steps for this are limited."""
+        for _ in range(100):
+            self.train()
+            if link.rung == rung and the_chooser()._policy.trial is None:
+                return
+        raise AssertionError(link.lines)
+
+    def tensors(self) -> list[torch.Tensor]:
+        """Return this rank's weights and Adam's moments."""
+        moments = [state[name] for state in self.optimizer.state.values() for name in ("exp_avg", "exp_avg_sq")]
+        return [local_part(tensor).detach().cpu() for tensor in (*self.model.parameters(), *moments)]
+
+
+def ddp(module: nn.Module, device: torch.device, is_torchs: bool = False) -> nn.Module:
+    wrapper = nn.parallel.DistributedDataParallel if is_torchs else relaxc.DistributedDataParallel
+    return wrapper(module.to(device), device_ids=[device.index])
+
+
+def fsdp(module: nn.Module, device: torch.device, is_torchs: bool = False) -> nn.Module:
+    """Return two replicas. Unless `is_torchs`, this changes FSDP2 for good, as `relaxc run` does."""
+    if not is_torchs:
+        reach_fully_shard(_fully_shard)
+    mesh = init_device_mesh("cuda", (2, dist.get_world_size() // 2), mesh_dim_names=("replicate", "shard"))
+    return fully_shard(module.to(device), mesh=mesh)
+
+
+# --- before a switch
+
+
+def run_ahead(_rank: int, _workers: int, wrap: Callable, wait: float, up_to: str | None) -> None:
+    device, waits = gpu.use_nccl(), []
+    endless_build = SimpleNamespace(is_ready=False, error="", dtypes={"f32"})
+    with simulated_link("ab", wait, up_to) as link, patch.object(search, "PlanBuild", return_value=endless_build):
+        tensors = []
+        for is_torchs in (True, False):
+            training = Training(wrap(loops.mlp(), device, is_torchs), device)
+            training.train()
+            with gpu.counting() as counts:
+                training.train(24)
+            waits.append(counts.host_waits)
+            assert waits[0] == waits[-1], "relaxc waits for the GPU"
+            with gpu.held_back():
+                training.launch(8)
+                assert not torch.cuda.current_stream().query()
+            tensors.append(training.tensors())
+        assert dist.get_rank() or bool(link.questions) == (wait == SLOW)
+    loops.same(*tensors)
+
+
+@gpu.only_stand_in
+@pytest.mark.parametrize(
+    ("wrap", "wait", "up_to"), [(ddp, FAST, "fastest"), (ddp, SLOW, None), (ddp, SLOW, "fastest"), (fsdp, SLOW, None)]
+)
+def test_before_a_switch_the_host_runs_ahead_and_has_the_bits_of_torch(
+    pool: Pool, wrap: Callable, wait: float, up_to: str | None
+) -> None:
+    """On the slow link the run asks the planner, traces the model and waits for its build."""
+    pool.run(run_ahead, 2, wrap, wait, up_to)
+    if wrap is fsdp:
+        pool.close()
+
+
+# --- the times
+
+
+def timed_model() -> nn.Module:
+    return nn.Sequential(loops.mlp(), gpu.Computation(COMPUTING))
+
+
+def time_torchs_steps(rank: int, _workers: int, wrap: Callable) -> list[StepSample]:
+    device = gpu.use_nccl()
+    with on_host("ab", rank), patch.object(chooser.Chooser, "_decide"):
+        training = Training(wrap(timed_model(), device), device)
+        training.train(12)  # DDP waits for the GPU in its first ten steps.
+        with gpu.settings(nccl_latency_us=round(1e6 * EXCHANGE)), gpu.held_back():
+            training.launch(5)
+        return the_chooser().watch.samples()[-3:]  # In the first step, the ranks wait for each other.
+
+
+@gpu.only_stand_in
+@pytest.mark.parametrize("wrap", [ddp, fsdp])
+def test_the_events_give_the_step_and_the_wait_of_the_gpu(pool: Pool, wrap: Callable) -> None:
+    samples = merge_samples(pool.run(time_torchs_steps, 2, wrap))
+    if wrap is fsdp:
+        pool.close()
+    expected = pytest.approx((COMPUTING + EXCHANGE, EXCHANGE), rel=1e-3)
+    assert [(sample.seconds, sum(sample.waits)) for sample in samples] == [expected] * 3
+
+
+def time_steps_of_plan(rank: int, _workers: int) -> list[StepSample]:
+    """The GPU begins each step only when the host waits for the exchange, so the host waits for the computing too."""
+    device = gpu.use_nccl()
+    with on_host("ab", rank), ExitStack() as hold:
+        training = Training(relaxc.DistributedDataParallel(timed_model().to(device), spec="quickstart"), device)
+        training.train(4)
+        while_waiting(training.model.relaxed, hold.close)
+        with gpu.settings(nccl_latency_us=round(1e6 * EXCHANGE)):
+            for _ in range(4):
+                hold.enter_context(gpu.held_back())
+                training.launch()
+        torch.cuda.synchronize()
+        samples = training.model._model._advisor.watch.samples()
+        training.model.detach()
+    return samples[-3:]
+
+
+@gpu.only_stand_in
+def test_under_a_plan_only_the_pause_of_the_gpu_counts_as_waiting(pool: Pool) -> None:
+    for samples in pool.run(time_steps_of_plan, 2):
+        assert min(sum(sample.waits) for sample in samples) > 0.999 * EXCHANGE
+        assert min(sample.seconds - sum(sample.waits) for sample in samples) > 0.999 * COMPUTING
+
+
+def exchange_behind_the_gpu(rank: int, _workers: int) -> tuple[float, float]:
+    """Return the seconds of an exchange over Gloo, and the seconds from the start of the GPU until its end."""
+    device = gpu.use_device(rank)
+    training = Training(loops.mlp().to(device), device)
+    relaxed = loops.plan(gpu.FAMILIES["delayed"]).attach(training.model, training.optimizer)
+    connection = relaxed._worker.runner.connection
+    training.launch(4)
+    drain(connection)
+    before = relaxed.stats()["exchange_seconds"]
+    with gpu.held_back():
+        training.launch()
+        time.sleep(0.3)
+        start = time.monotonic()
+    drain(connection)
+    seconds = relaxed.stats()["exchange_seconds"] - before, time.monotonic() - start
+    relaxed.detach()
+    return seconds
+
+
+@gpu.only_stand_in
+def test_an_exchange_is_not_in_flight_while_the_gpu_computes_its_values(pool: Pool) -> None:
+    """Otherwise each exchange would seem to take a whole step, and the run would miss that its link has recovered."""
+    for in_flight, since_the_start in pool.run(exchange_behind_the_gpu, 2):
+        assert 0 < in_flight <= since_the_start
+
+
+# --- to a plan and back
+
+
+def there_and_back(training: Training, link: Link, name: str) -> str:
+    """Let the link fall and recover, and return the transport of the plan."""
+    link.wait = SLOW
+    training.train_until_kept(link, name)
+    used = training.model.relaxed.stats()["transport"]
+    link.wait = FAST
+    training.train_until_kept(link, "allreduce")
+    assert [plan.plan for plan in link.account().plans][1:-1] == [name], link.lines
+    return used
+
+
+def hand_over(_rank: int, _workers: int, wrap: Callable, hosts: str, name: str) -> tuple[str, list[torch.Tensor]]:
+    device = gpu.use_nccl()
+    with simulated_link(hosts, FAST, "fastest", wanted=only(name)) as link:
+        training = Training(wrap(loops.mlp(), device), device)
+        used = there_and_back(training, link, name)
+        if wrap is ddp:  # It goes on as a new DDP with these weights and moments would.
+            plain = Training(ddp(copy.deepcopy(training.model.module), device, is_torchs=True), device)
+            plain.optimizer.load_state_dict(copy.deepcopy(training.optimizer.state_dict()))
+            plain.steps = training.steps
+            for each in (training, plain):
+                each.train(3)
+            loops.same(training.tensors(), plain.tensors())
+    return used, training.tensors()
+
+
+@pytest.mark.parametrize(
+    ("wrap", "hosts", "name", "used"),
+    [
+        (ddp, "ab", "quickstart", "nccl"),
+        (ddp, "ab", "late_updates", "gloo"),
+        (fsdp, "aabb", "quickstart", "gloo"),
+        (fsdp, "aabb", "late_updates", "gloo"),
+    ],
+)
+def test_the_run_hands_over_and_goes_back_with_equal_replicas(
+    pool: Pool, wrap: Callable, hosts: str, name: str, used: str
+) -> None:
+    gpu.needs_devices(len(hosts))
+    transports, tensors = zip(*pool.run(hand_over, len(hosts), wrap, hosts, name), strict=True)
+    if wrap is fsdp:
+        pool.close()
+    assert set(transports) == {used}
+    for own, of_other_replica in zip(tensors, tensors[len(hosts) // 2 :], strict=False):
+        loops.same(own, of_other_replica)
+
+
+def switch_with_real_build(rank: int, _workers: int, fails: bool) -> tuple[list[torch.Tensor], list[str]]:
+    device = gpu.use_nccl()
+    error = RuntimeError("NCCL error: out of memory")
+    failure = patch.object(transport, "_make_group", side_effect=error) if fails and rank == 1 else nullcontext()
+    with simulated_link("ab", SLOW, wanted=only("quickstart")) as link, patch.object(search, "PlanBuild", PlanBuild):
+        training = Training(ddp(loops.mlp(), device), device)
+        with failure:
+            until(lambda: training.train() or training.model.is_attached or the_chooser()._policy._ruled_out)
+        assert training.model.is_attached != fails
+        assert fails or training.model.plan.manifest.architectures
+        training.train(3)
+        training.model.detach()
+    return training.tensors(), link.lines
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_the_plan_is_built_for_the_gpu_and_ddp_goes_on_if_nccl_fails(pool: Pool, fails: bool) -> None:
+    gpu.needs_devices(2)
+    (tensors, lines), (others, _) = pool.run(switch_with_real_build, 2, fails)
+    loops.same(tensors, others)
+    assert any("out of memory" in line for line in lines) == fails, lines
+
+
+# --- memory
+
+WIDTH = 192
+BUCKET_BYTES = 4 * WIDTH * WIDTH
 ACTIVATION_BYTES = 64 << 20
 
 
-def switch(
-    rank: int, _workers: int, fails_once: bool, up_to: str | None = None
-) -> tuple[list[torch.Tensor], list[str]]:
-    device, measure = gpu.use_nccl(), StepTimer.samples
-
-    def on_slow_link(timer: StepTimer) -> list[tuple[float, float]]:
-        samples = measure(timer)
-        assert all(computing > 0 and waiting >= 0 for computing, waiting in samples)
-        assert all(len(events) >= 2 * steps and len(events) % 2 == 0 for steps, _, _, events in timer._samples)
-        return [(0.1, 5.0)] * len(samples)
-
-    def step() -> None:
-        optimizer.zero_grad()
-        loops.loss(model, tuple(part.to(device) for part in loops.batch(rank, 0))).backward()
-        optimizer.step()
-
-    def make_group(*arguments: object, real: Callable = transport._make_group) -> dist.ProcessGroup:
-        if errors:
-            raise errors.pop()
-        return real(*arguments)
-
-    errors = [RuntimeError("NCCL error: out of memory")] if fails_once and rank == 1 else []
-    with on_host("ab", rank), patch.object(StepTimer, "samples", on_slow_link), logged() as lines:
-        model = relaxc.DistributedDataParallel(loops.mlp(width=256).to(device), up_to=up_to)
-        optimizer, first = loops.sgd(model, 0.01), model.plan
-        step()
-        with patch.object(transport, "_make_group", make_group):
-            until(lambda: step() or model.plan is not first)
-        for _ in range(10):
-            step()
-    assert model.plan.manifest.architectures
-    assert model.relaxed.stats()["transport"] == ("gloo" if up_to == "fastest" else "nccl")
-    model.detach()
-    return [weight.cpu() for weight in loops.weights(model)], lines
+def memory_in_turn(_rank: int, _workers: int) -> list[int]:
+    """Return the allocated bytes under DDP, under `quickstart`, and under DDP again."""
+    device, allocated = gpu.use_nccl(), []
+    module = nn.Sequential(nn.Linear(6, WIDTH), nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, 3))
+    with simulated_link("ab", FAST, wanted=only("quickstart")) as link:
+        training = Training(ddp(module, device), device)
+        for link.wait, rung in ((FAST, "allreduce"), (SLOW, "quickstart"), (FAST, "allreduce")):
+            training.train_until_kept(link, rung)
+            training.train(2)
+            training.optimizer.zero_grad()
+            torch.cuda.synchronize()
+            allocated.append(torch.cuda.memory_allocated())
+    return allocated
 
 
-@pytest.mark.parametrize("fails_once", [False, True])
-def test_a_run_over_nccl_switches_its_plan_also_after_a_failed_switch(pool: Pool, fails_once: bool) -> None:
+def test_the_handover_frees_the_buckets_of_ddp_and_the_return_frees_the_plan(pool: Pool) -> None:
     gpu.needs_devices(2)
-    (weights, lines), (others, _) = pool.run(switch, 2, fails_once)
-    loops.same(weights, others)
-    assert any("the run stays with allreduce, and" in line and "out of memory" in line for line in lines) == fails_once
-
-
-def test_a_run_that_switches_to_a_plan_with_a_delay_changes_from_nccl_to_gloo(pool: Pool) -> None:
-    gpu.needs_devices(2)
-    (weights, _), (others, _) = pool.run(switch, 2, False, "fastest")
-    loops.same(weights, others)
+    for before, with_plan, after in pool.run(memory_in_turn, 2):
+        print(before, with_plan, after)
+        assert with_plan < before - BUCKET_BYTES / 4, "the plan needs about 0.6 of the bytes of the buckets"
+        assert after == before
 
 
 def with_reset_peak(rank: int, _workers: int) -> tuple[int, int]:
     """Return the free and the spare bytes after a step with large activations, and after a reset of torch's peak."""
-    device = gpu.use_nccl()
-    model = relaxc.DistributedDataParallel(loops.mlp().to(device))
-    optimizer = loops.sgd(model)
-    meter = MemoryMeter(model.relaxed._worker)
+    device = gpu.use_device(rank)
+    meter = MemoryMeter(device)
     torch.empty(ACTIVATION_BYTES, dtype=torch.uint8, device=device)
-    loops.loss(model, tuple(part.to(device) for part in loops.batch(rank, 0))).backward()
-    optimizer.step()
+    meter.after_step()
     torch.cuda.reset_peak_memory_stats()
     free = torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved() - torch.cuda.memory_allocated()
-    spare = meter.spare_bytes()
-    model.detach()
-    return free, spare
+    return free, meter.spare_bytes(processes=1)
 
 
 def test_the_activations_are_not_spare_after_the_script_resets_the_peak(pool: Pool) -> None:
