@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import StrEnum
 from typing import Any
 
@@ -50,8 +50,10 @@ class HabitFinder:
         self._weights = weights
         self._seen: set[ScriptHabit] = set()
         self._fingerprint: tuple[list[int], torch.Tensor] | None = None
-        self._comparisons: deque[tuple[torch.Tensor, Any]] = deque()
-        """Whether the weights have changed in a step, each with the event after which the host can read this."""
+        self._changes: deque[_Flag] = deque()
+        """For the steps that the accelerator hasn't finished, whether the script has changed the weights."""
+        self._copies: list[_Flag] | None = None
+        self._keeps_copy: bool | None = None
         self._calls = self._closures = self._steps = 0
         self._is_in_pass = self._has_pass_without_gradients = False
         self._steps_with_such_a_pass = 0
@@ -86,13 +88,16 @@ class HabitFinder:
 
     def habits(self, training: TrainingObjects) -> list[ScriptHabit] | None:
         """Return the habits of the script, or None while the finder has seen too few steps."""
-        self._read_comparisons()
-        if self._steps - len(self._comparisons) < STEPS_FOR_HABITS:
+        self._read_changes()
+        if self._steps - len(self._changes) < STEPS_FOR_HABITS:
             return None
         optimizers = training.optimizers
+        self._look_for_copies(optimizers)
+        if self._keeps_copy is None:
+            return None
         has_half_weights = any(weight.dtype == torch.float16 for weight in self._weights)
         found = {
-            ScriptHabit.MASTER_WEIGHTS: any(map(_keeps_master_weights, optimizers)),
+            ScriptHabit.MASTER_WEIGHTS: self._keeps_copy,
             ScriptHabit.EVALUATES_OTHER_WEIGHTS: any(callable(getattr(each, "eval", None)) for each in optimizers),
             ScriptHabit.HALF_WEIGHTS: training.scaler is not None and has_half_weights,
             ScriptHabit.COMPILED: getattr(training.model, "_compiled_call_impl", None) is not None,
@@ -106,19 +111,24 @@ class HabitFinder:
         local = list(map(local_part, self._weights))
         return [weight._version for weight in local], take_sample(local)  # noqa: SLF001
 
-    def _read_comparisons(self) -> None:
-        while self._comparisons and ((event := self._comparisons[0][1]) is None or event.query()):
-            if self._comparisons.popleft()[0]:
+    def _read_changes(self) -> None:
+        while self._changes and self._changes[0].has_arrived():
+            if self._changes.popleft().value:
                 self._seen.add(ScriptHabit.CHANGES_WEIGHTS)
+
+    def _look_for_copies(self, optimizers: Sequence[Optimizer]) -> None:
+        """Compare the optimizers' states with the weights. On an accelerator, a later call gets the result."""
+        if self._copies is None:
+            self._copies = [_Flag(is_copy) for optimizer in optimizers for is_copy in _compare_with_states(optimizer)]
+        if all(flag.has_arrived() for flag in self._copies):
+            self._keeps_copy, self._copies = any(flag.value for flag in self._copies), None
 
     @_disable_dynamo
     def _pre_step(self, _optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step | None:
         if (old := self._fingerprint) is not None:
             versions, sample = self._take_fingerprint()
-            has_changed = ((sample != old[1]).any() | (versions != old[0])).to("cpu", non_blocking=True)
-            event = None if sample.is_cpu else torch.accelerator.current_stream(sample.device).record_event()
-            self._comparisons.append((has_changed, event))
-            self._read_comparisons()
+            self._changes.append(_Flag((sample != old[1]).any() | (versions != old[0])))
+            self._read_changes()
         self._calls = count_user_calls(self._group)
         self._closures = 0
         closure: Callable[[], Any] | None = args[1] if len(args) > 1 else kwargs.get("closure")
@@ -143,6 +153,17 @@ class HabitFinder:
             self._seen.add(ScriptHabit.SEVERAL_CLOSURES)
 
 
+class _Flag:
+    """A truth value on its way from a device to the host. `value` is valid once it has arrived."""
+
+    def __init__(self, value: torch.Tensor) -> None:
+        self.value = value.to("cpu", non_blocking=True)
+        self._event = None if value.is_cpu else torch.accelerator.current_stream(value.device).record_event()
+
+    def has_arrived(self) -> bool:
+        return self._event is None or self._event.query()
+
+
 class _OwnHook:
     """A forward hook that calls a method weakly. In a copy or a pickle of the model, it does nothing."""
 
@@ -157,7 +178,7 @@ class _OwnHook:
         return _OwnHook, ()
 
 
-def _keeps_master_weights(optimizer: Optimizer) -> bool:
+def _compare_with_states(optimizer: Optimizer) -> list[torch.Tensor]:
     with_state = [parameter for parameter in parameters_of(optimizer) if parameter in optimizer.state]
     largest = max(with_state, key=lambda parameter: local_part(parameter).numel(), default=None)
-    return largest is not None and bool(MasterWeights(optimizer, largest).copies())
+    return [] if largest is None else list(MasterWeights(optimizer, largest).compare().values())

@@ -287,7 +287,7 @@ class MasterWeights:
         weights = self._sample(self._parameter)
         if torch.equal(weights, self._before):
             return
-        copies = self.copies()
+        copies = [key for key, is_equal in self.compare().items() if is_equal]
         self._steps_with_copy = {key: self._steps_with_copy.get(key, 0) + 1 for key in copies}
         for key in copies:
             if self._steps_with_copy[key] == STEPS_WITH_COPY:
@@ -299,16 +299,16 @@ class MasterWeights:
                     "of `relax gradients` that has no delay",
                 )
 
-    def copies(self) -> list[str]:
-        """Return the keys of the optimizer's states that equal the weights now."""
+    def compare(self) -> dict[str, torch.Tensor]:
+        """Return for each state that could be a copy whether it equals the weights now, without a wait for a GPU."""
         state = self._optimizer.state.get(self._parameter, {})
         weights = self._sample(self._parameter)
-        return [key for key, value in state.items() if key not in AVERAGES and self._is_copy(value, weights)]
+        keys = [key for key, value in state.items() if key not in AVERAGES and self._could_be_copy(value)]
+        return {key: (self._sample(state[key]) == weights).all() for key in keys}
 
-    def _is_copy(self, value: Any, weights: torch.Tensor) -> bool:
-        if type(value) not in {torch.Tensor, type(self._parameter)} or not value.is_floating_point():
-            return False
-        return value.shape == self._parameter.shape and torch.equal(self._sample(value), weights)
+    def _could_be_copy(self, value: Any) -> bool:
+        is_tensor = type(value) in {torch.Tensor, type(self._parameter)}
+        return is_tensor and value.is_floating_point() and value.shape == self._parameter.shape
 
     def _sample(self, tensor: torch.Tensor) -> torch.Tensor:
         like = local_part(self._parameter)
