@@ -154,7 +154,7 @@ class Chooser(Observer[ChosenModel]):
         samples, is_searching = self.watch.samples(), self._search.times is not None
         waits = (own_times := typical_step(samples)) is not None and own_times.slowdown > NOTABLE_FACTOR
         report = StepReport(
-            step=max((model.iterations for model in models), default=0),
+            step=max((max(model.iterations, model.updates) for model in models), default=0),
             exchanges=self.watch.exchanges,
             samples=samples,
             spare_memory=self.watch.memory.spare_bytes(max(self._last.machines.values(), default=1)) if waits else None,

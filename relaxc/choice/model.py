@@ -37,6 +37,8 @@ class WatchedModel(ABC):
         """The parameters that required gradients when the script wrapped the model."""
         self.progress = Progress()
         """The observer counts the iterations here at rung 0. The worker of a chosen plan counts on in this object."""
+        self.updates = 0
+        """The steps since the wrap. Unlike a plan's iterations, they also count while a second optimizer pauses."""
         self.habits: HabitFinder | None = None
         self.exchanges = True
         """Whether the backward pass of the last forward pass is outside of no_sync()."""

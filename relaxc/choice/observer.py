@@ -110,6 +110,7 @@ class StepFinder(Generic[Model]):
                     del self._open_passes[ended]
                 self._updated.add(model)
                 self._last_steps[model] = self.steps
+                model.updates += 1
                 model.progress.iterations += model.worker is None or bool(cause_of_failure(model.worker))
 
 

@@ -26,7 +26,7 @@ from functools import cache
 from math import inf
 from pathlib import Path
 from typing import NamedTuple
-from weakref import WeakMethod
+from weakref import WeakMethod, WeakSet, finalize
 
 import msgspec
 
@@ -79,6 +79,7 @@ class Poller:
         self.start = self._thread.start
         self.wake = self._woken.set
         self.is_alive = self._thread.is_alive
+        _pollers.add(self)
 
     def stop(self, seconds: float = 1.0) -> None:
         """End the thread. The wait for its end is limited to `seconds`, since a store may not answer."""
@@ -107,6 +108,16 @@ class Poller:
         if not self._stopped and type(error) not in self._logged:
             self._logged.add(type(error))
             logger.warning("the thread `%s` has failed, and tries again: %r", self._thread.name, error)
+
+
+def _stop_pollers() -> None:
+    for poller in list(_pollers):
+        poller.stop()
+
+
+_pollers: WeakSet[Poller] = WeakSet()
+# At exit, the newest finalizers run first. So this one follows those of all plans, which need their pollers.
+finalize(Poller, _stop_pollers)
 
 
 def _join_before_exit(thread: threading.Thread) -> None:
