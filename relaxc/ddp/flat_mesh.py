@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from relaxc.ddp.cut.meshes import NAMES, OWN_MESH, Cut
 from relaxc.ddp.wrapper import advise_unused_shards, plan_of
 from relaxc.errors import ModelError, RelaxError
 from relaxc.log import advise
@@ -25,10 +26,8 @@ from relaxc.units import format_bytes
 if TYPE_CHECKING:
     from relaxc.protocol.parameters import Parameter
 
-NAMES = ("relaxc_replicate", "relaxc_shard")
 LIKELY_SPEC = "quickstart"
 """The plan that a run without options takes on a slow link."""
-OWN_MESH = "give the script a mesh with replicas, such as data_parallel_replicate_degree in torchtitan"
 
 has_advised = False
 """Whether the log has said why the spec has no effect on a sharded model."""
@@ -41,14 +40,19 @@ def with_replicas(fully_shard: Callable[..., Any]) -> Callable[..., Any]:
     def replaced(module: Any, *, mesh: Any = None, **arguments: Any) -> Any:
         option = os.environ.get(SHARDS, "")
         flat = _flat(mesh, arguments.get("dp_mesh_dims")) if option else None
-        if flat is not None:
-            mesh = _cut(flat, option)
-            ranks = arguments.get("reshard_after_forward")
-            if type(ranks) is int and ranks >= mesh.size(-1):
-                arguments["reshard_after_forward"] = True
-        else:
+        if flat is None:
             advise_unused_shards("a mesh that already has replicas")
-        return fully_shard(module, mesh=mesh, **arguments)
+            return fully_shard(module, mesh=mesh, **arguments)
+        mesh = _cut(flat, option)
+        ranks = arguments.get("reshard_after_forward")
+        if type(ranks) is int and ranks >= mesh.size(-1):
+            arguments["reshard_after_forward"] = True
+        sharded = fully_shard(module, mesh=mesh, **arguments)
+        if mesh.size(0) > 1:
+            from relaxc.ddp.cut.watch import watch_modules  # It imports FSDP, which imports this module.
+
+            watch_modules([module] if isinstance(module, nn.Module) else module, Cut(flat, mesh))
+        return sharded
 
     return replaced
 

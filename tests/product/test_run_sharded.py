@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
+from collections.abc import Iterator
 from contextlib import chdir
 from functools import cache
 from importlib.util import find_spec
@@ -30,6 +31,7 @@ WITH_BITS_OF_HSDP = (
     "hsdp", "gradient_sync", "all_reduce", "divide", "bf16", "clipped", "meta", "chunked", "closure", "compiled",
     "tensor_parallel", "named_dimensions", "replicate", "replicate_with_fsdp", "method", "teacher",
 )  # fmt: skip
+PENALTIES = ("penalty_first", "penalty_last", "penalty_alone")
 AGAINST_HSDP = (*WITH_BITS_OF_HSDP, "each_pass")
 
 
@@ -163,6 +165,90 @@ def test_without_a_spec_all_shards_switch_to_one_plan_on_a_slow_link() -> None:
     assert "the run switches to" in found["log"] and "no effect" not in found["log"], found["log"]
     assert all(rungs == found["rungs"][0] for rungs in found["rungs"]) and len(set(found["bits"])) == 1
     assert found["losses"][-1] < found["losses"][0]
+
+
+# --- scripts that believe that their shards span all ranks
+
+SEEDS = ("own_seeds", "own_seeds_on_meta")
+NORMS = ("norm_over_all", "norm_over_first", "norm_over_last")
+CUT_CASES = {
+    "--shards 2": (*SEEDS, *NORMS, *PENALTIES, "noise_once", "noise_always", "distributed", "assigned", "load_by_rank"),
+    "--shards 2 --spec allreduce": (*SEEDS, *NORMS, *PENALTIES, "distributed", "assigned", "load_by_rank"),
+    "--shards 1": (*SEEDS, *NORMS),
+    "--shards 2 --spec late_updates": (*NORMS, "penalty_first", "penalty_last"),
+}
+EXACT = ("--shards 2", "--shards 2 --spec allreduce")
+
+
+@pytest.fixture(scope="module")
+def of_torch(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
+    """Return the results without relaxc. This run also saves the files that the case `load_by_rank` loads."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("FILES_OF_RANKS", str(tmp_path_factory.mktemp("ranks")))
+        yield run(None, "plain", "save_by_rank", "distributed", *PENALTIES)
+
+
+def cut(options: str, case: str) -> dict[str, Any]:
+    return run(options, "plain", *CUT_CASES[options])[case]
+
+
+@pytest.mark.usefixtures("of_torch")
+@pytest.mark.parametrize("options", [*EXACT, "--shards 1"])
+def test_replicas_and_their_copies_are_equal_although_each_rank_has_its_own_seed(options: str) -> None:
+    for case in SEEDS:
+        found = cut(options, case)
+        assert found["distances"] == [0] * 4 and len(set(found["bits"])) == len(set(found["average"])) == 1
+    assert len(set(cut(options, "own_seeds")["clones"])) == 1
+    assert "take the weights of the first replica" in cut(options, "own_seeds_on_meta")["log"]
+
+
+@pytest.mark.usefixtures("of_torch")
+def test_replicas_that_come_to_differ_are_repaired_once_and_then_refused() -> None:
+    once = cut("--shards 2", "noise_once")
+    assert len(set(once["bits"])) == 1 and "differently before step" in once["log"]
+    assert "RX0496: the replicas that --shards has made differ again" in cut("--shards 2", "noise_always")["error"]
+
+
+@pytest.mark.usefixtures("of_torch")
+@pytest.mark.parametrize("options", CUT_CASES)
+def test_a_sum_of_local_parts_over_several_replicas_is_refused(options: str) -> None:
+    for case in ("norm_over_all", "norm_over_first"):
+        found = cut(options, case)
+        line = re.search(r"RX0496: \S*plain.py:(\d+) sums a value of the local shards", found["error"])
+        assert line and "all_reduce(squares" in (SCRIPTS / "plain.py").read_text().splitlines()[int(line[1]) - 1]
+    right = cut(options, "norm_over_last")
+    assert right["ratios"] == pytest.approx([1] * 3, rel=1e-5)
+    assert re.search(r"plain.py:\d+ takes a rank's part of a tensor", right["output"])
+
+
+@pytest.mark.parametrize("options", EXACT)
+def test_tensors_on_the_flat_mesh_are_loaded(options: str, of_torch: dict[str, Any]) -> None:
+    assert cut(options, "distributed")["weights"] == pytest.approx(of_torch["distributed"]["weights"], abs=1e-5)
+    assert cut(options, "load_by_rank")["weights"] == pytest.approx(of_torch["save_by_rank"]["weights"], abs=1e-5)
+    assert "RX0496: the script has put head.weight on its own mesh" in cut(options, "assigned")["error"]
+
+
+@pytest.mark.parametrize("case", PENALTIES)
+@pytest.mark.parametrize("options", EXACT)
+def test_a_penalty_on_the_sharded_weights_trains_as_with_hsdp(
+    options: str, case: str, of_torch: dict[str, Any]
+) -> None:
+    found = cut(options, case)
+    assert found["weights"] == pytest.approx(of_torch[case]["weights"], abs=1e-6) and len(set(found["bits"])) == 1
+
+
+@pytest.mark.usefixtures("of_torch")
+@pytest.mark.parametrize("case", ["penalty_first", "penalty_last"])
+def test_a_penalty_trains_with_local_steps(case: str) -> None:
+    found = cut("--shards 2 --spec late_updates", case)
+    assert found["exchanges"] == 3 and len(set(found["bits"])) == 1
+
+
+def test_files_of_another_number_of_shards_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FILES_OF_RANKS", str(tmp_path))
+    same = run("--shards 1", "plain", "save_by_rank", "load_by_rank")
+    assert same["load_by_rank"]["bits"] == same["save_by_rank"]["bits"]
+    assert "RX0496: the loaded tensor" in run("--shards 2", "plain", "load_by_rank")["load_by_rank"]["error"]
 
 
 # --- code bases, on 2 emulated hosts with 2 processes each

@@ -19,6 +19,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
+NO_PASS = -1
+
 
 def is_sharded(tensor: Any) -> bool:
     """Whether this is a DTensor. The class is looked up in `sys.modules`, since importing it takes long."""
@@ -101,6 +103,7 @@ class ShardedParameter:
         self.local = local_part(parameter)
         self.offset = first_element(parameter)
         self._handles: list[Any] = []
+        self._terms: _GradientTerms | None = None
 
     @property
     def grad(self) -> torch.Tensor | None:
@@ -126,10 +129,16 @@ class ShardedParameter:
         """
         alive = weakref.ref(self)  # the garbage collector doesn't see the objects that the hooks of a tensor hold
 
-        def ready(_parameter: torch.Tensor) -> None:
+        def complete() -> None:
             if (source := alive()) is not None and not source._accumulates():  # noqa: SLF001
                 source._complete_sum()  # noqa: SLF001
                 on_ready()
+
+        def ready(_parameter: torch.Tensor) -> None:
+            if (source := alive()) is not None and (terms := source._terms) is not None:  # noqa: SLF001
+                terms.add(complete)
+            else:
+                complete()
 
         self._handles = [
             self.parameter.register_hook(lambda _gradient: before()),  # type: ignore[no-untyped-call]
@@ -137,10 +146,12 @@ class ShardedParameter:
         ]
         if self._fsdp_group is not None and (group := self._fsdp_group()) is not None:
             self._handles.append(_before_reduction(group, before, self._replaces_all_reduce))
+            self._terms = _GradientTerms(self.parameter, group.post_backward)
 
     def disconnect(self) -> None:
         for handle in self._handles:
             handle.remove()
+        self._terms = None
 
     def connected(self) -> bool:
         """Whether the parameter still has the memory that it had at attach."""
@@ -170,12 +181,60 @@ class _HookedReduction:
         self.hooks: OrderedDict[int, Callable[[], None]] = OrderedDict()
         self.replaces_all_reduce = False
         """Whether the attached plan replaces FSDP's all-reduce between the replicas."""
+        self.is_running = False
+        self.last_pass = NO_PASS
 
     def __call__(self, *arguments: Any) -> None:
         for hook in self.hooks.values():
             hook()
-        with _without_all_reduce(self._group) if self.hooks and self.replaces_all_reduce else nullcontext():
-            self._post_backward(*arguments)
+        self.is_running, self.last_pass = True, _current_pass()
+        try:
+            with _without_all_reduce(self._group) if self.hooks and self.replaces_all_reduce else nullcontext():
+                self._post_backward(*arguments)
+        finally:
+            self.is_running = False
+
+
+class _GradientTerms:
+    """Finds the last term that a backward pass adds to the gradient of a parameter of FSDP.
+
+    FSDP adds the gradient of the gathered weights. If the loss also uses the sharded weights, as a penalty does,
+    autograd adds a second term, before or after FSDP's term. Both run the parameter's hooks.
+    """
+
+    def __init__(self, parameter: nn.Parameter, reduction: _HookedReduction) -> None:
+        self._accumulator = torch.autograd.graph.get_gradient_edge(parameter).node
+        self._reduction = weakref.proxy(reduction)  # it holds the modules
+        self._pass_of_fsdp = self._pass_of_autograd = NO_PASS
+
+    def add(self, complete: Callable[[], None]) -> None:
+        """Note a term, and call `complete` when no other term follows in this pass."""
+        current = _current_pass()
+        if self._reduction.is_running:
+            self._pass_of_fsdp = current
+            if self._pass_of_autograd == current or not self._is_in_graph():
+                complete()
+            return
+        self._pass_of_autograd = current
+        if self._pass_of_fsdp == current:
+            complete()
+            return
+
+        def complete_without_fsdp() -> None:
+            if self._reduction.last_pass < current:
+                complete()
+
+        # FSDP's last reductions run in a callback that may not be queued yet. The inner callback follows it.
+        queue = torch.autograd.Variable._execution_engine.queue_callback  # noqa: SLF001 - there is no public name
+        queue(lambda: queue(complete_without_fsdp))
+
+    def _is_in_graph(self) -> bool:
+        return _current_pass() != NO_PASS and torch._C._will_engine_execute_node(self._accumulator)  # type: ignore[attr-defined]  # noqa: SLF001
+
+
+def _current_pass() -> int:
+    """Return the number of the running backward pass. Later passes, and passes within it, have higher numbers."""
+    return torch._C._current_graph_task_id()  # noqa: SLF001 - there is no public name
 
 
 @contextmanager

@@ -3,8 +3,11 @@
 Rank 0 prints one line of JSON for each case.
 """
 
+import copy
 import hashlib
+import itertools
 import json
+import os
 import sys
 
 import torch
@@ -21,7 +24,7 @@ from torch.distributed.fsdp import (
     fully_shard,
     register_fsdp_forward_method,
 )
-from torch.distributed.tensor import DTensor, Shard, distribute_module
+from torch.distributed.tensor import DTensor, Shard, distribute_module, distribute_tensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 dist.init_process_group("gloo")
@@ -277,6 +280,107 @@ def unfinished():
     return train(model, lambda model, step: model.head(model(batch(step), with_head=False).detach()).sum().backward())
 
 
+def penalized(order):
+    """Add a penalty on the sharded weights, which autograd reaches before FSDP, after it, or in a pass of its own."""
+    model = make(before=lambda model: model.register_parameter("unused", nn.Parameter(torch.ones(4))))
+    sharded = list(model.parameters())
+
+    def penalty():
+        return 0.1 * sum(weight.square().sum() for weight in sharded).full_tensor()
+
+    def passes(model, step):
+        if order == "first":
+            (penalty() + loss_of(model, batch(step))).backward()
+        elif order == "last":
+            (loss_of(model, batch(step)) + loss_of(model, batch(step + 9)) + penalty()).backward()
+        else:
+            ordinary(model, step)
+            penalty().backward()
+
+    return train(model, passes, optimizer=torch.optim.SGD(sharded, lr=0.1))
+
+
+# --- scripts that believe that their shards span all ranks
+
+
+def own_seeds(on_meta=False):
+    """Initialize with the seed of the rank. A frozen teacher and an average, which never runs, are copies."""
+    torch.manual_seed(RANK)
+    with torch.device("meta" if on_meta else "cpu"):
+        model = Net()
+    teacher, average = (fully_shard(copy.deepcopy(model).requires_grad_(False)) for _ in range(2))
+    fully_shard(model)
+    if on_meta:
+        for parameter in model.to_empty(device="cpu").parameters():
+            parameter.detach().to_local().normal_(std=0.3)
+        for other in (teacher, average):
+            other.to_empty(device="cpu").load_state_dict(model.state_dict())
+    clones = [parameter.detach().clone() for parameter in model.parameters()]
+    with torch.no_grad():
+        distance = (model(batch(0)) - teacher(batch(0))).abs().max().item()
+    model.reshard()
+    return {
+        "distances": of_all_ranks(distance),
+        "average": report(average)["bits"],
+        "clones": of_all_ranks(sum(clone.full_tensor().sum().item() for clone in clones)),
+        **report(train(model)),
+    }
+
+
+def with_noise(steps):
+    def passes(model, step):
+        if step in steps:
+            model.head.weight.detach().to_local().add_(torch.randn(()), alpha=0.01)
+        ordinary(model, step)
+
+    model = make(None)
+    torch.manual_seed(RANK)
+    return train(model, passes, range(8))
+
+
+def own_norm(group_of):
+    """Sum the squares of the local gradients over a group, after sums of a loss, a count and a constant."""
+    ratios = []
+
+    def passes(model, step):
+        (loss := loss_of(model, batch(step))).backward()
+        for value in (loss.detach(), torch.tensor(float(RANK % 2)), torch.tensor(0.1)):
+            dist.all_reduce(value)
+        squares = torch.tensor(sum(p.grad.to_local().norm().item() ** 2 for p in model.parameters()))
+        dist.all_reduce(squares, group=group_of(model.head.weight.device_mesh))
+        ratios.append(squares.item() / sum(p.grad.full_tensor().square().sum().item() for p in model.parameters()))
+
+    train(make(mesh=init_device_mesh("cpu", (4,), mesh_dim_names=(f"dp{next(MESHES)}",))), passes)
+    return {"ratios": ratios}
+
+
+def distributed(load):
+    """Put whole weights on the script's mesh, as the loaders of large models do."""
+    mesh = init_device_mesh("cpu", (4,))
+    torch.manual_seed(0)
+    state = {name: distribute_tensor(value, mesh, [Shard(0)]) for name, value in Net().state_dict().items()}
+    with torch.device("meta"):
+        model = make(mesh)
+    model.load_state_dict(state, assign=True)
+    if not load:
+        model.head.weight = nn.Parameter(state["head.weight"])
+    return train(model)
+
+
+def files_of_ranks(resumes):
+    """Save a file on each rank after two steps, or resume from these files. The folder is in the environment."""
+    model, file = make(None), f"{os.environ['FILES_OF_RANKS']}/{RANK}.pt"
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    if resumes:
+        for target, state in zip((model, optimizer), torch.load(file, weights_only=False), strict=True):
+            target.load_state_dict(state)
+    else:
+        train(model, steps=range(2), optimizer=optimizer)
+        torch.save((model.state_dict(), optimizer.state_dict()), file)
+    return train(model, steps=range(2, 4), optimizer=optimizer)
+
+
+MESHES = itertools.count()
 BF16 = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.float32)
 CASES = {
     "hsdp": lambda: train(make()),
@@ -308,6 +412,20 @@ CASES = {
     "unfinished": unfinished,
     "evaluations": evaluations,
     "checkpoint": checkpoint,
+    "penalty_first": lambda: penalized("first"),
+    "penalty_last": lambda: penalized("last"),
+    "penalty_alone": lambda: penalized("alone"),
+    "own_seeds": own_seeds,
+    "own_seeds_on_meta": lambda: own_seeds(on_meta=True),
+    "noise_once": lambda: with_noise([2]),
+    "noise_always": lambda: with_noise(range(8)),
+    "norm_over_all": lambda: own_norm(lambda mesh: None),
+    "norm_over_first": lambda: own_norm(lambda mesh: mesh.get_group(0)),
+    "norm_over_last": lambda: own_norm(lambda mesh: mesh.get_group(mesh.ndim - 1)),
+    "distributed": lambda: distributed(load=True),
+    "assigned": lambda: distributed(load=False),
+    "save_by_rank": lambda: files_of_ranks(resumes=False),
+    "load_by_rank": lambda: files_of_ranks(resumes=True),
 }
 
 for name in sys.argv[1:]:

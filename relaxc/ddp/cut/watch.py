@@ -1,0 +1,122 @@
+"""Passes the script's calls on to the checks of each cut mesh."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from functools import cache, wraps
+from types import FrameType
+from typing import Any
+
+import torch
+from torch import nn
+from torch._compile import _disable_dynamo
+from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
+from torch.distributed.tensor import DTensor
+from torch.optim import Optimizer
+
+from relaxc.ddp.cut import sums
+from relaxc.ddp.cut.equal_replicas import EqualReplicas
+from relaxc.ddp.cut.loads import move_state
+from relaxc.ddp.cut.local_parts import CHECKED_STEPS, LocalParts
+from relaxc.ddp.cut.meshes import NAMES, Cut, is_cut
+from relaxc.training.model.sharded_parameter import sharded_parameters
+from relaxc.training.model.step_watchers import watch_steps
+from relaxc.training.model.training_objects import parameters_of
+
+
+class Watch:
+    """The checks of one cut mesh."""
+
+    def __init__(self, cut: Cut) -> None:
+        self.cut = cut
+        self.replicas = EqualReplicas(cut)
+        self.parts = LocalParts(cut)
+        self._steps = 0
+        sums.checks.append(self.parts.check_sum)
+
+    def before_step(self) -> None:
+        self._steps += 1
+        if self._steps == CHECKED_STEPS:
+            sums.checks.remove(self.parts.check_sum)
+        self.replicas.before_step(self._steps)
+
+
+_watches: dict[Any, Watch] = {}
+"""Maps a cut mesh, and each mesh of a parameter that includes it, to its checks."""
+
+
+def watch_modules(modules: Sequence[nn.Module], cut: Cut) -> None:
+    """Watch the modules that one call of `fully_shard` has put on a cut mesh. Collective."""
+    _change_torch()
+    if cut.mesh not in _watches:
+        _watches[cut.mesh] = Watch(cut)
+    watch = _watches[cut.mesh]
+    for module in modules:
+        module.register_load_state_dict_pre_hook(lambda _, state, prefix, *_rest: move_state(cut, state, prefix))  # type: ignore[no-untyped-call]
+        for mesh in {weight.device_mesh for weight in sharded_parameters(module) if is_cut(weight)}:  # type: ignore[attr-defined]
+            _watches[mesh] = watch
+            watch.parts.add_mesh(mesh)
+    watch.replicas.add(modules)
+
+
+def _watches_of(weights: Sequence[Any]) -> list[Watch]:
+    meshes = dict.fromkeys(weight.device_mesh for weight in weights if isinstance(weight, DTensor))
+    return list(dict.fromkeys(_watches[mesh] for mesh in meshes if mesh in _watches))
+
+
+@cache
+def _change_torch() -> None:
+    watch_steps(_before_step)
+    FSDPState._lazy_init = _with_first_pass(FSDPState._lazy_init)  # type: ignore[method-assign]  # noqa: SLF001
+    Optimizer.load_state_dict = _with_moved_states(Optimizer.load_state_dict)  # type: ignore[method-assign]
+    DTensor.to_local = _with_noted_reads(DTensor.to_local)  # type: ignore[method-assign]
+
+
+def _before_step(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
+    for watch in _watches_of(list(parameters_of(optimizer))):
+        watch.before_step()
+
+
+def _with_first_pass(lazy_init: Callable[[Any], None]) -> Callable[[Any], None]:
+    @wraps(lazy_init)
+    def replaced(state: Any) -> None:
+        if state._is_root is None and not torch.compiler.is_exporting():  # noqa: SLF001
+            model = state._modules[0]  # noqa: SLF001
+            for watch in _watches_of(sharded_parameters(model)):
+                watch.replicas.refuse_flat_weights(model)
+                watch.replicas.before_first_pass()
+        lazy_init(state)
+
+    return replaced
+
+
+def _with_moved_states(load_state_dict: Callable[..., None]) -> Callable[..., None]:
+    @wraps(load_state_dict)
+    def replaced(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
+        numbers = [number for group in state_dict.get("param_groups", ()) for number in group["params"]]
+        states = dict(state_dict.get("state", {}))  # The script's dictionaries stay as they are.
+        for number, weight in zip(numbers, parameters_of(optimizer), strict=False):
+            for watch in _watches_of([weight]) if number in states else ():
+                states[number] = dict(states[number])
+                move_state(watch.cut, states[number])
+                state_dict = {**state_dict, "state": states}
+        load_state_dict(optimizer, state_dict)
+
+    return _disable_dynamo(replaced)
+
+
+def _with_noted_reads(to_local: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
+    @wraps(to_local)
+    def replaced(tensor: DTensor, **options: Any) -> torch.Tensor:
+        if not torch.compiler.is_compiling() and sums.is_script(caller := sys._getframe(1)):  # noqa: SLF001
+            _note_read(tensor, caller)
+        return to_local(tensor, **options)
+
+    return replaced
+
+
+def _note_read(tensor: DTensor, caller: FrameType) -> None:
+    mesh: Any = tensor.device_mesh
+    if mesh in _watches and not tensor.placements[mesh.mesh_dim_names.index(NAMES[1])].is_replicate():
+        _watches[mesh].parts.note_read(caller)
