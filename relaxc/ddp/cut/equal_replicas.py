@@ -47,6 +47,7 @@ class EqualReplicas:
 
     def before_first_pass(self) -> None:
         """Make all models equal that have not run yet. The script may have initialized them after `fully_shard`."""
+        self._has_differed = False
         if self._make_equal(_has_not_run) and dist.get_rank() == 0:
             advise(
                 "the ranks have initialized a sharded model differently, so all replicas of --shards now take the "

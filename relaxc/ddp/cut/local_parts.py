@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 
 from relaxc.choice.equalize import Replicas
+from relaxc.ddp.cut import sums
 from relaxc.ddp.cut.meshes import OWN_MESH, Cut, ranks_of
 from relaxc.errors import ModelError
 from relaxc.log import advise
@@ -42,6 +43,16 @@ class LocalParts:
         """Also check the sums over the mesh of a parameter, which may include the ranks of tensor parallelism."""
         self._groups.add(ranks_of(mesh))
 
+    def start_checks(self) -> None:
+        self._sums.clear()
+        self._has_read = self._has_read_own_gradients = False
+        if self._check_sum not in sums.checks:
+            sums.checks.append(self._check_sum)
+
+    def stop_checks(self) -> None:
+        if self._check_sum in sums.checks:
+            sums.checks.remove(self._check_sum)
+
     def note_read(self, caller: FrameType) -> None:
         """Note that the script has taken its part of a sharded tensor, and warn of the first such call."""
         self._has_read, self._has_read_own_gradients = True, _has_own_gradients()
@@ -53,7 +64,7 @@ class LocalParts:
             )
         self._has_warned = True
 
-    def check_sum(self, term: torch.Tensor, group: dist.ProcessGroup, caller: FrameType) -> None:
+    def _check_sum(self, term: torch.Tensor, group: dist.ProcessGroup, caller: FrameType) -> None:
         """Raises ModelError (RX0496) if the terms of an all-reduce come from the ranks' shards. Collective."""
         reads = [self._has_read, self._has_read_own_gradients and _has_own_gradients()]
         self._has_read = self._has_read_own_gradients = False

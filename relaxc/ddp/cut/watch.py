@@ -33,12 +33,18 @@ class Watch:
         self.replicas = EqualReplicas(cut)
         self.parts = LocalParts(cut)
         self._steps = 0
-        sums.checks.append(self.parts.check_sum)
+
+    def before_first_pass(self, model: nn.Module) -> None:
+        """Begin the checks anew, since each model may have a loop of its own."""
+        self.replicas.refuse_flat_weights(model)
+        self.replicas.before_first_pass()
+        self.parts.start_checks()
+        self._steps = 0
 
     def before_step(self) -> None:
         self._steps += 1
         if self._steps == CHECKED_STEPS:
-            sums.checks.remove(self.parts.check_sum)
+            self.parts.stop_checks()
         self.replicas.before_step(self._steps)
 
 
@@ -84,8 +90,7 @@ def _with_first_pass(lazy_init: Callable[[Any], None]) -> Callable[[Any], None]:
         if state._is_root is None and not torch.compiler.is_exporting():  # noqa: SLF001
             model = state._modules[0]  # noqa: SLF001
             for watch in _watches_of(sharded_parameters(model)):
-                watch.replicas.refuse_flat_weights(model)
-                watch.replicas.before_first_pass()
+                watch.before_first_pass(model)
         lazy_init(state)
 
     return replaced

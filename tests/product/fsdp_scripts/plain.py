@@ -5,7 +5,6 @@ Rank 0 prints one line of JSON for each case.
 
 import copy
 import hashlib
-import itertools
 import json
 import os
 import sys
@@ -350,7 +349,7 @@ def own_norm(group_of):
         dist.all_reduce(squares, group=group_of(model.head.weight.device_mesh))
         ratios.append(squares.item() / sum(p.grad.full_tensor().square().sum().item() for p in model.parameters()))
 
-    train(make(mesh=init_device_mesh("cpu", (4,), mesh_dim_names=(f"dp{next(MESHES)}",))), passes)
+    train(make(mesh=init_device_mesh("cpu", (4,), mesh_dim_names=("dp",))), passes)
     return {"ratios": ratios}
 
 
@@ -380,7 +379,6 @@ def files_of_ranks(resumes):
     return train(model, steps=range(2, 4), optimizer=optimizer)
 
 
-MESHES = itertools.count()
 BF16 = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.float32)
 CASES = {
     "hsdp": lambda: train(make()),
