@@ -6,7 +6,7 @@ This is not the default, because each rank then holds more of the model. Without
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache, wraps
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -16,11 +16,12 @@ import torch.distributed as dist
 from torch import nn
 
 from relaxc.ddp.cut.meshes import NAMES, OWN_MESH, Cut
+from relaxc.ddp.optimizers import find_optimizers
 from relaxc.ddp.wrapper import advise_unused_shards, plan_of
 from relaxc.errors import ModelError, RelaxError
 from relaxc.log import advise
 from relaxc.run_environment import SHARDS
-from relaxc.training.model.sharded_parameter import fsdp_groups
+from relaxc.training.model.sharded_parameter import fsdp_groups, local_part, sharded_parameters
 from relaxc.units import format_bytes
 
 if TYPE_CHECKING:
@@ -125,10 +126,12 @@ class ReplicaCosts(NamedTuple):
     memory_then: int
 
 
-def advise_replicas(model: nn.Module) -> None:
-    """Call `advise_one_replica` for a model of FSDP."""
+def advise_replicas(model: nn.Module, others: Sequence[nn.Module]) -> None:
+    """Call `advise_one_replica` once. The `others`, such as a teacher, are sharded models that need memory too."""
+    if has_advised:
+        return
     ranks = getattr(next(iter(fsdp_groups(model).values())).mesh_info, "shard_process_group", None)
-    advise_one_replica(ranks, lambda shards: _costs_of_fsdp(model, ranks.size(), shards))  # type: ignore[union-attr]
+    advise_one_replica(ranks, lambda shards: _costs_of_fsdp(model, others, ranks.size(), shards))  # type: ignore[union-attr]
 
 
 def advise_one_replica(ranks: dist.ProcessGroup | None, costs_of: Callable[[int], ReplicaCosts]) -> None:
@@ -169,16 +172,23 @@ def _gain_and_memory(costs: ReplicaCosts, hosts: int, shards: int) -> str:
     )
 
 
-def _costs_of_fsdp(model: nn.Module, ranks: int, shards: int) -> ReplicaCosts:
+def _costs_of_fsdp(model: nn.Module, others: Sequence[nn.Module], ranks: int, shards: int) -> ReplicaCosts:
     from relaxc.training.model.parameters import read_parameters
 
     hosts = ranks // shards
     groups = fsdp_groups(model)
     parts = [(p, p.to_local().numel(), groups[id(p)]) for p in model.parameters() if id(p) in groups]  # type: ignore[attr-defined]
     sent = (ranks - 1) * sum(elements * _bytes_of_fsdp(p, group) for p, elements, group in parts)
-    memory = sum(elements * p.element_size() * (4 if p.requires_grad else 1) for p, elements, _ in parts)
+    memory = sum(map(_memory_of, (model, *others)))
     larger = [replace(p, shape=(hosts * p.shape[0], *p.shape[1:])) for p in read_parameters(model).parameters]
     return ReplicaCosts(larger, sent, memory, hosts * memory)
+
+
+def _memory_of(model: nn.Module) -> int:
+    """Return the bytes of this rank's weights. A weight that trains also has a gradient and Adam's two states."""
+    weights = sharded_parameters(model)
+    is_trained = bool(find_optimizers([p for p in weights if p.requires_grad]))
+    return sum(local_part(p).nbytes * (4 if is_trained and p.requires_grad else 1) for p in weights)
 
 
 def _bytes_of_fsdp(parameter: torch.Tensor, group: Any) -> int:

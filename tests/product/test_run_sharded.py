@@ -119,8 +119,11 @@ def test_without_the_option_the_log_has_its_gain_and_its_memory() -> None:
     assert re.search(r"needs 2\.[12]\d* MB instead of 1\.[01]\d* MB", log), log
 
 
-def test_without_a_spec_the_advice_has_the_bytes_of_the_likely_plan() -> None:
-    found = run("", "plain", "flat_and_wide")["flat_and_wide"]
+def test_without_a_spec_the_advice_has_the_likely_plan_and_the_memory_of_all_models() -> None:
+    """A second model without an optimizer adds 4 bytes to Adam's 16. A later model gets no second line."""
+    found = run("", "plain", "flat_with_teacher", "flat")["flat_with_teacher"]
+    assert re.search(r"needs 2\.[67]\d* MB instead of 1\.3\d* MB", found["log"]), found["log"]
+    assert found["output"].count("has no effect") == 1
     assert re.search(
         r"sends 0\.1\d MB per iteration instead of at least 1\.6\d* MB\. This assumes quickstart", found["log"]
     )

@@ -25,7 +25,7 @@ from relaxc.training.model.step_watchers import watch_steps
 from relaxc.training.model.training_objects import parameters_of
 
 
-class Watch:
+class MeshWatch:
     """The checks of one cut mesh."""
 
     def __init__(self, cut: Cut) -> None:
@@ -48,15 +48,15 @@ class Watch:
         self.replicas.before_step(self._steps)
 
 
-_watches: dict[Any, Watch] = {}
+_watches: dict[Any, MeshWatch] = {}
 """Maps a cut mesh, and each mesh of a parameter that includes it, to its checks."""
 
 
 def watch_modules(modules: Sequence[nn.Module], cut: Cut) -> None:
-    """Watch the modules that one call of `fully_shard` has put on a cut mesh. Collective."""
+    """MeshWatch the modules that one call of `fully_shard` has put on a cut mesh. Collective."""
     _change_torch()
     if cut.mesh not in _watches:
-        _watches[cut.mesh] = Watch(cut)
+        _watches[cut.mesh] = MeshWatch(cut)
     watch = _watches[cut.mesh]
     for module in modules:
         module.register_load_state_dict_pre_hook(lambda _, state, prefix, *_rest: move_state(cut, state, prefix))  # type: ignore[no-untyped-call]
@@ -66,7 +66,7 @@ def watch_modules(modules: Sequence[nn.Module], cut: Cut) -> None:
     watch.replicas.add(modules)
 
 
-def _watches_of(weights: Sequence[Any]) -> list[Watch]:
+def _watches_of(weights: Sequence[Any]) -> list[MeshWatch]:
     meshes = dict.fromkeys(weight.device_mesh for weight in weights if isinstance(weight, DTensor))
     return list(dict.fromkeys(_watches[mesh] for mesh in meshes if mesh in _watches))
 

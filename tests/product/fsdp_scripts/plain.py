@@ -403,6 +403,7 @@ CASES = {
     "replicate_with_fsdp": lambda: train(make(HSDP["replicate"], shard=replicate_with_fsdp.replicate)),
     "flat": lambda: train(make(None)),
     "flat_and_wide": lambda: train(make(None, width=512), steps=range(1)),
+    "flat_with_teacher": lambda: [make(None, width=512), train(make(None, width=512), steps=range(1))][1],
     "flat_tensor_parallel": lambda: tensor_parallel(("dp", "tp")),
     "flat_named_dimensions": lambda: named_dimensions(None),
     "ignored": lambda: train(replicate(model := Net(), ignored_modules=[model.head])),
