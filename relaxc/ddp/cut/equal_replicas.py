@@ -27,7 +27,7 @@ COMPARE_EVERY = 128
 """The steps between two comparisons. Before this step, the replicas are compared at each power of two."""
 
 
-class EqualReplicas:
+class CutModels:
     """Compares the models on one cut mesh, and copies the first replica to the others. The methods are collective."""
 
     def __init__(self, cut: Cut) -> None:

@@ -16,7 +16,7 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from relaxc.ddp.cut import sums
-from relaxc.ddp.cut.equal_replicas import EqualReplicas
+from relaxc.ddp.cut.equal_replicas import CutModels
 from relaxc.ddp.cut.loads import move_state
 from relaxc.ddp.cut.local_parts import CHECKED_STEPS, LocalParts
 from relaxc.ddp.cut.meshes import NAMES, Cut, is_cut
@@ -30,7 +30,7 @@ class MeshWatch:
 
     def __init__(self, cut: Cut) -> None:
         self.cut = cut
-        self.replicas = EqualReplicas(cut)
+        self.replicas = CutModels(cut)
         self.parts = LocalParts(cut)
         self._steps = 0
 
@@ -74,7 +74,7 @@ def _watches_of(weights: Sequence[Any]) -> list[MeshWatch]:
 @cache
 def _change_torch() -> None:
     watch_steps(_before_step)
-    FSDPState._lazy_init = _with_first_pass(FSDPState._lazy_init)  # type: ignore[method-assign]  # noqa: SLF001
+    FSDPState._lazy_init = _with_first_pass(FSDPState._lazy_init)  # type: ignore[method-assign, assignment]  # noqa: SLF001
     Optimizer.load_state_dict = _with_moved_states(Optimizer.load_state_dict)  # type: ignore[method-assign]
     DTensor.to_local = _with_noted_reads(DTensor.to_local)  # type: ignore[method-assign]
 

@@ -229,7 +229,7 @@ class _GradientTerms:
         queue(lambda: queue(complete_without_fsdp))
 
     def _is_in_graph(self) -> bool:
-        return _current_pass() != NO_PASS and torch._C._will_engine_execute_node(self._accumulator)  # type: ignore[attr-defined]  # noqa: SLF001
+        return _current_pass() != NO_PASS and torch._C._will_engine_execute_node(self._accumulator)  # noqa: SLF001
 
 
 def _current_pass() -> int:
