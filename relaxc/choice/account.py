@@ -60,7 +60,7 @@ class PlanPeriod:
 
     plan: str
     reason: str = ""
-    is_torchs: bool = False
+    is_torch: bool = False
     """Whether torch's own exchange runs in this period, and no plan."""
     efficiency: tuple[float, float] | None = None
     """The lowest and the highest efficiency of a plan beyond the default tier."""
@@ -103,9 +103,9 @@ class Account:
         """Begin a period. With `continues_step`, the step that has just begun belongs to it."""
         if self._periods:
             last = self._periods[-1]
-            if last.is_torchs and period.is_torchs:
+            if last.is_torch and period.is_torch:
                 return
-            of_last = last.times[-1].step if last.is_torchs and last.times else last.torch_step
+            of_last = last.times[-1].step if last.is_torch and last.times else last.torch_step
             period.torch_step = period.torch_step or of_last
             last.steps -= continues_step
             period.steps += continues_step
@@ -129,7 +129,7 @@ class Account:
         period = self._periods[-1]
         period.times.append(times)
         period.torch_bytes_per_step = period.torch_bytes / max(period.exchanges, 1) * times.exchanges
-        if period.is_torchs:
+        if period.is_torch:
             period.bytes_per_step = period.torch_bytes_per_step
         elif workers:
             period.bytes_per_step = (_sent_bytes(workers) - period.earlier_bytes) / max(period.steps - 1, 1)
@@ -177,7 +177,7 @@ def _plan_record(period: PlanPeriod, first_step: int) -> PlanRecord:
         steps=period.steps,
         step_seconds=period.step,
         wait_seconds=period.waiting,
-        torch_step_seconds=period.step if period.is_torchs else period.torch_step,
+        torch_step_seconds=period.step if period.is_torch else period.torch_step,
         switch_seconds=period.switch_seconds,
         bytes=round(period.steps * period.bytes_per_step),
         reason=period.reason,
@@ -186,7 +186,7 @@ def _plan_record(period: PlanPeriod, first_step: int) -> PlanRecord:
 
 def _saved_seconds(periods: Sequence[PlanPeriod]) -> float | None:
     """Return the time that the plans have saved, or None if the run has no steps of torch's own exchange to compare."""
-    plans = [period for period in periods if not period.is_torchs]
+    plans = [period for period in periods if not period.is_torch]
     if any(period.torch_step is None for period in plans):
         return None
     saved = sum(p.steps * (p.torch_step - p.step) for p in plans if p.torch_step is not None and p.step is not None)

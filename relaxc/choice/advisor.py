@@ -39,7 +39,7 @@ class Advisor(Observer[WatchedModel]):
         self._has_advised = False
 
     def _add(self, model: WatchedModel) -> None:
-        self.account.begin(PlanPeriod("no plan", is_torchs=True))
+        self.account.begin(PlanPeriod("no plan", is_torch=True))
         self._follow(model)
 
     def _follow(self, model: WatchedModel) -> Worker | None:

@@ -64,7 +64,7 @@ class Chooser(Observer[ChosenModel]):
         """The count of exchanges at which the next report is sent. It is infinite if the run no longer reports."""
         self._next_read: int | None = None
         """The count of exchanges at which the merged report is read, or None if no report is under way."""
-        self.account.begin(PlanPeriod(model.name, is_torchs=True))
+        self.account.begin(PlanPeriod(model.name, is_torch=True))
 
     # --- events
 
@@ -74,11 +74,11 @@ class Chooser(Observer[ChosenModel]):
             gc.collect()  # A model that the script has dropped must be gone in all processes.
         self._replace_other_wrappers(model)
         if not any(each.worker for each in self.loop.models):
-            self.account.begin(PlanPeriod(model.name, is_torchs=True))
+            self.account.begin(PlanPeriod(model.name, is_torch=True))
         model.find_obstacle()
         self._last = StepReport()
         rung = 0 if model.obstacle else loads.saved_rung(model)
-        self.resume(model, rung, waits=rung > 0)
+        self.take_rung(model, rung, waits=rung > 0)
         self._loads.note(model)
 
     def _replace_other_wrappers(self, model: ChosenModel) -> None:
@@ -94,7 +94,7 @@ class Chooser(Observer[ChosenModel]):
                 other.was_replaced = True
                 self.loop.remove(other)
 
-    def resume(self, model: ChosenModel, rung: int, waits: bool = True) -> None:
+    def take_rung(self, model: ChosenModel, rung: int, waits: bool = True) -> None:
         """Reset the choice, and switch a model to `rung` without a trial, as after the load of a checkpoint.
 
         The model goes to the lowest rung that any process names, or to rung 0 if a process can't build its rung.
@@ -111,7 +111,7 @@ class Chooser(Observer[ChosenModel]):
         elif merged.saved_rung:
             self._search.build_now(merged.saved_rung, model.limit)
             efficiency = _efficiency_of(merged.saved_rung, model)
-            self._policy.resume(merged.saved_rung, efficiency.low if efficiency else 1.0)
+            self._policy.keep(merged.saved_rung, efficiency.low if efficiency else 1.0)
             self._log.resumes(merged.saved_rung)
         self._switch([model], begins_step=True, is_counted=False)
 

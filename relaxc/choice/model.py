@@ -150,7 +150,7 @@ class ChosenModel(WatchedModel):
         """The rung that sends as many bytes as torch's own exchange with the script's communication hook."""
 
     @abstractmethod
-    def resume(self, rung: int) -> None:
+    def take_rung(self, rung: int) -> None:
         """Switch to `rung` without a trial, and restart the choice from there. Rung 0 leaves the plan. Collective."""
 
     @abstractmethod

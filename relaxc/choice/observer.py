@@ -253,7 +253,7 @@ class Timekeeper(Observer[ChosenModel]):
         self._reason = reason
 
     def _add(self, model: ChosenModel) -> None:
-        self.account.begin(PlanPeriod(model.name, self._reason, is_torchs=True))
+        self.account.begin(PlanPeriod(model.name, self._reason, is_torch=True))
         if dist.get_rank() == 0:
             logger.info("the run stays with %s, since %s", model.name, self._reason)
 

@@ -93,7 +93,7 @@ class Policy:
     def kept_rung(self) -> int:
         return self._kept[-1].rung
 
-    def resume(self, rung: int, efficiency: float) -> None:
+    def keep(self, rung: int, efficiency: float) -> None:
         """Take the rung of a checkpoint, without a trial."""
         self._kept.append(KeptRung(rung, efficiency))
 

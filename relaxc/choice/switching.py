@@ -31,11 +31,11 @@ class BrokenSwitchError(ExchangeError):
     """A switch has failed, and the old plan can't go on. All workers get this error, and must call `leave_plan`."""
 
 
-def switch_plan(worker: Worker, prepared: Prepared, keeps_unsent: bool) -> None:
+def switch_plan(worker: Worker, prepared: Prepared) -> None:
     """Restart the worker with the `prepared` plan, from the result of the running plan.
 
-    With `keeps_unsent`, the new plan sends the values that the old plan has not sent. A plan with own weights can then
-    only be followed by another such plan. Before any other plan, call `leave_plan`.
+    The new plan sends the values that the old plan has not sent. So a plan with own weights can only be followed by
+    another such plan. Before any other plan, call `leave_plan`.
 
     Raises:
         SwitchError: (RX0601) The new plan could not be connected. The old plan goes on.
@@ -55,7 +55,7 @@ def switch_plan(worker: Worker, prepared: Prepared, keeps_unsent: bool) -> None:
             if refusal := first_nonempty(refusal, worker, worker.options.group):
                 raise SwitchError("RX0601", refusal)  # The threads of the new connection end when it is freed.
             with _giving_up_after_error(worker):
-                state = worker.take(InFlight.FINISH) if keeps_unsent else None
+                state = worker.take(InFlight.FINISH)
                 worker.restart(state, plan)
             cause = _agree_on_failure(worker, worker.options.group)
     if cause:

@@ -36,12 +36,12 @@ class ChosenPlan:
 
     def detach(self) -> None:
         """Go back to torch's own exchange. All workers must call it."""
-        self._model.resume(0)
+        self._model.take_rung(0)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Change to the plan of `state`, and go on from this state. All workers must call it."""
         rung, has_same_plan = int(state.get(RUNG, 0)), state.get(RUNG) == self._model.rung
-        self._model.resume(rung)
+        self._model.take_rung(rung)
         # torch.distributed.checkpoint loads only the keys of the current plan. Another plan then starts anew.
         has_state = has_same_plan or any(Key.parse(key).rank is not None for key in state)
         if rung and rung == self._model.rung and has_state:

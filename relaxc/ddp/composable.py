@@ -259,7 +259,9 @@ def reach_replicate(source: Any) -> None:
 
     def call_own_hook(name: str) -> Callable[..., Any]:
         """Return a hook that does nothing, unless the model stays with torch."""
-        return lambda state, *arguments: own_hooks[name](state, *arguments) if hasattr(state, "_is_torchs") else None
+        return lambda state, *arguments: (
+            own_hooks[name](state, *arguments) if hasattr(state, "_stays_with_torch") else None
+        )
 
     def record(state: Any, module: nn.Module, ignored_modules: set[nn.Module], **arguments: Any) -> None:
         if _replicates_all(module, ignored_modules) or SPEC in os.environ:
@@ -267,7 +269,7 @@ def reach_replicate(source: Any) -> None:
         else:
             advise("the run stays with torch's replicate(), since it leaves out or shards some parameters")
             note_attached(None)
-            state._is_torchs = True  # noqa: SLF001
+            state._stays_with_torch = True  # noqa: SLF001
             record_for_torch(state, module, ignored_modules, **arguments)
 
     def call(module: nn.Module, *args: Any, **kwargs: Any) -> Any:

@@ -159,12 +159,12 @@ class ModelWithChoice(ChosenModel):
         return self.relaxed
 
     def detach(self) -> None:
-        self.resume(0)
+        self.take_rung(0)
 
-    def resume(self, rung: int) -> None:
+    def take_rung(self, rung: int) -> None:
         if isinstance(chooser := self.start_observer(), Chooser) and rung != self.rung:
             chooser.add(self)
-            chooser.resume(self, rung)
+            chooser.take_rung(self, rung)
 
     def before_call(self, args: tuple[Any, ...], kwargs: dict[str, Any], exchanges: bool) -> None:
         if self.attacher is not None and self.attacher.relaxed is None:  # Another wrapper has taken the model.
@@ -309,7 +309,7 @@ class ModelWithChoice(ChosenModel):
         """Change to a later rung over the same connections. The new plan sends what the old plan has not sent."""
         assert self.attacher is not None and self.worker is not None
         try:
-            switching.switch_plan(self.worker, prepared, keeps_unsent=True)
+            switching.switch_plan(self.worker, prepared)
         except switching.BrokenSwitchError:
             self._leave_plan()
             raise

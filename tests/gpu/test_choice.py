@@ -82,14 +82,14 @@ class Training:
         return [local_part(tensor).detach().cpu() for tensor in (*self.model.parameters(), *moments)]
 
 
-def ddp(module: nn.Module, device: torch.device, is_torchs: bool = False) -> nn.Module:
-    wrapper = nn.parallel.DistributedDataParallel if is_torchs else relaxc.DistributedDataParallel
+def ddp(module: nn.Module, device: torch.device, is_torch: bool = False) -> nn.Module:
+    wrapper = nn.parallel.DistributedDataParallel if is_torch else relaxc.DistributedDataParallel
     return wrapper(module.to(device), device_ids=[device.index])
 
 
-def fsdp(module: nn.Module, device: torch.device, is_torchs: bool = False) -> nn.Module:
-    """Return two replicas. Unless `is_torchs`, this changes FSDP2 for good, as `relaxc run` does."""
-    if not is_torchs:
+def fsdp(module: nn.Module, device: torch.device, is_torch: bool = False) -> nn.Module:
+    """Return two replicas. Unless `is_torch`, this changes FSDP2 for good, as `relaxc run` does."""
+    if not is_torch:
         reach_fully_shard(_fully_shard)
     mesh = init_device_mesh("cuda", (2, dist.get_world_size() // 2), mesh_dim_names=("replicate", "shard"))
     return fully_shard(module.to(device), mesh=mesh)
@@ -103,8 +103,8 @@ def run_ahead(_rank: int, _workers: int, wrap: Callable, wait: float, up_to: str
     endless_build = SimpleNamespace(is_ready=False, error="", dtypes={"f32"})
     with simulated_link("ab", wait, up_to) as link, patch.object(search, "PlanBuild", return_value=endless_build):
         tensors = []
-        for is_torchs in (True, False):
-            training = Training(wrap(loops.mlp(), device, is_torchs), device)
+        for is_torch in (True, False):
+            training = Training(wrap(loops.mlp(), device, is_torch), device)
             training.train()
             with gpu.counting() as counts:
                 training.train(24)
@@ -228,7 +228,7 @@ def hand_over(_rank: int, _workers: int, wrap: Callable, hosts: str, name: str) 
         training = Training(wrap(loops.mlp(), device), device)
         used = there_and_back(training, link, name)
         if wrap is ddp:  # It goes on as a new DDP with these weights and moments would.
-            plain = Training(ddp(copy.deepcopy(training.model.module), device, is_torchs=True), device)
+            plain = Training(ddp(copy.deepcopy(training.model.module), device, is_torch=True), device)
             plain.optimizer.load_state_dict(copy.deepcopy(training.optimizer.state_dict()))
             plain.steps = training.steps
             for each in (training, plain):

@@ -22,7 +22,7 @@ def add(account: Account, period: PlanPeriod, steps: int, times: TypicalStep, st
     """Add a period. Its times are recorded when its last step has begun."""
     stats = {"bytes_sent": 500}
     worker: Any = SimpleNamespace(runner=None, metrics=SimpleNamespace(stats=lambda _: stats))
-    workers = [] if period.is_torchs else [worker]
+    workers = [] if period.is_torch else [worker]
     account.begin(period, workers)
     for _ in range(steps):
         account.count_step()
@@ -33,7 +33,7 @@ def add(account: Account, period: PlanPeriod, steps: int, times: TypicalStep, st
 
 def with_plan(step: float, efficiency: tuple[float, float] | None = None) -> Account:
     account = Account(is_written=False)
-    add(account, PlanPeriod("torch's DDP", is_torchs=True), 10, TypicalStep(2.0, 1.5, 1.5))
+    add(account, PlanPeriod("torch's DDP", is_torch=True), 10, TypicalStep(2.0, 1.5, 1.5))
     plan = PlanPeriod("a_plan", "it is faster", efficiency=efficiency, switch_seconds=5.0)
     add(account, plan, 40, TypicalStep(step, step / 10, 0.5), DDP_BYTES // 8)
     return account

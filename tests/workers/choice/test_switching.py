@@ -124,7 +124,7 @@ def broken_switch(rank: int, workers: int, hosts: str, old: str, function: str, 
     run.train(5)
     prepared, before = prepare_plan(loops.plan(ROUNDS), worker), run.values()
     with failing(run, function), pytest.raises(BrokenSwitchError, match=f"rank {workers - 1}: MemoryError: no room"):
-        switch_plan(worker, prepared, keeps_unsent=True)
+        switch_plan(worker, prepared)
     leave_plan(worker, run.group)
     if old != UPDATES:
         loops.same(run.values(), before)
@@ -161,9 +161,9 @@ def refused_switch(rank: int, workers: int, shards: int) -> None:
     worker = run.attach(UPDATES)
     run.train(3)
     with failing(run, "setup.steps.make_programs"), pytest.raises(SwitchError, match="MemoryError: no room"):
-        switch_plan(worker, prepare_plan(loops.plan(ROUNDS), worker), keeps_unsent=True)
+        switch_plan(worker, prepare_plan(loops.plan(ROUNDS), worker))
     run.train(3)
-    switch_plan(worker, prepare_plan(loops.plan(ROUNDS), worker), keeps_unsent=True)
+    switch_plan(worker, prepare_plan(loops.plan(ROUNDS), worker))
     run.train(3)
     leave_plan(worker, run.group)
     run.check_no_step_is_lost()
