@@ -112,7 +112,7 @@ def with_own_states(rank: int, workers: int, case: str, wait: float) -> None:
             train(nn.Sequential(wrap(module), head), optimizer, link, STEPS)
             found.append([*module.parameters(), *module.buffers()])
     assert not count("averages the weights", link), link.lines
-    if link.rung == "allreduce":
+    if case == "sharded states" or wait == FAST_LINK:
         loops.same(*found)
 
 
