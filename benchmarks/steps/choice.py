@@ -88,7 +88,7 @@ def time_choice(cluster: Cluster, scale: int) -> Row:
         model(torch.zeros(())).backward()
         optimizer.step()
         optimizer.zero_grad()
-        rungs.append(model._model.rung)  # noqa: SLF001 - plans of a text have no name
+        rungs.append(model._watched.rung)  # noqa: SLF001 - plans of a text have no name
 
     first = mean_seconds(step, 1, 1)  # No run switches before its third step.
     mean_seconds(step, 0, FIRST_TIMED_STEP - 2)

@@ -36,6 +36,9 @@ from relaxc.choice.times import SAMPLES, TypicalStep, typical_step
 from relaxc.planner import ladder
 from relaxc.planner.inquiry import NOTABLE_FACTOR, span_of
 
+EXCHANGES_WITHOUT_STEP = 1024
+"""If no optimizer has stepped within this many exchanges, the log says so."""
+
 _choosers: weakref.WeakKeyDictionary[dist.ProcessGroup, Chooser] = weakref.WeakKeyDictionary()
 
 
@@ -135,8 +138,10 @@ class Chooser(Observer[ChosenModel]):
         self._measure_anew(models, is_choosing=self._next_report < math.inf)
 
     def _after_exchange(self, models: list[ChosenModel], begins_step: bool) -> None:
-        if _use_join(models):
+        if _use_join(models) or not dist.is_initialized():  # A script may call its model after the end of its group.
             return
+        if self.watch.exchanges == EXCHANGES_WITHOUT_STEP and not self.loop.models:
+            self._log.sees_no_step()
         self._loads.note_new_loads(models)
         for model in models:
             if model.fallback is not None and (reason := model.fallback.reason()):
@@ -164,7 +169,7 @@ class Chooser(Observer[ChosenModel]):
             answer=self._search.answer,
             ready=self._search.ready,
             refusals=self._search.refusals,
-            loaded_states=self._loads.take_checksums(),
+            checksums=self._loads.take_checksums(),
         )
         self._reports.send(report)
         if self._policy.trial is not None:  # A plan that is too slow must be left soon.
@@ -205,7 +210,7 @@ class Chooser(Observer[ChosenModel]):
     def _read_report(self, models: Sequence[ChosenModel]) -> None:
         if (report := self._receive()) is None:
             return
-        if any(len(checksums) > 1 for checksums in report.loaded_states.values()) and loads.make_models_equal(models):
+        if report.has_different_tensors and loads.make_models_equal(models):
             self._log.makes_equal()
         if len(report.limits) > 1:
             self._log.has_several_limits(report.limits[0])

@@ -59,6 +59,9 @@ class ChoiceLog:
             "the script uses join(), so the run changes its plan only where the script enters join()", once="join"
         )
 
+    def sees_no_step(self) -> None:
+        self._say(f"the run stays with {self._own_name} as long as no torch.optim.Optimizer updates the model")
+
     def has_no_reports(self, reason: str) -> None:
         self._say(f"the run no longer changes its plan, since {reason}", logging.WARNING)
 

@@ -66,17 +66,22 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The rungs that can't be built, with the reasons."""
     saved_rung: int = 0
     """The rung of the checkpoint that the script has loaded before its first step."""
-    loaded_states: dict[str, list[int]] = {}
-    """The checksums of optimizer states that the script has loaded. DDP needs equal states under each key."""
+    checksums: dict[str, list[int]] = {}
+    """The checksums of tensors that must be equal under each key: loaded optimizer states, or in a vote the frozen
+    parameters."""
+
+    @property
+    def has_different_tensors(self) -> bool:
+        return any(len(checksums) > 1 for checksums in self.checksums.values())
 
 
 def merge(reports: Sequence[StepReport]) -> StepReport:
     """Merge the reports of all processes."""
     habits = [report.habits for report in reports]
-    loaded_states: dict[str, set[int]] = {}
+    by_key: dict[str, set[int]] = {}
     for report in reports:
-        for key, checksums in report.loaded_states.items():
-            loaded_states.setdefault(key, set()).update(checksums)
+        for key, checksums in report.checksums.items():
+            by_key.setdefault(key, set()).update(checksums)
     return StepReport(
         step=max(report.step for report in reports),
         exchanges=max(report.exchanges for report in reports),
@@ -93,7 +98,7 @@ def merge(reports: Sequence[StepReport]) -> StepReport:
         ready=sorted(set.intersection(*(set(report.ready) for report in reports))),
         refusals={rung: reason for report in reports for rung, reason in report.refusals.items()},
         saved_rung=min(report.saved_rung for report in reports),
-        loaded_states={key: sorted(checksums) for key, checksums in loaded_states.items()},
+        checksums={key: sorted(checksums) for key, checksums in by_key.items()},
     )
 
 

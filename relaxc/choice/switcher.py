@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 
 import torch
+import torch.distributed as dist
 
 from relaxc.choice.messages import ChoiceLog
 from relaxc.choice.model import ChosenModel
@@ -14,7 +15,11 @@ from relaxc.choice.policy import Policy
 from relaxc.choice.reports import ReportError, Reports, StepReport
 from relaxc.choice.search import Search
 from relaxc.errors import RelaxError, WorkerLost
+from relaxc.training.comm.collectives import checksum
 from relaxc.training.comm.failure import reason_of
+from relaxc.training.model.sharded_parameter import local_part
+
+DIFFERENT_FROZEN = "the frozen parameters differ between the ranks, and a plan would overwrite them"
 
 
 class Switcher:
@@ -43,7 +48,8 @@ class Switcher:
             vote, switches = self._vote(moving, begins_step)
             if vote.is_within_step:
                 return None
-            if failure := vote.error or self._make(switches):
+            refusal = vote.error or (DIFFERENT_FROZEN if vote.has_different_tensors else "")
+            if failure := refusal or self._make(switches):
                 self.rule_out(self._policy.rung, failure)
                 drops_plan = True
         if drops_plan:
@@ -57,12 +63,13 @@ class Switcher:
     def _vote(self, models: Sequence[ChosenModel], begins_step: bool) -> tuple[StepReport, list[Callable[[], None]]]:
         """Prepare the switch of each model, and learn whether all processes are prepared."""
         rung, error = self._policy.rung, ""
-        switches = []
+        switches, checksums = [], {}
         try:
             switches = [model.prepare(rung, self._search.plan(rung)) for model in models if begins_step]
+            checksums = _frozen_checksums(models) if switches and rung else {}
         except Exception as failure:  # noqa: BLE001 - the running exchange is healthy, so no error of a plan ends it
             error = reason_of(failure)
-        self._reports.send(StepReport(is_within_step=not begins_step, error=error))
+        self._reports.send(StepReport(is_within_step=not begins_step, error=error, checksums=checksums))
         try:
             return self._reports.receive(), switches
         except ReportError as failure:
@@ -79,3 +86,12 @@ class Switcher:
                 raise
             return error.message
         return ""
+
+
+def _frozen_checksums(models: Sequence[ChosenModel]) -> dict[str, list[int]]:
+    """Return the checksum of the frozen parameters of each model, under a key that only its replicas share."""
+    checksums = {}
+    for position, model in enumerate(models):
+        if frozen := [local_part(p) for p in model.module.parameters() if id(p) not in model.parameters]:
+            checksums[f"{position}/{dist.get_process_group_ranks(model.group)[0]}"] = [int(checksum(frozen))]
+    return checksums

@@ -15,6 +15,9 @@ from relaxc.choice.times import SAMPLES, StepSample
 from relaxc.training.model.callbacks import unfrozen, weak_call
 from relaxc.training.worker.worker import Worker
 
+MOST_MARKS = 10_000
+"""A sample has at most this many marks. It never ends in a loop without an optimizer, or in a long join()."""
+
 Mark = Any
 """A point in time: the seconds of the host's clock, or an event on the stream of an accelerator."""
 
@@ -101,7 +104,7 @@ class StepTimer:
     @_disable_dynamo
     def begin_wait(self, *_: Any) -> None:
         """Mark the beginning of a wait. The waits of several models may overlap, and then count once."""
-        if self._current is not None:
+        if self._current is not None and len(self._current.waits) < MOST_MARKS:
             self._depth += 1
             if self._depth == 1:
                 self._current.waits.append(self._mark())

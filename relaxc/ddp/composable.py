@@ -68,7 +68,7 @@ def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, 
         for module, prepare in list(_outermost.items()):
             prepare(module)
             if (prepared := vars(module).get(COMPOSED_KEY)) is not None:
-                prepared._model.before_step(optimizer, args, kwargs)  # noqa: SLF001 - its watcher missed this step
+                prepared._watched.before_step(optimizer, args, kwargs)  # noqa: SLF001 - its watcher missed this step
 
 
 def _expose_plan(module: nn.Module, model: GivenModel | ModelWithChoice) -> None:
@@ -178,7 +178,7 @@ class ShardedModel:
 
         arguments = {**json.loads(os.environ.get(ATTACH, "{}")), "group": replicas}
         self._module = module
-        self._model = (
+        self._watched = (
             ModelWithChoice(module, FsdpAllReduce(module), arguments, limit_of(None))
             if (plan := plan_of(None, None)) is None
             else GivenModel(module, plan, arguments, advises=True)
@@ -188,18 +188,18 @@ class ShardedModel:
 
     def before_forward(self, module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         if module is self._module:
-            if self._model.attacher is not None and not self._model.attacher.is_current():
+            if self._watched.attacher is not None and not self._watched.attacher.is_current():
                 drop_gathered_weights(module)
-            self._model.before_call(args, kwargs, exchanges=True)
-            self._model.set_sync(True, once=False)
-            _expose_plan(module, self._model)
+            self._watched.before_call(args, kwargs, exchanges=True)
+            self._watched.set_sync(True, once=False)
+            _expose_plan(module, self._watched)
         self.is_in_forward = True
 
     @_disable_dynamo
     def after_forward(self, module: nn.Module) -> None:
         self.is_in_forward = False
         if module is self._module:
-            self._model.after_call()
+            self._watched.after_call()
 
     @contextmanager
     def forward_hooks(self, module: nn.Module) -> Iterator[None]:
@@ -207,7 +207,7 @@ class ShardedModel:
         from relaxc.training.worker import model_calls  # Only processes that train need the runtime.
 
         with ExitStack() as stack:
-            if module is self._module and (worker := self._model.worker) is not None:
+            if module is self._module and (worker := self._watched.worker) is not None:
                 stack.callback(model_calls.outside_of_graph, model_calls.after_model, worker)
                 model_calls.before_model(worker, module)
             yield
@@ -215,7 +215,7 @@ class ShardedModel:
     @_disable_dynamo
     def watch_backward(self, module: nn.Module, output: Any) -> Any:
         """Return `output`, with hooks that tell a backward pass of the whole model from a pass of only a part."""
-        if self._model.attacher is None:  # FSDP's own all-reduce serves any pass.
+        if self._watched.attacher is None:  # FSDP's own all-reduce serves any pass.
             return output
         tensors = [tensor for tensor in tensors_in(output) if tensor.grad_fn is not None]
         if module is self._module:
@@ -227,14 +227,14 @@ class ShardedModel:
     def _part_backward(self, _gradient: torch.Tensor) -> None:
         if self._awaits_backward:
             self._has_unsent_part = True
-            self._model.set_sync(False)
+            self._watched.set_sync(False)
 
     def _model_backward(self, _gradient: torch.Tensor) -> None:
         self._awaits_backward = self._has_unsent_part = False
-        self._model.set_sync(True, once=False)
+        self._watched.set_sync(True, once=False)
 
     def _before_step(self, optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
-        if self._model.is_updated_by(optimizer):
+        if self._watched.is_updated_by(optimizer):
             self._awaits_backward = False
             has_unsent_part, self._has_unsent_part = self._has_unsent_part, False
             if has_unsent_part:
@@ -244,7 +244,7 @@ class ShardedModel:
                     "a part of the model, and none has gone through the last output of the whole model",
                     "call the whole model within torch.no_grad() if its output gets no gradient",
                 )
-                self._model.fail(error)
+                self._watched.fail(error)
 
 
 # --- the replicate that is built on DistributedDataParallel

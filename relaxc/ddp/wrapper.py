@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import cached_property, partial, wraps
 from pathlib import Path
-from types import SimpleNamespace
+from types import MethodType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -29,7 +29,7 @@ from relaxc import log
 from relaxc.ddp import optimizers  # noqa: F401 - its import starts to note optimizers
 from relaxc.ddp.arguments import ignored_names, sort_arguments, torch_arguments
 from relaxc.errors import ModelError
-from relaxc.run_environment import ATTACH, SHARDS, SOURCE, SPEC, lacks_plan
+from relaxc.run_environment import ATTACH, SHARDS, SOURCE, SPEC, lacks_plan, note_attached
 
 if TYPE_CHECKING:
     from relaxc.ddp.attacher import Attacher
@@ -94,7 +94,7 @@ class DistributedDataParallel(TorchDDP):
     is_multi_device_module = use_side_stream_for_tensor_copies = False
     _require_backward_grad_sync = True
     _in_forward = False
-    _model: GivenModel | ModelWithChoice | None = None
+    _watched: GivenModel | ModelWithChoice | None = None
     _torch_reducer: DdpReducer | None = None
     _join: ExitStack | None = None
 
@@ -135,6 +135,11 @@ class DistributedDataParallel(TorchDDP):
         _TORCH["__init__"](self, module, **of_torch | {"init_sync": False})
         take_model(module, self.process_group if arguments.init_sync else None, arguments.init_sync_buffers)
         self._start_choice(limit, arguments.attach_arguments).start_observer()
+        if getattr(self, "_use_python_reducer", False) and type(self).forward is DistributedDataParallel.forward:
+            # torch.compile then compiles DDP's own forward and its exchange, and `fullgraph` allows no code of relaxc.
+            self.forward = MethodType(_TORCH["forward"], self)  # type: ignore[method-assign]
+            log.advise("the run stays with torch's DDP, since torch.compile compiles DDP's exchange")
+            note_attached(None)
 
     def _start_choice(self, limit: int, arguments: dict[str, Any], obstacle: str = "") -> ModelWithChoice:
         from relaxc.ddp.models import ModelWithChoice
@@ -142,8 +147,8 @@ class DistributedDataParallel(TorchDDP):
 
         self._torch_reducer = DdpReducer(self, _reducer_stand_in(self))
         arguments = {**arguments, "group": self.process_group}
-        self._model = ModelWithChoice(self.module, self._torch_reducer, arguments, limit, obstacle)
-        return self._model
+        self._watched = ModelWithChoice(self.module, self._torch_reducer, arguments, limit, obstacle)
+        return self._watched
 
     def _init_with_plan(
         self, module: nn.Module, args: Any, kwargs: dict[str, Any], plan: relaxc.Plan, advise: bool
@@ -165,23 +170,23 @@ class DistributedDataParallel(TorchDDP):
         self.require_forward_param_sync = False
         self.parameters_to_ignore = ignored_names(module)
         self.gradient_as_bucket_view = arguments.attach_arguments.get("gradient_as_bucket_view", False)
-        self._model = GivenModel(module, plan, arguments.attach_arguments, advise)
+        self._watched = GivenModel(module, plan, arguments.attach_arguments, advise)
         self._attacher.take_model(arguments.init_sync, arguments.init_sync_buffers)
 
     @property
     def _runs_torch(self) -> bool:
-        return self._model is None or self._model.attacher is None
+        return self._watched is None or self._watched.attacher is None
 
     @property
     def _attacher(self) -> Attacher:
-        assert self._model is not None and self._model.attacher is not None
-        return self._model.attacher
+        assert self._watched is not None and self._watched.attacher is not None
+        return self._watched.attacher
 
     @property
     def _wrapped(self) -> GivenModel | ModelWithChoice:
-        if self._model is None:
+        if self._watched is None:
             raise AttributeError("a subclass has skipped the constructor, so relaxc doesn't know this model")
-        return self._model
+        return self._watched
 
     # --- the plan
 
@@ -282,22 +287,22 @@ class DistributedDataParallel(TorchDDP):
     @_disable_dynamo
     def _begin_call(self, inputs: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         """Let the plan be attached or changed, and return whether torch's DDP serves this call."""
-        if self._model is not None:
-            self._model.before_call(inputs, kwargs, self._require_backward_grad_sync)
+        if self._watched is not None:
+            self._watched.before_call(inputs, kwargs, self._require_backward_grad_sync)
         self._in_forward = True
         return self._runs_torch
 
     @_disable_dynamo
     def _end_call(self) -> None:
         self._in_forward = False
-        if self._model is not None:
-            self._model.after_call()
+        if self._watched is not None:
+            self._watched.after_call()
 
     @_disable_dynamo
     def _watch_output(self, output: Any) -> Any:
         """Hook the output, so that its backward pass is noticed even if it reaches none of the hooked parameters."""
-        if self.find_unused_parameters and self._model is not None:
-            self._model.watch_output(output)
+        if self.find_unused_parameters and self._watched is not None:
+            self._watched.watch_output(output)
         return output
 
     @_disable_dynamo
@@ -323,8 +328,10 @@ class DistributedDataParallel(TorchDDP):
     @require_backward_grad_sync.setter
     def require_backward_grad_sync(self, value: bool) -> None:
         self._require_backward_grad_sync = value
-        if self._in_forward and self._model is not None:
-            self._model.set_sync(value)  # With manual optimization, Lightning runs backward passes within the forward.
+        if self._in_forward and self._watched is not None:
+            self._watched.set_sync(
+                value
+            )  # With manual optimization, Lightning runs backward passes within the forward.
 
     @cached_property
     def reducer(self) -> Any:  # type: ignore[override]
@@ -347,7 +354,7 @@ class DistributedDataParallel(TorchDDP):
             ModelError: (RX0457) The wrapper has a spec, and `divide_by_initial_world_size` is False or
                 `throw_on_early_termination` is True.
         """
-        join = _TORCH["join"] if self._model is None or self._torch_reducer else type(self)._join_with_plan  # noqa: SLF001
+        join = _TORCH["join"] if self._watched is None or self._torch_reducer else type(self)._join_with_plan  # noqa: SLF001
         return join(self, divide_by_initial_world_size, enable, throw_on_early_termination)
 
     @contextmanager
@@ -437,11 +444,12 @@ class DistributedDataParallel(TorchDDP):
         else:
             nn.Module.__setstate__(self, state)  # type: ignore[no-untyped-call]
             self.require_forward_param_sync = False
-            self._model = GivenModel(self.module, state["_given_plan"], {}, advises=False)
+            self._watched = GivenModel(self.module, state["_given_plan"], {}, advises=False)
 
 
 _OF_THIS_PROCESS = (
-    "_model",
+    "_watched",
+    "forward",
     "_torch_reducer",
     "_join",
     "_own_group",
@@ -455,7 +463,7 @@ def _reducer_stand_in(wrapper: DistributedDataParallel) -> Any:
     """Return the part of DDP's reducer by which Lightning and accelerate ask for an exchange without a forward pass."""
     owner = weakref.proxy(wrapper)
     return SimpleNamespace(
-        prepare_for_backward=lambda _outputs: owner._model.set_sync(True),  # noqa: SLF001
+        prepare_for_backward=lambda _outputs: owner._watched.set_sync(True),  # noqa: SLF001
         _rebuild_buckets=lambda: False,
     )
 
@@ -477,11 +485,11 @@ def _before_join(init: Callable[..., None]) -> Callable[..., None]:
     def before(
         join: Join, joinables: list[Any], enable: bool = True, throw_on_early_termination: bool = False, **kwargs: Any
     ) -> None:
-        wrappers = [joinable for joinable in joinables if enable and getattr(joinable, "_model", None) is not None]
+        wrappers = [joinable for joinable in joinables if enable and getattr(joinable, "_watched", None) is not None]
         for wrapper in wrappers:
             others = [joinable for joinable in joinables if joinable is not wrapper]
             divides = kwargs.get("divide_by_initial_world_size", True)
-            wrapper._model.before_join(partial(_refuse_join, others, divides, throw_on_early_termination))  # noqa: SLF001
+            wrapper._watched.before_join(partial(_refuse_join, others, divides, throw_on_early_termination))  # noqa: SLF001
         with_plan = [wrapper for wrapper in wrappers if not wrapper._runs_torch]  # noqa: SLF001
         for joinable in joinables if with_plan else ():
             Joinable.__init__(joinable)  # The plan's join() steps the optimizers, which must not notify `Join`.

@@ -170,7 +170,7 @@ def time_steps_of_plan(rank: int, _workers: int) -> list[StepSample]:
                 hold.enter_context(gpu.held_back())
                 training.launch()
         torch.cuda.synchronize()
-        samples = training.model._model._advisor.watch.samples()
+        samples = training.model._watched._advisor.watch.samples()
         training.model.detach()
     return samples[-3:]
 

@@ -47,7 +47,7 @@ def in_order(rungs: Iterable[str]) -> list[str]:
 
 def rung_of(model: Any) -> str:
     """Return the name of the rung that a wrapper runs now."""
-    return ladder.shipped().names[model._model.rung]
+    return ladder.shipped().names[model._watched.rung]
 
 
 def count(text: str, link: Link) -> int:

@@ -190,3 +190,31 @@ def with_experts(rank: int, workers: int) -> None:
 
 def test_ranks_that_use_different_parameters_get_one_plan(pool: Pool) -> None:
     pool.run(with_experts, 2)
+
+
+def with_own_frozen_parameter(rank: int, workers: int) -> list[str]:
+    module = loops.mlp()
+    module.register_parameter("count", nn.Parameter(torch.zeros(1), requires_grad=False))
+    with simulated_link("ab", 1.0) as link:
+        model = relaxc.DistributedDataParallel(module)
+        optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.01)
+        for step in range(20):
+            loops.step(model, optimizer, rank, step)
+            module.count += rank
+    assert module.count == 20 * rank and not model.is_attached
+    return link.lines
+
+
+def test_no_plan_overwrites_frozen_parameters_that_differ_between_the_ranks(pool: Pool) -> None:
+    assert any("the frozen parameters differ" in line for line in pool.run(with_own_frozen_parameter, 2)[0])
+
+
+def with_python_reducer(rank: int, workers: int) -> None:
+    with torch._dynamo.config.patch(optimize_ddp="python_reducer"), simulated_link("ab", 1.0):
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        loops.step(torch.compile(model, backend="eager", fullgraph=True), loops.sgd(model), rank, 0)
+
+
+@pytest.mark.slow
+def test_a_compiled_exchange_of_ddp_stays_one_graph(pool: Pool) -> None:
+    pool.run(with_python_reducer, 2)

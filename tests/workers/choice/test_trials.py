@@ -209,7 +209,7 @@ def with_observed_order(rank: int, workers: int) -> list[str]:
             model(torch.ones(64)).sum().backward()
             optimizer.step()
     assert rank or "the buckets follow the order of the gradients in the first step" in link.lines
-    trace = model._model.worker.runner.scheduled.manifest.trace
+    trace = model._watched.worker.runner.scheduled.manifest.trace
     model.detach()
     return sorted(trace.weights, key=trace.ready)
 
