@@ -329,9 +329,8 @@ class DistributedDataParallel(TorchDDP):
     def require_backward_grad_sync(self, value: bool) -> None:
         self._require_backward_grad_sync = value
         if self._in_forward and self._watched is not None:
-            self._watched.set_sync(
-                value
-            )  # With manual optimization, Lightning runs backward passes within the forward.
+            # With manual optimization, Lightning runs backward passes within the forward pass.
+            self._watched.set_sync(value)
 
     @cached_property
     def reducer(self) -> Any:  # type: ignore[override]
