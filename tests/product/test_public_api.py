@@ -51,7 +51,7 @@ DOCUMENTED_BY_TORCH = {
     f"DistributedDataParallel.{member}"
     for member in (
         "forward", "require_backward_grad_sync", "reducer", "process_group", "join", "join_hook", "join_device",
-        "register_comm_hook",
+        "join_process_group", "register_comm_hook",
     )
 }  # fmt: skip
 PUBLIC = dict(public_functions())
