@@ -148,7 +148,7 @@ def test_quickstart_sends_at_most_065_bytes_for_a_parameter() -> None:
     found = run("--spec quickstart --shards host", *cases, network="10Gbps")
     for case in COUNTS:
         assert 0.5 < found[case]["bytes"] <= 0.65 and found[case]["are_equal"], case
-        assert found[case]["losses"][-1] < found[case]["losses"][0] / 2 or found[case]["losses"][-1] < 0.1
+        assert found[case]["losses"][-1] < 0.01
     for case in cases[len(COUNTS) :]:
         assert_same_training(found[case], without_relaxc(case), 0.05)
 
@@ -198,7 +198,7 @@ def test_a_delay_and_local_steps_are_refused(spec: str) -> None:
 
 @pytest.mark.slow
 def test_an_optimizer_that_differs_between_ranks_is_refused_after_its_first_step() -> None:
-    assert re.match("RX0605: .* before their exchange 2", with_allreduce("noise_2")["error"])
+    assert re.match("RX0605: .* before step 2", with_allreduce("noise_2")["error"])
 
 
 @pytest.mark.slow
@@ -249,3 +249,4 @@ def test_the_command_deepspeed_takes_the_options_to_other_machines(tmp_path: Pat
         output = output_of(start("-m", "relaxc", "run", "--spec", "quickstart", "--shards", "host", "--", *command))
     found = results_in(output)["train_3"]
     assert found["shards"] == 2 and found["are_equal"] and "attached quickstart" in output, output
+    assert "4 steps have sent" in output, output

@@ -82,8 +82,8 @@ class ZeroExchange:
         self._optimizer = NoUpdate(self.fragments.values(), {})
         self._all_reduce = AllReduce(peers)
         self._model = self._make_model(FragmentModel({names[p]: part for p, part in self.fragments.items()}), peers)
-        self._exchanges = 0
-        self._is_exchanged = False
+        self._steps = 0
+        self._has_new_gradients = False
         engine.relaxed = self._model.relaxed  # This attaches a given plan.
         for name in seams.ADD_GRADIENTS:
             seams.wrap(zero, name, self._add_gradients)
@@ -107,22 +107,21 @@ class ZeroExchange:
 
     def _add_gradients(self, add: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         add(*args, **kwargs)
-        self._is_exchanged = False
+        self._has_new_gradients = True
 
     def _step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._steps += 1
+        if self._steps.bit_count() == 1:
+            self._compare_replicas()
         self.run()
-        self._is_exchanged = False
         return step(*args, **kwargs)
 
     @torch.enable_grad()
     def run(self) -> None:
         """Replace the gradients of the partition by their mean over the replicas, unless that has been done."""
-        if self._is_exchanged:
+        if not self._has_new_gradients:
             return
-        self._is_exchanged = True
-        self._exchanges += 1
-        if self._exchanges.bit_count() == 1:
-            self._compare_replicas()
+        self._has_new_gradients = False
         gradients = self._partition.gradients()
         self._model.before_call((), {}, exchanges=True)  # The run may change its plan here.
         for parameter, fragment in self.fragments.items():
@@ -159,7 +158,7 @@ class ZeroExchange:
         if len(set(self._gather(int(checksum(list(self.fragments.values())))))) > 1:
             raise ExchangeError(
                 "RX0605",
-                f"the replicas of ZeRO have different weights before their exchange {self._exchanges}",
+                f"the replicas of ZeRO have different weights before step {self._steps}",
                 "with --shards, several ranks update each weight. Give all ranks the same settings, and the same "
                 "seed if the optimizer draws random numbers",
             )

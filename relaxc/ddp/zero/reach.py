@@ -72,7 +72,10 @@ def _shard_within_replica(configure: Callable[..., None], engine: Any, *args: An
     configure(engine, *args, **kwargs)
     if engine.zero_optimization() and (groups := own_groups()) is not None:
         seams.require(engine, seams.OF_ENGINE)
-        refuse_engine(engine, groups.replica)
+        try:
+            refuse_engine(engine, groups.replica)
+        except AttributeError as error:
+            raise seams.version_error(f"has no `{error.name}`") from error
         engine.seq_data_parallel_group = groups.replica
         engine.seq_dp_world_size = groups.replica.size()  # A checkpoint records it as the number of its shards.
 

@@ -184,6 +184,8 @@ def read(stage, words):
     engine, sums = start(stage, words), []
     weight = engine.module.block[0].weight
     result = run_steps(engine, words, before_step=lambda: sums.append(float(safe_get_full_grad(weight).abs().sum())))
+    if stage == 3:  # This stage keeps the gradient after the step.
+        sums.append(float(safe_get_full_grad(weight).abs().sum()))
     return result | {"read": [*sums, float(safe_get_full_fp32_param(weight).abs().sum())]}
 
 
@@ -263,6 +265,7 @@ def experts(stage, words):
 def main():
     if "TEST_GPU" in os.environ:  # The pretended hosts share the GPUs of one machine.
         os.environ["LOCAL_RANK"] = os.environ["RANK"]
+        torch.cuda.set_device(int(os.environ["RANK"]))
     deepspeed.init_distributed("nccl" if "TEST_GPU" in os.environ else "gloo")
     for case in sys.argv[1:]:
         function, stage, *words = case.split("_")
