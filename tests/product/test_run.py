@@ -207,7 +207,7 @@ def step(model, caller="__main__"):
     exec("optimizer.step()", {"__name__": caller, "optimizer": torch.optim.SGD(model.parameters(), 0.1)})
 
 step(FullyShardedDataParallel(torch.nn.Linear(2, 2), device_id=torch.device("cpu"), use_orig_params=True))
-step(torch.nn.Linear(2, 2), "deepspeed.runtime.zero.stage_1_and_2")  # the tests have neither of these libraries
+step(torch.nn.Linear(2, 2), "deepspeed.runtime.zero.stage_1_and_2")  # as with stage 0
 step(torch.nn.Linear(2, 2), "megatron.core.optimizer.optimizer")
 step(torch.nn.Linear(2, 2))
 """

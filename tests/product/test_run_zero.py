@@ -35,14 +35,25 @@ REFUSED = {
 }
 CHOICES = ("choose_2_wide_adam_offload", "choose_3_wide_adam", "choose_1_wide_adam_fails")
 COUNTS = tuple(f"count_{stage}_wide_adam{dtype}" for stage in (1, 2, 3) for dtype in ("", "_bf16"))
+LAUNCHES = (
+    AGAINST_DEEPSPEED[:14],
+    AGAINST_DEEPSPEED[14:],
+    ("load_3", *READS),
+    (*SAVES, *REFUSED, "noise_2", "older_3"),
+)
+"""The cases that share their processes. One launch with all cases could exceed HANG on a busy machine."""
+
+
+def result_of(case: str, options: str | None) -> dict[str, Any]:
+    return run(options, *next(cases for cases in LAUNCHES if case in cases))[case]
 
 
 def with_allreduce(case: str) -> dict[str, Any]:
-    return run(EXACT, *AGAINST_DEEPSPEED, "load_3", *READS, *SAVES, *REFUSED, "noise_2", "older_3")[case]
+    return result_of(case, EXACT)
 
 
 def without_relaxc(case: str) -> dict[str, Any]:
-    return run(None, *AGAINST_DEEPSPEED, "load_3", *READS)[case]
+    return result_of(case, None)
 
 
 def check_checkpoint(found: dict[str, Any]) -> None:
