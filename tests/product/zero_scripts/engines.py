@@ -102,7 +102,7 @@ def run_steps(engine, words, steps=STEPS, before_step=lambda: None):
             if number == PASSES - 1 or "unmanaged" not in words:
                 engine.step()
         losses.append(loss.item())
-        norms.append(None if engine.optimizer.overflow else float(engine.get_global_grad_norm()))
+        norms.append(0.0 if engine.optimizer.overflow else float(engine.get_global_grad_norm()))
     return {"losses": losses, "norms": norms, "skipped": engine.skipped_steps, **compare_ranks(engine.module)}
 
 
