@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import loops
 import pytest
@@ -140,6 +141,28 @@ def compare_with_hsdp(_rank: int, _workers: int, names: list[str]) -> list[str]:
 @pytest.mark.slow
 def test_same_bits_as_hsdp(pool: Pool) -> None:
     assert pool.run(compare_with_hsdp, 4, one_in(4, list(SETTINGS))) == [[]] * 4
+
+
+def penalize(model: nn.Module, optimizer: torch.optim.Optimizer, iteration: int, _relaxed: AttachedPlan | None) -> None:
+    """Autograd reaches the penalty before FSDP's reductions in even iterations, and after them in odd iterations."""
+    optimizer.zero_grad()
+    weights: list[Any] = list(model.parameters())
+    terms = [
+        lambda: sharded.loss(model, sharded.batch(dist.get_rank(), iteration)),
+        lambda: 0.1 * torch.stack([weight.square().sum().full_tensor() for weight in weights]).sum(),
+    ]
+    first, second = reversed(terms) if iteration % 2 else terms
+    (first() + second()).backward()  # type: ignore[no-untyped-call]
+    optimizer.step()
+
+
+def with_penalty(_rank: int, _workers: int) -> None:
+    mesh, setting = sharded.make_mesh(), Setting(step=penalize, steps=2)
+    loops.close(sharded.train(setting, mesh, "relax gradients"), sharded.train(setting, mesh, None), tolerance=1e-5)
+
+
+def test_a_loss_may_have_a_penalty_on_the_sharded_weights(pool: Pool) -> None:
+    pool.run(with_penalty, 4)
 
 
 def accumulate_in_relaxc(
