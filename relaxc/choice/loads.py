@@ -1,4 +1,4 @@
-"""Handles the checkpoints that a script loads while torch exchanges the gradients.
+"""Keeps the optimizer states of the replicas equal at rung 0: after a load, and before a switch to a plan.
 
 A checkpoint of a plan with local steps has different optimizer states on each rank. DDP would let such replicas drift
 apart without an error, so the processes compare the loaded states.
@@ -21,7 +21,7 @@ from relaxc.training.state.in_optimizer import StateDictHook, forget_loads, load
 
 
 def saved_rung(model: ChosenModel) -> int:
-    """Return the rung with which the model's loaded optimizer was saved, or 0."""
+    """Return the rung that the loaded checkpoint of the model's optimizer records, or 0 if there is none."""
     entry = loaded_entry(model.module, model.training().optimizers) or {}
     return int(entry.get(RUNG, 0))
 
@@ -57,16 +57,17 @@ class LoadedStates:
 
 
 def _state_tensors(model: ChosenModel) -> list[torch.Tensor]:
-    """Return the states of the model's own weights. An optimizer may also have weights that belong to one rank."""
+    """Return the optimizer states of the model's weights. Its optimizer's other weights may differ by rank."""
     optimizers = model.training().optimizers
     states = [optimizer.state.get(weight, {}) for optimizer in optimizers for weight in model.module.parameters()]
     return [local_part(value) for state in states for value in state.values() if isinstance(value, torch.Tensor)]
 
 
 def make_equal_if_states_differ(model: ChosenModel) -> None:
-    """Average the replicas if their optimizers' states differ, before a plan that needs equal states. Collective.
+    """Average the weights and the optimizer states of the replicas, if these states differ. Collective.
 
-    Under DDP the states differ after join(), or after a step that one rank has skipped.
+    Call it before a switch to a plan that needs equal states. Under DDP the states differ after join(), or after a
+    step that one rank has skipped.
     """
     tensors = _state_tensors(model)
     (checksums,) = Replicas(model.group, model.device).gather([int(checksum(tensors)) if tensors else 0])
@@ -75,7 +76,10 @@ def make_equal_if_states_differ(model: ChosenModel) -> None:
 
 
 def make_models_equal(models: Sequence[ChosenModel]) -> bool:
-    """Average the models that have no plan, with their optimizers, and return whether there were any. Collective."""
+    """Average the weights and the optimizer states of each model that has no plan. Collective.
+
+    Return whether any model was averaged. A model whose optimizer may shard its states is left as it is.
+    """
     averaged = [model for model in models if model.worker is None and not _may_shard_states(model)]
     for model in averaged:
         training = model.training()
@@ -84,8 +88,9 @@ def make_models_equal(models: Sequence[ChosenModel]) -> bool:
 
 
 def _may_shard_states(model: ChosenModel) -> bool:
-    """Whether an optimizer that is not torch's has kept the weights equal, although its states differ. Collective.
+    """Whether the model's optimizer may shard its states over the ranks. Collective.
 
+    This is assumed if the optimizer is not torch's, the weights are equal, and the script doesn't use join().
     Each rank of such an optimizer may hold the states of other elements, which an average would mix up.
     """
     are_torchs = all(type(each).__module__.startswith("torch.optim.") for each in model.training().optimizers)

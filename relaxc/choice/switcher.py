@@ -23,7 +23,7 @@ DIFFERENT_FROZEN = "the frozen parameters differ between the ranks, and a plan w
 
 
 class Switcher:
-    """Lets the processes vote on a switch, and makes it. A rung that fails on any process is ruled out on all."""
+    """Lets the processes vote on a switch, and then switches. A rung that fails on any process is ruled out on all."""
 
     def __init__(self, policy: Policy, reports: Reports, search: Search, log: ChoiceLog) -> None:
         self._policy = policy
@@ -32,12 +32,14 @@ class Switcher:
         self._log = log
 
     def is_due(self, models: Sequence[ChosenModel]) -> bool:
+        """Whether any model is on another rung than the policy names."""
         return any(model.rung != self._policy.rung for model in models)
 
     def switch(self, models: Sequence[ChosenModel], begins_step: bool) -> float | None:
-        """Switch the models, and return the seconds that this has taken. Return None if a process is within a step.
+        """Switch the models to the policy's rung, and return the duration in seconds.
 
-        If a rung fails, it is ruled out, and the models switch to the rung that the policy names then.
+        `begins_step` says whether this process is at the beginning of a step. If any process is not, nothing is
+        switched, and the result is None. A rung that fails is ruled out, and the models take the policy's next choice.
 
         Raises:
             WorkerLost: (RX0602) A process doesn't take part.
@@ -57,17 +59,18 @@ class Switcher:
         return time.perf_counter() - start
 
     def rule_out(self, rung: int, reason: str) -> None:
+        """Exclude a rung from the choice, and log the reason unless the rung was already excluded."""
         if self._policy.rule_out(rung):
             self._log.rules_out(rung, reason, self._policy.rung)
 
     def _vote(self, models: Sequence[ChosenModel], begins_step: bool) -> tuple[StepReport, list[Callable[[], None]]]:
-        """Prepare the switch of each model, and learn whether all processes are prepared."""
+        """Prepare each model. Return the merged report of all processes, and the functions that switch the models."""
         rung, error = self._policy.rung, ""
         switches, checksums = [], {}
         try:
             switches = [model.prepare(rung, self._search.plan(rung)) for model in models if begins_step]
             checksums = _frozen_checksums(models) if switches and rung else {}
-        except Exception as failure:  # noqa: BLE001 - the running exchange is healthy, so no error of a plan ends it
+        except Exception as failure:  # noqa: BLE001 - the present exchange still works, so the run goes on with it
             error = reason_of(failure)
         self._reports.send(StepReport(is_within_step=not begins_step, error=error, checksums=checksums))
         try:
@@ -77,7 +80,7 @@ class Switcher:
 
     @torch.inference_mode(False)  # training can't write to tensors of inference mode
     def _make(self, switches: Sequence[Callable[[], None]]) -> str:
-        """Make the switches, and return why one has failed, or an empty string. All processes get the same result."""
+        """Call the `switches`, and return why one has failed, or an empty string. All processes get this result."""
         try:
             for switch in switches:
                 switch()

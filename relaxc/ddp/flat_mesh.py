@@ -1,6 +1,7 @@
-"""Divides a *flat* mesh, which has one replica, into several replicas for `relaxc run --shards`.
+"""Cuts a *flat* mesh, which has one replica, into several replicas for `relaxc run --shards`.
 
-This is not the default, because each rank then holds more of the model. Without the option, the log shows its effect.
+This is not the default, because each rank then holds more of the model. Without the option, the log says what it
+would change. relaxc/ddp/zero/ uses `count_shards` and `advise_one_replica` for DeepSpeed's ZeRO too.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from relaxc.protocol.parameters import Parameter
 
 LIKELY_SPEC = "quickstart"
-"""The plan that a run without options takes on a slow link."""
+"""The spec that a run without `--spec` and `--up-to` chooses on a slow link."""
 
 has_advised = False
 """Whether the log has said why the spec has no effect on a sharded model."""
@@ -86,7 +87,7 @@ def _cut(mesh: Any, option: str) -> Any:
 
 
 def count_shards(group: dist.ProcessGroup, option: str) -> int:
-    """Return the ranks of each replica for a value of `--shards`. Collective. Raises ModelError (RX0490)."""
+    """Return the number of ranks in a replica for a value of `--shards`. Collective. Raises ModelError (RX0490)."""
     ranks = group.size()
     shards = _ranks_of_a_host(group) if option == "host" else int(option)
     if shards is None:
@@ -105,7 +106,7 @@ def count_shards(group: dist.ProcessGroup, option: str) -> int:
 
 
 def _ranks_of_a_host(group: dist.ProcessGroup) -> int | None:
-    """Return the group's ranks per host, or None if the hosts have unequal or interleaved ranks. Collective."""
+    """Return the number of ranks on each host, or None if it varies or the hosts' ranks interleave. Collective."""
     from relaxc.training.detection import machine
 
     machines: list[Any] = [None] * group.size()
@@ -115,7 +116,7 @@ def _ranks_of_a_host(group: dist.ProcessGroup) -> int | None:
 
 
 class ReplicaCosts(NamedTuple):
-    """Compares one replica of all ranks with a replica on each host."""
+    """The costs of the present run, which has one replica, and of a run with a replica on each host."""
 
     parts: list[Parameter]
     """The trained parameters of one rank, with a replica on each host."""
@@ -124,6 +125,7 @@ class ReplicaCosts(NamedTuple):
     memory_now: int
     """The bytes of a rank's weights, gradients and Adam's states."""
     memory_then: int
+    """The same bytes with a replica on each host."""
 
 
 def advise_replicas(model: nn.Module, others: Sequence[nn.Module]) -> None:
@@ -137,7 +139,7 @@ def advise_replicas(model: nn.Module, others: Sequence[nn.Module]) -> None:
 def advise_one_replica(ranks: dist.ProcessGroup | None, costs_of: Callable[[int], ReplicaCosts]) -> None:
     """Say that the spec has no effect on a model with one replica, and what `--shards` would change. Collective.
 
-    The model is sharded over `ranks`. `costs_of` takes the number of ranks on each host.
+    The model is sharded over `ranks`. `costs_of` returns the costs for a given number of ranks on each host.
     """
     global has_advised  # noqa: PLW0603
     has_advised = True
@@ -155,6 +157,7 @@ def advise_one_replica(ranks: dist.ProcessGroup | None, costs_of: Callable[[int]
 
 
 def _gain_and_memory(costs: ReplicaCosts, hosts: int, shards: int) -> str:
+    """Return the sentences of the advice that say how `--shards host` changes the traffic and the memory."""
     from relaxc.planner import ladder
     from relaxc.schedule.mean_bytes import own_mean_bytes
     from relaxc.schedule.memory_use import count_memory

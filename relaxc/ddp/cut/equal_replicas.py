@@ -1,4 +1,4 @@
-"""Keeps the replicas of each model equal, whether or not the model has a plan.
+"""Makes the replicas of each model equal at its start, and compares them later unless a plan checks this model.
 
 On a flat mesh each weight exists once, so a script may initialize or change it with the random numbers of its rank.
 FSDP only averages gradients, so replicas that differ would never become equal.
@@ -24,7 +24,7 @@ from relaxc.training.model.parameters import attached_workers, is_attached, plai
 from relaxc.training.model.sharded_parameter import drop_gathered_weights, sharded_parameters
 
 COMPARE_EVERY = 128
-"""The steps between two comparisons. Before this step, the replicas are compared at each power of two."""
+"""The number of steps between two comparisons. The steps 1, 2, 4, ..., 64 have a comparison too."""
 
 
 class CutModels:
@@ -38,7 +38,10 @@ class CutModels:
         self._has_differed = False
 
     def add(self, modules: Sequence[nn.Module]) -> None:
-        """Make new modules of `fully_shard` equal, before the script can copy their weights."""
+        """Register modules that `fully_shard` has just sharded, and make their replicas equal at once.
+
+        The script may copy their weights before the first pass, for example into an EMA.
+        """
         inner = {part for module in modules for part in module.modules()}
         for number in [number for number, model in self._models.items() if model in inner]:
             del self._models[number]
@@ -46,7 +49,7 @@ class CutModels:
         self._make_equal(inner.__contains__)
 
     def before_first_pass(self) -> None:
-        """Make all models equal that have not run yet. The script may have initialized them after `fully_shard`."""
+        """Make the replicas of each model that has not run yet equal, since the script may initialize it late."""
         self._has_differed = False
         if self._make_equal(_has_not_run) and dist.get_rank() == 0:
             advise(
@@ -75,7 +78,7 @@ class CutModels:
             )
 
     def refuse_flat_weights(self, model: nn.Module) -> None:
-        """Raises ModelError (RX0496) if the script has put a weight on its own mesh in the place of FSDP's weight."""
+        """Raise ModelError (RX0496) if the script has replaced a weight of FSDP by a DTensor on the flat mesh."""
         for name, module in model.named_modules():
             for key, weight in module.named_parameters(name, recurse=False):
                 if self._cut.is_on_flat_mesh(weight) and getattr(module, "_is_fsdp_managed_module", False):
@@ -87,7 +90,7 @@ class CutModels:
 
     @torch.no_grad()
     def _make_equal(self, selects: Callable[[nn.Module], bool]) -> bool:
-        """Make the selected models equal, and return whether any of them has differed."""
+        """Copy the first replica of each selected model to the others if they differ. Return whether any did."""
         models = {number: model for number, model in self._models.items() if selects(model)}
         parts = {number: found for number, model in models.items() if (found := _parts_without_plan(model))}
         differing = self._differing({number: int(checksum(found)) for number, found in parts.items()})
@@ -97,7 +100,7 @@ class CutModels:
         return bool(differing)
 
     def _differing(self, checksums: dict[int, int]) -> list[int]:
-        """Return the models that all ranks have, and of which any shard differs between the replicas."""
+        """Return the numbers of the models whose replicas differ. A model that some ranks have freed is left out."""
         group = self._cut.flat.get_group()
         ranks: list[Any] = [None] * group.size()
         with own_calls(group):
@@ -112,7 +115,10 @@ def _has_not_run(model: Any) -> bool:
 
 
 def _parts_without_plan(model: nn.Module) -> list[torch.Tensor]:
-    """Return this rank's parts of the weights. A plan checks its own model, and weights on `meta` have no values."""
+    """Return this rank's parts of the weights, or an empty list if they need no comparison here.
+
+    An attached plan checks its own model, and weights on the device `meta` have no values.
+    """
     weights = [weight for weight in sharded_parameters(model) if is_cut(weight)]
     parts = [part for weight in weights for part in plain_parts(weight)]
     return [] if any(map(is_attached, weights)) or any(part.is_meta for part in parts) else parts

@@ -1,6 +1,7 @@
 """Moves loaded DTensors from the script's flat mesh to the mesh of the parameters.
 
-They come from `distribute_tensor` with the script's mesh, or from files that each rank has saved without `--shards`.
+Such tensors come from `distribute_tensor` with the flat mesh, or from files that each rank has saved without
+`--shards`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from relaxc.errors import ModelError
 
 
 def move_state(cut: Cut, state: dict[str, Any], prefix: str = "") -> None:
-    """Replace the DTensors whose keys begin with `prefix`, unless they fit the cut mesh. Collective.
+    """Move the DTensors of `state` whose keys begin with `prefix` to the cut mesh, unless they fit it. Collective.
 
     Raises:
         ModelError: (RX0496) A tensor has another number of shards, or lies on a flat mesh with tensor parallelism.
@@ -43,6 +44,7 @@ def _fits(cut: Cut, value: DTensor) -> bool:
 
 @torch.no_grad()
 def _moved(cut: Cut, value: DTensor) -> torch.Tensor:
+    """Gather a tensor over the flat mesh, and shard it again over the cut mesh. Collective."""
     part = value.to_local()
     # A mesh from a file names the process groups of the run that has saved it.
     flat = DTensor.from_local(part.to(cut.device), cut.flat, value.placements, shape=value.shape, stride=value.stride())

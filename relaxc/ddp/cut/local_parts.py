@@ -1,7 +1,8 @@
-"""Finds a script that combines its local parts over all ranks, and so counts each part once for each replica.
+"""Detects a sum of local parts over all ranks, which counts each part once for each replica.
 
-The script may pass the parts through any code, so their path can't be followed. But the terms of such a sum give it
-away: they are equal on the ranks that have the same shard, whereas a loss differs between these ranks.
+A *local part* is the result of `DTensor.to_local()`, and a *term* is the tensor that one rank passes to `all_reduce`.
+The script may pass the parts through any code, so relaxc can't follow them. It compares the terms instead: terms that
+come from the parts are equal on the ranks that have the same shard, whereas a loss differs between these ranks.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from relaxc.training.comm.collectives import checksum
 from relaxc.training.model.parameters import attached_workers
 
 CHECKED_STEPS, CHECKED_SUMS = 4, 256
-"""Only the first sums are checked, since each check is one more collective call over the slow link."""
+"""The checks end at this step, or after this many sums over a group. Each check is a call over the slow link."""
 SUM_OVER_SHARDS = "sum over the last dimension of `parameter.device_mesh`, or use `full_tensor()` or `clip_grad_norm_`"
 
 
@@ -37,7 +38,7 @@ class LocalParts:
         self._sums = Counter[frozenset[int]]()
         self._has_warned = False
         self._has_read = self._has_read_own_gradients = False
-        """Whether the script has taken a part since its last sum, and whether its replica had its own gradients."""
+        """Whether the script has called `to_local` since its last sum, and whether `_has_own_gradients` held then."""
 
     def add_mesh(self, mesh: Any) -> None:
         """Also check the sums over the mesh of a parameter, which may include the ranks of tensor parallelism."""
@@ -65,7 +66,7 @@ class LocalParts:
         self._has_warned = True
 
     def _check_sum(self, term: torch.Tensor, group: dist.ProcessGroup, caller: FrameType) -> None:
-        """Raises ModelError (RX0496) if the terms of an all-reduce come from the ranks' shards. Collective."""
+        """Raise ModelError (RX0496) if the terms of an all-reduce come from the ranks' shards. Collective."""
         reads = [self._has_read, self._has_read_own_gradients and _has_own_gradients()]
         self._has_read = self._has_read_own_gradients = False
         ranks = frozenset(dist.get_process_group_ranks(group))
@@ -89,19 +90,19 @@ def _comes_from_shards(
     has_read: Sequence[int],
     has_read_own_gradients: Sequence[int],
 ) -> bool:
-    """Judge the terms of a sum. Each argument has a value for each rank."""
+    """Return whether the terms of a sum were computed from local parts. Each argument has a value for each rank."""
     if not any(has_fraction):  # Counts and flags may be equal by chance.
         return False
-    if all(has_read_own_gradients):  # These terms differ between the replicas, as losses do.
+    if all(has_read_own_gradients):  # Such gradients differ between the replicas, so the checksums can't tell.
         return True
-    if len(set(zip(shards, checksums, strict=True))) > len(set(shards)):
+    if len(set(zip(shards, checksums, strict=True))) > len(set(shards)):  # The replicas of a shard differ.
         return False
     # A constant is equal on all ranks. With only one shard, it looks like a value of this shard.
     return len(set(checksums)) > 1 if len(set(shards)) > 1 else all(has_read)
 
 
 def _has_own_gradients() -> bool:
-    """Whether a plan with local steps is between a backward pass and its step."""
+    """Whether `.grad` is this replica's own: a plan with local steps is between a backward pass and its step."""
     runners = [worker.runner for worker in attached_workers()]
     return any(each.passes.awaits_step and not each.scheduled.manifest.keeps_replicas_equal for each in runners)
 

@@ -1,4 +1,4 @@
-"""Records the meshes that `--shards` has cut."""
+"""Describes a mesh that `--shards` has cut into replicas, and recognizes the tensors on it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ import torch.distributed as dist
 from relaxc.training.model.sharded_parameter import is_sharded
 
 NAMES = ("relaxc_replicate", "relaxc_shard")
+"""The names of the two dimensions of a cut mesh."""
 OWN_MESH = "give the script a mesh with replicas, such as data_parallel_replicate_degree in torchtitan"
+"""A remedy that several errors name."""
 
 
 class Cut(NamedTuple):
@@ -26,7 +28,7 @@ class Cut(NamedTuple):
 
     @property
     def shard(self) -> int:
-        """A number for this rank's shard, which is the lowest rank that has it."""
+        """The lowest rank that has this rank's shard. It identifies the shard."""
         return min(dist.get_process_group_ranks(self.peers))
 
     @property

@@ -1,4 +1,4 @@
-"""Shows the script's own sums over a process group to the checks of the cut meshes."""
+"""Wraps `dist.all_reduce`, so that local_parts.py can check the script's own sums."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def with_checks(all_reduce: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def is_script(frame: FrameType) -> bool:
-    """Whether the code belongs to the script or its libraries. torch and relaxc follow the mesh of each tensor."""
+    """Whether `frame` is outside torch and relaxc. These two use the mesh of each tensor, so they need no check."""
     return frame.f_globals.get("__name__", "").partition(".")[0] not in ("torch", "relaxc")
 
 

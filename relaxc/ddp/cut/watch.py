@@ -1,4 +1,4 @@
-"""Passes the script's calls on to the checks of each cut mesh."""
+"""Patches FSDP, DTensor and the optimizers, so that the script's calls run the checks of each cut mesh."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ _watches: dict[Any, MeshWatch] = {}
 
 
 def watch_modules(modules: Sequence[nn.Module], cut: Cut) -> None:
-    """MeshWatch the modules that one call of `fully_shard` has put on a cut mesh. Collective."""
+    """Start the checks of the modules that one call of `fully_shard` has put on a cut mesh. Collective."""
     _change_torch()
     if cut.mesh not in _watches:
         _watches[cut.mesh] = MeshWatch(cut)

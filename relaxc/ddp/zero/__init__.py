@@ -1,5 +1,7 @@
-"""Lets `relaxc run --shards` reach DeepSpeed's ZeRO: ZeRO shards within each replica, and a plan joins the replicas.
+"""Supports DeepSpeed's ZeRO under `relaxc run --shards`.
 
-DeepSpeed is no dependency of relaxc, so these modules import it only within functions. seams.py lists the private
+ZeRO shards the model within each replica, and relaxc averages the gradients of the replicas. Begin with reach.py.
+
+relaxc doesn't depend on DeepSpeed, so these modules import it only within functions. internals.py lists the private
 names of DeepSpeed that they use.
 """

@@ -18,10 +18,11 @@ from relaxc.log import advise
 from relaxc.protocol.parameters import Parameter
 
 OPTIMIZER_BYTES = 12
-"""The bytes of a master weight and of Adam's two moments."""
+"""The optimizer's bytes for each element: a master weight and Adam's two moments, all in fp32."""
 
 
 def advise_of_version() -> None:
+    """Warn on rank 0 if relaxc was not tested with the installed version of DeepSpeed."""
     import deepspeed
 
     if deepspeed.__version__ not in TESTED_VERSIONS and dist.get_rank() == 0:
@@ -40,6 +41,7 @@ def advise_replicas(engine: Any) -> None:
 
 
 def _costs(engine: Any, ranks: int, shards: int) -> flat_mesh.ReplicaCosts:
+    """Estimate the traffic and the memory of one replica of all `ranks`, and of replicas of `shards` ranks."""
     from relaxc.training.model.parameters import DTYPES
 
     if (plan := plan_of(None, None)) is not None:
@@ -61,7 +63,10 @@ def _costs(engine: Any, ranks: int, shards: int) -> flat_mesh.ReplicaCosts:
 
 
 def _bytes_of_zero(engine: Any, elements: int, weights: int) -> int:
-    """Return the bytes that ZeRO reduces and gathers in a step. `elements` are trained, and `weights` are all bytes."""
+    """Return the bytes that ZeRO reduces and gathers in a step.
+
+    `elements` is the number of trained elements, and `weights` is the size of all weights in bytes.
+    """
     stage, passes = engine.zero_optimization_stage(), engine.gradient_accumulation_steps()
     gradients = elements * engine.communication_data_type.itemsize
     if stage == 3:  # The backward pass may gather the weights a second time.
@@ -77,5 +82,5 @@ def _memory(engine: Any, elements: int, weights: int, shards: int) -> int:
     states = elements * OPTIMIZER_BYTES
     if engine.zero_use_cpu_optimizer():
         states, gradients = 0, gradients if stage == 1 else 0
-    sizes = [states, gradients, weights]  # Stage n partitions the first n.
+    sizes = [states, gradients, weights]  # Stage n partitions the first n of these sizes.
     return int(sum(sizes[:stage]) // shards + sum(sizes[stage:]))

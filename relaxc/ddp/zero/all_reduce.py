@@ -1,4 +1,4 @@
-"""The exchange between the replicas of ZeRO while a run without a spec has no plan. It needs no compiler."""
+"""Averages the gradients of ZeRO's replicas while no plan does so: at rung 0, and after a chosen plan has failed."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import torch.distributed as dist
 from relaxc.choice.timer import StepTimer
 
 BUCKET_BYTES = 250 << 20
-"""Gradients are joined up to this size, since each all-reduce costs a latency, and each copy costs memory."""
+"""The size at which a bucket is full. Small buckets need more all-reduces, and large buckets need more memory."""
 
 
 class AllReduce:
-    """Averages gradients exactly, with torch.distributed. It is a `TorchExchange`."""
+    """Averages gradients exactly, with torch.distributed. It implements the protocol `TorchExchange`."""
 
     name = "torch's all-reduce"
     sends_16_bits = False

@@ -18,7 +18,10 @@ from relaxc.errors import ModelError
 
 
 def follow_replicas(engine: Any, shards: int) -> None:
-    """Let the first replica save, or the first replica of each host if the hosts have no common storage."""
+    """Let only the first replica save, and check each checkpoint before the engine loads it.
+
+    With `use_node_local_storage`, the first replica of each host saves.
+    """
     seams.require(engine, seams.OF_SAVING)
     writes = (engine.local_rank if engine.use_node_local_storage() else dist.get_rank()) < shards
     engine.save_non_zero_checkpoint &= writes
@@ -27,7 +30,11 @@ def follow_replicas(engine: Any, shards: int) -> None:
 
 
 def _check_and_load(engine: Any, shards: int, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Raises ModelError (RX0494) if only some ranks see the checkpoint, or if it has another number of shards."""
+    """Check a checkpoint, and then load it with DeepSpeed's method `load`. Collective.
+
+    Raises:
+        ModelError: (RX0494) Only some ranks see the checkpoint, or it has another number of shards.
+    """
     call = inspect.signature(load).bind(*args, **kwargs)
     call.apply_defaults()
     options = call.arguments

@@ -36,7 +36,7 @@ _exchanges: weakref.WeakSet[ZeroExchange] = weakref.WeakSet()
 
 
 def exchange_gradients_of(parameters: Sequence[nn.Parameter]) -> None:
-    """Exchange now, if these parameters have gradients that were not exchanged yet. Collective."""
+    """Exchange any new gradients of the engine that trains these parameters, before its step. Collective."""
     for exchange in _exchanges:
         if parameters and parameters[0] in exchange.fragments:
             exchange.run()
@@ -59,16 +59,17 @@ class FragmentModel(nn.Module):
 
 
 class NoUpdate(torch.optim.Optimizer):
-    """The optimizer whose step ends an iteration of the plan. ZeRO updates the weights afterwards."""
+    """An optimizer that changes nothing. Its step ends an iteration of the plan, and ZeRO then updates the weights."""
 
     def step(self, closure: Any = None) -> Any:
         pass
 
 
 class ZeroExchange:
-    """Hooks into the ZeRO optimizer of an engine, which then keeps this object alive.
+    """Averages the gradients of one engine over the replicas, at the beginning of each step of its ZeRO optimizer.
 
-    Each exchange is a whole iteration of a `FragmentModel`. So a plan and the run's choice see an ordinary loop.
+    Each exchange imitates a whole iteration of a `FragmentModel`: a forward pass, a backward pass and a step. So the
+    plan and the `Chooser` see an ordinary training loop. The hooks on the ZeRO optimizer keep this object alive.
     """
 
     def __init__(self, engine: Any, groups: Groups) -> None:
@@ -84,13 +85,14 @@ class ZeroExchange:
         self._model = self._make_model(FragmentModel({names[p]: part for p, part in self.fragments.items()}), peers)
         self._steps = 0
         self._has_new_gradients = False
-        engine.relaxed = self._model.relaxed  # This attaches a given plan.
+        engine.relaxed = self._model.relaxed  # With --spec, reading this property attaches the plan.
         for name in seams.ADD_GRADIENTS:
             seams.wrap(zero, name, self._add_gradients)
         seams.wrap(zero, "step", self._step)
         _exchanges.add(self)
 
     def _make_model(self, module: FragmentModel, peers: dist.ProcessGroup) -> GivenModel | ModelWithChoice:
+        """Return the object that attaches the plan of `--spec` to `module`, or that chooses a plan for it."""
         own = {"group": peers, "optimizer": self._optimizer, "scaler": None, "sample": NO_TRACE}
         arguments = json.loads(os.environ.get(ATTACH, "{}")) | own
         model: GivenModel | ModelWithChoice
@@ -111,7 +113,7 @@ class ZeroExchange:
 
     def _step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._steps += 1
-        if self._steps.bit_count() == 1:
+        if self._steps.bit_count() == 1:  # steps 1, 2, 4, 8, ...
             self._compare_replicas()
         self.run()
         return step(*args, **kwargs)
@@ -139,7 +141,8 @@ class ZeroExchange:
     def _average_by_plan(self, worker: Worker) -> bool:
         """Average `.grad` of the fragments in place, and return whether that has succeeded in all replicas.
 
-        After a chosen plan has failed, the run can't make ZeRO's states equal again. So no replica may step alone.
+        The run can't make ZeRO's optimizer states equal again once they differ. So if a chosen plan fails in any
+        replica, all replicas must learn of it before they step.
         """
         fragments, scale = list(self.fragments.values()), self._partition.zero.loss_scale
         worker.runner.connection.reducer.set_loss_scale(lambda: scale)
@@ -154,7 +157,10 @@ class ZeroExchange:
         return Replicas(self._model.group, self._model.device).gather([number])[0]
 
     def _compare_replicas(self) -> None:
-        """Raises ExchangeError (RX0605). ZeRO alone updates each weight on only one rank, so its ranks may differ."""
+        """Raise ExchangeError (RX0605) if the replicas have different weights. Collective.
+
+        Without replicas only one rank updates each weight, so a script may give each rank its own seed or settings.
+        """
         if len(set(self._gather(int(checksum(list(self.fragments.values())))))) > 1:
             raise ExchangeError(
                 "RX0605",

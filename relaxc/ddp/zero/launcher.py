@@ -1,4 +1,4 @@
-"""Carries the variables of `relaxc run` to the other machines on which the command `deepspeed` starts workers."""
+"""Passes the environment variables of `relaxc run` to the workers that `deepspeed` starts on other machines."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ import os
 from relaxc.run_environment import SPEC, UP_TO
 
 PACKED = "PYTHON_RELAXC_RUN"
-"""DeepSpeed passes on the variables that begin with PYTHON. It doesn't escape values, so this one is in base64."""
+"""The variable into which the other variables are packed.
+
+DeepSpeed passes on the variables whose names begin with PYTHON. It doesn't escape their values, so this is base64.
+"""
 
 
 def share_environment() -> None:

@@ -1,7 +1,8 @@
 """Finds the *fragments* of a ZeRO optimizer: the elements of each parameter that lie in this rank's partition.
 
-Stages 1 and 2 join the parameters of a group and cut the result, so most fragments are whole or empty. Stage 3 cuts
-each parameter. With 2 shards, and parameters of 6 and 2 elements, the fragments have these sizes:
+A *partition* is DeepSpeed's term for a rank's shard. Stages 1 and 2 concatenate the parameters of a group and split
+the result, so most fragments are whole parameters or empty. Stage 3 splits each parameter. With 2 shards, and
+parameters of 6 and 2 elements, the fragments have these sizes:
 
                       rank 0    rank 1
     stages 1 and 2    4, 0      2, 2
@@ -51,12 +52,12 @@ class JoinedPartition:
         gradients: Tensors = {}
         for group, parameters in enumerate(zero.params_in_partition):
             tensors = [tensor for tensor in lists.get(group) or () if not hasattr(tensor, "_zero_padding")]
-            gradients.update(zip(parameters, tensors, strict=False))  # The padding at the end may lack the mark.
+            gradients.update(zip(parameters, tensors, strict=False))  # The last padding may lack `_zero_padding`.
         return gradients
 
 
 class CutPartition:
-    """The partition of stage 3. Its methods are those of `JoinedPartition`."""
+    """The partition of stage 3. It has the same methods as `JoinedPartition`."""
 
     def __init__(self, zero: Any) -> None:
         seams.require(zero, seams.OF_STAGE_3)
@@ -78,7 +79,7 @@ class CutPartition:
         return {p: read(p, release_swap_buffers=False)[0][: self._size(p)] for p in self._parameters}
 
     def _size(self, parameter: Any) -> int:
-        """Return the elements of a fragment without its padding, which must stay zero."""
+        """Return the number of elements in a fragment, without its padding, which must stay zero."""
         part: int = parameter.partition_numel()
         return max(0, min(part, int(parameter.ds_numel - part * self.zero.dp_process_group.rank())))
 
@@ -87,13 +88,16 @@ Partition = JoinedPartition | CutPartition
 
 
 def _like_gradients(partition: Partition, weights: torch.Tensor, master: torch.Tensor) -> torch.Tensor:
-    """Return the model's weights if their gradients have the same dtype and device, and else the master weights."""
+    """Return `weights` or `master`, whichever has the dtype and the device in which ZeRO keeps the gradients."""
     is_alike = weights.dtype == partition.zero.gradient_accumulation_dtype and weights.device == master.device
     return (weights if is_alike and not partition.is_offloaded else master).detach()
 
 
 def measure_again(partition: Partition, gradients: Tensors) -> None:
-    """Replace the norms that an offloading ZeRO has taken during the backward pass, from this replica's gradients."""
+    """Recompute ZeRO's gradient norms from the averaged `gradients`, if the optimizer is offloaded.
+
+    With offloading, ZeRO computes the norms during the backward pass, when it has only this replica's gradients.
+    """
     zero = partition.zero
     if partition.is_offloaded:
         seams.require(zero, ["norm_for_param_grads"])

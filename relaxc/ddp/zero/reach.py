@@ -1,4 +1,4 @@
-"""Changes DeepSpeed when a process of `relaxc run` imports it.
+"""Patches DeepSpeed when a process of `relaxc run` imports it.
 
 Only the group over which ZeRO partitions becomes smaller. The batch size, the sampler and the groups that a script
 reads from its engine still count all ranks.
@@ -28,7 +28,7 @@ LOCAL_PARTS = [
 
 
 def reach_deepspeed(deepspeed: Any) -> None:
-    """Change the package `deepspeed`, before other code reads its names."""
+    """Patch the package `deepspeed`, before other code imports names from it."""
     launcher.share_environment()
     if not os.environ.get(SHARDS):
         seams.wrap(deepspeed.DeepSpeedEngine, "__init__", _init_and_advise)
@@ -43,7 +43,7 @@ def reach_deepspeed(deepspeed: Any) -> None:
     seams.wrap(deepspeed.zero.Init, "__init__", _partition_within_replica)
     seams.wrap(deepspeed.DeepSpeedEngine, "_configure_distributed_model", _shard_within_replica)
     seams.wrap(deepspeed.DeepSpeedEngine, "__init__", _init_and_join_replicas)
-    for module in (deepspeed.utils, sys.modules["deepspeed.utils.tensor_fragment"]):  # A class hides the module.
+    for module in (deepspeed.utils, sys.modules["deepspeed.utils.tensor_fragment"]):  # A class shadows this name.
         for name in FULL_GRADIENTS:
             seams.wrap(module, name, _after_exchange)
         for name in LOCAL_PARTS:
@@ -81,13 +81,14 @@ def _shard_within_replica(configure: Callable[..., None], engine: Any, *args: An
 
 
 def _init_and_join_replicas(init: Callable[..., None], engine: Any, *args: Any, **kwargs: Any) -> None:
+    """Create the engine, and then add the exchange between the replicas and the handling of their checkpoints."""
     from relaxc.ddp.zero.exchange import ZeroExchange  # Only processes that train need the runtime.
 
     init(engine, *args, **kwargs)
     if not engine.zero_optimization() or (groups := own_groups()) is None:
         advice.advise_replicas(engine)
         return
-    engine.seq_data_parallel_group = engine.data_parallel_group
+    engine.seq_data_parallel_group = engine.data_parallel_group  # Only the optimizer keeps the replica's group.
     checkpoints.follow_replicas(engine, groups.replica.size())
     if engine.basic_optimizer is not None:  # A reference model has no optimizer.
         refuse_optimizer(engine, groups.replica)

@@ -16,7 +16,7 @@ OPTIMIZERS = ("DeepSpeedZeroOptimizer", "DeepSpeedZeroOptimizer_Stage3")
 
 
 def refuse_engine(engine: Any, replica: dist.ProcessGroup) -> None:
-    """Raises ModelError (RX0495) for an unsupported model or configuration. The engine has no optimizer yet."""
+    """Refuse an unsupported model or configuration with RX0495. It is called before the engine has an optimizer."""
     config = engine._config  # noqa: SLF001 - the engine has no method for some of the settings
     zero = config.zero_config
     parameters = list(engine.module.parameters())
@@ -42,7 +42,7 @@ def refuse_engine(engine: Any, replica: dist.ProcessGroup) -> None:
 
 
 def refuse_optimizer(engine: Any, replica: dist.ProcessGroup) -> None:
-    """Raises ModelError: RX0495 for a variant of ZeRO, RX0492 if ZeRO hasn't taken the group of the replica."""
+    """Refuse a variant of ZeRO's optimizer with RX0495, and an optimizer that ignores `replica` with RX0492."""
     name = type(engine.optimizer).__name__
     _refuse_first(
         {"stage 1 with bf16 and grad_accum_dtype fp32": name == "BF16_Optimizer", name: name not in OPTIMIZERS}
@@ -52,6 +52,7 @@ def refuse_optimizer(engine: Any, replica: dist.ProcessGroup) -> None:
 
 
 def _refuse_first(features: Mapping[str, Any]) -> None:
+    """Raise RX0495 for the first feature in use. `features` maps a description to whether the script uses it."""
     for feature, is_used in features.items():
         if is_used:
             raise ModelError(
@@ -62,7 +63,7 @@ def _refuse_first(features: Mapping[str, Any]) -> None:
 
 
 def refuse_local_part(name: str, access: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Raises ModelError (RX0495) with replicas, since a sum over all ranks would count each part several times."""
+    """Refuse a `safe_*_local_*` call with RX0495 if there are replicas, since several ranks then have each part."""
     if own_groups() is not None:
         raise ModelError(
             "RX0495",
@@ -73,7 +74,7 @@ def refuse_local_part(name: str, access: Callable[..., Any], *args: Any, **kwarg
 
 
 def refuse_spec(manifest: Manifest) -> None:
-    """Raises ModelError (RX0493) unless the plan only averages the gradients of the current step."""
+    """Refuse a plan with RX0493, unless it only averages the gradients of the current step."""
     for body in manifest.bodies:
         if body.program is not None or body.staleness != 0:
             raise ModelError(

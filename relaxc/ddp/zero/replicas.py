@@ -13,7 +13,7 @@ from relaxc.run_environment import SHARDS
 
 
 class Groups(NamedTuple):
-    """With 2 hosts of 2 ranks, rank 3 has the `replica` [2, 3] and the `peers` [1, 3]."""
+    """A rank's process groups. With 2 hosts of 2 ranks, rank 3 has the `replica` [2, 3] and the `peers` [1, 3]."""
 
     replica: dist.ProcessGroup
     """The ranks over which ZeRO partitions the model."""
@@ -48,10 +48,11 @@ def make_peers(shards: int, backend: str | None = None) -> Any:
 
 
 class WorldBroadcasts:
-    """Stands for `deepspeed.comm` in the module that partitions the parameters of ZeRO 3.
+    """Replaces `deepspeed.comm` in the module that partitions the parameters of ZeRO 3.
 
     That module broadcasts a parameter within its group after `zero.Init`, `Module.apply` and `GatheredParameters`. The
     script has written the parameter on only one of all ranks, as `from_pretrained` does, so all replicas must get it.
+    This class therefore turns each broadcast within a replica into a broadcast to all ranks.
     """
 
     def __init__(self, comm: Any) -> None:

@@ -1,4 +1,4 @@
-"""The private names of DeepSpeed that relaxc uses, and the refusal of a version that lacks one of them."""
+"""Lists the private names of DeepSpeed that relaxc uses, and refuses a version that lacks one of them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ OF_STAGE_3 = (
 
 
 def require(owner: Any, names: Iterable[str]) -> None:
-    """Raises ModelError (RX0492) if `owner`, an object of DeepSpeed, lacks one of the attributes."""
+    """Raise ModelError (RX0492) if `owner`, an object of DeepSpeed, lacks one of the attributes."""
     for name in names:
         try:
             reduce(getattr, name.split("."), owner)
@@ -42,6 +42,7 @@ def require(owner: Any, names: Iterable[str]) -> None:
 
 
 def version_error(difference: str) -> ModelError:
+    """Return the error RX0492. `difference` says how this version differs from the tested versions."""
     import deepspeed
 
     return ModelError(
