@@ -51,7 +51,7 @@ class Switcher:
             if vote.is_within_step:
                 return None
             refusal = vote.error or (DIFFERENT_FROZEN if vote.has_different_tensors else "")
-            if failure := refusal or self._make(switches):
+            if failure := refusal or self._run_switches(switches):
                 self.rule_out(self._policy.rung, failure)
                 drops_plan = True
         if drops_plan:
@@ -79,7 +79,7 @@ class Switcher:
             raise WorkerLost("RX0602", f"the run can't change its plan, since {failure}") from None
 
     @torch.inference_mode(False)  # training can't write to tensors of inference mode
-    def _make(self, switches: Sequence[Callable[[], None]]) -> str:
+    def _run_switches(self, switches: Sequence[Callable[[], None]]) -> str:
         """Call the `switches`, and return why one has failed, or an empty string. All processes get this result."""
         try:
             for switch in switches:

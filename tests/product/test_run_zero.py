@@ -213,7 +213,7 @@ def test_an_optimizer_that_differs_between_ranks_is_refused_after_its_first_step
 
 
 @pytest.mark.slow
-def test_a_version_with_other_seams_is_refused() -> None:
+def test_a_version_with_other_internals_is_refused() -> None:
     assert re.match(r"RX0492: .* has no `_fill_missing.*\s.*deepspeed==0\.20", with_allreduce("older_3")["error"])
 
 

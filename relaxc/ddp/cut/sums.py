@@ -22,7 +22,7 @@ def with_checks(all_reduce: Callable[..., Any]) -> Callable[..., Any]:
     def replaced(tensor: Any, op: Any = dist.ReduceOp.SUM, group: Any = None, async_op: bool = False) -> Any:
         if not torch.compiler.is_compiling() and checks and is_script(caller := sys._getframe(1)):  # noqa: SLF001
             over = dist.group.WORLD if group is None else group
-            if op == dist.ReduceOp.SUM and isinstance(over, dist.ProcessGroup) and _has_real_values(tensor):
+            if op == dist.ReduceOp.SUM and isinstance(over, dist.ProcessGroup) and _is_dense_float(tensor):
                 for check in checks:
                     check(tensor.detach(), over, caller)
         return all_reduce(tensor, op, group, async_op)
@@ -35,5 +35,5 @@ def is_script(frame: FrameType) -> bool:
     return frame.f_globals.get("__name__", "").partition(".")[0] not in ("torch", "relaxc")
 
 
-def _has_real_values(tensor: torch.Tensor) -> bool:
+def _is_dense_float(tensor: torch.Tensor) -> bool:
     return type(tensor) is torch.Tensor and tensor.is_floating_point() and tensor.layout == torch.strided

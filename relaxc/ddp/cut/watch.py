@@ -30,14 +30,14 @@ class MeshWatch:
 
     def __init__(self, cut: Cut) -> None:
         self.cut = cut
-        self.replicas = CutModels(cut)
+        self.models = CutModels(cut)
         self.parts = LocalParts(cut)
         self._steps = 0
 
     def before_first_pass(self, model: nn.Module) -> None:
         """Begin the checks anew, since each model may have a loop of its own."""
-        self.replicas.refuse_flat_weights(model)
-        self.replicas.before_first_pass()
+        self.models.refuse_flat_weights(model)
+        self.models.before_first_pass()
         self.parts.start_checks()
         self._steps = 0
 
@@ -45,7 +45,7 @@ class MeshWatch:
         self._steps += 1
         if self._steps == CHECKED_STEPS:
             self.parts.stop_checks()
-        self.replicas.before_step(self._steps)
+        self.models.before_step(self._steps)
 
 
 _watches: dict[Any, MeshWatch] = {}
@@ -63,7 +63,7 @@ def watch_modules(modules: Sequence[nn.Module], cut: Cut) -> None:
         for mesh in {weight.device_mesh for weight in sharded_parameters(module) if is_cut(weight)}:  # type: ignore[attr-defined]
             _watches[mesh] = watch
             watch.parts.add_mesh(mesh)
-    watch.replicas.add(modules)
+    watch.models.add(modules)
 
 
 def _watches_of(weights: Sequence[Any]) -> list[MeshWatch]:

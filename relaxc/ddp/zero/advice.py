@@ -12,8 +12,8 @@ import torch.distributed as dist
 
 from relaxc.ddp import flat_mesh
 from relaxc.ddp.wrapper import plan_of
+from relaxc.ddp.zero.internals import TESTED_VERSIONS
 from relaxc.ddp.zero.refusals import refuse_spec
-from relaxc.ddp.zero.seams import TESTED_VERSIONS
 from relaxc.log import advise
 from relaxc.protocol.parameters import Parameter
 

@@ -13,20 +13,20 @@ from typing import Any
 
 import torch.distributed as dist
 
-from relaxc.ddp.zero import seams
+from relaxc.ddp.zero import internals
 from relaxc.errors import ModelError
 
 
-def follow_replicas(engine: Any, shards: int) -> None:
+def adapt_to_replicas(engine: Any, shards: int) -> None:
     """Let only the first replica save, and check each checkpoint before the engine loads it.
 
     With `use_node_local_storage`, the first replica of each host saves.
     """
-    seams.require(engine, seams.OF_SAVING)
+    internals.require(engine, internals.OF_SAVING)
     writes = (engine.local_rank if engine.use_node_local_storage() else dist.get_rank()) < shards
     engine.save_non_zero_checkpoint &= writes
     engine.save_zero_checkpoint = writes and engine.basic_optimizer is not None
-    seams.wrap(engine, "load_checkpoint", partial(_check_and_load, engine, shards))
+    internals.wrap(engine, "load_checkpoint", partial(_check_and_load, engine, shards))
 
 
 def _check_and_load(engine: Any, shards: int, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

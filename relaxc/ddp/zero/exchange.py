@@ -15,9 +15,9 @@ from torch import nn
 from relaxc.choice.equalize import Replicas
 from relaxc.ddp.models import GivenModel, ModelWithChoice, limit_of
 from relaxc.ddp.wrapper import plan_of
-from relaxc.ddp.zero import seams
+from relaxc.ddp.zero import internals
 from relaxc.ddp.zero.all_reduce import AllReduce
-from relaxc.ddp.zero.partitions import CutPartition, JoinedPartition, measure_again
+from relaxc.ddp.zero.partitions import Stage1And2Partition, Stage3Partition, recompute_norms
 from relaxc.ddp.zero.refusals import refuse_spec
 from relaxc.ddp.zero.replicas import Groups, make_peers
 from relaxc.errors import ExchangeError
@@ -74,7 +74,7 @@ class ZeroExchange:
 
     def __init__(self, engine: Any, groups: Groups) -> None:
         zero = engine.optimizer
-        self._partition = CutPartition(zero) if engine.zero_optimization_stage() == 3 else JoinedPartition(zero)
+        self._partition = Stage3Partition(zero) if engine.zero_optimization_stage() == 3 else Stage1And2Partition(zero)
         # Offloaded gradients are in host memory, which NCCL can't send.
         peers = make_peers(groups.replica.size(), "gloo") if self._partition.is_offloaded else groups.peers
         weights = self._partition.weights()
@@ -86,9 +86,9 @@ class ZeroExchange:
         self._steps = 0
         self._has_new_gradients = False
         engine.relaxed = self._model.relaxed  # With --spec, reading this property attaches the plan.
-        for name in seams.ADD_GRADIENTS:
-            seams.wrap(zero, name, self._add_gradients)
-        seams.wrap(zero, "step", self._step)
+        for name in internals.ADD_GRADIENTS:
+            internals.wrap(zero, name, self._add_gradients)
+        internals.wrap(zero, "step", self._step)
         _exchanges.add(self)
 
     def _make_model(self, module: FragmentModel, peers: dist.ProcessGroup) -> GivenModel | ModelWithChoice:
@@ -136,7 +136,7 @@ class ZeroExchange:
             gradient.detach().copy_(mean.view_as(gradient))  # no copy if they share their memory
         self._optimizer.step()
         self._optimizer.zero_grad()
-        measure_again(self._partition, gradients)
+        recompute_norms(self._partition, gradients)
 
     def _average_by_plan(self, worker: Worker) -> bool:
         """Average `.grad` of the fragments in place, and return whether that has succeeded in all replicas.

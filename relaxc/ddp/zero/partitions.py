@@ -16,17 +16,17 @@ from typing import Any
 import torch
 from torch import nn
 
-from relaxc.ddp.zero import seams
+from relaxc.ddp.zero import internals
 
 Tensors = dict[nn.Parameter, torch.Tensor]
 """A tensor of ZeRO for each parameter of the script. A write to it changes ZeRO's own memory."""
 
 
-class JoinedPartition:
+class Stage1And2Partition:
     """The partition of stage 1 or 2."""
 
     def __init__(self, zero: Any) -> None:
-        seams.require(zero, seams.OF_STAGES_1_AND_2)
+        internals.require(zero, internals.OF_STAGES_1_AND_2)
         self.zero = zero
         self.is_offloaded: bool = zero.cpu_offload
 
@@ -56,11 +56,11 @@ class JoinedPartition:
         return gradients
 
 
-class CutPartition:
-    """The partition of stage 3. It has the same methods as `JoinedPartition`."""
+class Stage3Partition:
+    """The partition of stage 3. It has the same methods as `Stage1And2Partition`."""
 
     def __init__(self, zero: Any) -> None:
-        seams.require(zero, seams.OF_STAGE_3)
+        internals.require(zero, internals.OF_STAGE_3)
         self.zero = zero
         self.is_offloaded: bool = zero.offload_optimizer
         self._parameters = [parameter for group in zero.fp16_groups for parameter in group]
@@ -84,7 +84,7 @@ class CutPartition:
         return max(0, min(part, int(parameter.ds_numel - part * self.zero.dp_process_group.rank())))
 
 
-Partition = JoinedPartition | CutPartition
+Partition = Stage1And2Partition | Stage3Partition
 
 
 def _like_gradients(partition: Partition, weights: torch.Tensor, master: torch.Tensor) -> torch.Tensor:
@@ -93,14 +93,14 @@ def _like_gradients(partition: Partition, weights: torch.Tensor, master: torch.T
     return (weights if is_alike and not partition.is_offloaded else master).detach()
 
 
-def measure_again(partition: Partition, gradients: Tensors) -> None:
+def recompute_norms(partition: Partition, gradients: Tensors) -> None:
     """Recompute ZeRO's gradient norms from the averaged `gradients`, if the optimizer is offloaded.
 
     With offloading, ZeRO computes the norms during the backward pass, when it has only this replica's gradients.
     """
     zero = partition.zero
     if partition.is_offloaded:
-        seams.require(zero, ["norm_for_param_grads"])
+        internals.require(zero, ["norm_for_param_grads"])
         zero.local_overflow = False  # ZeRO finds an overflow of any replica in the new norms.
         for parameter, gradient in gradients.items():
             zero.norm_for_param_grads[zero.get_param_id(parameter)] = gradient.double().norm()

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from relaxc.ddp.zero import advice, checkpoints, launcher, seams
+from relaxc.ddp.zero import advice, checkpoints, internals, launcher
 from relaxc.ddp.zero.refusals import refuse_engine, refuse_local_part, refuse_optimizer
 from relaxc.ddp.zero.replicas import WorldBroadcasts, own_groups
 from relaxc.errors import ModelError
@@ -31,23 +31,23 @@ def reach_deepspeed(deepspeed: Any) -> None:
     """Patch the package `deepspeed`, before other code imports names from it."""
     launcher.share_environment()
     if not os.environ.get(SHARDS):
-        seams.wrap(deepspeed.DeepSpeedEngine, "__init__", _init_and_advise)
+        internals.wrap(deepspeed.DeepSpeedEngine, "__init__", _init_and_advise)
         return
     try:
-        seams.require(deepspeed, seams.OF_PACKAGE)
+        internals.require(deepspeed, internals.OF_PACKAGE)
     except ModelError:  # Trainer imports DeepSpeed also for a script that doesn't use it, so the error must wait.
-        seams.wrap(deepspeed, "initialize", lambda *_, **__: seams.require(deepspeed, seams.OF_PACKAGE))
+        internals.wrap(deepspeed, "initialize", lambda *_, **__: internals.require(deepspeed, internals.OF_PACKAGE))
         return
     partition_parameters = deepspeed.runtime.zero.partition_parameters
     partition_parameters.dist = WorldBroadcasts(partition_parameters.dist)
-    seams.wrap(deepspeed.zero.Init, "__init__", _partition_within_replica)
-    seams.wrap(deepspeed.DeepSpeedEngine, "_configure_distributed_model", _shard_within_replica)
-    seams.wrap(deepspeed.DeepSpeedEngine, "__init__", _init_and_join_replicas)
+    internals.wrap(deepspeed.zero.Init, "__init__", _partition_within_replica)
+    internals.wrap(deepspeed.DeepSpeedEngine, "_configure_distributed_model", _shard_within_replica)
+    internals.wrap(deepspeed.DeepSpeedEngine, "__init__", _init_with_exchange)
     for module in (deepspeed.utils, sys.modules["deepspeed.utils.tensor_fragment"]):  # A class shadows this name.
         for name in FULL_GRADIENTS:
-            seams.wrap(module, name, _after_exchange)
+            internals.wrap(module, name, _after_exchange)
         for name in LOCAL_PARTS:
-            seams.wrap(module, name, partial(refuse_local_part, name))
+            internals.wrap(module, name, partial(refuse_local_part, name))
 
 
 def _init_and_advise(init: Callable[..., None], engine: Any, *args: Any, **kwargs: Any) -> None:
@@ -71,16 +71,16 @@ def _shard_within_replica(configure: Callable[..., None], engine: Any, *args: An
     """Let the engine broadcast its weights to all ranks, and then give it this replica's group for its optimizer."""
     configure(engine, *args, **kwargs)
     if engine.zero_optimization() and (groups := own_groups()) is not None:
-        seams.require(engine, seams.OF_ENGINE)
+        internals.require(engine, internals.OF_ENGINE)
         try:
             refuse_engine(engine, groups.replica)
         except AttributeError as error:
-            raise seams.version_error(f"has no `{error.name}`") from error
+            raise internals.version_error(f"has no `{error.name}`") from error
         engine.seq_data_parallel_group = groups.replica
         engine.seq_dp_world_size = groups.replica.size()  # A checkpoint records it as the number of its shards.
 
 
-def _init_and_join_replicas(init: Callable[..., None], engine: Any, *args: Any, **kwargs: Any) -> None:
+def _init_with_exchange(init: Callable[..., None], engine: Any, *args: Any, **kwargs: Any) -> None:
     """Create the engine, and then add the exchange between the replicas and the handling of their checkpoints."""
     from relaxc.ddp.zero.exchange import ZeroExchange  # Only processes that train need the runtime.
 
@@ -89,7 +89,7 @@ def _init_and_join_replicas(init: Callable[..., None], engine: Any, *args: Any, 
         advice.advise_replicas(engine)
         return
     engine.seq_data_parallel_group = engine.data_parallel_group  # Only the optimizer keeps the replica's group.
-    checkpoints.follow_replicas(engine, groups.replica.size())
+    checkpoints.adapt_to_replicas(engine, groups.replica.size())
     if engine.basic_optimizer is not None:  # A reference model has no optimizer.
         refuse_optimizer(engine, groups.replica)
         advice.advise_of_version()

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from relaxc.ddp.zero import seams
+from relaxc.ddp.zero import internals
 from relaxc.ddp.zero.replicas import own_groups
 from relaxc.errors import ModelError
 from relaxc.manifest import Manifest
@@ -48,7 +48,7 @@ def refuse_optimizer(engine: Any, replica: dist.ProcessGroup) -> None:
         {"stage 1 with bf16 and grad_accum_dtype fp32": name == "BF16_Optimizer", name: name not in OPTIMIZERS}
     )
     if engine.optimizer.dp_process_group is not replica:
-        raise seams.version_error("doesn't partition over `seq_data_parallel_group`")
+        raise internals.version_error("doesn't partition over `seq_data_parallel_group`")
 
 
 def _refuse_first(features: Mapping[str, Any]) -> None:
