@@ -23,7 +23,7 @@ from benchmarks.support.results import Results, Row
 
 RESULTS = Results.beside(__file__)
 MODELS = ("DDP", "DDP with the hook for float16", "FSDP2 with 2 replicas")
-STEPS, TURNS = 120, 2
+STEPS, TURNS = 120, 3
 SLEEP = 0.047
 """The seconds for which a step pretends to compute."""
 

@@ -113,6 +113,10 @@ def targets() -> Iterator[Target]:
         "GPT-2: traced step relative to an untraced step": (1.02, in_order / untraced),
         "layers out of order: traced step relative to an untraced step": (0.9, reversed_order / untraced_reversed),
         "`quickstart`: added processor time relative to DDP": (0.8, _added("quickstart") / _added("DDP")),
+        **{
+            f"{name}, where no plan pays: step relative to torch's": (1.01, row["relaxc"] / row["torch"])
+            for name, row in OVERHEAD.one().items()
+        },
         **dict(_bounds_of_choice()),
     }
     return (Target(name, bound, measured, at_most=True) for name, (bound, measured) in bounds.items())

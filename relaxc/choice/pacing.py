@@ -7,7 +7,7 @@ import math
 from relaxc.choice.reports import StepReport
 from relaxc.choice.times import SAMPLES, TypicalStep
 
-SECONDS_BETWEEN_REPORTS = 0.5
+SECONDS_BETWEEN_REPORTS = 1.0
 SECONDS_WHILE_SEARCHING = 0.1
 SECONDS_PER_PROCESS = 0.01
 """Rank 0 merges all reports, so a run with many processes reports less often."""
