@@ -60,7 +60,7 @@ class ChoiceLog:
         )
 
     def sees_no_step(self) -> None:
-        self._say(f"the run stays with {self._own_name} as long as no torch.optim.Optimizer updates the model")
+        self._say(f"the run stays with {self.name_of(0)} as long as no torch.optim.Optimizer updates the model")
 
     def has_no_reports(self, reason: str) -> None:
         self._say(f"the run no longer changes its plan, since {reason}", logging.WARNING)

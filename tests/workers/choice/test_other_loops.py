@@ -218,3 +218,16 @@ def with_python_reducer(rank: int, workers: int) -> None:
 @pytest.mark.slow
 def test_a_compiled_exchange_of_ddp_stays_one_graph(pool: Pool) -> None:
     pool.run(with_python_reducer, 2)
+
+
+def without_optimizer(rank: int, workers: int) -> list[str]:
+    with simulated_link("ab", 1.0) as link, patch("relaxc.choice.chooser.EXCHANGES_WITHOUT_STEP", 4):
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        for step in range(8):
+            loops.backward(model, rank, step)
+    return link.lines
+
+
+def test_the_log_says_why_a_loop_without_an_optimizer_stays_with_torch(pool: Pool) -> None:
+    line = "the run stays with torch's DDP as long as no torch.optim.Optimizer updates the model"
+    assert pool.run(without_optimizer, 2) == [[line], []]
