@@ -163,8 +163,9 @@ def test_evaluations_and_checkpoints_see_one_model_and_a_load_is_the_truth(spec:
     )
 
 
-def test_without_a_spec_all_shards_switch_to_one_plan_on_a_slow_link() -> None:
-    found = run("", "plain", "until_switch", network="10Mbps")["until_switch"]
+@pytest.mark.parametrize(("options", "case"), [("", "until_switch"), ("--shards host", "flat_until_switch")])
+def test_without_a_spec_all_shards_switch_to_one_plan_on_a_slow_link(options: str, case: str) -> None:
+    found = run(options, "plain", case, network="10Mbps")[case]
     assert "the run switches to" in found["log"] and "no effect" not in found["log"], found["log"]
     assert all(rungs == found["rungs"][0] for rungs in found["rungs"]) and len(set(found["bits"])) == 1
     assert found["losses"][-1] < found["losses"][0]
@@ -222,6 +223,12 @@ def test_a_sum_of_local_parts_over_several_replicas_is_refused(options: str) -> 
     right = cut(options, "norm_over_last")
     assert right["ratios"] == pytest.approx([1] * 3, rel=1e-5)
     assert re.search(r"plain.py:\d+ takes a rank's part of a tensor", right["output"])
+
+
+def test_metrics_that_are_equal_by_chance_pass_and_a_norm_without_to_local_is_refused() -> None:
+    found = run("--shards 2", "plain", "metrics", "private_norm")
+    assert "error" not in found["metrics"], found["metrics"]
+    assert "sums a value of the local shards" in found["private_norm"]["error"]
 
 
 @pytest.mark.parametrize("options", EXACT)

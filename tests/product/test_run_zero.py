@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -116,6 +117,16 @@ def test_the_script_reads_the_gradient_of_all_replicas(case: str) -> None:
 
 
 @pytest.mark.slow
+def test_a_number_of_shards_need_not_be_the_ranks_of_a_host() -> None:
+    cases = ("train_1", "train_2_offload", "train_3")
+    found = run("--spec allreduce --shards 1", "alone_0", *cases, "save_3_adam")
+    for case in cases:
+        assert found[case]["shards"] == 1
+        assert_same_training(found[case], found["alone_0"])
+    check_checkpoint(found["save_3_adam"])
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("case", SAVES)
 def test_checkpoints_and_exports_are_right(case: str) -> None:
     check_checkpoint(with_allreduce(case))
@@ -187,6 +198,14 @@ def test_without_a_spec_the_run_tries_a_plan_and_goes_back_when_the_link_recover
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("kind", ["tensor", "sequence"])
+def test_tensor_and_sequence_parallelism_are_refused(kind: str) -> None:
+    """Each case has its own processes, since DeepSpeed keeps the groups of its parallelism."""
+    case = f"train_2_{kind}"
+    assert re.match(f"RX0495: .* {kind} parallelism", run(EXACT, case)[case]["error"])
+
+
+@pytest.mark.slow
 def test_the_replicas_stay_equal_if_a_chosen_plan_fails() -> None:
     found = run("--shards host", *CHOICES, script="choice")[CHOICES[2]]
     assert found["on_slow_link"] == "quickstart" != found["rung"] and found["last"]["are_equal"], found["lines"]
@@ -246,6 +265,8 @@ def test_the_command_deepspeed_takes_the_options_to_other_machines(tmp_path: Pat
     (tmp_path / "pdsh").write_text(PDSH)
     (tmp_path / "pdsh").chmod(0o755)
     (tmp_path / "hosts").write_text("first slots=2\nsecond slots=2\n")
+    # accelerate leaves the variables of an earlier run in this file.
+    (tmp_path / ".deepspeed_env").write_text("RELAXC_SPEC=bf16\nRELAXC_RUN_SHARDS=1\n")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     launcher = [
@@ -261,3 +282,29 @@ def test_the_command_deepspeed_takes_the_options_to_other_machines(tmp_path: Pat
     found = results_in(output)["train_3"]
     assert found["shards"] == 2 and found["are_equal"] and "attached quickstart" in output, output
     assert "4 steps have sent" in output, output
+
+
+LAUNCHERS = {
+    "torchrun": "torch.distributed.run --nnodes 2 --nproc-per-node 2 --node-rank {host} --master-addr 127.0.0.1 "
+    "--master-port {port} {scripts}/engines.py train_3 alone_0",
+    "accelerate": "accelerate.commands.launch --use_deepspeed --zero_stage 3 --gradient_clipping 0.5 --num_machines 2 "
+    "--gradient_accumulation_steps 2 --num_processes 4 --deepspeed_multinode_launcher standard --machine_rank {host} "
+    "--same_network --main_process_ip 127.0.0.1 --main_process_port {port} {scripts}/accelerated.py",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("launcher", LAUNCHERS)
+def test_a_launcher_on_each_machine_starts_a_replica(launcher: str, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    port, hosts = free_port(), []
+    for host in range(2):
+        monkeypatch.setenv("RELAXC_HOST", str(host))
+        command = [word.format(host=host, port=port, scripts=SCRIPTS) for word in LAUNCHERS[launcher].split()]
+        with with_deepspeed():
+            hosts.append(start("-m", "relaxc", "run", "--shards", "host", "--", sys.executable, "-m", *command))
+    with ThreadPoolExecutor() as pool:
+        output = "".join(pool.map(output_of, hosts))
+    found = results_in(output)
+    assert found["train_3"]["shards"] == 2 and "no effect" not in output, output
+    assert_same_training(found["train_3"], found["alone_0"])

@@ -3,14 +3,14 @@
 A *local part* is the result of `DTensor.to_local()`, and a *term* is the tensor that one rank passes to `all_reduce`.
 The script may pass the parts through any code, so relaxc can't follow them. It compares the terms instead: terms that
 come from the parts are equal on the ranks that have the same shard, whereas a loss differs between these ranks.
+An accuracy or a loss in bf16 can be equal by chance. So the terms must follow `to_local`, or recur in several steps.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -25,6 +25,8 @@ from relaxc.training.model.parameters import attached_workers
 
 CHECKED_STEPS, CHECKED_SUMS = 4, 256
 """The checks end at this step, or after this many sums over a group. Each check is a call over the slow link."""
+SUSPECT_STEPS = 3
+"""A sum is refused if its terms seem to come from the shards in this many steps in a row, each with new values."""
 SUM_OVER_SHARDS = "sum over the last dimension of `parameter.device_mesh`, or use `full_tensor()` or `clip_grad_norm_`"
 
 
@@ -36,6 +38,12 @@ class LocalParts:
         self._groups = {ranks_of(cut.flat), frozenset(dist.get_process_group_ranks(cut.peers))}
         """The ranks of the groups whose sums are checked. All these ranks have the mesh, so they check together."""
         self._sums = Counter[frozenset[int]]()
+        self._steps = Counter[int]()
+        """The steps of each optimizer, by its id."""
+        self._calls = Counter[str]()
+        """The sums of each line of the script since the last step."""
+        self._suspects: dict[int, set[tuple[int, ...]]] = {}
+        """Maps the key of a sum to the checksums of its terms, as long as they seem to come from the shards."""
         self._has_warned = False
         self._has_read = self._has_read_own_gradients = False
         """Whether the script has called `to_local` since its last sum, and whether `_has_own_gradients` held then."""
@@ -45,13 +53,16 @@ class LocalParts:
         self._groups.add(ranks_of(mesh))
 
     def start_checks(self) -> None:
-        self._sums.clear()
+        for record in (self._sums, self._steps, self._calls, self._suspects):
+            record.clear()
         self._has_read = self._has_read_own_gradients = False
         if self._check_sum not in sums.checks:
             sums.checks.append(self._check_sum)
 
-    def stop_checks(self) -> None:
-        if self._check_sum in sums.checks:
+    def before_step(self, optimizer: torch.optim.Optimizer) -> None:
+        self._calls.clear()
+        self._steps[id(optimizer)] += 1
+        if self._steps[id(optimizer)] == CHECKED_STEPS and self._check_sum in sums.checks:
             sums.checks.remove(self._check_sum)
 
     def note_read(self, caller: FrameType) -> None:
@@ -73,32 +84,56 @@ class LocalParts:
         self._sums[ranks] += 1
         if ranks not in self._groups or self._sums[ranks] > CHECKED_SUMS:
             return
-        own = [self._cut.shard, int(checksum([term])), bool(term.frac().nan_to_num().any()), *reads]
-        if _comes_from_shards(*Replicas(group, term.device).gather(own)):
+        self._calls[place := _place(caller)] += 1
+        own = [hash((place, self._calls[place])), self._cut.shard, *_describe(term), *reads]
+        if self._is_certain(Terms(*Replicas(group, term.device).gather(own))):
             raise ModelError(
                 "RX0496",
-                f"{_place(caller)} sums a value of the local shards over {len(ranks)} ranks. --shards has made "
+                f"{place} sums a value of the local shards over {len(ranks)} ranks. --shards has made "
                 f"{self._cut.mesh.size(0)} replicas, so the sum would count each shard that many times",
                 f"{SUM_OVER_SHARDS}. Otherwise leave out --shards, or {OWN_MESH}",
             )
 
+    def _is_certain(self, terms: Terms) -> bool:
+        """Return whether the terms come from local parts, and are unlikely to be equal by chance."""
+        key = terms.keys[0]  # The ranks may call from different lines, but must all decide alike.
+        if not _seem_to_come_from_shards(terms):
+            self._suspects.pop(key, None)
+            return False
+        self._suspects.setdefault(key, set()).add(terms.checksums)
+        return (all(terms.has_read) and any(terms.is_precise)) or len(self._suspects[key]) == SUSPECT_STEPS
 
-def _comes_from_shards(
-    shards: Sequence[int],
-    checksums: Sequence[int],
-    has_fraction: Sequence[int],
-    has_read: Sequence[int],
-    has_read_own_gradients: Sequence[int],
-) -> bool:
-    """Return whether the terms of a sum were computed from local parts. Each argument has a value for each rank."""
-    if not any(has_fraction):  # Counts and flags may be equal by chance.
+
+class Terms(NamedTuple):
+    """Describes the terms of one sum. Each field has a value for each rank."""
+
+    keys: tuple[int, ...]
+    """A number for the line of the script, and for the count of its sums in this step."""
+    shards: tuple[int, ...]
+    checksums: tuple[int, ...]
+    has_fraction: tuple[int, ...]
+    is_precise: tuple[int, ...]
+    """Whether the term has more digits than bf16."""
+    has_read: tuple[int, ...]
+    has_read_own_gradients: tuple[int, ...]
+
+
+def _describe(term: torch.Tensor) -> list[int]:
+    """Return this rank's values for `checksums`, `has_fraction` and `is_precise` of `Terms`."""
+    finite = term.nan_to_num(0, 0, 0)
+    return [int(checksum([finite])), bool(finite.frac().any()), bool((finite != finite.bfloat16()).any())]
+
+
+def _seem_to_come_from_shards(terms: Terms) -> bool:
+    if not any(terms.has_fraction):  # Counts and flags are often equal.
         return False
-    if all(has_read_own_gradients):  # Such gradients differ between the replicas, so the checksums can't tell.
+    if all(terms.has_read_own_gradients):  # Such gradients differ between the replicas, so the checksums can't tell.
         return True
-    if len(set(zip(shards, checksums, strict=True))) > len(set(shards)):  # The replicas of a shard differ.
+    shards = len(set(terms.shards))
+    if len(set(zip(terms.shards, terms.checksums, strict=True))) > shards:  # The replicas of a shard differ.
         return False
     # A constant is equal on all ranks. With only one shard, it looks like a value of this shard.
-    return len(set(checksums)) > 1 if len(set(shards)) > 1 else all(has_read)
+    return len(set(terms.checksums)) > 1 if shards > 1 else all(terms.has_read)
 
 
 def _has_own_gradients() -> bool:

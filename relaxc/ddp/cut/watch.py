@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from relaxc.ddp.cut import sums
 from relaxc.ddp.cut.equal_replicas import CutModels
 from relaxc.ddp.cut.loads import move_state
-from relaxc.ddp.cut.local_parts import CHECKED_STEPS, LocalParts
+from relaxc.ddp.cut.local_parts import LocalParts
 from relaxc.ddp.cut.meshes import NAMES, Cut, is_cut
 from relaxc.training.model.sharded_parameter import sharded_parameters
 from relaxc.training.model.step_watchers import watch_steps
@@ -41,10 +41,9 @@ class MeshWatch:
         self.parts.start_checks()
         self._steps = 0
 
-    def before_step(self) -> None:
+    def before_step(self, optimizer: Optimizer) -> None:
         self._steps += 1
-        if self._steps == CHECKED_STEPS:
-            self.parts.stop_checks()
+        self.parts.before_step(optimizer)
         self.models.before_step(self._steps)
 
 
@@ -81,7 +80,7 @@ def _change_torch() -> None:
 
 def _before_step(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
     for watch in _watches_of(list(parameters_of(optimizer))):
-        watch.before_step()
+        watch.before_step(optimizer)
 
 
 def _with_first_pass(lazy_init: Callable[[Any], None]) -> Callable[[Any], None]:

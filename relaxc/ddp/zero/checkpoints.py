@@ -27,6 +27,24 @@ def adapt_to_replicas(engine: Any, shards: int) -> None:
     engine.save_non_zero_checkpoint &= writes
     engine.save_zero_checkpoint = writes and engine.basic_optimizer is not None
     internals.wrap(engine, "load_checkpoint", partial(_check_and_load, engine, shards))
+    if engine.use_node_local_storage():
+        internals.wrap(engine, "save_checkpoint", partial(_save_with_tag_on_each_host, engine))
+
+
+def _save_with_tag_on_each_host(engine: Any, save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Save, and give each host the file `latest`, which DeepSpeed writes only on the first host. Collective."""
+    result, options = save(*args, **kwargs), _options_of(save, args, kwargs)
+    if options["save_latest"] and engine.local_rank == 0 and dist.get_rank() != 0:
+        tag = f"global_step{engine.global_steps}" if options["tag"] is None else str(options["tag"])
+        engine._write_latest_tag(options["save_dir"], tag)  # noqa: SLF001 - it replaces the file atomically
+    dist.barrier()
+    return result
+
+
+def _options_of(method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    call = inspect.signature(method).bind(*args, **kwargs)
+    call.apply_defaults()
+    return call.arguments
 
 
 def _check_and_load(engine: Any, shards: int, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -35,9 +53,7 @@ def _check_and_load(engine: Any, shards: int, load: Callable[..., Any], *args: A
     Raises:
         ModelError: (RX0494) Only some ranks see the checkpoint, or it has another number of shards.
     """
-    call = inspect.signature(load).bind(*args, **kwargs)
-    call.apply_defaults()
-    options = call.arguments
+    options = _options_of(load, args, kwargs)
     is_universal = engine.load_universal_checkpoint()
     folder = _folder(Path(options["load_dir"]), options["tag"], "latest_universal" if is_universal else "latest")
     own = (str(folder and folder.name), _count_shards(folder))

@@ -18,7 +18,7 @@ OF_PACKAGE = (
     "utils.safe_update_full_grad_vectorized",
 )
 OF_ENGINE = ("seq_data_parallel_group", "seq_dp_world_size", "sequence_parallel_size")
-OF_SAVING = ("save_zero_checkpoint", "save_non_zero_checkpoint")
+OF_SAVING = ("save_zero_checkpoint", "save_non_zero_checkpoint", "_write_latest_tag")
 ADD_GRADIENTS = ("independent_gradient_partition_epilogue", "finalize_gradient_accumulation_boundary")
 """The methods of both ZeRO optimizers that write new gradients to the partition."""
 OF_STAGES_1_AND_2 = (

@@ -17,9 +17,11 @@ DeepSpeed passes on the variables whose names begin with PYTHON. It doesn't esca
 
 def share_environment() -> None:
     """Pack the variables in the first process that imports DeepSpeed, and unpack them in its descendants."""
+    own = {n: value for n, value in os.environ.items() if n.startswith("RELAXC_RUN_") or n in (SPEC, UP_TO)}
     if PACKED in os.environ:
-        for name, value in json.loads(base64.b64decode(os.environ[PACKED])).items():
-            os.environ.setdefault(name, value)
+        # accelerate appends all variables to the file .deepspeed_env, so they may come from an earlier run.
+        for name in own:
+            del os.environ[name]
+        os.environ.update(json.loads(base64.b64decode(os.environ[PACKED])))
     else:
-        own = {n: value for n, value in os.environ.items() if n.startswith("RELAXC_RUN_") or n in (SPEC, UP_TO)}
         os.environ[PACKED] = base64.b64encode(json.dumps(own).encode()).decode()

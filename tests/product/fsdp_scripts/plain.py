@@ -262,9 +262,9 @@ def checkpoint():
     return found
 
 
-def until_switch():
+def until_switch(mesh=HSDP):
     """Train until a run without a spec has taken a plan, and then for 8 more steps. Evaluate all the time."""
-    model = make(width=512)
+    model = make(mesh, width=512)
     optimizer, losses, rungs = torch.optim.AdamW(model.parameters(), lr=1e-4), [], []
     while len(rungs) < 8 or rungs[-8] == rungs[0]:
         train(model, steps=[len(rungs)], optimizer=optimizer)
@@ -353,6 +353,34 @@ def own_norm(group_of):
     return {"ratios": ratios}
 
 
+def metrics():
+    """Sum values that are right for all ranks, although the ranks with the same shard may have the same value."""
+
+    def passes(model, step):
+        ordinary(model, step)
+        accuracy = [[1, 2, 1, 2], [2, 2, 3, 1], [4, 3, 4, 3]][step % 3][RANK] / 7
+        memory = 1.23 + 0.01 * (RANK % 2)
+        for value in (accuracy, memory):
+            dist.all_reduce(torch.tensor(value))
+        model.head.weight.to_local()
+        dist.all_reduce(torch.tensor(10.8125 + (RANK % 2 if step == 0 else RANK) / 16))  # a loss in bf16
+
+    return train(make(None), passes, range(5))
+
+
+def private_norm():
+    """Sum a loss and a norm in one line, without `to_local`, in a loop with two optimizers."""
+    model = make(None)
+    optimizers = [torch.optim.AdamW(p for p in model.parameters() if p.ndim == ndim) for ndim in (1, 2)]
+    for step in range(3):
+        (loss := loss_of(model, batch(step))).backward()
+        for value in (loss.detach(), sum(p.grad._local_tensor.square().sum() for p in model.parameters())):
+            dist.all_reduce(value)
+        for optimizer in optimizers:
+            optimizer.step()
+    return model
+
+
 def distributed(load):
     """Put whole weights on the script's mesh, as the loaders of large models do."""
     mesh = init_device_mesh("cpu", (4,))
@@ -408,6 +436,7 @@ CASES = {
     "flat_named_dimensions": lambda: named_dimensions(None),
     "ignored": lambda: train(replicate(model := Net(), ignored_modules=[model.head])),
     "until_switch": until_switch,
+    "flat_until_switch": lambda: until_switch(None),
     "unfinished": unfinished,
     "evaluations": evaluations,
     "checkpoint": checkpoint,
@@ -421,6 +450,8 @@ CASES = {
     "norm_over_all": lambda: own_norm(lambda mesh: None),
     "norm_over_first": lambda: own_norm(lambda mesh: mesh.get_group(0)),
     "norm_over_last": lambda: own_norm(lambda mesh: mesh.get_group(mesh.ndim - 1)),
+    "metrics": metrics,
+    "private_norm": private_norm,
     "distributed": lambda: distributed(load=True),
     "assigned": lambda: distributed(load=False),
     "save_by_rank": lambda: files_of_ranks(resumes=False),

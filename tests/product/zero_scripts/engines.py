@@ -27,6 +27,8 @@ SETTINGS = {
     "unmanaged": {"managed_gradient_accumulation": False},
     "local": {"checkpoint": {"use_node_local_storage": True}},
     "universal": {"checkpoint": {"load_universal": True}},
+    "sequence": {"data_parallel_size": 2, "sequence_parallel_size": 2},
+    "tensor": {"tensor_parallel": {"autotp_size": 2, "preset_model": "llama"}},
 }
 ZERO_SETTINGS = {
     "offload": {"offload_optimizer": {"device": "cpu"}},
@@ -209,7 +211,7 @@ def save(stage, words):
     if dist.get_rank() == 0:
         exported = [torch.load(f"{folder}/pytorch_model.bin"), get_fp32_state_dict_from_zero_checkpoint(folder)]
     resumed = start(stage, words)
-    resumed.load_checkpoint(folder, "last")
+    resumed.load_checkpoint(folder)  # The file `latest` has the tag.
     return {
         "written": [path for paths in all_written for path in paths],
         "are_exports_right": all(torch.equal(state[n].to(w), w) for state in exported for n, w in weights.items()),
