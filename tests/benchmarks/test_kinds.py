@@ -56,6 +56,7 @@ def trained(monkeypatch: pytest.MonkeyPatch) -> list[Run]:
         "compress = 2bit, feedback = fading(0.6)",
     ),
 )
+@pytest.mark.slow
 def test_the_kernels_give_the_bits_of_the_plain_interpreter(spec: str) -> None:
     parameters = [Parameter(0, "embedding.weight", (37, 19), "f32"), Parameter(1, "bias", (7,), "f32")]
     weights = []

@@ -321,7 +321,7 @@ class BlockingCalls:
     def __init__(self, workers: dist.ProcessGroup | None, programs: PlanPrograms) -> None:
         self._workers = workers
         self._groups = programs.lockstep_groups
-        self._calls = -1
+        self._calls: int | None = None
         self._in_a_row = 0
         self._had_local_step = False
         """Whether the plan has started no exchange in some step. With `staggered`, each step may start one."""
@@ -332,7 +332,7 @@ class BlockingCalls:
 
     def post_update(self) -> None:
         before, self._calls = self._calls, count_user_calls(self._workers)
-        self._in_a_row = self._in_a_row + 1 if 0 <= before < self._calls else 0
+        self._in_a_row = self._in_a_row + 1 if before is not None and before < self._calls else 0
         if self._in_a_row >= CALLS_IN_A_ROW and self._had_local_step and dist.get_rank(self._workers) == 0:
             advise(
                 "this loop makes a collective call of torch.distributed in every iteration, so each step waits for "

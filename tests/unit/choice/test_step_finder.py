@@ -17,6 +17,7 @@ class Model:
 
     def __init__(self, letter: str) -> None:
         self.letter, self.progress = letter, SimpleNamespace(iterations=0)
+        self.updates = 0
 
     def is_updated_by(self, optimizer: Any) -> bool:
         return isinstance(optimizer, str) and self.letter in optimizer  # The finder also sees real optimizers.

@@ -64,8 +64,8 @@ TWO_MACHINES = StepReport(machines={"a": 1, "b": 1}, latency=1e-4)
 
 
 def test_reports_are_rare_unless_the_run_begins_or_searches() -> None:
-    assert pacing.exchanges_until_report(TWO_MACHINES, SHORT, is_searching=False) == 50
-    assert pacing.exchanges_until_report(TWO_MACHINES, SHORT._replace(exchanges=4), is_searching=False) == 200
+    assert pacing.exchanges_until_report(TWO_MACHINES, SHORT, is_searching=False) == 100
+    assert pacing.exchanges_until_report(TWO_MACHINES, SHORT._replace(exchanges=4), is_searching=False) == 400
     assert pacing.exchanges_until_report(StepReport(machines={"a": 1000}), SHORT, is_searching=False) == 1000
     assert pacing.exchanges_until_report(TWO_MACHINES, SHORT, is_searching=True) == 10
     assert pacing.exchanges_until_report(TWO_MACHINES, SHORT._replace(steps=2), is_searching=False) == 0
