@@ -210,6 +210,7 @@ def test_no_plan_overwrites_frozen_parameters_that_differ_between_the_ranks(pool
 
 
 def with_python_reducer(rank: int, workers: int) -> None:
+    torch._dynamo.reset()  # An earlier test may have marked the forward of DDP as skipped.
     with torch._dynamo.config.patch(optimize_ddp="python_reducer"), simulated_link("ab", 1.0):
         model = relaxc.DistributedDataParallel(loops.mlp())
         loops.step(torch.compile(model, backend="eager", fullgraph=True), loops.sgd(model), rank, 0)
