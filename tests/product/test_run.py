@@ -136,7 +136,9 @@ def test_each_family_trains_on_two_hosts_with_a_trace(family: str, monkeypatch: 
         assert torch.equal(leader["change"], follower["change"])
         assert (leader["change"] - leader["alone"]).norm() < tolerance * leader["alone"].norm()
         for found in (leader, follower):
-            assert 0.95 * leader["bytes_alone"] < found["host_bytes"] < 1.05 * leader["bytes_alone"]
+            # The votes of attach count in so few steps. Both processes send them, and 2 of their 3 peers are remote.
+            exchanged = found["host_bytes"] - found["control_bytes"] * 2 * 2 / 3
+            assert 0.95 * leader["bytes_alone"] < exchanged < 1.05 * leader["bytes_alone"]
     assert all(map(torch.equal, torch.load("model.pt").values(), ranks[0]["weights"]))
 
 
