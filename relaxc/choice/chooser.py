@@ -24,6 +24,7 @@ import torch.distributed as dist
 
 from relaxc.choice import loads, pacing
 from relaxc.choice.account import PlanPeriod
+from relaxc.choice.equalize import make_models_equal
 from relaxc.choice.habits import ScriptHabit
 from relaxc.choice.messages import ChoiceLog
 from relaxc.choice.model import ChosenModel
@@ -210,7 +211,7 @@ class Chooser(Observer[ChosenModel]):
     def _read_report(self, models: Sequence[ChosenModel]) -> None:
         if (report := self._receive()) is None:
             return
-        if report.has_different_tensors and loads.make_models_equal(models):
+        if report.has_different_tensors and make_models_equal(models):
             self._log.makes_equal()
         if len(report.limits) > 1:
             self._log.has_several_limits(report.limits[0])

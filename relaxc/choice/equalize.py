@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import compress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from zlib import crc32
 
 import torch
@@ -16,18 +16,63 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_map_only
 
-from relaxc.training.comm.collectives import ELEMENTS_PER_MESSAGE, checksums, in_parts, own_calls
-from relaxc.training.model.parameters import dense, flat_weights, is_plain, local_part, plain_parts
+from relaxc.log import logger
+from relaxc.training.comm.collectives import ELEMENTS_PER_MESSAGE, checksum, checksums, in_parts, own_calls
+from relaxc.training.model.parameters import dense, flat_view, is_plain, local_part, plain_parts
 from relaxc.training.model.sharded_parameter import drop_gathered_weights
 from relaxc.training.model.training_objects import NUMBER, parameters_of
 from relaxc.training.state.sharding import is_unwrapped, unwrap, wrap
+
+if TYPE_CHECKING:
+    from relaxc.choice.model import ChosenModel
 
 NOT_OWNED, NO_STATE = -2, -1
 """The layouts of a parameter that is not in this rank's optimizer, and of a parameter without a state."""
 
 
+def make_equal_if_states_differ(model: ChosenModel) -> None:
+    """Average the weights and the optimizer states of the replicas, if these states differ. Collective.
+
+    Call it before a switch to a plan that needs equal states. Under DDP the states differ after join(), or after a
+    step that one rank has skipped.
+    """
+    are_equal = Replicas(model.group, model.device).are_equal(state_tensors(model))
+    if not are_equal and make_models_equal([model]) and dist.get_rank() == 0:
+        logger.info("the optimizer states of the ranks differ, so the run averages the weights and the states")
+
+
+def make_models_equal(models: Sequence[ChosenModel]) -> bool:
+    """Average the weights and the optimizer states of each model that has no plan. Collective.
+
+    Return whether any model was averaged. A model whose optimizer may shard its states is left as it is.
+    """
+    averaged = [model for model in models if model.worker is None and not _may_shard_states(model)]
+    for model in averaged:
+        training = model.training()
+        make_equal(model.module, training.optimizers, training.scaler, model.group)
+    return bool(averaged)
+
+
+def state_tensors(model: ChosenModel) -> list[torch.Tensor]:
+    """Return the optimizer states of the model's weights. Its optimizer's other weights may differ by rank."""
+    optimizers = model.training().optimizers
+    states = [optimizer.state.get(weight, {}) for optimizer in optimizers for weight in model.module.parameters()]
+    return [local_part(value) for state in states for value in state.values() if isinstance(value, torch.Tensor)]
+
+
+def _may_shard_states(model: ChosenModel) -> bool:
+    """Whether the model's optimizer may shard its states over the ranks. Collective.
+
+    This is assumed if the optimizer is not torch's, the weights are equal, and the script doesn't use join().
+    Each rank of such an optimizer may hold the states of other elements, which an average would mix up.
+    """
+    are_torchs = all(type(each).__module__.startswith("torch.optim.") for each in model.training().optimizers)
+    of_ranks, checksums = Replicas(model.group, model.device).gather([are_torchs, int(checksum(model.weights))])
+    return not (all(of_ranks) or model.uses_join) and len(set(checksums)) == 1
+
+
 @torch.inference_mode(False)  # training can't write to tensors of inference mode
-def make_equal(model: nn.Module, optimizers: Sequence[Optimizer], scaler: Any, group: dist.ProcessGroup | None) -> int:
+def make_equal(model: nn.Module, optimizers: Sequence[Optimizer], scaler: Any, group: dist.ProcessGroup | None) -> None:
     """Give all ranks the same weights, buffers, optimizers and loss scale. Collective.
 
     Floating-point tensors are averaged. Step counters, quantized states, integer buffers, the optimizers' settings and
@@ -40,9 +85,6 @@ def make_equal(model: nn.Module, optimizers: Sequence[Optimizer], scaler: Any, g
         optimizers: Its optimizers. Partitioned states, as in ZeroRedundancyOptimizer, stay as they are.
         scaler: The GradScaler, or None.
         group: The script's group. For a sharded model it connects the ranks that have the same part.
-
-    Returns:
-        The bytes that this rank has sent.
     """
     drop_gathered_weights(model)
     replicas = Replicas(group, local_part(next(model.parameters())).device)
@@ -59,17 +101,15 @@ def make_equal(model: nn.Module, optimizers: Sequence[Optimizer], scaler: Any, g
                     (averaged if key != "step" and _has_mean(tensor) and not is_quantized else copied).append(tensor)
         _merge(averaged, copied, replicas)
         _copy_settings(optimizers, scaler, replicas)
-    return replicas.bytes_sent
 
 
 class Replicas:
-    """Makes collective calls over the script's group, with tensors on `device`, and counts their bytes."""
+    """Makes collective calls over the script's group, with tensors on `device`."""
 
     def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
         self._group = group or dist.distributed_c10d._get_default_group()  # noqa: SLF001 - there is no public name
         self._device = device
         self.rank, self.size = self._group.rank(), self._group.size()
-        self.bytes_sent = 0
 
     def gather(self, numbers: Sequence[int]) -> list[tuple[int, ...]]:
         """Return for each of `numbers` its value on each rank."""
@@ -79,16 +119,22 @@ class Replicas:
         rows = [torch.empty_like(own) for _ in range(self.size)]
         with own_calls(self._group):
             dist.all_gather(rows, own, self._group)
-        self.bytes_sent += (self.size - 1) * own.nbytes
         return list(zip(*(row.tolist() for row in rows), strict=True))
 
+    def are_equal(self, tensors: Sequence[torch.Tensor]) -> bool:
+        """Whether all ranks have the same `tensors`. The ranks may have different numbers of tensors."""
+        (totals,) = self.gather([int(checksum(tensors))])
+        return len(set(totals)) == 1
+
+    def differences(self, tensors: Sequence[torch.Tensor]) -> list[bool]:
+        """Return for each of `tensors` whether it differs between the ranks."""
+        return [len(set(sums)) > 1 for sums in self.gather(checksums(tensors).tolist())]
+
     def value_of(self, rank: int, value: Any) -> Any:
-        """Return the `value` of `rank`. The bytes of its tensors are counted."""
+        """Return the `value` of `rank`."""
         box = [value if rank == self.rank else None]
         with own_calls(self._group):
             dist.broadcast_object_list(box, dist.get_global_rank(self._group, rank), self._group, self._device)
-        if rank == self.rank:
-            self.bytes_sent += (self.size - 1) * sum(tensor.nbytes for tensor in _tensors_in(value))
         return box[0]
 
     def average(self, flats: Sequence[torch.Tensor], ranks: Sequence[int]) -> None:
@@ -100,7 +146,6 @@ class Replicas:
                 total.zero_()
             with own_calls(self._group):
                 dist.all_reduce(total, group=self._group)
-            self.bytes_sent += 2 * total.nbytes * (self.size - 1) // self.size
             _write(part, total)
 
     def copy_from(self, rank: int, flats: Sequence[torch.Tensor]) -> None:
@@ -109,7 +154,6 @@ class Replicas:
             raw = torch.cat([values.to(self._device) for _, values in part])
             with own_calls(self._group):
                 dist.broadcast(raw, dist.get_global_rank(self._group, rank), self._group)
-            self.bytes_sent += (self.size - 1) * raw.nbytes if rank == self.rank else 0
             _write(part, raw)
 
 
@@ -162,7 +206,7 @@ def _state_of(donor: int, own: dict[str, Any], parameter: nn.Parameter, replicas
 
 def _merge(averaged: Sequence[torch.Tensor], copied: Sequence[torch.Tensor], replicas: Replicas) -> None:
     """Average or copy the tensors that differ, from the ranks whose values are finite."""
-    differs = [len(set(sums)) > 1 for sums in replicas.gather(checksums([*averaged, *copied]).tolist())]
+    differs = replicas.differences([*averaged, *copied])
     if not any(differs):
         return
     to_average = _flat(list(compress(averaged, differs)))
@@ -218,5 +262,5 @@ def _flat(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
     for tensor in tensors:
         if is_plain(tensor) and not dense(tensor):
             tensor.data = tensor.contiguous()
-    flats = (flat_weights(part) for tensor in tensors for part in plain_parts(tensor) if part.numel())
+    flats = (flat_view(part) for tensor in tensors for part in plain_parts(tensor) if part.numel())
     return [torch.view_as_real(flat).view(-1) if flat.is_complex() else flat for flat in flats]

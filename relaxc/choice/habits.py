@@ -21,7 +21,7 @@ from relaxc.training.model.sharded_parameter import local_part
 from relaxc.training.model.training_objects import TrainingObjects, parameters_of
 from relaxc.training.runner.misuse import MasterWeights
 from relaxc.training.runner.writes import take_sample
-from relaxc.training.worker.hooks import Step
+from relaxc.training.worker.hooks import ModuleHook, Step
 
 STEPS_FOR_HABITS = 2
 """`HabitFinder` needs this many steps to find a `ScriptHabit`."""
@@ -59,7 +59,7 @@ class HabitFinder:
         self._steps_with_such_a_pass = 0
         self._optimizers = weakref.WeakSet[Optimizer]()
         # A script may call the parts of its model directly, as for the embeddings of a contrastive loss.
-        hook = _OwnHook(self.before_call)
+        hook = ModuleHook(_call_unless_compiling, weak_call(self.before_call))
         self._handles = [part.register_forward_pre_hook(hook) for part in (module, *module.children())]
 
     def remove(self) -> None:
@@ -164,18 +164,9 @@ class _Flag:
         return self._event is None or self._event.query()
 
 
-class _OwnHook:
-    """A forward hook that calls a method weakly. In a copy or a pickle of the model, it does nothing."""
-
-    def __init__(self, method: Callable[[], None] | None = None) -> None:
-        self._call = None if method is None else weak_call(method)
-
-    def __call__(self, *_: Any) -> None:
-        if not torch.compiler.is_compiling() and self._call is not None:
-            self._call()
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _OwnHook, ()
+def _call_unless_compiling(call: Callable[[], None], *_: Any) -> None:
+    if not torch.compiler.is_compiling():
+        call()
 
 
 def _compare_with_states(optimizer: Optimizer) -> list[torch.Tensor]:

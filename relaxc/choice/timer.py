@@ -12,7 +12,7 @@ import torch
 from torch._compile import _disable_dynamo
 
 from relaxc.choice.times import SAMPLES, StepSample
-from relaxc.training.model.callbacks import unfrozen, weak_call
+from relaxc.training.model.callbacks import NO_PASS, current_pass, queue, queue_last, unfrozen, weak_call
 from relaxc.training.worker.worker import Worker
 
 MOST_MARKS = 10_000
@@ -152,7 +152,7 @@ class BackwardWaits:
         self._needed: int | None = None
         """The id of the parameter whose hook must stay."""
         self._has_plan = False
-        self._task = -1
+        self._task = NO_PASS
         self.order: dict[int, None] = {}
         """The ids of the parameters, in the order in which they have got their first gradients."""
 
@@ -177,14 +177,13 @@ class BackwardWaits:
         self.order[id(parameter)] = None
         if self._needed is None or not self._has_plan:
             self._needed = id(parameter)
-        task = torch._C._current_graph_task_id()  # noqa: SLF001 - there is no public name
-        if task not in (self._task, -1):
+        task = current_pass()
+        if task not in (self._task, NO_PASS):
             self._task = task
             self._timer.count_pass()
             self._on_pass()
-            queue = torch.autograd.Variable._execution_engine.queue_callback  # noqa: SLF001 - as FSDP does
             queue(self._timer.begin_wait)
-            queue(lambda: queue(self._timer.end_wait))  # Queued by a callback, it runs after the reducer's wait.
+            queue_last(self._timer.end_wait)
 
 
 def mark_waits_of_steps(timer: StepTimer, worker: Worker) -> list[Any]:

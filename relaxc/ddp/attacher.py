@@ -9,6 +9,7 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from itertools import compress
 from typing import Any
 
 import torch
@@ -18,6 +19,7 @@ from torch._compile import _disable_dynamo
 from torch.distributed.utils import _verify_param_shape_across_processes
 from torch.optim import Optimizer
 
+from relaxc.choice.equalize import Replicas
 from relaxc.choice.suitability import suits
 from relaxc.choice.switching import leave_plan
 from relaxc.ddp.arguments import ignored_names
@@ -29,7 +31,7 @@ from relaxc.manifest import ModelTrace
 from relaxc.run_environment import note_attached
 from relaxc.trace.graph import Sample
 from relaxc.trace.tracer import trace_model
-from relaxc.training.comm.collectives import checksum, checksums, differing, own_calls
+from relaxc.training.comm.collectives import checksum, own_calls
 from relaxc.training.model.callbacks import after_backward, unfrozen, weak_call
 from relaxc.training.model.parameters import KeepAlive, attached_workers, is_first_process, plain_parts, worker_of
 from relaxc.training.model.sharded_parameter import is_sharded
@@ -78,10 +80,8 @@ def _detach_others(module: nn.Module) -> None:
 def refuse_workers_with_ddp(module: nn.Module, group: dist.ProcessGroup) -> None:
     """Raises ExchangeError (RX0601) if a worker wraps its model in torch's class."""
     # DDP begins with an all-gather of the number of parameters. relaxc sends -1 in it, as Gloo aborts if calls differ.
-    own = torch.tensor([-1], device=next(module.parameters()).device)
-    numbers = [torch.empty_like(own) for _ in range(group.size())]
-    dist.all_gather(numbers, own, group)
-    if ranks := [rank for rank, number in enumerate(numbers) if number != own]:
+    (numbers,) = Replicas(group, next(module.parameters()).device).gather([-1])
+    if ranks := [rank for rank, number in enumerate(numbers) if number != -1]:
         raise ExchangeError(
             "RX0601",
             f"rank {ranks[0]} uses torch's DistributedDataParallel, and rank {group.rank()} uses relaxc",
@@ -98,17 +98,11 @@ def broadcast_weights(module: nn.Module, group: dist.ProcessGroup, with_buffers:
     ignored = ignored_names(module)
     named = [*module.named_parameters(), *(module.named_buffers() if with_buffers else ())]
     tensors = [tensor for name, tensor in named if name not in ignored]
-
-    def gather(own: torch.Tensor) -> list[torch.Tensor]:
-        gathered = [torch.empty_like(own, device=parameters[0].device) for _ in range(group.size())]
-        dist.all_gather(gathered, own.to(parameters[0].device), group)
-        return gathered
-
-    sums = checksums(tensors)
-    if len({int(total) for total in gather(checksum([sums]).view(1))}) == 1:
+    replicas = Replicas(group, parameters[0].device)
+    if replicas.are_equal(tensors):
         return 0
     _verify_param_shape_across_processes(group, [*parameters])
-    return _broadcast(differing(tensors, gather(sums)), group)
+    return _broadcast(list(compress(tensors, replicas.differences(tensors))), group)
 
 
 def broadcast_buffers(module: nn.Module, group: dist.ProcessGroup) -> int:

@@ -19,9 +19,10 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 import relaxc
-from relaxc.choice import loads, suitability, switching
+from relaxc.choice import suitability, switching
 from relaxc.choice.advisor import Advisor
 from relaxc.choice.chooser import Chooser, chooser_for
+from relaxc.choice.equalize import make_equal_if_states_differ
 from relaxc.choice.fallback import Fallback
 from relaxc.choice.habits import HabitFinder
 from relaxc.choice.model import ChosenModel, WatchedModel
@@ -321,7 +322,7 @@ class ModelWithChoice(ChosenModel):
         self._leave_plan()
         drop_gathered_weights(self.module)
         if plan.manifest.keeps_replicas_equal:
-            loads.make_equal_if_states_differ(self)
+            make_equal_if_states_differ(self)
         trace = self.observed_order()
         if trace is None and "sample" not in self._arguments and (batch := self._batch) is not None:
             trace = trace_model(self.module, lambda: batch)

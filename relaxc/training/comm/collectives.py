@@ -10,9 +10,8 @@ import io
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import accumulate
+from itertools import accumulate, compress
 from typing import Any
-from zlib import crc32
 
 import numpy as np
 import torch
@@ -22,7 +21,7 @@ from torch.utils._pytree import tree_map_only
 
 from relaxc.errors import ExchangeError
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups
-from relaxc.training.model.parameters import plain_parts
+from relaxc.training.model.parameters import flat_view, plain_parts
 
 ELEMENTS_PER_MESSAGE = 1 << 22
 SMALLEST_PART, LARGEST_PART = 1 << 14, 1 << 20
@@ -133,13 +132,8 @@ def broadcast(tensors: Sequence[torch.Tensor], rank: int, groups: ProcessGroups)
 def broadcast_model(model: nn.Module, groups: ProcessGroups) -> None:
     """Replace all parameters and buffers by their values on rank 0. Only tensors that differ are sent. Collective."""
     tensors = tensors_of(model)
-    broadcast(differing(tensors, groups.gather_tensors(checksums(tensors))), 0, groups)
-
-
-def differing(tensors: Sequence[torch.Tensor], sums: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-    """Return the tensors that differ between the workers. `sums` has their `checksums` on each worker."""
-    flags = (torch.stack(list(sums)) != sums[0]).any(0).tolist()
-    return [tensor for tensor, differs in zip(tensors, flags, strict=True) if differs]
+    sums = torch.stack(groups.gather_tensors(checksums(tensors)))
+    broadcast(list(compress(tensors, (sums != sums[0]).any(0).tolist())), 0, groups)
 
 
 def tensors_of(model: nn.Module) -> list[torch.Tensor]:
@@ -149,9 +143,7 @@ def tensors_of(model: nn.Module) -> list[torch.Tensor]:
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:
     """Return a plain tensor as u8 on the CPU, since Gloo lacks some dtypes. It may share the tensor's memory."""
-    dense = tensor.detach().contiguous()
-    flat = dense.as_strided((dense.numel(),), (1,))  # a tensor of one element may have any stride
-    return flat.view(torch.uint8).cpu()
+    return flat_view(tensor.contiguous()).view(torch.uint8).cpu()
 
 
 INTEGERS = {1: torch.uint8, 2: torch.int16}
@@ -216,11 +208,6 @@ def checksum(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     return checksums([checksums(tensors)])[0]
 
 
-def combined(values: Sequence[object]) -> int:
-    """Return one checksum for a list of numbers or strings."""
-    return crc32(repr(list(values)).encode())
-
-
 def _integer_type(tensor: torch.Tensor) -> torch.dtype:
     return INTEGERS.get(tensor.element_size(), torch.int32)
 
@@ -230,8 +217,7 @@ def _integer_count(tensor: torch.Tensor) -> int:
 
 
 def _integers(tensor: torch.Tensor) -> torch.Tensor:
-    dense = tensor.contiguous()
-    return dense.as_strided((dense.numel(),), (1,)).view(_integer_type(dense))
+    return flat_view(tensor.contiguous()).view(_integer_type(tensor))
 
 
 def encode(value: Any) -> torch.Tensor:

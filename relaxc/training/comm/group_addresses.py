@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -59,19 +59,26 @@ class AddressStore(Store):
         return self.addresses.result()[key]
 
 
-@contextmanager
-def lazy_gloo() -> Iterator[None]:
+def lazy_gloo() -> AbstractContextManager[None]:
     """Let new Gloo groups connect at their first use.
 
     Abort such a group before it is destroyed. Its destructor never returns if a message has arrived for a receive that
     was given up.
     """
-    before = os.environ.get(LAZY_GLOO, "0")
-    os.environ[LAZY_GLOO] = "1"
+    return environment({LAZY_GLOO: "1"})
+
+
+@contextmanager
+def environment(variables: Mapping[str, str]) -> Iterator[None]:
+    """Set environment variables within the block. The user's own groups keep the user's values."""
+    before = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
     try:
         yield
     finally:
-        os.environ[LAZY_GLOO] = before
+        for name in variables.keys() - before.keys():
+            del os.environ[name]
+        os.environ.update(before)
 
 
 def connect(

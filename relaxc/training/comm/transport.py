@@ -5,12 +5,11 @@ Each worker gets the votes of all workers, so all make the same choice.
 
 from __future__ import annotations
 
-import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from datetime import timedelta
 from typing import NamedTuple
 
@@ -22,6 +21,7 @@ from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.schedule.plan_schedule import Schedule
 from relaxc.training.comm.failure import first_line
+from relaxc.training.comm.group_addresses import environment
 from relaxc.training.comm.process_groups import BACKEND_TIMEOUT_FACTOR, Channels, ProcessGroups
 
 TRANSPORTS = ("auto", "nccl", "gloo")
@@ -161,7 +161,7 @@ def _connect(name: str, groups: ProcessGroups, device: torch.device) -> dist.Pro
                 made.result().abort()
 
     try:
-        with _environment(TORCH_SETTINGS):
+        with environment(TORCH_SETTINGS):
             threading.Thread(target=launch, name="relaxc nccl", daemon=True).start()
             _wait_until(lambda: launched.done() and launched.result().is_completed(), groups)
         launched.result().wait()
@@ -199,16 +199,3 @@ def _make_group(store: Store, rank: int, workers: int, limit: timedelta, device:
     backend = dist.ProcessGroupNCCL(store, rank, workers, options, *([device] if is_nccl2 else []))
     group._register_backend(torch.device("cuda"), dist.ProcessGroup.BackendType.NCCL, backend)  # noqa: SLF001 - as new_group
     return group
-
-
-@contextmanager
-def _environment(variables: Mapping[str, str]) -> Iterator[None]:
-    """Set environment variables within the block. The user's own groups keep the user's values."""
-    before = {name: os.environ[name] for name in variables if name in os.environ}
-    os.environ.update(variables)
-    try:
-        yield
-    finally:
-        for name in variables.keys() - before.keys():
-            del os.environ[name]
-        os.environ.update(before)

@@ -20,6 +20,7 @@ from relaxc.manifest import BodyPlan, Operand, ProgramPlan, predicates_of
 from relaxc.training.exchange.buffers import allocate, release
 from relaxc.training.exchange.kernel_calls import BoundBucket, swap_call
 from relaxc.training.execution.lockstep_group import LockstepGroup
+from relaxc.training.model.parameters import flat_view
 
 TYPE_AND_DEVICE = attrgetter("dtype", "device")
 NOTICEABLE_STEPS = 4
@@ -109,7 +110,7 @@ class BucketResult:
 
     def _flat_weights(self) -> list[torch.Tensor]:
         """Return a flat view of each parameter. A write to a view doesn't count as a change by the script."""
-        return [weight.data.as_strided((n,), (1,)) for weight, n in zip(self._weights, self.sizes, strict=True)]
+        return [flat_view(weight) for weight in self._weights]
 
     def _copy_of_weights(self) -> torch.Tensor:
         return torch.cat([weight.to(self.bucket.device) for weight in self._flat_weights()])

@@ -1,4 +1,4 @@
-"""Makes hooks for the script's parameters that keep no model alive."""
+"""Follows autograd's backward passes, with hooks that keep no model alive."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from typing import Any
 
 import torch
 from torch import nn
+
+NO_PASS = -1
 
 
 def weak_call(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -25,9 +27,23 @@ def weak_call(method: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
+def current_pass() -> int:
+    """Return the number of the running backward pass, or NO_PASS. Later and nested passes have higher numbers."""
+    return torch._C._current_graph_task_id()  # noqa: SLF001 - there is no public name
+
+
+def queue(callback: Callable[[], None]) -> None:
+    """Call `callback` at the end of the running backward pass."""
+    torch.autograd.Variable._execution_engine.queue_callback(callback)  # noqa: SLF001 - as FSDP does
+
+
+def queue_last(callback: Callable[[], None]) -> None:
+    """Call `callback` after all callbacks that the running backward pass queues, such as the wait of a reducer."""
+    queue(lambda: queue(callback))
+
+
 def after_backward(callback: Callable[[], None]) -> Callable[[torch.Tensor], None]:
     """Return a hook for gradients that calls `callback` once, at the end of each backward pass."""
-    queue = torch.autograd.Variable._execution_engine.queue_callback  # noqa: SLF001 - as FSDP does
     waiting = weakref.WeakSet[Callable[[], None]]()  # autograd frees its callbacks if an exception ends the pass
 
     def hook(_parameter: torch.Tensor) -> None:
@@ -37,7 +53,7 @@ def after_backward(callback: Callable[[], None]) -> Callable[[torch.Tensor], Non
 
         if not waiting:
             waiting.add(end)
-            queue(lambda: queue(end))  # twice, to come after the reducer
+            queue_last(end)
 
     return hook
 

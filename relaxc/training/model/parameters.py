@@ -84,16 +84,16 @@ class ModelParameters:
         return max((part_of(tensor) for tensor in self.tensors if is_sharded(tensor)), default=(0, 1))
 
 
-def flat_weights(weights: torch.Tensor) -> torch.Tensor:
-    """Return a flat view of a parameter, in its memory order. Autograd doesn't see a write to the view."""
-    return weights.data.as_strided((weights.numel(),), (1,))
+def flat_view(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a flat view of a dense tensor, in its memory order. Autograd doesn't see a write to the view."""
+    return tensor.data.as_strided((tensor.numel(),), (1,))
 
 
 def copy_into_weights(values: Mapping[str, torch.Tensor], parameters: ModelParameters) -> None:
     """Copy flat values into the parameters that have their names."""
     for parameter, weights in zip(parameters.parameters, parameters.local, strict=True):
         if parameter.name in values:
-            flat_weights(weights).copy_(values[parameter.name])
+            flat_view(weights).copy_(values[parameter.name])
 
 
 def mean_over_replica(number: float, parameters: ModelParameters) -> float:

@@ -19,7 +19,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-NO_PASS = -1
+from relaxc.training.model.callbacks import NO_PASS, current_pass, queue_last
 
 
 def is_sharded(tensor: Any) -> bool:
@@ -33,19 +33,14 @@ def local_part(tensor: torch.Tensor) -> torch.Tensor:
     return tensor._local_tensor if is_sharded(tensor) else tensor  # type: ignore[attr-defined]  # noqa: SLF001 - to_local() takes longer
 
 
-def as_dtensor(part: torch.Tensor, like: Any, placements: Any = None, shape: Sequence[int] | None = None) -> Any:
-    """Return a DTensor whose local part is `part`, with the mesh and by default the layout of `like`.
+def as_dtensor(part: torch.Tensor, like: Any) -> Any:
+    """Return a DTensor whose local part is `part`, with the mesh and the layout of `like`.
 
     Unlike `DTensor.from_local`, this function doesn't move a part from host memory to the device.
     """
-    whole = torch.empty(tuple(like.shape if shape is None else shape), device="meta")
+    whole = torch.empty(like.shape, device="meta")
     described = type(like).from_local(
-        part.to("meta"),
-        like.device_mesh,
-        like.placements if placements is None else placements,
-        run_check=False,
-        shape=whole.shape,
-        stride=whole.stride(),
+        part.to("meta"), like.device_mesh, like.placements, run_check=False, shape=whole.shape, stride=whole.stride()
     )
     return type(like)(part, described._spec, requires_grad=False)  # noqa: SLF001
 
@@ -187,7 +182,7 @@ class _HookedReduction:
     def __call__(self, *arguments: Any) -> None:
         for hook in self.hooks.values():
             hook()
-        self.is_running, self.last_pass = True, _current_pass()
+        self.is_running, self.last_pass = True, current_pass()
         try:
             with _without_all_reduce(self._group) if self.hooks and self.replaces_all_reduce else nullcontext():
                 self._post_backward(*arguments)
@@ -209,7 +204,7 @@ class _GradientTerms:
 
     def add(self, complete: Callable[[], None]) -> None:
         """Note a term, and call `complete` when no other term follows in this pass."""
-        current = _current_pass()
+        current = current_pass()
         if self._reduction.is_running:
             self._pass_of_fsdp = current
             if self._pass_of_autograd == current or not self._is_in_graph():
@@ -224,17 +219,11 @@ class _GradientTerms:
             if self._reduction.last_pass < current:
                 complete()
 
-        # FSDP's last reductions run in a callback that may not be queued yet. The inner callback follows it.
-        queue = torch.autograd.Variable._execution_engine.queue_callback  # noqa: SLF001 - there is no public name
-        queue(lambda: queue(complete_without_fsdp))
+        # FSDP's last reductions run in a callback that may not be queued yet.
+        queue_last(complete_without_fsdp)
 
     def _is_in_graph(self) -> bool:
-        return _current_pass() != NO_PASS and torch._C._will_engine_execute_node(self._accumulator)  # noqa: SLF001
-
-
-def _current_pass() -> int:
-    """Return the number of the running backward pass. Later passes, and passes within it, have higher numbers."""
-    return torch._C._current_graph_task_id()  # noqa: SLF001 - there is no public name
+        return current_pass() != NO_PASS and torch._C._will_engine_execute_node(self._accumulator)  # noqa: SLF001
 
 
 @contextmanager

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 
 from relaxc.training.comm.collectives import in_parts, part_elements
+from relaxc.training.model.parameters import flat_view
 
 SUMS = 251
 """The number of sums, which gives an error of about 5 %. It is prime, so that a sum doesn't follow a column."""
@@ -30,10 +31,9 @@ def make_sketch(weights: Sequence[torch.Tensor], seed: int) -> torch.Tensor:
     signs = torch.from_numpy(np.random.default_rng(seed).choice(np.array([-1, 1], np.float32), (count, 1)))
     signs = signs.pin_memory().to(device, non_blocking=True) if device.type == "cuda" else signs.to(device)
     by_dtype = sorted(weights, key=lambda weight: str(weight.dtype))  # a GPU concatenates mixed dtypes one by one
-    flats = (weight.detach().as_strided((weight.numel(),), (1,)) for weight in by_dtype)
     sums = torch.zeros(SUMS, dtype=torch.float32, device=device)
     norms = [sums.new_zeros(())]  # a shard may have no elements
-    parts = in_parts(flats, rows_of_part * SUMS)
+    parts = in_parts(map(flat_view, by_dtype), rows_of_part * SUMS)
     for part, signs_of_part in zip(parts, torch.split(signs, rows_of_part), strict=False):
         slices = [flat for _, flat in part]
         if missing := -sum(map(len, slices)) % SUMS:

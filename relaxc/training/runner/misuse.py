@@ -23,6 +23,7 @@ from relaxc.log import advise
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.comm.collectives import checksums, count_user_calls
 from relaxc.training.execution.plan_programs import PlanPrograms
+from relaxc.training.model.callbacks import NO_PASS, current_pass
 from relaxc.training.model.parameters import is_attached, local_part
 from relaxc.training.model.places import Place, refuse_replaced
 from relaxc.training.model.training_objects import TrainingObjects, parameters_of
@@ -202,7 +203,7 @@ class StepChecks:
 
 def refuse_step_in_backward(optimizer: torch.optim.Optimizer) -> None:
     """Refuse (RX0475) a step while backward() is running, as it is in the hook of a parameter."""
-    if torch._C._current_graph_task_id() != -1:  # noqa: SLF001 - there is no public name
+    if current_pass() != NO_PASS:
         raise ModelError(
             "RX0475",
             f"{type(optimizer).__name__} steps in a hook of backward(), before gradients are exchanged",

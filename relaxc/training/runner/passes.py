@@ -30,6 +30,7 @@ from relaxc.log import logger
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.exchange.buffers import HOST
 from relaxc.training.exchange.kernel_calls import BoundBucket
+from relaxc.training.model.callbacks import NO_PASS, current_pass
 from relaxc.training.model.parameters import change_mark
 from relaxc.training.model.training_objects import TrainingObjects, add_momentum_buffers, parameters_of
 
@@ -72,7 +73,7 @@ class Passes:
         """One of `_awaited` with the `change_mark` of its gradient, after a pass that no step has followed."""
         self.has_skipped_late = False
         """Whether the loop has skipped a step in this order: backward(), forward, zero_grad(), the running pass."""
-        self._task = -1
+        self._task = NO_PASS
         """The id of the running backward pass."""
         self._begun: set[int] = set()
         """The optimizers for which this pass has begun."""
@@ -81,8 +82,8 @@ class Passes:
 
     def pre_accumulate(self, parameter: int) -> None:
         """Before autograd adds to a gradient, even within no_sync(). Called only while `_update_watch` asks for it."""
-        if self._task != _graph_task():
-            self._task = _graph_task()
+        if self._task != current_pass():
+            self._task = current_pass()
             self._begun = set()
             self.has_skipped_late = self.has_skipped_late or self._are_gradients_dropped()
         # A pass outside no_sync() exchanges all gradients. A pass within it affects only the optimizer of `parameter`.
@@ -107,12 +108,12 @@ class Passes:
 
     def has_skipped(self) -> bool:
         """Whether the loop has dropped the gradients of the last pass outside no_sync() before any step."""
-        return self._unused is not None and _graph_task() == -1 and self._are_gradients_dropped()
+        return self._unused is not None and current_pass() == NO_PASS and self._are_gradients_dropped()
 
     @property
     def are_settled(self) -> bool:
         """Whether no backward pass is running, or has changed the state of the plan without a step."""
-        return _graph_task() == -1 and all(owned.last is LastPass.USED for owned in self.all)
+        return current_pass() == NO_PASS and all(owned.last is LastPass.USED for owned in self.all)
 
     def _are_gradients_dropped(self) -> bool:
         """Whether the loop has cleared nonzero gradients without using them. SAM uses them to change the weights."""
@@ -375,11 +376,6 @@ class ResidualCopies:
 
 def _has_values(gradient: torch.Tensor | None) -> bool:
     return gradient is not None and bool(gradient.any())
-
-
-def _graph_task() -> int:
-    """Return the number of the backward pass that is running, or -1."""
-    return torch._C._current_graph_task_id()  # noqa: SLF001 - there is no public name
 
 
 def _residuals_of(bucket: BoundBucket) -> Iterator[tuple[int, torch.Tensor]]:

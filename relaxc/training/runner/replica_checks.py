@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain, compress
 from typing import Any, NoReturn
+from zlib import crc32
 
 import torch
 import torch.distributed as dist
@@ -17,7 +18,7 @@ from relaxc.errors import ExchangeError
 from relaxc.kinds import OperationKind, Shape
 from relaxc.log import advise, logger
 from relaxc.training.attach_results import Connection, ScheduledPlan
-from relaxc.training.comm.collectives import checksum, checksums, combined
+from relaxc.training.comm.collectives import checksum, checksums
 from relaxc.training.execution.optimizer_programs import OptimizerPrograms
 from relaxc.training.model.parameters import is_plain, local_part
 from relaxc.training.model.training_objects import TrainingObjects, optimizer_settings
@@ -150,7 +151,7 @@ class EqualReplicas:
             "settings": optimizer_settings(self._optimizers),
             "values": list(map(str, checksums(list(values.values())).tolist())),
         }
-        own = torch.tensor([combined([facts])], dtype=torch.int64, device="cpu")
+        own = torch.tensor([crc32(repr(facts).encode())], dtype=torch.int64, device="cpu")
         rows = (own if sketch is None else torch.cat([own, sketch.view(torch.int64)])).repeat(groups.workers, 1)
         with failures.collective(iteration=lambda: iteration - 1, reraise=True):
             messages = groups.start_gather(rows, CHECKSUM_TAG)

@@ -10,6 +10,7 @@ import torch
 from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.protocol.parameters import Parameter
+from relaxc.training.model.parameters import flat_view
 from relaxc.training.model.sharded_parameter import as_dtensor, is_sharded, local_part, part_of
 from relaxc.training.state.entries import Key
 
@@ -79,7 +80,7 @@ def _flat(value: Any, source: native.GradientSource | None) -> Any:
     if source is None or part.shape != source.local.shape:
         raise _other_shards()
     flat = torch.empty_strided(part.shape, source.local.stride(), dtype=part.dtype, device=part.device).copy_(part)
-    return flat.as_strided((flat.numel(),), (1,))
+    return flat_view(flat)
 
 
 def _other_shards() -> ExchangeError:

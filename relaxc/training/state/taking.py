@@ -15,7 +15,7 @@ from relaxc.protocol.parameters import Parameter
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.comm.process_groups import ProcessGroups
 from relaxc.training.exchange import buffers
-from relaxc.training.model.parameters import flat_weights
+from relaxc.training.model.parameters import flat_view
 from relaxc.training.state.counters import running_counters, stopped_counters
 from relaxc.training.state.entries import Key, entries
 from relaxc.training.state.state import NUMBER, OWN, UNSENT_GRADIENT, UNSENT_UPDATE, WEIGHT, State
@@ -56,7 +56,7 @@ def own_weights_in_model(scheduled: ScheduledPlan, connection: Connection) -> di
     results = [result for result in connection.programs.result_buckets if result.is_shown]
     shown = {parameter.number for result in results for parameter in result.bucket.members}
     return {
-        WEIGHT + parameter.name: flat_weights(weights).to("cpu", copy=True)
+        WEIGHT + parameter.name: flat_view(weights).to("cpu", copy=True)
         for parameter, weights in zip(scheduled.parameters.parameters, scheduled.parameters.local, strict=True)
         if scheduled.bodies_by_name[parameter.name].replication != "replicated" and parameter.number not in shown
     }
@@ -120,7 +120,7 @@ def _add_delayed_means(unsent: dict[str, torch.Tensor], scheduled: ScheduledPlan
             for number, mean in connection.reducer.results(bucket.number, age).items():
                 if mean.isfinite().all():  # A GradScaler would have skipped the step.
                     total = _total(unsent, UNSENT_GRADIENT, scheduled.parameters.parameters[number])
-                    total.add_(flat_weights(mean).cpu(), alpha=1 / float(scales[number]))
+                    total.add_(flat_view(mean).cpu(), alpha=1 / float(scales[number]))
 
 
 def _copy_from_leader(unsent: Mapping[str, torch.Tensor], host: list[int], groups: ProcessGroups) -> None:

@@ -191,7 +191,7 @@ def _first_parameter_id(optimizer: Optimizer) -> int | None:
 
 
 class ModuleHook(partial[None]):
-    """A function of model_calls.py as a module's hook. Copies and pickles of the module carry hooks without effect."""
+    """A partial function as a module's hook. Copies and pickles of the module carry hooks without effect."""
 
     def __deepcopy__(self, _memo: Any) -> ModuleHook:
         return ModuleHook(lambda *_: None)

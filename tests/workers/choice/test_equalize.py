@@ -36,12 +36,13 @@ def averaged(rank: int, workers: int) -> None:
     scaler.scale(torch.ones(1))
     before = loops.everywhere(values(model, optimizer), workers)
     with patch("relaxc.choice.equalize.ELEMENTS_PER_MESSAGE", 100):
-        sent = make_equal(model, [optimizer], scaler, None)
+        make_equal(model, [optimizer], scaler, None)
     found = values(model, optimizer)
     loops.same(found, loops.everywhere(found, workers)[0])
     loops.close(found, [sum(each) / workers if each[0].dim() else each[0] for each in zip(*before, strict=True)])
     assert optimizer.param_groups[0]["lr"] == 0.01 and scaler.get_scale() == 16
-    assert make_equal(model, [optimizer], scaler, None) < sent / 10
+    with patch.object(dist, "all_reduce", side_effect=AssertionError("equal tensors are sent")):
+        make_equal(model, [optimizer], scaler, None)
     loops.same(values(model, optimizer), found)
 
 
