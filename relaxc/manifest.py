@@ -495,6 +495,15 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     launches: tuple[LaunchPlan, ...] = ()
 
     @property
+    def programs(self) -> list[ProgramPlan]:
+        """The programs of the bodies that have one."""
+        return [body.program for body in self.bodies if body.program is not None]
+
+    @property
+    def exchanges(self) -> list[ExchangePlan]:
+        return [exchange for body in self.bodies for exchange in body.exchanges]
+
+    @property
     def keeps_replicas_equal(self) -> bool:
         """Whether all workers have the same weights after each step."""
         return all(body.replication == "replicated" for body in self.bodies)
@@ -507,8 +516,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def compresses(self) -> bool:
         """Whether some exchange has a low rank or a codec that rounds. Other plans sum in the same order as DDP."""
-        exchanges = (exchange for body in self.bodies for exchange in body.exchanges)
-        return any(e.rank or (e.codec is not None and e.codec.layout != EXACT) for e in exchanges)
+        return any(e.rank or (e.codec is not None and e.codec.layout != EXACT) for e in self.exchanges)
 
     @property
     def exchanges_gradients(self) -> bool:
@@ -518,7 +526,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def has_asynchronous_exchanges(self) -> bool:
         """Whether the results depend on the timing of the workers."""
-        return any(t.asynchronous for body in self.bodies if body.program is not None for t in body.program.transfers)
+        return any(t.asynchronous for program in self.programs for t in program.transfers)
 
     @property
     def exchanges_seldom(self) -> bool:

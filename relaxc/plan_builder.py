@@ -11,7 +11,7 @@ import msgspec
 
 from relaxc import pipeline
 from relaxc.build import cache
-from relaxc.build.cache import Report, fingerprint, on_stderr
+from relaxc.build.cache import fingerprint, on_stderr
 from relaxc.build.compiler import KERNEL_FLAGS, find
 from relaxc.build.kernels import CUDA_SOURCE, LIBRARY, SOURCE, Targets, build_cubin, build_kernels, cubin_name
 from relaxc.build.plan_directory import MANIFEST, write_plan
@@ -94,15 +94,13 @@ def build(
     settings: Mapping[str, str],
     name: str,
     parameters: Sequence[Parameter] | None,
-    report: Report | None = None,
     trace: ModelTrace | None = None,
     targets: Targets | None = None,
 ) -> Path:
     """Build the plan unless the cache has it, and return its folder in the cache.
 
     `parameters` are a model's parameters, if the plan is for one model. `trace` gives the order of its buckets.
-    `targets` are the processors that kernels are compiled for (default: this one). `report` gets a line about each file
-    that is built.
+    `targets` are the processors that kernels are compiled for (default: this one).
 
     Raises SpecError, ModelError (RX0401) if no statement governs one of the parameters, and BuildError (RX05) if there
     is no working compiler.
@@ -111,11 +109,11 @@ def build(
 
     def write(folder: Path) -> None:
         text = with_settings(checked.spec.source, settings)
-        _write_plan(checked, text, name, parameters, report, compiled_for, folder, trace)
+        _write_plan(checked, text, name, parameters, compiled_for, folder, trace)
 
     identity = _identity(checked, settings, name, parameters, trace)
     key = cache.key_of([*identity, repr(compiled_for)])
-    return cache.get_or_build("plans", key, write, what=f"the plan {name}", report=report or on_stderr)
+    return cache.get_or_build("plans", key, write, what=f"the plan {name}", report=on_stderr)
 
 
 def _identity(
@@ -142,7 +140,6 @@ def _write_plan(
     text: str,
     name: str,
     parameters: Sequence[Parameter] | None,
-    report: Report | None,
     targets: Targets,
     folder: Path,
     trace: ModelTrace | None,
@@ -155,7 +152,7 @@ def _write_plan(
     sources = emit(program, pipeline.to_paths(program), checked.facts, name, parameters, checked.spec.connections)
     if parameters is not None:
         govern(sources.manifest, parameters)  # raises RX0401 now, instead of at attach
-    manifest = _compile(sources, targets, report, folder) if sources.kernels else sources.manifest
+    manifest = _compile(sources, targets, folder) if sources.kernels else sources.manifest
     spec = checked.spec
     manifest = msgspec.structs.replace(manifest, trace=trace, cautions=cautions_of(spec), bandwidth=spec.bandwidth)
     (folder / MANIFEST).write_bytes(encode(manifest))
@@ -163,7 +160,7 @@ def _write_plan(
     (folder / "program.relax").write_text(sources.program)
 
 
-def _compile(sources: PlanSources, targets: Targets, report: Report | None, folder: Path) -> Manifest:
+def _compile(sources: PlanSources, targets: Targets, folder: Path) -> Manifest:
     """Write the kernels' sources and binaries into `folder`.
 
     Every plan has both the C++ and the CUDA source, so that `attach` can compile kernels for another processor.
@@ -171,9 +168,9 @@ def _compile(sources: PlanSources, targets: Targets, report: Report | None, fold
     (folder / SOURCE).write_text(sources.kernels)
     (folder / CUDA_SOURCE).write_text(sources.cuda)
     if targets.cpu:
-        shutil.copy(build_kernels(sources.kernels, report), folder / LIBRARY)
+        shutil.copy(build_kernels(sources.kernels), folder / LIBRARY)
     for architecture in targets.architectures:
-        shutil.copy(build_cubin(sources.cuda, architecture, report), folder / cubin_name(architecture))
+        shutil.copy(build_cubin(sources.cuda, architecture), folder / cubin_name(architecture))
     cpu = str(find().cpu) if targets.cpu else ""
     return msgspec.structs.replace(sources.manifest, cpu=cpu, architectures=targets.architectures)
 

@@ -9,6 +9,7 @@ import sys
 import sysconfig
 import traceback
 from collections.abc import Iterator
+from operator import attrgetter
 from pathlib import Path
 from textwrap import shorten
 from typing import Any
@@ -25,10 +26,7 @@ def import_object(option: str) -> Any:
     module_name, _, name = option.partition(":")
     if "" not in sys.path and str(Path.cwd()) not in sys.path:
         sys.path.insert(0, str(Path.cwd()))  # as `python -m` does: the user's module is often beside the spec
-    value = importlib.import_module(module_name)
-    for part in name.split("."):
-        value = getattr(value, part)
-    return value
+    return attrgetter(name)(importlib.import_module(module_name))
 
 
 def describe(error: BaseException) -> str:

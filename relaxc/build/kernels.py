@@ -12,7 +12,7 @@ from pathlib import Path
 
 from relaxc import resources
 from relaxc.build import cache, nvrtc
-from relaxc.build.cache import Report, on_stderr
+from relaxc.build.cache import on_stderr
 from relaxc.build.compiler import KERNEL_FLAGS, compile_file, find
 from relaxc.build.nvrtc import Compiled, Nvrtc
 from relaxc.errors import BuildError
@@ -43,7 +43,7 @@ FLAGS = (
 TARGET_NAMES = ("cpu", "cuda")
 
 
-def build_kernels(source: str, report: Report | None = None) -> Path:
+def build_kernels(source: str) -> Path:
     """Compile generated kernels for this machine's processor, in less than a second. The result is cached.
 
     `source` may include headers of relaxrt/ only. Returns the path of the library in the cache. Raises BuildError:
@@ -59,7 +59,7 @@ def build_kernels(source: str, report: Report | None = None) -> Path:
         arguments = [*flags, f"-I{runtime}", SOURCE, "-o", LIBRARY]
         compile_file(compiler, arguments, folder, cache.log_path(folder, key))
 
-    return cache.get_or_build(LIBRARY_KIND, key, build, what="these kernels", report=report or on_stderr) / LIBRARY
+    return cache.get_or_build(LIBRARY_KIND, key, build, what="these kernels", report=on_stderr) / LIBRARY
 
 
 def only_for_dtypes(source: str, plan: Manifest, dtypes: Collection[str]) -> str:
@@ -79,7 +79,7 @@ def headers(runtime: Path) -> list[bytes]:
     return [part for path in paths for part in (path.relative_to(runtime).as_posix().encode(), path.read_bytes())]
 
 
-def build_cubin(source: str, architecture: str, report: Report | None = None, major: int | None = None) -> Path:
+def build_cubin(source: str, architecture: str, major: int | None = None) -> Path:
     """Compile generated kernels for one architecture, such as sm_80, in about 0.1 s. The result is cached.
 
     `source` may include headers of relaxrt/ only. `major` is the CUDA version of the driver, which guides the choice
@@ -97,7 +97,7 @@ def build_cubin(source: str, architecture: str, report: Report | None = None, ma
         (folder / LOG).write_text(compiled.log)
 
     what = f"kernels for {architecture}"
-    return cache.get_or_build(CUBIN_KIND, key, build, what=what, report=report or on_stderr) / CUBIN
+    return cache.get_or_build(CUBIN_KIND, key, build, what=what, report=on_stderr) / CUBIN
 
 
 def compile_for(compiler: Nvrtc, source: str, architecture: str, log: Path) -> Compiled:

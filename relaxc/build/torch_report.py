@@ -18,7 +18,6 @@ def torch_report() -> dict[str, str | bool | None]:
     runtime = find_cached_runtime() if usable else None
     return {
         "version": torch.__version__,
-        "c10d": usable,
         "gloo": usable and distributed.is_gloo_available(),
         "nccl": usable and distributed.is_nccl_available(),
         "gpu": torch.accelerator.is_available(),

@@ -33,7 +33,7 @@ from relaxc.training.setup.consistency import compare_workers, model_facts, sche
 from relaxc.training.setup.facts import Facts
 from relaxc.training.setup.hosts import hosts_of
 from relaxc.training.setup.scheduling import TracesDifferError, refuse_worker_counts
-from relaxc.training.setup.steps import has_programs, make_connection, prepare
+from relaxc.training.setup.steps import make_connection, prepare
 from relaxc.training.state.in_optimizer import Saved, forget_loads, loaded_entry, state_of_entry
 from relaxc.training.state.state import OWN, WEIGHT, State
 from relaxc.training.state.taking import drop_rounds
@@ -232,7 +232,7 @@ def _join_members(manifest: Manifest, membership: Membership, timeout: timedelta
     timeout = timeout if timeout is not None else membership.timeout
     assert membership.rendezvous is not None
     groups = make_groups(
-        membership.rendezvous, timeout, has_programs(manifest), manifest.connections, membership.detector
+        membership.rendezvous, timeout, bool(manifest.programs), manifest.connections, membership.detector
     )
     store = ViewStore(membership.current, "asynchronous", groups.timeout.total_seconds(), for_connecting=False)
     return replace(groups, matching_store=store)

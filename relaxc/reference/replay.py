@@ -145,15 +145,9 @@ def replay(
 
     Raises ValueError if the record is of another program.
     """
-    mailbox = Mailbox(workers, seed)
-    interpreters = [
-        Interpreter(
-            program, parameters, workers, seed, weights, optimizer(), arrivals=record, members=(w,), mailbox=mailbox
-        )
-        for w in range(workers)
-    ]
-    for interpreter in interpreters[1:]:
-        interpreter.residuals = interpreters[0].residuals
+    team = Workers(program, parameters, workers, record, seed, weights)
+    for interpreter in team.interpreters:
+        interpreter.optimizer = optimizer()
     history: list[list[list[Array]]] = [[] for _ in range(workers)]
     # a worker may have started an exchange in an iteration that it did not finish
     counts = [count + 1 if record.starts_in(w, count) else count for w, count in enumerate(iterations)]
@@ -162,12 +156,11 @@ def replay(
         worker = next((w for w in range(workers) if done[w] < counts[w] and record.can_run(w, done[w], done)), None)
         if worker is None:
             raise ValueError("this record applies an exchange before its peers have started it")
-        interpreter = interpreters[worker]
-        finished = done[worker] < iterations[worker]
-        none: Sequence[Array | None] = [None] * len(parameters)
-        own: Sequence[Array | None] = gradient(worker, done[worker], interpreter.weights[worker]) if finished else none
-        interpreter.iterate([own if w == worker else none for w in range(workers)])
-        history[worker].append([weight.copy() for weight in interpreter.weights[worker]])
+        if done[worker] < iterations[worker]:
+            team.advance(worker, gradient(worker, done[worker], team.weights(worker)))
+        else:
+            team.advance(worker, [None] * len(parameters))
+        history[worker].append([weight.copy() for weight in team.weights(worker)])
     return [steps[:count] for steps, count in zip(history, iterations, strict=True)]
 
 

@@ -79,7 +79,7 @@ def _bucket(key: _Key, members: Sequence[Parameter]) -> Bucket:
 
 def with_grown_buckets(manifest: Manifest, parameters: Sequence[Parameter], workers: int) -> Manifest:
     """Return the manifest with the sizes of encoded buckets and of pieces for this model and these workers."""
-    encoded = [exchange for body in manifest.bodies for exchange in body.exchanges if exchange.codec]
+    encoded = [exchange for exchange in manifest.exchanges if exchange.codec]
     owners = 1 if all(map(is_gathered, encoded)) else workers
     shards = round(full_bytes(parameters) / max(sum(p.bytes for p in parameters), 1))
     growth = max(

@@ -78,7 +78,7 @@ def plan_obstacle(manifest: Manifest, hosts: int, is_default: bool = True) -> Ob
 
     `is_default` is False if the user has passed `worker_per="host"`.
     """
-    exchanges = [exchange for body in manifest.bodies for exchange in body.exchanges]
+    exchanges = manifest.exchanges
     topologies = [from_plain(exchange.topology) for exchange in exchanges if exchange.topology is not None]
     if any(map(local_size_of, topologies)):
         explicit = Obstacle("the spec's `hierarchy` defines how they work together", "use another topology")

@@ -140,7 +140,7 @@ def check_sharding(manifest: Manifest, model: nn.Module, parameters: ModelParame
             "ranks of a replica",
             "call fully_shard(model) on the whole model, after its layers, and don't let it ignore a trained parameter",
         )
-    for program in (body.program for body in manifest.bodies if body.program is not None):
+    for program in manifest.programs:
         _check_program(program, sharded[0][0])
 
 

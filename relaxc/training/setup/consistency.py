@@ -173,7 +173,7 @@ def model_facts(checked: CheckedModel, check_every: int) -> dict[str, Any]:
 
 def _low_rank_device(checked: CheckedModel) -> str:
     """Return the device type, if the plan has a low-rank exchange. A CPU and a GPU round its products differently."""
-    has_low_rank = any(exchange.rank for body in checked.compiled.bodies for exchange in body.exchanges)
+    has_low_rank = any(exchange.rank for exchange in checked.compiled.exchanges)
     return checked.device.type if has_low_rank else ""
 
 
@@ -291,15 +291,13 @@ def _worker_obstacle(checked: CheckedModel, options: AttachOptions) -> str:
 
 def plan_obstacle(manifest: Manifest) -> str:
     """Return why the workers can't launch the messages of this plan in one order, or "" if they can."""
-    programs = [body.program for body in manifest.bodies if body.program is not None]
-    exchanges = [exchange for body in manifest.bodies for exchange in body.exchanges]
-    if not exchanges:
+    if not manifest.exchanges:
         return "the plan exchanges nothing"
-    if any(transfer.asynchronous for program in programs for transfer in program.transfers):
+    if manifest.has_asynchronous_exchanges:
         return "the plan has asynchronous exchanges"
-    if any(exchange.codec is not None and exchange.codec.has_decode_check for exchange in exchanges):
+    if any(exchange.codec is not None and exchange.codec.has_decode_check for exchange in manifest.exchanges):
         return "the codec has a guard"  # the messages depend on the result of the decode check
-    if manifest.exchanges_gradients and any(path.overlaps for program in programs for path in program.paths):
+    if manifest.exchanges_gradients and any(path.overlaps for program in manifest.programs for path in program.paths):
         # Their launches would interleave in the order in which gradients become ready, which may differ by worker.
         return "the gradient exchange and a program both send during backward()"
     return ""

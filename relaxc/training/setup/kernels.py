@@ -293,8 +293,8 @@ def load_kernels(files: KernelFiles, parameters: ModelParameters, offload: bool)
 
 
 def has_kernels(manifest: Manifest) -> bool:
-    encoded = any(exchange.codec for body in manifest.bodies for exchange in body.exchanges)
-    return encoded or any(body.program.fused_kernels for body in manifest.bodies if body.program is not None)
+    encoded = any(exchange.codec for exchange in manifest.exchanges)
+    return encoded or any(program.fused_kernels for program in manifest.programs)
 
 
 def _self_test(

@@ -46,9 +46,8 @@ def refuse_worker_counts(manifest: Manifest, least: int) -> None:
     """Raises ExchangeError (RX0370, RX0608) if the plan doesn't suit some number of workers from `least` on."""
     for workers in range(least, least + WORKER_COUNTS):
         try:
-            for body in manifest.bodies:
-                if body.program is not None:
-                    refuse_topologies(body.program, workers)
+            for program in manifest.programs:
+                refuse_topologies(program, workers)
             mixing_warnings(manifest, workers)
         except ExchangeError as error:
             raise ExchangeError(
@@ -60,8 +59,7 @@ def refuse_worker_counts(manifest: Manifest, least: int) -> None:
 
 def mixing_warnings(manifest: Manifest, workers: int) -> list[str]:
     """Warn of topologies whose replicas never reach consensus. Raises ExchangeError (RX0370) if they would diverge."""
-    programs = [body.program for body in manifest.bodies if body.program is not None]
-    plain = [t.exchange.topology for program in programs for t in program.transfers if t.exchange.topology is not None]
+    plain = [exchange.topology for exchange in manifest.exchanges if exchange.topology is not None]
     disconnected = [
         f"{topology} never connects all {workers} workers, so replicas never reach consensus"
         for topology in dict.fromkeys(map(from_plain, plain))

@@ -65,11 +65,7 @@ def join_workers(
         find_interface(rendezvous, limit)
         if has_runtime:
             own_socket().start()
-    return make_groups(rendezvous, timeout, has_programs(manifest), manifest.connections)
-
-
-def has_programs(manifest: Manifest) -> bool:
-    return any(body.program is not None for body in manifest.bodies)
+    return make_groups(rendezvous, timeout, bool(manifest.programs), manifest.connections)
 
 
 def timeout_of(group: dist.ProcessGroup | None) -> timedelta | None:
