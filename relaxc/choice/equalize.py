@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import compress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from zlib import crc32
 
 import torch
@@ -16,15 +16,14 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_map_only
 
+from relaxc.choice.model import ChosenModel
+from relaxc.choice.replicas import Replicas
 from relaxc.log import logger
-from relaxc.training.comm.collectives import ELEMENTS_PER_MESSAGE, checksum, checksums, in_parts, own_calls
+from relaxc.training.comm.collectives import checksum
 from relaxc.training.model.parameters import dense, flat_view, is_plain, local_part, plain_parts
 from relaxc.training.model.sharded_parameter import drop_gathered_weights
 from relaxc.training.model.training_objects import NUMBER, parameters_of
 from relaxc.training.state.sharding import is_unwrapped, unwrap, wrap
-
-if TYPE_CHECKING:
-    from relaxc.choice.model import ChosenModel
 
 NOT_OWNED, NO_STATE = -2, -1
 """The layouts of a parameter that is not in this rank's optimizer, and of a parameter without a state."""
@@ -101,65 +100,6 @@ def make_equal(model: nn.Module, optimizers: Sequence[Optimizer], scaler: Any, g
                     (averaged if key != "step" and _has_mean(tensor) and not is_quantized else copied).append(tensor)
         _merge(averaged, copied, replicas)
         _copy_settings(optimizers, scaler, replicas)
-
-
-class Replicas:
-    """Makes collective calls over the script's group, with tensors on `device`."""
-
-    def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
-        self._group = group or dist.distributed_c10d._get_default_group()  # noqa: SLF001 - there is no public name
-        self._device = device
-        self.rank, self.size = self._group.rank(), self._group.size()
-
-    def gather(self, numbers: Sequence[int]) -> list[tuple[int, ...]]:
-        """Return for each of `numbers` its value on each rank."""
-        if not numbers:
-            return []
-        own = torch.tensor(numbers, dtype=torch.int64, device=self._device)
-        rows = [torch.empty_like(own) for _ in range(self.size)]
-        with own_calls(self._group):
-            dist.all_gather(rows, own, self._group)
-        return list(zip(*(row.tolist() for row in rows), strict=True))
-
-    def are_equal(self, tensors: Sequence[torch.Tensor]) -> bool:
-        """Whether all ranks have the same `tensors`. The ranks may have different numbers of tensors."""
-        (totals,) = self.gather([int(checksum(tensors))])
-        return len(set(totals)) == 1
-
-    def differences(self, tensors: Sequence[torch.Tensor]) -> list[bool]:
-        """Return for each of `tensors` whether it differs between the ranks."""
-        return [len(set(sums)) > 1 for sums in self.gather(checksums(tensors).tolist())]
-
-    def value_of(self, rank: int, value: Any) -> Any:
-        """Return the `value` of `rank`."""
-        box = [value if rank == self.rank else None]
-        with own_calls(self._group):
-            dist.broadcast_object_list(box, dist.get_global_rank(self._group, rank), self._group, self._device)
-        return box[0]
-
-    def average(self, flats: Sequence[torch.Tensor], ranks: Sequence[int]) -> None:
-        """Replace flat tensors by their means over `ranks`. Only one part at a time needs more memory."""
-        dtype = torch.float64 if any(flat.dtype == torch.float64 for flat in flats) else torch.float32
-        for part in in_parts(flats, ELEMENTS_PER_MESSAGE):
-            total = torch.cat([values.to(self._device, dtype) for _, values in part]).div_(len(ranks))
-            if self.rank not in ranks:
-                total.zero_()
-            with own_calls(self._group):
-                dist.all_reduce(total, group=self._group)
-            _write(part, total)
-
-    def copy_from(self, rank: int, flats: Sequence[torch.Tensor]) -> None:
-        """Replace flat tensors by their bits on `rank`."""
-        for part in in_parts([flat.view(torch.uint8) for flat in flats], ELEMENTS_PER_MESSAGE):
-            raw = torch.cat([values.to(self._device) for _, values in part])
-            with own_calls(self._group):
-                dist.broadcast(raw, dist.get_global_rank(self._group, rank), self._group)
-            _write(part, raw)
-
-
-def _write(part: Sequence[tuple[int, torch.Tensor]], joined: torch.Tensor) -> None:
-    for (_, target), values in zip(part, torch.split(joined, [len(target) for _, target in part]), strict=True):
-        target.copy_(values)
 
 
 def _comparable_buffers(model: nn.Module, replicas: Replicas) -> list[torch.Tensor]:

@@ -24,7 +24,7 @@ from typing import Any
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore  # not exported to type checkers
 
-from relaxc.choice.switching import first_nonempty
+from relaxc.choice.replicas import first_nonempty
 from relaxc.errors import WorkerLost
 from relaxc.log import logger
 from relaxc.training.comm import failure, process_groups

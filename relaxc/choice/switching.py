@@ -14,11 +14,12 @@ import torch
 import torch.distributed as dist
 from torch.optim import Optimizer
 
-from relaxc.choice.equalize import Replicas, make_equal
+from relaxc.choice.equalize import make_equal
+from relaxc.choice.replicas import first_nonempty
 from relaxc.errors import ExchangeError
 from relaxc.training.attach_results import CheckedModel, ScheduledPlan
 from relaxc.training.model.callbacks import unfrozen
-from relaxc.training.model.parameters import copy_into_weights, gather_over_replica
+from relaxc.training.model.parameters import copy_into_weights
 from relaxc.training.setup.next_plan import SwitchError
 from relaxc.training.state.state import UNSENT_UPDATE, WEIGHT, InFlight, State
 from relaxc.training.worker.guard import cause_of_failure, give_up
@@ -126,16 +127,3 @@ def _agree_on_failure(worker: Worker, group: dist.ProcessGroup | None) -> str:
     if cause := first_nonempty(cause_of_failure(worker), worker, group):
         give_up(worker, cause)
     return cause
-
-
-def first_nonempty(text: str, worker: Worker, group: dist.ProcessGroup | None) -> str:
-    """Gather `text` from all processes, and return the first text that is not empty. Collective.
-
-    With a sharded model, `group` connects only the ranks that have the same shard, so the shards gather afterwards.
-    """
-    parameters = worker.runner.checked.parameters
-    replicas = Replicas(group, parameters.device)
-    (has_text,) = replicas.gather([bool(text)])
-    if any(has_text):
-        text = replicas.value_of(has_text.index(True), text)
-    return next(filter(None, gather_over_replica(text, parameters)), "")

@@ -19,7 +19,7 @@ from torch._compile import _disable_dynamo
 from torch.distributed.utils import _verify_param_shape_across_processes
 from torch.optim import Optimizer
 
-from relaxc.choice.equalize import Replicas
+from relaxc.choice.replicas import Replicas
 from relaxc.choice.suitability import suits
 from relaxc.choice.switching import leave_plan
 from relaxc.ddp.arguments import ignored_names

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from relaxc.choice.equalize import Replicas
+from relaxc.choice.replicas import Replicas
 from relaxc.ddp.cut.meshes import OWN_MESH, Cut, is_cut
 from relaxc.errors import ModelError
 from relaxc.log import advise

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
-from relaxc.choice.equalize import Replicas
+from relaxc.choice.replicas import Replicas
 from relaxc.ddp.cut import sums
 from relaxc.ddp.cut.meshes import OWN_MESH, Cut, ranks_of
 from relaxc.errors import ModelError

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from relaxc.choice.equalize import Replicas
+from relaxc.choice.replicas import Replicas
 from relaxc.ddp.models import GivenModel, ModelWithChoice, limit_of
 from relaxc.ddp.wrapper import plan_of
 from relaxc.ddp.zero import internals
