@@ -36,6 +36,7 @@ from relaxc.choice.switcher import Switcher
 from relaxc.choice.times import SAMPLES, TypicalStep, typical_step
 from relaxc.planner import ladder
 from relaxc.planner.inquiry import NOTABLE_FACTOR, span_of
+from relaxc.training.worker.guard import cause_of_failure
 
 EXCHANGES_WITHOUT_STEP = 1024
 """If no optimizer has stepped within this many exchanges, the log says so."""
@@ -123,13 +124,13 @@ class Chooser(Observer[ChosenModel]):
         """Exchange a report, and switch if that is due. Called when the script enters join().
 
         Within the block, a process may run out of batches, and stop reporting. So from now on, the processes decide
-        and switch only here, and a plan has no `Fallback`.
+        and switch only here, unless the plan fails.
         """
         model.uses_join = True
         self._log.notes_join()
         self.add(model)
         models = _including(model, self.loop.models)
-        if self._policy.rung > self._policy.default_limit or any(each.fallback for each in models):
+        if self._policy.rung > self._policy.default_limit:
             self._log.goes_back(ScriptHabit.JOINS)
             self._policy.reset(self._policy.limit)
         elif self._next_report < math.inf:
@@ -138,16 +139,36 @@ class Chooser(Observer[ChosenModel]):
         self._switch(models, begins_step=True, is_counted=False)
         self._measure_anew(models, is_choosing=self._next_report < math.inf)
 
+    def leave_failed_plans(self, model: ChosenModel) -> None:
+        """Go back to rung 0 if a plan has failed on any process of a script with join(). Collective.
+
+        A process calls it when it has run out of batches, or earlier if a `Fallback` has a reason. Both calls match,
+        so torch's own join() can serve the rest of the block.
+        """
+        models = _including(model, self.loop.models)
+        for fallback in (each.fallback for each in models if each.fallback):
+            fallback.reset_steps()
+        causes = (cause_of_failure(each.worker) for each in models if each.worker)
+        self._reports.send(StepReport(error=next(filter(None, causes), "")))
+        if (merged := self._receive()) is not None and merged.error:
+            self._search.stop()
+            self._switcher.rule_out(self._policy.return_to_torch(), merged.error)
+            self._switch(models, begins_step=True, is_counted=False)
+
     def _after_exchange(self, models: list[ChosenModel], begins_step: bool) -> None:
-        if _use_join(models) or not dist.is_initialized():  # A script may call its model after the end of its group.
+        if not dist.is_initialized():  # A script may call its model after the end of its group.
+            return
+        failures = [(model, reason) for model in models if model.fallback and (reason := model.fallback.reason())]
+        if _use_join(models):
+            if failures and begins_step:
+                self.leave_failed_plans(models[0])
             return
         if self.watch.exchanges == EXCHANGES_WITHOUT_STEP and not self.loop.models:
             self._log.sees_no_step()
         self._loads.note_new_loads(models)
-        for model in models:
-            if model.fallback is not None and (reason := model.fallback.reason()):
-                self._search.stop()
-                self._switcher.rule_out(model.rung, reason)
+        for model, reason in failures:
+            self._search.stop()
+            self._switcher.rule_out(model.rung, reason)
         self._read_if_due(models)
         if self._next_read is None and self.watch.exchanges >= self._next_report and not self._switcher.is_due(models):
             self._send_report(models)

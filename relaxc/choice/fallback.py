@@ -80,6 +80,11 @@ class Fallback:
             self._last_step = self._wait_for_answers()
         return self._cause if self._step > self._last_step else None
 
+    def reset_steps(self) -> None:
+        """Count from 0 again, after loops of different lengths. All processes must then vote on a failure."""
+        with self._lock:
+            self._step = 0
+
     def remove(self) -> None:
         """Stop guarding. Call it after `leave_plan`."""
         self._poller.stop(0)

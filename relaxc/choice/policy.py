@@ -97,6 +97,12 @@ class Policy:
         """Take the rung of a checkpoint, without a trial."""
         self._kept.append(KeptRung(rung, efficiency))
 
+    def return_to_torch(self) -> int:
+        """Return to rung 0, but keep the exclusions of rungs. The result is the rung that the run has left."""
+        left = self.rung
+        self.trial, self._kept = None, self._kept[:1]
+        return left
+
     def rule_out(self, rung: int) -> bool:
         """Exclude a rung until the next `reset`, and leave it if the run is on it. Return False if it was excluded."""
         if rung in self._ruled_out:

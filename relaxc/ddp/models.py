@@ -49,6 +49,15 @@ from relaxc.training.setup.next_plan import SwitchError
 from relaxc.training.worker.guard import give_up
 from relaxc.training.worker.worker import Worker
 
+JOINS_OPTIMIZER = (
+    "Join has an optimizer beside the model, whose steps would wait for ever after an error of a plan. "
+    "`--spec quickstart` trains this script with a plan"
+)
+USES_SIDE_STREAM = (
+    "the script trains on a side stream, as it does before it captures a CUDA graph, in which no plan can run. "
+    "If it captures no graph, `--spec quickstart` trains it with a plan"
+)
+
 
 class GivenModel(WatchedModel):
     """A model with the user's plan. `arguments` are the keyword arguments of `Plan.attach`."""
@@ -96,8 +105,11 @@ class GivenModel(WatchedModel):
     def before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self.attacher.before_step(optimizer, args, kwargs)
 
-    def before_join(self, refuse: Callable[[], None]) -> None:
+    def before_join(self, refuse: Callable[[], None], has_other_joinables: bool) -> None:
         refuse()
+
+    def after_join(self) -> None:
+        pass
 
     def fail(self, error: RelaxError) -> None:
         raise error
@@ -181,6 +193,8 @@ class ModelWithChoice(ChosenModel):
         if is_capturing():
             self._before_capture()
             return
+        if _is_on_side_stream(self.device):
+            self._before_warm_up()
         self._seemed_to_evaluate = not self.may_train
         self._batch = Sample(args, kwargs)
         try:
@@ -206,11 +220,17 @@ class ModelWithChoice(ChosenModel):
             return False
         return not find_optimizers(self.weights)
 
+    def _before_warm_up(self) -> None:
+        """Go back to torch during the warm-up of a CUDA graph. Within the capture it would be too late for this."""
+        self.obstacle = USES_SIDE_STREAM
+        if self.worker is not None:
+            give_up(self.worker, self.obstacle)
+
     def _before_capture(self) -> None:
         """Keep the timer's events out of a CUDA graph, and keep torch's exchange, whose buffers the graph will use."""
         if self.attacher is not None:  # A plan that is given up would let the graph train each rank alone.
             message = "a step is captured in a CUDA graph, but the run has already switched to a plan"
-            raise ExchangeError("RX0631", message, "run with `--up-to allreduce`, or train without a graph")
+            raise ExchangeError("RX0631", message, "warm up on a side stream, or run with `--up-to allreduce`")
         self.obstacle = "the script captures its step in a CUDA graph"
         if self._observer is not None:
             self._observer.watch.timer.restart()
@@ -225,19 +245,26 @@ class ModelWithChoice(ChosenModel):
         if self.attacher is not None:
             self.attacher.set_sync(exchanges, once)
 
-    def before_join(self, refuse: Callable[[], None]) -> None:
+    def before_join(self, refuse: Callable[[], None], has_other_joinables: bool) -> None:
         """Let the run change its plan now. `refuse` raises an error if no plan can serve the block."""
         if isinstance(chooser := self.start_observer(), Chooser):
             chooser.add(self)
+            if has_other_joinables:
+                self.obstacle = JOINS_OPTIMIZER
             try:
                 refuse()
             except ModelError as error:
                 self.obstacle = error.message
             chooser.before_join(self)
 
+    def after_join(self) -> None:
+        """Go back to torch if the plan has failed within the block."""
+        if isinstance(self._observer, Chooser) and self.worker is not None:
+            self._observer.leave_failed_plans(self)
+
     def fail(self, error: RelaxError) -> None:
-        """Give up the plan after its error. Without a `Fallback`, as in a script with join(), raise the error."""
-        if self.worker is None or self.fallback is None:
+        """Give up the plan after its error. Without a plan, raise the error."""
+        if self.worker is None:
             raise error
         give_up(self.worker, error)
 
@@ -360,9 +387,13 @@ class ModelWithChoice(ChosenModel):
         self.rung = rung
         if self.worker is not None:
             self.worker.rung = rung
-            if self.fallback is None and not self.uses_join:
+            if self.fallback is None:
                 self.fallback = Fallback(self.worker)
         self._watch_habits()
+
+
+def _is_on_side_stream(device: torch.device) -> bool:
+    return device.type == "cuda" and torch.cuda.current_stream(device) != torch.cuda.default_stream(device)
 
 
 def limit_of(up_to: str | None) -> int:

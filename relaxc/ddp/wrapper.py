@@ -38,6 +38,7 @@ if TYPE_CHECKING:
 
 _TORCH: dict[str, Any] = dict(vars(TorchDDP))
 """The methods of torch's class, which `relaxc run` overwrites."""
+_INIT_JOIN = Join.__init__
 
 
 class DistributedDataParallel(TorchDDP):
@@ -93,6 +94,7 @@ class DistributedDataParallel(TorchDDP):
     broadcast_bucket_size = 250 << 20
     is_multi_device_module = use_side_stream_for_tensor_copies = False
     _require_backward_grad_sync = True
+    _divide_by_initial_world_size = True
     _in_forward = False
     _watched: GivenModel | ModelWithChoice | None = None
     _torch_reducer: DdpReducer | None = None
@@ -289,6 +291,8 @@ class DistributedDataParallel(TorchDDP):
         """Let the plan be attached or changed, and return whether torch's DDP serves this call."""
         if self._watched is not None:
             self._watched.before_call(inputs, kwargs, self._require_backward_grad_sync)
+        if self._join is not None and self._runs_torch:  # The plan has failed within join().
+            self._close_join()
         self._in_forward = True
         return self._runs_torch
 
@@ -312,7 +316,7 @@ class DistributedDataParallel(TorchDDP):
             if self._join_config.enable:
                 self._enter_join()
             self._attacher.set_sync(self._require_backward_grad_sync)
-        if self.broadcast_buffers and self.require_forward_param_sync:
+        if self.broadcast_buffers and self.require_forward_param_sync and self._join is None:
             self._attacher.broadcast_buffers()
         self.require_forward_param_sync = training and self._require_backward_grad_sync
         if not self.device_ids:
@@ -374,7 +378,7 @@ class DistributedDataParallel(TorchDDP):
         """Return the hook by which torch's `Join([model])` works like `join()`."""
         if self._runs_torch:
             return _TORCH["join_hook"](self, **kwargs)  # type: ignore[no-any-return]
-        return _EndOfJoin(self._enter_join, self._leave_join)
+        return _EndOfJoin(self._end_join)
 
     @property
     def join_device(self) -> torch.device:
@@ -395,11 +399,25 @@ class DistributedDataParallel(TorchDDP):
             self._join.enter_context(self._attacher.attach({}).join())
 
     def _leave_join(self) -> None:
-        join, self._join = self._join, None
         Joinable.__init__(self)
         self.require_forward_param_sync = True  # also on a worker that had no batch
+        self._close_join()
+
+    def _close_join(self) -> None:
+        join, self._join = self._join, None
         if join is not None:
             join.close()
+
+    def _end_join(self) -> None:
+        """End a block that has begun with a plan. If the run has gone back since then, torch's `Join` ends it."""
+        if not self._runs_torch:
+            self._enter_join()  # A worker without any batch has not entered yet.
+            self._leave_join()
+            self._wrapped.after_join()
+        if self._runs_torch:
+            join = Join.__new__(Join)
+            _INIT_JOIN(join, [self])
+            join.__exit__(None, None, None)
 
     # --- the rest of DDP's interface
 
@@ -468,13 +486,11 @@ def _reducer_stand_in(wrapper: DistributedDataParallel) -> Any:
 
 
 class _EndOfJoin(JoinHook):
-    def __init__(self, enter: Callable[[], None], leave: Callable[[], None]) -> None:
-        self._enter = enter
-        self._leave = leave
+    def __init__(self, end: Callable[[], None]) -> None:
+        self._end = end
 
     def post_hook(self, is_last_joiner: bool) -> None:
-        self._enter()  # A worker without any batch has not entered yet.
-        self._leave()
+        self._end()
 
 
 def _before_join(init: Callable[..., None]) -> Callable[..., None]:
@@ -488,7 +504,8 @@ def _before_join(init: Callable[..., None]) -> Callable[..., None]:
         for wrapper in wrappers:
             others = [joinable for joinable in joinables if joinable is not wrapper]
             divides = kwargs.get("divide_by_initial_world_size", True)
-            wrapper._watched.before_join(partial(_refuse_join, others, divides, throw_on_early_termination))  # noqa: SLF001
+            refuse = partial(_refuse_join, others, divides, throw_on_early_termination)
+            wrapper._watched.before_join(refuse, bool(others))  # noqa: SLF001
         with_plan = [wrapper for wrapper in wrappers if not wrapper._runs_torch]  # noqa: SLF001
         for joinable in joinables if with_plan else ():
             Joinable.__init__(joinable)  # The plan's join() steps the optimizers, which must not notify `Join`.
@@ -497,7 +514,7 @@ def _before_join(init: Callable[..., None]) -> Callable[..., None]:
     return before
 
 
-Join.__init__ = _before_join(Join.__init__)  # type: ignore[method-assign]
+Join.__init__ = _before_join(_INIT_JOIN)  # type: ignore[method-assign]
 
 
 def _refuse_join(others: list[Any], divide_by_initial_world_size: bool, throw_on_early_termination: bool) -> None:

@@ -140,8 +140,10 @@ def _answer(
     finally:
         if dist.is_initialized():
             dist.destroy_process_group()
-        for _ in range(2):  # Only the collection of a plan releases its GradScaler, which a later wrapper would find.
-            gc.collect()  # groups in reference cycles keep threads, which would slow the following tests
+        gc.collect()  # groups in reference cycles keep threads, which would slow the following tests
+        if optimizers := sys.modules.get("relaxc.ddp.optimizers"):
+            optimizers._numbers.clear()  # Otherwise a later wrapper would find a GradScaler that this task has left.
+            optimizers.skip_search_for_older_objects()
 
 
 def _function(path: str, name: str) -> Callable[..., Any]:

@@ -11,6 +11,7 @@ from relaxc.log import logger
 from relaxc.training.runner.consensus import Tensors
 from relaxc.training.runner.join import UnevenInputs
 from relaxc.training.runner.plan_runner import PlanRunner
+from relaxc.training.worker.guard import guarded
 from relaxc.training.worker.hooks import register_module_hooks
 from relaxc.training.worker.model_calls import begin_pass
 from relaxc.training.worker.phase import PAUSED, Phase
@@ -88,6 +89,20 @@ def join(worker: Worker) -> Iterator[None]:
             "let all loops end by the same condition, such as `while relaxed.iterations < 10_000:`",
         )
     runner = worker.runner
+    inputs = guarded(_enter_join, worker)
+    handles = [] if runner.programs else register_module_hooks(worker)  # programs have had these hooks since attach
+    try:
+        with runner.collective():
+            yield
+        guarded(_leave_join, worker, inputs)
+    finally:
+        runner.join = None
+        for handle in handles:
+            handle.remove()
+
+
+def _enter_join(worker: Worker) -> UnevenInputs:
+    runner = worker.runner
     worker.has_uneven_loops = True
     begin_pass(worker)  # a worker without a batch runs no forward
     runner.checks.replicas.finish()
@@ -95,19 +110,16 @@ def join(worker: Worker) -> Iterator[None]:
         worker.training, runner.scheduled, runner.connection, runner.replicated_gradients, runner.passes
     )
     runner.join = inputs if inputs.is_synchronous else None
-    handles = [] if runner.programs else register_module_hooks(worker)  # programs have had these hooks since attach
-    try:
-        with runner.collective():
-            yield
-            worker.finish_skipped_step()
-            with worker.within(Phase.SHADOWING):
-                inputs.leave()
-            runner.writes.accept()  # the plan itself has replaced weights
-            _take_longest_progress(worker)
-    finally:
-        runner.join = None
-        for handle in handles:
-            handle.remove()
+    return inputs
+
+
+def _leave_join(worker: Worker, inputs: UnevenInputs) -> None:
+    with worker.runner.collective():
+        worker.finish_skipped_step()
+        with worker.within(Phase.SHADOWING):
+            inputs.leave()
+        worker.runner.writes.accept()  # the plan itself has replaced weights
+        _take_longest_progress(worker)
 
 
 def _take_longest_progress(worker: Worker) -> None:

@@ -146,3 +146,29 @@ def with_new_optimizer(rank: int, workers: int) -> None:
 @SLOW
 def test_an_optimizer_that_the_plan_could_not_follow_becomes_equal_too(pool: Pool) -> None:
     pool.run(with_new_optimizer, 2)
+
+
+def with_compiled_autograd(rank: int, workers: int, shards: int) -> None:
+    from torch._dynamo import compiled_autograd
+
+    with simulated_link("aabb" if shards > 1 else "ab", SLOW_LINK, wanted=only("quickstart")) as link:
+        run = WrappedRun(link, "aabb" if shards > 1 else "ab", shards)
+        if shards == 1:  # So RX0610 ends no run that DDP would have trained.
+            with (
+                compiled_autograd._enable(lambda graph: graph),
+                pytest.raises(RuntimeError, match=r"C\+\+ DDP Reducer"),
+            ):
+                run.step()
+            return
+        until(lambda: run.step() == "quickstart")
+        with compiled_autograd._enable(lambda graph: graph):
+            for _ in range(4):
+                run.step()
+        run.step()
+        run.check_equal()
+
+
+@SLOW
+@pytest.mark.parametrize("shards", [1, 2])
+def test_compiled_autograd_ends_a_run_only_if_it_does_so_with_torch(pool: Pool, shards: int) -> None:
+    pool.run(with_compiled_autograd, 2 * shards, shards)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import copy
 import gc
 import pickle
+from contextlib import ExitStack
 from typing import Any
+from unittest.mock import patch
 
 import loops
 import pytest
@@ -200,7 +202,7 @@ def in_epochs(rank: int, workers: int, case: str, wait: float) -> tuple[list[str
                 assert set(of_epoch) <= {link.rung}
             rungs.append(link.rung)
             assert_equal_on_all_ranks(model.parameters())
-    assert wait != SLOW_LINK or in_order(rungs) == ["allreduce", "quickstart"], (rungs, link.lines)
+    assert len(in_order(rungs)) == (2 if wait == SLOW_LINK and not is_sharded else 1), (rungs, link.lines)
     return rungs, loops.weights(model)
 
 
@@ -216,6 +218,43 @@ def test_without_a_plan_join_gives_the_bits_of_ddp(pool: Pool, case: str) -> Non
 def test_a_script_with_join_switches_between_two_blocks_and_only_within_the_default_tier(pool: Pool, case: str) -> None:
     (rungs, _), (of_rank_1, _) = pool.run(in_epochs, 2, case, SLOW_LINK)
     assert rungs == of_rank_1
+
+
+def with_error_in_join(rank: int, workers: int, function: str, failing: int, first_error: int) -> None:
+    with simulated_link("abc"[:workers], SLOW_LINK, wanted=only("quickstart")) as link:
+        model = relaxc.DistributedDataParallel(nn.Sequential(loops.mlp(), nn.BatchNorm1d(3)))
+        optimizer = loops.sgd(model)
+        train(model, optimizer, link, STEPS)
+        with model.join():  # The ranks now have counted different numbers of steps.
+            assert set(train(model, optimizer, link, 5 - rank)) == {"quickstart"}
+        error = patch(f"relaxc.training.runner.{function}", side_effect=MemoryError("no room"))
+        with ExitStack() as stack, model.join():
+            for step in range(2 + 4 * rank):
+                if (rank, step) == (failing, first_error):
+                    stack.enter_context(error)
+                loops.step(model, optimizer, rank, step)
+        assert not model.is_attached and count("is ruled out", link) == 1, link.lines
+        assert_equal_on_all_ranks(model.parameters())
+        with model.join():
+            train(model, optimizer, link, 3)
+
+
+@pytest.mark.parametrize(
+    ("workers", "function", "failing", "first_error"),
+    [
+        (2, "loop_checks.LoopChecks.before_update", 1, 3),  # Rank 0 has no batches left.
+        (2, "join.UnevenInputs._shadow_backward", 0, 0),
+        pytest.param(2, "loop_checks.LoopChecks.before_update", 0, 0, marks=SLOW),
+        pytest.param(2, "loop_checks.LoopChecks.after_update", 1, 5, marks=SLOW),  # in the last step
+        pytest.param(2, "join.UnevenInputs.__init__", 1, 0, marks=SLOW),
+        pytest.param(2, "join.UnevenInputs._copy_replicated", 0, 0, marks=SLOW),
+        pytest.param(3, "passes.Passes.backward_done", 1, 2, marks=SLOW),
+    ],
+)
+def test_after_an_error_within_join_torch_serves_the_rest_of_the_block(
+    pool: Pool, workers: int, function: str, failing: int, first_error: int
+) -> None:
+    pool.run(with_error_in_join, workers, function, failing, first_error)
 
 
 def with_late_join(rank: int, workers: int, steps: int) -> None:

@@ -153,6 +153,25 @@ def test_a_cuda_graph_captures_only_torchs_own_exchange(pool: Pool, warm_up: int
     pool.run(with_graph, 2, warm_up)
 
 
+def with_warm_up(rank: int, workers: int, earlier_steps: int) -> None:
+    with simulated_link("ab", SLOW_LINK) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        optimizer = loops.sgd(model)
+        train(model, optimizer, link, earlier_steps)
+        assert model.is_attached == bool(earlier_steps)
+        with patch("relaxc.ddp.models._is_on_side_stream", return_value=True):
+            assert set(train(model, optimizer, link, STEPS)[2:]) == {"allreduce"}
+            with capturing():
+                loops.backward(model, rank, 0)
+    assert count("side stream", link), link.lines
+    assert_equal_on_all_ranks(model.parameters())
+
+
+@pytest.mark.parametrize("earlier_steps", [0, STEPS])
+def test_the_warm_up_of_a_cuda_graph_runs_with_torchs_own_exchange(pool: Pool, earlier_steps: int) -> None:
+    pool.run(with_warm_up, 2, earlier_steps)
+
+
 def with_gan(rank: int, workers: int) -> None:
     with simulated_link("ab", FAST_LINK) as link:
         generator, critic = map(relaxc.DistributedDataParallel, (loops.mlp(), nn.Linear(3, 1)))
