@@ -203,7 +203,7 @@ def test_architecture_names_classes_and_functions_that_exist() -> None:
         assert re.search(rf"^(class|def) {name}\b", (ROOT / path).read_text(), re.MULTILINE), (name, path)
     sources = "".join(path.read_text() for path in (*ROOT.glob("relaxc/**/*.py"), *ROOT.glob("runtime/**/*.h")))
     named = re.findall(r"`([A-Z][a-z]\w+(?:\.\w+)?)`", page)
-    assert set(".".join(named).split(".")) <= set(re.findall(r"(?:class|def) (\w+)", sources))
+    assert set(".".join(named).split(".")) <= set(re.findall(r"(?:class|def|void) (\w+)", sources))
 
 
 def test_migration_names_specs_that_exist() -> None:

@@ -1,6 +1,6 @@
 """Every asynchronous spec trains a classifier of digits on simulated workers of different speeds.
 
-The result of real workers depends on the duration of an iteration. workers/test_async_replay.py shows that real workers
+The result of real workers depends on the duration of an iteration. test_async_replay.py shows that real workers
 compute the same as simulated ones.
 """
 

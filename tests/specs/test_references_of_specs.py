@@ -22,7 +22,7 @@ from relaxc.resources import folder
 REFERENCES = Path(__file__).parents[1] / "references"
 SPECS = sorted(path.stem for path in folder("specs").glob("*.relax"))
 ASYNCHRONOUS = {"adpsgd", "async_average", "async_bytegrad", "swarm", "swarm_8bit"}
-"""Results of these depend on timing. tests/unit/reference/test_replay.py scripts it, and workers/test_async_replay.py
+"""Results of these depend on timing. tests/unit/reference/test_replay.py scripts it, and test_async_replay.py
 uses records of real workers."""
 KNOWN = sorted(path.stem for path in REFERENCES.glob("*.py") if path.stem != "asynchronous")
 

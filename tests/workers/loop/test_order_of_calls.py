@@ -1,74 +1,78 @@
-"""A step of `late_updates` makes the calls that ARCHITECTURE.md lists, in the order of its table."""
+"""A run makes the calls that the tables of ARCHITECTURE.md list, in their order."""
 
 from __future__ import annotations
 
-import json
 import re
-import subprocess
 import sys
 from pathlib import Path
 from types import FrameType
+from typing import Any
 
-import pytest
-from waiting import HANG
+import loops
+from choosing import SLOW_LINK, train
+from pool import Pool
+from simulated_link import only, simulated_link
 
 import relaxc
 
-ROOT = Path(__file__).resolve().parents[3]
-SCALE = 256
-"""A small model, which has as many tensors and buckets as GPT-2."""
-WARM_UP, PERIOD, ROUNDS = 24, 2, 6
-"""The checks of the first 20 steps don't count."""
+PAGE = Path(__file__).resolve().parents[3] / "ARCHITECTURE.md"
 
 Call = tuple[str, str]
-"""The file of a function, and its qualified name."""
+"""The qualified name of a function, and its file."""
 
 
-def calls_of_a_round() -> list[list[Call]]:
-    """Return the calls of each step of an ordinary round. Some rounds have further calls, for occasional checks."""
-    from benchmarks.steps.timing import Method, make_step
-    from benchmarks.support.accelerator import gpt2
-
-    step = make_step(Method("late_updates"), gpt2(SCALE, seconds=0), SCALE)
-    steps: list[list[Call]] = []
+def calls_of_steps(model: Any, rank: int, steps: int) -> list[list[Call]]:
+    """Train the model, and return the calls of relaxc's functions in each step."""
+    optimizer = loops.sgd(model)
+    calls: list[list[Call]] = []
 
     def note(frame: FrameType, event: str, _argument: object) -> None:
         code = frame.f_code
         if event == "call" and code.co_filename.startswith(relaxc.__path__[0]):
-            steps[-1].append((code.co_filename, code.co_qualname))
+            calls[-1].append((code.co_qualname, code.co_filename))
 
-    for _ in range(WARM_UP):
-        step()
     sys.setprofile(note)
-    for _ in range(ROUNDS * PERIOD):
-        steps.append([])
-        step()
-    sys.setprofile(None)
-    rounds = [steps[first : first + PERIOD] for first in range(0, len(steps), PERIOD)]
-    return min(rounds, key=lambda each: sum(map(len, each)))
+    try:
+        for step in range(steps):
+            calls.append([])
+            loops.step(model, optimizer, rank, step)
+    finally:
+        sys.setprofile(None)
+    model.detach()
+    return calls
 
 
-@pytest.fixture(scope="module")
-def steps() -> list[list[Call]]:
-    """The workers are new processes, since the models and imports of earlier tests would add calls."""
-    paths = [str(ROOT), str(ROOT / "tests" / "support"), str(Path(__file__).parent)]
-    program = f"import sys; sys.path[:0] = {paths}; import test_order_of_calls; test_order_of_calls.main()"
-    done = subprocess.run([sys.executable, "-c", program], stdout=subprocess.PIPE, timeout=HANG, check=True)
-    return json.loads(done.stdout)
+def assert_follows_table(heading: str, calls: list[Call]) -> None:
+    """Check the rows of Python functions in the table below `heading`."""
+    section = PAGE.read_text().split(f"# {heading}\n")[1].split("\n#")[0]
+    rows = re.findall(r"\| `(\w+\.\w+)` \| `(relaxc/[\w/.]+)` \|", section)
+    assert len(rows) > 3
+    remaining = iter(calls)
+    for method, path in rows:
+        assert any(name == method and file.endswith(path) for name, file in remaining), (heading, method)
 
 
-def test_a_step_makes_the_calls_of_the_architecture_page_in_their_order(steps: list[list[Call]]) -> None:
-    rows = re.findall(r"\| `(\w+\.\w+)` \| `(relaxc/[\w/.]+)` \|", (ROOT / "ARCHITECTURE.md").read_text())
-    assert len(rows) > 10
-    for calls in steps:
-        remaining = iter(calls)
-        for method, path in rows:
-            assert any(name == method and file.endswith(path) for file, name in remaining), (method, path)
+def calls_of_the_default(rank: int, _workers: int) -> list[list[Call]]:
+    with simulated_link("ab", SLOW_LINK, wanted=only("quickstart")) as link:
+        # The planner and the compiler are slow under a profiler, so an earlier run fills their caches.
+        train(model := relaxc.DistributedDataParallel(loops.mlp()), loops.sgd(model), link, 8)
+        model.detach()
+    with simulated_link("ab", SLOW_LINK, wanted=only("quickstart")):
+        return calls_of_steps(relaxc.DistributedDataParallel(loops.mlp()), rank, 24)
 
 
-def main() -> None:
-    from benchmarks.steps.timing import Method, prepare
-    from benchmarks.support.workers import on_workers
+def test_the_default_makes_the_calls_of_the_architecture_page(pool: Pool) -> None:
+    for steps in pool.run(calls_of_the_default, 2):
+        assert_follows_table("Rung 0", steps[1])
+        assert_follows_table("The switch", [call for step in steps for call in step])
+        assert_follows_table("A step of `quickstart`", steps[-1])
 
-    prepare({"": Method("late_updates")}, SCALE)
-    print(json.dumps(on_workers(calls_of_a_round, 2)))
+
+def calls_of_late_updates(rank: int, _workers: int) -> list[list[Call]]:
+    return calls_of_steps(relaxc.DistributedDataParallel(loops.mlp(), spec="late_updates"), rank, 8)
+
+
+def test_late_updates_makes_the_calls_of_the_architecture_page(pool: Pool) -> None:
+    for steps in pool.run(calls_of_late_updates, 2):
+        for step in steps[-2:]:
+            assert_follows_table("One step of `late_updates`", step)
