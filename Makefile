@@ -1,5 +1,5 @@
 # Each of these targets installs what it needs: `make demo`, `make check`, `make test`, `make test-all`, `make lint`, `make docs`,
-# `make bench`, `make bench-quality`, `make bench-gpu`. Benchmarks measure only the runs that their result files lack.
+# `make bench`, `make bench-quality`, `make bench-kinds`, `make bench-gpu`. Benchmarks measure only the runs that their result files lack.
 # `make test-gpu` runs tests/gpu with the newest CUDA build of torch, which it keeps in $(GPU_VENV): on the machine's GPUs, or
 # on a software stand-in. `make test-gpu-quick` runs a part. `make gpu-check` needs a real GPU, and also measures the kernels.
 # `make test-versions` tries other builds of torch, clang and aarch64. It keeps 12 GB of environments in $(ENVIRONMENTS), and needs
@@ -20,7 +20,7 @@ PYTEST_ARGS ?= -n 4 --dist loadfile --no-loadscope-reorder --durations=30  # for
 GPU_PYTEST_ARGS ?= -n 2 --dist loadfile --durations=10
 QUICK_GPU_TESTS := $(addprefix tests/gpu/test_,stand_in.py waits.py transports.py nvrtc_of_torch.py loops.py fully_shard.py)
 
-.PHONY: demo check test test-all test-gpu test-gpu-quick gpu-runtime test-versions runtime set-up bench bench-quality bench-gpu gpu-check lint docs clean
+.PHONY: demo check test test-all test-gpu test-gpu-quick gpu-runtime test-versions runtime set-up bench bench-quality bench-kinds bench-gpu gpu-check lint docs clean
 .DELETE_ON_ERROR:
 unexport PYTHONDONTWRITEBYTECODE  # if it is set, each of hundreds of test processes compiles the modules of torch again
 
@@ -60,6 +60,11 @@ bench: $(VENV)/.dev
 
 bench-quality: $(VENV)/.dev
 	$(BIN)/python -m benchmarks.quality
+
+bench-kinds: $(VENV)/.dev
+	$(BIN)/python -m benchmarks.kinds
+	$(BIN)/python -m benchmarks.kinds.export
+	$(BIN)/python -m docs.generate
 
 bench-gpu: gpu-runtime
 	$(ON_GPU) -m benchmarks.gpu

@@ -2,12 +2,13 @@
 
 import math
 from dataclasses import dataclass, replace
+from functools import cache
 from itertools import count, pairwise
 from statistics import fmean, stdev
 
 from benchmarks.kinds.problems.problem import WORKERS
 from benchmarks.kinds.results import SavedRuns
-from benchmarks.kinds.tasks import Task
+from benchmarks.kinds.tasks import TASKS, Task
 from benchmarks.kinds.training import Run
 from benchmarks.quality.efficiency import steps_for
 from relaxc import pipeline
@@ -64,6 +65,13 @@ def saved_seeds(saved: SavedRuns, task: Task, spec: str) -> int:
     return next(s for s in count() if not all(run in saved for run in (Run(task, spec, s), *ddp_runs(task, s))))
 
 
+def saved_efficiencies(saved: SavedRuns, spec: str) -> dict[str, float]:
+    """Return the efficiency of a spec on each task on which it has run, with all its seeds."""
+    seeds = {task: saved_seeds(saved, TASKS[task], spec) for task in TASKS}
+    return {task: efficiency(saved, TASKS[task], spec, count).value for task, count in seeds.items() if count}
+
+
+@cache
 def share_of_bytes(spec: str) -> float:
     """Return the bytes that a spec sends for GPT-2's parameters, as a share of DDP's bytes."""
     parameters = gpt2_parameters()

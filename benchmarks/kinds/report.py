@@ -1,19 +1,22 @@
-"""The tables and the plot of RESULTS.md. A table leaves out each plan that lacks a run on one of its tasks."""
+"""The tables and the plot of RESULTS.md. The README and the guides show the first table, `rungs`."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from statistics import median
 
 from matplotlib.figure import Figure
 
 from benchmarks.kinds import agreement, scaling
+from benchmarks.kinds.bars import bars
 from benchmarks.kinds.efficiency import efficiency, saved_seeds, share_of_bytes
 from benchmarks.kinds.results import FOLDER, OutOfTimeError, SavedRuns
 from benchmarks.kinds.tasks import REAL, SMALL, TASKS, Task
 from benchmarks.kinds.training import Run
 from benchmarks.support.tables import table
+from benchmarks.support.targets import Target
 from relaxc.planner import ladder
-from relaxc.planner.measurements import DDP
+from relaxc.planner.measurements import DDP, WORKERS, measured
+from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
 
 CANDIDATES = sorted(FOLDER.glob("candidates/*.relax"))
 NOT_MEASURED = "This has not been measured yet."
@@ -24,12 +27,48 @@ def _saved() -> SavedRuns:
     return SavedRuns(minutes=0)
 
 
+def rungs() -> str:
+    """Return the table of the ladder, with the efficiencies that the library ships."""
+
+    def row(position: int, rung: ladder.Rung) -> list[object]:
+        memory = bytes_per_parameter(ladder.manifest_of(rung.spec), gpt2_parameters(), WORKERS)[-1]
+        name = f"`{rung.name}`" + " (default)" * (position <= ladder.shipped().limit())
+        figures = [measured(rung.spec, has_sites) or "not measured" for has_sites in (False, True)]
+        return [name, rung.change, f"{100 * share_of_bytes(rung.spec):.2g} %", *figures, f"{memory:.1f}"]
+
+    header = ["plan", "what changes", "bytes, of DDP's", "efficiency¹", "with data by site¹", "memory²"]
+    rows = [row(position, rung) for position, rung in enumerate(ladder.shipped().rungs) if rung.spec != DDP]
+    return f"""{table(header, rows)}
+
+¹ The median and the range of the benchmark's tasks with {WORKERS} workers, where a figure above 1 counts as 1.
+With data by site, each worker has another kind of data. More workers lower the efficiency of the plans in which each
+worker steps with its own gradient.
+
+² The bytes per parameter that the plan adds on a GPU. DDP adds 4, and weights, gradients and AdamW take 16."""
+
+
+def bar_table(saved: SavedRuns) -> str:
+    rows = [
+        (bar.target.name, bar.target.goal, f"{bar.target.measured:g}" if bar.is_measured else "", bar.verdict)
+        for bar in bars(saved)
+    ]
+    return table(["figure", "bar", "measured", ""], rows)
+
+
+def bars_of_rungs() -> str:
+    return bar_table(_saved())
+
+
+def targets() -> Iterator[Target]:
+    return (bar.target for bar in bars(_saved()) if bar.is_measured)
+
+
 def efficiency_table(saved: SavedRuns, tasks: Sequence[Task], specs: Mapping[str, str]) -> str:
-    """Return a table with a row for each task, and a column for each of the named `specs` that has all its runs."""
+    """Return a table with a row for each task, and a column for each of the named `specs` that has any run."""
     columns = {
         f"`{name}`": _column(saved, tasks, spec)
         for name, spec in specs.items()
-        if all(saved_seeds(saved, task, spec) for task in tasks)
+        if any(saved_seeds(saved, task, spec) for task in tasks)
     }
     if not columns:
         return NOT_MEASURED
@@ -38,14 +77,14 @@ def efficiency_table(saved: SavedRuns, tasks: Sequence[Task], specs: Mapping[str
 
 
 def _column(saved: SavedRuns, tasks: Sequence[Task], spec: str) -> list[str]:
-    seeds = [saved_seeds(saved, task, spec) for task in tasks]
-    cells = [efficiency(saved, task, spec, count) for task, count in zip(tasks, seeds, strict=True)]
-    values = [cell.value for cell in cells]
+    seeds = {task.name: count for task in tasks if (count := saved_seeds(saved, task, spec))}
+    cells = {task.name: efficiency(saved, task, spec, seeds[task.name]) for task in tasks if task.name in seeds}
+    values = [cell.value for cell in cells.values()]
     return [
-        *map(str, cells),
+        *(str(cells.get(task.name, "")) for task in tasks),
         f"**{median(values):.2f}**",
         f"**{min(values):.2f} to {max(values):.2f}**",
-        " to ".join(map(str, sorted({min(seeds), max(seeds)}))),
+        " to ".join(map(str, sorted({min(seeds.values()), max(seeds.values())}))),
         f"{100 * share_of_bytes(spec):.1f} %",
     ]
 
@@ -64,10 +103,6 @@ def tasks() -> str:
 
 def _rungs() -> dict[str, str]:
     return {rung.name: rung.spec for rung in ladder.shipped().rungs if rung.spec != DDP}
-
-
-def small_tasks() -> str:
-    return efficiency_table(_saved(), SMALL, _rungs())
 
 
 def all_tasks() -> str:
@@ -136,6 +171,6 @@ def draw_sizes(figure: Figure) -> None:
 
 TEXTS = {
     text.__name__: text
-    for text in (tasks, small_tasks, all_tasks, candidates, candidates_on_real_models, real_workers, sizes)
+    for text in (rungs, bars_of_rungs, tasks, all_tasks, candidates, candidates_on_real_models, real_workers, sizes)
 }
 PLOTS = {"efficiency_against_size": draw_sizes} if _points() else {}

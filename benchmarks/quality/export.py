@@ -6,6 +6,7 @@ import re
 from benchmarks.quality import suite
 from benchmarks.quality.efficiency import Outcomes, efficiency, table
 from benchmarks.quality.training import Run
+from relaxc.planner.measurements import of_rungs
 from relaxc.resources import folder
 
 COMMENT = "# Efficiency: "
@@ -13,15 +14,15 @@ COMMENT = "# Efficiency: "
 
 
 def export(outcomes: Outcomes) -> None:
-    """Write all files. Runs without a result are left out."""
+    """Write all files. Runs without a result are left out. benchmarks/kinds writes the comments of the rungs."""
     content = table(outcomes)
     rows = ",\n".join(f"  {json.dumps(row)}" for row in content.pop("measurements"))
     (folder("specs") / "efficiency.json").write_text(
         f'{json.dumps(content, indent=1)[:-2]},\n "measurements": [\n{rows}\n ]\n}}\n'
     )
     for name, run in suite.library().items():
-        if run in outcomes:
-            _write_comment(name, comment(name, run, efficiency(run, outcomes)))
+        if run in outcomes and name not in of_rungs().efficiencies:
+            write_comment(name, comment(name, run, efficiency(run, outcomes)))
 
 
 def settings_of(name: str, run: Run) -> str:
@@ -37,7 +38,8 @@ def comment(name: str, run: Run, value: float) -> str:
     return f"{COMMENT}{value:.2f} (small GPT, {run.workers} workers, {run.steps} steps, {settings.lstrip(', ')})."
 
 
-def _write_comment(name: str, line: str) -> None:
+def write_comment(name: str, line: str) -> None:
+    """Make `line` the last line of the first comment of a spec, in place of its old efficiency."""
     path = folder("specs") / f"{name}.relax"
     lines = [old for old in path.read_text().splitlines() if not old.startswith(COMMENT)]
     end = next(number for number, old in enumerate(lines) if not old.startswith("#"))

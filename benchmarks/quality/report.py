@@ -14,10 +14,8 @@ from benchmarks.support import plots
 from benchmarks.support.results import Results
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
-from relaxc import pipeline
-from relaxc.planner import ladder
+from relaxc.planner import measurements
 from relaxc.planner.measurements import ALONE, DDP, Measurement, Table, shipped
-from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
 
 RESULTS = Results(Path(__file__).with_name("results.jsonl"))
 USUAL = {"task": "gpt", "steps": 1000, "workers": 4, "data": "equal"}
@@ -35,16 +33,6 @@ CONDITIONS = {
     "16 workers": MANY_WORKERS,
 }
 """The changes to the task `gpt`."""
-RECOMMENDED = {
-    "bf16": "gradients in 16 bits",
-    "quickstart": "gradients in 4 bits",
-    "late_embeddings": "gradients in 4 bits; the embeddings' gradients during the next step",
-    "late_gradients": "gradients in 4 bits, during the next step",
-    "late_updates": "half of its updates in 2 bits, during the next step",
-    "late_signs": "a quarter of its updates in 1 bit, during the next step",
-    "late_rounds": "the updates of 16 steps in 4 bits, during the next 8 steps",
-}
-"""The specs of the README, with the values that a worker sends."""
 UPDATES = "relax updates"
 
 
@@ -59,52 +47,19 @@ def efficiency(spec: str, **condition: object) -> str:
     return f"{measurement.efficiency:.2f}" if measurement else ""
 
 
-def as_rung(spec: str) -> str:
-    """Return the name under which a recommended spec is measured in all conditions."""
-    return "relax with late_rounds { late = 8 }" if spec == "late_rounds" else spec
-
-
-def efficiency_range(spec: str, workers: int = 4) -> str:
-    """Return the lowest and the highest efficiency of all measurements."""
-    values = [m.efficiency for m in shipped().of(as_rung(spec)) if m.workers == workers]
-    return str(ladder.Efficiency(min(values), max(values))) if values else "not measured"
-
-
-def percent(spec: str, digits: int = 3) -> str:
+def percent(spec: str) -> str:
     """Return the bytes of a spec as a share of the bytes of DDP."""
-    return f"{100 * measured(spec).bytes:.{digits}g} %"
+    return f"{100 * measured(spec).bytes:.3g} %"
 
 
-def memory(spec: str) -> float:
-    """Return the bytes per parameter that a spec adds on a GPU, as `relaxc explain` counts them."""
-    manifest = pipeline.manifest_of(pipeline.read_spec(spec), {}, spec)
-    return bytes_per_parameter(manifest, gpt2_parameters(), USUAL["workers"])[-1]
-
-
-def recommended() -> str:
-    header = ["spec", "what a worker sends", "bytes, of DDP's", "efficiency¹", "memory²"]
-    rows = [
-        (f"[`{spec}`](specs/{spec}.relax)", sends, percent(spec, 2), efficiency_range(spec), f"{memory(spec):.1f}")
-        for spec, sends in RECOMMENDED.items()
-    ]
-    with_many = {spec: efficiency(as_rung(spec), **MANY_WORKERS) for spec in RECOMMENDED}
-    many = ", ".join(f"`{spec}` {value}" for spec, value in with_many.items() if value)
-    return f"""{table(header, rows)}
-
-¹ The range of [our runs](benchmarks/quality/RESULTS.md) with 4 workers, small models and 1 or 2 times DDP's best
-learning rate, against DDP at its best rate.
-One worker alone has an efficiency of {efficiency_range(ALONE)}.{accumulation()}
-More workers lower the efficiency of most `late_*` specs{f". With 16 workers: {many}" if many else ""}.{progress()}
-
-² The bytes per parameter that the plan adds on a GPU. DDP adds 4, and weights, gradients and AdamW take 16."""
-
-
-def accumulation() -> str:
-    return "".join(
+def baselines() -> str:
+    accumulating = "".join(
         f" DDP that accumulates {m.batch_factor} batches sends {100 * m.bytes:.0f} % of the bytes and has "
         f"{m.efficiency:.2f}."
         for m in shipped().of("accumulation")
     )
+    alone = measurements.measured(ALONE)
+    return f"On other small tasks, one of 4 workers alone has an efficiency of {alone}.{accumulating}"
 
 
 def under(columns: dict[str, dict[str, object]], specs: Sequence[str]) -> str:
@@ -122,7 +77,9 @@ def under(columns: dict[str, dict[str, object]], specs: Sequence[str]) -> str:
 
 
 def suggested() -> str:
-    specs = [*ladder.shipped().specs, ALONE]
+    from benchmarks.quality.suite import RUNGS
+
+    specs = [*RUNGS, ALONE]
     return f"{under(TASK_COLUMNS, specs)}\n\nThe GPT under other conditions:\n\n{under(CONDITIONS, specs)}"
 
 
@@ -255,8 +212,8 @@ def efficiency_against_bytes(figure: Figure) -> None:
         place = 100 * measured(spec).bytes, measured(spec).efficiency
         axes.annotate(text, place, offset, textcoords="offset points", ha="center", va="center", **style)
 
-    draw([m for m in others.values() if m.spec not in LABELS], color=plots.PEER, ms=4.5, label="other library specs")
-    draw([measured(spec) for spec in LABELS], color=plots.RELAXC, label="specs that relaxc tune compares")
+    draw([m for m in others.values() if m.spec not in LABELS], color=plots.PEER, ms=4.5, label="other specs, untuned")
+    draw([measured(spec) for spec in LABELS], color=plots.RELAXC, label="rungs of the ladder")
     for spec, place in LABELS.items():
         label(spec, *place, color=plots.RELAXC)
     for spec in NAMED:
@@ -282,7 +239,7 @@ def targets() -> Iterator[Target]:
 
 
 TEXTS = {
-    "recommended": recommended,
+    "baselines": baselines,
     "suggested": suggested,
     "statements": statements,
     "library": library,

@@ -11,8 +11,11 @@ from relaxc.planner import ladder
 from relaxc.resources import folder
 
 ROUNDS = {late: f"relax with late_rounds {{ late = {late} }}" for late in (4, 8, 16)}
-RUNGS = (*ladder.shipped().specs, ROUNDS[16])
-"""The rungs, and one spec that shows the cost of a longer delay than any rung has."""
+RUNGS = (
+    *(DDP, "bf16", "quickstart", "late_embeddings", "late_gradients", "late_updates", "late_signs"),
+    *(ROUNDS[4], ROUNDS[8], "relax with late_rounds { late = 12, compress = 2bit }", ROUNDS[16]),
+)
+"""The rungs and their variants that run under many conditions here. benchmarks/kinds measures all rungs."""
 LATE = RUNGS[RUNGS.index("late_embeddings") :]
 """The rungs that change how the optimizer works. The rungs before them only round the gradients."""
 
@@ -58,8 +61,9 @@ OWN_SETTINGS = {
 
 
 def library() -> dict[str, Run]:
-    """The run of each spec of the library on the first task."""
-    names = sorted(path.stem for path in folder("specs").glob("*.relax"))
+    """The run of each spec of the library on the first task. Rungs that only benchmarks/kinds measures are left out."""
+    left_out = set(ladder.shipped().specs) - {*RUNGS, "late_rounds"}
+    names = sorted(path.stem for path in folder("specs").glob("*.relax") if path.stem not in left_out)
     return {
         name: OWN_SETTINGS.get(name, Run(name, network=SLOW_LINK if name in ASYNCHRONOUS else "")) for name in names
     }

@@ -94,8 +94,8 @@ def time_choice(cluster: Cluster, scale: int) -> Row:
     mean_seconds(step, 0, FIRST_TIMED_STEP - 2)
     seconds = mean_seconds(step, 0, timed_steps(period_of(model.plan.manifest, cluster.hosts), cluster.seconds))
     chosen = ladder.shipped().specs[rungs[-1]]
-    low, since = ladder.efficiency_of(chosen, cluster.hosts).low, rungs.index(rungs[-1])
-    return {"step": seconds, "chosen": chosen, "since": since, "efficiency": low, "first_rung": first}
+    median, since = ladder.efficiency_of(chosen, cluster.hosts).median, rungs.index(rungs[-1])
+    return {"step": seconds, "chosen": chosen, "since": since, "efficiency": median, "first_rung": first}
 
 
 def rivals(cluster: Cluster, run: Row, alone: float) -> list[ladder.Prediction]:
@@ -110,7 +110,7 @@ def rivals(cluster: Cluster, run: Row, alone: float) -> list[ladder.Prediction]:
     possible = [
         rung
         for rung in predicted.predictions[1:]
-        if (HIDDEN if rung.spec == run["chosen"] else 1) * alone / rung.efficiency.low < to_loss(run)
+        if (HIDDEN if rung.spec == run["chosen"] else 1) * alone / rung.efficiency.median < to_loss(run)
         and rung.time_to_loss <= PLAUSIBLE * predicted.best.time_to_loss
     ]
     return sorted(possible, key=lambda rung: rung.time_to_loss)[:MOST_RUNGS]
@@ -129,7 +129,7 @@ def measure_others(cluster: Cluster) -> None:
     if run["first_rung"] <= LONGEST_DDP_STEP:
         measure_method(cluster, DDP, run["first_rung"])
     for rung in rivals(cluster, run, alone):
-        measure_method(cluster, rung.spec, rung.step, rung.efficiency.low)
+        measure_method(cluster, rung.spec, rung.step, rung.efficiency.median)
 
 
 def measure() -> None:

@@ -5,12 +5,13 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
+from benchmarks.kinds.efficiency import share_of_bytes
 from benchmarks.support.tables import table
 from docs.generate.families import Family, exchanges_of, family_of
 from docs.generate.spec_text import described, first_sentence
 from relaxc import pipeline
 from relaxc.planner import ladder
-from relaxc.planner.measurements import ALONE, Measurement, shipped
+from relaxc.planner.measurements import ALONE, Efficiency, Measurement, measured, of_rungs, shipped
 from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
 from relaxc.resources import folder
 
@@ -30,8 +31,11 @@ with a ★: [`relaxc tune`](../../how-to/choose-a-spec.md) compares them for you
 - **Efficiency** is the number of steps that DDP needs for the same held-out loss, divided by the steps taken. Higher
   is better, and one worker alone has {alone:.2f}.
 
-Bytes and efficiency are for a small GPT with {workers} workers. Each efficiency comes from one run of {steps:,} steps,
-so differences below 0.1 may be noise. The run is too short for specs with long rounds.
+A spec with a ★ has its bytes for GPT-2, and the median and range of its efficiencies on
+[many kinds of training](../../../benchmarks/kinds/RESULTS.md). The figures of the other specs come from one run of a
+small GPT, with {workers} workers and {steps:,} steps, so differences below 0.1 may be noise. **They are untuned:**
+unless its entry names other settings, a published algorithm ran with DDP's learning rate and its paper's constants.
+The run is also too short for specs with long rounds.
 [What each relaxation costs](../../explanation/costs.md) has other tasks, longer runs and divided data."""
 
 SUMMARIES = {
@@ -59,6 +63,13 @@ class Entry:
     @property
     def name(self) -> str:
         return self.path.stem
+
+    @property
+    def figures(self) -> tuple[float, Efficiency] | None:
+        """The share of DDP's bytes and the efficiency, or None for a new spec."""
+        if self.name in of_rungs().efficiencies:
+            return share_of_bytes(self.name), measured(self.name)
+        return self.measured and (self.measured.bytes, Efficiency(*[self.measured.efficiency] * 3))
 
     @property
     def has_other_settings(self) -> bool:
@@ -98,7 +109,7 @@ def library() -> str:
 
 def _section(family: Family) -> str:
     members = [entry for entry in entries() if entry.family is family]
-    members.sort(key=lambda entry: -entry.measured.efficiency if entry.measured else 0)
+    members.sort(key=lambda entry: -entry.figures[1].median if entry.figures else 0)
     network = " or ".join(sorted({entry.measured.network for entry in members if entry.measured}))
     link = f"[How it works](../../explanation/families.md#{family.slug})."
     parts = [
@@ -110,13 +121,11 @@ def _section(family: Family) -> str:
 
 
 def _row(entry: Entry) -> tuple[str, ...]:
-    link, measured = f"[`{entry.name}`](#{entry.name})", entry.measured
+    link, figures = f"[`{entry.name}`](#{entry.name})", entry.figures
     return (
-        link
-        + "&nbsp;★" * any(entry.name in rung.split() for rung in ladder.shipped().specs)
-        + "¹" * entry.has_other_settings,
-        "≤" * entry.has_unknown_period + f"{100 * measured.bytes:.3g}&nbsp;%" if measured else "",
+        link + "&nbsp;★" * (entry.name in ladder.shipped().specs) + "¹" * entry.has_other_settings,
+        "≤" * entry.has_unknown_period + f"{100 * figures[0]:.3g}&nbsp;%" if figures else "",
         f"{entry.memory:.1f}",
-        f"{measured.efficiency:.2f}" if measured else "",
+        str(figures[1]) if figures else "",
         first_sentence(entry.path),
     )

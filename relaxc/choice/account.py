@@ -18,6 +18,7 @@ import msgspec
 
 from relaxc.choice.times import TypicalStep
 from relaxc.log import logger
+from relaxc.planner.measurements import Efficiency
 from relaxc.run_environment import REPORT
 from relaxc.training.worker.worker import Worker
 from relaxc.units import format_bytes, format_seconds
@@ -41,6 +42,14 @@ class PlanRecord(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
 
 
+class FurtherSteps(msgspec.Struct, frozen=True):
+    """The additional steps in which the tasks of relaxc's benchmark would have reached DDP's loss."""
+
+    median: float
+    most: float
+    fewest: float
+
+
 class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The content of the file of `--report`."""
 
@@ -50,8 +59,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     bytes: int
     torch_bytes: int
     saved_seconds: float | None
-    further_steps: tuple[float, float] | None
-    """The range of the additional steps that relaxc's test tasks would have needed to reach DDP's loss."""
+    further_steps: FurtherSteps | None
 
 
 @dataclass
@@ -62,8 +70,8 @@ class PlanPeriod:
     reason: str = ""
     is_torch: bool = False
     """Whether torch's own exchange runs in this period, and no plan."""
-    efficiency: tuple[float, float] | None = None
-    """The lowest and the highest efficiency of a plan beyond the default tier."""
+    efficiency: Efficiency | None = None
+    """The efficiency of a plan beyond the default tier."""
     switch_seconds: float = 0.0
     torch_step: float | None = None
     """The last step time that was measured with torch's own exchange."""
@@ -140,8 +148,6 @@ class Account:
         for period in periods:
             plans.append(_plan_record(period, first_step))
             first_step += period.steps
-        relaxed = [period for period in periods if period.efficiency]
-        further = [sum(p.steps * (1 / p.efficiency[end] - 1) for p in relaxed if p.efficiency) for end in (1, 0)]
         return RunRecord(
             version=__version__,
             plans=plans,
@@ -149,7 +155,7 @@ class Account:
             bytes=sum(plan.bytes for plan in plans),
             torch_bytes=round(sum(period.steps * period.torch_bytes_per_step for period in periods)),
             saved_seconds=_saved_seconds(periods),
-            further_steps=(further[0], further[1]) if relaxed else None,
+            further_steps=_further_steps(periods),
         )
 
     def _write(self) -> None:
@@ -193,6 +199,13 @@ def _saved_seconds(periods: Sequence[PlanPeriod]) -> float | None:
     return saved - sum(period.switch_seconds for period in periods)
 
 
+def _further_steps(periods: Sequence[PlanPeriod]) -> FurtherSteps | None:
+    """Return the steps that the plans beyond the default tier may have cost, or None if the run had no such plan."""
+    least = 0.01  # A task on which a plan has diverged has an efficiency of 0.
+    of_plans = [[p.steps * (1 / max(value, least) - 1) for value in p.efficiency] for p in periods if p.efficiency]
+    return FurtherSteps(*map(sum, zip(*of_plans, strict=True))) if of_plans else None
+
+
 def describe(record: RunRecord) -> list[str]:
     """Return the lines of the log for an account."""
     if not record.plans:
@@ -204,11 +217,11 @@ def describe(record: RunRecord) -> list[str]:
         if (saved := record.saved_seconds) is not None:
             total += f", and have {'saved' if saved >= 0 else 'lost'} about {format_seconds(abs(saved))}"
         lines.append(total)
-    if record.further_steps is not None:
-        fewest, most = (round(steps) for steps in record.further_steps)
+    if (further := record.further_steps) is not None:
         lines.append(
-            "the loss at this step is probably higher than with DDP. With these plans, relaxc's test tasks needed "
-            f"{fewest} to {most} more steps to reach DDP's loss"
+            "the loss at this step is probably higher than with DDP. With these plans, relaxc's benchmark tasks needed "
+            f"a median of {further.median:.0f} more steps ({further.fewest:.0f} to {further.most:.0f}) to reach DDP's "
+            "loss"
         )
     return lines
 

@@ -5,8 +5,8 @@ A run begins at rung 0, where torch's own DDP or FSDP2 exchanges the gradients. 
 same exchange, so their copies of the `Policy` (policy.py) make the same decision:
 
     before step 3    The report says that a step computes for 0.5 s and waits for 1 s. In the background, rank 0 asks
-                     the planner, and all processes build `quickstart` (search.py).
-    before step 6    The report has the planner's answer, and all builds are ready. A trial of `quickstart` begins.
+                     the planner, and all processes build `three_bits` (search.py).
+    before step 6    The report has the planner's answer, and all builds are ready. A trial of `three_bits` begins.
     before step 13   The report says that a step now takes 0.6 s, so the run keeps the plan.
 
 Whenever a model is not on the policy's rung, the processes vote on a switch (switcher.py). So the same code begins
@@ -36,10 +36,14 @@ from relaxc.choice.switcher import Switcher
 from relaxc.choice.times import SAMPLES, TypicalStep, typical_step
 from relaxc.planner import ladder
 from relaxc.planner.inquiry import NOTABLE_FACTOR, span_of
+from relaxc.planner.measurements import Efficiency
 from relaxc.training.worker.guard import cause_of_failure
 
 EXCHANGES_WITHOUT_STEP = 1024
 """If no optimizer has stepped within this many exchanges, the log says so."""
+LONG_WAIT_FACTOR = 4
+"""If a step waits this many times as long as it computes, the run builds the last rung of the default tier before the
+planner has answered. With shorter waits, the planner usually names an earlier rung."""
 
 _choosers: weakref.WeakKeyDictionary[dist.ProcessGroup, Chooser] = weakref.WeakKeyDictionary()
 
@@ -116,7 +120,7 @@ class Chooser(Observer[ChosenModel]):
         elif merged.saved_rung:
             self._search.build_now(merged.saved_rung, model.limit)
             efficiency = _efficiency_of(merged.saved_rung, model)
-            self._policy.keep(merged.saved_rung, efficiency.low if efficiency else 1.0)
+            self._policy.keep(merged.saved_rung, efficiency.median if efficiency else 1.0)
             self._log.resumes(merged.saved_rung)
         self._switch([model], begins_step=True, is_counted=False)
 
@@ -130,7 +134,7 @@ class Chooser(Observer[ChosenModel]):
         self._log.notes_join()
         self.add(model)
         models = _including(model, self.loop.models)
-        if self._policy.rung > self._policy.default_limit:
+        if self._policy.rung > ladder.shipped().last_of_precision:
             self._log.goes_back(ScriptHabit.JOINS)
             self._policy.reset(self._policy.limit)
         elif self._next_report < math.inf:
@@ -236,7 +240,7 @@ class Chooser(Observer[ChosenModel]):
             self._log.makes_equal()
         if len(report.limits) > 1:
             self._log.has_several_limits(report.limits[0])
-        of_one_machine = [self._policy.default_limit] if len(report.machines) == 1 else []
+        of_one_machine = [ladder.shipped().last_of_precision] if len(report.machines) == 1 else []
         self._policy.limit = min([self._policy.limit, *report.limits, *of_one_machine])
         if report.error:
             (self._log.goes_back if self._policy.rung else self._log.stays_for_good)(report.error)
@@ -270,7 +274,7 @@ class Chooser(Observer[ChosenModel]):
         elif self._search.is_stale(times):
             self._search.start(models, policy.rung, times, report)
             likely = min(policy.limit, policy.default_limit)
-            if times.waiting > times.computing / 2 and policy.may_try(likely, times):
+            if times.waiting > LONG_WAIT_FACTOR * times.computing and policy.may_try(likely, times):
                 self._search.build([likely], models)  # The planner probably names it, or it serves in the meantime.
         elif report.answer is not None and report.habits is not None:
             self._follow_answer(models, report, times)
@@ -336,5 +340,5 @@ def _use_join(models: Sequence[ChosenModel]) -> bool:
     return any(model.uses_join for model in models)
 
 
-def _efficiency_of(rung: int, model: ChosenModel) -> ladder.Efficiency | None:
+def _efficiency_of(rung: int, model: ChosenModel) -> Efficiency | None:
     return ladder.efficiency_of(ladder.shipped().specs[rung], model.group.size())

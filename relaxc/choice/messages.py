@@ -101,7 +101,7 @@ class ChoiceLog:
         comparison = f"a step takes {now} with {name}, and took {before} with {last_name}"
         if not is_kept:
             if times.step < trial.before.step and trial.efficiency < 1:
-                comparison += f". This gain doesn't make up for the plan's efficiency of {trial.efficiency:.2f}"
+                comparison += f". This gain doesn't make up for the plan's median efficiency of {trial.efficiency:.2f}"
             self._decide(f"the run goes back to {last_name}: {comparison}")
             return
         option = f". `--spec {shlex.quote(ladder.shipped().specs[trial.rung])}` repeats this choice"

@@ -40,8 +40,8 @@ def add_up_to(parser: ArgumentParser) -> None:
     action = parser.add_argument(
         "--up-to", type=_rung, metavar="RUNG",
         help="the last plan of the ladder that may be chosen, such as late_updates, or `fastest` for all. Plans "
-        "with a delay or local steps can end with a higher loss (default: only plans that change nothing but the "
-        "precision of gradients)",
+        "beyond the default can end with a higher loss (default: only plans that send gradients in 3 bits or more, "
+        "and change nothing else)",
     )  # fmt: skip
     action.completer = _rung_names  # type: ignore[attr-defined]
 
@@ -388,7 +388,7 @@ GROUPS = {
             "tune:tune", _tune, "Predict the best spec for machines that you don't have yet.",
             "It makes the same choice as `relaxc run` without a spec, from a description of the network. Plans are "
             "compared by the time in which they reach the loss of DistributedDataParallel. The time is the predicted "
-            "step, divided by the lowest efficiency that was measured on small tasks.",
+            "step, divided by the median efficiency that was measured on the tasks of a benchmark.",
         ),
         "simulate": Command(
             "simulate:simulate", _simulate, "Train with simulated workers to see if a spec converges.",

@@ -18,7 +18,6 @@ from relaxc.compiler.spec.spec import Spec
 from relaxc.kinds import ExchangeKind, OperationKind, Shape, Stage
 from relaxc.manifest import Manifest
 from relaxc.planner import measurements, traffic
-from relaxc.planner.ladder import Efficiency
 from relaxc.planner.traffic import (
     MATRIX,
     Sent,
@@ -66,7 +65,9 @@ ONE_QUEUE = """\
 overlap: the exchanges of several statements that start during backward are sent one after the other, so the first
   can delay the others. The gradient exchange is sent at the same time as they are."""
 
-EFFICIENCY = "the steps that DDP needs to reach a loss, divided by the steps of this spec, as measured on small tasks"
+EFFICIENCY = (
+    "the steps that DDP needs to reach a loss, divided by the steps of this spec: the median and range of our tasks"
+)
 
 ASYNCHRONOUS = "each worker starts it when its previous one has been applied, and trains on until the result arrives"
 
@@ -120,12 +121,10 @@ def explain_memory(
 
 def explain_efficiency(spec: Spec) -> str:
     """The measured efficiency of a spec with the same algorithms and arguments."""
-    table = measurements.shipped()
-    ranges = table.ranges(table.name_of(spec))
-    if not ranges:
+    efficiency = measurements.measured(measurements.name_of(spec))
+    if efficiency is None:
         return "\nefficiency: not measured for these settings\n"
-    values = ", ".join(f"{Efficiency(*extremes)} with {workers} workers" for workers, extremes in ranges.items())
-    return f"\nefficiency: {values}\n  {EFFICIENCY}\n"
+    return f"\nefficiency: {efficiency} with {measurements.WORKERS} workers\n  {EFFICIENCY}\n"
 
 
 def _statement(

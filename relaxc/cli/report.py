@@ -37,7 +37,7 @@ def explain_iteration(
     setting = _setting(target, forecast.schedule.workers)
     files = [] if trace is None else [(trace, trace_events(timeline))]
     if html is not None:
-        own = ladder.predict_rung(measurements.shipped().name_of(program.spec), manifest, target)
+        own = ladder.predict_rung(measurements.name_of(program.spec), manifest, target)
         own = replace(own, step=timeline.iteration)
         choice = ladder.choose(target)
         profile = target.profile

@@ -125,7 +125,7 @@ def _read_spec(spec: str) -> Source:
     try:
         return spec_commands.read_spec(spec)
     except UsageError:
-        if spec in (*ladder.shipped().names, ladder.FASTEST):
+        if spec == ladder.FASTEST:
             raise UsageError(
                 f"{spec!r} is not a spec, but a limit for the run's choice: write --up-to {spec}"
             ) from None

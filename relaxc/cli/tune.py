@@ -107,8 +107,8 @@ def _figures(rung: Prediction, choice: Choice) -> list[str]:
 
 
 def _verdict(choice: Choice, limit: int) -> Iterator[str]:
-    yield "The time to a loss and the bytes are shares of DDP's. The time is the step divided by the lowest efficiency."
-    yield "The efficiencies were measured on small tasks."
+    yield "The time to a loss and the bytes are shares of DDP's. The time is the step divided by the median efficiency."
+    yield "Each efficiency is the median of the tasks of relaxc's benchmark, followed by their range."
     if any(rung.is_extrapolated for rung in (*choice.predictions, choice.alone)):
         yield "An efficiency marked with ~ is extrapolated, since it was measured only with fewer workers."
     if limit < len(choice.predictions) - 1:

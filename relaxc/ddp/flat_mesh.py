@@ -166,7 +166,7 @@ def _gain_and_memory(costs: ReplicaCosts, hosts: int, shards: int) -> str:
     plan = plan_of(None, None)
     manifest = ladder.manifest_of(LIKELY_SPEC) if plan is None else plan.manifest
     relaxed = shards * own_mean_bytes(schedule_plan(manifest, costs.parts, hosts, 0)).size
-    likely = "" if plan else f". This assumes {LIKELY_SPEC}, which the run chooses on a slow link"
+    likely = "" if plan else f". This assumes {LIKELY_SPEC}, which the run may choose on a slow link"
     return (
         f"With `--shards host`, each of the {hosts} hosts holds a replica, and sends {format_bytes(relaxed)} per "
         f"iteration instead of at least {format_bytes(costs.sent)}{likely}. A rank then needs "

@@ -147,10 +147,10 @@ class ModelWithChoice(ChosenModel):
     def _watch_habits(self) -> None:
         """Start or stop the `HabitFinder`. It is needed only if the run may take a first plan with a program.
 
-        The default tier has no programs, and a plan with a program has its own checks.
+        A rung that changes only the precision of gradients has no program, and a plan with one has its own checks.
         """
         has_programs = self.worker is not None and bool(self.worker.runner.programs)
-        is_needed = self.limit > ladder.shipped().limit() and not self.obstacle and not has_programs
+        is_needed = self.limit > ladder.shipped().last_of_precision and not self.obstacle and not has_programs
         if is_needed and self.habits is None:
             self.habits = HabitFinder(self.module, self.group, self.weights)
         elif not is_needed and self.habits is not None:

@@ -61,7 +61,7 @@ class Candidate(msgspec.Struct, frozen=True, kw_only=True):
     step: float
     """The predicted seconds of a step."""
     efficiency: float
-    """The lowest measured efficiency."""
+    """The median of the measured efficiencies."""
     has_programs: bool
     """Whether the plan has a delay or local steps."""
     has_own_weights: bool
@@ -106,7 +106,7 @@ def answer(question: Question) -> Predictions:
     later = [each for each in choice.predictions[first:] if not each.ruled_out]
     return Predictions(
         candidates=tuple(_candidate(replace(each, step=each.step * question.exchanges)) for each in later),
-        running_efficiency=running.efficiency.low if running.efficiency else 1.0,
+        running_efficiency=running.efficiency.median if running.efficiency else 1.0,
         rate=rate,
         alone=min(choice.alone.time_to_loss * question.exchanges, 1e9),  # JSON has no infinity
     )
@@ -124,7 +124,7 @@ def _candidate(prediction: Prediction) -> Candidate:
         description=prediction.description,
         option=prediction.option,
         step=prediction.step,
-        efficiency=prediction.efficiency.low,
+        efficiency=prediction.efficiency.median,
         has_programs=any(body.program is not None for body in manifest.bodies),
         has_own_weights=not manifest.keeps_replicas_equal,
         needs_momentum=any(body.compensates_delay for body in manifest.bodies),

@@ -1,7 +1,7 @@
 """Chooses the plan that reaches a loss soonest. `relaxc run` and `relaxc tune` both call `choose`.
 
 The candidates are the *rungs* of specs/ladder.toml, from the most exact plan to the most relaxed one. The time to a
-loss is the predicted time of a step divided by the lowest measured efficiency: 0.4 s at an efficiency of 0.8 count as
+loss is the predicted time of a step divided by the median measured efficiency: 0.4 s at an efficiency of 0.8 count as
 0.5 s. A *limit* is the last rung that may be chosen; the user sets it with `--up-to`. Equal arguments give equal
 results, and no function needs torch or a C++ compiler.
 """
@@ -14,14 +14,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from functools import cache, lru_cache
-from typing import NamedTuple
 
 import msgspec
 
 from relaxc import pipeline
 from relaxc.manifest import Manifest, decode, encode
-from relaxc.planner import measurements
-from relaxc.planner.measurements import ALONE, DDP, source_of
+from relaxc.planner.measurements import ALONE, DDP, WORKERS, Efficiency, measured, source_of
 from relaxc.planner.network import Network
 from relaxc.planner.predict.forecast import Forecast, parameters_of
 from relaxc.planner.predict.machine import CORES, processor_of
@@ -55,8 +53,8 @@ class Ladder(msgspec.Struct, frozen=True):
 
     rungs: tuple[Rung, ...] = msgspec.field(name="rung")
     default_limit: str
+    precision_limit: str
     tolerance: float
-    noise: float
 
     @property
     def names(self) -> list[str]:
@@ -65,6 +63,11 @@ class Ladder(msgspec.Struct, frozen=True):
     @property
     def specs(self) -> list[str]:
         return [rung.spec for rung in self.rungs]
+
+    @property
+    def last_of_precision(self) -> int:
+        """The position of the last rung that changes only the precision of gradients."""
+        return self.names.index(self.precision_limit)
 
     def limit(self, up_to: str | None = None) -> int:
         """Return the position of the last rung that `up_to` allows. None allows the default tier.
@@ -96,20 +99,12 @@ class Target:
     """The cores of each process. They matter only if the CPU runs the kernels."""
     free_memory: int | None = None
     """The bytes that a plan may take beside the model. None stands for any amount."""
+    has_sites: bool = False
+    """Whether each worker has another kind of data. Only the efficiencies of such tasks then count."""
 
     @property
     def hosts(self) -> int:
         return self.workers // self.network.per_machine
-
-
-class Efficiency(NamedTuple):
-    """The range of a plan's efficiency: the steps that DDP needs for a loss, divided by the steps of the plan."""
-
-    low: float
-    high: float
-
-    def __str__(self) -> str:
-        return " to ".join(dict.fromkeys(f"{value:.2f}" for value in self))
 
 
 @dataclass(frozen=True)
@@ -132,16 +127,18 @@ class Prediction:
     """None if it was not measured."""
     ruled_out: str = ""
     """Why the plan can't be chosen."""
+    has_sites: bool = False
+    """Whether `efficiency` comes only from the tasks in which each worker has another kind of data."""
 
     @property
     def time_to_loss(self) -> float:
-        """The seconds in which the plan learns as much as DDP does in one step, at the plan's lowest efficiency."""
-        return self.step / self.efficiency.low if self.efficiency and self.efficiency.low else math.inf
+        """The seconds in which the plan learns as much as DDP does in one step, at the plan's median efficiency."""
+        return self.step / self.efficiency.median if self.efficiency and self.efficiency.median else math.inf
 
     @property
     def is_extrapolated(self) -> bool:
         """Whether the efficiency was measured only with fewer workers."""
-        return self.spec != DDP and self.workers > max(_ranges_by_workers(self.spec), default=self.workers)
+        return self.spec != DDP and self.efficiency is not None and self.workers > WORKERS
 
     @property
     def option(self) -> str:
@@ -163,8 +160,20 @@ class Prediction:
         if shipped().rungs.index(self.rung) <= shipped().limit():
             return text
         return (
-            f"{text}. {_measured_efficiency(self.spec, self.workers)}. Your training may have a lower efficiency, and "
-            "end with a higher loss than with DDP"
+            f"{text}. {self._evidence}. Your training may have a lower efficiency, and end with a higher loss than "
+            "with DDP"
+        )
+
+    @property
+    def _evidence(self) -> str:
+        """A sentence with the efficiency as it was measured, without any extrapolation."""
+        if (efficiency := measured(self.spec, self.has_sites)) is None:
+            return "The plan's efficiency was not measured"
+        tasks = "tasks in which the workers' data differ" if self.has_sites else "tasks"
+        note = ", and more workers usually lower it" if self.is_extrapolated else ""
+        return (
+            f"On relaxc's benchmark {tasks}, the plan's median efficiency (DDP's steps to a loss, divided by the "
+            f"plan's steps) with {WORKERS} workers was {efficiency}{note}"
         )
 
     @property
@@ -234,7 +243,7 @@ def choose(target: Target, left_out: Mapping[str, str] | None = None, limit: int
     predicted = [predict_rung(spec, manifest_of(spec), target) for spec in shipped().specs]
     rungs = tuple(replace(rung, ruled_out=left_out.get(rung.spec, rung.ruled_out)) for rung in predicted)
     allowed = rungs if limit is None else rungs[: limit + 1]
-    of_one_host = efficiency_of(ALONE, target.hosts) if target.hosts > 1 else None
+    of_one_host = efficiency_of(ALONE, target.hosts, target.has_sites) if target.hosts > 1 else None
     alone = Prediction(ALONE, target.profile.iteration, 0.0, 0.0, 0, target.hosts, of_one_host)
     return Choice(rungs, _best_of(allowed, left_out), _best_of(rungs, left_out), alone)
 
@@ -248,7 +257,9 @@ def _best_of(rungs: Sequence[Prediction], left_out: Mapping[str, str]) -> Predic
 
 
 def predict_rung(spec: str, manifest: Manifest, target: Target) -> Prediction:
-    """Predict any plan as `choose` predicts a rung. `spec` is the plan's name in the table of efficiencies.
+    """Predict any plan as `choose` predicts a rung. `spec` is the plan's name in the tables of efficiencies.
+
+    An asynchronous plan gets no efficiency, since its efficiency depends on the link.
 
     Raises:
         ModelError: RX0401, if no statement governs a parameter.
@@ -256,12 +267,14 @@ def predict_rung(spec: str, manifest: Manifest, target: Target) -> Prediction:
     forecast, parameters = _forecast(manifest, target), parameters_of(target.profile)
     sent, workers = _sent_bytes(forecast, target), forecast.schedule.workers
     memory = _memory(encode(manifest), parameters, workers)
-    efficiency = efficiency_of(spec, workers)
+    efficiency = None if manifest.has_asynchronous_exchanges else efficiency_of(spec, workers, target.has_sites)
     reason = "" if efficiency else "its efficiency was not measured"
     if target.free_memory is not None and memory > target.free_memory:
         reason = f"it needs {format_bytes(memory)}, and {format_bytes(target.free_memory)} are free"
     share = sent / (target.profile.shards * ddp_bytes(parameters, target.workers) or 1)
-    return Prediction(spec, _seconds(forecast, target), sent, share, memory, workers, efficiency, reason)
+    return Prediction(
+        spec, _seconds(forecast, target), sent, share, memory, workers, efficiency, reason, target.has_sites
+    )
 
 
 def link_rate(manifest: Manifest, target: Target, seconds: float) -> float:
@@ -309,51 +322,23 @@ def _memory(manifest: bytes, parameters: tuple[Parameter, ...], workers: int) ->
     return count_memory(decode(manifest), parameters, workers).total
 
 
-def efficiency_of(spec: str, workers: int) -> Efficiency | None:
-    """Return the efficiency of a spec of specs/efficiency.json with this number of workers, or None if it has none.
+def efficiency_of(spec: str, workers: int, has_sites: bool = False) -> Efficiency | None:
+    """Return the efficiency of a spec with this number of workers, or None if it was not measured.
 
-    More workers never raise the efficiency. Between two measured numbers of workers, it is interpolated on a log scale.
-    Beyond the largest number, the additional steps are assumed to grow with the number of other workers: if 4 workers
-    need 25 % more steps than DDP, 7 workers need 50 % more.
+    The measurements have 4 workers. They count for any number of workers, with one exception: if each worker has its
+    own weights, the additional steps are assumed to grow with the number of other workers. So if 4 workers need 25 %
+    more steps than DDP, 7 workers need 50 % more. Fewer workers need no fewer steps, since a plan's delay remains.
+
+    Args:
+        spec: The name of the spec in the tables of efficiencies, or ALONE.
+        workers: The number of workers. A host that acts as one worker counts once.
+        has_sites: Whether to use only the tasks in which each worker has another kind of data.
     """
     if spec == DDP or (spec != ALONE and workers == 1):
-        return Efficiency(1.0, 1.0)
-    by_count = _ranges_by_workers(spec)
-    if not by_count:
+        return Efficiency(1.0, 1.0, 1.0)
+    if (efficiency := measured(spec, has_sites)) is None:
         return None
-    below = max((count for count in by_count if count <= workers), default=min(by_count))
-    above = min((count for count in by_count if count >= workers), default=below)
-    if above > below:
-        part = math.log(workers / below) / math.log(above / below)
-        return Efficiency(*(a + part * (b - a) for a, b in zip(by_count[below], by_count[above], strict=True)))
-    # Below the smallest measured number, a plan keeps its efficiency, since its delay remains. Only `ALONE` gains.
-    growth = (workers - 1) / (below - 1) if workers > below or spec == ALONE else 1.0
-    return Efficiency(*(value / (value + growth * (1 - value)) for value in by_count[below]))
-
-
-def _measured_efficiency(spec: str, workers: int) -> str:
-    """Return a sentence with the measurements that apply to this number of workers, without any interpolation."""
-    rows = measurements.shipped().of(spec)
-    if not rows:
-        return "The plan's efficiency was not measured"
-    fewest = min(row.workers for row in rows)
-    rows = [row for row in rows if row.workers <= max(workers, fewest)]
-    most = max(row.workers for row in rows)
-    counts = f"{fewest} to {most}" if most > fewest else str(most)
-    values = [row.efficiency for row in rows]
-    note = ", and more workers usually lower it" if workers > most else ""
-    return (
-        f"On relaxc's small test tasks with {counts} workers, the plan's efficiency (DDP's steps to a loss, divided by "
-        f"the plan's steps) was {Efficiency(min(values), max(values))}{note}"
-    )
-
-
-def _ranges_by_workers(spec: str) -> dict[int, Efficiency]:
-    """Return the range of a spec for each measured number of workers. Measurements on emulated links are left out."""
-    rows = [row for row in measurements.shipped().of(spec) if not row.network]
-    ranges, low, high = {}, 1.0, 1.0
-    for count in sorted({row.workers for row in rows}):
-        values = [measurements.shipped().relative_to_ddp(row) for row in rows if row.workers == count]
-        low, high = min(low, *values), min(high, max(values))
-        ranges[count] = Efficiency(1.0, 1.0) if low >= 1 - shipped().noise else Efficiency(low, high)
-    return ranges
+    if spec != ALONE and (workers <= WORKERS or manifest_of(spec).keeps_replicas_equal):
+        return efficiency
+    growth = (workers - 1) / (WORKERS - 1)
+    return Efficiency(*(value / (value + growth * (1 - value)) for value in efficiency))

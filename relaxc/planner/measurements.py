@@ -1,13 +1,16 @@
-"""The table of measured efficiencies, specs/efficiency.json, and which of its entries describe a spec.
+"""The measured efficiencies that come with the library, and which of them describe a spec.
 
 The efficiency of a plan is the number of steps that DistributedDataParallel needs for the same held-out loss, divided
-by the steps taken. `make bench-quality` measures it.
+by the steps taken. specs/rungs.json has the rungs of the ladder on many kinds of training (`make bench-kinds`).
+specs/efficiency.json has the other specs on three tasks (`make bench-quality`).
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import cache
+from statistics import median
+from typing import NamedTuple
 
 import msgspec
 
@@ -23,6 +26,30 @@ ALONE = "alone"
 """Stands for one worker with its own batch and no exchange."""
 ACCUMULATION = "accumulation"
 """Stands for DDP that accumulates `batch_factor` batches for each step."""
+WORKERS = 4
+"""The number of workers that the efficiencies of `measured` apply to."""
+
+
+class Efficiency(NamedTuple):
+    """The median and the range of a plan's efficiencies on several tasks."""
+
+    median: float
+    low: float
+    high: float
+
+    def __str__(self) -> str:
+        middle, low, high = (f"{value:.2f}" for value in self)
+        return middle if low == high else f"{middle} ({low} to {high})"
+
+
+@dataclass(frozen=True)
+class RungTable:
+    """The content of specs/rungs.json."""
+
+    tasks_with_sites: tuple[str, ...]
+    """The tasks in which each worker has another kind of data."""
+    efficiencies: dict[str, dict[str, float]]
+    """For the spec of each rung, its efficiency on each task."""
 
 
 @dataclass(frozen=True)
@@ -66,28 +93,48 @@ class Table:
         ddp = (m for m in self.of(DDP) if m == replace(measurement, spec=DDP, efficiency=m.efficiency, bytes=m.bytes))
         return measurement.efficiency / next((m.efficiency for m in ddp), 1.0)
 
-    def ranges(self, name: str) -> dict[int, tuple[float, float]]:
-        """Return the lowest and the highest efficiency of a spec for each number of workers that was measured."""
-        values: dict[int, list[float]] = {}
-        for each in self.of(name):
-            values.setdefault(each.workers, []).append(min(self.relative_to_ddp(each), 1.0))
-        return {workers: (min(found), max(found)) for workers, found in sorted(values.items())}
-
-    def name_of(self, spec: Spec) -> str:
-        """Return the measured spec with the same algorithms and arguments as `spec`, or "" if there is none."""
-        names = dict.fromkeys(each.spec for each in self.measurements if each.spec not in (ALONE, ACCUMULATION))
-        wanted = [(use.selector, _computation(use)) for use in spec.uses]
-        same = (name for name in names if _computation_of(name) == wanted)
-        return max(same, key=lambda name: len(self.of(name)), default="")
-
 
 @cache
 def shipped() -> Table:
-    """Read the table that comes with the library. Raises MissingResource if the installation lacks it."""
-    path = folder("specs") / "efficiency.json"
+    """Read specs/efficiency.json. Raises MissingResource if the installation lacks it."""
+    return msgspec.json.decode(_read("efficiency.json"), type=Table)
+
+
+@cache
+def of_rungs() -> RungTable:
+    """Read specs/rungs.json. Raises MissingResource if the installation lacks it."""
+    return msgspec.json.decode(_read("rungs.json"), type=RungTable)
+
+
+def _read(name: str) -> bytes:
+    path = folder("specs") / name
     if not path.is_file():
         raise MissingResource(f"the table of measured efficiencies, {path}, is missing: install relaxc again")
-    return msgspec.json.decode(path.read_bytes(), type=Table)
+    return path.read_bytes()
+
+
+def measured(name: str, has_sites: bool = False) -> Efficiency | None:
+    """Return the efficiency of a spec with WORKERS workers, or None if it was not measured.
+
+    With `has_sites`, only the tasks count in which each worker has another kind of data. A value above 1 counts as 1,
+    so that no plan is preferred to DDP for its luck.
+    """
+    rungs, table = of_rungs(), shipped()
+    if name in rungs.efficiencies:
+        found = [(value, task in rungs.tasks_with_sites) for task, value in rungs.efficiencies[name].items()]
+    else:
+        found = [(table.relative_to_ddp(m), m.data == "divided") for m in table.of(name) if m.workers == WORKERS]
+    values = [min(value, 1.0) for value, is_by_site in found if is_by_site or not has_sites]
+    return Efficiency(median(values), min(values), max(values)) if values else None
+
+
+def name_of(spec: Spec) -> str:
+    """Return the measured spec with the same algorithms and arguments as `spec`, or "" if there is none."""
+    table = shipped()
+    others = sorted(dict.fromkeys(each.spec for each in table.measurements), key=lambda name: -len(table.of(name)))
+    names = [name for name in (*of_rungs().efficiencies, *others) if name not in (ALONE, ACCUMULATION)]
+    wanted = [(use.selector, _computation(use)) for use in spec.uses]
+    return next((name for name in names if _computation_of(name) == wanted), "")
 
 
 def source_of(name: str) -> Source:

@@ -131,8 +131,8 @@ def ratios_to_ddp(own: Prediction, choice: Choice) -> Iterator[Figure]:
     if own.efficiency is None:
         yield Figure("Time to a loss", "not measured", "The plan may need more steps than DDP.")
     else:
-        efficiency = "an extrapolated efficiency" if own.is_extrapolated else "an efficiency"
-        detail = f"Runs on small tasks give {efficiency} of {own.efficiency}, and the low end counts."
+        efficiency = "an extrapolated median efficiency" if own.is_extrapolated else "a median efficiency"
+        detail = f"The tasks of relaxc's benchmark give {efficiency} of {own.efficiency}."
         yield Figure("Time to a loss", _ratio(choice.time_ratio(own)), detail)
 
 

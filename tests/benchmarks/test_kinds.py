@@ -11,7 +11,8 @@ import numpy as np
 import pytest
 from cases import some_of
 
-from benchmarks.kinds import report, results, scaling, trial
+from benchmarks.kinds import export, report, results, scaling, trial
+from benchmarks.kinds.bars import Bar
 from benchmarks.kinds.efficiency import efficiency, saved_seeds
 from benchmarks.kinds.interpreter import KernelInterpreter
 from benchmarks.kinds.rates import with_best_rate
@@ -21,6 +22,8 @@ from benchmarks.kinds.training import EXACT_STEPS, Run, train
 from benchmarks.quality import data
 from benchmarks.quality.results import program_of
 from benchmarks.support import plots
+from benchmarks.support.targets import Target
+from relaxc.planner import measurements
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.vectorized import VectorizedInterpreter
 from relaxc.tools.simulate.tasks import TorchOptimizer
@@ -116,13 +119,33 @@ def test_only_missing_runs_are_trained(trained: list[Run], tmp_path: Path) -> No
         efficiency(saved, POLICY, "late_updates", seeds=1)
 
 
-def test_a_table_has_only_complete_columns(trained: list[Run], tmp_path: Path) -> None:
+def test_a_table_leaves_out_what_has_not_run(trained: list[Run], tmp_path: Path) -> None:
     saved, tasks = SavedRuns(tmp_path / "results.jsonl"), [POLICY, TASKS["masked"]]
     for task, spec in ((tasks[0], "quickstart"), (tasks[1], "quickstart"), (tasks[0], "late_updates")):
         efficiency(saved, task, spec, seeds=1)
-    lines = report.efficiency_table(saved, tasks, {spec: spec for spec in ("quickstart", "late_updates")}).splitlines()
-    assert lines[0] == "| task | `quickstart` |"
-    assert {"| `masked` (test) | 0.80 |", "| **median** | **0.80** |"} <= set(lines)
+    specs = {spec: spec for spec in ("quickstart", "late_updates", "bf16")}
+    lines = report.efficiency_table(saved, tasks, specs).splitlines()
+    assert lines[0] == "| task | `quickstart` | `late_updates` |"
+    assert {"| `masked` (test) | 0.80 |  |", "| **median** | **0.80** | **0.40** |"} <= set(lines)
+
+
+def test_each_bar_is_marked_as_reached_or_missed(trained: list[Run], tmp_path: Path) -> None:
+    saved = SavedRuns(tmp_path / "results.jsonl")
+    for task in TASKS.values():
+        efficiency(saved, task, "quickstart", seeds=1)
+    efficiency(saved, TASKS["text_sites"], "late_updates", seeds=1)
+    lines = report.bar_table(saved).splitlines()
+    assert "| `quickstart`: median efficiency | at least 0.97 | 0.8 | **missed** |" in lines
+    assert "| `three_bits`: lowest efficiency | at least 0.92 |  | not measured |" in lines
+    assert lines[-1].startswith("| `late_updates`") and lines[-1].endswith("**missed**, without 1 of its tasks |")
+    assert Bar(Target("a figure", 0.92, 0.92)).verdict == "reached"
+
+
+def test_the_library_ships_the_saved_efficiencies_of_the_rungs() -> None:
+    advice = "run `python -m benchmarks.kinds.export`"
+    assert measurements.of_rungs() == export.table_of(SavedRuns(minutes=0)), advice
+    for spec in measurements.of_rungs().efficiencies:
+        assert export.comment(spec) in measurements.source_of(spec).text.splitlines(), advice
 
 
 def test_a_trial_refuses_test_tasks(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

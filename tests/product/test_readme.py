@@ -12,11 +12,12 @@ from pool import Pool
 
 import relaxc
 from relaxc.cli.main import status
+from relaxc.planner import ladder
 
 ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()
 ROW = re.compile(
-    r"^\| \[`(?P<spec>\w+)`\]\S+ \| (?P<sends>[^|]+) \| (?P<percent>[\d.]+) % \|.*\| (?P<memory>[\d.]+) \|$",
+    r"^\| `(?P<spec>\w+)`[^|]+\| (?P<sends>[^|]+) \| (?P<percent>[\d.]+) % \|.*\| (?P<memory>[\d.]+) \|$",
     re.MULTILINE,
 )
 RECOMMENDED = {row["spec"]: row for row in ROW.finditer(README)}
@@ -26,7 +27,7 @@ STEPS = 32
 
 
 def test_the_table_of_recommended_specs_is_found() -> None:
-    assert len(RECOMMENDED) == README.count("](specs/") > 0
+    assert list(RECOMMENDED) == ladder.shipped().names[1:]
 
 
 @pytest.mark.parametrize("spec", RECOMMENDED)
@@ -35,8 +36,8 @@ def test_explain_gives_the_delay_and_the_memory_of_a_recommended_spec(
 ) -> None:
     assert status(["explain", spec, "--workers", str(WORKERS)]) == 0
     text, row = capsys.readouterr().out, RECOMMENDED[spec]
-    late = re.search(r"during the next (\d+)? ?step", row["sends"])
-    delay = (late[1] or "1") if late else "0"
+    late = re.search(r"(\d+|one) steps? late", row["sends"])
+    delay = late[1].replace("one", "1") if late else "0"
     assert max(map(int, re.findall(r"staleness: (\d+)", text))) == int(delay)
     assert re.search(rf"^ +{WORKERS} .* {row['memory']}$", text.partition("GPU memory")[2], re.MULTILINE), text
 

@@ -47,8 +47,8 @@ def test_a_script_without_ddp_gets_the_table_of_both_tiers() -> None:
     assert "step 6 Measured with 1 process on cpu" in output and "trains 20,000 parameters" in output
     assert "exchanges the gradients" not in output
     assert all(f" {name} " in output for name in (*ladder.shipped().names, "one machine alone"))
-    assert re.search(r"2 machines reach a loss \S+ times as fast with DDP, \S+ times as fast with quickstart", output)
-    assert output.endswith("relaxc run --spec quickstart -- COMMAND")
+    assert re.search(r"2 machines reach a loss \S+ times as fast with DDP, \S+ times as fast with three_bits", output)
+    assert output.endswith("relaxc run --spec three_bits -- COMMAND")
 
 
 @pytest.mark.slow

@@ -31,6 +31,7 @@ COMMON = (
     "allreduce",
     "bf16",
     "quickstart",
+    "three_bits",
     "late_gradients",
     "late_updates",
     "late_signs",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from collections.abc import Mapping
 from typing import Any
 from unittest.mock import patch
 
@@ -11,7 +11,7 @@ import pytest
 
 from relaxc import background
 from relaxc.planner import ladder, measurements
-from relaxc.planner.measurements import Measurement
+from relaxc.planner.measurements import RungTable
 
 FOUR_BITS = "relax gradients { compress = 4bit }"
 DELAYED = "relax gradients { delay = 1 }"
@@ -24,31 +24,49 @@ BY_SPEC = {
     DELAYED: (0.5, 0.7),
     "local_sgd": (0.7, 0.8),
 }
-OF_SHIPPED_RUNGS = (1.0, 1.0, 1.0, 1.0, 1.0, 0.9, 0.85, 0.8, 0.75, 0.65)
-_LADDER, _TABLE = ladder.shipped(), measurements.shipped()
-
-
-def measurement(spec: str, efficiency: float, **changes: object) -> Measurement:
-    return replace(_TABLE.of("allreduce")[0], spec=spec, efficiency=efficiency, **changes)
+OF_SHIPPED_RUNGS = {"late_updates": 0.9, "late_signs": 0.85, "late_rounds": 0.75}
+"""The other shipped rungs have 1, or UNLIKELY if they are not in USUAL_RUNGS."""
+USUAL_RUNGS = ("allreduce", "bf16", "quickstart", "late_embeddings", "late_gradients")
+UNLIKELY = 0.5
+"""No run chooses a rung with this efficiency, so a new rung changes no test."""
+SITES = "a task with sites"
+_LADDER = ladder.shipped()
 
 
 def invent(
-    monkeypatch: pytest.MonkeyPatch, *more: Measurement, rungs: tuple[str, ...] = RUNGS, **changed: tuple[float, ...]
+    monkeypatch: pytest.MonkeyPatch,
+    rungs: tuple[str, ...] = RUNGS,
+    with_sites: Mapping[str, float] = {},
+    **changed: tuple[float, ...],
 ) -> None:
-    """Replace the ladder by `rungs`, and the efficiencies of 4 workers by BY_SPEC, `changed` and `more`."""
-    rows = [measurement(spec, value) for spec, values in {**BY_SPEC, **changed}.items() for value in values]
-    monkeypatch.setattr(measurements, "shipped", lambda: replace(_TABLE, measurements=(*rows, *more)))
+    """Replace the ladder by `rungs`, and the efficiencies by BY_SPEC and `changed`.
+
+    `with_sites` adds the efficiencies of some specs on a task with data by site.
+    """
+    by_task = {spec: {str(n): v for n, v in enumerate(values)} for spec, values in {**BY_SPEC, **changed}.items()}
+    for spec, value in with_sites.items():
+        by_task[spec][SITES] = value
+    monkeypatch.setattr(measurements, "of_rungs", lambda: RungTable((SITES,), by_task))
+    monkeypatch.setattr(measurements, "shipped", lambda: measurements.Table({}, ()))
     known = {rung.spec: rung for rung in _LADDER.rungs}
     invented = tuple(known.get(spec, ladder.Rung(spec, spec, "something changes")) for spec in rungs)
-    exact = [rung.name for rung in invented if rung in _LADDER.rungs[: _LADDER.limit() + 1]]
-    short = msgspec.structs.replace(_LADDER, rungs=invented, default_limit=exact[-1] if exact else invented[0].name)
+
+    def last_up_to(position: int) -> str:
+        return [invented[0], *(rung for rung in invented if rung in _LADDER.rungs[: position + 1])][-1].name
+
+    limits = {"default_limit": last_up_to(_LADDER.limit()), "precision_limit": last_up_to(_LADDER.last_of_precision)}
+    short = msgspec.structs.replace(_LADDER, rungs=invented, **limits)
     monkeypatch.setattr(ladder, "shipped", lambda: short)
 
 
-def invent_for_shipped_ladder(monkeypatch: pytest.MonkeyPatch | None = None) -> None:
-    """Give the shipped rungs the low ends OF_SHIPPED_RUNGS. Without `monkeypatch`, the change is never undone."""
-    changed = {spec: (value, 1.0) for spec, value in zip(_LADDER.specs, OF_SHIPPED_RUNGS, strict=True)}
-    invent(monkeypatch or pytest.MonkeyPatch(), rungs=tuple(_LADDER.specs), **changed)
+def invent_for_shipped_ladder(monkeypatch: pytest.MonkeyPatch | None = None, **changed: float) -> None:
+    """Give the shipped rungs the medians OF_SHIPPED_RUNGS and `changed`, also with data by site.
+
+    Without `monkeypatch`, the change is never undone.
+    """
+    medians = dict.fromkeys(_LADDER.specs, UNLIKELY) | dict.fromkeys(USUAL_RUNGS, 1.0) | OF_SHIPPED_RUNGS | changed
+    values = {spec: (value, 1.0) for spec, value in medians.items()}
+    invent(monkeypatch or pytest.MonkeyPatch(), tuple(_LADDER.specs), medians, **values)
 
 
 def invented_in_inquiries() -> Any:

@@ -26,12 +26,13 @@ from pretended_hosts import on_host
 from relaxc.choice import chooser, search
 from relaxc.choice.account import Account, RunRecord
 from relaxc.choice.timer import StepTimer
-from relaxc.planner import inquiry, ladder
+from relaxc.planner import inquiry, ladder, measurements
 from relaxc.run_environment import UP_TO
 
 COMPUTING = 0.1
 """The seconds for which each step computes."""
-SHARES = {"allreduce": 1.0, "bf16": 0.5, "quickstart": 0.14, "late_embeddings": 0.14, "late_gradients": 0.1}
+SHARES = {"allreduce": 1.0, "bf16": 0.5, "quickstart": 0.14, "three_bits": 0.11, "two_bits": 0.08}
+SHARES |= {"late_embeddings": 0.14, "late_gradients": 0.1}
 """The wait of a rung as a share of DDP's wait. The rungs with local steps have `OTHER_SHARE`."""
 OTHER_SHARE = 0.001
 AMPLE_MEMORY = 100_000_000
@@ -47,6 +48,8 @@ class Link:
     """The seconds of computing of the rungs that don't compute for COMPUTING."""
     wanted: Callable[[inquiry.Candidate], bool] = lambda _: True
     """Says which of the planner's candidates the answer keeps."""
+    efficiencies: dict[str, float] = field(default_factory=dict)
+    """The efficiencies that differ from those of `invent_for_shipped_ladder`. They are read only at the start."""
     build_errors: dict[str, str] = field(default_factory=dict)
     questions: list[inquiry.Question] = field(default_factory=list)
     lines: list[str] = field(default_factory=list)
@@ -66,7 +69,7 @@ def _chooser() -> chooser.Chooser:
 
 
 @cache
-def _answer(question: bytes) -> inquiry.Predictions:
+def _answer(question: bytes, _efficiencies: str) -> inquiry.Predictions:
     """Many tests ask the same question, and an answer takes a second."""
     return inquiry.answer(msgspec.json.decode(question, type=inquiry.Question))
 
@@ -91,7 +94,8 @@ def simulated_link(
     def ask(question: inquiry.Question, *_: Any) -> Any:
         link.questions.append(question)
         spare = None if question.spare_memory is None else min(question.spare_memory, AMPLE_MEMORY)
-        answer = _answer(msgspec.json.encode(msgspec.structs.replace(question, latency=50e-6, spare_memory=spare)))
+        asked = msgspec.structs.replace(question, latency=50e-6, spare_memory=spare)
+        answer = _answer(msgspec.json.encode(asked), repr(measurements.of_rungs()))
         kept = tuple(filter(link.wanted, answer.candidates))
         return SimpleNamespace(result=msgspec.structs.replace(answer, candidates=kept), error="")
 
@@ -100,7 +104,7 @@ def simulated_link(
         return SimpleNamespace(is_ready=not error, error=error, dtypes=dtypes, plan=None if error else loops.plan(spec))
 
     with ExitStack() as stack:
-        invent_for_shipped_ladder(stack.enter_context(pytest.MonkeyPatch.context()))
+        invent_for_shipped_ladder(stack.enter_context(pytest.MonkeyPatch.context()), **link.efficiencies)
         stack.enter_context(on_host(hosts, dist.get_rank()))
         stack.enter_context(patch.dict(os.environ, {**environment, **({UP_TO: up_to} if up_to else {})}))
         stack.enter_context(patch.dict(chooser._choosers, clear=True))

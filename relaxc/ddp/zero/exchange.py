@@ -100,10 +100,10 @@ class ZeroExchange:
             refuse_spec(plan.manifest)
             model = GivenModel(module, plan, arguments, advises=False)
         else:
-            limit, default = limit_of(None), ladder.shipped().limit()
-            if limit > default and dist.get_rank() == 0:
-                advise(f"with ZeRO, the run chooses only up to {ladder.shipped().names[default]}, despite --up-to")
-            model = ModelWithChoice(module, self._all_reduce, arguments, min(limit, default))
+            limit, last = limit_of(None), ladder.shipped().last_of_precision
+            if limit > last and dist.get_rank() == 0:
+                advise(f"with ZeRO, the run chooses only up to {ladder.shipped().names[last]}, despite --up-to")
+            model = ModelWithChoice(module, self._all_reduce, arguments, min(limit, last))
         model.overlaps = False
         return model
 

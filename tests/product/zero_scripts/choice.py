@@ -11,7 +11,7 @@ from relaxc.training.worker.guard import give_up
 
 
 def choose(stage, words):
-    with simulated_link("aabb", wait=2.0, up_to="fastest") as link:
+    with simulated_link("aabb", wait=2.0, up_to="fastest", efficiencies={"two_bits": 0.95}) as link:
         engine = engines.start(stage, words)
         engines.run_steps(engine, words, 24)
         on_slow_link = link.rung

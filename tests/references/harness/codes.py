@@ -52,13 +52,13 @@ def nearest_of(magnitudes: Tensor, x: Tensor) -> Tensor:
     return x.sign() * magnitudes[torch.where(below % 2 == 0, below, above)]
 
 
-def quadratic(x: Tensor) -> Tensor:
-    """The nearest of 0, 2, 6, ..., 56 times a unit in bf16, with which 56 is the largest of each 32 elements. Ties go
-    to the larger magnitude."""
-    levels = torch.tensor([0, 2, 6, 12, 20, 30, 42, 56], dtype=x.dtype)
+def quadratic(x: Tensor, bits: int = 4) -> Tensor:
+    """The nearest of 0, 2, 6, ..., 56 times a unit in bf16, with which 56 is the largest of each 32 elements. With 3
+    bits, the levels end at 12. Ties go to the larger magnitude."""
+    levels = torch.tensor([0, 2, 6, 12, 20, 30, 42, 56][: 2 ** (bits - 1)], dtype=x.dtype)
 
     def code(part: Tensor, _: Tensor) -> Tensor:
-        magnitudes = levels * cast(8, 2.0**-133, part.abs().max() / 56)
+        magnitudes = levels * cast(8, 2.0**-133, part.abs().max() / levels[-1])
         halfway = (magnitudes[1:] + magnitudes[:-1]) / 2
         return part.sign() * magnitudes[torch.bucketize(part.abs(), halfway, right=True)]
 

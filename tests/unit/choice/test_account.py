@@ -13,6 +13,7 @@ from log_lines import logged
 
 from relaxc.choice.account import Account, PlanPeriod, describe
 from relaxc.choice.times import TypicalStep
+from relaxc.planner.measurements import Efficiency
 from relaxc.run_environment import REPORT
 
 DDP_BYTES = 1_000_000
@@ -31,7 +32,7 @@ def add(account: Account, period: PlanPeriod, steps: int, times: TypicalStep, st
     account.record(times, workers)
 
 
-def with_plan(step: float, efficiency: tuple[float, float] | None = None) -> Account:
+def with_plan(step: float, efficiency: Efficiency | None = None) -> Account:
     account = Account(is_written=False)
     add(account, PlanPeriod("torch's DDP", is_torch=True), 10, TypicalStep(2.0, 1.5, 1.5))
     plan = PlanPeriod("a_plan", "it is faster", efficiency=efficiency, switch_seconds=5.0)
@@ -52,8 +53,9 @@ def test_a_slower_plan_has_lost_time() -> None:
 
 
 def test_a_plan_beyond_the_default_tier_says_how_many_more_steps_it_may_need() -> None:
-    last = describe(with_plan(1.0, (0.5, 0.8)).summary())[-1]
-    assert last.startswith("the loss at this step is probably higher than with DDP") and "10 to 40 more steps" in last
+    last = describe(with_plan(1.0, Efficiency(2 / 3, 0.5, 0.8)).summary())[-1]
+    assert last.startswith("the loss at this step is probably higher than with DDP")
+    assert "a median of 20 more steps (10 to 40)" in last
 
 
 def test_a_run_without_steps_of_torch_claims_no_saved_time() -> None:

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from efficiencies import invent, invent_for_shipped_ladder
+from efficiencies import invent
 from sample_plans import profile_of
 
 import relaxc
@@ -129,13 +129,11 @@ def test_compile_loads_a_plan_unless_it_is_asked_to_change_it() -> None:
         ("run --spec relax gradients -- true", "needs quotes: --spec 'relax gradients'"),
         ("hosts --network 200Mbps, 25ms -- true", "needs quotes: --network '200Mbps, 25ms'"),
         ("run --spec fastest -- true", "write --up-to fastest"),
-        ("run --spec late_rounds_4 -- true", "write --up-to late_rounds_4"),
     ],
 )
 def test_a_wrong_value_of_an_option_gets_the_right_option(
-    arguments: str, advice: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    arguments: str, advice: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    invent_for_shipped_ladder(monkeypatch)
     assert status(arguments.split()) == 2
     assert advice in capsys.readouterr().err
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from statistics import median
 
 import pytest
 
@@ -12,7 +13,7 @@ from relaxc.cli.explain import explain
 from relaxc.cli.main import status
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.planner import measurements
+from relaxc.planner import ladder, measurements
 
 
 def explained(text: str, workers: tuple[int, ...] = (4,), analyzed: tuple[int, ...] = ()) -> str:
@@ -35,8 +36,13 @@ def test_the_measured_efficiency_is_shown(spec: str, capsys: pytest.CaptureFixtu
     values = [each.efficiency for each in measurements.shipped().of("compress=8bit, topology=ring, delay=2")]
     assert status(["explain", spec]) == 0
     shown = capsys.readouterr().out
-    assert f"\nefficiency: {min(values):.2f} to {max(values):.2f} with 4 workers\n" in shown
+    assert f"\nefficiency: {median(values):.2f} ({min(values):.2f} to {max(values):.2f}) with 4 workers\n" in shown
     assert shown.startswith("statement 1: relax weights { ") and "consensus()" in shown
+
+
+def test_a_rung_is_shown_with_the_efficiency_by_which_it_is_chosen(capsys: pytest.CaptureFixture[str]) -> None:
+    assert status(["explain", "three_bits"]) == 0
+    assert f"\nefficiency: {ladder.efficiency_of('three_bits', 4)} with 4 workers\n" in capsys.readouterr().out
 
 
 def test_other_settings_have_no_measured_efficiency(capsys: pytest.CaptureFixture[str]) -> None:

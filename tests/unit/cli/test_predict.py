@@ -151,7 +151,8 @@ def test_a_report_is_a_page_and_a_trace(folder: Path, capsys: pytest.CaptureFixt
 
 
 @pytest.mark.parametrize(
-    ("workers", "words"), [("2", "an efficiency of 0.90 to 1.00"), ("7", "an extrapolated efficiency of 0.82 to 1.00")]
+    ("workers", "words"),
+    [("2", "a median efficiency of 0.95 (0.90 to 1.00)"), ("7", "an extrapolated median efficiency of 0.95 (0.90")],
 )
 def test_the_page_has_the_efficiency_of_the_spec(folder: Path, workers: str, words: str) -> None:
     assert status("explain", "s.relax", *ON, *HTML, *NETWORK, "--workers", workers) == 0

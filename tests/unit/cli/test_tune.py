@@ -44,7 +44,7 @@ def test_each_rung_stands_beside_ddp_and_one_machine(tune: Tune) -> None:
     rows = rows_of(out)
     assert rows.pop("plan") == ["time to a loss", "step", "efficiency", "bytes", "memory"]
     assert list(rows) == [*RUNGS, "one machine alone"]
-    assert rows["local_sgd"][2:4] == ["0.70 to 0.80", "12.5 %"]
+    assert rows["local_sgd"][2:4] == ["0.75 (0.70 to 0.80)", "12.5 %"]
     assert (rows["allreduce"][0], rows["allreduce"][3]) == ("1.000", "100 %")
     assert re.findall(r"^-> +(\w+)", out, re.MULTILINE) == ["local_sgd"]
     assert out.endswith("relaxc run --spec local_sgd -- COMMAND\n") and "One machine" not in out
@@ -77,7 +77,7 @@ def test_an_efficiency_that_was_measured_only_with_fewer_workers_is_marked(tune:
     assert "~" not in tune("--network", "20Mbps, 1ms, per_machine=2", workers=8), "4 hosts are 4 workers"
     out = tune("--network", "20Mbps, 1ms", workers=7)
     rows = rows_of(out)
-    assert [rows[name][2] for name in ("allreduce", "local_sgd")] == ["1.00", "~0.54 to 0.67"]
+    assert [rows[name][2] for name in ("allreduce", "local_sgd")] == ["1.00", "~0.60 (0.54 to 0.67)"]
     assert rows["one machine alone"][2] == "~0.22"
     assert "An efficiency marked with ~ is extrapolated" in prose(out)
 

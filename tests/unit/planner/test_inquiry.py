@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from efficiencies import invent, measurement
+from efficiencies import invent, invent_for_shipped_ladder
 from waiting import until
 
 from relaxc.choice.search import ask
@@ -41,18 +41,17 @@ def test_passes_within_no_sync_do_not_lower_the_inferred_rate() -> None:
 @pytest.mark.parametrize(
     ("hosts", "words"),
     [
-        (2, "with 4 workers, .* was 0.96 to 0.99. Your"),
-        (6, "with 4 workers, .* was 0.96 to 0.99, and more workers usually lower it"),
-        (16, "with 4 to 16 workers, .* was 0.95 to 0.99. Your"),
+        (2, r"with 4 workers was 0.97 \(0.96 to 0.99\). Your"),
+        (16, r"with 4 workers was 0.97 \(0.96 to 0.99\), and more workers usually lower it"),
     ],
 )
 def test_the_log_gives_only_measured_efficiencies(monkeypatch: pytest.MonkeyPatch, hosts: int, words: str) -> None:
-    """The choice takes these values for 1.00, and interpolates between the numbers of workers."""
-    invent(monkeypatch, measurement("local_sgd", 0.95, workers=16), local_sgd=(0.96, 0.99))
+    """The choice extrapolates these values to more workers."""
+    invent(monkeypatch, local_sgd=(0.96, 0.97, 0.99))
     assert re.search(words, answer(question(hosts=hosts, waiting=50.0)).candidates[-1].description)
 
 
-@pytest.mark.parametrize(("spec", "words"), [("local_sgd", "was 0.70 to 0.80. Your"), ("moniqua", "more workers")])
+@pytest.mark.parametrize(("spec", "words"), [("local_sgd", "0.80). Your"), ("moniqua", "more workers")])
 def test_the_log_counts_the_processes_if_a_host_is_not_one_worker(
     monkeypatch: pytest.MonkeyPatch, spec: str, words: str
 ) -> None:
@@ -61,12 +60,13 @@ def test_the_log_counts_the_processes_if_a_host_is_not_one_worker(
     assert words in answer(question(hosts=2, per_host=4, waiting=50.0)).candidates[-1].description
 
 
-def test_the_candidates_are_the_later_rungs_with_their_traits() -> None:
+def test_the_candidates_are_the_later_rungs_with_their_traits(monkeypatch: pytest.MonkeyPatch) -> None:
+    invent_for_shipped_ladder(monkeypatch)
     by_name = {each.name: each for each in answer(question(running=1, waiting=30.0)).candidates}
     assert list(by_name) == list(ladder.shipped().names[2:])
     default, delayed, local = by_name["quickstart"], by_name["late_gradients"], by_name["late_updates"]
     assert default.description.startswith("gradients are sent in 4 bits") and "efficiency" not in default.description
-    assert re.search(r"a step is predicted to take .* efficiency .* was 0\.\d+ to [\d.]+", local.description)
+    assert re.search(r"a step is predicted to take .* efficiency .* was [\d.]+ \(0\.\d+ to [\d.]+\)", local.description)
     traits = [(c.has_programs, c.needs_momentum, c.has_own_weights, c.lag) for c in (default, delayed)]
     assert traits == [(False, False, False, 0), (True, True, False, 1)]
     assert (local.has_own_weights, local.lag, by_name["late_rounds"].lag) == (True, 2, 23)

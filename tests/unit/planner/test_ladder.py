@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from dataclasses import replace
@@ -11,7 +12,7 @@ from statistics import median
 
 import msgspec
 import pytest
-from efficiencies import DELAYED, invent, invent_for_shipped_ladder, measurement
+from efficiencies import DELAYED, invent, invent_for_shipped_ladder
 
 from relaxc.planner import ladder
 from relaxc.planner.ladder import Target, choose, efficiency_of, link_rate, manifest_of, predict_rung
@@ -39,7 +40,7 @@ def test_the_choice_is_the_most_exact_rung_near_the_shortest_time(
 ) -> None:
     invent(monkeypatch, bf16=(1.0,), local_sgd=(0.7, 1.0))
     choice = choose(target(network))
-    shortest = min(rung.step / rung.efficiency.low for rung in choice.predictions)
+    shortest = min(rung.step / rung.efficiency.median for rung in choice.predictions)
     assert choice.best is next(rung for rung in choice.predictions if rung.time_to_loss <= 1.03 * shortest)
     assert choice.best.spec == spec
 
@@ -66,26 +67,46 @@ def changes_only_precision(spec: str) -> bool:
     )
 
 
-def test_the_default_tier_has_exactly_the_rungs_that_change_only_the_precision_of_gradients() -> None:
+def test_the_rungs_that_change_only_the_precision_of_gradients_come_first_and_include_the_default_tier() -> None:
     shipped = ladder.shipped()
-    tier = shipped.specs[: shipped.limit() + 1]
-    assert tier == list(filter(changes_only_precision, shipped.specs)) == ["allreduce", "bf16", "quickstart"]
+    assert shipped.specs[: shipped.last_of_precision + 1] == list(filter(changes_only_precision, shipped.specs))
+    assert shipped.names[shipped.limit() : shipped.last_of_precision + 1] == ["three_bits", "two_bits"]
 
 
-@pytest.mark.parametrize("up_to", [None, "allreduce", "bf16", "late_updates", "fastest"])
+@pytest.mark.parametrize("up_to", [None, "allreduce", "bf16", "two_bits", "late_updates", "fastest"])
 def test_no_rung_beyond_the_limit_is_chosen(up_to: str | None) -> None:
     choice = choose(target("100Mbps, 25ms"), limit=ladder.shipped().limit(up_to))
-    assert choice.best.rung.name == {None: "quickstart", "fastest": choice.best_without_limit.rung.name}.get(
+    assert choice.best.rung.name == {None: "three_bits", "fastest": choice.best_without_limit.rung.name}.get(
         up_to, up_to
     )
 
 
-def test_the_embedding_gets_a_delay_if_only_its_exchange_takes_time() -> None:
+def test_the_embedding_gets_a_delay_if_only_its_exchange_takes_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    invent_for_shipped_ladder(monkeypatch, late_gradients=0.8)
     gpt2 = target("10Gbps, 200us")
     assert choose(gpt2).best.spec == "late_embeddings"
     assert choose(target("1Gbps, 200us, per_machine=4", workers=8)).best.spec == "late_updates"
     nameless = estimated_profile([replace(p, name=str(p.number)) for p in GPT2], 0.5, "cuda")
     assert choose(replace(gpt2, profile=nameless)).best.spec == "quickstart", "the same plan, and an earlier rung"
+
+
+def test_one_bad_task_does_not_decide_the_rank_of_a_rung(monkeypatch: pytest.MonkeyPatch) -> None:
+    invent(monkeypatch, ("allreduce", "late_updates", "late_signs"), late_updates=(0.3, 0.9, 1.2), late_signs=(0.8,))
+    best = choose(target("2Gbps")).best
+    assert (best.spec, str(best.efficiency)) == ("late_updates", "0.90 (0.30 to 1.00)")
+
+
+def test_with_data_by_site_only_the_tasks_with_sites_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    with_sites = {"late_gradients": 0.95, "late_updates": 0.5}
+    invent(monkeypatch, ("allreduce", *with_sites), with_sites, late_gradients=(0.6, 0.7), late_updates=(0.9, 1.0))
+    usual, by_site = (choose(replace(target("2Gbps"), has_sites=has_sites)) for has_sites in (False, True))
+    assert (usual.best.spec, by_site.best.spec) == ("late_updates", "late_gradients")
+    assert [str(efficiency_of("late_updates", 4, has_sites=each)) for each in (False, True)] == [
+        "0.90 (0.50 to 1.00)",
+        "0.50",
+    ]
+    assert "data differ" not in usual.best.description
+    assert re.search(r"the workers' data differ, .* was 0\.95\.", by_site.best.description)
 
 
 def test_rungs_that_are_left_out_or_too_large_are_not_chosen(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,14 +127,14 @@ def test_one_machine_alone_can_be_faster(monkeypatch: pytest.MonkeyPatch) -> Non
     assert not choose(target("10Mbps, per_machine=4")).alone_is_faster, "there is only one machine"
 
 
-def test_more_workers_lower_the_efficiency(monkeypatch: pytest.MonkeyPatch) -> None:
-    invent(monkeypatch, measurement("local_sgd", 0.5, workers=16), measurement("local_sgd", 0.1, network="1Mbps"))
-    found = [str(efficiency_of("local_sgd", workers)) for workers in (2, 4, 8, 16, 31)]
-    assert found == ["0.70 to 0.80", "0.70 to 0.80", "0.60 to 0.65", "0.50", "0.33"]
-    assert efficiency_of("bf16", 64) == (1, 1), "0.97 is within the noise of seeds"
-    assert efficiency_of("alone", 2).low > 0.5
+def test_more_workers_lower_the_efficiency_of_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    invent(monkeypatch, local_sgd=(0.5, 0.8, 1.0))
+    found = [str(efficiency_of("local_sgd", workers)) for workers in (2, 4, 7)]
+    assert found == ["0.80 (0.50 to 1.00)", "0.80 (0.50 to 1.00)", "0.67 (0.33 to 1.00)"]
+    assert efficiency_of(DELAYED, 64) == efficiency_of(DELAYED, 4), "all workers have the same weights"
+    assert efficiency_of("alone", 2).median > 0.5
     by_host = predict_rung("local_sgd", manifest_of("local_sgd"), target("1Gbps, per_machine=4", workers=16))
-    assert by_host.efficiency == (0.7, 0.8)
+    assert by_host.efficiency == (0.8, 0.5, 1.0)
 
 
 @pytest.mark.parametrize("spec", ["bf16", "quickstart"])

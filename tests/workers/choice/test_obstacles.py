@@ -154,6 +154,31 @@ def test_a_script_gets_only_plans_that_suit_its_habits(pool: Pool, case: str, na
     pool.run(with_habit, 2, case, name, habit)
 
 
+def with_fewer_bits(rank: int, workers: int, hosts: str, up_to: str | None, name: str) -> None:
+    with simulated_link(hosts, 10 * SLOW_LINK, up_to, efficiencies={name: 0.95}) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp(width=512))
+        optimizer = KeepsCopy(model.parameters(), momentum=0.9)
+        for epoch in range(5):
+            with model.join():
+                train(model, optimizer, link, 10, first=10 * epoch)
+        assert [plan.plan for plan in link.account().plans] == ["torch's DDP", name], link.lines
+        assert (link.account().further_steps is None) == (up_to is None)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "up_to", "name"),
+    [
+        ("ab", "fastest", "two_bits"),
+        pytest.param("aa", "fastest", "two_bits", marks=SLOW),
+        pytest.param("ab", None, "three_bits", marks=SLOW),
+    ],
+)
+def test_no_habit_rules_out_a_rung_that_changes_only_the_precision(
+    pool: Pool, hosts: str, up_to: str | None, name: str
+) -> None:
+    pool.run(with_fewer_bits, 2, hosts, up_to, name)
+
+
 def with_early_overflows(rank: int, workers: int) -> None:
     with simulated_link("ab", SLOW_LINK, "fastest", wanted=only("late_gradients")) as link:
         model, scaler = relaxc.DistributedDataParallel(loops.mlp()), torch.amp.GradScaler("cpu")

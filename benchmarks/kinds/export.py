@@ -1,0 +1,46 @@
+"""Writes the saved efficiencies of the rungs into the library and into the documents. It trains nothing.
+
+The library gets them in specs/rungs.json, from which `relaxc run` chooses, and in the comment of each rung's spec.
+"""
+
+import argparse
+from dataclasses import asdict
+
+import msgspec
+
+from benchmarks.kinds.efficiency import saved_efficiencies
+from benchmarks.kinds.results import SavedRuns
+from benchmarks.kinds.tasks import TASKS
+from benchmarks.publish import publish
+from benchmarks.quality.export import COMMENT, write_comment
+from relaxc.planner import ladder, measurements
+from relaxc.planner.measurements import DDP, WORKERS, RungTable
+from relaxc.resources import folder
+
+
+def table_of(saved: SavedRuns) -> RungTable:
+    """Return the content of specs/rungs.json. Each rung has the tasks on which it has run."""
+    found = {spec: saved_efficiencies(saved, spec) for spec in ladder.shipped().specs if spec != DDP}
+    rounded = {spec: {task: round(value, 2) for task, value in values.items()} for spec, values in found.items()}
+    with_sites = tuple(task.name for task in TASKS.values() if task.has_sites)
+    return RungTable(with_sites, {spec: values for spec, values in rounded.items() if values})
+
+
+def comment(spec: str) -> str:
+    """Return the line of a rung's comment with the efficiency that specs/rungs.json has."""
+    tasks = len(measurements.of_rungs().efficiencies[spec])
+    return f"{COMMENT}{measurements.measured(spec)}, the median and range of {tasks} tasks with {WORKERS} workers."
+
+
+def export(saved: SavedRuns) -> None:
+    table = table_of(saved)
+    (folder("specs") / "rungs.json").write_bytes(msgspec.json.format(msgspec.json.encode(asdict(table))) + b"\n")
+    measurements.of_rungs.cache_clear()
+    for spec in table.efficiencies:
+        write_comment(spec, comment(spec))
+
+
+if __name__ == "__main__":
+    argparse.ArgumentParser(description=__doc__).parse_args()
+    export(SavedRuns(minutes=0))
+    publish("kinds", "targets")
