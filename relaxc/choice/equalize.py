@@ -21,8 +21,9 @@ from relaxc.choice.replicas import Replicas
 from relaxc.log import logger
 from relaxc.training.comm.collectives import checksum
 from relaxc.training.model.parameters import dense, flat_view, is_plain, local_part, plain_parts
+from relaxc.training.model.places import buffer_places
 from relaxc.training.model.sharded_parameter import drop_gathered_weights
-from relaxc.training.model.training_objects import NUMBER, parameters_of
+from relaxc.training.model.training_objects import NUMBER, parameters_of, update_group
 from relaxc.training.state.sharding import is_unwrapped, unwrap, wrap
 
 NOT_OWNED, NO_STATE = -2, -1
@@ -104,12 +105,7 @@ def make_equal(model: nn.Module, optimizers: Sequence[Optimizer], scaler: Any, g
 
 def _comparable_buffers(model: nn.Module, replicas: Replicas) -> list[torch.Tensor]:
     """Return the persistent buffers that have the same shape on all ranks. The other buffers are caches."""
-    buffers = [
-        buffer
-        for module in model.modules()
-        for key, buffer in module._buffers.items()  # noqa: SLF001 - buffers() leaves out buffers that are None
-        if key not in module._non_persistent_buffers_set  # noqa: SLF001 - there is no public name
-    ]
+    buffers = [getattr(module, key) for _, (module, key) in buffer_places(model)]
     layouts = replicas.gather(list(map(_layout, buffers)))
     return _tensors_in([buffer for buffer, each in zip(buffers, layouts, strict=True) if len(set(each)) == 1])
 
@@ -165,11 +161,7 @@ def _copy_settings(optimizers: Sequence[Optimizer], scaler: Any, replicas: Repli
     scaler_state = {} if scaler is None else scaler.state_dict()
     settings, first_state = replicas.value_of(0, (_moved(own, torch.device("cpu")), scaler_state))
     for group, numbers in zip(groups, settings, strict=False):
-        for key, value in numbers.items():
-            if isinstance(group.get(key), torch.Tensor):
-                group[key].copy_(torch.as_tensor(value))
-            else:
-                group[key] = value
+        update_group(group, numbers)
     if first_state != scaler_state:
         scaler.load_state_dict(first_state)
 

@@ -18,6 +18,7 @@ from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.training.comm.collectives import count_user_calls
 from relaxc.training.model.callbacks import weak_call
 from relaxc.training.model.sharded_parameter import local_part
+from relaxc.training.model.step_watchers import closure_of
 from relaxc.training.model.training_objects import TrainingObjects, parameters_of
 from relaxc.training.runner.misuse import MasterWeights
 from relaxc.training.runner.writes import take_sample
@@ -131,7 +132,7 @@ class HabitFinder:
             self._read_changes()
         self._calls = count_user_calls(self._group)
         self._closures = 0
-        closure: Callable[[], Any] | None = args[1] if len(args) > 1 else kwargs.get("closure")
+        closure = closure_of(args, kwargs)
         if closure is None:
             return None
 

@@ -35,7 +35,7 @@ from relaxc.training.comm.collectives import checksum, own_calls
 from relaxc.training.model.callbacks import after_backward, unfrozen, weak_call
 from relaxc.training.model.parameters import KeepAlive, attached_workers, is_first_process, plain_parts, worker_of
 from relaxc.training.model.sharded_parameter import is_sharded
-from relaxc.training.model.step_watchers import watch_steps
+from relaxc.training.model.step_watchers import closure_of, watch_steps
 from relaxc.training.model.training_objects import parameters_of
 from relaxc.training.plan import Plan
 from relaxc.training.remedies import WRAPPER_KEY
@@ -378,7 +378,7 @@ class Attacher:
             if self.updates_model(optimizer) and optimizer not in self._find_optimizers():
                 self._lone_optimizers.discard(optimizer)
                 count_as_newest(optimizer)
-        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        closure = closure_of(args, kwargs)
         if closure is not None and not self.is_current() and self.updates_model(optimizer):
             self._update(lambda: self._batch_of(closure))
         if closure is not None and optimizer in self._optimizers and self.relaxed is not None:

@@ -35,7 +35,7 @@ from relaxc.training.model.sharded_parameter import (
     sharded_parameters,
     uses_fsdp,
 )
-from relaxc.training.model.step_watchers import watch_steps
+from relaxc.training.model.step_watchers import closure_of, watch_steps
 from relaxc.training.remedies import COMPOSED_KEY
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ def _watch_closures() -> None:
 @_disable_dynamo
 def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     """Attach before a step whose closure runs the first pass, as in Lightning: the plan must see a whole step."""
-    if (args[1] if len(args) > 1 else kwargs.get("closure")) is not None:
+    if closure_of(args, kwargs) is not None:
         for module, prepare in list(_outermost.items()):
             prepare(module)
             if (prepared := vars(module).get(COMPOSED_KEY)) is not None:

@@ -40,7 +40,7 @@ from relaxc.trace.tracer import trace_model
 from relaxc.training.model.callbacks import unfrozen, weak_call
 from relaxc.training.model.parameters import read_parameters
 from relaxc.training.model.sharded_parameter import Fragment, drop_gathered_weights, is_sharded, uses_fsdp
-from relaxc.training.model.step_watchers import watch_steps
+from relaxc.training.model.step_watchers import closure_of, watch_steps
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.plan import Plan
 from relaxc.training.runner.misuse import is_capturing
@@ -281,7 +281,7 @@ class ModelWithChoice(ChosenModel):
             self._known_optimizers.add(optimizer)
             if self.attacher is None and optimizer not in find_optimizers(self.weights):
                 count_as_newest(optimizer)
-        if (args[1] if len(args) > 1 else kwargs.get("closure")) is not None:
+        if closure_of(args, kwargs) is not None:
             if not self._is_in_pass:  # With manual optimization, Lightning makes its updates within the pass.
                 self.start_observer().before_pass(self, has_closure=True)
             if self.attacher is not None:

@@ -30,13 +30,6 @@ def parse() -> None:
     json.loads("{")  # of the library
 
 
-def chained() -> None:
-    try:
-        multiply()
-    except RuntimeError as error:
-        raise import_object("json:none") from error
-
-
 def compiled() -> None:
     exec(compile("1 / 0", "<made>", "exec"))
 

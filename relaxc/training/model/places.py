@@ -1,4 +1,4 @@
-"""Finds parameters and modules that the script has replaced or sharded after attach."""
+"""Finds the places of parameters and buffers in a model, and notices if the script replaces a parameter or module."""
 
 from __future__ import annotations
 
@@ -54,3 +54,11 @@ def parameter_places(model: nn.Module, trained: Sequence[nn.Parameter]) -> Itera
         for name, child in module._modules.items():  # noqa: SLF001
             if child is not None and any(id(p) in ids for p in child.parameters()):
                 yield module._modules, name, child, f"module {path}{name}"  # noqa: SLF001
+
+
+def buffer_places(model: nn.Module) -> Iterator[tuple[str, tuple[nn.Module, str]]]:
+    """Yield the name of each persistent buffer with its module and key, since a model may replace the tensor."""
+    for prefix, module in model.named_modules():
+        for key in module._buffers:  # noqa: SLF001 - named_buffers() leaves out buffers that are still None
+            if key not in module._non_persistent_buffers_set:  # noqa: SLF001 - there is no public name
+                yield f"{prefix}.{key}".removeprefix("."), (module, key)

@@ -38,3 +38,8 @@ def _call_watchers(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str
     for key in list(_watchers):
         if key in _watchers:
             _watchers[key](optimizer, args, kwargs)
+
+
+def closure_of(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Return the closure among the arguments of a step, or None. The first argument is the optimizer."""
+    return args[1] if len(args) > 1 else kwargs.get("closure")

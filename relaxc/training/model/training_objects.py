@@ -57,11 +57,7 @@ class TrainingObjects:
         """Load the settings and states that `copy_settings` has returned."""
         for optimizer, groups in zip(self.optimizers, copied["settings"], strict=True):
             for group, settings in zip(optimizer.param_groups, groups, strict=True):
-                for key, value in settings.items():
-                    if isinstance(group.get(key), torch.Tensor):
-                        group[key].copy_(value)
-                    else:
-                        group[key] = value
+                update_group(group, settings)
         for item, state in zip(self._stateful, copied["shared"], strict=True):
             item.load_state_dict(state)
 
@@ -99,6 +95,15 @@ def _items_of(value: Any) -> list[Any]:
 def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     """Return the parameters of all groups of an optimizer, in order."""
     return [p for group in optimizer.param_groups for p in group["params"]]
+
+
+def update_group(group: dict[str, Any], settings: Mapping[str, Any]) -> None:
+    """Write `settings` into a parameter group. A tensor keeps its memory, which a compiled step may read."""
+    for key, value in settings.items():
+        if isinstance(group.get(key), torch.Tensor):
+            group[key].copy_(value)
+        else:
+            group[key] = value
 
 
 def add_momentum_buffers(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> None:

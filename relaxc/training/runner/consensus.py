@@ -16,6 +16,7 @@ from relaxc.training.attach_results import HostConnection, ScheduledPlan
 from relaxc.training.comm.collectives import average, average_over_hosts, broadcast, checksums
 from relaxc.training.comm.process_groups import ProcessGroups
 from relaxc.training.model.parameters import plain_parts
+from relaxc.training.model.places import buffer_places
 
 Tensors = Mapping[str, torch.Tensor]
 """Weights and buffers by name."""
@@ -36,7 +37,7 @@ class Consensus:
         self._host = host if differing else None
         self._hosts = scheduled.hosts.count
         """If each host is a worker, all hosts count equally in the average, as they do in the plan's exchanges."""
-        self._places = dict(_buffer_places(model))
+        self._places = dict(buffer_places(model))
         self._accept_buffers()
         self.last: tuple[torch.Tensor, Tensors] | None = None
         """The result of `_describe` for each worker at the last exchange, and the average of that exchange."""
@@ -144,14 +145,6 @@ class Consensus:
     def _describe_buffers(self) -> torch.Tensor:
         buffers = self._buffers()
         return _describe([buffers.get(name) for name in self._places])
-
-
-def _buffer_places(model: nn.Module) -> Iterator[tuple[str, tuple[nn.Module, str]]]:
-    """Yield the name of each persistent buffer with its module and key, since a model may replace the tensor."""
-    for prefix, module in model.named_modules():
-        for key in module._buffers:  # noqa: SLF001 - named_buffers() leaves out buffers that are still None
-            if key not in module._non_persistent_buffers_set:  # noqa: SLF001 - there is no public name
-                yield f"{prefix}.{key}".removeprefix("."), (module, key)
 
 
 def _describe(tensors: list[torch.Tensor | None]) -> torch.Tensor:

@@ -26,7 +26,7 @@ from relaxc.training.attach_results import CheckedModel
 from relaxc.training.execution.plan_programs import PlanPrograms
 from relaxc.training.model.callbacks import unfrozen, weak_call
 from relaxc.training.model.parameters import KeepAlive, register, unregister
-from relaxc.training.model.step_watchers import watch_steps
+from relaxc.training.model.step_watchers import closure_of, watch_steps
 from relaxc.training.model.training_objects import inner_optimizers, parameters_of
 from relaxc.training.remedies import begin_again, change_the_optimizer
 from relaxc.training.runner.misuse import refuse_step_in_backward
@@ -227,7 +227,7 @@ class StepHooks:
             worker.runner.passes.unhide(self._number)
         self._step = _frame_of_step()
         self._inner_steps = 0
-        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        closure = closure_of(args, kwargs)
         guarded(ignore_load_within_step, worker)
         replaced = guarded_step(worker, self._number, closure)
         if replaced is None:

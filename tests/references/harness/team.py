@@ -17,7 +17,7 @@ tests/references/easgd.py is a short example.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -102,9 +102,6 @@ class Given:
     stagger_offset: Callable[[float], float]
     shares: list[tuple[int, int]]
     normal: Callable[[int], Tensor]
-
-
-Rule = Callable[..., Iterator[None]]
 
 
 def simulate(

@@ -31,8 +31,6 @@ SHAPES = {
 }
 DTYPES = {"in_brain": "bf16", "in_double": "f64"}
 PARAMETERS = tuple(Parameter(n, name, s, DTYPES.get(name, "f32")) for n, (name, s) in enumerate(sorted(SHAPES.items())))
-LAID = {"image", "turned"}
-"""Matrices whose memory has another order than their indices: channels last, and columns first."""
 ITERATIONS, RATE = 6, 0.05
 SPECS = {
     "gradients": "relax gradients { compress = lowrank(2) }",
