@@ -125,7 +125,7 @@ def _candidate(prediction: Prediction) -> Candidate:
         option=prediction.option,
         step=prediction.step,
         efficiency=prediction.efficiency.median,
-        has_programs=any(body.program is not None for body in manifest.bodies),
+        has_programs=bool(manifest.programs),
         has_own_weights=not manifest.keeps_replicas_equal,
         needs_momentum=any(body.compensates_delay for body in manifest.bodies),
         lag=period_of(manifest, prediction.workers) + staleness - 1,
@@ -136,7 +136,7 @@ def period_of(manifest: Manifest, workers: int) -> int:
     """Return the steps after which a plan has exchanged each of its parameters."""
     from relaxc.planner.predict.programs import periods
 
-    return max((p for body in manifest.bodies if body.program for p in periods(body.program, workers)), default=1)
+    return max((p for program in manifest.programs for p in periods(program, workers)), default=1)
 
 
 def span_of(manifest: Manifest, workers: int) -> int:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from functools import cache, lru_cache
@@ -223,15 +223,13 @@ def manifest_of(spec: str) -> Manifest:
     return pipeline.manifest_of(source_of(spec), {}, "rung")
 
 
-def choose(target: Target, left_out: Mapping[str, str] | None = None, limit: int | None = None) -> Choice:
+def choose(target: Target, limit: int | None = None) -> Choice:
     """Predict each rung, and choose the most exact one that comes close to the shortest time to a loss.
 
-    If no rung fits into the memory, the choice is the smallest rung that is not left out, and `attach` gives advice.
+    If no rung fits into the memory, the choice is the smallest rung, and `attach` gives advice.
 
     Args:
         target: The model and the cluster.
-        left_out: The rungs that must not be chosen, each with the reason. At least one rung up to the limit must not be
-            among them.
         limit: The position of the last rung that may be chosen, from `Ladder.limit`. None allows all rungs.
 
     Example:
@@ -239,19 +237,17 @@ def choose(target: Target, left_out: Mapping[str, str] | None = None, limit: int
         >>> network = network_from_rates(1e9, latency=200e-6, per_machine=4)
         >>> choose(Target(profile, network, workers=8, free_memory=4 << 30)).best.option
     """
-    left_out = left_out or {}
-    predicted = [predict_rung(spec, manifest_of(spec), target) for spec in shipped().specs]
-    rungs = tuple(replace(rung, ruled_out=left_out.get(rung.spec, rung.ruled_out)) for rung in predicted)
+    rungs = tuple(predict_rung(spec, manifest_of(spec), target) for spec in shipped().specs)
     allowed = rungs if limit is None else rungs[: limit + 1]
     of_one_host = efficiency_of(ALONE, target.hosts, target.has_sites) if target.hosts > 1 else None
     alone = Prediction(ALONE, target.profile.iteration, 0.0, 0.0, 0, target.hosts, of_one_host)
-    return Choice(rungs, _best_of(allowed, left_out), _best_of(rungs, left_out), alone)
+    return Choice(rungs, _best_of(allowed), _best_of(rungs), alone)
 
 
-def _best_of(rungs: Sequence[Prediction], left_out: Mapping[str, str]) -> Prediction:
+def _best_of(rungs: Sequence[Prediction]) -> Prediction:
     possible = [rung for rung in rungs if not rung.ruled_out]
     if not possible:
-        return min((rung for rung in rungs if rung.spec not in left_out), key=lambda rung: rung.memory)
+        return min(rungs, key=lambda rung: rung.memory)
     longest = (1 + shipped().tolerance) * min(rung.time_to_loss for rung in possible)
     return next(rung for rung in possible if rung.time_to_loss <= longest)
 

@@ -256,10 +256,9 @@ class _Iterations(NamedTuple):
 
 def _simulated_iterations(manifest: Manifest, workers: int) -> _Iterations:
     """How many iterations a prediction simulates. The counted iterations include each exchange of a period."""
-    programs = [body.program for body in manifest.bodies if body.program is not None]
-    all_periods = [period for program in programs for period in periods(program, workers)]
+    all_periods = [period for program in manifest.programs for period in periods(program, workers)]
     delays = [body.gradient.delay for body in manifest.bodies if body.gradient is not None]
-    delays += [max(control.delay, 0) for program in programs for control in program.control]
+    delays += [max(control.delay, 0) for program in manifest.programs for control in program.control]
     period = min(max(all_periods, default=1), MAX_PERIOD)
     # the first exchange of a period does not wait for an earlier one, so a whole period belongs to the warm-up
     first_period = period if period > 1 else 0

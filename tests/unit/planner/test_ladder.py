@@ -109,13 +109,13 @@ def test_with_data_by_site_only_the_tasks_with_sites_count(monkeypatch: pytest.M
     assert re.search(r"the workers' data differ, .* was 0\.95\.", by_site.best.description)
 
 
-def test_rungs_that_are_left_out_or_too_large_are_not_chosen(monkeypatch: pytest.MonkeyPatch) -> None:
-    invent(monkeypatch, **{DELAYED: (0.9,)}, rungs=("allreduce", DELAYED, "local_sgd", "bytegrad"))
-    choice = choose(target("10Gbps"), {"local_sgd": "the script shards its optimizer"})
-    reasons = ["", "", "the script shards its optimizer", "its efficiency was not measured"]
+def test_rungs_that_are_not_measured_or_too_large_are_not_chosen(monkeypatch: pytest.MonkeyPatch) -> None:
+    invent(monkeypatch, **{DELAYED: (0.9,)}, rungs=("allreduce", DELAYED, "bytegrad"))
+    choice = choose(target("10Gbps"))
+    reasons = ["", "", "its efficiency was not measured"]
     assert [rung.ruled_out for rung in choice.predictions] == reasons
     assert choice.best.option == f"--spec '{DELAYED}'"
-    tight = choose(target("10Gbps", free_memory=choice.best.memory - 1), {"local_sgd": "no"})
+    tight = choose(target("10Gbps", free_memory=choice.best.memory - 1))
     assert tight.best.spec == "allreduce" and "are free" in tight.predictions[1].ruled_out
     assert choose(target("10Gbps", free_memory=-1)).best.memory == min(rung.memory for rung in choice.predictions)
 
