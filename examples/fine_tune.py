@@ -19,6 +19,7 @@ from transformers import (
     AutoTokenizer,
     Trainer,
     TrainerCallback,
+    TrainerControl,
     TrainerState,
     TrainingArguments,
     default_data_collator,
@@ -31,6 +32,8 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("text", type=Path, help="a text file in UTF-8")
     parser.add_argument("--output", default="fine-tuned", help="the folder for the trained model")
     parser.add_argument("--steps", type=int, default=36)
+    parser.add_argument("--seconds", type=float, help="end at the first evaluation after this much time of training")
+    parser.add_argument("--backend", choices=["nccl", "gloo"], help="default: nccl on GPUs, and gloo on CPUs")
     parser.add_argument("--batch", type=int, default=2, help="sequences for each worker and step")
     parser.add_argument("--length", type=int, default=64, help="tokens in a sequence")
     parser.add_argument("--learning-rate", type=float, default=1e-4)
@@ -69,8 +72,8 @@ class Progress(TrainerCallback):
     clock is paused.
     """
 
-    def __init__(self, held_out: tuple[torch.Tensor, ...], every: int) -> None:
-        self.held_out, self.every = held_out, every
+    def __init__(self, held_out: tuple[torch.Tensor, ...], every: int, most_seconds: float | None) -> None:
+        self.held_out, self.every, self.most_seconds = held_out, every, most_seconds
         self.seconds, self.resumed = 0.0, 0.0
 
     def start_clock(self) -> None:
@@ -78,7 +81,16 @@ class Progress(TrainerCallback):
             dist.barrier()
         self.resumed = time.perf_counter()
 
-    def on_step_end(self, _options: object, state: TrainerState, _control: object, **objects: Any) -> None:
+    def is_time_over(self, device: torch.device) -> bool:
+        """Whether the training should end. The clock of rank 0 decides for all workers."""
+        if self.most_seconds is None:
+            return False
+        seconds = torch.tensor(self.seconds, device=device)
+        if dist.is_initialized():
+            dist.broadcast(seconds, 0)
+        return seconds.item() > self.most_seconds
+
+    def on_step_end(self, _options: object, state: TrainerState, control: TrainerControl, **objects: Any) -> None:
         model = objects["model"]
         evaluates = state.global_step % self.every == 0 or state.global_step == state.max_steps
         if model.device.type == "cuda":
@@ -89,6 +101,8 @@ class Progress(TrainerCallback):
             print(line + (f", held-out loss {mean_loss(model, self.held_out):.4f}" if evaluates else ""), flush=True)
         if evaluates:
             self.seconds = seconds
+            if state.global_step and self.is_time_over(model.device):
+                control.should_training_stop = True
             self.start_clock()
 
     on_train_begin = on_step_end
@@ -100,14 +114,15 @@ def main() -> None:
     options = TrainingArguments(
         arguments.output, max_steps=arguments.steps, per_device_train_batch_size=arguments.batch,
         learning_rate=arguments.learning_rate, lr_scheduler_type="constant_with_warmup", warmup_steps=4,
-        use_cpu=on_cpu, ddp_backend="gloo" if on_cpu else "nccl", ddp_find_unused_parameters=False,
-        save_strategy="no", logging_strategy="no", report_to=[], disable_tqdm=True,
+        use_cpu=on_cpu, ddp_backend=arguments.backend or ("gloo" if on_cpu else "nccl"),
+        ddp_find_unused_parameters=False, save_strategy="no", logging_strategy="no", report_to=[], disable_tqdm=True,
     )  # fmt: skip
     tokenizer = AutoTokenizer.from_pretrained(arguments.model)
     model = AutoModelForCausalLM.from_pretrained(arguments.model, dtype=torch.float32)
     tokens = tokenizer(arguments.text.read_text(encoding="utf-8"), verbose=False)["input_ids"]
     sequences = shuffled_sequences(tokens, arguments.length)
-    progress = Progress(sequences[: arguments.held_out].split(arguments.batch), arguments.evaluate_every)
+    held_out = sequences[: arguments.held_out].split(arguments.batch)
+    progress = Progress(held_out, arguments.evaluate_every, arguments.seconds)
     training = [{"input_ids": row, "labels": row} for row in sequences[arguments.held_out :]]
     trainer = Trainer(model, options, default_data_collator, training, processing_class=tokenizer, callbacks=[progress])
     progress.start_clock()

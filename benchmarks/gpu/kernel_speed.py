@@ -1,15 +1,16 @@
 """Compares generated CUDA kernels with a copy of the same tensor on the same GPU.
 
-The speed and the bandwidth are relative to the copy, and are medians over rounds. Run as a script, as by
-`make gpu-check`, it prints them and keeps no result. The exit status is then 1 if a kernel for 8 bits has less than
-TARGET of the bandwidth.
+The speed and the bandwidth are relative to the copy, and are medians over rounds. `make gpu-check` runs this file with
+two arguments: the elements of the tensor, and a file for the results as JSON.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import statistics
 import sys
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -27,7 +28,6 @@ from relaxc.training.setup.kernels import _launch
 
 RESULTS = Results.beside(__file__)
 ELEMENTS, ROUNDS = 25_000_000, 15
-TARGET = 0.6
 COPY_BYTES = 8
 """Bytes that a copy of f32 reads and writes for each element."""
 Row = tuple[str, Codec, Kernel]
@@ -87,10 +87,10 @@ def milliseconds(job: Job) -> float:
     return float(start.elapsed_time(end))
 
 
-def compare_with_copy() -> list[dict[str, Any]]:
+def compare_with_copy(elements: int = ELEMENTS) -> list[dict[str, Any]]:
     """Return the milliseconds of each kernel, and its speed and bandwidth relative to the copy."""
     rows, results = benchmark_rows(), []
-    gpu = Gpu(rows, ELEMENTS)
+    gpu = Gpu(rows, elements)
     for number, (codec, _, kernel) in enumerate(rows):
         job = gpu.job(number, kernel)
         pairs = [(milliseconds(gpu.copy), milliseconds(job)) for _ in range(ROUNDS + 1)][1:]
@@ -98,7 +98,7 @@ def compare_with_copy() -> list[dict[str, Any]]:
         figures = {
             "milliseconds": statistics.median(ours for _, ours in pairs),
             "speed": speed,
-            "bandwidth": speed * gpu.traffic(number, kernel) / (COPY_BYTES * ELEMENTS),
+            "bandwidth": speed * gpu.traffic(number, kernel) / (COPY_BYTES * elements),
         }
         results.append({"codec": codec, "kernel": kernel.name, **{name: rounded(x) for name, x in figures.items()}})
     gpu.stop()
@@ -110,17 +110,5 @@ def measure() -> None:
         RESULTS.measure(lambda: {"kernels": compare_with_copy()}, device=torch.cuda.get_device_name(0))
 
 
-def main() -> int:
-    results = compare_with_copy()
-    print(f"{torch.cuda.get_device_name(0)}, {ELEMENTS} elements of f32")
-    print(f"{'codec':16}{'kernel':14}{'ms':>8}{'x copy':>8}{'bandwidth':>11}")
-    for row in results:
-        print("{codec:16}{kernel:14}{milliseconds:8.3f}{speed:8.2f}{bandwidth:11.2f}".format(**row))
-    if any("8" in row["codec"] and row["bandwidth"] < TARGET for row in results):
-        print(f"a kernel for 8 bits has less than {TARGET} of the bandwidth of a copy")
-        return 1
-    return 0
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    Path(sys.argv[2]).write_text(json.dumps(compare_with_copy(int(sys.argv[1]))))

@@ -34,6 +34,7 @@ class PlanRecord(msgspec.Struct, frozen=True, kw_only=True):
     plan: str
     first_step: int
     steps: int
+    predicted_step_seconds: float | None
     step_seconds: float | None
     wait_seconds: float | None
     torch_step_seconds: float | None
@@ -75,6 +76,7 @@ class PlanPeriod:
     switch_seconds: float = 0.0
     torch_step: float | None = None
     """The last step time that was measured with torch's own exchange."""
+    predicted_step: float | None = None
     steps: int = 0
     exchanges: int = 0
     torch_bytes: float = 0.0
@@ -181,6 +183,7 @@ def _plan_record(period: PlanPeriod, first_step: int) -> PlanRecord:
         plan=period.plan,
         first_step=first_step,
         steps=period.steps,
+        predicted_step_seconds=period.predicted_step,
         step_seconds=period.step,
         wait_seconds=period.waiting,
         torch_step_seconds=period.step if period.is_torch else period.torch_step,

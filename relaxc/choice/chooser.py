@@ -313,8 +313,9 @@ class Chooser(Observer[ChosenModel]):
         rung = self._policy.rung
         efficiency = _efficiency_of(rung, models[0]) if rung > self._policy.default_limit else None
         period = PlanPeriod(self._log.name_of(rung), self._log.reason, rung == 0, efficiency, seconds)
-        if self._policy.trial is not None and self._policy.kept_rung == 0:
-            period.torch_step = self._policy.trial.before.step
+        if (trial := self._policy.trial) is not None:
+            period.predicted_step = trial.predicted_step
+            period.torch_step = trial.before.step if self._policy.kept_rung == 0 else None
         self.account.begin(period, [model.worker for model in models if model.worker], is_counted)
         self._measure_anew(_including(models[0], self.loop.models), self._next_report < math.inf)
 

@@ -60,6 +60,7 @@ class Trial(NamedTuple):
     rung: int
     efficiency: float
     before: TypicalStep
+    predicted_step: float | None = None
 
 
 class Policy:
@@ -196,7 +197,7 @@ class Policy:
     # --- trials
 
     def try_later(self, candidate: Candidate, before: TypicalStep) -> None:
-        self.trial = Trial(candidate.rung, candidate.efficiency, before)
+        self.trial = Trial(candidate.rung, candidate.efficiency, before, candidate.step)
 
     def try_earlier(self, before: TypicalStep) -> None:
         self.trial = Trial(self._kept[-2].rung, self._kept[-2].efficiency, before)

@@ -59,6 +59,18 @@ def test_the_example_reports_the_loss_of_the_saved_model_and_gets_no_warning(
     assert example["mean_loss"](saved, (held_out,)) == pytest.approx(losses[10], abs=1e-4)
 
 
+@pytest.mark.slow
+def test_the_example_ends_at_the_first_evaluation_after_its_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("transformers")
+    monkeypatch.chdir(tmp_path)
+    save_tiny_model(tmp_path / "tiny")
+    Path("text.txt").write_text(" ".join(WORDS * 40))
+    output = output_of(start("-c", LAUNCHER, str(EXAMPLE), "tiny", "text.txt", "--length=8", "--seconds=0"))
+    assert [step.number for step in steps_in(output.splitlines())][-1] == 4, output
+
+
 def test_only_the_docstring_of_the_example_mentions_relaxc() -> None:
     assert "relax" not in EXAMPLE.read_text().split('"""', 2)[2]
 

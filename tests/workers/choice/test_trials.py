@@ -136,6 +136,7 @@ def test_the_run_follows_a_link_that_falls_and_recovers(pool: Pool, hosts: str, 
     assert (before.plan, plan.plan, after.plan) == ("torch's DDP", name, "torch's DDP")
     assert (plan.first_step, account.steps) == (before.steps, 180)
     assert plan.torch_step_seconds == pytest.approx(COMPUTING + SLOW_LINK)
+    assert before.predicted_step_seconds is None and 0 < plan.predicted_step_seconds < plan.torch_step_seconds
     assert account.saved_seconds > plan.steps * SLOW_LINK / 2
     assert ("probably higher than with DDP" in describe(account)[-1]) == (name != "quickstart")
 

@@ -1,0 +1,192 @@
+"""The parts of the check, in their order."""
+
+import os
+import re
+import shutil
+import sys
+from collections.abc import Callable, Collection
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from benchmarks.gpu.check.findings import Comparison, Facts, Findings, Verdict
+from benchmarks.gpu.check.fine_tuning import METHODS, FineTuning
+from benchmarks.gpu.check.links import Placement, own_links, slow_link
+from benchmarks.gpu.check.machines import Machines
+from benchmarks.gpu.check.page import page
+from benchmarks.gpu.check.parts import Command, LeftOut, PartFailed, last_line, run_commands, run_part
+from benchmarks.gpu.check.workload import Workload, text_of_checkout
+from relaxc.tools.hosts.hosts import Link
+
+GROUPS = ("self-test", "tests", "kernels", "sanitizer", "own-links", "slow-link")
+LIMITS = {
+    "versions": 120,
+    "doctor": 180,
+    "tests": 1080,
+    "kernels": 120,
+    "sanitizer": 100,
+    "model": 240,
+    "training": 270,
+}
+"""The seconds of each part. With two tools of the sanitizer and six trainings, they add up to less than an hour."""
+SLOWNESS_OF_STAND_IN = 4
+"""The limits are multiplied by this factor on the stand-in."""
+TIME_FOR_LAST_TEST = 120
+"""pytest begins no test in the last seconds of its limit, so that it can print its summary."""
+FEW_TESTS = ("tests/gpu/test_checks.py",)
+SANITIZED_TESTS = (
+    "tests/gpu/test_kernels.py", "tests/gpu/test_exchanges.py",
+    "-k", "(one_rank_in_other_types and float64) or (every_kernel and (route_1_ or route_40_ or fused_2))",
+)  # fmt: skip
+"""The tests that run with compute-sanitizer, which makes kernels up to a hundred times slower."""
+LEAST_BANDWIDTH = 0.6
+"""A kernel for 8 bits must reach this share of the bandwidth of a copy."""
+PAGE = "gpu-check.md"
+
+
+@dataclass
+class Check:
+    """Writes the page and the logs into `folder`. `scratch` is for the model and other files that nobody keeps."""
+
+    machines: Machines
+    workload: Workload
+    folder: Path
+    scratch: Path
+
+    @property
+    def own(self) -> Findings:
+        return self.machines.own
+
+    def run(self, groups: Collection[str]) -> None:
+        """Run the parts of these GROUPS, and write the page."""
+        self.part("versions", self._versions)
+        if "self-test" in groups:
+            self.part("self-test", self._doctor)
+        if "tests" in groups:
+            self.part("tests", self._tests)
+        if "kernels" in groups:
+            self.part("kernels", self._kernels)
+        for tool in ("memcheck", "racecheck") if "sanitizer" in groups else ():
+            self.part(tool, partial(self._sanitize, tool))
+        self._fine_tune(groups)
+        self.write_page(is_complete=True)
+
+    def part(self, name: str, work: Callable[[Path], str]) -> None:
+        """Run a part, and update the page, so that an interrupted check leaves its results so far."""
+        print(f"{name} ...", end=" ", flush=True)
+        outcome = run_part(name, work, self.folder)
+        print(f"{outcome.verdict} after {outcome.seconds:.0f} s: {outcome.message}", flush=True)
+        self.own.outcomes.append(outcome)
+        self.write_page(is_complete=False)
+
+    def write_page(self, is_complete: bool) -> None:
+        (self.folder / PAGE).write_text(page(self.machines.findings, is_complete), encoding="utf-8")
+
+    def _limit(self, kind: str) -> int:
+        return LIMITS[kind] * (SLOWNESS_OF_STAND_IN if self.own.is_stand_in else 1)
+
+    def _run_module(self, kind: str, log: Path, *arguments: object) -> str:
+        command = Command([sys.executable, "-m", *map(str, arguments)], {"COLUMNS": "120"})
+        return run_commands([command], log, self._limit(kind))
+
+    # --- the parts of one machine
+
+    def _versions(self, log: Path) -> str:
+        file = self.scratch / "facts.json"
+        self._run_module("versions", log, "benchmarks.gpu.check.facts", file)
+        self.own.facts = facts = msgspec.json.decode(file.read_bytes(), type=Facts)
+        if not facts.gpus:
+            raise PartFailed(f"torch {facts.versions['torch']} finds no GPU. The driver may be too old for its CUDA")
+        return f"torch {facts.versions['torch']} finds {len(facts.gpus)} x {facts.gpus[0]}"
+
+    def _doctor(self, log: Path) -> str:
+        self.own.doctor = self._run_module("doctor", log, "relaxc", "doctor")
+        _need_gpus(self.own)
+        if not (passed := re.search(r"^ok +self-test +(.*)", self.own.doctor, re.MULTILINE)):
+            raise PartFailed("the kernels have not passed the self-test")
+        return passed[1].rstrip()
+
+    def _tests(self, log: Path) -> str:
+        _need_gpus(self.own)
+        in_parallel = (f"--numprocesses={4 if len(os.sched_getaffinity(0)) >= 16 else 2}", "--dist=loadfile")
+        tests = FEW_TESTS if self.own.is_rehearsal else ("tests/gpu", *in_parallel)
+        limit = f"--session-timeout={self._limit('tests') - TIME_FOR_LAST_TEST}"
+        return last_line(self._run_module("tests", log, "pytest", "-q", "-rfE", "--tb=short", limit, *tests))
+
+    def _kernels(self, log: Path) -> str:
+        _need_gpus(self.own)
+        file, elements = self.scratch / "kernels.json", 4096 if self.own.is_rehearsal else 25_000_000
+        self._run_module("kernels", log, "benchmarks.gpu.kernel_speed", elements, file)
+        self.own.kernels = msgspec.json.decode(file.read_bytes())
+        lowest = min(float(row["bandwidth"]) for row in self.own.kernels if "8" in str(row["codec"]))
+        message = f"on {elements:,} elements, the slowest kernel for 8 bits has {lowest:.2f} of the bandwidth of a copy"
+        if lowest < LEAST_BANDWIDTH and not self.own.is_rehearsal:
+            raise PartFailed(f"{message}, and the target is {LEAST_BANDWIDTH}")
+        return message
+
+    def _sanitize(self, tool: str, log: Path) -> str:
+        _need_gpus(self.own)
+        if self.own.is_stand_in:
+            raise LeftOut("compute-sanitizer needs a real GPU")
+        if not (sanitizer := shutil.which("compute-sanitizer")):
+            raise LeftOut("compute-sanitizer is not installed")
+        options = ("--tool", tool, "--target-processes", "all", "--error-exitcode", "9")
+        command = Command([sanitizer, *options, sys.executable, "-m", "pytest", "-q", *SANITIZED_TESTS])
+        return last_line(run_commands([command], log, self._limit("sanitizer")))
+
+    # --- the fine-tunings
+
+    def _fine_tune(self, groups: Collection[str]) -> None:
+        """The emulated link needs only the first machine. It comes last, so the second machine needn't wait for it."""
+        has_slow_link = "slow-link" in groups and self.machines.rank == 0
+        if has_slow_link or "own-links" in groups:
+            self.part("model", self._model)
+        if "own-links" in groups:
+            self._meet("waiting for the other machine")
+            title = "the machine's own links" if self.machines.count == 1 else "the link between the machines"
+            self._compare(title, self.machines, partial(own_links, self.machines))
+        self._meet("the results of the other machine")
+        if has_slow_link:
+            gpus, link = len(self.own.facts.gpus) if self.own.facts else 0, Link.parse(self.workload.network)
+            self._compare("an emulated link", Machines(self.own), partial(slow_link, gpus, link, self.own.is_stand_in))
+
+    def _model(self, log: Path) -> str:
+        _need_gpus(self.own)
+        (self.scratch / "text.txt").write_text(text_of_checkout(self.workload.characters), encoding="utf-8")
+        arguments = ("benchmarks.gpu.check.workload", self.workload.model, self.scratch / "model")
+        return last_line(self._run_module("model", log, *arguments))
+
+    def _meet(self, name: str) -> None:
+        def meet(_log: Path) -> str:
+            self.machines.meet()
+            return "it has answered"
+
+        if self.machines.count > 1:
+            self.part(name, meet)
+
+    def _compare(self, title: str, machines: Machines, place: Callable[[], AbstractContextManager[Placement]]) -> None:
+        if not all(_has_model(each) for each in machines.findings):
+            self.part(f"fine-tuning on {title}", _lacks_model)
+            return
+        with place() as placement:
+            comparison = Comparison(title, placement.notes)
+            self.own.comparisons.append(comparison)
+            runs = FineTuning(self.workload, self.scratch, placement, machines, comparison, self._limit("training"))
+            for method in METHODS:
+                self.part(f"{method} on {title}", partial(runs.run, method))
+
+
+def _need_gpus(findings: Findings) -> None:
+    if findings.facts is None or not findings.facts.gpus:
+        raise LeftOut("no GPU was found")
+
+
+def _has_model(findings: Findings) -> bool:
+    return any(outcome.part == "model" and outcome.verdict is Verdict.PASSED for outcome in findings.outcomes)
+
+
+def _lacks_model(_log: Path) -> str:
+    raise LeftOut("it needs a GPU and the model on each machine")

@@ -1,0 +1,63 @@
+"""The results of the check on one machine. Two machines send them to each other as JSON."""
+
+from enum import StrEnum
+
+import msgspec
+
+from benchmarks.fine_tuning.training import Step
+from relaxc.choice.account import RunRecord
+
+
+class Verdict(StrEnum):
+    PASSED = "passed"
+    FAILED = "failed"
+    LEFT_OUT = "left out"
+
+
+class Outcome(msgspec.Struct):
+    """How a part of the check has ended. `output` is the end of the log of a part that has failed."""
+
+    part: str
+    verdict: Verdict
+    seconds: float
+    message: str
+    output: str = ""
+
+
+class Facts(msgspec.Struct):
+    """The GPUs and the software of a machine. `lacks_p2p` is true for cards whose driver breaks NCCL's P2P."""
+
+    gpus: list[str]
+    versions: dict[str, str]
+    topology: str = ""
+    lacks_p2p: bool = False
+
+
+class Training(msgspec.Struct):
+    """One fine-tuning, as rank 0 has seen it. A run that has failed has the steps before its failure."""
+
+    method: str
+    steps: list[Step]
+    account: RunRecord | None
+    log: list[str]
+    """The lines that relaxc has logged."""
+
+
+class Comparison(msgspec.Struct):
+    """The fine-tunings on one kind of link. The first one is with DDP."""
+
+    title: str
+    notes: list[str]
+    trainings: list[Training] = []
+
+
+class Findings(msgspec.Struct):
+    """All that the page says about a machine."""
+
+    is_stand_in: bool
+    is_rehearsal: bool
+    outcomes: list[Outcome] = []
+    facts: Facts | None = None
+    doctor: str = ""
+    kernels: list[dict[str, str | float]] = []
+    comparisons: list[Comparison] = []

@@ -1,0 +1,89 @@
+"""Runs examples/fine_tune.py with DDP or under `relaxc run`, and reads its steps and its account."""
+
+import math
+import sys
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import msgspec
+
+from benchmarks.fine_tuning.training import EXAMPLE, Step, steps_in
+from benchmarks.gpu.check.findings import Comparison, Training
+from benchmarks.gpu.check.links import Placement
+from benchmarks.gpu.check.machines import Machines
+from benchmarks.gpu.check.parts import PartFailed, read_log, run_commands
+from benchmarks.gpu.check.workload import ROOT, Workload
+from relaxc.choice.account import RunRecord
+from relaxc.units import format_bytes
+
+DDP = "DDP"
+METHODS = (DDP, "relaxc run", "relaxc run --up-to fastest")
+ENVIRONMENT = {
+    "PYTHONPATH": str(ROOT),  # without the settings of the tests
+    "OMP_NUM_THREADS": "1",  # as under torchrun
+    "HF_HUB_OFFLINE": "1",
+    "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # The bar of one worker could break a line of another worker.
+}
+
+
+@dataclass(frozen=True)
+class FineTuning:
+    """The runs of one comparison. `folder` has the model and the text, and each run has `limit` seconds."""
+
+    workload: Workload
+    folder: Path
+    placement: Placement
+    machines: Machines
+    comparison: Comparison
+    limit: float
+
+    def run(self, method: str, log: Path) -> str:
+        """Train with one of METHODS, and add the run to the comparison, even if it fails. Return its last loss.
+
+        Raises PartFailed if the run fails, has bypassed the emulated link, or has not learned.
+        """
+        self.machines.meet()
+        report = log.with_suffix(".json")
+        report.unlink(missing_ok=True)
+        prefix = [] if method == DDP else [sys.executable, "-m", *method.split(), f"--report={report}", "--"]
+        commands = self.placement.commands(prefix, self._script())
+        sent_before = self.placement.sent_bytes() if self.placement.sent_bytes else 0
+        try:
+            run_commands([replace(c, environment=ENVIRONMENT | dict(c.environment)) for c in commands], log, self.limit)
+        finally:
+            training = _read_training(method, log, report)
+            self.comparison.trainings.append(training)
+        if self.machines.rank:
+            return "the first machine has the results"
+        if method == DDP and self.placement.sent_bytes:
+            self._check_traffic(self.placement.sent_bytes() - sent_before, training.steps[-1].number)
+        return _check_loss(training.steps)
+
+    def _script(self) -> list[str]:
+        return [
+            str(EXAMPLE), str(self.folder / "model"), str(self.folder / "text.txt"), *self.workload.options,
+            f"--output={self.folder / 'trained'}", f"--backend={self.placement.backend}", "--evaluate-every=10",
+        ]  # fmt: skip
+
+    def _check_traffic(self, sent: int, steps: int) -> None:
+        """In each step of DDP, a worker sends as many bytes as the weights have."""
+        expected = steps * sum(path.stat().st_size for path in self.folder.glob("model/*.safetensors"))
+        if sent < expected / 2:
+            message = f"only {format_bytes(sent)} of {format_bytes(expected)} have passed the emulated link"
+            self.comparison.notes.append(f"**These runs have bypassed the link:** {message}.")
+            raise PartFailed(message)
+
+
+def _read_training(method: str, log: Path, report: Path) -> Training:
+    lines = read_log(log).splitlines()
+    account = msgspec.json.decode(report.read_bytes(), type=RunRecord) if report.exists() else None
+    return Training(method, list(steps_in(lines)), account, [line for line in lines if line.startswith("relaxc: ")])
+
+
+def _check_loss(steps: list[Step]) -> str:
+    first, last = steps[0].loss, steps[-1].loss
+    assert first is not None and last is not None
+    message = f"the held-out loss went from {first:.3f} to {last:.3f} in {steps[-1].number} steps"
+    if last >= first or math.isnan(last):
+        raise PartFailed(message)
+    return message

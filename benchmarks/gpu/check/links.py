@@ -1,0 +1,98 @@
+"""Places the workers of a fine-tuning: on the machines' own links, or on two emulated hosts."""
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+
+from benchmarks.gpu.check.machines import Machines
+from benchmarks.gpu.check.parts import Command
+from benchmarks.support.traffic import traffic_of
+from relaxc.tools.hosts.hosts import Hosts, Link, hosts_or_loopback, loopback_hosts
+
+WITHOUT_P2P = {"NCCL_P2P_DISABLE": "1", "NCCL_IB_DISABLE": "1"}
+ONLY_SOCKETS = WITHOUT_P2P | {"NCCL_SHM_DISABLE": "1", "NCCL_MNNVL_ENABLE": "0", "NCCL_NET": "Socket"}
+"""Without these variables, NCCL would bypass an emulated link through NVLink, PCIe, shared memory or InfiniBand."""
+ONE_GPU = "Two workers take turns on the only GPU. They use Gloo, since NCCL needs a GPU for each worker."
+
+
+@dataclass(frozen=True)
+class Placement:
+    """Where the workers run. `notes` has sentences for the page."""
+
+    notes: list[str]
+    commands: Callable[[Sequence[str], Sequence[str]], list[Command]]
+    """Takes the words before the launcher and the script with its arguments, and returns this machine's commands."""
+    backend: str
+    sent_bytes: Callable[[], int] | None = None
+    """Returns the bytes that the first host has sent over an emulated link."""
+
+
+@contextmanager
+def own_links(machines: Machines) -> Iterator[Placement]:
+    """Place a worker on each GPU of the machines. A single GPU gets two workers."""
+    facts = [each.facts for each in machines.findings if each.facts]
+    gpus = sum(len(each.gpus) for each in facts)
+    if machines.count > 1:
+        # The stand-ins of two machines have the same GPUs, which their NCCL refuses.
+        backend = "Gloo" if machines.own.is_stand_in else "NCCL"
+        commands = partial(_with_torchrun, machines, machines.address, machines.port)
+        yield Placement(
+            [f"{gpus} workers run on {machines.count} machines, over {backend}."], commands, backend.lower()
+        )
+        return
+    with loopback_hosts(2) as hosts:
+        limit = "On one machine, a run stays within the default tier, even with `--up-to`."
+        if gpus == 1:
+            yield Placement([ONE_GPU, limit], partial(_on_hosts, hosts, gpus, are_apart=False), "gloo")
+        else:
+            commands = partial(_with_torchrun, machines, hosts.address(0), hosts.free_port())
+            yield Placement([f"{gpus} workers run on one machine, over NCCL.", limit], commands, "nccl")
+
+
+@contextmanager
+def slow_link(gpus: int, link: Link, is_stand_in: bool) -> Iterator[Placement]:
+    """Place a worker on each of two emulated hosts. Without the rights for them, the workers use TCP on loopback."""
+    with hosts_or_loopback(2, link) as hosts:
+        notes = [ONE_GPU if gpus == 1 else "Each of two workers has its own GPU. NCCL may only use TCP."]
+        if hosts.link:
+            notes.insert(0, f"Two emulated hosts have a link of {link}.")
+        else:
+            notes.insert(0, f"**No link could be emulated** ({hosts.reason}).")
+            notes.append("The workers count as two hosts, and use TCP on loopback without a limit on its rate.")
+        # The NCCL of the stand-in uses no network, but can sleep for the time of its bytes.
+        only_sleeps = is_stand_in and gpus > 1
+        variables = {"STAND_IN_NCCL_MBIT": f"{link.megabits:.0f}"} if only_sleeps and hosts.link else {}
+        yield Placement(
+            notes,
+            partial(_on_hosts, hosts, gpus, are_apart=True, **variables),
+            "gloo" if gpus == 1 else "nccl",
+            (lambda: traffic_of(hosts, 0).sent) if hosts.link and not only_sleeps else None,
+        )
+
+
+def _with_torchrun(
+    machines: Machines, address: str, port: int, prefix: Sequence[str], script: Sequence[str]
+) -> list[Command]:
+    assert machines.own.facts is not None
+    torchrun = [
+        sys.executable, "-m", "torch.distributed.run", f"--nnodes={machines.count}", f"--node-rank={machines.rank}",
+        f"--nproc-per-node={len(machines.own.facts.gpus)}", f"--master-addr={address}", f"--master-port={port}",
+    ]  # fmt: skip
+    lacks_p2p = any(each.facts and each.facts.lacks_p2p for each in machines.findings)  # Trainer would refuse to start
+    return [Command([*prefix, *torchrun, *script], WITHOUT_P2P if lacks_p2p else {})]
+
+
+def _on_hosts(
+    hosts: Hosts, gpus: int, prefix: Sequence[str], script: Sequence[str], *, are_apart: bool, **variables: str
+) -> list[Command]:
+    """Return a worker for each host. With `are_apart`, relaxc and NCCL take the hosts for different machines."""
+    commands, port = [], hosts.free_port()
+    for rank in range(hosts.count):
+        own = variables | hosts.rendezvous(rank, port) | {"LOCAL_RANK": str(rank % gpus), "LOCAL_WORLD_SIZE": "1"}
+        if are_apart:
+            own |= ONLY_SOCKETS | {"NCCL_SOCKET_IFNAME": f"={hosts.interface}"}
+            own |= dict.fromkeys(("RELAXC_HOST", "NCCL_HOSTID"), f"host{rank}")
+        commands.append(Command([*prefix, sys.executable, *script], own, partial(hosts.spawn, rank)))
+    return commands

@@ -1,0 +1,164 @@
+"""Turns the findings of one or two machines into a Markdown page."""
+
+import math
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from benchmarks.fine_tuning.training import Step
+from benchmarks.gpu.check.findings import Comparison, Findings, Outcome, Training, Verdict
+from benchmarks.support.tables import table
+from relaxc.units import format_bytes, format_seconds
+
+STAND_IN = (
+    "> [!WARNING]\n> **No real GPU ran.** This page is from the software stand-in for a GPU, which computes on the "
+    "CPU. Its times and speeds say nothing about a card."
+)
+REHEARSAL = "This is a rehearsal with a tiny model and a few tests. It only shows that the check works."
+ABOUT_TIMES = (
+    "The losses are on held-out text. The times include the steps before a switch, but neither the start nor the "
+    "evaluations. An evaluation follows each tenth step, and can hide the exchange of a plan with a delay."
+)
+LONGEST_MESSAGE = 300
+LOSS_COLUMNS = 8
+
+
+def page(machines: Sequence[Findings], is_complete: bool) -> str:
+    """Return the page. The fine-tunings are those of the first machine, which has rank 0."""
+    outcomes = [
+        (_of_machine(outcome.part, rank, machines), outcome)
+        for rank, machine in enumerate(machines)
+        for outcome in machine.outcomes
+    ]
+    blocks = [
+        *_head(machines),
+        *_parts(outcomes, is_complete),
+        *(block for comparison in machines[0].comparisons for block in _comparison(comparison)),
+        *(block for rank, each in enumerate(machines) for block in _machine(each, rank, machines)),
+    ]
+    return "\n\n".join(blocks) + "\n"
+
+
+def _of_machine(name: str, rank: int, machines: Sequence[Findings]) -> str:
+    return name if len(machines) == 1 else f"{name} (machine {rank + 1})"
+
+
+def _head(machines: Sequence[Findings]) -> Iterator[str]:
+    if any(machine.is_stand_in for machine in machines):
+        yield "# relaxc without a real GPU: a rehearsal of `make gpu-check`"
+        yield STAND_IN
+    else:
+        gpus = Counter(gpu for machine in machines if machine.facts for gpu in machine.facts.gpus)
+        yield f"# relaxc on {' and '.join(f'{count} x {gpu}' for gpu, count in gpus.items()) or 'no GPU'}"
+    if any(machine.is_rehearsal for machine in machines):
+        yield REHEARSAL
+
+
+def _parts(outcomes: Sequence[tuple[str, Outcome]], is_complete: bool) -> Iterator[str]:
+    counts = Counter(outcome.verdict for _, outcome in outcomes)
+    summary = ", ".join(f"{counts[verdict]} {verdict}" for verdict in Verdict)
+    yield f"Parts: {summary}." + ("" if is_complete else " **The check has not run to its end.**")
+    rows = [
+        (
+            name,
+            "**failed**" if outcome.verdict is Verdict.FAILED else outcome.verdict,
+            f"{outcome.seconds:.0f} s",
+            " ".join(outcome.message.split())[:LONGEST_MESSAGE].replace("|", r"\|"),
+        )
+        for name, outcome in outcomes
+    ]
+    yield table(["part", "result", "time", "message"], rows)
+    yield from (
+        _folded(f"The end of the log of {name}", outcome.output) for name, outcome in outcomes if outcome.output
+    )
+
+
+def _comparison(comparison: Comparison) -> Iterator[str]:
+    yield f"## Fine-tuning on {comparison.title}"
+    yield " ".join(comparison.notes)
+    if not (trainings := [each for each in comparison.trainings if len(_evaluations(each)) > 1]):
+        return
+    yield _totals(trainings)
+    yield ABOUT_TIMES
+    yield _losses(trainings)
+    if plans := [row for each in trainings for row in _plans(each)]:
+        yield table(["method", "plan", "steps", "predicted step", "measured step", "waiting", "sent in a step"], plans)
+    yield from (_folded(f"The log of {each.method}", "\n".join(each.log)) for each in trainings if each.log)
+
+
+def _evaluations(training: Training) -> dict[int, Step]:
+    return {step.number: step for step in training.steps if step.loss is not None}
+
+
+def _seconds_until(number: int, training: Training) -> float:
+    steps = _evaluations(training)
+    return steps[number].seconds - steps[min(steps)].seconds
+
+
+def _totals(trainings: Sequence[Training]) -> str:
+    """Compare the runs with the first run, at the last evaluation that all have reached, and at their ends."""
+    common = min(max(_evaluations(each)) for each in trainings)
+    rows = []
+    for training in trainings:
+        steps, seconds = _evaluations(training), _seconds_until(common, training)
+        speed_up, last = _seconds_until(common, trainings[0]) / seconds, steps[max(steps)]
+        at_common = [format_seconds(seconds), f"{speed_up:.2f}", _loss(steps[common].loss)]
+        at_end = [last.number, format_seconds(_seconds_until(last.number, training)), _loss(last.loss)]
+        rows.append([f"`{training.method}`", *at_common, *at_end, f"{last.peak_gigabytes:.2f} GB"])
+    at_common = [f"time of {common} steps", "speed-up", f"loss at step {common}"]
+    return table(["method", *at_common, "all steps", "their time", "last loss", "peak GPU memory"], rows)
+
+
+def _losses(trainings: Sequence[Training]) -> str:
+    """Return the losses at a few evenly spaced steps."""
+    evaluations = {each.method: _evaluations(each) for each in trainings}
+    numbers = list(max(evaluations.values(), key=len))
+    numbers = numbers[:: math.ceil(len(numbers) / LOSS_COLUMNS)]
+    rows = (
+        [f"`{method}`", *(_loss(steps[number].loss) if number in steps else "" for number in numbers)]
+        for method, steps in evaluations.items()
+    )
+    return table(["loss at step", *map(str, numbers)], rows)
+
+
+def _loss(loss: float | None) -> str:
+    return "" if loss is None else f"{loss:.4f}"
+
+
+def _plans(training: Training) -> Iterator[list[str]]:
+    for plan in training.account.plans if training.account else ():
+        times = (plan.predicted_step_seconds, plan.step_seconds, plan.wait_seconds)
+        yield [
+            f"`{training.method}`",
+            plan.plan,
+            f"{plan.first_step + 1} to {plan.first_step + plan.steps}",
+            *("" if seconds is None else format_seconds(seconds) for seconds in times),
+            format_bytes(plan.bytes / plan.steps),
+        ]
+
+
+def _machine(machine: Findings, rank: int, machines: Sequence[Findings]) -> Iterator[str]:
+    if machine.kernels:
+        yield f"## {_of_machine('Speed of the kernels', rank, machines)}"
+        rows = [
+            (
+                f"`{row['codec']}`",
+                row["kernel"],
+                *(f"{row[name]:.3g}" for name in ("milliseconds", "speed", "bandwidth")),
+            )
+            for row in machine.kernels
+        ]
+        yield table(
+            ["codec", "kernel", "milliseconds", "speed relative to a copy", "bandwidth relative to a copy"], rows
+        )
+    if (facts := machine.facts) is not None:
+        yield f"## {_of_machine('Versions', rank, machines)}"
+        gpus = [("GPUs", f"{count} x {gpu}") for gpu, count in Counter(facts.gpus).items()]
+        yield table(["part", "version"], [*gpus, *facts.versions.items()])
+        if facts.topology:
+            yield _folded("The links between the GPUs", facts.topology)
+    if machine.doctor:
+        yield _folded(_of_machine("relaxc doctor", rank, machines), machine.doctor)
+
+
+def _folded(summary: str, text: str) -> str:
+    return f"<details><summary>{summary}</summary>\n\n````text\n{text.rstrip()}\n````\n\n</details>"

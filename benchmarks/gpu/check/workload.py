@@ -1,0 +1,62 @@
+"""The model, the text and the length of the fine-tuning. `python -m ... MODEL FOLDER` puts a model into a folder."""
+
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+from benchmarks.fine_tuning.study import MODEL
+
+ROOT = Path(__file__).resolve().parents[3]
+TINY = "a tiny GPT-2 with random weights"
+
+
+@dataclass(frozen=True)
+class Workload:
+    """The settings of all fine-tunings.
+
+    A run ends after a time, since the rate of the link is unknown. So a run of relaxc also makes more steps than DDP,
+    and has the time to build and try the later rungs.
+    """
+
+    model: str
+    network: str
+    """The emulated link."""
+    characters: int
+    """The largest length of the text."""
+    options: tuple[str, ...]
+    """Options of examples/fine_tune.py."""
+
+
+REAL = Workload(MODEL, "1Gbps", 5_000_000, ("--seconds=150", "--steps=1000", "--batch=4", "--length=256"))
+REHEARSAL = Workload(TINY, "1Mbps", 20_000, ("--seconds=20", "--steps=100", "--length=8", "--learning-rate=0.003"))
+
+
+def text_of_checkout(characters: int) -> str:
+    """Return the start of relaxc's documents and code. This text needs no download, and is new to the model."""
+    patterns = ("docs/**/*.md", "relaxc/**/*.py", "tests/**/*.py")
+    files = (path for pattern in patterns for path in sorted(ROOT.glob(pattern)))
+    return "\n".join(path.read_text(encoding="utf-8") for path in files)[:characters]
+
+
+def save_model(name: str, folder: Path) -> None:
+    """Save the model and its tokenizer, so that the workers need no network. `name` is TINY, a name or a folder."""
+    import torch
+    from tokenizers import Tokenizer, models
+    from transformers import AutoModelForCausalLM, AutoTokenizer, GPT2Config, PreTrainedTokenizerFast
+
+    if name == TINY:
+        characters = {chr(number): number for number in range(128)}
+        tokenizer = PreTrainedTokenizerFast(tokenizer_object=Tokenizer(models.BPE(characters, [])))
+        torch.manual_seed(0)
+        sizes = {"vocab_size": len(characters), "n_positions": 8, "n_embd": 32, "n_layer": 1, "n_head": 2}
+        model = AutoModelForCausalLM.from_config(GPT2Config(**sizes, bos_token_id=0, eos_token_id=0))
+    else:
+        tokenizer = AutoTokenizer.from_pretrained(name)
+        model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
+    tokenizer.save_pretrained(folder)
+    model.save_pretrained(folder)
+    print(f"{name}, {model.num_parameters():,} parameters")
+
+
+if __name__ == "__main__":
+    save_model(sys.argv[1], Path(sys.argv[2]))

@@ -1,0 +1,124 @@
+"""`make gpu-check`, as far as it can be tested without training. tests/gpu/test_rehearsal.py runs the whole check."""
+
+from __future__ import annotations
+
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from ports import free_port
+from waiting import HANG
+
+from benchmarks.fine_tuning.training import Step
+from benchmarks.gpu.check import check, links
+from benchmarks.gpu.check.__main__ import main
+from benchmarks.gpu.check.findings import Comparison, Facts, Findings, Training, Verdict
+from benchmarks.gpu.check.machines import Machines
+from benchmarks.gpu.check.page import page
+from benchmarks.gpu.check.parts import Command, PartFailed, run_commands
+from benchmarks.gpu.check.workload import REAL
+from relaxc.choice.account import Account, PlanPeriod
+from relaxc.choice.times import TypicalStep
+from relaxc.tools.hosts import hosts
+
+ENDLESS = "import time; time.sleep(3600)"
+
+
+def on_card() -> Findings:
+    return Findings(is_stand_in=False, is_rehearsal=False, facts=Facts(["L4"] * 2, {"torch": "2.16.0"}))
+
+
+def test_a_part_that_fails_or_does_not_end_is_on_the_page_and_the_next_part_runs(tmp_path: Path) -> None:
+    checking = check.Check(Machines(on_card()), REAL, tmp_path, tmp_path)
+
+    def part(name: str, *programs: str, limit: float = HANG) -> None:
+        commands = [Command([sys.executable, "-c", program]) for program in programs]
+        checking.part(name, lambda log: run_commands(commands, log, limit))
+
+    part("fails", "raise MemoryError('a | b')", ENDLESS)
+    part("hangs", ENDLESS, limit=0.1)
+    checking.part("has a bug", lambda _: {}["key"])
+    part("works", "print('3 passed')")
+    text = (tmp_path / check.PAGE).read_text()
+    assert "Parts: 1 passed, 3 failed, 0 left out. **The check has not run to its end.**" in text
+    assert r"ended with the status 1: MemoryError: a \| b |" in text and "Traceback" in text
+    assert "| did not end within 0.1 s |" in text and "| KeyError('key') |" in text and "| 3 passed |" in text
+
+
+def test_the_page_has_the_steps_the_losses_the_memory_and_the_predicted_step() -> None:
+    account = Account(is_written=False)
+    account.begin(PlanPeriod("quickstart", predicted_step=0.4, steps=10))
+    account.record(TypicalStep(0.5, 0.1, 0.1), [])
+    ddp = Training("DDP", [Step(0, 1.0, 0.3, 5.0), Step(10, 21.0, 2.0, 4.0)], None, [])
+    steps = [Step(0, 0.0, 0.3, 5.0), Step(10, 5.0, 1.9, 4.1), Step(20, 9.0, 1.9, 3.5), Step(21, 9.4, 1.9, None)]
+    relaxed = Training("relaxc run", steps, account.summary(), [])
+    findings = on_card()
+    findings.comparisons = [Comparison("a link", [], [ddp, relaxed, Training("failed at once", [], None, [])])]
+    findings.kernels = [{"codec": "8bit", "kernel": "encode", "milliseconds": 0.25, "speed": 1.2, "bandwidth": 0.75}]
+    lines = page([findings], is_complete=True).splitlines()
+    assert lines[0] == "# relaxc on 2 x L4" and not any("real GPU" in line for line in lines)
+    assert {
+        "| `relaxc run` | 5 s | 4.00 | 4.1000 | 20 | 9 s | 3.5000 | 1.90 GB |",
+        "| `DDP` | 5.0000 | 4.0000 |  |",
+        "| `relaxc run` | quickstart | 1 to 10 | 400 ms | 500 ms | 100 ms | 0 |",
+        "| `8bit` | encode | 0.25 | 1.2 | 0.75 |",
+        "| torch | 2.16.0 |",
+    } <= set(lines)
+
+    findings.is_stand_in = True
+    lines = page([findings], is_complete=True).splitlines()
+    assert "without a real GPU" in lines[0] and "**No real GPU ran.**" in lines[3]
+
+
+def test_the_limits_of_all_parts_add_up_to_at_most_an_hour() -> None:
+    repeats = {"sanitizer": 2, "training": 2 * len(check.METHODS)}
+    assert sum(seconds * repeats.get(kind, 1) for kind, seconds in check.LIMITS.items()) <= 3600
+
+
+def test_without_a_gpu_the_check_offers_a_rehearsal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TEST_GPU", "stand-in")
+    with pytest.raises(SystemExit, match="ARGS=--rehearse"):
+        main([])
+
+
+@pytest.mark.parametrize(("gpus", "backend", "devices"), [(1, "gloo", ["0", "0"]), (8, "nccl", ["0", "1"])])
+def test_without_the_rights_for_a_link_the_workers_are_two_hosts_on_loopback(
+    gpus: int, backend: str, devices: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> None:
+        raise hosts.Unavailable("no namespaces: Operation not permitted")
+
+    monkeypatch.setattr(hosts, "_hold_namespaces", refuse)
+    with links.slow_link(gpus, hosts.Link(1000), is_stand_in=False) as placement:
+        first, second = (command.environment for command in placement.commands([], ["train.py"]))
+    assert placement.notes[0] == "**No link could be emulated** (no namespaces: Operation not permitted)."
+    assert placement.backend == backend and [first["LOCAL_RANK"], second["LOCAL_RANK"]] == devices
+    assert first["RELAXC_HOST"] != second["RELAXC_HOST"] and first["NCCL_HOSTID"] != second["NCCL_HOSTID"]
+    assert first["NCCL_SHM_DISABLE"] == first["NCCL_P2P_DISABLE"] == "1" and first["NCCL_SOCKET_IFNAME"] == "=lo"
+
+
+def test_two_machines_exchange_their_findings_and_notice_a_loss(tmp_path: Path) -> None:
+    def meet(machines: Machines) -> Machines:
+        machines.connect("127.0.0.1", port, HANG)
+        machines.own.doctor = f"of rank {machines.rank}"
+        machines.meet()
+        return machines
+
+    port = free_port() - 1
+    with ThreadPoolExecutor(2) as threads:
+        one, other = threads.map(meet, [Machines(on_card()), Machines(on_card())])
+    assert one.findings == other.findings and [each.doctor for each in one.findings] == ["of rank 0", "of rank 1"]
+    assert page(one.findings, is_complete=True).startswith("# relaxc on 4 x L4")
+    other.close()
+    with closing(one):
+        check.Check(one, REAL, tmp_path, tmp_path)._meet("meeting")
+    assert one.own.outcomes[0].verdict is Verdict.FAILED and "the other machine is lost" in one.own.outcomes[0].message
+
+
+def test_a_machine_goes_on_alone_if_the_other_one_never_appears() -> None:
+    machines = Machines(on_card())
+    with pytest.raises(PartFailed, match="goes on alone"):
+        machines.connect("127.0.0.1", free_port() - 1, limit=0.01)
+    assert machines.count == 1
