@@ -1,12 +1,13 @@
 """The package as users get it: sdist, wheel and editable install, each in a fresh environment of its own.
 
 The environments borrow this one's dependencies through a .pth file, so that nothing is downloaded. One slow test
-installs the wheel with its declared dependencies only, and trains with it.
+installs the wheel and the sdist with their declared dependencies only, and runs the commands of the README.
 """
 
 from __future__ import annotations
 
 import importlib.util
+import json
 import os
 import re
 import shutil
@@ -15,9 +16,11 @@ import sys
 import sysconfig
 import tarfile
 import zipfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from code_blocks import blocks, save, version
 from ports import free_port
 
 from relaxc import __version__
@@ -136,50 +139,71 @@ def test_the_wheel_works_in_a_fresh_environment(dist: Path, tmp_path: Path) -> N
     check_it(python, tmp_path / "empty", tmp_path / "venv")
 
 
-TRAINING = """
+SCRIPT = """
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
+{imports}
 
 dist.init_process_group("gloo")
 torch.manual_seed(dist.get_rank())
-model = DistributedDataParallel(torch.nn.Linear(64, 1))
-optimizer = torch.optim.SGD(model.parameters(), 0.1)
-losses = []
-for _ in range(40):
-    x = torch.randn(64, 64)
-    loss = (model(x) - x.sum(1, keepdim=True)).square().mean()
-    loss.backward()
-    optimizer.step()
-    optimizer.zero_grad()
-    losses.append(loss.item())
-assert model.is_attached and losses[-1] < losses[0] / 100, losses
-print(f"weights {model.module.weight.sum().item()!r};", flush=True)
+model = torch.nn.Linear(64, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.05)
+loader = [(x, x.sum(1, keepdim=True)) for x in torch.randn(100, 64, 64)]
+loss_fn = torch.nn.functional.mse_loss
+{loop}
+x, y = loader[0]
+assert loss_fn(model.module(x), y) < y.square().mean() / 10
+print(f"attached: {{model.is_attached}};", flush=True)
 dist.destroy_process_group()
 """
+"""The script around the loop of the README."""
+
+
+@pytest.fixture(scope="module")
+def clean_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """An environment that sees no other packages. Its tests share the dependencies, since torch is large."""
+    venv = tmp_path_factory.mktemp("clean")
+    run(sys.executable, "-m", "venv", "--without-pip", venv, cwd=venv)
+    yield venv
+    shutil.rmtree(venv)  # pytest keeps its last folders
+
+
+@pytest.fixture(params=["*.whl", "*.tar.gz"], ids=["wheel", "sdist"])
+def installed(request: pytest.FixtureRequest, dist: Path, clean_environment: Path) -> Iterator[Path]:
+    """The clean environment, with the package and its declared dependencies only. They are downloaded."""
+    pip = (sys.executable, "-m", "pip", "--quiet", "--python", clean_environment / "bin" / "python")
+    run(*pip, "install", "--no-compile", "--constraint", ROOT / "constraints.txt", only(dist, request.param), cwd=dist)
+    yield clean_environment
+    run(*pip, "uninstall", "--yes", "relaxc", cwd=dist)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_the_wheel_trains_with_its_declared_dependencies_only(dist: Path, tmp_path: Path) -> None:
-    """It downloads torch. The build cache is the usual one, so the runtime is compiled only if the cache lacks it."""
-    venv, empty = tmp_path / "venv", tmp_path / "empty"
-    python, relaxc = venv / "bin" / "python", venv / "bin" / "relaxc"
-    empty.mkdir()
-    run(sys.executable, "-m", "venv", "--without-pip", venv, cwd=empty)
-    pip = (sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-compile")
-    run(*pip, "--constraint", ROOT / "constraints.txt", only(dist, "*.whl"), cwd=empty)
-    check_it(python, empty, venv)
-    assert run(relaxc, "--version", cwd=empty) == f"relaxc {__version__}\n"
-    assert "pip install 'relaxc[lsp]'" in run("bash", "-c", f"! {relaxc} lsp 2>&1 </dev/null", cwd=empty)
-    run(relaxc, "compile", "quickstart", "-o", "plan", cwd=empty)
-    (empty / "train.py").write_text(TRAINING)
-    torchrun = (venv / "bin" / "torchrun", "--nproc-per-node", "2", "--master-port", str(free_port()))
-    first, second = re.findall(
-        r"weights (.*?);", run(relaxc, "run", "--spec", "plan", "--", *torchrun, "train.py", cwd=empty)
-    )
-    assert first == second
-    shutil.rmtree(venv)  # pytest keeps its last folders, and torch is large
+def test_the_commands_of_the_readme_run_in_a_clean_environment(installed: Path, tmp_path: Path) -> None:
+    """The build cache is the usual one, so the runtime is compiled only if the cache lacks it."""
+
+    def shell(command: str) -> str:
+        return run("bash", "-euc", command, cwd=tmp_path, PATH=f"{installed / 'bin'}:{os.defpath}")
+
+    check_it(installed / "bin" / "python", tmp_path, installed)
+    assert shell("relaxc --version") == f"relaxc {__version__}\n"
+    assert "pip install 'relaxc[lsp]'" in shell("! relaxc lsp 2>&1 </dev/null")
+    readme = list(blocks(ROOT / "README.md"))
+    for block in readme:
+        if block.file is not None:
+            save(block, tmp_path / block.file)
+        elif block.language == "sh":
+            shell(block.text)
+
+    (change,) = (block.text for block in readme if block.language == "diff")
+    (tmp_path / "train.py").write_text(SCRIPT.format(imports="", loop=version(change, "-")))
+    (tmp_path / "changed.py").write_text(SCRIPT.format(imports="import relaxc", loop=version(change, "+")))
+    torchrun = f"torchrun --nproc-per-node 2 --master-port {free_port()}"
+    assert "steps 1 to " in shell(f"relaxc run --report report.json -- {torchrun} train.py 2>&1")
+    assert json.loads((tmp_path / "report.json").read_text())["version"] == __version__
+    assert shell(f"{torchrun} changed.py").count("attached: True;") == 2
+    assert "loss" in shell("relaxc demo --steps 2")  # the command of `make demo`
 
 
 @pytest.mark.slow
@@ -211,3 +235,14 @@ def test_security_md_knows_each_place_that_unpickles() -> None:
         "choice/replicas.py", "compiler/syntax/parser.py", "ddp/cut/equal_replicas.py", "ddp/flat_mesh.py",
         "ddp/zero/checkpoints.py", "training/model/parameters.py",
     }  # fmt: skip
+
+
+def test_the_workflow_calls_the_script_of_the_checks_and_a_bug_report_asks_for_the_facts() -> None:
+    if not (ROOT / ".ci").is_dir():
+        pytest.skip("needs a checkout")
+    load = pytest.importorskip("yaml").safe_load
+    jobs = load((ROOT / ".github" / "workflows" / "ci.yml").read_text())["jobs"]
+    assert jobs["checks"]["steps"][-1] == {"run": ".ci/run"} and os.access(ROOT / ".ci" / "run", os.X_OK)
+    form = load((ROOT / ".github" / "ISSUE_TEMPLATE" / "bug_report.yml").read_text())
+    asked = {field.get("id"): field["attributes"].get("description") for field in form["body"]}
+    assert "`relaxc doctor`" in asked["doctor"] and "`relaxc run --report " in asked["report"]
