@@ -93,7 +93,7 @@ def progress() -> str:
     from benchmarks.quality.suite import comparisons
 
     done, planned = len(shipped().measurements), len(comparisons())
-    note = f" Only {done} of {planned} planned runs are measured, and the harder conditions will widen the ranges."
+    note = f" Only {done} of {planned} planned runs are measured."
     return note if done < planned else ""
 
 
@@ -124,22 +124,26 @@ def scale() -> str:
     return table(header, sorted([row[name] for name in header] for row in RESULTS.rows(spec=DDP, data="equal")))
 
 
-def efficiency_of_run(name: str) -> float:
-    """Return the efficiency of a run of suite.py that specs/efficiency.json doesn't list."""
+def efficiency_of_run(name: str) -> float | None:
+    """Return the efficiency of a run of suite.py that specs/efficiency.json doesn't list, if it has been measured."""
     from benchmarks.quality import efficiency, results, suite
 
     run = getattr(suite, name)
-    return efficiency.efficiency(run, results.saved([*suite.scale_of(run), run]))
+    outcomes = results.saved([*suite.scale_of(run), run])
+    return efficiency.efficiency(run, outcomes) if run in outcomes else None
 
 
 def hosts() -> str:
-    value = efficiency_of_run("ON_HOSTS")
+    if (value := efficiency_of_run("ON_HOSTS")) is None:
+        return "This has not been measured yet."
     return f"On 2 hosts with 8 processes each, the efficiency of `late_updates` on `gpt` is {value:.2f}."
 
 
 def rates() -> str:
     def line(task: str) -> list[str]:
-        twice = efficiency("late_updates", task=task, rate_factor=2) or f"{efficiency_of_run('TOO_FAST'):.2f}"
+        twice = efficiency("late_updates", task=task, rate_factor=2)
+        if task == "gpt2" and (value := efficiency_of_run("TOO_FAST")) is not None:
+            twice = f"{value:.2f}"
         return [f"`{task}`", efficiency("late_updates", task=task), efficiency(DDP, task=task, rate_factor=2), twice]
 
     header = ["task", "`late_updates` at the task's rate", "DDP at twice the rate", "`late_updates` at twice the rate"]
@@ -233,7 +237,8 @@ def targets() -> Iterator[Target]:
     from benchmarks.quality.targets import targets as targets_in
 
     yield from targets_in(shipped())
-    yield Target("`late_updates`: efficiency on 2 hosts x 8", 0.95, efficiency_of_run("ON_HOSTS"))
+    if (on_hosts := efficiency_of_run("ON_HOSTS")) is not None:
+        yield Target("`late_updates`: efficiency on 2 hosts x 8", 0.95, on_hosts)
     least = CLEARLY_BETTER * measured(ALONE).efficiency
     yield Target("`relax updates { delay = 8 }`: efficiency on `gpt`", least, efficiency_of_run("LATE_OUTER_STEP"))
 

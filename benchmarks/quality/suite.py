@@ -10,12 +10,8 @@ from benchmarks.quality.training import ACCUMULATION, ALONE, DDP, STEPS, Run
 from relaxc.planner import ladder
 from relaxc.resources import folder
 
-ROUNDS = {late: f"relax with late_rounds {{ late = {late} }}" for late in (4, 8, 16)}
-RUNGS = (
-    *(DDP, "bf16", "quickstart", "late_embeddings", "late_gradients", "late_updates", "late_signs"),
-    *(ROUNDS[4], ROUNDS[8], "relax with late_rounds { late = 12, compress = 2bit }", ROUNDS[16]),
-)
-"""The rungs and their variants that run under many conditions here. benchmarks/kinds measures all rungs."""
+RUNGS = (DDP, "bf16", "quickstart", "late_embeddings", "late_gradients", "late_updates", "late_signs", "late_rounds")
+"""The rungs that run under many conditions here. benchmarks/kinds measures all rungs, and the planner ranks by it."""
 LATE = RUNGS[RUNGS.index("late_embeddings") :]
 """The rungs that change how the optimizer works. The rungs before them only round the gradients."""
 
@@ -62,7 +58,7 @@ OWN_SETTINGS = {
 
 def library() -> dict[str, Run]:
     """The run of each spec of the library on the first task. Rungs that only benchmarks/kinds measures are left out."""
-    left_out = set(ladder.shipped().specs) - {*RUNGS, "late_rounds"}
+    left_out = set(ladder.shipped().specs) - set(RUNGS)
     names = sorted(path.stem for path in folder("specs").glob("*.relax") if path.stem not in left_out)
     return {
         name: OWN_SETTINGS.get(name, Run(name, network=SLOW_LINK if name in ASYNCHRONOUS else "")) for name in names
@@ -102,12 +98,12 @@ def comparisons() -> list[Run]:
     tasks = [{"task": task} for task in TASKS]
     runs = [
         *required(),
-        *under(("late_updates", ROUNDS[8]), *OTHER_OPTIMIZERS),
+        *under(("late_updates", "late_rounds"), *OTHER_OPTIMIZERS),
         *under((DDP, "late_updates"), TWICE_THE_RATE, *({"task": task} | TWICE_THE_RATE for task in TASKS)),
         ACCUMULATED,
         *under((ALONE, *RUNGS, *STATEMENTS), *tasks),
         *under(LATE, TWICE_THE_RATE, *OTHER_OPTIMIZERS),
-        *under([*RUNGS[1 : RUNGS.index(ROUNDS[4])], ROUNDS[8]], *({"seed": seed} for seed in SEEDS)),
+        *under(RUNGS[1:], *({"seed": seed} for seed in SEEDS)),
         *under(LATE, LARGE_BATCH),
         *under((ALONE, *RUNGS), {"data": "divided"}),
         *under((ALONE, "diloco", UPDATES), {"steps": LONG}),

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from benchmarks.quality.report import measured
-from benchmarks.quality.suite import DELAY, FOUR_BITS, LONG, MANY_WORKERS, ROUNDS, SHORT_FORMS, UPDATES
+from benchmarks.quality.suite import DELAY, FOUR_BITS, LONG, MANY_WORKERS, SHORT_FORMS, UPDATES
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import ALONE, DDP
 from benchmarks.support.targets import Target
@@ -15,9 +15,7 @@ FRONTIER = {
     "late_gradients": (0.15, 0.95),
     "late_updates": (0.045, 0.90),
     "late_signs": (0.01, 0.75),
-    ROUNDS[4]: (0.01, 0.80),
-    ROUNDS[8]: (0.01, 0.75),
-    ROUNDS[16]: (0.01, 0.60),
+    "late_rounds": (0.01, 0.75),
 }
 """The best spec of each class, with its largest share of DDP's bytes and its goal for the efficiency."""
 CLEARLY_BETTER = 1.25
@@ -50,5 +48,5 @@ def targets(table: Table) -> Iterator[Target]:
         yield from at_least(goal, spec)
     for optimizer in ("muon", "sgd"):
         yield from at_least(0.80, "late_updates", optimizer=optimizer)
-        yield from at_least(0.60, ROUNDS[8], optimizer=optimizer)
+        yield from at_least(0.60, "late_rounds", optimizer=optimizer)
     yield from at_least(0.75, "late_updates", **MANY_WORKERS)

@@ -23,7 +23,7 @@ from benchmarks.quality import data
 from benchmarks.quality.results import program_of
 from benchmarks.support import plots
 from benchmarks.support.targets import Target
-from relaxc.planner import measurements
+from relaxc.planner import ladder, measurements
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.vectorized import VectorizedInterpreter
 from relaxc.tools.simulate.tasks import TorchOptimizer
@@ -144,7 +144,8 @@ def test_each_bar_is_marked_as_reached_or_missed(trained: list[Run], tmp_path: P
 def test_the_library_ships_the_saved_efficiencies_of_the_rungs() -> None:
     advice = "run `python -m benchmarks.kinds.export`"
     assert measurements.of_rungs() == export.table_of(SavedRuns(minutes=0)), advice
-    for spec in measurements.of_rungs().efficiencies:
+    for spec in ladder.shipped().specs[1:]:
+        assert spec in measurements.of_rungs().efficiencies, "run `make bench-kinds`"
         assert export.comment(spec) in measurements.source_of(spec).text.splitlines(), advice
 
 

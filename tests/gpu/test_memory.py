@@ -33,6 +33,7 @@ def measured(rank: int, workers: int, spec: str) -> tuple[float, float]:
     "spec",
     [
         "quickstart",
+        "three_bits",
         LATE,
         "late_gradients",
         "late_updates",

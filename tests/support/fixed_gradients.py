@@ -23,6 +23,8 @@ SPECS = {
     "  after async(max = 1) { weight += (heard - own) / 2 } }\nrelax with a",
     "dense": "relax gradients",
     "lent": "relax weights",
+    "three_bits": "three_bits",
+    "two_bits": "two_bits",
     "fading": "relax gradients { compress = 2bit, feedback = fading(0.6) }",
 }
 LOW_RANK = "relax gradients { compress = lowrank(2) }"

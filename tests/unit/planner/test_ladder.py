@@ -6,6 +6,7 @@ import json
 import re
 import subprocess
 import sys
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from statistics import median
@@ -46,7 +47,7 @@ def test_the_choice_is_the_most_exact_rung_near_the_shortest_time(
 
 
 def test_the_shipped_ladder_is_measured_and_goes_down_with_the_link(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert all(efficiency_of(spec, 4) for spec in ladder.shipped().specs)
+    assert all(efficiency_of(spec, 4, has_sites) for spec in ladder.shipped().specs for has_sites in (False, True))
     invent_for_shipped_ladder(monkeypatch)
     choices = [choose(target(network)) for network in ("400Gbps, 5us", "20Gbps", "1Gbps", "100Mbps, 25ms")]
     assert not [rung for rung in choices[0].predictions if rung.ruled_out]
@@ -79,6 +80,35 @@ def test_no_rung_beyond_the_limit_is_chosen(up_to: str | None) -> None:
     assert choice.best.rung.name == {None: "three_bits", "fastest": choice.best_without_limit.rung.name}.get(
         up_to, up_to
     )
+
+
+def plausible_targets() -> Iterator[Target]:
+    """Yield GPT-2 on 4 hosts, from a rack to the internet, and then with data by site, and with accumulation."""
+    links = ("400Gbps, 5us", "50Gbps, 5us", "10Gbps", "3Gbps", "2Gbps, 40ms", "1Gbps", "100Mbps, 25ms")
+    yield from map(target, links)
+    yield target("10Gbps, 100ms", seconds=0.05)
+    for link in links[2:]:
+        yield target(link, has_sites=True)
+        yield Target(estimated_profile(GPT2, 2.0, "cuda", backward=0.15), parse_network(link), 4)
+
+
+@pytest.mark.slow
+def test_each_rung_is_the_best_choice_somewhere() -> None:
+    """A rung must beat all rungs that suit the same scripts, and not only the rungs before it."""
+    shipped = ladder.shipped()
+    allowed = (
+        shipped.specs[: shipped.limit() + 1],
+        shipped.specs[: shipped.last_of_precision + 1],
+        [spec for spec in shipped.specs if manifest_of(spec).keeps_replicas_equal],
+        shipped.specs,
+    )
+    never_chosen = set(shipped.specs)
+    for each in plausible_targets():
+        rungs = choose(each).predictions
+        never_chosen -= {ladder._best_of([rung for rung in rungs if rung.spec in specs]).spec for specs in allowed}
+        if not never_chosen:
+            break
+    assert not never_chosen, "remove these rungs from specs/ladder.toml, or add the target on which they are best"
 
 
 def test_the_embedding_gets_a_delay_if_only_its_exchange_takes_time(monkeypatch: pytest.MonkeyPatch) -> None:
