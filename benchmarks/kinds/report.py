@@ -6,7 +6,7 @@ from statistics import median
 
 from matplotlib.figure import Figure
 
-from benchmarks.kinds import agreement, scaling
+from benchmarks.kinds import agreement, heterogeneity, scaling
 from benchmarks.kinds.bars import bars
 from benchmarks.kinds.efficiency import efficiency, saved_seeds, share_of_bytes
 from benchmarks.kinds.results import FOLDER, OutOfTimeError, SavedRuns
@@ -14,6 +14,7 @@ from benchmarks.kinds.tasks import REAL, SMALL, TASKS, Task
 from benchmarks.kinds.training import Run
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
+from relaxc.choice.heterogeneity import THRESHOLD, has_sites
 from relaxc.planner import ladder
 from relaxc.planner.measurements import DDP, WORKERS, measured
 from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
@@ -33,7 +34,7 @@ def rungs() -> str:
     def row(position: int, rung: ladder.Rung) -> list[object]:
         memory = bytes_per_parameter(ladder.manifest_of(rung.spec), gpt2_parameters(), WORKERS)[-1]
         name = f"`{rung.name}`" + " (default)" * (position <= ladder.shipped().limit())
-        figures = [measured(rung.spec, has_sites) or "not measured" for has_sites in (False, True)]
+        figures = [measured(rung.spec, by_site) or "not measured" for by_site in (False, True)]
         return [name, rung.change, f"{100 * share_of_bytes(rung.spec):.2g} %", *figures, f"{memory:.1f}"]
 
     header = ["plan", "what changes", "bytes, of DDP's", "efficiency¹", "with data by site¹", "memory²"]
@@ -134,6 +135,17 @@ def real_workers() -> str:
     return table(["task", "spec", "loss in the interpreter", "on real workers", "DDP's loss"], rows)
 
 
+def data_by_site() -> str:
+    def row(task: Task) -> list[object]:
+        runs = heterogeneity.RESULTS.rows(task=task.name)
+        values, steps = ([run[name] for run in runs] for name in ("heterogeneity", "steps"))
+        detected = f"{sum(map(has_sites, values))} of {len(runs)}"
+        figures = [", ".join(f"{value:z.2f}" for value in values), ", ".join(map(str, steps))]
+        return [_label(task), "yes" if task.has_sites else "no", *figures, detected]
+
+    return table(["task", "data by site", "heterogeneity", "steps", f"runs above {THRESHOLD}"], map(row, SMALL))
+
+
 @cache
 def _points() -> list[scaling.Point]:
     """Return the points of the study of sizes, or none if it is incomplete."""
@@ -171,6 +183,16 @@ def draw_sizes(figure: Figure) -> None:
 
 TEXTS = {
     text.__name__: text
-    for text in (rungs, bars_of_rungs, tasks, all_tasks, candidates, candidates_on_real_models, real_workers, sizes)
+    for text in (
+        rungs,
+        bars_of_rungs,
+        tasks,
+        all_tasks,
+        candidates,
+        candidates_on_real_models,
+        real_workers,
+        data_by_site,
+        sizes,
+    )
 }
 PLOTS = {"efficiency_against_size": draw_sizes} if _points() else {}

@@ -53,11 +53,11 @@ def train(run: Run) -> float | None:
     return round(loss, 5) if math.isfinite(loss) else None
 
 
-def _trained(model: nn.Module) -> dict[str, nn.Parameter]:
+def trained_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
     return {name: parameter for name, parameter in model.named_parameters() if parameter.requires_grad}
 
 
-def _seed(run: Run, worker: int, step: int) -> None:
+def seed_batch(run: Run, worker: int, step: int) -> None:
     torch.default_generator.manual_seed((run.seed * WORKERS + worker + 1) * 1_000_000 + step)
 
 
@@ -65,7 +65,7 @@ def _seed(run: Run, worker: int, step: int) -> None:
 
 
 def _train_worker(run: Run, model: nn.Module, plan: "relaxc.Plan") -> float:
-    task, rank, parameters = run.task, dist.get_rank(), _trained(model)
+    task, rank, parameters = run.task, dist.get_rank(), trained_parameters(model)
     optimizer = task.recipe.make_optimizer(parameters)
     relaxed = None
     for step in range(task.steps):
@@ -73,7 +73,7 @@ def _train_worker(run: Run, model: nn.Module, plan: "relaxc.Plan") -> float:
             relaxed = plan.attach(model, optimizer)
         for group in optimizer.param_groups:
             group["lr"] = task.rate * task.recipe.rate_factor(step, task.steps)
-        _seed(run, rank, step)
+        seed_batch(run, rank, step)
         model(*task.problem.batch(rank, model)).backward()
         if relaxed is None:
             for parameter in parameters.values():
@@ -92,7 +92,7 @@ def _train_worker(run: Run, model: nn.Module, plan: "relaxc.Plan") -> float:
 
 
 def _train_in_interpreter(run: Run, model: nn.Module) -> float:
-    task, named = run.task, _trained(model)
+    task, named = run.task, trained_parameters(model)
     parameters = [Parameter(number, name, tuple(p.shape), "f32") for number, (name, p) in enumerate(named.items())]
     optimizer = TorchOptimizer(task.recipe.make_optimizer, parameters, task.rate)
     replicas = [_Replica(task.problem, copy.deepcopy(model), worker) for worker in range(WORKERS)]
@@ -111,7 +111,7 @@ def _train_in_interpreter(run: Run, model: nn.Module) -> float:
             return math.nan
         gradients = []
         for replica in replicas:
-            _seed(run, replica.worker, step)
+            seed_batch(run, replica.worker, step)
             gradients.append(replica.gradients(own, visible))
         with np.errstate(all="ignore"):
             world.advance([np.stack(rows) for rows in zip(*gradients, strict=True)])
@@ -124,7 +124,7 @@ class _Replica:
 
     def __init__(self, problem: Problem, model: nn.Module, worker: int) -> None:
         self.problem, self.model, self.worker = problem, model, worker
-        self._parameters = list(_trained(model).values())
+        self._parameters = list(trained_parameters(model).values())
 
     def load(self, weights: Sequence[Rows]) -> None:
         for parameter, rows in zip(self._parameters, weights, strict=True):

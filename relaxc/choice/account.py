@@ -16,6 +16,7 @@ from statistics import median
 
 import msgspec
 
+from relaxc.choice.heterogeneity import has_sites
 from relaxc.choice.times import TypicalStep
 from relaxc.log import logger
 from relaxc.planner.measurements import Efficiency
@@ -60,6 +61,8 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     bytes: int
     torch_bytes: int
     saved_seconds: float | None
+    heterogeneity: float | None
+    has_sites: bool
     further_steps: FurtherSteps | None
 
 
@@ -100,6 +103,8 @@ class Account:
     """Adds up the periods of a run. Only an account that `is_written` appears in the log and in the report."""
 
     def __init__(self, is_written: bool) -> None:
+        self.heterogeneity: float | None = None
+        """How much the workers' data differ, or None if the run has not measured it."""
         self._periods: list[PlanPeriod] = []
         self._before_writing: Callable[[], None] = lambda: None
         if is_written:
@@ -157,6 +162,8 @@ class Account:
             bytes=sum(plan.bytes for plan in plans),
             torch_bytes=round(sum(period.steps * period.torch_bytes_per_step for period in periods)),
             saved_seconds=_saved_seconds(periods),
+            heterogeneity=self.heterogeneity,
+            has_sites=has_sites(self.heterogeneity),
             further_steps=_further_steps(periods),
         )
 
@@ -220,6 +227,8 @@ def describe(record: RunRecord) -> list[str]:
         if (saved := record.saved_seconds) is not None:
             total += f", and have {'saved' if saved >= 0 else 'lost'} about {format_seconds(abs(saved))}"
         lines.append(total)
+    if record.has_sites:
+        lines.append("the workers' data differ, so the run has used the efficiencies of the tasks with data by site")
     if (further := record.further_steps) is not None:
         lines.append(
             "the loss at this step is probably higher than with DDP. With these plans, relaxc's benchmark tasks needed "

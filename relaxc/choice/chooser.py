@@ -11,6 +11,7 @@ same exchange, so their copies of the `Policy` (policy.py) make the same decisio
 
 Whenever a model is not on the policy's rung, the processes vote on a switch (switcher.py). So the same code begins
 a trial, returns to an earlier rung, leaves a failed plan (fallback.py), and serves a model that begins to train later.
+A rung with local steps must wait until the run has measured whether the workers' data differ (heterogeneity.py).
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from relaxc.choice import loads, pacing
 from relaxc.choice.account import PlanPeriod
 from relaxc.choice.equalize import make_models_equal
 from relaxc.choice.habits import ScriptHabit
+from relaxc.choice.heterogeneity import Sketcher, has_sites
 from relaxc.choice.messages import ChoiceLog
 from relaxc.choice.model import ChosenModel
 from relaxc.choice.observer import Observer
@@ -35,7 +37,7 @@ from relaxc.choice.search import Search
 from relaxc.choice.switcher import Switcher
 from relaxc.choice.times import SAMPLES, TypicalStep, typical_step
 from relaxc.planner import ladder
-from relaxc.planner.inquiry import NOTABLE_FACTOR, span_of
+from relaxc.planner.inquiry import NOTABLE_FACTOR, Candidate, span_of
 from relaxc.planner.measurements import Efficiency
 from relaxc.training.worker.guard import cause_of_failure
 
@@ -67,6 +69,9 @@ class Chooser(Observer[ChosenModel]):
         self._search = Search(model.device)
         self._switcher = Switcher(self._policy, self._reports, self._search, self._log)
         self._loads = loads.LoadedStates()
+        self._sketcher: Sketcher | None = None
+        """It exists while the run measures the heterogeneity."""
+        self._heterogeneity: float | None = None
         self._last = StepReport()
         """The last merged report that had samples."""
         self._next_report: float = 0
@@ -85,7 +90,7 @@ class Chooser(Observer[ChosenModel]):
         if not any(each.worker for each in self.loop.models):
             self.account.begin(PlanPeriod(model.name, is_torch=True))
         model.find_obstacle()
-        self._last = StepReport()
+        self._last, self._heterogeneity = StepReport(), None
         rung = 0 if model.obstacle else loads.saved_rung(model)
         self.take_rung(model, rung, waits=rung > 0)
         self._loads.note(model)
@@ -112,14 +117,17 @@ class Chooser(Observer[ChosenModel]):
         self._policy.reset(model.limit)
         self._search.stop()
         self._measure_anew(_including(model, self.loop.models))
-        self._reports.send(StepReport(saved_rung=rung, error=self._search.build_now(rung, model.limit)))
+        self._sketcher = None
+        error = self._search.build_now(rung, model.limit)
+        self._reports.send(StepReport(saved_rung=rung, heterogeneity=loads.saved_heterogeneity(model), error=error))
         if not waits or (merged := self._receive()) is None:
             return
         if merged.error:
             self._log.cannot_resume(merged.error)
         elif merged.saved_rung:
             self._search.build_now(merged.saved_rung, model.limit)
-            efficiency = _efficiency_of(merged.saved_rung, model)
+            self._take_heterogeneity(merged, [model])
+            efficiency = self._efficiency_of(merged.saved_rung, model)
             self._policy.keep(merged.saved_rung, efficiency.median if efficiency else 1.0)
             self._log.resumes(merged.saved_rung)
         self._switch([model], begins_step=True, is_counted=False)
@@ -131,6 +139,7 @@ class Chooser(Observer[ChosenModel]):
         and switch only here, unless the plan fails.
         """
         model.uses_join = True
+        self._sketcher = None
         self._log.notes_join()
         self.add(model)
         models = _including(model, self.loop.models)
@@ -170,6 +179,8 @@ class Chooser(Observer[ChosenModel]):
         if self.watch.exchanges == EXCHANGES_WITHOUT_STEP and not self.loop.models:
             self._log.sees_no_step()
         self._loads.note_new_loads(models)
+        if self._sketcher is not None:
+            self._sketcher.after_exchange(ends_step=begins_step)
         for model, reason in failures:
             self._search.stop()
             self._switcher.rule_out(model.rung, reason)
@@ -192,6 +203,7 @@ class Chooser(Observer[ChosenModel]):
             limits=[model.limit for model in models],
             error=next((model.obstacle for model in models if model.obstacle), self._search.error),
             habits=self._habits(models) if is_searching else None,
+            sketches=None if self._sketcher is None else self._sketcher.sketches(),
             answer=self._search.answer,
             ready=self._search.ready,
             refusals=self._search.refusals,
@@ -238,6 +250,7 @@ class Chooser(Observer[ChosenModel]):
             return
         if report.has_different_tensors and make_models_equal(models):
             self._log.makes_equal()
+        self._take_heterogeneity(report, models)
         if len(report.limits) > 1:
             self._log.has_several_limits(report.limits[0])
         of_one_machine = [ladder.shipped().last_of_precision] if len(report.machines) == 1 else []
@@ -272,7 +285,7 @@ class Chooser(Observer[ChosenModel]):
             if times.steps >= SAMPLES:
                 self._log.stays_while_fast(times)
         elif self._search.is_stale(times):
-            self._search.start(models, policy.rung, times, report)
+            self._search.start(models, policy.rung, times, report, has_sites(self._heterogeneity))
             likely = min(policy.limit, policy.default_limit)
             if times.waiting > LONG_WAIT_FACTOR * times.computing and policy.may_try(likely, times):
                 self._search.build([likely], models)  # The planner probably names it, or it serves in the meantime.
@@ -287,7 +300,11 @@ class Chooser(Observer[ChosenModel]):
                 self._switcher.rule_out(rung, reason)
         wanted = policy.wanted(answer, asked, habits, report.step)
         self._search.build([candidate.rung for candidate in wanted], models)
-        chosen = next((candidate for candidate in wanted if candidate.rung in report.ready), None)
+        unmeasured = [each for each in wanted if self._needs_heterogeneity(each)]
+        if unmeasured and self._sketcher is None:
+            self._sketcher = Sketcher.of_models(models)
+            self._log.measures_heterogeneity()
+        chosen = next((each for each in wanted if each.rung in report.ready and each not in unmeasured), None)
         if wanted and chosen is None:
             return
         self._log.follows_answer(policy, chosen, asked, report)
@@ -296,6 +313,25 @@ class Chooser(Observer[ChosenModel]):
             policy.stay(answer, asked, habits, report.step)
         else:
             policy.try_later(chosen, before=min(asked, times))  # The builds may have slowed the last steps.
+
+    def _needs_heterogeneity(self, candidate: Candidate) -> bool:
+        """Whether a rung must wait for the measurement, which its local steps would distort."""
+        return candidate.has_own_weights and self._heterogeneity is None
+
+    def _take_heterogeneity(self, report: StepReport, models: Sequence[ChosenModel]) -> None:
+        """End the measurement if the report has its result. If the data differ, the planner must be asked again."""
+        if report.heterogeneity is None:
+            return
+        self._sketcher = None
+        self._heterogeneity = self.account.heterogeneity = report.heterogeneity
+        for model in models:
+            model.progress.heterogeneity = report.heterogeneity
+        if has_sites(report.heterogeneity):
+            self._log.finds_sites(report.heterogeneity)
+            self._search.stop(keeps_builds=True)
+
+    def _efficiency_of(self, rung: int, model: ChosenModel) -> Efficiency | None:
+        return ladder.efficiency_of(ladder.shipped().specs[rung], model.group.size(), has_sites(self._heterogeneity))
 
     # --- switches
 
@@ -311,7 +347,7 @@ class Chooser(Observer[ChosenModel]):
         if (seconds := self._switcher.switch(models, begins_step)) is None:
             return
         rung = self._policy.rung
-        efficiency = _efficiency_of(rung, models[0]) if rung > self._policy.default_limit else None
+        efficiency = self._efficiency_of(rung, models[0]) if rung > self._policy.default_limit else None
         period = PlanPeriod(self._log.name_of(rung), self._log.reason, rung == 0, efficiency, seconds)
         if (trial := self._policy.trial) is not None:
             period.predicted_step = trial.predicted_step
@@ -339,7 +375,3 @@ def _including(model: ChosenModel, others: Sequence[ChosenModel]) -> list[Chosen
 
 def _use_join(models: Sequence[ChosenModel]) -> bool:
     return any(model.uses_join for model in models)
-
-
-def _efficiency_of(rung: int, model: ChosenModel) -> Efficiency | None:
-    return ladder.efficiency_of(ladder.shipped().specs[rung], model.group.size())

@@ -14,6 +14,7 @@ from torch import nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
+from relaxc.choice.pending_copy import PendingCopy
 from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.training.comm.collectives import count_user_calls
 from relaxc.training.model.callbacks import weak_call
@@ -51,9 +52,9 @@ class HabitFinder:
         self._weights = weights
         self._seen: set[ScriptHabit] = set()
         self._fingerprint: tuple[list[int], torch.Tensor] | None = None
-        self._changes: deque[_Flag] = deque()
+        self._changes: deque[PendingCopy] = deque()
         """For the steps that the accelerator hasn't finished, whether the script has changed the weights."""
-        self._copies: list[_Flag] | None = None
+        self._copies: list[PendingCopy] | None = None
         self._keeps_copy: bool | None = None
         self._calls = self._closures = self._steps = 0
         self._is_in_pass = self._has_pass_without_gradients = False
@@ -120,7 +121,9 @@ class HabitFinder:
     def _look_for_copies(self, optimizers: Sequence[Optimizer]) -> None:
         """Compare the optimizers' states with the weights. On an accelerator, a later call gets the result."""
         if self._copies is None:
-            self._copies = [_Flag(is_copy) for optimizer in optimizers for is_copy in _compare_with_states(optimizer)]
+            self._copies = [
+                PendingCopy(is_copy) for optimizer in optimizers for is_copy in _compare_with_states(optimizer)
+            ]
         if all(flag.has_arrived() for flag in self._copies):
             self._keeps_copy, self._copies = any(flag.value for flag in self._copies), None
 
@@ -128,7 +131,7 @@ class HabitFinder:
     def _pre_step(self, _optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step | None:
         if (old := self._fingerprint) is not None:
             versions, sample = self._take_fingerprint()
-            self._changes.append(_Flag((sample != old[1]).any() | (versions != old[0])))
+            self._changes.append(PendingCopy((sample != old[1]).any() | (versions != old[0])))
             self._read_changes()
         self._calls = count_user_calls(self._group)
         self._closures = 0
@@ -152,17 +155,6 @@ class HabitFinder:
             self._seen.add(ScriptHabit.COMMUNICATES)
         if self._closures > 1:
             self._seen.add(ScriptHabit.SEVERAL_CLOSURES)
-
-
-class _Flag:
-    """A truth value on its way from a device to the host. `value` is valid once it has arrived."""
-
-    def __init__(self, value: torch.Tensor) -> None:
-        self.value = value.to("cpu", non_blocking=True)
-        self._event = None if value.is_cpu else torch.accelerator.current_stream(value.device).record_event()
-
-    def has_arrived(self) -> bool:
-        return self._event is None or self._event.query()
 
 
 def _call_unless_compiling(call: Callable[[], None], *_: Any) -> None:

@@ -23,6 +23,11 @@ def saved_rung(model: ChosenModel) -> int:
     return int(entry.get(RUNG, 0))
 
 
+def saved_heterogeneity(model: ChosenModel) -> float | None:
+    """Return the heterogeneity that the loaded checkpoint records. Local steps would distort a new measurement."""
+    return (loaded_entry(model.module, model.training().optimizers) or {}).get("heterogeneity")
+
+
 class LoadedStates:
     """Collects the checksums of loaded optimizer states for the next report."""
 

@@ -8,6 +8,7 @@ import shlex
 import torch.distributed as dist
 
 from relaxc.choice.account import Account
+from relaxc.choice.heterogeneity import MOST_STEPS, THRESHOLD
 from relaxc.choice.policy import Policy, Trial, obstacle_for
 from relaxc.choice.reports import StepReport
 from relaxc.choice.search import alone_note, describe_link
@@ -69,6 +70,17 @@ class ChoiceLog:
         name = ladder.shipped().names[lowest]
         line = f"the workers have different values of --up-to, so the run takes the lowest: {name}"
         self._say(line, logging.WARNING, once="limits")
+
+    # --- data by site
+
+    def measures_heterogeneity(self) -> None:
+        self._say(f"before any local steps, the run compares the workers' gradients in up to {MOST_STEPS} steps")
+
+    def finds_sites(self, heterogeneity: float) -> None:
+        self._say(
+            f"the workers' data differ: their heterogeneity is {heterogeneity:.2f}, and equal data have at most "
+            f"{THRESHOLD}. So the run uses the efficiencies of relaxc's benchmark tasks with data by site"
+        )
 
     # --- trials
 

@@ -20,6 +20,7 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store  # not exported to type checkers
 
 from relaxc.choice.habits import ScriptHabit
+from relaxc.choice.heterogeneity import Sketches, heterogeneity_of
 from relaxc.choice.times import StepSample, merge_samples
 from relaxc.planner.inquiry import Predictions
 from relaxc.training.comm.collectives import own_calls
@@ -58,6 +59,10 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     rung of a checkpoint, why this rung can't be taken."""
     habits: list[ScriptHabit] | None = None
     """The habits of the script. None outside of a search, and while a process has seen too few steps."""
+    sketches: Sketches | None = None
+    """The sketches of one process's gradients, while the run measures the heterogeneity."""
+    heterogeneity: float | None = None
+    """The result of this measurement, or the value in a checkpoint that the script has loaded."""
     answer: Predictions | None = None
     """The planner's predictions, once they are ready. Only rank 0 asks the planner."""
     ready: list[int] = []
@@ -78,6 +83,8 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 def merge(reports: Sequence[StepReport]) -> StepReport:
     """Merge the reports of all processes."""
     habits = [report.habits for report in reports]
+    sketches = [report.sketches for report in reports if report.sketches]
+    saved = next((report.heterogeneity for report in reports if report.heterogeneity is not None), None)
     by_key: dict[str, set[int]] = {}
     for report in reports:
         for key, checksums in report.checksums.items():
@@ -94,6 +101,7 @@ def merge(reports: Sequence[StepReport]) -> StepReport:
         limits=sorted({limit for report in reports for limit in report.limits}),
         error=next((report.error for report in reports if report.error), ""),
         habits=None if None in habits else [h for h in ScriptHabit if any(h in (each or ()) for each in habits)],
+        heterogeneity=heterogeneity_of(sketches) if sketches else saved,
         answer=next((report.answer for report in reports if report.answer), None),
         ready=sorted(set.intersection(*(set(report.ready) for report in reports))),
         refusals={rung: reason for report in reports for rung, reason in report.refusals.items()},

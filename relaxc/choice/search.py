@@ -34,6 +34,7 @@ def question_of(
     times: TypicalStep,
     report: StepReport,
     offloads: bool,
+    has_sites: bool = False,
 ) -> Question:
     """Return the question for the planner. Several models count as one model, with the device and group of `model`."""
     parameters: list[Parameter] = []
@@ -58,6 +59,7 @@ def question_of(
         overlaps=model.overlaps,
         latency=report.latency,
         spare_memory=report.spare_memory,
+        has_sites=has_sites,
     )
 
 
@@ -94,7 +96,9 @@ class Search:
         self._builds: dict[int, PlanBuild] = {}
         self._of_checkpoints: dict[int, Plan] = {}
 
-    def start(self, models: Sequence[ChosenModel], rung: int, times: TypicalStep, report: StepReport) -> None:
+    def start(
+        self, models: Sequence[ChosenModel], rung: int, times: TypicalStep, report: StepReport, has_sites: bool
+    ) -> None:
         """Ask which rungs would be faster than `rung`, whose steps have the `times`."""
         if self.times is None:  # During a search, its own processes keep the cores busy.
             self._is_idle = self._cores.are_enough()
@@ -102,7 +106,7 @@ class Search:
         if dist.get_rank() == 0:
             running = rung or min(model.equivalent_rung for model in models)
             of_models = [tuple(model.parameters.values()) for model in models]
-            question = question_of(running, of_models, models[0], times, report, models[0].offloads)
+            question = question_of(running, of_models, models[0], times, report, models[0].offloads, has_sites)
             self._inquiry = ask(question, self._is_idle)
 
     def stop(self, keeps_builds: bool = False) -> None:

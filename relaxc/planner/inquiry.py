@@ -48,6 +48,8 @@ class Question(msgspec.Struct, frozen=True, kw_only=True):
     latency: float
     spare_memory: int | None
     """The bytes that each process can take in addition to the memory of the running plan."""
+    has_sites: bool = False
+    """Whether the workers' data differ."""
 
 
 class Candidate(msgspec.Struct, frozen=True, kw_only=True):
@@ -158,7 +160,7 @@ def _infer_target(question: Question, running: Manifest) -> tuple[Target, float]
     # Within a single machine, the link is the bus between its processes.
     per_host = question.per_host if question.hosts > 1 else 1
     network = network_from_rates(FASTEST_LINK, question.latency, per_host, offload=offload)
-    on_fastest_link = ladder.Target(profile, network, question.hosts * question.per_host)
+    on_fastest_link = ladder.Target(profile, network, question.hosts * question.per_host, has_sites=question.has_sites)
     if question.running == 0 and ladder.predict_rung("", running, on_fastest_link).step - computing > waiting / 2:
         # The latency explains most of the wait, so the rate is unknown. If it is lower, the run can switch again.
         return on_fastest_link, FASTEST_LINK

@@ -101,7 +101,8 @@ def fsdp(module: nn.Module, device: torch.device, is_torch: bool = False) -> nn.
 def run_ahead(_rank: int, _workers: int, wrap: Callable, wait: float, up_to: str | None) -> None:
     device, waits = gpu.use_nccl(), []
     endless_build = SimpleNamespace(is_ready=False, error="", dtypes={"f32"})
-    with simulated_link("ab", wait, up_to) as link, patch.object(search, "PlanBuild", return_value=endless_build):
+    builds = patch.object(search, "PlanBuild", return_value=endless_build)
+    with simulated_link("ab", wait, up_to, measures_data=True) as link, builds:
         tensors = []
         for is_torch in (True, False):
             training = Training(wrap(loops.mlp(), device, is_torch), device)
@@ -115,17 +116,19 @@ def run_ahead(_rank: int, _workers: int, wrap: Callable, wait: float, up_to: str
                 assert not torch.cuda.current_stream().query()
             tensors.append(training.tensors())
         assert dist.get_rank() or bool(link.questions) == (wait == SLOW)
+        assert (link.account().heterogeneity is not None) == (wait == SLOW and up_to == "fastest")
     loops.same(*tensors)
 
 
 @gpu.only_stand_in
 @pytest.mark.parametrize(
-    ("wrap", "wait", "up_to"), [(ddp, FAST, "fastest"), (ddp, SLOW, None), (ddp, SLOW, "fastest"), (fsdp, SLOW, None)]
+    ("wrap", "wait", "up_to"),
+    [(ddp, FAST, "fastest"), (ddp, SLOW, None), (ddp, SLOW, "fastest"), (fsdp, SLOW, "fastest")],
 )
 def test_before_a_switch_the_host_runs_ahead_and_has_the_bits_of_torch(
     pool: Pool, wrap: Callable, wait: float, up_to: str | None
 ) -> None:
-    """On the slow link the run asks the planner, traces the model and waits for its build."""
+    """On the slow link the run asks the planner, traces the model, compares the gradients and waits for its build."""
     pool.run(run_ahead, 2, wrap, wait, up_to)
     if wrap is fsdp:
         pool.close()

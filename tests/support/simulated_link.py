@@ -50,6 +50,8 @@ class Link:
     """Says which of the planner's candidates the answer keeps."""
     efficiencies: dict[str, float] = field(default_factory=dict)
     """The efficiencies that differ from those of `invent_for_shipped_ladder`. They are read only at the start."""
+    measures_data: bool = False
+    """Whether the run measures the heterogeneity. Otherwise it takes local steps at once, which shortens a test."""
     build_errors: dict[str, str] = field(default_factory=dict)
     questions: list[inquiry.Question] = field(default_factory=list)
     lines: list[str] = field(default_factory=list)
@@ -111,6 +113,8 @@ def simulated_link(
         stack.enter_context(patch.object(StepTimer, "_read", read_invented))
         stack.enter_context(patch.object(search, "ask", ask))
         stack.enter_context(patch.object(search, "PlanBuild", build))
+        if not link.measures_data:
+            stack.enter_context(patch.object(chooser.Chooser, "_needs_heterogeneity", return_value=False))
         stack.enter_context(patch.object(Account, "_write"))
         stack.enter_context(patch("relaxc.choice.reports.measure_latency", return_value=50e-6))
         stack.enter_context(patch("relaxc.choice.reports.time", SimpleNamespace(monotonic=lambda: 0.0)))

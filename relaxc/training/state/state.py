@@ -122,4 +122,6 @@ class Progress:
     """By period, the iteration in which `AttachedPlan.every` last returned True."""
     open_steps: int = 0
     """The steps of other optimizers since the step of the last optimizer, which may pause for a long time."""
+    heterogeneity: float | None = None
+    """How much the workers' data differ, if a run that chooses its plan has measured it."""
     unconfirmed_load: UnconfirmedLoad | None = None

@@ -96,7 +96,8 @@ def make_entry(worker: Worker, with_state: bool) -> LazySavedState | None:
 def _entry_without_state(worker: Worker) -> dict[str, Any]:
     progress = worker.progress
     counters = {"iterations": progress.iterations, "open_steps": progress.open_steps, "asked": dict(progress.asked)}
-    return {"plan": worker.runner.scheduled.manifest.hash, **counters, **_rung(worker)}
+    choice = {**_rung(worker), "heterogeneity": progress.heterogeneity}
+    return {"plan": worker.runner.scheduled.manifest.hash, **counters, **choice}
 
 
 def _rung(worker: Worker) -> dict[str, int]:
