@@ -17,12 +17,11 @@ from torch.distributed.rendezvous import rendezvous
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from relaxc.ddp import flat_mesh
-from relaxc.ddp.cut.sums import with_checks
 from relaxc.ddp.optimizers import skip_search_for_older_objects
 from relaxc.ddp.wrapper import DistributedDataParallel
 from relaxc.errors import ExchangeError
 from relaxc.log import advise
-from relaxc.run_environment import MARKER, SHARDS
+from relaxc.run_environment import MARKER
 from relaxc.training.model.training_objects import parameters_of
 
 LIBRARIES = {"deepspeed": "DeepSpeed", "megatron": "Megatron"}
@@ -38,8 +37,6 @@ def replace_ddp(_torch: object) -> None:
         if name not in ("__module__", "__dict__", "__weakref__"):
             setattr(torch.nn.parallel.DistributedDataParallel, name, value)
     dist.distributed_c10d.rendezvous = _rendezvous  # type: ignore[attr-defined]
-    if os.environ.get(SHARDS):  # The script may import the function by its name.
-        dist.all_reduce = with_checks(dist.all_reduce)
     skip_search_for_older_objects()
     register_optimizer_step_post_hook(_check_effect)  # A step with a closure may attach the plan.
 

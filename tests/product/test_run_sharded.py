@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
-import json
 import re
-import sys
 from collections.abc import Iterator
-from contextlib import chdir
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
-from torchrun import output_of, start
-
-from relaxc.tools.hosts.hosts import Link, Unavailable, linked_hosts
+from launches import READ, launch, lines_in
 
 pytestmark = pytest.mark.slow
 
@@ -38,21 +32,7 @@ AGAINST_HSDP = (*WITH_BITS_OF_HSDP, "each_pass")
 @cache
 def run(options: str | None, script: str, *cases: str, network: str = "") -> dict[str, Any]:
     """Return the result of each case, with the `log` before it and the whole `output`. Without `options`, relaxc has no part."""
-    command = [str(SCRIPTS / "launch.py"), IMPORTS[script], str(SCRIPTS / f"{script}.py"), *cases]
-    if options is not None:
-        command = ["-m", "relaxc", "run", *options.split(), "--", sys.executable, *command]
-    if network:
-        try:
-            with linked_hosts(2, Link(1000)):
-                pass
-        except Unavailable as error:
-            pytest.skip(f"hosts cannot be made here: {error}")
-        command = ["-m", "relaxc", "hosts", "--hosts", "2", "--network", network, "--", sys.executable, *command]
-    with TemporaryDirectory() as folder, chdir(folder):
-        output = output_of(start(*command))
-    found = re.findall(r"(.*?)^case (\w+) ([^\n]*)$", output, re.MULTILINE | re.DOTALL)
-    assert found, output
-    return {name: {**json.loads(result), "log": log, "output": output} for log, name, result in found}
+    return launch(options, IMPORTS[script], SCRIPTS / f"{script}.py", cases, network)
 
 
 def with_allreduce(case: str) -> dict[str, Any]:
@@ -179,9 +159,14 @@ CUT_CASES = {
     "--shards 2": (*SEEDS, *NORMS, *PENALTIES, "noise_once", "noise_always", "distributed", "assigned", "load_by_rank"),
     "--shards 2 --spec allreduce": (*SEEDS, *NORMS, *PENALTIES, "distributed", "assigned", "load_by_rank"),
     "--shards 1": (*SEEDS, *NORMS),
-    "--shards 2 --spec late_updates": (*NORMS, "penalty_first", "penalty_last"),
+    "--shards 2 --spec late_updates": ("norm_over_all", "penalty_first", "penalty_last"),
 }
 EXACT = ("--shards 2", "--shards 2 --spec allreduce")
+WRONG_SUMS = (
+    "sum_single", "sum_packed", "sum_asynchronous", "sum_threaded", "sum_gathered", "sum_gathered_into",
+    "sum_functional", "sum_partial",
+)  # fmt: skip
+OF_SUMS = ("without_reads", "metrics", "compiled_reads", *WRONG_SUMS)
 
 
 @pytest.fixture(scope="module")
@@ -214,21 +199,35 @@ def test_replicas_that_come_to_differ_are_repaired_once_and_then_refused() -> No
 
 
 @pytest.mark.usefixtures("of_torch")
-@pytest.mark.parametrize("options", CUT_CASES)
+@pytest.mark.parametrize("options", [*EXACT, "--shards 1"])
 def test_a_sum_of_local_parts_over_several_replicas_is_refused(options: str) -> None:
     for case in ("norm_over_all", "norm_over_first"):
-        found = cut(options, case)
-        line = re.search(r"RX0496: \S*plain.py:(\d+) sums a value of the local shards", found["error"])
-        assert line and "all_reduce(squares" in (SCRIPTS / "plain.py").read_text().splitlines()[int(line[1]) - 1]
-    right = cut(options, "norm_over_last")
-    assert right["ratios"] == pytest.approx([1] * 3, rel=1e-5)
-    assert re.search(r"plain.py:\d+ takes a rank's part of a tensor", right["output"])
+        (line,) = lines_in(cut(options, case)["error"], "combines a value of the local shards")
+        assert "all_reduce(squares" in line
+    assert cut(options, "norm_over_last")["ratios"] == pytest.approx([1] * 3, rel=1e-5)
 
 
-def test_metrics_that_are_equal_by_chance_pass_and_a_norm_without_to_local_is_refused() -> None:
-    found = run("--shards 2", "plain", "metrics", "private_norm")
+@pytest.mark.usefixtures("of_torch")
+def test_a_sum_of_gradients_that_differ_between_the_replicas_gets_a_warning() -> None:
+    (line,) = lines_in(cut("--shards 2 --spec late_updates", "norm_over_all")["log"], READ)
+    assert "p.grad.to_local()" in line
+
+
+@pytest.mark.parametrize("case", WRONG_SUMS)
+def test_one_late_sum_of_local_parts_is_refused_in_each_form(case: str) -> None:
+    error = run("--shards 2", "plain", *OF_SUMS)[case]["error"]
+    assert "RX0496" in error and "_local_tensor" in lines_in(error, "has read them")[0]
+    assert case == "sum_threaded" or case.removeprefix("sum_") in lines_in(error, "combines a value")[0]
+
+
+def test_right_sums_pass_and_each_line_that_reads_a_part_is_named() -> None:
+    found = run("--shards 2", "plain", *OF_SUMS)
+    assert "error" not in found["without_reads"] and READ not in found["without_reads"]["log"]
     assert "error" not in found["metrics"], found["metrics"]
-    assert "sums a value of the local shards" in found["private_norm"]["error"]
+    public, private = lines_in(found["metrics"]["log"], READ)
+    assert "to_local()" in public and "_local_tensor" in private
+    public, private = lines_in(found["compiled_reads"]["log"], READ)
+    assert "to_local()" in public and "def private" in private
 
 
 @pytest.mark.parametrize("options", EXACT)
@@ -288,7 +287,7 @@ def code_base(script: str, spec: str | None) -> dict[str, Any]:
 def test_a_code_base_has_the_bits_of_hsdp_with_allreduce(script: str, case: str, steps: int) -> None:
     found = code_base(script, "allreduce")[case]
     assert found["exchanges"] == steps and found["bits"] == code_base(script, None)[case]["bits"], found["log"]
-    assert FROM_FX in found["log"], found["log"]
+    assert FROM_FX in found["log"] and READ not in found["log"], found["log"]
 
 
 @pytest.mark.parametrize(("spec", "share"), [("allreduce", 1.02), ("quickstart", 0.16), ("late_updates", 0.05)])

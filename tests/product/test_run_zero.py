@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from launches import READ, lines_in, results_in
 from ports import free_port
 from torchrun import output_of, start
-from zero_runs import DEEPSPEED, SCRIPTS, assert_same_training, results_in, run, with_deepspeed
+from zero_runs import DEEPSPEED, SCRIPTS, assert_same_training, run, with_deepspeed
 
 EXACT = "--spec allreduce --shards host"
 QUICK = ("alone_0", "train_1", "train_2_offload", "train_3", "save_3_adam", "train_3_plusplus")
@@ -27,6 +28,10 @@ AGAINST_DEEPSPEED = (
     "train_2_robin", "train_2_aligned", "train_3_subgroups",
 )  # fmt: skip
 READS = ("read_1", "read_2", "read_3", "read_2_offload")
+SUMS = (
+    "combine_3_tensor", "combine_3_master3", "combine_2_master2", "combine_1_groups",
+    "combine_2_state", "combine_3_inner",
+)  # fmt: skip
 SAVES = ("save_1_adam", "save_2_adam", "save_3_bf16_frozen", "save_2_local", "save_3_local")
 REFUSED = {
     "pipeline_1": "a pipeline",
@@ -40,7 +45,8 @@ LAUNCHES = (
     AGAINST_DEEPSPEED[:14],
     AGAINST_DEEPSPEED[14:],
     ("load_3", *READS),
-    (*SAVES, *REFUSED, "noise_2", "older_3"),
+    (*SUMS, "combine_3_tensor_replica", "combine_3_count"),
+    (*SAVES, *REFUSED, "noise_2", "noise_2_late", "older_3"),
 )
 """The cases that share their processes. One launch with all cases could exceed HANG on a busy machine."""
 
@@ -60,6 +66,7 @@ def without_relaxc(case: str) -> dict[str, Any]:
 def check_checkpoint(found: dict[str, Any]) -> None:
     assert len(found["written"]) == len(set(found["written"])) and found["are_exports_right"], found["written"]
     assert found["resumed"]["bits"] == found["continued"]["bits"] and found["resumed"]["are_equal"]
+    assert not found["needs_relaxc"]
 
 
 # --- one launch for `make test`
@@ -70,6 +77,7 @@ def test_each_stage_shards_within_a_host_and_trains_as_one_process_does(case: st
     found = run(EXACT, *QUICK)
     assert found[case]["shards"] == 2 and found[case]["log"].count("attached allreduce") == 1, found[case]["log"]
     assert_same_training(found[case], found["alone_0"])
+    assert READ not in found[case]["output"]
 
 
 def test_a_checkpoint_has_one_writer_for_each_file_and_resumes() -> None:
@@ -117,6 +125,28 @@ def test_the_script_reads_the_gradient_of_all_replicas(case: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("case", SUMS)
+def test_a_sum_of_partitions_over_all_ranks_is_refused(case: str) -> None:
+    (line,) = lines_in(with_allreduce(case)["error"], "combines a value of the local shards")
+    assert "all_reduce(total" in line
+
+
+@pytest.mark.slow
+def test_a_sum_within_a_replica_is_right_and_a_count_gets_a_warning() -> None:
+    within = with_allreduce("combine_3_tensor_replica")
+    assert within["total"] == pytest.approx(within["whole"], rel=1e-5)
+    (line,) = lines_in(with_allreduce("combine_3_count")["log"], READ)
+    assert "ds_tensor.numel()" in line
+
+
+@pytest.mark.slow
+def test_a_replica_that_spans_hosts_resumes_after_their_folders_are_merged() -> None:
+    for found in run("--spec allreduce --shards 2", "spread_2", "spread_3_local").values():
+        assert re.match(r"RX0494: .*\s.*merge the folders of all hosts", found["refusal"])
+        assert found["resumed"]["bits"] == found["continued"]["bits"]
+
+
+@pytest.mark.slow
 def test_a_number_of_shards_need_not_be_the_ranks_of_a_host() -> None:
     cases = ("train_1", "train_2_offload", "train_3")
     found = run("--spec allreduce --shards 1", "alone_0", *cases, "save_3_adam")
@@ -155,6 +185,7 @@ def test_trainer_loads_trains_evaluates_saves_and_resumes() -> None:
     found, expected = (run(options, "full", "resumed", "lora", script="libraries") for options in (EXACT, None))
     for case in ("full", "lora"):
         assert "attached allreduce" in found[case]["log"] and "no effect" not in found[case]["output"]
+        assert READ not in found[case]["output"]
         assert_same_training(found[case], expected[case], 1e-4)
         assert found[case]["losses"] == pytest.approx(expected[case]["losses"], rel=1e-4)
         assert found[case]["saved"] == pytest.approx(expected[case]["saved"], rel=1e-4)
@@ -229,6 +260,11 @@ def test_a_delay_and_local_steps_are_refused(spec: str) -> None:
 @pytest.mark.slow
 def test_an_optimizer_that_differs_between_ranks_is_refused_after_its_first_step() -> None:
     assert re.match("RX0605: .* before step 2", with_allreduce("noise_2")["error"])
+
+
+@pytest.mark.slow
+def test_the_replicas_are_compared_at_regular_intervals() -> None:
+    assert re.match("RX0605: .* before step 6", with_allreduce("noise_2_late")["error"])
 
 
 @pytest.mark.slow

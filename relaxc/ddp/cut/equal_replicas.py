@@ -27,6 +27,11 @@ COMPARE_EVERY = 128
 """The number of steps between two comparisons. The steps 1, 2, 4, ..., 64 have a comparison too."""
 
 
+def is_compared(step: int) -> bool:
+    """Whether the replicas are compared before this step."""
+    return step % COMPARE_EVERY == 0 or (step < COMPARE_EVERY and step.bit_count() == 1)
+
+
 class CutModels:
     """Compares the models on one cut mesh, and copies the first replica to the others. The methods are collective."""
 
@@ -59,7 +64,7 @@ class CutModels:
 
     def before_step(self, step: int) -> None:
         """Repair replicas that have come to differ. Raises ModelError (RX0496) if they differ twice in a row."""
-        if step % COMPARE_EVERY and step.bit_count() > 1:
+        if not is_compared(step):
             return
         # With local steps, a running average of the weights differs by design.
         expects_equal = all(worker.runner.scheduled.manifest.keeps_replicas_equal for worker in attached_workers())

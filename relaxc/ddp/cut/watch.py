@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 from functools import cache, wraps
-from types import FrameType
 from typing import Any
 
 import torch
@@ -18,11 +17,13 @@ from torch.optim import Optimizer
 from relaxc.ddp.cut import sums
 from relaxc.ddp.cut.equal_replicas import CutModels
 from relaxc.ddp.cut.loads import move_state
-from relaxc.ddp.cut.local_parts import LocalParts
+from relaxc.ddp.cut.local_parts import note_read, watch_attribute
 from relaxc.ddp.cut.meshes import NAMES, Cut, is_cut
 from relaxc.training.model.sharded_parameter import sharded_parameters
 from relaxc.training.model.step_watchers import watch_steps
 from relaxc.training.model.training_objects import parameters_of
+
+REMEDY = "sum over the last dimension of `parameter.device_mesh`, or use `full_tensor()` or `clip_grad_norm_`"
 
 
 class MeshWatch:
@@ -31,19 +32,16 @@ class MeshWatch:
     def __init__(self, cut: Cut) -> None:
         self.cut = cut
         self.models = CutModels(cut)
-        self.parts = LocalParts(cut)
         self._steps = 0
 
     def before_first_pass(self, model: nn.Module) -> None:
         """Begin the checks anew, since each model may have a loop of its own."""
         self.models.refuse_flat_weights(model)
         self.models.before_first_pass()
-        self.parts.start_checks()
         self._steps = 0
 
-    def before_step(self, optimizer: Optimizer) -> None:
+    def before_step(self) -> None:
         self._steps += 1
-        self.parts.before_step(optimizer)
         self.models.before_step(self._steps)
 
 
@@ -61,7 +59,6 @@ def watch_modules(modules: Sequence[nn.Module], cut: Cut) -> None:
         module.register_load_state_dict_pre_hook(lambda _, state, prefix, *_rest: move_state(cut, state, prefix))  # type: ignore[no-untyped-call]
         for mesh in {weight.device_mesh for weight in sharded_parameters(module) if is_cut(weight)}:  # type: ignore[attr-defined]
             _watches[mesh] = watch
-            watch.parts.add_mesh(mesh)
     watch.models.add(modules)
 
 
@@ -73,6 +70,8 @@ def _watches_of(weights: Sequence[Any]) -> list[MeshWatch]:
 @cache
 def _change_torch() -> None:
     watch_steps(_before_step)
+    sums.watch_collectives()
+    watch_attribute(DTensor, "_local_tensor", _copies_of)
     FSDPState._lazy_init = _with_first_pass(FSDPState._lazy_init)  # type: ignore[method-assign, assignment]  # noqa: SLF001
     Optimizer.load_state_dict = _with_moved_states(Optimizer.load_state_dict)  # type: ignore[method-assign]
     DTensor.to_local = _with_noted_reads(DTensor.to_local)  # type: ignore[method-assign]
@@ -80,7 +79,7 @@ def _change_torch() -> None:
 
 def _before_step(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
     for watch in _watches_of(list(parameters_of(optimizer))):
-        watch.before_step(optimizer)
+        watch.before_step()
 
 
 def _with_first_pass(lazy_init: Callable[[Any], None]) -> Callable[[Any], None]:
@@ -90,6 +89,8 @@ def _with_first_pass(lazy_init: Callable[[Any], None]) -> Callable[[Any], None]:
             model = state._modules[0]  # noqa: SLF001
             for watch in _watches_of(sharded_parameters(model)):
                 watch.before_first_pass(model)
+        if not torch.compiler.is_compiling():
+            sums.stop_checks()  # FSDP calls this method before each forward pass.
         lazy_init(state)
 
     return replaced
@@ -113,14 +114,16 @@ def _with_moved_states(load_state_dict: Callable[..., None]) -> Callable[..., No
 def _with_noted_reads(to_local: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
     @wraps(to_local)
     def replaced(tensor: DTensor, **options: Any) -> torch.Tensor:
-        if not torch.compiler.is_compiling() and sums.is_script(caller := sys._getframe(1)):  # noqa: SLF001
-            _note_read(tensor, caller)
+        if not torch.compiler.is_dynamo_compiling():
+            note_read(sys._getframe(1), _copies_of, tensor)  # noqa: SLF001
         return to_local(tensor, **options)
 
     return replaced
 
 
-def _note_read(tensor: DTensor, caller: FrameType) -> None:
+def _copies_of(tensor: DTensor) -> sums.Copies | None:
+    """Return the copies of a tensor's local part, or None unless a cut mesh divides this tensor."""
     mesh: Any = tensor.device_mesh
-    if mesh in _watches and not tensor.placements[mesh.mesh_dim_names.index(NAMES[1])].is_replicate():
-        _watches[mesh].parts.note_read(caller)
+    if mesh not in _watches or tensor.placements[mesh.mesh_dim_names.index(NAMES[1])].is_replicate():
+        return None
+    return sums.Copies(_watches[mesh].cut.peers, REMEDY)

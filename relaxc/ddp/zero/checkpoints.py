@@ -51,27 +51,27 @@ def _check_and_load(engine: Any, shards: int, load: Callable[..., Any], *args: A
     """Check a checkpoint, and then load it with DeepSpeed's method `load`. Collective.
 
     Raises:
-        ModelError: (RX0494) Only some ranks see the checkpoint, or it has another number of shards.
+        ModelError: (RX0494) Only some ranks see the whole checkpoint, or it has another number of shards.
     """
     options = _options_of(load, args, kwargs)
     is_universal = engine.load_universal_checkpoint()
     folder = _folder(Path(options["load_dir"]), options["tag"], "latest_universal" if is_universal else "latest")
-    own = (str(folder and folder.name), _count_shards(folder))
+    files = sorted(file.name for file in folder.glob("*zero_pp_rank_*_optim_states.pt")) if folder else []
     found: list[Any] = [None] * dist.get_world_size()
-    dist.all_gather_object(found, own)
+    dist.all_gather_object(found, (folder and folder.name, files))
     if other := next((rank for rank, seen in enumerate(found) if seen != found[0]), None):
         raise ModelError(
             "RX0494",
             f"ranks 0 and {other} don't find the same checkpoint in {options['load_dir']}",
-            "copy the folder to each host, since only the first replica saves. With `use_node_local_storage` in "
-            "DeepSpeed's section `checkpoint`, each host saves its own copy",
+            "merge the folders of all hosts, and copy the result to each host. To avoid this, save to common storage, "
+            "or, if a replica fits into one host, set `use_node_local_storage` in DeepSpeed's section `checkpoint`",
         )
     skips_optimizer = options["load_module_only"] or not options["load_optimizer_states"]
     needs_same_shards = not is_universal and (engine.zero_optimization_stage() == 3 or not skips_optimizer)
-    if needs_same_shards and own[1] not in (0, shards):
+    if needs_same_shards and len(files) not in (0, shards):
         raise ModelError(
             "RX0494",
-            f"the checkpoint {folder} has {own[1]} shards, and a replica of this run has {shards}",
+            f"the checkpoint {folder} has {len(files)} shards, and a replica of this run has {shards}",
             f"convert it with `python -m deepspeed.checkpoint.ds_to_universal --input_folder {folder} --output_folder "
             f'{folder}_universal`, and set "checkpoint": {{"load_universal": true}} in DeepSpeed\'s configuration',
         )
@@ -83,7 +83,3 @@ def _folder(parent: Path, tag: object, file_with_tag: str) -> Path | None:
     if tag is None and (parent / file_with_tag).is_file():
         tag = (parent / file_with_tag).read_text().strip()
     return parent / str(tag) if tag is not None and (parent / str(tag)).is_dir() else None
-
-
-def _count_shards(folder: Path | None) -> int:
-    return 0 if folder is None else len(list(folder.glob("*zero_pp_rank_*_optim_states.pt")))

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import nn
 
 from relaxc.choice.replicas import Replicas
+from relaxc.ddp.cut.equal_replicas import is_compared
 from relaxc.ddp.models import GivenModel, ModelWithChoice, limit_of
 from relaxc.ddp.wrapper import plan_of
 from relaxc.ddp.zero import internals
@@ -113,7 +114,7 @@ class ZeroExchange:
 
     def _step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._steps += 1
-        if self._steps.bit_count() == 1:  # steps 1, 2, 4, 8, ...
+        if is_compared(self._steps):
             self._compare_replicas()
         self.run()
         return step(*args, **kwargs)

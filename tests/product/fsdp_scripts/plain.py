@@ -8,9 +8,11 @@ import hashlib
 import json
 import os
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import torch
 import torch.distributed as dist
+import torch.distributed._functional_collectives as functional
 import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed._composable import replicate, replicate_with_fsdp
@@ -23,7 +25,7 @@ from torch.distributed.fsdp import (
     fully_shard,
     register_fsdp_forward_method,
 )
-from torch.distributed.tensor import DTensor, Shard, distribute_module, distribute_tensor
+from torch.distributed.tensor import DTensor, Partial, Shard, distribute_module, distribute_tensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 dist.init_process_group("gloo")
@@ -358,26 +360,74 @@ def metrics():
 
     def passes(model, step):
         ordinary(model, step)
+        model.head.weight.to_local()
         accuracy = [[1, 2, 1, 2], [2, 2, 3, 1], [4, 3, 4, 3]][step % 3][RANK] / 7
         memory = 1.23 + 0.01 * (RANK % 2)
         for value in (accuracy, memory):
             dist.all_reduce(torch.tensor(value))
-        model.head.weight.to_local()
         dist.all_reduce(torch.tensor(10.8125 + (RANK % 2 if step == 0 else RANK) / 16))  # a loss in bf16
+        dist.all_reduce(squares_of(model), dist.ReduceOp.MAX)
+        dist.all_reduce(squares := squares_of(model), group=model.head.weight.device_mesh.get_group(1))
+        dist.all_reduce(squares)  # a value of the whole model
+        dist.all_reduce(torch.tensor(1.0) if RANK == 0 else squares_of(model))  # Only some ranks read.
 
     return train(make(None), passes, range(5))
 
 
-def private_norm():
-    """Sum a loss and a norm in one line, without `to_local`, in a loop with two optimizers."""
-    model = make(None)
-    optimizers = [torch.optim.AdamW(p for p in model.parameters() if p.ndim == ndim) for ndim in (1, 2)]
-    for step in range(3):
-        (loss := loss_of(model, batch(step))).backward()
-        for value in (loss.detach(), sum(p.grad._local_tensor.square().sum() for p in model.parameters())):
-            dist.all_reduce(value)
-        for optimizer in optimizers:
-            optimizer.step()
+def squares_of(model):
+    return sum(p.grad._local_tensor.square().sum() for p in model.parameters())
+
+
+def in_thread(function, *arguments):
+    with ThreadPoolExecutor() as threads:
+        return threads.submit(function, *arguments).result()
+
+
+WRONG_SUMS = {
+    "single": lambda squares, _: dist.all_reduce(squares),
+    "packed": lambda squares, loss: dist.all_reduce(torch.stack([loss, squares])),
+    "asynchronous": lambda squares, _: dist.all_reduce(squares, async_op=True),
+    "threaded": lambda squares, _: in_thread(dist.all_reduce, squares),
+    "gathered": lambda squares, _: dist.all_gather(list(torch.empty(4)), squares),
+    "gathered_into": lambda squares, _: dist.all_gather_into_tensor(torch.empty(4), squares.view(1)),
+    "functional": lambda squares, _: functional.all_reduce(squares, "sum", dist.group.WORLD),
+    "partial": lambda squares, _: DTensor.from_local(squares, init_device_mesh("cpu", (4,)), [Partial()]).full_tensor(),
+}
+
+
+def late_sum(combine):
+    """Combine the local gradients only once, in the seventh step."""
+    model = train(make(None), steps=range(6))
+    (loss := loss_of(model, batch(6))).backward()
+    combine(squares_of(model), loss.detach())
+    return model
+
+
+def without_reads():
+    """Use only DTensors, also in compiled code, and sum a value that depends on the shard."""
+
+    def passes(model, step):
+        clipped(model, step)
+        total = torch.compile(lambda gradient: gradient.square().sum(), backend="aot_eager")(model.head.weight.grad)
+        total = total.full_tensor() + model.head.bias.grad.norm().full_tensor() + RANK % 2
+        torch.compile(lambda x: dist.all_reduce(x, op=dist.ReduceOp.SUM), backend="aot_eager", fullgraph=True)(total)
+        dist.all_reduce(torch.tensor(RANK % 2 + 0.3).sin())
+
+    optimizer = torch.optim.AdamW((model := make(None, width=4)).head.parameters())
+    optimizer.step = torch.compile(optimizer.step, backend="eager")
+    return train(torch.compile(model, backend="eager"), passes, range(2), optimizer)
+
+
+def compiled_reads():
+    def public(gradient):
+        return gradient.to_local().square().sum()
+
+    def private(gradient):
+        return gradient._local_tensor.square().sum()
+
+    ordinary(model := make(None), 0)
+    for function in (public, private):
+        torch.compile(function, backend="aot_eager", fullgraph=True)(model.head.weight.grad)
     return model
 
 
@@ -451,7 +501,9 @@ CASES = {
     "norm_over_first": lambda: own_norm(lambda mesh: mesh.get_group(0)),
     "norm_over_last": lambda: own_norm(lambda mesh: mesh.get_group(mesh.ndim - 1)),
     "metrics": metrics,
-    "private_norm": private_norm,
+    **{f"sum_{name}": lambda combine=combine: late_sum(combine) for name, combine in WRONG_SUMS.items()},
+    "without_reads": without_reads,
+    "compiled_reads": compiled_reads,
     "distributed": lambda: distributed(load=True),
     "assigned": lambda: distributed(load=False),
     "save_by_rank": lambda: files_of_ranks(resumes=False),

@@ -10,6 +10,7 @@ import os
 import shutil
 import sys
 from pathlib import Path
+from unittest.mock import patch
 
 import deepspeed
 import shims  # noqa: F401
@@ -196,6 +197,45 @@ def part(stage, words):
     return run_steps(engine, words, before_step=lambda: safe_get_local_grad(engine.module.gain))
 
 
+PARTITIONS = {
+    "tensor": lambda engine: [p.ds_tensor for p in engine.parameters()],
+    "master2": lambda engine: engine.optimizer.single_partition_of_fp32_groups,
+    "master3": lambda engine: engine.optimizer.fp32_partitioned_groups_flat,
+    "groups": lambda engine: [p for group in engine.optimizer.param_groups for p in group["params"]],
+    "state": lambda engine: [state["momentum_buffer"] for state in engine.optimizer.state.values()],
+    "inner": lambda engine: [state["momentum_buffer"] for state in engine.basic_optimizer.state.values()],
+}
+
+
+def combine(stage, words):
+    """Sum the squares of the partitions once, over all ranks or within a "replica". With "count", sum their sizes."""
+    run_steps(engine := start(stage, []), [], 1)
+    if "count" in words:
+        total = torch.tensor(sum(p.ds_tensor.numel() for p in engine.parameters()))
+    else:
+        total = sum(part.detach().square().sum() for part in PARTITIONS[words[0]](engine))
+    deepspeed.comm.all_reduce(total, group=engine.optimizer.dp_process_group if "replica" in words else None)
+    return {"total": total.item(), "whole": sum(w.square().sum().item() for w in weights_of(engine.module).values())}
+
+
+def spread(stage, words):
+    """Save on 4 hosts that have one rank and one folder each. Resume before and after the folders are merged."""
+    with patch.dict(os.environ, LOCAL_RANK="0"):
+        engine, resumed = start(stage, words), start(stage, words)
+    folders = [f"{stage}_on_host_{rank}" for rank in range(dist.get_world_size())]
+    own, refusal = folders[dist.get_rank()], ""
+    run_steps(engine, words, 1)
+    engine.save_checkpoint(own)
+    try:
+        resumed.load_checkpoint(own)
+    except Exception as error:  # noqa: BLE001 - the script knows nothing of relaxc
+        refusal = str(error)
+    for folder in folders:
+        shutil.copytree(folder, f"{own}_merged", dirs_exist_ok=True)
+    resumed.load_checkpoint(f"{own}_merged")
+    return {"refusal": refusal, "continued": run_steps(engine, words, 1), "resumed": run_steps(resumed, words, 1)}
+
+
 def save(stage, words):
     """Save after 2 steps, and go on both with this engine and with a new one that has loaded the checkpoint."""
     folder = "_".join([str(stage), *words]) + (os.environ["GROUP_RANK"] if "local" in words else "")
@@ -214,6 +254,7 @@ def save(stage, words):
     resumed.load_checkpoint(folder)  # The file `latest` has the tag.
     return {
         "written": [path for paths in all_written for path in paths],
+        "needs_relaxc": any(b"relaxc." in Path(path).read_bytes() for path in written),
         "are_exports_right": all(torch.equal(state[n].to(w), w) for state in exported for n, w in weights.items()),
         "continued": run_steps(engine, words, 2),
         "resumed": run_steps(resumed, words, 2),
@@ -242,11 +283,16 @@ def convert(folder, converted):
 
 
 def noise(stage, words):
-    """Let each rank add its own noise to its partition, as an optimizer with stochastic rounding does."""
+    """Let each rank add its own noise to its partition, as an optimizer with stochastic rounding does.
+
+    With "late", the noise begins in step 5, and relaxc compares the replicas every 3 steps.
+    """
     engine = start(stage, words)
+    run_steps(engine, words, 4 if "late" in words else 0)
     master = engine.basic_optimizer.param_groups[0]["params"][0].data
     engine.basic_optimizer.register_step_post_hook(lambda *_: master.add_(torch.randn_like(master), alpha=1e-3))
-    return run_steps(engine, words)
+    with patch("relaxc.ddp.cut.equal_replicas.COMPARE_EVERY", 3):
+        return run_steps(engine, words)
 
 
 def older(stage, words):

@@ -1,0 +1,37 @@
+"""Notices where a script reads ZeRO's partitions, so that relaxc/ddp/cut/ checks how the script combines them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import nn
+
+from relaxc.ddp.cut import sums
+from relaxc.ddp.cut.local_parts import WatchedList, watch_attribute
+from relaxc.ddp.zero.replicas import own_groups
+
+OF_OPTIMIZERS = (
+    "averaged_gradients", "fp16_partitioned_groups", "fp16_partitioned_groups_flat", "fp32_partitioned_groups_flat",
+    "grad_partitions_flat_buffer", "norm_for_param_grads", "parallel_partitioned_bit16_groups", "params_in_partition",
+    "single_partition_of_fp32_groups", "state",
+)  # fmt: skip
+REMEDY = "use DeepSpeed's `safe_get_full_*` functions, or sum parts of weights over `engine.optimizer.dp_process_group`"
+
+
+def watch_parameters() -> None:
+    sums.watch_collectives()
+    for name in ("ds_tensor", "_hp_mapping"):
+        watch_attribute(nn.Parameter, name, _copies)
+
+
+def watch_optimizer(engine: Any) -> None:
+    engine.register_forward_pre_hook(sums.stop_checks)
+    for name in OF_OPTIMIZERS:
+        watch_attribute(engine.optimizer.__class__, name, _copies)
+    watch_attribute(engine.basic_optimizer.__class__, "state", _copies)
+    for group in engine.basic_optimizer.param_groups:  # Stages 1 and 2 have put partitions in place of the parameters.
+        group["params"] = WatchedList(group["params"], _copies)
+
+
+def _copies(_owner: Any) -> sums.Copies | None:
+    return None if (groups := own_groups()) is None else sums.Copies(groups.peers, REMEDY)

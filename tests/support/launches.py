@@ -1,0 +1,52 @@
+"""Runs the cases of a script of sharded training on 2 hosts of 2 ranks, and reads their results."""
+
+from __future__ import annotations
+
+import json
+import linecache
+import re
+import sys
+from collections.abc import Sequence
+from contextlib import chdir
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pytest
+from torchrun import ROOT, output_of, start
+
+from relaxc.tools.hosts.hosts import Link, Unavailable, linked_hosts
+
+LAUNCH = ROOT / "tests" / "product" / "fsdp_scripts" / "launch.py"
+READ = "takes a rank's part of a tensor"
+"""The warning about a line that reads a local part."""
+
+
+def launch(
+    options: str | None, imports: str, script: Path, cases: Sequence[str], network: str = "", folder: Path | None = None
+) -> dict[str, Any]:
+    """Run the cases under `relaxc run` with these `options`, or without relaxc, and return `results_in` the output."""
+    command = [str(LAUNCH), imports, str(script), *cases]
+    if options is not None:
+        command = ["-m", "relaxc", "run", *options.split(), "--", sys.executable, *command]
+    if network:
+        try:
+            with linked_hosts(2, Link(1000)):
+                pass
+        except Unavailable as error:
+            pytest.skip(f"hosts cannot be made here: {error}")
+        command = ["-m", "relaxc", "hosts", "--hosts", "2", "--network", network, "--", sys.executable, *command]
+    with TemporaryDirectory() as temporary, chdir(folder or temporary):
+        return results_in(output_of(start(*command)))
+
+
+def results_in(output: str) -> dict[str, Any]:
+    """Return the result of each case, with the `log` before it and the whole `output`."""
+    found = re.findall(r"(.*?)^case (\w+) ([^\n]*)$", output, re.MULTILINE | re.DOTALL)
+    assert found, output
+    return {name: {**json.loads(result), "log": log, "output": output} for log, name, result in found}
+
+
+def lines_in(text: str, words: str) -> list[str]:
+    """Return the lines of source code that `text` names directly before these `words`."""
+    return [linecache.getline(file, int(line)) for file, line in re.findall(rf"(\S+):(\d+) {words}", text)]
