@@ -70,6 +70,9 @@ def invent_for_shipped_ladder(monkeypatch: pytest.MonkeyPatch | None = None, **c
 
 
 def invented_in_inquiries() -> Any:
-    """Return a patch with which each background process calls `invent_for_shipped_ladder` first."""
-    first = "import efficiencies; efficiencies.invent_for_shipped_ladder(); "
+    """Return a patch with which each background process calls `invent_for_shipped_ladder` first.
+
+    `late_gradients` is UNLIKELY there, since the longer steps of a busy machine would otherwise hide its exchange.
+    """
+    first = "import efficiencies; efficiencies.invent_for_shipped_ladder(late_gradients=efficiencies.UNLIKELY); "
     return patch.object(background, "PROGRAM", first + background.PROGRAM)
