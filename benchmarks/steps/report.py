@@ -6,9 +6,10 @@ from statistics import median
 from benchmarks.support.results import Results, Row
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
+from relaxc.planner import ladder
 
-SCRIPTS = ("links", "tracing", "processor_time", "choice", "overhead")
-LINKS, TRACING, PROCESSOR, CHOICE, OVERHEAD = Results.of_scripts(__file__, *SCRIPTS)
+SCRIPTS = ("links", "link_limit", "tracing", "processor_time", "choice", "overhead")
+LINKS, LINK_LIMIT, TRACING, PROCESSOR, CHOICE, OVERHEAD = Results.of_scripts(__file__, *SCRIPTS)
 CHOSEN, FIRST_TIMED_STEP = "relaxc run --up-to fastest", 30
 HIDDEN, NEAR_BEST = 1.1, 1.1
 """The bounds of a step relative to its computing, and of a time to a loss relative to the best rung's time."""
@@ -17,6 +18,11 @@ SLOW_MBIT = 1000
 LONGEST_DDP_STEP = 5
 """If a run without a spec took more seconds than this for a step with `allreduce`, that step stands for DDP's step."""
 ALONE, SPECS = "no exchange", ("quickstart", "late_gradients", "late_updates")
+NEAR_BOUND = 1.1
+DEFAULT_TO_LOSS = {1000: 2.0, 10_000: 1.08}
+"""By the link's Mbit/s, the bound of the default's time to a loss, relative to computing alone."""
+TORCHFT_TO_LOSS = 1.59
+"""The same ratio for torchft's DiLoCo at 1 Gbit/s, from the study of peers."""
 
 
 def _cluster(row: Row) -> str:
@@ -28,6 +34,34 @@ def links() -> str:
     header = ["seconds of a step", ALONE, "DDP", *(f"`{spec}`" for spec in SPECS)]
     rows = ([_cluster(row), *(f"{median(row[name]):.2f}" for name in (ALONE, "DDP", *SPECS))] for row in LINKS.rows())
     return table(header, rows)
+
+
+def _relative_time_to_loss(row: Row, spec: str) -> float:
+    return median(row[spec]) / median(row[ALONE]) / ladder.efficiency_of(spec, row["hosts"]).median
+
+
+def link_limit() -> str:
+    def cells(row: Row, spec: str) -> list[str]:
+        step = median(row[spec])
+        bounds = (f"{bound:.3f} s ({step / bound:.2f})" for bound in row["bounds"][spec].values())
+        return [_cluster(row), f"`{spec}`", f"{step:.3f} s", *bounds, f"{_relative_time_to_loss(row, spec):.2f}"]
+
+    header = ["cluster", "plan", "step", "bound of the bytes", "bound of the gradients", "time to a loss"]
+    return table(header, (cells(row, spec) for row in LINK_LIMIT.rows() for spec in row["bounds"]))
+
+
+def _bounds_of_link_limit() -> Iterator[tuple[str, tuple[float, float]]]:
+    """Yield the name of each target of the plans that round gradients, with its bound and its measurement."""
+    default_tier = ladder.shipped().specs[1 : ladder.shipped().limit() + 1]
+    for row in LINK_LIMIT.rows():
+        for spec in default_tier:
+            ratio = median(row[spec]) / row["bounds"][spec]["bytes"]
+            yield f"`{spec}` on {_cluster(row)}: step relative to the bound of the bytes", (NEAR_BOUND, ratio)
+        to_loss = {spec: _relative_time_to_loss(row, spec) for spec in row["bounds"]}
+        name = f"on {_cluster(row)}: time to a loss relative to computing alone"
+        yield f"the default {name}", (DEFAULT_TO_LOSS[row["mbit"]], min(to_loss[spec] for spec in default_tier))
+        if row["mbit"] == SLOW_MBIT:
+            yield f"rounded gradients {name}", (TORCHFT_TO_LOSS, min(to_loss.values()))
 
 
 def _traced_and_untraced(reverse: bool) -> tuple[float, float]:
@@ -118,9 +152,10 @@ def targets() -> Iterator[Target]:
             for name, row in OVERHEAD.one().items()
         },
         **dict(_bounds_of_choice()),
+        **dict(_bounds_of_link_limit()),
     }
     return (Target(name, bound, measured, at_most=True) for name, (bound, measured) in bounds.items())
 
 
-TEXTS = {"links": links, "tracing": tracing, "processor_time": processor_time, "choice": choice, "overhead": overhead}
+TEXTS = {text.__name__: text for text in (links, link_limit, tracing, processor_time, choice, overhead)}
 PLOTS = {}

@@ -91,10 +91,10 @@ def prepare(methods: Mapping[str, Method], scale: int) -> None:
         scaled_plan(spec, scale)
 
 
-def time_steps(cluster: Cluster, methods: Mapping[str, Method]) -> Row:
+def time_steps(cluster: Cluster, methods: Mapping[str, Method], scale: int = SCALE) -> Row:
     """Return the seconds of a step of each method in each round."""
-    prepare(methods, SCALE)
-    return on_cluster(cluster, partial(_in_turns, cluster, methods))
+    prepare(methods, scale)
+    return on_cluster(cluster, partial(_in_turns, cluster, methods, scale), scale)
 
 
 def on_cluster(cluster: Cluster, function: Callable[[], Row], scale: int = SCALE) -> Row:
@@ -102,11 +102,11 @@ def on_cluster(cluster: Cluster, function: Callable[[], Row], scale: int = SCALE
     return on_workers(function, cluster.hosts * cluster.per_host, cluster.link(scale), cluster.per_host)
 
 
-def _in_turns(cluster: Cluster, methods: Mapping[str, Method]) -> Row:
+def _in_turns(cluster: Cluster, methods: Mapping[str, Method], scale: int) -> Row:
     steps = {}
     for name, method in methods.items():
         torch.manual_seed(0)
-        steps[name] = make_step(method, gpt2(SCALE, cluster.seconds, method.reverse), SCALE)
+        steps[name] = make_step(method, gpt2(scale, cluster.seconds, method.reverse), scale)
         steps[name]()
     rounds = [{name: _turn(step, methods[name].spec) for name, step in steps.items()} for _ in range(ROUNDS)]
     return {name: [each[name] for each in rounds] for name in steps}

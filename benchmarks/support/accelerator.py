@@ -125,7 +125,9 @@ def gpt2_layers(scale: int, blocks: int = 12) -> Layers:
     width = round(768 / scale**0.5)
     by_module: dict[str, list[tuple[int, ...]]] = {}
     for parameter in gpt2_parameters(blocks, width, 50257 * width // 768, 1024 * width // 768):
-        by_module.setdefault(parameter.name.rpartition(".")[0], []).append(parameter.shape)
+        # Vectors must shrink as much as matrices do, since plans send them with more bits.
+        shape = parameter.shape if len(parameter.shape) > 1 else (max(1, round(parameter.elements / scale**0.5)),)
+        by_module.setdefault(parameter.name.rpartition(".")[0], []).append(shape)
     shapes = list(by_module.values())
     work = [torch.Size(each[0]).numel() for each in shapes]
     work = [0, 0, *work[2:-1], work[0]]  # embeddings are looked up, but the output layer multiplies by the first one

@@ -135,10 +135,10 @@ def _candidate(prediction: Prediction) -> Candidate:
 
 
 def period_of(manifest: Manifest, workers: int) -> int:
-    """Return the steps after which a plan has exchanged each of its parameters."""
+    """Return the steps after which a plan has exchanged each of its parameters at least once."""
     from relaxc.planner.predict.programs import periods
 
-    return max((p for program in manifest.programs for p in periods(program, workers)), default=1)
+    return max((min(periods(program, workers), default=1) for program in manifest.programs), default=1)
 
 
 def span_of(manifest: Manifest, workers: int) -> int:

@@ -11,7 +11,7 @@ from references.harness.codes import Code, two_means
 from references.harness.means import Squeeze
 from references.harness.team import Given, Team, place
 
-DECAY, RAMP = 0.01, 300
+DECAY, RAMP = 0.01, 20
 TWO_BITS = partial(two_means, block=64)
 
 
@@ -31,10 +31,10 @@ def take_back_decay(team: Team, unsent: list[torch.Tensor], steps: float) -> lis
 
 def rule(team: Team, given: Given, period: int = 2, code: Code = TWO_BITS, boost: float = 2) -> Iterator[None]:
     squeeze, corrections = Squeeze(code, route="auto"), {}
-    highest, common = min(boost, len(team), max(len(team), 3) ** 0.25), team[0].weight
+    highest, common = min(boost, len(team) ** 0.4), team[0].weight
     unsent = [torch.zeros_like(w.weight) for w in team]
     for t in range(1, 10**6):
-        factor = 1 + (highest - 1) * min(1, t / RAMP)
+        factor = 1 + (highest - 1) * min(1, (t - 1) / RAMP)  # The learning rate has its peak in the first step.
         for rank, worker in enumerate(team):
             before, gradient = worker.weight, worker.gradient
             worker.weight = decayed = common + (before - common) / factor  # the weights that the decay acts on

@@ -1,8 +1,9 @@
-"""The late specs keep the weight decay of DDP, and the settings of `late_rounds` share their kernels."""
+"""The late specs scale the steps of each worker, and keep the weight decay of DDP."""
 
 from __future__ import annotations
 
 from functools import partial
+from itertools import pairwise
 
 import pytest
 import torch
@@ -39,6 +40,50 @@ def decayed(rank: int, workers: int, spec: str, kind: str) -> list[float]:
 def test_the_weights_decay_as_with_ddp(pool: Pool, optimizer: str, spec: str, error: float) -> None:
     for used, unused in pool.run(decayed, 4, spec, optimizer):
         assert (used, unused) == (pytest.approx((1 - RATE * DECAY) ** STEPS, abs=error), pytest.approx(1, abs=1e-5))
+
+
+def factors(rank: int, workers: int, warm_up: int) -> list[float]:
+    """Return for each step the factor by which `late_updates` has multiplied the update of SGD."""
+    model = torch.nn.Linear(1, 1, bias=False, dtype=torch.float64)
+    optimizer = torch.optim.SGD(model.parameters())
+    relaxed = relaxc.compile("relax with late_updates { compress = none }").attach(model, optimizer)
+    rates = [RATE * min(1, step / warm_up) for step in range(1, 4 * warm_up + 30)]
+    own_weights = []
+    for rate in rates:
+        optimizer.param_groups[0]["lr"] = rate
+        output = model(torch.ones(1, dtype=torch.float64))
+        own_weights.append(output.item())
+        output.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    relaxed.detach()
+    return [(before - after) / rate for (before, after), rate in zip(pairwise(own_weights), rates, strict=False)]
+
+
+@pytest.mark.parametrize(("warm_up", "ramp"), [(1, 20), (15, 30)])
+def test_the_steps_get_longer_only_after_the_warm_up(pool: Pool, warm_up: int, ramp: int) -> None:
+    found = pool.run(factors, 2, warm_up)[0]
+    shares = [min(1, max(0, step - warm_up) / ramp) for step in range(1, len(found) + 1)]
+    assert found == pytest.approx([1 + share * (2**0.4 - 1) for share in shares])
+
+
+def with_sites(rank: int, workers: int, spec: str) -> float:
+    """Return how far Adam moves a weight whose gradient is 1 on one worker, and -0.01 on the other."""
+    model = torch.nn.Linear(1, 64, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    optimizer = torch.optim.Adam(model.parameters(), lr=RATE)
+    relaxed = relaxc.compile(spec).attach(model, optimizer)
+    for _ in range(50):
+        model(torch.tensor([-0.01 if rank else 1.0])).sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    relaxed.detach()
+    return -model.weight.mean().item() / (50 * RATE)
+
+
+@pytest.mark.parametrize(("spec", "share_of_ddp"), [("late_updates", 0), ("late_moments", 1)])
+def test_a_shared_second_moment_lets_the_larger_gradient_win(pool: Pool, spec: str, share_of_ddp: float) -> None:
+    assert pool.run(with_sites, 2, spec)[0] == pytest.approx(share_of_ddp, abs=0.2)
 
 
 def test_an_optimizer_needs_no_weight_decay(pool: Pool) -> None:

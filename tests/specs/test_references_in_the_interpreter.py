@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from cases import one_in
 from reference_runs import Weights, close, program_of, reference, simulated, steps_for, text_of, with_links
@@ -36,7 +37,8 @@ class Sgd:
         return {"lr": self.rate, "weight_decay": self.of.decay, "effective_weight_decay": effective}[name]
 
     def state(self, worker: int, parameter: Parameter, name: str) -> Any:
-        raise AssertionError(f"these specs read no {name}")
+        assert name == "second_moment", f"these specs read no {name}"
+        return np.zeros(parameter.elements)
 
 
 def interpreted(spec: str, of: Setup, workers: int, steps: int) -> Weights:

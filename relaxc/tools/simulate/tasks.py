@@ -16,7 +16,7 @@ from relaxc.compiler.numerics.functions import Array
 from relaxc.errors import ModelError, UsageError
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.vectorized import Rows
-from relaxc.training.model.training_objects import setting_of
+from relaxc.training.model.training_objects import SECOND_MOMENT, setting_of, state_key
 from relaxc.user_code import describe, import_object
 
 MakeOptimizer = Callable[[Mapping[str, nn.Parameter]], torch.optim.Optimizer]
@@ -103,7 +103,8 @@ class TorchOptimizer:
     def state(self, worker: int, parameter: Parameter, name: str) -> Array:
         instance = self._of_worker.get(worker, self._shared)
         states = instance.optimizer.state.get(instance.tensors[parameter.number])
-        if states is None:  # optimizers of torch make their states in the first step
+        name = state_key(states or {}, name)
+        if states is None or name == SECOND_MOMENT:  # optimizers of torch make their states in the first step
             return np.zeros(parameter.elements)
         if not isinstance(states.get(name), torch.Tensor):
             raise self._missing(name)

@@ -22,6 +22,8 @@ from relaxc.training.remedies import or_plain_delay
 
 USED_BY_STEP = ("weight_decay", "momentum")
 """Settings that have no effect if a program updates the weights in place of the optimizer and doesn't read them."""
+SECOND_MOMENT = "second_moment"
+"""A program reads Adam's or RMSprop's mean of the squared gradients by this name. It is 0 with any other optimizer."""
 NUMBER = int | float | torch.Tensor
 
 
@@ -223,13 +225,21 @@ def _numbers(group: dict[str, Any]) -> Iterator[tuple[str, Any]]:
             yield key, plain
 
 
+def state_key(states: Mapping[str, Any], name: str) -> str:
+    """Return the key of the state that a program reads as `optimizer.NAME`, among the `states` of a parameter."""
+    if name != SECOND_MOMENT:
+        return name
+    return next((key for key in ("exp_avg_sq", "square_avg") if key in states), name)
+
+
 def optimizer_state(optimizer: torch.optim.Optimizer | None, parameter: torch.Tensor, name: str) -> torch.Tensor | None:
     """Return this rank's part of a state of the optimizer as a plain tensor, or None before the first step.
 
     Raises ModelError (RX0417) if the optimizer has no such state.
     """
     states = optimizer.state.get(parameter, {}) if optimizer is not None else {}
-    if states and name not in states:
+    name = state_key(states, name)
+    if states and name not in states and name != SECOND_MOMENT:
         message = f"the optimizer keeps no {name}, which the program reads as optimizer.{name}"
         raise ModelError("RX0417", message, f"it keeps {', '.join(sorted(map(str, states)))}")
     if states.get(name) is None:
