@@ -301,9 +301,11 @@ class Chooser(Observer[ChosenModel]):
         wanted = policy.wanted(answer, asked, habits, report.step)
         self._search.build([candidate.rung for candidate in wanted], models)
         unmeasured = [each for each in wanted if self._needs_heterogeneity(each)]
-        if unmeasured and self._sketcher is None:
+        if unmeasured and self._heterogeneity is None and self._sketcher is None:
             self._sketcher = Sketcher.of_models(models)
             self._log.measures_heterogeneity()
+        elif unmeasured and self._heterogeneity is not None and unmeasured == wanted:
+            self._search.stop(keeps_builds=True)  # No other rung waits for its build, so the run asks again.
         chosen = next((each for each in wanted if each.rung in report.ready and each not in unmeasured), None)
         if wanted and chosen is None:
             return
@@ -315,11 +317,12 @@ class Chooser(Observer[ChosenModel]):
             policy.try_later(chosen, before=min(asked, times))  # The builds may have slowed the last steps.
 
     def _needs_heterogeneity(self, candidate: Candidate) -> bool:
-        """Whether a rung must wait for the measurement, which its local steps would distort."""
-        return candidate.has_own_weights and self._heterogeneity is None
+        """Whether a rung must wait for the measurement, which local steps would distort, or for an answer with it."""
+        is_known = self._heterogeneity is not None and has_sites(self._heterogeneity) == self._search.has_sites
+        return candidate.has_own_weights and not is_known
 
     def _take_heterogeneity(self, report: StepReport, models: Sequence[ChosenModel]) -> None:
-        """End the measurement if the report has its result. If the data differ, the planner must be asked again."""
+        """End the measurement if the report has its result."""
         if report.heterogeneity is None:
             return
         self._sketcher = None
@@ -328,7 +331,6 @@ class Chooser(Observer[ChosenModel]):
             model.progress.heterogeneity = report.heterogeneity
         if has_sites(report.heterogeneity):
             self._log.finds_sites(report.heterogeneity)
-            self._search.stop(keeps_builds=True)
 
     def _efficiency_of(self, rung: int, model: ChosenModel) -> Efficiency | None:
         return ladder.efficiency_of(ladder.shipped().specs[rung], model.group.size(), has_sites(self._heterogeneity))

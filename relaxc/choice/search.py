@@ -88,6 +88,8 @@ class Search:
 
     def __init__(self, device: torch.device) -> None:
         self.times: TypicalStep | None = None
+        self.has_sites = False
+        """Whether the question has said that the workers' data differ."""
         self._device = device
         self._cores = SpareCores()
         self._is_idle = False
@@ -103,6 +105,7 @@ class Search:
         if self.times is None:  # During a search, its own processes keep the cores busy.
             self._is_idle = self._cores.are_enough()
         self.times, self._inquiry = times, None  # ends the old process before the new one starts
+        self.has_sites = has_sites
         if dist.get_rank() == 0:
             running = rung or min(model.equivalent_rung for model in models)
             of_models = [tuple(model.parameters.values()) for model in models]

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import loops
 import pytest
@@ -21,6 +22,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 import relaxc
 from relaxc.choice.account import describe
 from relaxc.choice.heterogeneity import MOST_STEPS
+from relaxc.choice.search import Search
 from relaxc.planner import measurements
 
 WAIT = 1.9
@@ -87,6 +89,21 @@ def test_data_by_site_change_the_choice_and_the_log(pool: Pool, sites: str, loop
 @pytest.mark.parametrize("loop", ["plain", "shards"])
 def test_only_a_difference_between_hosts_or_replicas_counts(pool: Pool, sites: str, loop: str) -> None:
     pool.run(choose, 4, "aabb", sites, loop, sites == "aabb")
+
+
+def build_slowly(rank: int, workers: int) -> None:
+    with link_with("ab", "quickstart", "late_updates") as link:
+        training = Training("ab")
+        with patch.object(Search, "ready", []):
+            rungs_of(training.step, link, STEPS)
+        assert count(DIFFER, link) == 1
+        assert "quickstart" in rungs_of(training.step, link, 4)
+    assert rank or len(link.questions) == 1
+
+
+@SLOW
+def test_a_result_before_the_first_build_does_not_delay_the_first_gain_by_a_question(pool: Pool) -> None:
+    pool.run(build_slowly, 2)
 
 
 def measure_without_plan(rank: int, workers: int, loop: str) -> None:
