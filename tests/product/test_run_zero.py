@@ -30,7 +30,7 @@ AGAINST_DEEPSPEED = (
 READS = ("read_1", "read_2", "read_3", "read_2_offload")
 SUMS = (
     "combine_3_tensor", "combine_3_master3", "combine_2_master2", "combine_1_groups",
-    "combine_2_state", "combine_3_inner",
+    "combine_2_state", "combine_3_inner", "combine_2_saved",
 )  # fmt: skip
 SAVES = ("save_1_adam", "save_2_adam", "save_3_bf16_frozen", "save_2_local", "save_3_local")
 REFUSED = {

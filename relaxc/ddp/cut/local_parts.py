@@ -10,7 +10,7 @@ from __future__ import annotations
 import dis
 import sys
 from collections.abc import Callable, Iterable
-from functools import cache
+from functools import cache, wraps
 from types import CodeType, FrameType
 from typing import Any
 
@@ -55,6 +55,20 @@ def watch_attribute(owner: type, name: str, copies_of: CopiesOf) -> None:
 
     skip_code(read.__code__)  # After a graph break, torch.compile would compile this function on its own.
     setattr(owner, name, property(read, stored.__set__, stored.__delete__))
+
+
+@cache
+def watch_method(owner: Any, name: str, copies_of: CopiesOf) -> None:
+    """Call `note_read` when the script calls the method `name` of an instance of `owner`."""
+    method = getattr(owner, name)
+
+    @wraps(method)
+    def watched(instance: Any, *args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_dynamo_compiling():
+            note_read(sys._getframe(1), copies_of, instance)  # noqa: SLF001
+        return method(instance, *args, **kwargs)
+
+    setattr(owner, name, watched)
 
 
 @cache

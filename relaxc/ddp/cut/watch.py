@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Sequence
 from functools import cache, wraps
 from typing import Any
@@ -17,7 +16,7 @@ from torch.optim import Optimizer
 from relaxc.ddp.cut import sums
 from relaxc.ddp.cut.equal_replicas import CutModels
 from relaxc.ddp.cut.loads import move_state
-from relaxc.ddp.cut.local_parts import note_read, watch_attribute
+from relaxc.ddp.cut.local_parts import watch_attribute, watch_method
 from relaxc.ddp.cut.meshes import NAMES, Cut, is_cut
 from relaxc.training.model.sharded_parameter import sharded_parameters
 from relaxc.training.model.step_watchers import watch_steps
@@ -74,7 +73,7 @@ def _change_torch() -> None:
     watch_attribute(DTensor, "_local_tensor", _copies_of)
     FSDPState._lazy_init = _with_first_pass(FSDPState._lazy_init)  # type: ignore[method-assign, assignment]  # noqa: SLF001
     Optimizer.load_state_dict = _with_moved_states(Optimizer.load_state_dict)  # type: ignore[method-assign]
-    DTensor.to_local = _with_noted_reads(DTensor.to_local)  # type: ignore[method-assign]
+    watch_method(DTensor, "to_local", _copies_of)
 
 
 def _before_step(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
@@ -109,16 +108,6 @@ def _with_moved_states(load_state_dict: Callable[..., None]) -> Callable[..., No
         load_state_dict(optimizer, state_dict)
 
     return _disable_dynamo(replaced)
-
-
-def _with_noted_reads(to_local: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
-    @wraps(to_local)
-    def replaced(tensor: DTensor, **options: Any) -> torch.Tensor:
-        if not torch.compiler.is_dynamo_compiling():
-            note_read(sys._getframe(1), _copies_of, tensor)  # noqa: SLF001
-        return to_local(tensor, **options)
-
-    return replaced
 
 
 def _copies_of(tensor: DTensor) -> sums.Copies | None:

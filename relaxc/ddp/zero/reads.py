@@ -7,7 +7,7 @@ from typing import Any
 from torch import nn
 
 from relaxc.ddp.cut import sums
-from relaxc.ddp.cut.local_parts import WatchedList, watch_attribute
+from relaxc.ddp.cut.local_parts import WatchedList, watch_attribute, watch_method
 from relaxc.ddp.zero.replicas import own_groups
 
 OF_OPTIMIZERS = (
@@ -29,6 +29,8 @@ def watch_optimizer(engine: Any) -> None:
     for name in OF_OPTIMIZERS:
         watch_attribute(engine.optimizer.__class__, name, _copies)
     watch_attribute(engine.basic_optimizer.__class__, "state", _copies)
+    for optimizer in (engine.optimizer, engine.basic_optimizer):
+        watch_method(optimizer.__class__, "state_dict", _copies)
     for group in engine.basic_optimizer.param_groups:  # Stages 1 and 2 have put partitions in place of the parameters.
         group["params"] = WatchedList(group["params"], _copies)
 

@@ -203,6 +203,7 @@ PARTITIONS = {
     "master3": lambda engine: engine.optimizer.fp32_partitioned_groups_flat,
     "groups": lambda engine: [p for group in engine.optimizer.param_groups for p in group["params"]],
     "state": lambda engine: [state["momentum_buffer"] for state in engine.optimizer.state.values()],
+    "saved": lambda engine: engine.optimizer.state_dict()["single_partition_of_fp32_groups"],
     "inner": lambda engine: [state["momentum_buffer"] for state in engine.basic_optimizer.state.values()],
 }
 
