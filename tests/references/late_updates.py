@@ -11,7 +11,7 @@ from references.harness.codes import Code, two_means
 from references.harness.means import Squeeze
 from references.harness.team import Given, Team, place
 
-DECAY, RAMP = 0.01, 20
+DECAY, RAMP = 0.01, 5
 TWO_BITS = partial(two_means, block=64)
 
 

@@ -60,7 +60,7 @@ def factors(rank: int, workers: int, warm_up: int) -> list[float]:
     return [(before - after) / rate for (before, after), rate in zip(pairwise(own_weights), rates, strict=False)]
 
 
-@pytest.mark.parametrize(("warm_up", "ramp"), [(1, 20), (15, 30)])
+@pytest.mark.parametrize(("warm_up", "ramp"), [(1, 5), (15, 30)])
 def test_the_steps_get_longer_only_after_the_warm_up(pool: Pool, warm_up: int, ramp: int) -> None:
     found = pool.run(factors, 2, warm_up)[0]
     shares = [min(1, max(0, step - warm_up) / ramp) for step in range(1, len(found) + 1)]
