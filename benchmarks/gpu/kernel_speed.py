@@ -1,7 +1,7 @@
 """Compares generated CUDA kernels with a copy of the same tensor on the same GPU.
 
 The speed and the bandwidth are relative to the copy, and are medians over rounds. `make gpu-check` runs this file with
-two arguments: the elements of the tensor, and a file for the results as JSON.
+two arguments: the number of elements in the tensor, and a JSON file for the results.
 """
 
 from __future__ import annotations

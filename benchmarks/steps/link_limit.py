@@ -1,8 +1,9 @@
 """Measures a step of GPT-2 with each plan that only rounds gradients, and computes the bounds that the link sets.
 
 The *bound of the bytes* assumes that the link is busy from the start of the backward pass. But no plan can send a
-gradient before it exists. GPT-2's backward pass begins with the output layer, whose weight is the embedding. That
-gradient is complete only at the end of the pass. The *bound of the gradients* includes these waits.
+gradient before it exists. GPT-2's backward pass begins with the output layer, which shares its weight with the
+embedding. So the gradient of this weight is complete only at the end of the pass. The *bound of the gradients* includes
+the waits for the gradients.
 """
 
 import math

@@ -20,7 +20,7 @@ LONGEST_DDP_STEP = 5
 ALONE, SPECS = "no exchange", ("quickstart", "late_gradients", "late_updates")
 NEAR_BOUND = 1.1
 DEFAULT_TO_LOSS = {1000: 2.0, 10_000: 1.08}
-"""By the link's Mbit/s, the bound of the default's time to a loss, relative to computing alone."""
+"""For each link rate in Mbit/s, the target for the default tier's time to a loss, relative to computing alone."""
 TORCHFT_TO_LOSS = 1.59
 """The same ratio for torchft's DiLoCo at 1 Gbit/s, from the study of peers."""
 
@@ -51,7 +51,7 @@ def link_limit() -> str:
 
 
 def _bounds_of_link_limit() -> Iterator[tuple[str, tuple[float, float]]]:
-    """Yield the name of each target of the plans that round gradients, with its bound and its measurement."""
+    """Yield each target for the plans that round gradients: its name, and then its bound and its measured value."""
     default_tier = ladder.shipped().specs[1 : ladder.shipped().limit() + 1]
     for row in LINK_LIMIT.rows():
         for spec in default_tier:

@@ -31,10 +31,11 @@ with a ★: [`relaxc tune`](../../how-to/choose-a-spec.md) compares them for you
 - **Efficiency** is the number of steps that DDP needs for the same held-out loss, divided by the steps taken. Higher
   is better, and one worker alone has {alone:.2f}.
 
-A spec with a ★ has its bytes for GPT-2, and the median and range of its efficiencies on
+For a spec with a ★, the tables give the bytes for GPT-2, and the median and range of the efficiencies on
 [many kinds of training](../../../benchmarks/kinds/RESULTS.md). The figures of the other specs come from one run of a
-small GPT, with {workers} workers and {steps:,} steps, so differences below 0.1 may be noise. **They are untuned:**
-unless its entry names other settings, a published algorithm ran with DDP's learning rate and its paper's constants.
+small GPT, with {workers} workers and {steps:,} steps, so differences below 0.1 may be noise.
+**These specs are untuned:** unless its entry names other settings, a published algorithm ran with DDP's learning rate
+and its paper's constants.
 The run is also too short for specs with long rounds.
 [What each relaxation costs](../../explanation/costs.md) has other tasks, longer runs and divided data."""
 
@@ -66,7 +67,7 @@ class Entry:
 
     @property
     def figures(self) -> tuple[float, Efficiency] | None:
-        """The share of DDP's bytes and the efficiency, or None for a new spec."""
+        """The share of DDP's bytes and the efficiency, or None if the spec was not measured."""
         if self.name in of_rungs().efficiencies:
             return share_of_bytes(self.name), measured(self.name)
         return self.measured and (self.measured.bytes, Efficiency(*[self.measured.efficiency] * 3))

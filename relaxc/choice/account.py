@@ -45,7 +45,7 @@ class PlanRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FurtherSteps(msgspec.Struct, frozen=True):
-    """The additional steps in which the tasks of relaxc's benchmark would have reached DDP's loss."""
+    """The additional steps that the tasks of relaxc's benchmark would have needed to reach DDP's loss."""
 
     median: float
     most: float

@@ -4,10 +4,10 @@ A run begins at rung 0, where torch's own DDP or FSDP2 exchanges the gradients. 
 (observer.py), and sends a report from time to time (reports.py). All processes read the same merged report after the
 same exchange, so their copies of the `Policy` (policy.py) make the same decision:
 
-    before step 3    The report says that a step computes for 0.5 s and waits for 1 s. In the background, rank 0 asks
-                     the planner, and all processes build `three_bits` (search.py).
+    before step 3    The report says that a step computes for 0.5 s and waits for 2.5 s. In the background, rank 0
+                     asks the planner, and all processes build `three_bits` (search.py).
     before step 6    The report has the planner's answer, and all builds are ready. A trial of `three_bits` begins.
-    before step 13   The report says that a step now takes 0.6 s, so the run keeps the plan.
+    before step 13   The report says that a step now takes 0.7 s, so the run keeps the plan.
 
 Whenever a model is not on the policy's rung, the processes vote on a switch (switcher.py). So the same code begins
 a trial, returns to an earlier rung, leaves a failed plan (fallback.py), and serves a model that begins to train later.
@@ -44,8 +44,8 @@ from relaxc.training.worker.guard import cause_of_failure
 EXCHANGES_WITHOUT_STEP = 1024
 """If no optimizer has stepped within this many exchanges, the log says so."""
 LONG_WAIT_FACTOR = 4
-"""If a step waits this many times as long as it computes, the run builds the last rung of the default tier before the
-planner has answered. With shorter waits, the planner usually names an earlier rung."""
+"""If a step's wait exceeds its computing by more than this factor, the run builds the last rung of the default tier
+before the planner has answered. With shorter waits, the planner usually names an earlier rung."""
 
 _choosers: weakref.WeakKeyDictionary[dist.ProcessGroup, Chooser] = weakref.WeakKeyDictionary()
 
@@ -70,7 +70,7 @@ class Chooser(Observer[ChosenModel]):
         self._switcher = Switcher(self._policy, self._reports, self._search, self._log)
         self._loads = loads.LoadedStates()
         self._sketcher: Sketcher | None = None
-        """It exists while the run measures the heterogeneity."""
+        """Sketches the gradients while the run measures the heterogeneity, and is None at other times."""
         self._heterogeneity: float | None = None
         self._last = StepReport()
         """The last merged report that had samples."""
@@ -155,8 +155,8 @@ class Chooser(Observer[ChosenModel]):
     def leave_failed_plans(self, model: ChosenModel) -> None:
         """Go back to rung 0 if a plan has failed on any process of a script with join(). Collective.
 
-        A process calls it when it has run out of batches, or earlier if a `Fallback` has a reason. Both calls match,
-        so torch's own join() can serve the rest of the block.
+        A process calls this method when it has run out of batches, or earlier if a `Fallback` reports a failure. The
+        processes exchange the same report in both cases. torch's own join() then serves the rest of the block.
         """
         models = _including(model, self.loop.models)
         for fallback in (each.fallback for each in models if each.fallback):
@@ -305,7 +305,7 @@ class Chooser(Observer[ChosenModel]):
             self._sketcher = Sketcher.of_models(models)
             self._log.measures_heterogeneity()
         elif unmeasured and self._heterogeneity is not None and unmeasured == wanted:
-            self._search.stop(keeps_builds=True)  # No other rung waits for its build, so the run asks again.
+            self._search.stop(keeps_builds=True)  # The answer predates the measurement, so the run asks again.
         chosen = next((each for each in wanted if each.rung in report.ready and each not in unmeasured), None)
         if wanted and chosen is None:
             return
@@ -317,12 +317,15 @@ class Chooser(Observer[ChosenModel]):
             policy.try_later(chosen, before=min(asked, times))  # The builds may have slowed the last steps.
 
     def _needs_heterogeneity(self, candidate: Candidate) -> bool:
-        """Whether a rung must wait for the measurement, which local steps would distort, or for an answer with it."""
+        """Whether a rung has local steps, and must wait until the planner's answer accounts for the heterogeneity.
+
+        The measurement must come first, since local steps would distort it.
+        """
         is_known = self._heterogeneity is not None and has_sites(self._heterogeneity) == self._search.has_sites
         return candidate.has_own_weights and not is_known
 
     def _take_heterogeneity(self, report: StepReport, models: Sequence[ChosenModel]) -> None:
-        """End the measurement if the report has its result."""
+        """Store the heterogeneity and end its measurement, if the report has a value for it."""
         if report.heterogeneity is None:
             return
         self._sketcher = None

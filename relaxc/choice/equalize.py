@@ -66,8 +66,8 @@ def _may_shard_states(model: ChosenModel) -> bool:
     This is assumed if the optimizer is not torch's, the weights are equal, and the script doesn't use join().
     Each rank of such an optimizer may hold the states of other elements, which an average would mix up.
     """
-    are_torchs = all(type(each).__module__.startswith("torch.optim.") for each in model.training().optimizers)
-    of_ranks, checksums = Replicas(model.group, model.device).gather([are_torchs, int(checksum(model.weights))])
+    are_from_torch = all(type(each).__module__.startswith("torch.optim.") for each in model.training().optimizers)
+    of_ranks, checksums = Replicas(model.group, model.device).gather([are_from_torch, int(checksum(model.weights))])
     return not (all(of_ranks) or model.uses_join) and len(set(checksums)) == 1
 
 

@@ -81,7 +81,7 @@ class Fallback:
         return self._cause if self._step > self._last_step else None
 
     def reset_steps(self) -> None:
-        """Count from 0 again, after loops of different lengths. All processes must then vote on a failure."""
+        """Count the steps from 0 again, since join() lets the counts differ. The caller must then vote on a failure."""
         with self._lock:
             self._step = 0
 

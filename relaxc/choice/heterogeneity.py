@@ -42,16 +42,16 @@ class Sketches(msgspec.Struct, frozen=True):
     """The sketches that a process has made so far."""
 
     worker: str
-    """The processes that would act as one worker have the same name here."""
+    """The name of the process's worker. Processes that would act as one worker under local steps share this name."""
     by_step: dict[int, bytes]
-    """The sketches in bfloat16. Their keys count the exchanges, which are the common clock of the processes."""
+    """The sketches in bfloat16. A key is the number of exchanges so far, which is equal in all processes."""
 
 
 class Sketcher:
     """Sketches the gradients of one process in MOST_STEPS steps. It changes no gradient, and never waits for a GPU.
 
-    Its hooks get the gradient of each backward pass before it is accumulated, and so before any exchange. They
-    end with this object.
+    Its hooks get the gradient of each backward pass before it is accumulated, and so before any exchange. The
+    hooks are removed when this object is freed.
     """
 
     def __init__(self, weights: Sequence[torch.nn.Parameter], worker: str) -> None:
@@ -87,7 +87,7 @@ class Sketcher:
         self._sum[:rest] += signs[rows] * elements[rows * SKETCH_SIZE :]
 
     def after_exchange(self, ends_step: bool) -> None:
-        """Count an exchange. If it ends a step, end the sketch of this step. The last sketch removes the hooks."""
+        """Count an exchange. If it ends a step, store the step's sketch. Remove the hooks after the last sketch."""
         self._exchanges += 1
         if ends_step and len(self._copies) < MOST_STEPS:
             self._copies[self._exchanges] = PendingCopy(self._sum.bfloat16())
@@ -119,11 +119,11 @@ def heterogeneity_of(processes: Sequence[Sketches]) -> float | None:
 
 
 def _deviations(processes: Sequence[Sketches], step: int) -> torch.Tensor:
-    """Return the deviations of all workers in a step, as one vector of length 1. So a loss scale has no effect."""
+    """Return the deviations of all workers in a step, as one unit vector, so that a loss scale has no effect."""
     by_worker: dict[str, list[torch.Tensor]] = {}
     for process in processes:
         sketch = torch.frombuffer(bytearray(process.by_step[step]), dtype=torch.bfloat16)
         by_worker.setdefault(process.worker, []).append(sketch.double())
     gradients = torch.stack([torch.stack(sketches).mean(0) for sketches in by_worker.values()])
-    # All elements get the same weight. Otherwise the noise of one large element, such as a bias, could decide.
+    # Each element is normalized. Otherwise the noise of one large element, such as a bias, could dominate the cosine.
     return normalize(normalize(gradients - gradients.mean(0), dim=0).flatten(), dim=0)

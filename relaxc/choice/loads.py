@@ -24,7 +24,7 @@ def saved_rung(model: ChosenModel) -> int:
 
 
 def saved_heterogeneity(model: ChosenModel) -> float | None:
-    """Return the heterogeneity that the loaded checkpoint records. Local steps would distort a new measurement."""
+    """Return the heterogeneity in the loaded checkpoint. It is saved because local steps distort a new measurement."""
     return (loaded_entry(model.module, model.training().optimizers) or {}).get("heterogeneity")
 
 

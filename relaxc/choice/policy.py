@@ -99,7 +99,7 @@ class Policy:
         self._kept.append(KeptRung(rung, efficiency))
 
     def return_to_torch(self) -> int:
-        """Return to rung 0, but keep the exclusions of rungs. The result is the rung that the run has left."""
+        """Go back to rung 0, and return the rung that the run has left. Excluded rungs stay excluded."""
         left = self.rung
         self.trial, self._kept = None, self._kept[:1]
         return left

@@ -62,7 +62,7 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     sketches: Sketches | None = None
     """The sketches of one process's gradients, while the run measures the heterogeneity."""
     heterogeneity: float | None = None
-    """The result of this measurement, or the value in a checkpoint that the script has loaded."""
+    """The measured heterogeneity, or the value in a checkpoint that the script has loaded."""
     answer: Predictions | None = None
     """The planner's predictions, once they are ready. Only rank 0 asks the planner."""
     ready: list[int] = []

@@ -89,7 +89,7 @@ class Search:
     def __init__(self, device: torch.device) -> None:
         self.times: TypicalStep | None = None
         self.has_sites = False
-        """Whether the question has said that the workers' data differ."""
+        """Whether the last question to the planner has stated that the workers' data differ."""
         self._device = device
         self._cores = SpareCores()
         self._is_idle = False

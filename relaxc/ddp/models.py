@@ -147,7 +147,7 @@ class ModelWithChoice(ChosenModel):
     def _watch_habits(self) -> None:
         """Start or stop the `HabitFinder`. It is needed only if the run may take a first plan with a program.
 
-        A rung that changes only the precision of gradients has no program, and a plan with one has its own checks.
+        A rung that changes only the precision of gradients has no program. A plan with a program has its own checks.
         """
         has_programs = self.worker is not None and bool(self.worker.runner.programs)
         is_needed = self.limit > ladder.shipped().last_of_precision and not self.obstacle and not has_programs
@@ -221,7 +221,7 @@ class ModelWithChoice(ChosenModel):
         return not find_optimizers(self.weights)
 
     def _before_warm_up(self) -> None:
-        """Go back to torch during the warm-up of a CUDA graph. Within the capture it would be too late for this."""
+        """Go back to torch during the warm-up of a CUDA graph. The run can't leave a plan within the capture."""
         self.obstacle = USES_SIDE_STREAM
         if self.worker is not None:
             give_up(self.worker, self.obstacle)

@@ -409,7 +409,7 @@ class DistributedDataParallel(TorchDDP):
             join.close()
 
     def _end_join(self) -> None:
-        """End a block that has begun with a plan. If the run has gone back since then, torch's `Join` ends it."""
+        """End a join() block that began with a plan. If the run has gone back to torch, torch's `Join` ends it."""
         if not self._runs_torch:
             self._enter_join()  # A worker without any batch has not entered yet.
             self._leave_join()

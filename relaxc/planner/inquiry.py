@@ -135,7 +135,10 @@ def _candidate(prediction: Prediction) -> Candidate:
 
 
 def period_of(manifest: Manifest, workers: int) -> int:
-    """Return the steps after which a plan has exchanged each of its parameters at least once."""
+    """Return the steps after which a plan has exchanged each of its parameters at least once.
+
+    If a program has several periods, its shortest period is assumed to exchange the parameters.
+    """
     from relaxc.planner.predict.programs import periods
 
     return max((min(periods(program, workers), default=1) for program in manifest.programs), default=1)

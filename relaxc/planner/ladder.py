@@ -1,7 +1,7 @@
 """Chooses the plan that reaches a loss soonest. `relaxc run` and `relaxc tune` both call `choose`.
 
 The candidates are the *rungs* of specs/ladder.toml, from the most exact plan to the most relaxed one. The time to a
-loss is the predicted time of a step divided by the median measured efficiency: 0.4 s at an efficiency of 0.8 count as
+loss is the predicted time of a step divided by the plan's median efficiency: 0.4 s at an efficiency of 0.8 count as
 0.5 s. A *limit* is the last rung that may be chosen; the user sets it with `--up-to`. Equal arguments give equal
 results, and no function needs torch or a C++ compiler.
 """
@@ -100,7 +100,7 @@ class Target:
     free_memory: int | None = None
     """The bytes that a plan may take beside the model. None stands for any amount."""
     has_sites: bool = False
-    """Whether each worker has another kind of data. Only the efficiencies of such tasks then count."""
+    """Whether each worker has another kind of data. If so, only the tasks with data by site give the efficiencies."""
 
     @property
     def hosts(self) -> int:
@@ -226,7 +226,7 @@ def manifest_of(spec: str) -> Manifest:
 def choose(target: Target, limit: int | None = None) -> Choice:
     """Predict each rung, and choose the most exact one that comes close to the shortest time to a loss.
 
-    If no rung fits into the memory, the choice is the smallest rung, and `attach` gives advice.
+    If no rung fits into the memory, the choice is the rung that needs the least memory, and `attach` gives advice.
 
     Args:
         target: The model and the cluster.
@@ -321,9 +321,10 @@ def _memory(manifest: bytes, parameters: tuple[Parameter, ...], workers: int) ->
 def efficiency_of(spec: str, workers: int, has_sites: bool = False) -> Efficiency | None:
     """Return the efficiency of a spec with this number of workers, or None if it was not measured.
 
-    The measurements have 4 workers. They count for any number of workers, with one exception: if each worker has its
-    own weights, the additional steps are assumed to grow with the number of other workers. So if 4 workers need 25 %
-    more steps than DDP, 7 workers need 50 % more. Fewer workers need no fewer steps, since a plan's delay remains.
+    The efficiencies were measured with 4 workers. They are used for any number of workers, with one exception: with
+    local steps and more workers, the additional steps are assumed to grow with the number of other workers. So if 4
+    workers need 25 % more steps than DDP, 7 workers need 50 % more. With fewer than 4 workers a plan keeps its
+    efficiency, since its delay remains. The efficiency of ALONE is extrapolated in both directions.
 
     Args:
         spec: The name of the spec in the tables of efficiencies, or ALONE.

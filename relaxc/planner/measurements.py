@@ -1,4 +1,4 @@
-"""The measured efficiencies that come with the library, and which of them describe a spec.
+"""Reads the measured efficiencies that come with the library, and finds the efficiencies of a spec.
 
 The efficiency of a plan is the number of steps that DistributedDataParallel needs for the same held-out loss, divided
 by the steps taken. specs/rungs.json has the rungs of the ladder on many kinds of training (`make bench-kinds`).
@@ -27,7 +27,7 @@ ALONE = "alone"
 ACCUMULATION = "accumulation"
 """Stands for DDP that accumulates `batch_factor` batches for each step."""
 WORKERS = 4
-"""The number of workers that the efficiencies of `measured` apply to."""
+"""The number of workers in the measurements that `measured` uses."""
 
 
 class Efficiency(NamedTuple):
@@ -116,8 +116,8 @@ def _read(name: str) -> bytes:
 def measured(name: str, has_sites: bool = False) -> Efficiency | None:
     """Return the efficiency of a spec with WORKERS workers, or None if it was not measured.
 
-    With `has_sites`, only the tasks count in which each worker has another kind of data. A value above 1 counts as 1,
-    so that no plan is preferred to DDP for its luck.
+    With `has_sites`, it uses only the tasks in which each worker has another kind of data. A value above 1 counts as 1,
+    so that noise in the measurements can't rank a plan above DDP.
     """
     rungs, table = of_rungs(), shipped()
     if name in rungs.efficiencies:

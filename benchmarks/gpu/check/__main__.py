@@ -1,7 +1,7 @@
 """Tests relaxc on this machine's GPUs, times its kernels, and fine-tunes a model with DDP and under `relaxc run`.
 
 The result is one Markdown page. A part that fails is reported there, and the other parts still run. The check takes at
-most an hour, and its exit status is 1 if a part has failed.
+most an hour, plus any waits for a second machine. Its exit status is 1 if a part has failed.
 """
 
 import argparse

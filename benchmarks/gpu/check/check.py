@@ -1,4 +1,4 @@
-"""The parts of the check, in their order."""
+"""Runs the parts of the check in their order."""
 
 import os
 import re
@@ -31,11 +31,11 @@ LIMITS = {
     "model": 240,
     "training": 270,
 }
-"""The seconds of each part. With two tools of the sanitizer and six trainings, they add up to less than an hour."""
+"""The time limit of each part, in seconds. With two sanitizer tools and six trainings, the sum is below an hour."""
 SLOWNESS_OF_STAND_IN = 4
 """The limits are multiplied by this factor on the stand-in."""
 TIME_FOR_LAST_TEST = 120
-"""pytest begins no test in the last seconds of its limit, so that it can print its summary."""
+"""pytest begins no test within this many seconds of its time limit, so that it can print its summary."""
 FEW_TESTS = ("tests/gpu/test_checks.py",)
 SANITIZED_TESTS = (
     "tests/gpu/test_kernels.py", "tests/gpu/test_exchanges.py",
@@ -49,7 +49,7 @@ PAGE = "gpu-check.md"
 
 @dataclass
 class Check:
-    """Writes the page and the logs into `folder`. `scratch` is for the model and other files that nobody keeps."""
+    """Runs the parts, and writes the page and the logs into `folder`. `scratch` holds the model and temporary files."""
 
     machines: Machines
     workload: Workload
@@ -104,20 +104,20 @@ class Check:
 
     def _doctor(self, log: Path) -> str:
         self.own.doctor = self._run_module("doctor", log, "relaxc", "doctor")
-        _need_gpus(self.own)
+        _require_gpus(self.own)
         if not (passed := re.search(r"^ok +self-test +(.*)", self.own.doctor, re.MULTILINE)):
             raise PartFailed("the kernels have not passed the self-test")
         return passed[1].rstrip()
 
     def _tests(self, log: Path) -> str:
-        _need_gpus(self.own)
+        _require_gpus(self.own)
         in_parallel = (f"--numprocesses={4 if len(os.sched_getaffinity(0)) >= 16 else 2}", "--dist=loadfile")
         tests = FEW_TESTS if self.own.is_rehearsal else ("tests/gpu", *in_parallel)
         limit = f"--session-timeout={self._limit('tests') - TIME_FOR_LAST_TEST}"
         return last_line(self._run_module("tests", log, "pytest", "-q", "-rfE", "--tb=short", limit, *tests))
 
     def _kernels(self, log: Path) -> str:
-        _need_gpus(self.own)
+        _require_gpus(self.own)
         file, elements = self.scratch / "kernels.json", 4096 if self.own.is_rehearsal else 25_000_000
         self._run_module("kernels", log, "benchmarks.gpu.kernel_speed", elements, file)
         self.own.kernels = msgspec.json.decode(file.read_bytes())
@@ -128,7 +128,7 @@ class Check:
         return message
 
     def _sanitize(self, tool: str, log: Path) -> str:
-        _need_gpus(self.own)
+        _require_gpus(self.own)
         if self.own.is_stand_in:
             raise LeftOut("compute-sanitizer needs a real GPU")
         if not (sanitizer := shutil.which("compute-sanitizer")):
@@ -140,7 +140,7 @@ class Check:
     # --- the fine-tunings
 
     def _fine_tune(self, groups: Collection[str]) -> None:
-        """The emulated link needs only the first machine. It comes last, so the second machine needn't wait for it."""
+        """Run the fine-tunings. The emulated link comes last, since only the first machine takes part in its runs."""
         has_slow_link = "slow-link" in groups and self.machines.rank == 0
         if has_slow_link or "own-links" in groups:
             self.part("model", self._model)
@@ -154,7 +154,7 @@ class Check:
             self._compare("an emulated link", Machines(self.own), partial(slow_link, gpus, link, self.own.is_stand_in))
 
     def _model(self, log: Path) -> str:
-        _need_gpus(self.own)
+        _require_gpus(self.own)
         (self.scratch / "text.txt").write_text(text_of_checkout(self.workload.characters), encoding="utf-8")
         arguments = ("benchmarks.gpu.check.workload", self.workload.model, self.scratch / "model")
         return last_line(self._run_module("model", log, *arguments))
@@ -169,7 +169,7 @@ class Check:
 
     def _compare(self, title: str, machines: Machines, place: Callable[[], AbstractContextManager[Placement]]) -> None:
         if not all(_has_model(each) for each in machines.findings):
-            self.part(f"fine-tuning on {title}", _lacks_model)
+            self.part(f"fine-tuning on {title}", _leave_out_fine_tuning)
             return
         with place() as placement:
             comparison = Comparison(title, placement.notes)
@@ -179,7 +179,7 @@ class Check:
                 self.part(f"{method} on {title}", partial(runs.run, method))
 
 
-def _need_gpus(findings: Findings) -> None:
+def _require_gpus(findings: Findings) -> None:
     if findings.facts is None or not findings.facts.gpus:
         raise LeftOut("no GPU was found")
 
@@ -188,5 +188,5 @@ def _has_model(findings: Findings) -> bool:
     return any(outcome.part == "model" and outcome.verdict is Verdict.PASSED for outcome in findings.outcomes)
 
 
-def _lacks_model(_log: Path) -> str:
+def _leave_out_fine_tuning(_log: Path) -> str:
     raise LeftOut("it needs a GPU and the model on each machine")

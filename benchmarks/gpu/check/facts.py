@@ -1,6 +1,6 @@
 """Writes the `Facts` of this machine into the file that the argument names.
 
-It runs in a process of its own, since a faulty driver may crash, and since the check must hold no memory on a GPU.
+This module runs in its own process, since a faulty driver may crash, and since the check must hold no memory on a GPU.
 """
 
 import importlib.metadata

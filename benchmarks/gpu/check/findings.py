@@ -34,7 +34,7 @@ class Facts(msgspec.Struct):
 
 
 class Training(msgspec.Struct):
-    """One fine-tuning, as rank 0 has seen it. A run that has failed has the steps before its failure."""
+    """The results of one fine-tuning on rank 0. If the run has failed, `steps` ends at the failure."""
 
     method: str
     steps: list[Step]
@@ -44,7 +44,7 @@ class Training(msgspec.Struct):
 
 
 class Comparison(msgspec.Struct):
-    """The fine-tunings on one kind of link. The first one is with DDP."""
+    """The fine-tunings on one kind of link. The first fine-tuning uses DDP."""
 
     title: str
     notes: list[str]
@@ -52,7 +52,7 @@ class Comparison(msgspec.Struct):
 
 
 class Findings(msgspec.Struct):
-    """All that the page says about a machine."""
+    """The results of one machine, from which the page is written."""
 
     is_stand_in: bool
     is_rehearsal: bool

@@ -22,7 +22,7 @@ ENVIRONMENT = {
     "PYTHONPATH": str(ROOT),  # without the settings of the tests
     "OMP_NUM_THREADS": "1",  # as under torchrun
     "HF_HUB_OFFLINE": "1",
-    "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # The bar of one worker could break a line of another worker.
+    "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # One worker's progress bar could split another's line in the log.
 }
 
 
@@ -38,7 +38,7 @@ class FineTuning:
     limit: float
 
     def run(self, method: str, log: Path) -> str:
-        """Train with one of METHODS, and add the run to the comparison, even if it fails. Return its last loss.
+        """Train with one of METHODS, and add the run to the comparison, even if it fails. Return a line on its loss.
 
         Raises PartFailed if the run fails, has bypassed the emulated link, or has not learned.
         """
@@ -66,7 +66,7 @@ class FineTuning:
         ]  # fmt: skip
 
     def _check_traffic(self, sent: int, steps: int) -> None:
-        """In each step of DDP, a worker sends as many bytes as the weights have."""
+        """Raise PartFailed if DDP has bypassed the link. In each step, a worker should send the size of the weights."""
         expected = steps * sum(path.stat().st_size for path in self.folder.glob("model/*.safetensors"))
         if sent < expected / 2:
             message = f"only {format_bytes(sent)} of {format_bytes(expected)} have passed the emulated link"

@@ -23,7 +23,7 @@ class Placement:
 
     notes: list[str]
     commands: Callable[[Sequence[str], Sequence[str]], list[Command]]
-    """Takes the words before the launcher and the script with its arguments, and returns this machine's commands."""
+    """Returns this machine's commands. It takes a prefix such as `relaxc run --`, and the script with its arguments."""
     backend: str
     sent_bytes: Callable[[], int] | None = None
     """Returns the bytes that the first host has sent over an emulated link."""
@@ -35,7 +35,7 @@ def own_links(machines: Machines) -> Iterator[Placement]:
     facts = [each.facts for each in machines.findings if each.facts]
     gpus = sum(len(each.gpus) for each in facts)
     if machines.count > 1:
-        # The stand-ins of two machines have the same GPUs, which their NCCL refuses.
+        # The stand-ins of two machines report the same GPUs, and the stand-in's NCCL refuses duplicate GPUs.
         backend = "Gloo" if machines.own.is_stand_in else "NCCL"
         commands = partial(_with_torchrun, machines, machines.address, machines.port)
         yield Placement(
@@ -43,7 +43,7 @@ def own_links(machines: Machines) -> Iterator[Placement]:
         )
         return
     with loopback_hosts(2) as hosts:
-        limit = "On one machine, a run stays within the default tier, even with `--up-to`."
+        limit = "On one machine, a run takes no plan with a delay or local steps, even with `--up-to`."
         if gpus == 1:
             yield Placement([ONE_GPU, limit], partial(_on_hosts, hosts, gpus, are_apart=False), "gloo")
         else:
@@ -53,7 +53,7 @@ def own_links(machines: Machines) -> Iterator[Placement]:
 
 @contextmanager
 def slow_link(gpus: int, link: Link, is_stand_in: bool) -> Iterator[Placement]:
-    """Place a worker on each of two emulated hosts. Without the rights for them, the workers use TCP on loopback."""
+    """Place a worker on each of two emulated hosts. If no host can be emulated, the workers use TCP on loopback."""
     with hosts_or_loopback(2, link) as hosts:
         notes = [ONE_GPU if gpus == 1 else "Each of two workers has its own GPU. NCCL may only use TCP."]
         if hosts.link:
@@ -61,7 +61,7 @@ def slow_link(gpus: int, link: Link, is_stand_in: bool) -> Iterator[Placement]:
         else:
             notes.insert(0, f"**No link could be emulated** ({hosts.reason}).")
             notes.append("The workers count as two hosts, and use TCP on loopback without a limit on its rate.")
-        # The NCCL of the stand-in uses no network, but can sleep for the time of its bytes.
+        # The NCCL of the stand-in uses no network, but can sleep for as long as its bytes would take.
         only_sleeps = is_stand_in and gpus > 1
         variables = {"STAND_IN_NCCL_MBIT": f"{link.megabits:.0f}"} if only_sleeps and hosts.link else {}
         yield Placement(
@@ -87,7 +87,7 @@ def _with_torchrun(
 def _on_hosts(
     hosts: Hosts, gpus: int, prefix: Sequence[str], script: Sequence[str], *, are_apart: bool, **variables: str
 ) -> list[Command]:
-    """Return a worker for each host. With `are_apart`, relaxc and NCCL take the hosts for different machines."""
+    """Return a worker's command for each host. With `are_apart`, relaxc and NCCL treat the hosts as two machines."""
     commands, port = [], hosts.free_port()
     for rank in range(hosts.count):
         own = variables | hosts.rendezvous(rank, port) | {"LOCAL_RANK": str(rank % gpus), "LOCAL_WORLD_SIZE": "1"}

@@ -28,7 +28,7 @@ class Machines:
         return len(self.findings)
 
     def connect(self, address: str, port: int, limit: float = START_LIMIT) -> None:
-        """Connect to the other machine, on the port after `port`. The machine that can listen there is the first one.
+        """Connect to the other machine at `address` and `port` + 1. The machine that can listen there gets rank 0.
 
         Raises PartFailed if the other machine doesn't appear within `limit` seconds.
         """

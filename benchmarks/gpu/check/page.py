@@ -23,9 +23,9 @@ LOSS_COLUMNS = 8
 
 
 def page(machines: Sequence[Findings], is_complete: bool) -> str:
-    """Return the page. The fine-tunings are those of the first machine, which has rank 0."""
+    """Return the page. It shows the fine-tunings as the first machine has recorded them, since it has rank 0."""
     outcomes = [
-        (_of_machine(outcome.part, rank, machines), outcome)
+        (_with_machine_number(outcome.part, rank, machines), outcome)
         for rank, machine in enumerate(machines)
         for outcome in machine.outcomes
     ]
@@ -38,7 +38,7 @@ def page(machines: Sequence[Findings], is_complete: bool) -> str:
     return "\n\n".join(blocks) + "\n"
 
 
-def _of_machine(name: str, rank: int, machines: Sequence[Findings]) -> str:
+def _with_machine_number(name: str, rank: int, machines: Sequence[Findings]) -> str:
     return name if len(machines) == 1 else f"{name} (machine {rank + 1})"
 
 
@@ -95,7 +95,7 @@ def _seconds_until(number: int, training: Training) -> float:
 
 
 def _totals(trainings: Sequence[Training]) -> str:
-    """Compare the runs with the first run, at the last evaluation that all have reached, and at their ends."""
+    """Compare the runs with the first run at their last common evaluation, and list the end of each run."""
     common = min(max(_evaluations(each)) for each in trainings)
     rows = []
     for training in trainings:
@@ -138,7 +138,7 @@ def _plans(training: Training) -> Iterator[list[str]]:
 
 def _machine(machine: Findings, rank: int, machines: Sequence[Findings]) -> Iterator[str]:
     if machine.kernels:
-        yield f"## {_of_machine('Speed of the kernels', rank, machines)}"
+        yield f"## {_with_machine_number('Speed of the kernels', rank, machines)}"
         rows = [
             (
                 f"`{row['codec']}`",
@@ -151,13 +151,13 @@ def _machine(machine: Findings, rank: int, machines: Sequence[Findings]) -> Iter
             ["codec", "kernel", "milliseconds", "speed relative to a copy", "bandwidth relative to a copy"], rows
         )
     if (facts := machine.facts) is not None:
-        yield f"## {_of_machine('Versions', rank, machines)}"
+        yield f"## {_with_machine_number('Versions', rank, machines)}"
         gpus = [("GPUs", f"{count} x {gpu}") for gpu, count in Counter(facts.gpus).items()]
         yield table(["part", "version"], [*gpus, *facts.versions.items()])
         if facts.topology:
             yield _folded("The links between the GPUs", facts.topology)
     if machine.doctor:
-        yield _folded(_of_machine("relaxc doctor", rank, machines), machine.doctor)
+        yield _folded(_with_machine_number("relaxc doctor", rank, machines), machine.doctor)
 
 
 def _folded(summary: str, text: str) -> str:

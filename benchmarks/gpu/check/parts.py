@@ -15,7 +15,7 @@ from relaxc.supervisor import kill_command, supervised
 ERROR = re.compile(r"^(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception): .*)", re.MULTILINE)
 COLOR = re.compile(r"\x1b\[[\d;]*m")
 KEPT_OUTPUT = 4000
-"""The characters of a failed part's log that the page shows. A comment on GitHub may have 65,536 characters."""
+"""The page shows this many characters of a failed part's log, since GitHub limits a comment to 65,536 characters."""
 POLL_INTERVAL = 0.05
 
 
@@ -86,6 +86,6 @@ def last_line(output: str) -> str:
 
 
 def cause_in(output: str) -> str:
-    """Return the first error of Python, or else the last line. Later errors are from other workers and the launcher."""
+    """Return the first Python error, or else the last line. Later errors come from other workers and the launcher."""
     found = ERROR.search(output)
     return found[1] if found else last_line(output)

@@ -14,15 +14,15 @@ TINY = "a tiny GPT-2 with random weights"
 class Workload:
     """The settings of all fine-tunings.
 
-    A run ends after a time, since the rate of the link is unknown. So a run of relaxc also makes more steps than DDP,
-    and has the time to build and try the later rungs.
+    A run ends after a fixed time, since the rate of the link is unknown. So a run of relaxc can make more steps than
+    DDP, and has time to build and try the later rungs.
     """
 
     model: str
     network: str
     """The emulated link."""
     characters: int
-    """The largest length of the text."""
+    """The maximum length of the text."""
     options: tuple[str, ...]
     """Options of examples/fine_tune.py."""
 
@@ -39,7 +39,7 @@ def text_of_checkout(characters: int) -> str:
 
 
 def save_model(name: str, folder: Path) -> None:
-    """Save the model and its tokenizer, so that the workers need no network. `name` is TINY, a name or a folder."""
+    """Save the model and its tokenizer, so that the workers need no network. `name` is TINY, a Hub ID or a path."""
     import torch
     from tokenizers import Tokenizer, models
     from transformers import AutoModelForCausalLM, AutoTokenizer, GPT2Config, PreTrainedTokenizerFast

@@ -38,8 +38,8 @@ OPTIMIZER_TENSORS = frozenset({
     "momentum_buffer", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "exp_inf", "square_avg", "grad_avg", "acc_delta",
     "sum", "ax", "prev", "step_size", "second_moment",
 })  # fmt: skip
-"""States of torch's optimizers that are tensors. The last one is chosen among the others.
-Any other name is a setting."""
+"""The states of torch's optimizers that are tensors. Any other name is a setting.
+`second_moment` is relaxc's name for `exp_avg_sq` or `square_avg`, whichever the optimizer has."""
 
 OPTIMIZER_SETTINGS = frozenset({
     "alpha", "amsgrad", "beta2_decay", "centered", "d", "dampening", "decoupled_weight_decay", "eps",

@@ -2,7 +2,7 @@
 
 With `--shards`, each replica has a copy of each part, so the parts of all ranks no longer add up to one tensor. The
 script may pass the parts through any code, so relaxc can't follow them. Only this warning covers all ways to combine
-them. sums.py refuses the common ways.
+them. sums.py also refuses the most common wrong sums and all-gathers.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from relaxc.ddp.cut import sums
 from relaxc.log import advise
 
 CopiesOf = Callable[[Any], sums.Copies | None]
-"""Takes the owner of a value, and returns the copies of this value, or None if it is no local part."""
+"""Takes the object that the script has read, and returns the `Copies` of its local part, or None if it has none."""
 
 
 def note_read(caller: FrameType, copies_of: CopiesOf, owner: Any) -> None:
@@ -47,7 +47,7 @@ def watch_attribute(owner: type, name: str, copies_of: CopiesOf) -> None:
 
     def read(instance: Any) -> Any:
         value = stored.__get__(instance)
-        # torch's operators read such attributes from C++, so the script's frame alone proves nothing.
+        # torch's C++ operators also read such attributes below the script's frame, so the line must name the attribute.
         if not torch.compiler.is_compiling() and sums.is_script(caller := sys._getframe(1)):  # noqa: SLF001, SIM102
             if value is not None and caller.f_lineno in _lines_with(name, caller.f_code):
                 note_read(caller, copies_of, instance)

@@ -4,8 +4,9 @@ A *term* is the tensor that one rank passes to a collective call. A term that co
 ranks that have the same shard, whereas a loss differs between these ranks. So after the script has read a local part,
 and until the next forward pass or the end of the next step, the ranks compare their terms.
 
-They compare them through the store. Each rank writes before the script's call and reads after it, so no rank waits for
-another one, and it does no harm if only some ranks or threads check a call.
+The ranks share their terms through the store. Each rank writes its term before the script's call, and reads all terms
+after that call has completed. So a check needs no collective call of its own, and it does no harm if only some ranks or
+threads check a call.
 """
 
 from __future__ import annotations
@@ -30,20 +31,25 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from relaxc.errors import ModelError
 
 CHECKED_CALLS, CHECKED_ELEMENTS = 16, 256
-"""The limits for each pair of a reading and a summing line. Each check takes two round trips over the slow link."""
+"""How many calls are checked for each pair of a reading line and a summing line, and how many elements of each term.
+The calls are limited because each check takes two round trips over the slow link."""
 LIBRARIES = ("torch", "relaxc", "deepspeed", "transformers", "accelerate")
 """The packages that combine local parts over the right ranks. All other code counts as the script."""
 FORWARDERS = (
     "torch.distributed", "torch.autograd.function", "torch._dynamo", "torch._compile", "deepspeed.comm", "accelerate",
     "typing_extensions", "warnings", __name__,
 )  # fmt: skip
-"""The modules that make a collective call for their caller. Two of them wrap deprecated functions."""
+"""The modules that make a collective call for their caller.
+`typing_extensions` and `warnings` are among them, since they wrap deprecated functions."""
 METHODS = ("allreduce", "reduce", "allgather", "all_gather_single", "_allgather_base", "gather")
 """The methods of a process group that torch.distributed calls. Their last arguments are the term and the options."""
 
 
 class Copies(NamedTuple):
-    """The `peers` that have this rank's shard, and the `remedy` that says how to combine the parts of one replica."""
+    """Describes the copies of a local part.
+
+    `peers` are the ranks that have this rank's shard. `remedy` says how to combine the parts of one replica.
+    """
 
     peers: dist.ProcessGroup
     remedy: str
@@ -60,7 +66,7 @@ def check_after(place: str, copies: Copies) -> None:
 
 
 def stop_checks(*_: Any) -> None:
-    """Check no calls until the next read. It takes the arguments of any hook."""
+    """Stop checking calls until the next read. The arguments are ignored, so this function can serve as any hook."""
     global _last_read  # noqa: PLW0603
     _last_read = None
 
@@ -79,19 +85,23 @@ def watch_collectives() -> None:
     """Patch torch's sums and all-gathers. Methods are patched, since a script may import the functions by name."""
     register_optimizer_step_post_hook(_disable_dynamo(stop_checks))
     for name in filter(vars(dist.ProcessGroup).__contains__, METHODS):
-        setattr(dist.ProcessGroup, name, _disable_dynamo(_with_check(getattr(dist.ProcessGroup, name), _of_method)))
+        setattr(
+            dist.ProcessGroup,
+            name,
+            _disable_dynamo(_with_check(getattr(dist.ProcessGroup, name), _parse_method)),
+        )
     for name in filter(vars(functional).__contains__, ("all_reduce", "all_gather_single", "all_gather_tensor")):
-        setattr(functional, name, _with_check(getattr(functional, name), _of_function))
+        setattr(functional, name, _with_check(getattr(functional, name), _parse_function))
 
 
-def _of_method(group: dist.ProcessGroup, *args: Any, **_: Any) -> tuple[Any, Any, str]:
+def _parse_method(group: dist.ProcessGroup, *args: Any, **_: Any) -> tuple[Any, Any, str]:
     """Return the group, the term and the operation of a call."""
     term, options = (None, None, *args)[-2:]
     operation = options.reduceOp.op.name if hasattr(options, "reduceOp") else "gather"
     return group, term[0] if isinstance(term, list) and term else term, operation.lower()
 
 
-def _of_function(self: Any, reduceOp: Any = 0, group: Any = None, tag: str = "", **_: Any) -> tuple[Any, Any, str]:  # noqa: N803 - torch's names
+def _parse_function(self: Any, reduceOp: Any = 0, group: Any = None, tag: str = "", **_: Any) -> tuple[Any, Any, str]:  # noqa: N803 - torch's names
     found = dist.distributed_c10d._resolve_process_group(functional._resolve_group_name(group, tag))  # type: ignore[attr-defined]  # noqa: SLF001
     return found, self, reduceOp.lower() if isinstance(reduceOp, str) else "gather"
 
@@ -114,7 +124,7 @@ def _check(call: Callable[[], Any], read: str, copies: Copies, group: Any, term:
     is_float = type(term) is torch.Tensor and term.is_floating_point() and term.layout == torch.strided
     if not (is_script(caller) and is_float and operation in ("sum", "avg", "gather")):
         return call()
-    if group.size() == 1:  # The script follows the replicas, and its next terms may be sums of whole tensors.
+    if group.size() == 1:  # The script has combined its replica's parts, so later terms may be of whole tensors.
         stop_checks()
     _calls[read, place_of(caller)] += 1
     ranks, peers = (set(dist.get_process_group_ranks(each)) for each in (group, copies.peers))
@@ -138,11 +148,11 @@ def _call_and_share(call: Callable[[], Any], group: Any, term: torch.Tensor, sha
     with suppress(RuntimeError):  # Only Gloo and NCCL count their calls.
         key = f"relaxc/terms/{group._get_sequence_number_for_group()}"  # noqa: SLF001
         store.append(key, json.dumps([group.rank(), shard, term.tolist()]) + "\n")  # type: ignore[attr-defined]
-        store.check([key])  # `append` doesn't wait for the store.
+        store.check([key])  # Waits until the store has the term, which `append` alone doesn't do.
     result = call()
     if hasattr(result, "wait"):
         result.wait()
-    term.cpu()  # A GPU has now finished the call, so all ranks have written.
+    term.cpu()  # Waits until a GPU has finished the call. All ranks have then written their terms.
     with suppress(RuntimeError):  # The store ends with rank 0.
         lines = store.get(key).splitlines() if key else []
     return result, list({rank: rest for rank, *rest in map(json.loads, lines)}.values())
@@ -155,12 +165,12 @@ def _come_from_parts(terms: list[tuple[int, list[float]]], operation: str) -> bo
     equal = [values for values in elements if len(set(zip(shards, values, strict=True))) == len(set(shards))]
     if len(set(shards)) > 1:  # A value that is equal on all ranks belongs to the whole model.
         equal = [values for values in equal if len(set(values)) > 1]
-    elif operation != "sum" or len(equal) < len(elements):  # With one shard, such a value can't be told from a part.
+    elif operation != "sum" or len(equal) < len(elements):  # With one shard, such a value looks like a local part.
         return False
-    return not all(_is_round(value) for values in equal for value in values)
+    return not all(_is_common_value(value) for values in equal for value in values)
 
 
-def _is_round(value: float) -> bool:
+def _is_common_value(value: float) -> bool:
     """Whether ranks often have this value by chance, as with a count, an accuracy, a constant or a loss in bf16."""
     if not math.isfinite(value) or value.is_integer() or value == torch.tensor(value, dtype=torch.bfloat16).item():
         return True

@@ -10,7 +10,7 @@ from relaxc.ddp.cut import sums
 from relaxc.ddp.cut.local_parts import WatchedList, watch_attribute, watch_method
 from relaxc.ddp.zero.replicas import own_groups
 
-OF_OPTIMIZERS = (
+PARTITION_ATTRIBUTES = (
     "averaged_gradients", "fp16_partitioned_groups", "fp16_partitioned_groups_flat", "fp32_partitioned_groups_flat",
     "grad_partitions_flat_buffer", "norm_for_param_grads", "parallel_partitioned_bit16_groups", "params_in_partition",
     "single_partition_of_fp32_groups", "state",
@@ -21,19 +21,19 @@ REMEDY = "use DeepSpeed's `safe_get_full_*` functions, or sum parts of weights o
 def watch_parameters() -> None:
     sums.watch_collectives()
     for name in ("ds_tensor", "_hp_mapping"):
-        watch_attribute(nn.Parameter, name, _copies)
+        watch_attribute(nn.Parameter, name, _copies_of)
 
 
 def watch_optimizer(engine: Any) -> None:
     engine.register_forward_pre_hook(sums.stop_checks)
-    for name in OF_OPTIMIZERS:
-        watch_attribute(engine.optimizer.__class__, name, _copies)
-    watch_attribute(engine.basic_optimizer.__class__, "state", _copies)
+    for name in PARTITION_ATTRIBUTES:
+        watch_attribute(engine.optimizer.__class__, name, _copies_of)
+    watch_attribute(engine.basic_optimizer.__class__, "state", _copies_of)
     for optimizer in (engine.optimizer, engine.basic_optimizer):
-        watch_method(optimizer.__class__, "state_dict", _copies)
+        watch_method(optimizer.__class__, "state_dict", _copies_of)
     for group in engine.basic_optimizer.param_groups:  # Stages 1 and 2 have put partitions in place of the parameters.
-        group["params"] = WatchedList(group["params"], _copies)
+        group["params"] = WatchedList(group["params"], _copies_of)
 
 
-def _copies(_owner: Any) -> sums.Copies | None:
+def _copies_of(_owner: Any) -> sums.Copies | None:
     return None if (groups := own_groups()) is None else sums.Copies(groups.peers, REMEDY)

@@ -104,7 +104,8 @@ class TorchOptimizer:
         instance = self._of_worker.get(worker, self._shared)
         states = instance.optimizer.state.get(instance.tensors[parameter.number])
         name = state_key(states or {}, name)
-        if states is None or name == SECOND_MOMENT:  # optimizers of torch make their states in the first step
+        # torch's optimizers make their states in the first step, and some of them have no second moment.
+        if states is None or name == SECOND_MOMENT:
             return np.zeros(parameter.elements)
         if not isinstance(states.get(name), torch.Tensor):
             raise self._missing(name)

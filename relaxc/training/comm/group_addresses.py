@@ -70,7 +70,7 @@ def lazy_gloo() -> AbstractContextManager[None]:
 
 @contextmanager
 def environment(variables: Mapping[str, str]) -> Iterator[None]:
-    """Set environment variables within the block. The user's own groups keep the user's values."""
+    """Set environment variables only within the block, so that the script's own groups get the user's values."""
     before = {name: os.environ[name] for name in variables if name in os.environ}
     os.environ.update(variables)
     try:

@@ -1,4 +1,4 @@
-"""Follows autograd's backward passes, with hooks that keep no model alive."""
+"""Tracks autograd's backward passes, and makes hooks that keep no model alive."""
 
 from __future__ import annotations
 

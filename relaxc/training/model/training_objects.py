@@ -23,7 +23,7 @@ from relaxc.training.remedies import or_plain_delay
 USED_BY_STEP = ("weight_decay", "momentum")
 """Settings that have no effect if a program updates the weights in place of the optimizer and doesn't read them."""
 SECOND_MOMENT = "second_moment"
-"""A program reads Adam's or RMSprop's mean of the squared gradients by this name. It is 0 with any other optimizer."""
+"""The name by which a program reads Adam's or RMSprop's mean of the squared gradients. Other optimizers give 0."""
 NUMBER = int | float | torch.Tensor
 
 
@@ -100,7 +100,7 @@ def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
 
 
 def update_group(group: dict[str, Any], settings: Mapping[str, Any]) -> None:
-    """Write `settings` into a parameter group. A tensor keeps its memory, which a compiled step may read."""
+    """Write `settings` into a parameter group. Tensors change in place, since a compiled step may read them."""
     for key, value in settings.items():
         if isinstance(group.get(key), torch.Tensor):
             group[key].copy_(value)
