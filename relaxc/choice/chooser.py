@@ -72,6 +72,7 @@ class Chooser(Observer[ChosenModel]):
         self._sketcher: Sketcher | None = None
         """Sketches the gradients while the run measures the heterogeneity, and is None at other times."""
         self._heterogeneity: float | None = None
+        self._hosts = 1
         self._last = StepReport()
         """The last merged report that had samples."""
         self._next_report: float = 0
@@ -234,12 +235,14 @@ class Chooser(Observer[ChosenModel]):
         """
         self._next_read = None
         try:
-            return self._reports.receive()
+            report = self._reports.receive()
         except ReportError as error:
             self._log.has_no_reports(str(error))
             self._search.stop()
             self._next_report = math.inf
             return None
+        self._hosts = len(report.machines)
+        return report
 
     def _read_if_due(self, models: Sequence[ChosenModel]) -> None:
         if self._next_read is not None and self.watch.exchanges >= self._next_read:
@@ -336,7 +339,9 @@ class Chooser(Observer[ChosenModel]):
             self._log.finds_sites(report.heterogeneity)
 
     def _efficiency_of(self, rung: int, model: ChosenModel) -> Efficiency | None:
-        return ladder.efficiency_of(ladder.shipped().specs[rung], model.group.size(), has_sites(self._heterogeneity))
+        replicas = model.group.size()
+        workers = min(self._hosts, replicas) if self._hosts > 1 else replicas  # A host acts as one worker.
+        return ladder.efficiency_of(ladder.shipped().specs[rung], workers, has_sites(self._heterogeneity))
 
     # --- switches
 
