@@ -1,11 +1,9 @@
 """Notices where a script reads ZeRO's partitions, so that relaxc/ddp/cut/ checks how the script combines them."""
 
-from __future__ import annotations
-
 import weakref
 from typing import Any
 
-from torch import nn
+from torch import nn, optim
 
 from relaxc.ddp.cut import sums
 from relaxc.ddp.cut.local_parts import WatchedList, watch_attribute, watch_method
@@ -17,7 +15,7 @@ PARTITION_ATTRIBUTES = (
     "single_partition_of_fp32_groups", "state",
 )  # fmt: skip
 REMEDY = "use DeepSpeed's `safe_get_full_*` functions, or sum parts of weights over `engine.optimizer.dp_process_group`"
-_inner_optimizers = weakref.WeakSet[Any]()
+_optimizers = weakref.WeakSet[Any]()
 
 
 def watch_parameters() -> None:
@@ -30,17 +28,14 @@ def watch_optimizer(engine: Any) -> None:
     engine.register_forward_pre_hook(sums.stop_checks)
     for name in PARTITION_ATTRIBUTES:
         watch_attribute(engine.optimizer.__class__, name, _copies_of)
-    watch_method(engine.optimizer.__class__, "state_dict", _copies_of)
-    _inner_optimizers.add(engine.basic_optimizer)  # The script may have other optimizers of the same class.
-    watch_attribute(engine.basic_optimizer.__class__, "state", _copies_of_inner)
-    watch_method(engine.basic_optimizer.__class__, "state_dict", _copies_of_inner)
+    watch_attribute(engine.basic_optimizer.__class__, "state", _copies_of)
+    for optimizer in (engine.optimizer, engine.basic_optimizer):
+        _optimizers.add(optimizer)
+        watch_method(optimizer.__class__, "state_dict", _copies_of)
     for group in engine.basic_optimizer.param_groups:  # Stages 1 and 2 have put partitions in place of the parameters.
         group["params"] = WatchedList(group["params"], _copies_of)
 
 
-def _copies_of(_owner: Any) -> sums.Copies | None:
-    return None if (groups := own_groups()) is None else sums.Copies(groups.peers, REMEDY)
-
-
-def _copies_of_inner(optimizer: Any) -> sums.Copies | None:
-    return _copies_of(optimizer) if optimizer in _inner_optimizers else None
+def _copies_of(owner: Any) -> sums.Copies | None:
+    is_other = isinstance(owner, optim.Optimizer) and owner not in _optimizers  # It may have the same class.
+    return None if is_other or (groups := own_groups()) is None else sums.Copies(groups.peers, REMEDY)
