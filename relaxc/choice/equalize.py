@@ -72,7 +72,13 @@ def _may_shard_states(model: ChosenModel) -> bool:
 
 
 @torch.inference_mode(False)  # training can't write to tensors of inference mode
-def make_equal(model: nn.Module, optimizers: Sequence[Optimizer], scaler: Any, group: dist.ProcessGroup | None) -> None:
+def make_equal(
+    model: nn.Module,
+    optimizers: Sequence[Optimizer],
+    scaler: Any,
+    group: dist.ProcessGroup | None,
+    is_behind: bool = False,
+) -> None:
     """Give all ranks the same weights, buffers, optimizers and loss scale. Collective.
 
     Floating-point tensors are averaged. Step counters, quantized states, integer buffers, the optimizers' settings and
@@ -85,6 +91,7 @@ def make_equal(model: nn.Module, optimizers: Sequence[Optimizer], scaler: Any, g
         optimizers: Its optimizers. Partitioned states, as in ZeroRedundancyOptimizer, stay as they are.
         scaler: The GradScaler, or None.
         group: The script's group. For a sharded model it connects the ranks that have the same part.
+        is_behind: Whether this rank has missed steps. It is then left out like a rank whose values aren't finite.
     """
     drop_gathered_weights(model)
     replicas = Replicas(group, local_part(next(model.parameters())).device)
@@ -99,8 +106,8 @@ def make_equal(model: nn.Module, optimizers: Sequence[Optimizer], scaler: Any, g
             for key, value in state.items():
                 for tensor in _tensors_in(value):
                     (averaged if key != "step" and _has_mean(tensor) and not is_quantized else copied).append(tensor)
-        _merge(averaged, copied, replicas)
-        _copy_settings(optimizers, scaler, replicas)
+        _merge(averaged, copied, replicas, is_behind)
+        _copy_settings(optimizers, scaler, replicas, replicas.gather([is_behind])[0].index(False))
 
 
 def _comparable_buffers(model: nn.Module, replicas: Replicas) -> list[torch.Tensor]:
@@ -140,26 +147,28 @@ def _state_of(donor: int, own: dict[str, Any], parameter: nn.Parameter, replicas
     return dict(tree_map(lambda value: wrap(parameter, value), state, is_leaf=is_unwrapped))
 
 
-def _merge(averaged: Sequence[torch.Tensor], copied: Sequence[torch.Tensor], replicas: Replicas) -> None:
-    """Average or copy the tensors that differ, from the ranks whose values are finite."""
+def _merge(
+    averaged: Sequence[torch.Tensor], copied: Sequence[torch.Tensor], replicas: Replicas, is_behind: bool
+) -> None:
+    """Average or copy the tensors that differ, from the ranks whose values are finite and, if possible, up to date."""
     differs = replicas.differences([*averaged, *copied])
     if not any(differs):
         return
     to_average = _flat(list(compress(averaged, differs)))
     to_copy = _flat(list(compress(copied, differs[len(averaged) :])))
     is_finite = all(torch.stack(flat.aminmax()).isfinite().all() for flat in to_average)
-    ranks = list(range(replicas.size))
-    healthy = list(compress(ranks, replicas.gather([is_finite])[0])) or ranks
+    (flaws,) = replicas.gather([is_behind if is_finite else 2])
+    healthy = [rank for rank, flaw in enumerate(flaws) if flaw == min(flaws)]
     replicas.average(to_average, healthy)
     replicas.copy_from(healthy[0], to_copy)
 
 
-def _copy_settings(optimizers: Sequence[Optimizer], scaler: Any, replicas: Replicas) -> None:
-    """Give all ranks the numbers in rank 0's parameter groups, and the state of its scaler."""
+def _copy_settings(optimizers: Sequence[Optimizer], scaler: Any, replicas: Replicas, donor: int) -> None:
+    """Give all ranks the numbers in the parameter groups of rank `donor`, and the state of its scaler."""
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     own = [{key: value for key, value in group.items() if isinstance(value, NUMBER | tuple)} for group in groups]
     scaler_state = {} if scaler is None else scaler.state_dict()
-    settings, first_state = replicas.value_of(0, (_moved(own, torch.device("cpu")), scaler_state))
+    settings, first_state = replicas.value_of(donor, (_moved(own, torch.device("cpu")), scaler_state))
     for group, numbers in zip(groups, settings, strict=False):
         update_group(group, numbers)
     if first_state != scaler_state:

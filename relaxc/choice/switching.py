@@ -73,7 +73,8 @@ def leave_plan(worker: Worker, group: dist.ProcessGroup | None, others: Sequence
     - A plan with equal gradients leaves its result as it is. Residuals and delayed gradients are dropped.
     - A plan with own weights finishes its rounds. The model gets the mean of the own weights and the unsent updates,
       and the optimizers' states are averaged.
-    - If the plan has failed on any worker, the weights and states are averaged as they are.
+    - If the plan has failed on any worker, the weights and states are averaged as they are. A worker that has
+      missed steps within join() doesn't count.
 
     Raises:
         WorkerLost: (RX0603) Another worker is lost.
@@ -90,9 +91,10 @@ def leave_plan(worker: Worker, group: dist.ProcessGroup | None, others: Sequence
     _write_own_weights(worker, state)
     if has_failed or not keeps_replicas_equal:
         optimizers = list(dict.fromkeys([*worker.training.optimizers, *others]))
-        make_equal(worker.training.model, optimizers, worker.training.scaler, group)
+        make_equal(worker.training.model, optimizers, worker.training.scaler, group, worker.is_behind)
     if has_failed:  # The workers have stopped counting in different steps.
-        worker.progress.iterations = int(first_nonempty(str(worker.progress.iterations), worker, group))
+        iterations = "" if worker.is_behind else str(worker.progress.iterations)
+        worker.progress.iterations = int(first_nonempty(iterations, worker, group))
 
 
 def _finish(worker: Worker, keeps_replicas_equal: bool) -> State | None:

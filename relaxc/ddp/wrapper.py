@@ -292,7 +292,7 @@ class DistributedDataParallel(TorchDDP):
         if self._watched is not None:
             self._watched.before_call(inputs, kwargs, self._require_backward_grad_sync)
         if self._join is not None and self._runs_torch:  # The plan has failed within join().
-            self._close_join()
+            self._abandon_join()
         self._in_forward = True
         return self._runs_torch
 
@@ -401,12 +401,15 @@ class DistributedDataParallel(TorchDDP):
     def _leave_join(self) -> None:
         Joinable.__init__(self)
         self.require_forward_param_sync = True  # also on a worker that had no batch
-        self._close_join()
-
-    def _close_join(self) -> None:
         join, self._join = self._join, None
         if join is not None:
             join.close()
+
+    def _abandon_join(self) -> None:
+        """End the plan's block as an exception does, without waiting for the other workers."""
+        join, self._join = self._join, None
+        if join is not None:
+            join.__exit__(GeneratorExit, GeneratorExit(), None)
 
     def _end_join(self) -> None:
         """End a join() block that began with a plan. If the run has gone back to torch, torch's `Join` ends it."""
@@ -505,16 +508,21 @@ def _before_join(init: Callable[..., None]) -> Callable[..., None]:
             others = [joinable for joinable in joinables if joinable is not wrapper]
             divides = kwargs.get("divide_by_initial_world_size", True)
             refuse = partial(_refuse_join, others, divides, throw_on_early_termination)
+            wrapper._abandon_join()  # noqa: SLF001 - `Join` calls no hook if an exception ends its block
             wrapper._watched.before_join(refuse, bool(others))  # noqa: SLF001
         with_plan = [wrapper for wrapper in wrappers if not wrapper._runs_torch]  # noqa: SLF001
         for joinable in joinables if with_plan else ():
             Joinable.__init__(joinable)  # The plan's join() steps the optimizers, which must not notify `Join`.
+        for wrapper in with_plan:  # If torch takes over, ranks with and without batches must agree on this.
+            wrapper.require_forward_param_sync = True
         init(join, with_plan or joinables, enable, throw_on_early_termination, **kwargs)
 
     return before
 
 
 Join.__init__ = _before_join(_INIT_JOIN)  # type: ignore[method-assign]
+# The end of a block with a plan disables the join, and a script may enter the same `Join` again.
+Join.__enter__ = Join._set_joinable_configs  # type: ignore[method-assign]  # noqa: SLF001
 
 
 def _refuse_join(others: list[Any], divide_by_initial_world_size: bool, throw_on_early_termination: bool) -> None:

@@ -51,6 +51,8 @@ class UnevenInputs:
         waits = self._exchanges_gradients or not self._programs or self._programs.is_synchronous
         self.is_synchronous = waits and self._groups.workers > 1
         self.has_announced_backward = False
+        self.is_behind = False
+        """Whether this worker has shadowed steps, and has not got their result yet."""
         self._has_left = False
         self._last_rank = -1
         """A worker that still had a batch when another had none."""
@@ -83,6 +85,7 @@ class UnevenInputs:
         if self.has_announced_backward:
             self._shadow_backward()
         while (event := self._announce(DONE)) != DONE:
+            self.is_behind = True
             if event == BACKWARD:
                 self._shadow_backward()
             else:
@@ -92,6 +95,7 @@ class UnevenInputs:
             self._programs.hide_result()
             self._copy_replicated()
             self._programs.show_result()
+        self.is_behind = False
 
     def _copy_replicated(self) -> None:
         """Copy the replicated values from `_last_rank`. Without their optimizer states they would drift apart again."""

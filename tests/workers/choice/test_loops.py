@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import gc
 import pickle
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 from unittest.mock import patch
 
@@ -22,6 +22,7 @@ from torch.distributed.algorithms.join import Join
 
 import relaxc
 from relaxc.planner.inquiry import span_of
+from relaxc.training.worker.guard import give_up
 
 STEPS = 20
 """Within these steps a run on a slow link has tried and kept its first plan."""
@@ -255,6 +256,49 @@ def test_after_an_error_within_join_torch_serves_the_rest_of_the_block(
     pool: Pool, workers: int, function: str, failing: int, first_error: int
 ) -> None:
     pool.run(with_error_in_join, workers, function, failing, first_error)
+
+
+def with_idle_rank(rank: int, workers: int, case: str) -> tuple[list[torch.Tensor], float]:
+    """End with a block in which rank 0 has no batch. Return the weights and the rate that all ranks must get."""
+    with simulated_link("ab", SLOW_LINK, wanted=only("quickstart")) as link:
+        model = wrapped(nn.Sequential(loops.mlp(), nn.BatchNorm1d(3)))
+        optimizer = loops.sgd(model)
+        train(model, optimizer, link, STEPS)
+        join = model.join()
+        if case == "same Join again":
+            with join:
+                train(model, optimizer, link, 1)
+        elif case == "exception before":
+            with suppress(KeyError), join:
+                train(model, optimizer, link, 1)
+                raise KeyError
+            model.detach()
+            join = model.join()
+        elif case == "error after evaluation":
+            with torch.no_grad():
+                model(loops.batch(rank, 0)[0])
+            give_up(model._watched.worker, "no room")
+        with join:
+            train(model, optimizer, link, 4 * rank)
+            if rank == 1 and case == "error at the end":
+                optimizer.param_groups[0]["lr"] /= 2
+                give_up(model._watched.worker, "no room")
+            ahead = loops.weights(model), optimizer.param_groups[0]["lr"]
+        assert model.is_attached == (case == "same Join again")
+    return ahead if rank == 1 else (loops.weights(model), optimizer.param_groups[0]["lr"])
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        "error at the end",
+        *(pytest.param(case, marks=SLOW) for case in ("error after evaluation", "exception before", "same Join again")),
+    ],
+)
+def test_a_rank_without_batches_gets_all_steps_of_the_other_rank(pool: Pool, case: str) -> None:
+    (weights, rate), (weights_ahead, rate_ahead) = pool.run(with_idle_rank, 2, case)
+    loops.same(weights, weights_ahead)
+    assert rate == rate_ahead
 
 
 def with_late_join(rank: int, workers: int, steps: int) -> None:
