@@ -9,7 +9,7 @@ import torch
 
 from relaxc.manifest import BodyPlan
 from relaxc.training.attach_results import Connection, ScheduledPlan
-from relaxc.training.execution.lockstep_group import flatten, take_snapshot
+from relaxc.training.execution.lockstep_group import LockstepGroup, flatten, take_snapshot
 from relaxc.training.execution.plan_programs import PlanPrograms
 from relaxc.training.state.counters import control_prefix, stopped_counters, with_prefix
 from relaxc.training.state.entries import RESIDUAL_KINDS, entries
@@ -43,10 +43,20 @@ def _fit_to_plan(state: State, scheduled: ScheduledPlan, connection: Connection)
         values[WEIGHT + name] = weights if update is None else weights + update
     values |= {key: value for key, value in finished.items() if key.startswith(UNSENT_GRADIENT)}
     values |= stopped_counters(connection.programs)
+    scalars = state.where(lambda key: key.kind == "number")
     for group in connection.programs.lockstep_groups:
-        numbers = [NUMBER + name for name in group.scalars]
-        values |= with_prefix(group, {key: finished[key] for key in numbers if key in finished})
+        values |= with_prefix(group, _scalars_for(group, scalars))
     return State.of(scheduled, values)
+
+
+def _scalars_for(group: LockstepGroup, finished: State) -> dict[str, float]:
+    """Return the host scalars that a finished plan had for a parameter of `group`, or else for any parameter."""
+    members = [p.name for bucket in group.buckets for p in bucket.members]
+    scalars = {}
+    for name in group.scalars:
+        if by_parameter := finished.below(f"{NUMBER}{name}/"):
+            scalars[NUMBER + name] = next(by_parameter[p] for p in (*members, *by_parameter) if p in by_parameter)
+    return scalars
 
 
 def _fit_to_owners(state: State, connection: Connection) -> State:

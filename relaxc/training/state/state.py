@@ -8,7 +8,7 @@ Residuals are stored without the loss scale. A key has one of the forms in entri
     weight/NAME             this worker's own weights, which the model itself holds
     unsent/gradient/NAME    gradients that a finished plan has not applied
     unsent/update/NAME      updates that a finished plan has not sent
-    number/NAME             a host scalar of a finished plan
+    number/KEY/NAME         a host scalar that a finished plan had for parameter NAME
 
 The host scalars and counters belong to the last complete iteration. An iteration that has started, but not stepped, is
 not part of the state: it starts again. taking.py makes a state, fitting.py adapts it, and loading.py puts it to use.

@@ -89,7 +89,9 @@ def take_finished(scheduled: ScheduledPlan, connection: Connection, owed: Mappin
     programs.hide_result()
     values: dict[str, Any] = own_weights_in_model(scheduled, connection)
     programs.show_result()
-    values |= {NUMBER + name: value for group in programs.lockstep_groups for name, value in group.scalars.items()}
+    for group in programs.lockstep_groups:  # A scalar that follows `lr` differs between the groups.
+        members = [p.name for bucket in group.buckets for p in bucket.members]
+        values |= {f"{NUMBER}{name}/{member}": value for name, value in group.scalars.items() for member in members}
     of_result = {name for result in programs.result_buckets for name in (result.plan.state, *result.plan.copies)}
     unsent = dict(owed)
     for entry in entries(connection):
