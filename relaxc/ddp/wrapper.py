@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import cached_property, partial, wraps
 from pathlib import Path
 from types import MethodType, SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 import torch.distributed as dist
@@ -513,16 +513,22 @@ def _before_join(init: Callable[..., None]) -> Callable[..., None]:
         with_plan = [wrapper for wrapper in wrappers if not wrapper._runs_torch]  # noqa: SLF001
         for joinable in joinables if with_plan else ():
             Joinable.__init__(joinable)  # The plan's join() steps the optimizers, which must not notify `Join`.
-        for wrapper in with_plan:  # If torch takes over, ranks with and without batches must agree on this.
-            wrapper.require_forward_param_sync = True
         init(join, with_plan or joinables, enable, throw_on_early_termination, **kwargs)
 
     return before
 
 
+def _begin_block(join: Join) -> None:
+    """Enable the join, which the end of a block with a plan disables: a script may enter the same `Join` again."""
+    join._set_joinable_configs()  # noqa: SLF001
+    for joinable in join._joinables if join._enable else ():  # noqa: SLF001
+        if not getattr(joinable, "_runs_torch", True):
+            # If torch takes over, the ranks with and without batches must agree on whether they exchange buffers.
+            cast("TorchDDP", joinable).require_forward_param_sync = True
+
+
 Join.__init__ = _before_join(_INIT_JOIN)  # type: ignore[method-assign]
-# The end of a block with a plan disables the join, and a script may enter the same `Join` again.
-Join.__enter__ = Join._set_joinable_configs  # type: ignore[method-assign]  # noqa: SLF001
+Join.__enter__ = _begin_block  # type: ignore[method-assign]
 
 
 def _refuse_join(others: list[Any], divide_by_initial_world_size: bool, throw_on_early_termination: bool) -> None:
