@@ -89,11 +89,12 @@ def leave_plan(worker: Worker, group: dist.ProcessGroup | None, others: Sequence
     finally:
         worker.close()
     _write_own_weights(worker, state)
+    is_behind = worker.runner.connection.failures.is_behind
     if has_failed or not keeps_replicas_equal:
         optimizers = list(dict.fromkeys([*worker.training.optimizers, *others]))
-        make_equal(worker.training.model, optimizers, worker.training.scaler, group, worker.is_behind)
+        make_equal(worker.training.model, optimizers, worker.training.scaler, group, is_behind)
     if has_failed:  # The workers have stopped counting in different steps.
-        iterations = "" if worker.is_behind else str(worker.progress.iterations)
+        iterations = "" if is_behind else str(worker.progress.iterations)
         worker.progress.iterations = int(first_nonempty(iterations, worker, group))
 
 

@@ -15,22 +15,23 @@ SETTINGS = {"period": 4, "late": 2}
 DECAY = 0.01
 
 
-def rule(team: Team, given: Given, period: int, late: int) -> Iterator[None]:
+def rule(team: Team, given: Given, period: int, late: int, **outer: float) -> Iterator[None]:
+    keep, rate, highest = ({"keep": 0.7, "rate": 0.8, "momentum": 0.8} | outer).values()
     squeeze, arrivals = Squeeze(quadratic, route="auto"), {}
     common, velocity = team[0].weight, torch.zeros_like(team[0].weight)
     for t in range(1, 10**6):
         step_alone(team)
         if t % period == 0:
-            momentum = min(0.8, t / (t + 10 * period))
-            gain = 0.8 + 0.48 * momentum / (1 - momentum)
+            momentum = min(highest, t / (t + 10 * period))
+            gain = rate * (1 + 0.6 * momentum / (1 - momentum))
             progress = take_back_decay(team, [w.weight - common for w in team], (1 - 1 / gain) * period)
             sent = list(map(in_8_bits, progress))
             mean = squeeze.mean(sent)
             velocity = momentum * velocity + mean
-            arrivals[t + late] = 0.8 * mean + 0.48 * momentum * velocity, sent
-            place(team, [w.weight - 0.3 * own for w, own in zip(team, sent, strict=True)])
+            arrivals[t + late] = rate * (mean + 0.6 * momentum * velocity), sent
+            place(team, [w.weight - (1 - keep) * own for w, own in zip(team, sent, strict=True)])
         if t in arrivals:
-            outer, sent = arrivals.pop(t)
-            common = common + outer
-            place(team, [w.weight + outer - 0.7 * own for w, own in zip(team, sent, strict=True)])
+            change, sent = arrivals.pop(t)
+            common = common + change
+            place(team, [w.weight + change - keep * own for w, own in zip(team, sent, strict=True)])
         yield

@@ -96,7 +96,7 @@ def join(worker: Worker) -> Iterator[None]:
             yield
         guarded(_leave_join, worker, inputs)
     finally:
-        worker.is_behind = inputs is not None and inputs.is_behind
+        runner.connection.failures.is_behind = inputs is not None and inputs.is_behind
         runner.join = None
         for handle in handles:
             handle.remove()

@@ -115,8 +115,6 @@ class Worker:
         self.paced: PacedIteration | None = None
         """The current iteration, within a paced loop."""
         self.has_uneven_loops = False
-        self.is_behind = False
-        """Whether the plan has failed within join(), after other workers had made steps without this worker."""
         """Whether the script has used join() or paced()."""
         self.trains_in_train_mode = False
         """Whether the model was in train() mode in the last backward pass."""

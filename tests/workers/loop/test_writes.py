@@ -135,7 +135,7 @@ def new_row(_rank: int, _workers: int, spec: str | None) -> float:
     return (module.weight - pretrained)[499].mean().item()
 
 
-@pytest.mark.parametrize("spec", SPECS[:2])
+@pytest.mark.parametrize("spec", ["late_gradients", "relax with late_updates { boost = 1 }"])
 def test_rows_that_are_copied_back_in_each_step_are_an_edit(pool: Pool, spec: str) -> None:
     assert pool.run(new_row, 2, spec)[0] == pytest.approx(pool.run(new_row, 2, None)[0], rel=0.1)
 

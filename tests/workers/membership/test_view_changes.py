@@ -327,6 +327,10 @@ def test_a_dropped_round_is_sent_again_and_costs_no_handover(pool: Pool, spec: s
         assert result == -8 * 1.5 and sent < 2
 
 
+UPDATES = -1.5 * (1 + 7 * 1.125)
+"""The sum of the mean updates in `disturbed_step`. The first step has no boost."""
+
+
 def disturbed_step(rank: int, workers: int, disturbance: str) -> tuple[list[float], int]:
     """Train on constant gradients and then without gradients. Two steps are disturbed.
 
@@ -354,10 +358,10 @@ def disturbed_step(rank: int, workers: int, disturbance: str) -> tuple[list[floa
 
 
 def test_an_edit_between_the_training_pass_and_the_step_stays(pool: Pool) -> None:
-    assert pool.run(disturbed_step, 2, "edit") == [(pytest.approx([-8 * 1.5 * 1.125 - 2] * 2, abs=1e-4), 0)] * 2
+    assert pool.run(disturbed_step, 2, "edit") == [(pytest.approx([UPDATES - 2] * 2, abs=1e-4), 0)] * 2
 
 
 @pytest.mark.parametrize("failing", ["start", "wait", "start wait"])
 def test_a_failure_in_the_step_in_which_a_round_is_due_loses_no_update(pool: Pool, failing: str) -> None:
     """`failing` names the method that notices the lost worker, on all ranks or on each rank."""
-    assert pool.run(disturbed_step, 2, failing) == [(pytest.approx([-8 * 1.5 * 1.125] * 2, abs=1e-4), 2)] * 2
+    assert pool.run(disturbed_step, 2, failing) == [(pytest.approx([UPDATES] * 2, abs=1e-4), 2)] * 2
