@@ -244,6 +244,8 @@ class FailureMonitor:
         """Why no more exchanges can succeed. Only `on_failure`, `void_step` and `give_up` set it."""
         self.cause = ""
         """Why this worker has given up the plan, or an empty string."""
+        self.is_behind = False
+        """Whether the plan has failed within join(), after other workers had made steps without this worker."""
         self._wait: Wait | None = None
         """The last wait in the C++ runtime."""
         self._wait_seen = 0.0

@@ -49,7 +49,7 @@ def test_the_choice_is_the_most_exact_rung_near_the_shortest_time(
 def test_the_shipped_ladder_is_measured_and_goes_down_with_the_link(monkeypatch: pytest.MonkeyPatch) -> None:
     assert all(efficiency_of(spec, 4, has_sites) for spec in ladder.shipped().specs for has_sites in (False, True))
     invent_for_shipped_ladder(monkeypatch)
-    choices = [choose(target(network)) for network in ("400Gbps, 5us", "20Gbps", "1Gbps", "100Mbps, 25ms")]
+    choices = [choose(target(network)) for network in ("400Gbps, 5us", "20Gbps", "1Gbps", "500Mbps", "100Mbps, 25ms")]
     assert not [rung for rung in choices[0].predictions if rung.ruled_out]
     places = [choice.predictions.index(choice.best) for choice in choices]
     assert places[0] == 0 and places == sorted(set(places))
@@ -84,9 +84,9 @@ def test_no_rung_beyond_the_limit_is_chosen(up_to: str | None) -> None:
 
 def plausible_targets() -> Iterator[Target]:
     """Yield GPT-2 on 4 hosts, from a rack to the internet, and then with data by site, and with accumulation."""
-    links = ("400Gbps, 5us", "50Gbps, 5us", "10Gbps", "3Gbps", "2Gbps, 40ms", "1Gbps", "100Mbps, 25ms")
+    links = ("400Gbps, 5us", "50Gbps, 5us", "10Gbps", "3Gbps", "2Gbps, 40ms", "1Gbps", "500Mbps", "100Mbps, 25ms")
     yield from map(target, links)
-    yield target("10Gbps, 100ms", seconds=0.05)
+    yield from (target(link, seconds=0.05) for link in ("10Gbps, 50ms", "10Gbps, 100ms"))
     for link in links[2:]:
         yield target(link, has_sites=True)
         yield Target(estimated_profile(GPT2, 2.0, "cuda", backward=0.15), parse_network(link), 4)

@@ -327,8 +327,8 @@ def test_a_dropped_round_is_sent_again_and_costs_no_handover(pool: Pool, spec: s
         assert result == -8 * 1.5 and sent < 2
 
 
-UPDATES = -1.5 * (1 + 7 * 1.125)
-"""The sum of the mean updates in `disturbed_step`. The first step has no boost."""
+UPDATES = -1.5 * (1 + 1.0625 + 6 * 1.125)
+"""The sum of the mean updates in `disturbed_step`. The boost rises during the first three steps."""
 
 
 def disturbed_step(rank: int, workers: int, disturbance: str) -> tuple[list[float], int]:
