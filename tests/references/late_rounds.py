@@ -9,10 +9,20 @@ import torch
 from references.harness.codes import quadratic
 from references.harness.means import Squeeze
 from references.harness.team import Given, Team, place, step_alone
-from references.late_updates import in_8_bits, take_back_decay
+from references.late_updates import in_8_bits
 
 SETTINGS = {"period": 4, "late": 2}
 DECAY = 0.01
+
+
+def take_back_decay(team: Team, unsent: list[torch.Tensor], steps: float) -> list[torch.Tensor]:
+    """Undo the weight decay of so many steps, but at most by the size of the unsent updates. Return their new values."""
+    parts = [
+        (steps * w.rate * w.decay / (1 - w.momentum) * w.weight).clamp(-own.abs(), own.abs())
+        for w, own in zip(team, unsent, strict=True)
+    ]
+    place(team, [w.weight + part for w, part in zip(team, parts, strict=True)])
+    return [own + part for own, part in zip(unsent, parts, strict=True)]
 
 
 def rule(team: Team, given: Given, period: int, late: int, **outer: float) -> Iterator[None]:

@@ -10,4 +10,4 @@ from references.harness.team import Given, Team
 
 
 def rule(team: Team, given: Given) -> Iterator[None]:
-    return late_updates.rule(team, given, period=4, code=scaled_signs, boost=1.6)
+    return late_updates.rule(team, given, period=4, code=scaled_signs)

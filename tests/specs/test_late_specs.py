@@ -44,10 +44,10 @@ def test_the_weights_decay_as_with_ddp(pool: Pool, optimizer: str, spec: str, er
         assert (used, unused) == (pytest.approx((1 - RATE * DECAY) ** STEPS, abs=error), pytest.approx(1, abs=1e-5))
 
 
-def factors(rank: int, workers: int, warm_up: int) -> list[float]:
-    """Return for each step the factor by which `late_updates` has multiplied the update of SGD."""
+def factors(rank: int, workers: int, kind: str, warm_up: int) -> list[float]:
+    """Return for each step the factor by which `late_updates` has multiplied the optimizer's update."""
     model = torch.nn.Linear(1, 1, bias=False, dtype=torch.float64)
-    optimizer = torch.optim.SGD(model.parameters())
+    optimizer = getattr(torch.optim, kind)(model.parameters())
     relaxed = relaxc.compile("relax with late_updates { compress = none }").attach(model, optimizer)
     rates = [RATE * min(1, step / warm_up) for step in range(1, 4 * warm_up + 30)]
     own_weights = []
@@ -64,7 +64,7 @@ def factors(rank: int, workers: int, warm_up: int) -> list[float]:
 
 @pytest.mark.parametrize(("warm_up", "ramp"), [(1, 5), (15, 30)])
 def test_the_steps_get_longer_only_after_the_warm_up(pool: Pool, warm_up: int, ramp: int) -> None:
-    found = pool.run(factors, 2, warm_up)[0]
+    found = pool.run(factors, 2, "Adam", warm_up)[0]
     shares = [min(1, max(0, step - warm_up) / ramp) for step in range(1, len(found) + 1)]
     assert found == pytest.approx([1 + share * (2**0.4 - 1) for share in shares])
 
@@ -83,6 +83,11 @@ def peaks_after_switch(rank: int, workers: int) -> set[float]:
 
 def test_each_parameter_group_keeps_its_highest_learning_rate_in_a_switch(pool: Pool) -> None:
     assert pool.run(peaks_after_switch, 2)[0] == {RATE, RATE / 3, RATE / 5}
+
+
+def test_the_steps_of_sgd_keep_their_length(pool: Pool) -> None:
+    found = pool.run(factors, 2, "SGD", 1)[0]
+    assert found == pytest.approx([1] * len(found))
 
 
 def with_sites(rank: int, workers: int, spec: str) -> float:

@@ -34,7 +34,8 @@ class Sgd:
 
     def number(self, worker: int, parameter: Parameter, name: str) -> float:
         effective = self.of.decay / (1 - self.of.momentum)
-        return {"lr": self.rate, "weight_decay": self.of.decay, "effective_weight_decay": effective}[name]
+        decays = {"weight_decay": self.of.decay, "effective_weight_decay": effective}
+        return {"lr": self.rate, "is_adaptive": 0, **decays}[name]
 
     def state(self, worker: int, parameter: Parameter, name: str) -> Any:
         assert name == "second_moment", f"these specs read no {name}"

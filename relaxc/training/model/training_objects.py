@@ -120,6 +120,8 @@ def add_momentum_buffers(optimizer: torch.optim.Optimizer, group: Mapping[str, A
 
 def setting_of(optimizer: torch.optim.Optimizer, group: Mapping[str, Any], name: str) -> float | None:
     """Return the number that a program reads as `lr` or `optimizer.NAME`, or None if the group has no such number."""
+    if name == "is_adaptive":
+        return float(not isinstance(optimizer, torch.optim.SGD))
     if name == "effective_weight_decay" and isinstance(optimizer, torch.optim.SGD) and 0 < group["momentum"] < 1:
         # SGD adds the decay to the gradient, so the momentum applies it again in later steps.
         return float(group["weight_decay"] * (1 - group["dampening"]) / (1 - group["momentum"]))

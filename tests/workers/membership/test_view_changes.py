@@ -338,7 +338,7 @@ def disturbed_step(rank: int, workers: int, disturbance: str) -> tuple[list[floa
     """
     model = torch.nn.ParameterList(torch.zeros(1000) for _ in range(2))
     model.forward = lambda: sum(weight.sum() for weight in model)  # type: ignore[method-assign]
-    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    optimizer = torch.optim.ASGD(model.parameters(), 1.0, lambd=0)  # It steps as SGD does, but gets the boost.
     with same_members(workers) as membership:
         spec = "relax with late_updates { compress = none, boost = 1.125, ramp = 1 }"
         relaxed = plan(spec).attach(model, optimizer, membership=membership)
