@@ -59,7 +59,7 @@ def bars(saved: SavedRuns) -> Iterator[Bar]:
     yield at_least(0.90, "late_updates", "median efficiency", median)
     yield at_least(0.78, "late_updates", "lowest efficiency without data by site", min, WITHOUT_SITES)
     yield at_least(0.90, "late_updates", "efficiency on `distilgpt2`", min, ["distilgpt2"])
-    yield at_least(0.70, "late_rounds", "median efficiency", median)
+    yield at_least(0.70, "late_rounds_4", "median efficiency", median)
     figure = "lowest efficiency with data by site, for the best rung with local steps"
     local = [
         at_least(0.80, s, figure, min, WITH_SITES) for s in specs if not ladder.manifest_of(s).keeps_replicas_equal
