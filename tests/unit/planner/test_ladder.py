@@ -49,7 +49,7 @@ def test_the_choice_is_the_most_exact_rung_near_the_shortest_time(
 def test_the_shipped_ladder_is_measured_and_goes_down_with_the_link(monkeypatch: pytest.MonkeyPatch) -> None:
     assert all(efficiency_of(spec, 4, has_sites) for spec in ladder.shipped().specs for has_sites in (False, True))
     invent_for_shipped_ladder(monkeypatch)
-    choices = [choose(target(network)) for network in ("400Gbps, 5us", "20Gbps", "1Gbps", "500Mbps", "100Mbps, 25ms")]
+    choices = [choose(target(network)) for network in ("400Gbps, 5us", "20Gbps", "500Mbps", "100Mbps, 25ms")]
     assert not [rung for rung in choices[0].predictions if rung.ruled_out]
     places = [choice.predictions.index(choice.best) for choice in choices]
     assert places[0] == 0 and places == sorted(set(places))

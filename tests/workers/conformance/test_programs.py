@@ -346,10 +346,12 @@ class Sgd:
         return tensor.detach().to(real).numpy().ravel().copy()
 
     def number(self, worker: int, parameter: Parameter, name: str) -> float:
-        return {"lr": RATE, "momentum": self._momentum, "weight_decay": 0.0, "effective_weight_decay": 0.0}[name]
+        zeros = dict.fromkeys(("weight_decay", "effective_weight_decay", "is_adaptive"), 0.0)
+        return {"lr": RATE, "momentum": self._momentum, **zeros}[name]
 
     def state(self, worker: int, parameter: Parameter, name: str) -> Any:
-        raise AssertionError(f"no program of this test reads {name}")
+        assert name == "second_moment", f"no program of this test reads {name}"
+        return np.zeros(parameter.elements)
 
 
 def rounded(values: np.ndarray[Any, Any] | None, dtype: str) -> np.ndarray[Any, Any] | None:
