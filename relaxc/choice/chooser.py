@@ -225,7 +225,8 @@ class Chooser(Observer[ChosenModel]):
             if model.habits is not None:
                 if (habits := model.habits.habits(model.training())) is None:
                     return None
-                found += habits
+                model.found_habits = habits
+            found += model.found_habits
         return found
 
     def _receive(self) -> StepReport | None:
