@@ -225,8 +225,7 @@ class Chooser(Observer[ChosenModel]):
             if model.habits is not None:
                 if (habits := model.habits.habits(model.training())) is None:
                     return None
-                model.found_habits = habits
-            found += model.found_habits
+                found += habits
         return found
 
     def _receive(self) -> StepReport | None:

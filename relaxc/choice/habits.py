@@ -30,7 +30,7 @@ STEPS_FOR_HABITS = 2
 
 
 class ScriptHabit(StrEnum):
-    """A habit of a script. The last two habits rule out only some of the plans with a delay or local steps."""
+    """A habit that rules out the plans with a delay or local steps. NO_MOMENTUM rules out only delayed gradients."""
 
     COMMUNICATES = "the optimizer makes collective calls"
     MASTER_WEIGHTS = "the optimizer keeps a copy of the weights"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from functools import cached_property
 from typing import Any
 
@@ -13,7 +13,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from relaxc.choice.fallback import Fallback
-from relaxc.choice.habits import HabitFinder, ScriptHabit
+from relaxc.choice.habits import HabitFinder
 from relaxc.choice.timer import BackwardWaits, StepTimer
 from relaxc.choice.times import StepSample
 from relaxc.manifest import ModelTrace
@@ -120,8 +120,6 @@ class ChosenModel(WatchedModel):
         self.offloads = offloads
         self.rung = 0
         self.uses_join = False
-        self.found_habits: Collection[ScriptHabit] = ()
-        """The last result of `habits`. It still rules out rungs when a plan with a delay has ended the search."""
         self.was_replaced = False
         """Whether a later wrapper has trained parameters of this model."""
         self.parameters: dict[int, Parameter] = {}

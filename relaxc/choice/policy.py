@@ -235,11 +235,9 @@ class Policy:
 
 def obstacle_for(candidate: Candidate, habits: Habits) -> ScriptHabit | None:
     """Return the habit of the script that rules a rung out, if any."""
-    applies = {
-        ScriptHabit.PASS_WITHOUT_GRADIENTS: candidate.has_own_weights,
-        ScriptHabit.NO_MOMENTUM: candidate.needs_momentum,
-    }
-    return next((habit for habit in habits if applies.get(habit, candidate.has_programs)), None)
+    if not candidate.has_programs:
+        return None
+    return next((habit for habit in habits if habit is not ScriptHabit.NO_MOMENTUM or candidate.needs_momentum), None)
 
 
 def _fits_run(candidate: Candidate, step: int) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from relaxc.log import advise
+from relaxc.training.execution.plan_programs import PlanPrograms
 from relaxc.training.model.callbacks import unfrozen
 from relaxc.training.model.parameters import is_first_process
 from relaxc.training.setup.checks import check_arguments, check_optimizers
@@ -64,10 +65,24 @@ def replace_optimizers(worker: Worker, optimizers: Sequence[Optimizer], scaler: 
     checked = replace(old.checked, training=training)
     with unfrozen(checked.parameters.tensors):
         plan = worker.connect_plan(checked, prepare(checked, worker.options, old.scheduled.hosts))
-        state = fit_saved(worker.take(InFlight.KEEP), plan.scheduled, plan.connection)
-        shows_result = any(result.is_shown for result in old.programs.result_buckets)
-        worker.restart(state, plan)
-    if shows_result:  # A new runner begins its iteration at once, and no pass may follow.
-        worker.runner.programs.show_result()
+        if _can_keep_rounds(old.programs, plan.connection.programs):
+            worker.restart(fit_saved(worker.take(InFlight.KEEP), plan.scheduled, plan.connection), plan)
+        else:
+            worker.restart(worker.take(InFlight.FINISH), plan)
+    worker.runner.programs.show_result()  # The replicas are compared next, and one rank may have run a pass alone.
     worker.runner.writes.recent.history = old.writes.recent.history
     worker.runner.checks.replicas.was_loaded = True
+
+
+def _can_keep_rounds(old: PlanPrograms, new: PlanPrograms) -> bool:
+    """Whether the new lockstep groups can continue the rounds in flight.
+
+    If one optimizer has paused, its parameters are at another point of their round than the other parameters. A
+    lockstep group has one counter for all its parameters, so the parameters must then stay in their groups.
+    """
+    iterations = {group.t for group in old.lockstep_groups if group.program.transfers}
+    return len(iterations) <= 1 or _members(old) == _members(new)
+
+
+def _members(programs: PlanPrograms) -> set[frozenset[str]]:
+    return {frozenset(p.name for bucket in group.buckets for p in bucket.members) for group in programs.lockstep_groups}

@@ -70,7 +70,7 @@ def test_a_small_gain_and_a_gain_that_the_efficiency_eats_are_not_tried() -> Non
 
 @pytest.mark.parametrize(
     ("habit", "rungs"),
-    [(ScriptHabit.PASS_WITHOUT_GRADIENTS, [4, 2]), (ScriptHabit.NO_MOMENTUM, [5, 2]), (ScriptHabit.JOINS, [2])],
+    [(ScriptHabit.PASS_WITHOUT_GRADIENTS, [2]), (ScriptHabit.NO_MOMENTUM, [5, 2]), (ScriptHabit.JOINS, [2])],
 )
 def test_a_habit_rules_out_only_the_rungs_that_it_disturbs(habit: ScriptHabit, rungs: list[int]) -> None:
     assert wanted(new_policy(), FOUR_BITS, DELAYED, LOCAL, habits=(habit,)) == rungs

@@ -22,7 +22,6 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 import relaxc
 from relaxc.choice import search
 from relaxc.choice.habits import ScriptHabit
-from relaxc.planner import ladder
 
 
 class WithSparseGradients(nn.Module):
@@ -145,7 +144,8 @@ def with_habit(rank: int, workers: int, case: str, name: str, habit: ScriptHabit
         pytest.param("copy", "late_gradients", ScriptHabit.MASTER_WEIGHTS, marks=SLOW),
         pytest.param("noise", "late_gradients", ScriptHabit.CHANGES_WEIGHTS, marks=SLOW),
         pytest.param("no momentum", "late_gradients", ScriptHabit.NO_MOMENTUM, marks=SLOW),
-        ("targets", "late_updates", ScriptHabit.PASS_WITHOUT_GRADIENTS),
+        ("targets", "late_gradients", ScriptHabit.PASS_WITHOUT_GRADIENTS),
+        pytest.param("targets", "late_updates", ScriptHabit.PASS_WITHOUT_GRADIENTS, marks=SLOW),
         pytest.param("evaluations", "late_updates", None, marks=SLOW),
         pytest.param("closure", "late_gradients", None, marks=SLOW),
         pytest.param("zero", "quickstart", None, marks=SLOW),
@@ -297,22 +297,3 @@ def test_the_wrapper_refuses_a_wrong_limit_and_a_membership_without_a_spec() -> 
         assert "can't choose its plan" in loops.refused("RX0457", lambda: wrap(membership=object()))
         gc.collect()
     assert not report.called, "a wrapper that is only half built has raised a second error"
-
-
-def with_habit_and_delay(rank: int, workers: int) -> None:
-    with simulated_link("ab", 100 * SLOW_LINK, "fastest") as link:
-        model = relaxc.DistributedDataParallel(loops.mlp())
-        optimizer = loops.sgd(model)
-        for step in range(60):
-            if step == 8:
-                assert model._watched.found_habits
-                model._watched.take_rung(ladder.shipped().names.index("late_gradients"))
-            with torch.no_grad():
-                model(loops.batch(rank, step)[0])
-            loops.step(model, optimizer, rank, step)
-            assert model.plan.manifest.keeps_replicas_equal, link.lines
-
-
-@SLOW
-def test_a_habit_still_rules_out_local_steps_after_a_switch_to_delayed_gradients(pool: Pool) -> None:
-    pool.run(with_habit_and_delay, 2)

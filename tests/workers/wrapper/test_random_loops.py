@@ -52,6 +52,17 @@ class Loop:
     """Whether a rank with local gradients also skips a step if its own loss isn't finite. It then skips alone."""
     events: list[Event]
 
+    @property
+    def overflows(self) -> bool:
+        """Whether a GradScaler gets gradients that aren't finite."""
+        return self.has_scaler and any(event[1:2] in {("overflow",), ("NaN on rank 1",)} for event in self.events)
+
+    @property
+    def saves_after_nan(self) -> bool:
+        """Whether a save follows the three events of a batch with a NaN."""
+        pairs = zip(self.events, self.events[3:], strict=False)
+        return any(first == ("backward", "NaN on rank 1") and then[0] == "save_and_resume" for first, then in pairs)
+
 
 def draw_loop(seed: int) -> Loop:
     draw = random.Random(seed)
@@ -337,15 +348,22 @@ def test_allreduce_has_the_bits_of_ddp(pool: Pool) -> None:
 
 def applied_once(rank: int, workers: int, spec: str, seeds: Sequence[int]) -> None:
     for seed in seeds:
-        loop = draw_loop(seed)
-        wanted, found = Script(rank, loop, None, curved=False), Script(rank, loop, spec, curved=False)
-        found.idle(IDLE_STEPS)
-        found.detach()
-        updates, counts = found.loaded - found.weights(), wanted.loaded - wanted.weights()
-        updates[:, FROZEN] = counts[:, FROZEN] = 0
-        length = updates[0, found.passes - 1]  # the last pass counts once; a spec may lengthen all updates
-        assert length > 0.75 and (updates / length - counts).abs().max() < 0.25, (seed, loop, updates / length - counts)
-        assert torch.equal(*map(flat, loops.everywhere(found.seen, workers))), (seed, loop)
+        try:
+            compare_updates(rank, workers, spec, draw_loop(seed))
+        except Exception as error:
+            error.add_note(f"The seed is {seed}.")
+            raise
+
+
+def compare_updates(rank: int, workers: int, spec: str, loop: Loop) -> None:
+    wanted, found = Script(rank, loop, None, curved=False), Script(rank, loop, spec, curved=False)
+    found.idle(IDLE_STEPS)
+    found.detach()
+    updates, counts = found.loaded - found.weights(), wanted.loaded - wanted.weights()
+    updates[:, FROZEN] = counts[:, FROZEN] = 0
+    length = updates[0, found.passes - 1]  # the last pass counts once; a spec may lengthen all updates
+    assert length > 0.75 and (updates / length - counts).abs().max() < 0.25, (loop, updates / length - counts)
+    assert torch.equal(*map(flat, loops.everywhere(found.seen, workers))), loop
 
 
 ROUNDS = "relax with late_rounds { period = 2, late = 1, momentum = 0, rate = 1 }"
@@ -361,6 +379,25 @@ def test_each_gradient_is_applied_as_with_ddp_and_all_ranks_see_one_model(pool: 
 
 
 def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool: Pool) -> None:
-    """language.md: with such a spec, an overflow skips a second step. So the loops with an overflow are left out."""
-    seeds = [seed for seed in range(short_or_full(5, 150)) if ("backward", "overflow") not in draw_loop(seed).events]
+    """Two kinds of loops lose a gradient with such a spec, and are left out.
+
+    An overflow skips a second step (language.md), and a save after a skipped step lacks the plan's state (limits.md).
+    """
+    drawn = {seed: draw_loop(seed) for seed in range(short_or_full(5, 150))}
+    seeds = [seed for seed, loop in drawn.items() if not (loop.overflows or loop.saves_after_nan)]
     pool.run(applied_once, 2, loops.partly_late("heads.0.*"), seeds)
+
+
+STEP_OF_BOTH: list[Event] = [("backward", "sync"), ("step", (0, 1)), ("drop", (0, 1), "none")]
+STEP_OF_FIRST: list[Event] = [("backward", "sync"), ("step", (0,)), ("drop", (0, 1), "none")]
+PASS_ALONE: list[Event] = [("backward", "module on rank 0"), ("drop", (0,), "none")]
+
+
+@pytest.mark.parametrize("spec", ["late_gradients", *LOCAL])
+@pytest.mark.parametrize("pauses", [0, 1])
+@pytest.mark.parametrize("passes", [[], PASS_ALONE], ids=["together", "alone"])
+def test_one_optimizer_can_replace_two(pool: Pool, spec: str, pauses: int, passes: list[Event]) -> None:
+    """After a pause, the two optimizers are at different points of their rounds."""
+    events = [*STEP_OF_FIRST * pauses, *STEP_OF_BOTH * 3, ("new_phase", "one group"), *passes]
+    events += [("backward", "sync"), ("step", (0,)), ("drop", (0,), "none")] * 2
+    pool.run(compare_updates, 2, spec, Loop("two optimizers", False, 1, False, False, False, events))
