@@ -97,7 +97,7 @@ def draw_loop(seed: int) -> Loop:
             events += [("backward", "NaN on rank 1"), ("step", everyone, False), ("drop", everyone, "none")]
         if is_complete and draw.random() < 0.25:
             events.append(("save_and_resume", draw.choice(["same objects", "new objects"])))
-        elif is_complete and draw.random() < 0.2:  # limits.md: a loaded state ends with an optimizer that is replaced
+        elif is_complete and draw.random() < 0.2:  # evaluate.md: a loaded state ends with a replaced optimizer
             layout = draw.choice(list(LAYOUTS))
             events.append(("new_phase", layout))
             everyone = tuple(range(LAYOUTS[layout]))
@@ -381,7 +381,7 @@ def test_each_gradient_is_applied_as_with_ddp_and_all_ranks_see_one_model(pool: 
 def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool: Pool) -> None:
     """Two kinds of loops lose a gradient with such a spec, and are left out.
 
-    An overflow skips a second step (language.md), and a save after a skipped step lacks the plan's state (limits.md).
+    An overflow skips a second step (language.md), and a save after a skipped step lacks the plan's state (evaluate.md).
     """
     drawn = {seed: draw_loop(seed) for seed in range(short_or_full(5, 150))}
     seeds = [seed for seed, loop in drawn.items() if not (loop.overflows or loop.saves_after_nan)]
