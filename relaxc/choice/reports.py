@@ -85,6 +85,7 @@ def merge(reports: Sequence[StepReport]) -> StepReport:
     habits = [report.habits for report in reports]
     sketches = [report.sketches for report in reports if report.sketches]
     saved = next((report.heterogeneity for report in reports if report.heterogeneity is not None), None)
+    latency = max(report.latency for report in reports)
     by_key: dict[str, set[int]] = {}
     for report in reports:
         for key, checksums in report.checksums.items():
@@ -93,9 +94,9 @@ def merge(reports: Sequence[StepReport]) -> StepReport:
         step=max(report.step for report in reports),
         exchanges=max(report.exchanges for report in reports),
         is_within_step=any(report.is_within_step for report in reports),
-        samples=merge_samples([report.samples for report in reports]),
+        samples=merge_samples([report.samples for report in reports], latency),
         machines=dict(sum((Counter(report.machines) for report in reports), Counter())),
-        latency=max(report.latency for report in reports),
+        latency=latency,
         round_seconds=max(report.round_seconds for report in reports),
         spare_memory=min((r.spare_memory for r in reports if r.spare_memory is not None), default=None),
         limits=sorted({limit for report in reports for limit in report.limits}),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from statistics import median_low
+from statistics import fmean, median_low
 from typing import NamedTuple
 
 import msgspec
@@ -57,26 +57,32 @@ class TypicalStep(NamedTuple):
         return f"a step computes for {format_seconds(self.computing)} and waits for {format_seconds(self.waiting)}"
 
 
-def merge_samples(by_process: Sequence[Sequence[StepSample]]) -> list[StepSample]:
-    """Merge the samples that all processes have.
+def merge_samples(by_process: Sequence[Sequence[StepSample]], latency: float = 0.0) -> list[StepSample]:
+    """Merge the samples that all processes have. `latency` is the one-way latency of the link, in seconds.
 
     In each exchange, all processes wait for the slowest process, which itself waits only for the network. So the
     shortest wait of each exchange counts. With uneven batches, another process is the slowest in each exchange.
+
+    On a link with a long latency, two processes can take turns at being ahead, by up to this latency. One step then
+    takes 0.2 s on rank 0 and 0.4 s on rank 1, and the next step the reverse. So the mean of the processes' times
+    counts, and the shortest wait gets back the 0.1 s by which its process's step was shorter than this mean.
     """
     by_number = [{sample.number: sample for sample in samples} for samples in by_process]
     numbers = [number for number in by_number[0] if all(number in samples for samples in by_number)]
-    return [_merge([samples[number] for samples in by_number]) for number in numbers]
+    return [_merge([samples[number] for samples in by_number], latency) for number in numbers]
 
 
-def _merge(samples: Sequence[StepSample]) -> StepSample:
+def _merge(samples: Sequence[StepSample], latency: float) -> StepSample:
     if len({len(sample.waits) for sample in samples}) == 1:
         waits = sum(map(min, zip(*(sample.waits for sample in samples), strict=True)))
     else:
         waits = min(sum(sample.waits) for sample in samples)
+    seconds = fmean(sample.seconds for sample in samples)
+    lead = min(seconds - min(sample.seconds for sample in samples), latency)
     return msgspec.structs.replace(
         max(samples, key=lambda sample: sample.steps),
-        seconds=max(sample.seconds for sample in samples),
-        waits=[waits],
+        seconds=seconds,
+        waits=[waits + lead],
         in_flight=min(sample.in_flight for sample in samples),
     )
 

@@ -11,16 +11,16 @@ import os
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from functools import cached_property, partial, wraps
+from functools import cached_property
 from pathlib import Path
 from types import MethodType, SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch._compile import _disable_dynamo
-from torch.distributed.algorithms.join import Join, Joinable, JoinHook
+from torch.distributed.algorithms.join import Joinable, JoinHook
 from torch.distributed.utils import _to_kwargs
 from torch.nn.parallel.distributed import DistributedDataParallel as TorchDDP
 
@@ -28,6 +28,7 @@ import relaxc
 from relaxc import log
 from relaxc.ddp import optimizers  # noqa: F401 - its import starts to note optimizers
 from relaxc.ddp.arguments import ignored_names, sort_arguments, torch_arguments
+from relaxc.ddp.torch_join import EndOfJoin, end_block_with_torch, refuse_join_options
 from relaxc.errors import ModelError
 from relaxc.run_environment import ATTACH, SHARDS, SOURCE, SPEC, lacks_plan, note_attached
 
@@ -38,7 +39,6 @@ if TYPE_CHECKING:
 
 _TORCH: dict[str, Any] = dict(vars(TorchDDP))
 """The methods of torch's class, which `relaxc run` overwrites."""
-_INIT_JOIN = Join.__init__
 
 
 class DistributedDataParallel(TorchDDP):
@@ -367,7 +367,7 @@ class DistributedDataParallel(TorchDDP):
         if not enable:
             yield
             return
-        _refuse_join_options(divide_by_initial_world_size, throw_on_early_termination)
+        refuse_join_options(divide_by_initial_world_size, throw_on_early_termination)
         try:
             with self.attach().join():
                 yield
@@ -378,7 +378,7 @@ class DistributedDataParallel(TorchDDP):
         """Return the hook by which torch's `Join([model])` works like `join()`."""
         if self._runs_torch:
             return _TORCH["join_hook"](self, **kwargs)  # type: ignore[no-any-return]
-        return _EndOfJoin(self._end_join)
+        return EndOfJoin(self._end_join)
 
     @property
     def join_device(self) -> torch.device:
@@ -418,9 +418,7 @@ class DistributedDataParallel(TorchDDP):
             self._leave_join()
             self._wrapped.after_join()
         if self._runs_torch:
-            join = Join.__new__(Join)
-            _INIT_JOIN(join, [self])
-            join.__exit__(None, None, None)
+            end_block_with_torch(self)
 
     # --- the rest of DDP's interface
 
@@ -486,67 +484,6 @@ def _reducer_stand_in(wrapper: DistributedDataParallel) -> Any:
         prepare_for_backward=lambda _outputs: owner._watched.set_sync(True),  # noqa: SLF001
         _rebuild_buckets=lambda: False,
     )
-
-
-class _EndOfJoin(JoinHook):
-    def __init__(self, end: Callable[[], None]) -> None:
-        self._end = end
-
-    def post_hook(self, is_last_joiner: bool) -> None:
-        self._end()
-
-
-def _before_join(init: Callable[..., None]) -> Callable[..., None]:
-    """Wrap the constructor of `Join`. A run may change its plan in it, but not within the block that follows."""
-
-    @wraps(init)
-    def before(
-        join: Join, joinables: list[Any], enable: bool = True, throw_on_early_termination: bool = False, **kwargs: Any
-    ) -> None:
-        wrappers = [joinable for joinable in joinables if enable and getattr(joinable, "_watched", None) is not None]
-        for wrapper in wrappers:
-            others = [joinable for joinable in joinables if joinable is not wrapper]
-            divides = kwargs.get("divide_by_initial_world_size", True)
-            refuse = partial(_refuse_join, others, divides, throw_on_early_termination)
-            wrapper._abandon_join()  # noqa: SLF001 - `Join` calls no hook if an exception ends its block
-            wrapper._watched.before_join(refuse, bool(others))  # noqa: SLF001
-        with_plan = [wrapper for wrapper in wrappers if not wrapper._runs_torch]  # noqa: SLF001
-        for joinable in joinables if with_plan else ():
-            Joinable.__init__(joinable)  # The plan's join() steps the optimizers, which must not notify `Join`.
-        init(join, with_plan or joinables, enable, throw_on_early_termination, **kwargs)
-
-    return before
-
-
-def _begin_block(join: Join) -> None:
-    """Enable the join, which the end of a block with a plan disables: a script may enter the same `Join` again."""
-    join._set_joinable_configs()  # noqa: SLF001
-    for joinable in join._joinables if join._enable else ():  # noqa: SLF001
-        if not getattr(joinable, "_runs_torch", True):
-            # If torch takes over, the ranks with and without batches must agree on whether they exchange buffers.
-            cast("TorchDDP", joinable).require_forward_param_sync = True
-
-
-Join.__init__ = _before_join(_INIT_JOIN)  # type: ignore[method-assign]
-Join.__enter__ = _begin_block  # type: ignore[method-assign]
-
-
-def _refuse_join(others: list[Any], divide_by_initial_world_size: bool, throw_on_early_termination: bool) -> None:
-    """Raises ModelError (RX0457) if no plan can serve a `Join` with these other joinables and these options."""
-    _refuse_join_options(divide_by_initial_world_size, throw_on_early_termination)
-    for other in others:
-        if not isinstance(other, torch.optim.Optimizer):
-            message = f"Join has a {type(other).__name__} beside the model, and a plan shadows only its own model"
-            raise ModelError("RX0457", message, "give Join only one model and its optimizers")
-
-
-def _refuse_join_options(divide_by_initial_world_size: bool, throw_on_early_termination: bool) -> None:
-    if not divide_by_initial_world_size or throw_on_early_termination:
-        raise ModelError(
-            "RX0457",
-            "within join(), a worker without batches counts in each mean and goes on until all have ended",
-            "leave divide_by_initial_world_size and throw_on_early_termination at their defaults",
-        )
 
 
 def advise_unused_shards(subject: str) -> None:

@@ -34,6 +34,14 @@ def test_processes_may_be_slow_in_turns() -> None:
     assert typical_step(merge_samples(by_process)).waiting == 0.01
 
 
+def test_two_processes_may_take_turns_at_being_ahead_on_a_link_with_a_long_latency() -> None:
+    """Each step computes for 0.03 s. These times were measured with `bf16` and a latency of 0.1 s."""
+    turns = [(0.24, [0.21]), (0.44, [0.41])]
+    by_process = [[StepSample(n, 1, *turns[(n + rank) % 2]) for n in range(SAMPLES)] for rank in (0, 1)]
+    times = typical_step(merge([StepReport(samples=samples, latency=0.1) for samples in by_process]).samples)
+    assert (times.step, times.computing) == pytest.approx((0.34, 0.03))
+
+
 def test_only_the_samples_that_all_processes_have_are_merged() -> None:
     by_process = [[StepSample(number, 1, 1.0, [0.5]) for number in numbers] for numbers in ((1, 2, 3), (2, 3, 4))]
     assert [sample.number for sample in merge_samples(by_process)] == [2, 3]
