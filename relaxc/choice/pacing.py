@@ -12,7 +12,7 @@ SECONDS_WHILE_SEARCHING = 0.1
 SECONDS_PER_PROCESS = 0.01
 """Rank 0 merges all reports, so a run with many processes reports less often."""
 ROUND_TRIPS, POLLING_SECONDS = 4, 0.01
-"""On an idle link, a round of reports takes up to this many round trips to the store, and these seconds in addition.
+"""On an idle link, a round of reports takes up to ROUND_TRIPS round trips to the store, plus POLLING_SECONDS.
 Two round trips would suffice if all processes sent at the same time, and polled at the right moment."""
 MOST_STEPS = 8
 """A report is read after at most this many steps, since the steps may have become much slower."""

@@ -24,7 +24,7 @@ from relaxc.training.plan import Plan
 from relaxc.units import format_rate, format_seconds
 
 SLOWER_FACTOR = 3
-"""If the waits have grown by this factor since a question, the run asks again."""
+"""The run asks again if the waits have grown by this factor since a question, or the computing has shrunk by it."""
 
 
 def question_of(
@@ -119,11 +119,14 @@ class Search:
             self.build((), ())
 
     def is_stale(self, times: TypicalStep) -> bool:
-        """Whether the planner must be asked: no question is open, or the waits have changed since the question.
+        """Whether the planner must be asked: no question is open, or the times have changed since the question.
 
-        The waits may grow more than they may shrink, since the builds themselves slow the steps.
+        The waits may grow more than they may shrink, since the builds themselves slow the steps. The first steps
+        seem to compute for too long on a link with a long latency, since they wait for the first report.
         """
-        return self.times is None or not 1 / NOTABLE_FACTOR <= times.waiting / self.times.waiting <= SLOWER_FACTOR
+        if self.times is None or self.times.computing > SLOWER_FACTOR * times.computing:
+            return True
+        return not 1 / NOTABLE_FACTOR <= times.waiting / self.times.waiting <= SLOWER_FACTOR
 
     @property
     def answer(self) -> Predictions | None:

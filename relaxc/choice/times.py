@@ -63,9 +63,9 @@ def merge_samples(by_process: Sequence[Sequence[StepSample]], latency: float = 0
     In each exchange, all processes wait for the slowest process, which itself waits only for the network. So the
     shortest wait of each exchange counts. With uneven batches, another process is the slowest in each exchange.
 
-    On a link with a long latency, two processes can take turns at being ahead, by up to this latency. One step then
-    takes 0.2 s on rank 0 and 0.4 s on rank 1, and the next step the reverse. So the mean of the processes' times
-    counts, and the shortest wait gets back the 0.1 s by which its process's step was shorter than this mean.
+    On a link with a long latency, two processes can alternately finish first. One step then takes 0.2 s on rank 0 and
+    0.4 s on rank 1, and the next step the reverse. So the merged step is the mean, 0.3 s. The shortest wait is then too
+    short by 0.1 s, so this difference is added to it, as far as the latency can explain it.
     """
     by_number = [{sample.number: sample for sample in samples} for samples in by_process]
     numbers = [number for number in by_number[0] if all(number in samples for samples in by_number)]
@@ -78,11 +78,11 @@ def _merge(samples: Sequence[StepSample], latency: float) -> StepSample:
     else:
         waits = min(sum(sample.waits) for sample in samples)
     seconds = fmean(sample.seconds for sample in samples)
-    lead = min(seconds - min(sample.seconds for sample in samples), latency)
+    head_start = min(seconds - min(sample.seconds for sample in samples), latency)
     return msgspec.structs.replace(
         max(samples, key=lambda sample: sample.steps),
         seconds=seconds,
-        waits=[waits + lead],
+        waits=[waits + head_start],
         in_flight=min(sample.in_flight for sample in samples),
     )
 

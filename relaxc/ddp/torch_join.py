@@ -27,7 +27,7 @@ class EndOfJoin(JoinHook):
         self._end()
 
 
-def end_block_with_torch(wrapper: Joinable) -> None:
+def finish_join_with_ddp(wrapper: Joinable) -> None:
     """Shadow the exchanges of torch's DDP until all processes have run out of batches."""
     join = Join.__new__(Join)
     _INIT_JOIN(join, [wrapper])
@@ -35,7 +35,7 @@ def end_block_with_torch(wrapper: Joinable) -> None:
 
 
 def _before_join(init: Callable[..., None]) -> Callable[..., None]:
-    """Wrap the constructor of `Join`. A run may change its plan in it, but not within the block that follows."""
+    """Wrap the constructor of `Join`. A run may change its plan in the constructor, but not within the block."""
 
     @wraps(init)
     def before(
@@ -57,7 +57,7 @@ def _before_join(init: Callable[..., None]) -> Callable[..., None]:
 
 
 def _begin_block(join: Join) -> None:
-    """Enable the join, which the end of a block with a plan disables: a script may enter the same `Join` again."""
+    """Enable the join again: the end of a block with a plan disables it, and a script may reuse its `Join`."""
     join._set_joinable_configs()  # noqa: SLF001
     for joinable in join._joinables if join._enable else ():  # noqa: SLF001
         if not getattr(joinable, "_runs_torch", True):

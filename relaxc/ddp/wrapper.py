@@ -28,7 +28,7 @@ import relaxc
 from relaxc import log
 from relaxc.ddp import optimizers  # noqa: F401 - its import starts to note optimizers
 from relaxc.ddp.arguments import ignored_names, sort_arguments, torch_arguments
-from relaxc.ddp.torch_join import EndOfJoin, end_block_with_torch, refuse_join_options
+from relaxc.ddp.torch_join import EndOfJoin, finish_join_with_ddp, refuse_join_options
 from relaxc.errors import ModelError
 from relaxc.run_environment import ATTACH, SHARDS, SOURCE, SPEC, lacks_plan, note_attached
 
@@ -418,7 +418,7 @@ class DistributedDataParallel(TorchDDP):
             self._leave_join()
             self._wrapped.after_join()
         if self._runs_torch:
-            end_block_with_torch(self)
+            finish_join_with_ddp(self)
 
     # --- the rest of DDP's interface
 

@@ -1,4 +1,4 @@
-"""Corrupts the heap with PyTorch 2.13 alone: gloo_heap_race.py SECONDS [short_name | one_thread]
+"""Reproduces a heap corruption of PyTorch 2.13, without relaxc: gloo_heap_race.py SECONDS [short_name | one_thread]
 
 A Gloo group has two threads. After a collective call, each stores the call's name in one shared std::string, without
 a lock (`lastCompletedWorkName` in `ProcessGroupGloo::runLoop`). A name of up to 15 characters needs no heap. But the
@@ -14,7 +14,7 @@ import time
 import torch
 import torch.distributed as dist
 
-AT_ONCE = 200
+CONCURRENT_CALLS = 200
 """How many calls are under way. `full_tensor()` waits for each call, which makes the race far rarer."""
 
 seconds, control = float(sys.argv[1]), sys.argv[2:]
@@ -26,7 +26,7 @@ group = dist.ProcessGroup(store, 0, 1)
 gloo = dist.ProcessGroupGloo(store, 0, 1, options)
 group._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, gloo)
 
-part, outputs = torch.ones(1), [torch.empty(1) for _ in range(AT_ONCE)]
+part, outputs = torch.ones(1), [torch.empty(1) for _ in range(CONCURRENT_CALLS)]
 calls, end = 0, time.monotonic() + seconds
 while time.monotonic() < end:
     if "short_name" in control:
@@ -35,5 +35,5 @@ while time.monotonic() < end:
         works = [group.allgather_into_tensor_coalesced([output], [part]) for output in outputs]
     for work in works:
         work.wait()
-    calls += AT_ONCE
+    calls += CONCURRENT_CALLS
 print(f"no crash in {calls} calls")

@@ -69,7 +69,8 @@ def replace_optimizers(worker: Worker, optimizers: Sequence[Optimizer], scaler: 
             worker.restart(fit_saved(worker.take(InFlight.KEEP), plan.scheduled, plan.connection), plan)
         else:
             worker.restart(worker.take(InFlight.FINISH), plan)
-    worker.runner.programs.show_result()  # The replicas are compared next, and one rank may have run a pass alone.
+    # The replicas are compared next, and a rank that has run a pass alone would still hold its own weights.
+    worker.runner.programs.show_result()
     worker.runner.writes.recent.history = old.writes.recent.history
     worker.runner.checks.replicas.was_loaded = True
 
@@ -81,8 +82,8 @@ def _can_keep_rounds(old: PlanPrograms, new: PlanPrograms) -> bool:
     lockstep group has one counter for all its parameters, so the parameters must then stay in their groups.
     """
     iterations = {group.t for group in old.lockstep_groups if group.program.transfers}
-    return len(iterations) <= 1 or _members(old) == _members(new)
+    return len(iterations) <= 1 or _names_by_group(old) == _names_by_group(new)
 
 
-def _members(programs: PlanPrograms) -> set[frozenset[str]]:
+def _names_by_group(programs: PlanPrograms) -> set[frozenset[str]]:
     return {frozenset(p.name for bucket in group.buckets for p in bucket.members) for group in programs.lockstep_groups}

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import pytest
+import torch
 
 from relaxc.choice import pacing
 from relaxc.choice.habits import ScriptHabit
 from relaxc.choice.reports import StepReport, merge
+from relaxc.choice.search import Search
 from relaxc.choice.times import SAMPLES, StepSample, TypicalStep, merge_samples, typical_step
 
 
@@ -40,6 +42,12 @@ def test_two_processes_may_take_turns_at_being_ahead_on_a_link_with_a_long_laten
     by_process = [[StepSample(n, 1, *turns[(n + rank) % 2]) for n in range(SAMPLES)] for rank in (0, 1)]
     times = typical_step(merge([StepReport(samples=samples, latency=0.1) for samples in by_process]).samples)
     assert (times.step, times.computing) == pytest.approx((0.34, 0.03))
+
+
+def test_the_planner_is_asked_again_if_the_first_steps_have_seemed_to_compute_for_too_long() -> None:
+    search = Search(torch.device("cpu"))
+    search.times = TypicalStep(step=2.5, waiting=1.6, link=1.6)
+    assert [search.is_stale(search.times._replace(step=step)) for step in (2.0, 1.7)] == [False, True]
 
 
 def test_only_the_samples_that_all_processes_have_are_merged() -> None:

@@ -59,7 +59,7 @@ class Loop:
 
     @property
     def saves_after_nan(self) -> bool:
-        """Whether a save follows the three events of a batch with a NaN."""
+        """Whether a save follows the backward pass, the step and the zero_grad() of a batch with a NaN."""
         pairs = zip(self.events, self.events[3:], strict=False)
         return any(first == ("backward", "NaN on rank 1") and then[0] == "save_and_resume" for first, then in pairs)
 
@@ -97,7 +97,7 @@ def draw_loop(seed: int) -> Loop:
             events += [("backward", "NaN on rank 1"), ("step", everyone, False), ("drop", everyone, "none")]
         if is_complete and draw.random() < 0.25:
             events.append(("save_and_resume", draw.choice(["same objects", "new objects"])))
-        elif is_complete and draw.random() < 0.2:  # evaluate.md: a loaded state ends with a replaced optimizer
+        elif is_complete and draw.random() < 0.2:  # evaluate.md: a new optimizer would drop the loaded state
             layout = draw.choice(list(LAYOUTS))
             events.append(("new_phase", layout))
             everyone = tuple(range(LAYOUTS[layout]))
@@ -390,12 +390,12 @@ def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool:
 
 STEP_OF_BOTH: list[Event] = [("backward", "sync"), ("step", (0, 1)), ("drop", (0, 1), "none")]
 STEP_OF_FIRST: list[Event] = [("backward", "sync"), ("step", (0,)), ("drop", (0, 1), "none")]
-PASS_ALONE: list[Event] = [("backward", "module on rank 0"), ("drop", (0,), "none")]
+PASS_ON_RANK_0: list[Event] = [("backward", "module on rank 0"), ("drop", (0,), "none")]
 
 
 @pytest.mark.parametrize("spec", ["late_gradients", *LOCAL])
 @pytest.mark.parametrize("pauses", [0, 1])
-@pytest.mark.parametrize("passes", [[], PASS_ALONE], ids=["together", "alone"])
+@pytest.mark.parametrize("passes", [[], PASS_ON_RANK_0], ids=["together", "alone"])
 def test_one_optimizer_can_replace_two(pool: Pool, spec: str, pauses: int, passes: list[Event]) -> None:
     """After a pause, the two optimizers are at different points of their rounds."""
     events = [*STEP_OF_FIRST * pauses, *STEP_OF_BOTH * 3, ("new_phase", "one group"), *passes]
