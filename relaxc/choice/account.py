@@ -232,8 +232,8 @@ def describe(record: RunRecord) -> list[str]:
     if (further := record.further_steps) is not None:
         lines.append(
             "the loss at this step is probably higher than with DDP. With these plans, relaxc's benchmark tasks needed "
-            f"a median of {further.median:.0f} more steps ({further.fewest:.0f} to {further.most:.0f}) to reach DDP's "
-            "loss"
+            f"more steps to reach DDP's loss: a median of {further.median:.0f}, and from {further.fewest:.0f} to "
+            f"{further.most:.0f}"
         )
     return lines
 

@@ -34,7 +34,7 @@ doesn't alternate between two rungs."""
 STEPS_BEFORE_RETRY = 1000
 """A run that hardly waits tries the earlier rung again, after as much time as this many steps of that rung take. These
 trials take about 1 % of the time, and find a recovery that the measurements have missed."""
-LAG_STEPS, LAG_SHARE = 4, 0.05
+LAG_STEPS, LAG_SHARE = 2, 0.05
 """A saved model may lack the updates of this many steps, or of this share of the steps so far."""
 MUCH_FASTER = 1.25
 """A rung beyond the limit is offered if it reaches a loss this many times as fast as the best allowed rung."""

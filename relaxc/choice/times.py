@@ -78,7 +78,8 @@ def _merge(samples: Sequence[StepSample], latency: float) -> StepSample:
     else:
         waits = min(sum(sample.waits) for sample in samples)
     seconds = fmean(sample.seconds for sample in samples)
-    head_start = min(seconds - min(sample.seconds for sample in samples), latency)
+    mean_wait = fmean(sum(sample.waits) for sample in samples)
+    head_start = min(seconds - min(sample.seconds for sample in samples), mean_wait - waits, latency)
     return msgspec.structs.replace(
         max(samples, key=lambda sample: sample.steps),
         seconds=seconds,

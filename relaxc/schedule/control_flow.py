@@ -102,6 +102,11 @@ class Control:
         self.starts_rounds = True
         """False while a plan ends: no `every` is due, and only the rounds in flight are applied."""
 
+    @property
+    def can_finish(self) -> bool:
+        """Whether `starts_rounds` can stop all new rounds. A delayed block outside of `every` always starts one."""
+        return all(step.parent >= 0 for step in self.plan if step.kind == ControlKind.APPLY)
+
     def start_staggered(self, block: int, offset: int) -> None:
         """Set the stagger offset of an `every staggered`."""
         self.counts.waited[block] = offset

@@ -176,6 +176,11 @@ class Passes:
         for owned in self.all:
             owned.drops_in_a_row = 0
 
+    def take_back(self) -> None:
+        """Take the last pass back now, and not at the next pass, if no step has followed it."""
+        for owned in self.all:
+            owned.pre_pass(exchanges=False)
+
     def forget(self) -> None:
         """Don't take the last pass back. Called after a load, and within join() by a worker without batches."""
         self.expect_no_step()

@@ -12,10 +12,12 @@ from relaxc.log import advise
 from relaxc.training.execution.plan_programs import PlanPrograms
 from relaxc.training.model.callbacks import unfrozen
 from relaxc.training.model.parameters import is_first_process
+from relaxc.training.runner.plan_runner import PlanRunner
 from relaxc.training.setup.checks import check_arguments, check_optimizers
 from relaxc.training.setup.consistency import compare_optimizers
 from relaxc.training.setup.steps import prepare
 from relaxc.training.state.checkpoint import fit_saved
+from relaxc.training.state.loading import can_restart_alone
 from relaxc.training.state.state import InFlight
 from relaxc.training.worker.model_calls import may_train_in_this_mode
 from relaxc.training.worker.resume import restart_if_loaded
@@ -65,24 +67,27 @@ def replace_optimizers(worker: Worker, optimizers: Sequence[Optimizer], scaler: 
     checked = replace(old.checked, training=training)
     with unfrozen(checked.parameters.tensors):
         plan = worker.connect_plan(checked, prepare(checked, worker.options, old.scheduled.hosts))
-        if _can_keep_rounds(old.programs, plan.connection.programs):
-            worker.restart(fit_saved(worker.take(InFlight.KEEP), plan.scheduled, plan.connection), plan)
-        else:
+        old.passes.take_back()  # The new runner doesn't know the earlier passes of this step.
+        old.programs.show_result()  # An optimizer that has paused holds its own weights, and may join another bucket.
+        if _must_finish_rounds(old, plan.connection.programs):
             worker.restart(worker.take(InFlight.FINISH), plan)
-    # The replicas are compared next, and a rank that has run a pass alone would still hold its own weights.
-    worker.runner.programs.show_result()
+        else:
+            worker.restart(fit_saved(worker.take(InFlight.KEEP), plan.scheduled, plan.connection), plan)
+    worker.runner.programs.show_result()  # A new runner begins its iteration at once, but the comparison comes first.
     worker.runner.writes.recent.history = old.writes.recent.history
     worker.runner.checks.replicas.was_loaded = True
 
 
-def _can_keep_rounds(old: PlanPrograms, new: PlanPrograms) -> bool:
-    """Whether the new lockstep groups can continue the rounds in flight.
+def _must_finish_rounds(old: PlanRunner, new: PlanPrograms) -> bool:
+    """Whether the delayed rounds must be applied now, since the new lockstep groups can't continue them.
 
-    If one optimizer has paused, its parameters are at another point of their round than the other parameters. A
-    lockstep group has one counter for all its parameters, so the parameters must then stay in their groups.
+    If one optimizer has paused, its parameters are at another point of their round than the other parameters. But a
+    lockstep group has one counter for all its parameters. Finishing the rounds restarts the counters, which would harm
+    a plan with a warm-up or with asynchronous rounds.
     """
-    iterations = {group.t for group in old.lockstep_groups if group.program.transfers}
-    return len(iterations) <= 1 or _names_by_group(old) == _names_by_group(new)
+    delayed = [group for group in old.programs.lockstep_groups if group.control.counts.queues]
+    is_out_of_step = len({group.t for group in delayed}) > 1 and _names_by_group(old.programs) != _names_by_group(new)
+    return is_out_of_step and can_restart_alone(old.scheduled.manifest) and all(g.control.can_finish for g in delayed)
 
 
 def _names_by_group(programs: PlanPrograms) -> set[frozenset[str]]:

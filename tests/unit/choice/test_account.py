@@ -55,7 +55,7 @@ def test_a_slower_plan_has_lost_time() -> None:
 def test_a_plan_beyond_the_default_tier_says_how_many_more_steps_it_may_need() -> None:
     last = describe(with_plan(1.0, Efficiency(2 / 3, 0.5, 0.8)).summary())[-1]
     assert last.startswith("the loss at this step is probably higher than with DDP")
-    assert "a median of 20 more steps (10 to 40)" in last
+    assert "a median of 20, and from 10 to 40" in last
 
 
 def test_a_run_without_steps_of_torch_claims_no_saved_time() -> None:

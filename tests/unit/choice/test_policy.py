@@ -78,7 +78,7 @@ def test_a_habit_rules_out_only_the_rungs_that_it_disturbs(habit: ScriptHabit, r
 
 def test_rounds_get_long_only_as_the_run_does() -> None:
     policy = new_policy()
-    assert wanted(policy, candidate(6, 1.0, lag=4), step=1) == [6] and not wanted(policy, candidate(6, 1.0, lag=5))
+    assert wanted(policy, candidate(6, 1.0, lag=2), step=1) == [6] and not wanted(policy, candidate(6, 1.0, lag=3))
     assert [wanted(policy, ROUNDS, step=step) for step in (459, 460)] == [[], [8]]  # 23 steps are 5 % of 460
     policy.stay(answer(ROUNDS), SLOW, (), step=3)
     assert [policy.needs_answer(SLOW, step) for step in (459, 460)] == [False, True]

@@ -388,16 +388,38 @@ def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool:
     pool.run(applied_once, 2, loops.partly_late("heads.0.*"), seeds)
 
 
-STEP_OF_BOTH: list[Event] = [("backward", "sync"), ("step", (0, 1)), ("drop", (0, 1), "none")]
-STEP_OF_FIRST: list[Event] = [("backward", "sync"), ("step", (0,)), ("drop", (0, 1), "none")]
-PASS_ON_RANK_0: list[Event] = [("backward", "module on rank 0"), ("drop", (0,), "none")]
+def step_of(*optimizers: int, drops: tuple[int, ...] = (0, 1)) -> list[Event]:
+    return [("backward", "sync"), ("step", optimizers), ("drop", drops, "none")]
+
+
+TO_ONE: Event = ("new_phase", "one group")
+REPLACEMENTS: dict[str, list[Event]] = {
+    "after a pause": [*step_of(0), *step_of(0, 1) * 3, TO_ONE],
+    "in a pause": [*step_of(0, 1) * 2, *step_of(0), TO_ONE],
+    "in a pause of the first": [*step_of(0, 1) * 2, *step_of(1), TO_ONE],
+    "between two micro-batches": [*step_of(0, 1) * 3, ("backward", "sync"), TO_ONE],
+    "before a lone pass": [*step_of(0, 1) * 3, TO_ONE, ("backward", "module on rank 0"), ("drop", (0,), "none")],
+}
+
+
+def loop_with_replacement(moment: str) -> Loop:
+    events = REPLACEMENTS[moment] + step_of(0, drops=(0,)) * 2
+    return Loop("two optimizers", False, 1, has_hooks=False, copies_back=False, tests_loss=False, events=events)
 
 
 @pytest.mark.parametrize("spec", ["late_gradients", *LOCAL])
-@pytest.mark.parametrize("pauses", [0, 1])
-@pytest.mark.parametrize("passes", [[], PASS_ON_RANK_0], ids=["together", "alone"])
-def test_one_optimizer_can_replace_two(pool: Pool, spec: str, pauses: int, passes: list[Event]) -> None:
-    """After a pause, the two optimizers are at different points of their rounds."""
-    events = [*STEP_OF_FIRST * pauses, *STEP_OF_BOTH * 3, ("new_phase", "one group"), *passes]
-    events += [("backward", "sync"), ("step", (0,)), ("drop", (0,), "none")] * 2
-    pool.run(compare_updates, 2, spec, Loop("two optimizers", False, 1, False, False, False, events))
+@pytest.mark.parametrize("moment", REPLACEMENTS)
+def test_one_optimizer_can_replace_two(pool: Pool, spec: str, moment: str) -> None:
+    pool.run(compare_updates, 2, spec, loop_with_replacement(moment))
+
+
+def counts_on(rank: int, _workers: int, spec: str) -> None:
+    script = Script(rank, loop_with_replacement("after a pause"), spec, curved=False)
+    assert {group.t for group in script.wrappers[0].relaxed._worker.runner.programs.lockstep_groups} == {6}
+    script.detach()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("spec", ["diloco", "post_local_sgd", "osgp", "swarm"])
+def test_other_specs_keep_their_counters_if_one_optimizer_replaces_two(pool: Pool, spec: str) -> None:
+    pool.run(counts_on, 2, spec)
