@@ -70,7 +70,7 @@ def with_slow_plan(rank: int, workers: int, name: str, options: dict[str, Any], 
     with simulated_link("ab", SLOW_LINK, "fastest", computing=slower, wanted=only(name)) as link:
         model = with_hook(relaxc.DistributedDataParallel(loops.mlp(), **options), hook)
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-        rungs = train(model, optimizer, link, 60)
+        rungs = train(model, optimizer, link, 130 if name == "late_signs" else 60)  # late_signs needs a run of 80 steps
     assert in_order(rungs) == ["allreduce", name, "allreduce"], link.lines
     assert rungs.count(name) <= 20
     assert rank or any(line.startswith("the run goes back to torch's DDP: a step takes 2") for line in link.lines)
