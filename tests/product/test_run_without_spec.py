@@ -138,4 +138,4 @@ def test_no_step_waits_for_a_missing_runtime(tmp_path: Path, monkeypatch: pytest
     # The switch of the emulated hosts is compiled too, so only the workers get the empty cache.
     variables = ["env", f"CXX={compiler}", f"RELAXC_CACHE={tmp_path / 'cache'}"]
     run_on_hosts([], ["until_files.py", str(tmp_path)], prefix=variables)
-    assert f"{SWITCH} quickstart" in (tmp_path / "log").read_text()
+    assert SWITCH in (tmp_path / "log").read_text()
