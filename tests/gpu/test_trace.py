@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+
 import pytest
 import torch
 from torch import nn
@@ -26,6 +28,7 @@ class UsesItsDevice(nn.Module):
 
 def test_a_model_on_a_gpu_is_traced() -> None:
     model, x = UsesItsDevice().cuda(), torch.ones(3, 4, device="cuda")
+    gc.collect()  # Otherwise the tensors of an earlier test could be freed during the trace.
     allocated = torch.cuda.memory_allocated()
     with torch.autocast("cuda"):
         trace = trace_model(model, lambda: Sample((x,)))

@@ -6,6 +6,7 @@ With two threads, `DTensor.full_tensor()` of PyTorch 2.13 can corrupt the heap: 
 import os
 from datetime import timedelta
 
+import torch
 from torch.distributed import ProcessGroupGloo, Store, distributed_c10d
 
 
@@ -18,4 +19,5 @@ class GlooWithOneThread(ProcessGroupGloo):
         super().__init__(store, rank, size, options)
 
 
-distributed_c10d.ProcessGroupGloo = GlooWithOneThread
+if torch.__version__.startswith("2.13."):  # Other versions pass other arguments, and the race was found only in 2.13.
+    distributed_c10d.ProcessGroupGloo = GlooWithOneThread
