@@ -1,6 +1,6 @@
 """Fine-tunes distilgpt2 on two emulated hosts with DDP and under `relaxc run`, and estimates these times, too.
 
-The run with DDP takes 20 minutes, and the rest 6 minutes. The study needs root or user namespaces, the extra
+The run with DDP takes 20 minutes, and the rest 12 minutes. The study needs root or user namespaces, the extra
 `transformers`, and Debian's package dict-gcide. It downloads the model.
 """
 
@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 
 from huggingface_hub import snapshot_download
 
-from benchmarks.fine_tuning.study import DDP, ESTIMATE, HOSTS, MBIT, METHODS, MODEL, RELAXC, RESULTS, target_loss
+from benchmarks.fine_tuning.study import DDP, ESTIMATE, FASTEST, HOSTS, MBIT, METHODS, MODEL, RESULTS, target_loss
 from benchmarks.fine_tuning.training import fine_tune
 from benchmarks.peers.settings import NETWORKS, with_spec
 from benchmarks.peers.steps import measured_loss
@@ -45,7 +45,7 @@ def measure(method: str) -> Row:
 
 def emulate() -> Row:
     """Time a step of DDP and of the chosen spec on the emulated accelerator, with the real run's computation time."""
-    real, layers = RESULTS.one(method=RELAXC), gpt2_layers(SCALE, blocks=6)
+    real, layers = RESULTS.one(method=FASTEST), gpt2_layers(SCALE, blocks=6)
     cluster = Cluster(HOSTS, MBIT, "0ms", real["computing"])
     step = time_spec(real["chosen"], cluster, layers, SCALE)
     of_ddp = on_cluster(cluster, partial(time_library, "ddp", {}, layers, cluster.seconds, SCALE))["step"]
@@ -58,5 +58,5 @@ if __name__ == "__main__":
     for method in METHODS:
         RESULTS.measure(partial(measure, method), method=method)
     RESULTS.measure(emulate, method=ESTIMATE)
-    Study(NETWORKS["1G"], measured_loss).steps_of_seeds(with_spec(RESULTS.one(method=RELAXC)["chosen"]), 1.0)
+    Study(NETWORKS["1G"], measured_loss).steps_of_seeds(with_spec(RESULTS.one(method=FASTEST)["chosen"]), 1.0)
     finish("fine_tuning")

@@ -6,7 +6,7 @@ from statistics import mean
 
 from matplotlib.figure import Figure
 
-from benchmarks.fine_tuning.study import DDP, ESTIMATE, METHODS, RELAXC, RESULTS, STEPS, target_loss
+from benchmarks.fine_tuning.study import DDP, ESTIMATE, FASTEST, MBIT, METHODS, RESULTS, STEPS, target_loss
 from benchmarks.peers.settings import NETWORKS, with_spec
 from benchmarks.peers.study import Study
 from benchmarks.quality.trainer import STEPS as STEPS_OF_THE_GPT
@@ -20,9 +20,12 @@ def runs() -> list[Row]:
     return [RESULTS.one(method=method) for method in METHODS]
 
 
-def step_at_target(row: Row) -> int | None:
-    """Return the first evaluated step whose held-out loss is at most DDP's final loss, or None."""
-    return next((step for step, loss in row["losses"] if loss <= target_loss()), None)
+def step_at_target(row: Row) -> int:
+    """Return the first evaluated step whose held-out loss is at most DDP's final loss."""
+    for step, loss in row["losses"]:
+        if loss <= target_loss():
+            return step
+    raise LookupError(f"{row['method']} has not reached DDP's loss; raise MOST_STEPS in study.py, and measure it again")
 
 
 def increments(row: Row, total: str) -> dict[int, float]:
@@ -31,25 +34,23 @@ def increments(row: Row, total: str) -> dict[int, float]:
 
 
 def name(row: Row) -> str:
-    return DDP if row["method"] == DDP else f"`{RELAXC}`"
+    return DDP if row["method"] == DDP else f"`{row['method']}`"
+
+
+def last_loss(row: Row) -> float:
+    """Return the held-out loss at the script's last step."""
+    return dict(row["losses"])[STEPS]
 
 
 def comparison() -> str:
     def cells(row: Row) -> list[str]:
         step = step_at_target(row)
-        to_target = ["not reached"] * 3
-        if step is not None:
-            to_target = [f"{row['seconds'][step]:,.0f}", str(step), f"{row['megabytes'][step]:,.0f}"]
-        return [
-            name(row),
-            *to_target,
-            f"{mean(later_increments(row, 'megabytes')):.0f}",
-            f"{dict(row['losses'])[STEPS]:.3f}",
-            f"{row['peak_gigabytes']:.1f}",
-        ]
+        plan = f"`{row['chosen']}`" if "chosen" in row else ""
+        at_the_end = f"{row['seconds'][STEPS]:,.0f}", f"{last_loss(row):.3f}", f"{row['megabytes'][STEPS]:,.0f}"
+        return [name(row), plan, *at_the_end, str(step), f"{row['seconds'][step]:,.0f}", f"{row['peak_gigabytes']:.1f}"]
 
-    header = ["method", "seconds to the target", "steps", "MB sent", "MB for a later step", f"loss after {STEPS} steps"]
-    return table([*header, "peak memory, GB"], map(cells, runs()))
+    header = ["method", "last plan", f"seconds for {STEPS} steps", f"loss at step {STEPS}", "MB sent"]
+    return table([*header, "steps to the target", "seconds to the target", "peak memory, GB"], map(cells, runs()))
 
 
 def seconds_of_undisturbed_ddp() -> float:
@@ -71,16 +72,13 @@ def seconds_hidden_by_evaluations(row: Row) -> float:
     return max(0.0, sum(usual - time for step, time in seconds.items() if step - 1 in evaluated))
 
 
-def seconds_of_relaxc() -> float:
-    row = RESULTS.one(method=RELAXC)
-    if (step := step_at_target(row)) is None:
-        raise LookupError("relaxc has not reached DDP's loss; raise MOST_STEPS in study.py, and measure it again")
-    return row["seconds"][step] + seconds_hidden_by_evaluations(row)
+def seconds_to_target(row: Row) -> float:
+    return row["seconds"][step_at_target(row)] + seconds_hidden_by_evaluations(row)
 
 
-def speed_up() -> float:
-    """Return DDP's time to the target divided by relaxc's time, with both corrections in favour of DDP."""
-    return seconds_of_undisturbed_ddp() / seconds_of_relaxc()
+def speed_up(row: Row) -> float:
+    """Return DDP's time to the target divided by the time of a run, with both corrections in favour of DDP."""
+    return seconds_of_undisturbed_ddp() / seconds_to_target(row)
 
 
 def later_increments(row: Row, total: str) -> list[float]:
@@ -90,23 +88,23 @@ def later_increments(row: Row, total: str) -> list[float]:
 
 def estimated_steps() -> float:
     """Return DDP's step count, divided by the efficiency of the chosen spec for the tiny GPT."""
-    study, setting = Study(NETWORKS["1G"]), with_spec(RESULTS.one(method=RELAXC)["chosen"])
+    study, setting = Study(NETWORKS["1G"]), with_spec(RESULTS.one(method=FASTEST)["chosen"])
     return STEPS * mean(study.steps_of_seeds(setting, 1.0)) / STEPS_OF_THE_GPT
 
 
 def estimated_seconds() -> float:
     """Return relaxc's estimated seconds to the target. The steps before the switch get DDP's step time."""
-    first, emulated = RESULTS.one(method=RELAXC)["since"], RESULTS.one(method=ESTIMATE)
+    first, emulated = RESULTS.one(method=FASTEST)["since"], RESULTS.one(method=ESTIMATE)
     return first * emulated["step_of_ddp"] + (estimated_steps() - first) * emulated["step"]
 
 
 def estimate() -> str:
-    (ddp, real), emulated = runs(), RESULTS.one(method=ESTIMATE)
+    (ddp, _, real), emulated = runs(), RESULTS.one(method=ESTIMATE)
     of_ddp, step, real_step = emulated["step_of_ddp"], emulated["step"], mean(later_increments(real, "seconds"))
     figures = {
         "steps of `relaxc run` to the target": (estimated_steps(), step_at_target(real)),
         f"seconds of a step with `{real['chosen']}`": (step, real_step),
-        "**seconds of `relaxc run` to the target**": (estimated_seconds(), seconds_of_relaxc()),
+        "**seconds of `relaxc run` to the target**": (estimated_seconds(), seconds_to_target(real)),
         "seconds of DDP's fastest step": (of_ddp, min(later_increments(ddp, "seconds"))),
     }
     rows = ([name, f"{a:.3g}", f"{b:.3g}", f"{100 * (a / b - 1):+.0f} %"] for name, (a, b) in figures.items())
@@ -114,30 +112,29 @@ def estimate() -> str:
 
 
 def targets() -> Iterator[Target]:
-    error = 100 * abs(estimated_seconds() / seconds_of_relaxc() - 1)
+    error = 100 * abs(estimated_seconds() / seconds_to_target(RESULTS.one(method=FASTEST)) - 1)
     yield Target("fine-tuning: error of the estimate from step count and step time, in %", 15, error, at_most=True)
 
 
 def example() -> str:
     """Return the sentences of the README."""
-    ddp = runs()[0]
-    megabytes, seconds = (min(increments(ddp, total).values()) for total in ("megabytes", "seconds"))
+    ddp, default, fastest = (f"{row['seconds'][STEPS]:,.0f} s" for row in runs())
+    losses = [f"{last_loss(row):.2f}" for row in runs()]
     return (
-        f"For example, DDP [fine-tunes distilgpt2](docs/studies/fine-tuning.md) on two hosts at 100 Mbit/s. "
-        f"Each step sends {megabytes:.0f} MB and takes {seconds:.0f} s. Under `{RELAXC}`, the same Trainer "
-        f"script reaches the same held-out loss {speed_up():.1f} times as fast. This is wall-clock time, and includes "
-        "the steps before relaxc chooses its plan."
+        f"For example, a Trainer script [fine-tunes distilgpt2](docs/studies/fine-tuning.md) for {STEPS} steps on two "
+        f"emulated hosts at {MBIT} Mbit/s. With DDP it takes {ddp}, and ends with a held-out loss of {losses[0]}. "
+        f"Under `relaxc run` it takes {default}, and ends with {losses[1]}. With `--up-to fastest` it takes {fastest}, "
+        f"and ends with {losses[2]}. These are wall-clock times, and include the steps before the switch."
     )
 
 
 def summary() -> str:
-    ddp, real = runs()
-    step = min(later_increments(ddp, "seconds")) / mean(later_increments(real, "seconds"))
+    ddp, default, fastest = runs()
     return (
         f"DDP lowers the held-out loss from {ddp['losses'][0][1]:.3f} to {target_loss():.3f} in {STEPS} steps. Under "
-        f"`{RELAXC}`, the same script reaches this target **{speed_up():.1f} times as fast**. This factor includes "
-        f"[two corrections](#how-the-time-is-counted) in favour of DDP. relaxc switches after {real['since']} steps. "
-        f"It ends with `{real['chosen']}`, whose steps are {step:.0f} times as fast as the steps of DDP."
+        f"`relaxc run`, the same script reaches this target **{speed_up(default):.1f} times as fast**, and with "
+        f"`--up-to fastest` {speed_up(fastest):.1f} times as fast. These factors include "
+        f"[two corrections](#how-the-time-is-counted) in favour of DDP."
     )
 
 
@@ -152,12 +149,12 @@ def times() -> str:
 
 
 def corrections() -> str:
-    hidden = seconds_hidden_by_evaluations(RESULTS.one(method=RELAXC))
+    hidden = max(map(seconds_hidden_by_evaluations, runs()[1:]))
     return (
         "- The steps vary a little. The factor counts each later step of DDP as its fastest step, which "
         f"gives {seconds_of_undisturbed_ddp():,.0f} s to the target. relaxc keeps its measured steps.\n"
         "- A delayed exchange goes on during an evaluation, so the next step can be shorter than usual. The factor "
-        f"adds this difference back, which is {hidden:.0f} s in all."
+        f"adds this difference back, which is at most {hidden:.0f} s for a run."
     )
 
 

@@ -7,11 +7,11 @@ from benchmarks.support.results import Results
 MODEL = "distilbert/distilgpt2"
 MBIT = 100
 HOSTS = 2
-DDP, RELAXC = "DDP", "relaxc run --up-to fastest"
-METHODS = (DDP, RELAXC)
+DDP, DEFAULT, FASTEST = "DDP", "relaxc run", "relaxc run --up-to fastest"
+METHODS = (DDP, DEFAULT, FASTEST)
 """DDP comes first, because its final held-out loss is the target of relaxc."""
 ESTIMATE = "estimate"
-"""The name of the result row that has the step times of both methods on the emulated accelerator."""
+"""The name of the result row that has the step times of DDP and of the plan of FASTEST on the emulated accelerator."""
 STEPS = 36
 MOST_STEPS = 120
 """A run that hasn't reached the target after `STEPS` steps goes on until it does, or until this step."""

@@ -56,7 +56,7 @@ def fine_tune(method: str, model: str, text: Path, target: float) -> Row:
     The lists `seconds` and `megabytes` of the result have the totals after each step, from step 0 on. The megabytes
     are the traffic that host 0 has sent, with all headers. Raises RuntimeError if the script ends too early.
     """
-    launcher = [] if method == DDP else [sys.executable, "-m", "relaxc", "run", "--up-to", "fastest", "--"]
+    launcher = [] if method == DDP else [sys.executable, "-m", *method.split(), "--"]
     script = [str(EXAMPLE), model, str(text), "--steps", str(MOST_STEPS), "--output", str(text.parent / "model")]
     row: Row = {"seconds": [], "megabytes": [], "losses": []}
     log: list[str] = []

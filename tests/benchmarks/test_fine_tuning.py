@@ -83,8 +83,8 @@ def test_the_choice_is_read_from_a_log_as_the_readme_shows_it() -> None:
 
 
 def test_the_saved_runs_start_with_the_same_model_and_text() -> None:
-    ddp, relaxed = report.runs()
-    assert ddp["losses"][0] == pytest.approx(relaxed["losses"][0], abs=1e-3)
+    ddp, *relaxed = report.runs()
+    assert all(ddp["losses"][0] == pytest.approx(row["losses"][0], abs=1e-3) for row in relaxed)
 
 
 def test_the_corrections_remove_the_time_that_evaluations_hide() -> None:
