@@ -7,7 +7,7 @@ from statistics import mean
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.peers.settings import DDP, NETWORKS, RELAXC, RUNS, SEEDS, Network, libraries_on
+from benchmarks.peers.settings import DDP, DEFAULT, FASTEST, NETWORKS, RUNS, SEEDS, TIERS, Network, libraries_on
 from benchmarks.peers.study import Result, Study
 from benchmarks.support import plots
 from benchmarks.support.tables import table
@@ -16,7 +16,7 @@ from benchmarks.support.targets import Target
 NEAR_COMPUTING, FROM_MBIT = 1.2, 1000
 """On links of at least FROM_MBIT, relaxc should take at most NEAR_COMPUTING times as long as the computation alone."""
 TOLERANCE_PERCENT = 5
-"""The per cent by which two measurements of a step time may differ. Times to a loss that are this close are a tie."""
+"""The per cent by which two measurements of a step time may differ."""
 LONGEST_BAR = 4
 
 
@@ -63,16 +63,14 @@ def times() -> str:
 
 def verdicts() -> str:
     def line(network: Network) -> str:
-        other, own = rival(network), results(network)[RELAXC]
-        lead = results(network)[other].seconds / own.seconds
-        if max(lead, 1 / lead) <= 1 + TOLERANCE_PERCENT / 100:
-            verdict = f"relaxc ties. The best other library takes {lead:.2f} times as long"
-        elif lead > 1:
-            verdict = f"relaxc is the fastest. The next library takes {lead:.2f} times as long"
-        else:
-            verdict = f"relaxc loses. It takes {1 / lead:.2f} times as long as the fastest library"
-        setting = results(network)[other].setting.name
-        return f"- **{network.name}:** with {own.setting.name}, {verdict}: {other} ({setting})."
+        other = rival(network)
+        best = results(network)[other]
+        default, fastest = (results(network)[tier] for tier in TIERS)
+        return (
+            f"- **{network.name}:** the best other library is {other} ({best.setting.name}). The default takes "
+            f"{default.seconds / best.seconds:.2f} of its time, with {default.setting.name}. `--up-to fastest` takes "
+            f"{fastest.seconds / best.seconds:.2f} of its time, with {fastest.setting.name}."
+        )
 
     return "\n".join(map(line, NETWORKS.values()))
 
@@ -109,22 +107,19 @@ def settings() -> str:
 
 
 def first_steps() -> str:
-    """Return a table of the time that relaxc loses before its last switch, if each such step uses `allreduce`."""
+    """Return a table of the time that relaxc loses before its last switch."""
 
-    def line(network: Network) -> list[object]:
-        runs, own, other = study(network).choices(), results(network)[RELAXC], results(network)[rival(network)]
-        cost = mean(row["since"] * (row["first_rung"] - row["step"]) for row in runs)
-        gain = (other.seconds - own.seconds) / mean(own.steps)
-        chosen = ", ".join(dict.fromkeys(f"`{row['chosen']}`" for row in runs))
-        since = ", ".join(str(row["since"]) for row in runs)
-        return [network.name, chosen, since, f"{cost:.0f}", f"{cost / gain:,.0f}" if gain > 0 else "never"]
+    def line(network: Network, tier: str) -> list[object]:
+        runs = study(network).choices(tier)
+        plans = (", ".join(dict.fromkeys(f"`{row[key]}`" for row in runs)) for key in ("early", "chosen"))
+        return [network.name, f"`{tier}`", *plans, ", ".join(f"{row['added']:.0f}" for row in runs)]
 
-    header = ["network", "chosen", "steps before the switch", "seconds that they add"]
-    return table([*header, "steps until relaxc is ahead of the best other library"], map(line, NETWORKS.values()))
+    header = ["network", "command", "plan of a short run", "plan of a long run", "seconds that the earlier steps add"]
+    return table(header, (line(network, tier) for network in NETWORKS.values() for tier in TIERS))
 
 
 def time_to_loss(figure: Figure) -> None:
-    figure.set_size_inches(9.6, 3.2)
+    figure.set_size_inches(9.6, 3.5)
     for axes, network in zip(figure.subplots(1, len(NETWORKS), sharey=True), NETWORKS.values(), strict=True):
         draw_bars(axes, network)
     label = (
@@ -136,7 +131,10 @@ def time_to_loss(figure: Figure) -> None:
 def draw_bars(axes: Axes, network: Network) -> None:
     values = ratios(network)
     for row, (peer, value) in enumerate(values.items()):
-        colour, end = {RELAXC: plots.RELAXC, DDP: plots.BASELINE}.get(peer, plots.PEER), min(value, LONGEST_BAR)
+        colour, end = (
+            {DEFAULT: plots.RELAXC, FASTEST: plots.RELAXC, DDP: plots.BASELINE}.get(peer, plots.PEER),
+            min(value, LONGEST_BAR),
+        )
         tip = end + (0.2 if value > LONGEST_BAR else 0)
         axes.fill([0, end, tip, end, 0], [row + each for each in (-0.34, -0.34, 0, 0.34, 0.34)], color=colour, lw=0)
         weight = "bold" if value == min(values.values()) else "normal"
@@ -150,7 +148,7 @@ def draw_bars(axes: Axes, network: Network) -> None:
 
 def targets() -> Iterator[Target]:
     for network in NETWORKS.values():
-        name, own = f"GPT-2 at {network.name}", ratios(network)[RELAXC]
+        name, own = f"GPT-2 at {network.name}, `--up-to fastest`", ratios(network)[FASTEST]
         of_rival, largest = own / ratios(network)[rival(network)], max(map(difference, results(network).values()))
         yield Target(f"{name}: time to a loss relative to the best other library", 1, of_rival, at_most=True)
         if network.cluster.mbit >= FROM_MBIT:

@@ -11,7 +11,8 @@ LOSSES, TIMES = Results.of_scripts(__file__, "steps", "times")
 RUNS, SEEDS = (1, 2), (0, 1, 2)
 COMPUTE_SECONDS = 0.5
 """The seconds for which a step computes on the emulated accelerator."""
-RELAXC, DDP, HOOK, ALONE = "relaxc run --up-to fastest", "DDP", "DDP, best hook", "computing alone"
+DEFAULT, FASTEST = TIERS = "relaxc run", "relaxc run --up-to fastest"
+DDP, HOOK, ALONE = "DDP", "DDP, best hook", "computing alone"
 
 
 @dataclass(frozen=True)
@@ -21,7 +22,7 @@ class Network:
     Attributes:
         key: The name in result files and for --network.
         name: The name in tables.
-        scale: The factor by which the model and the bandwidth are scaled down. See benchmarks/steps/choice.py.
+        scale: The factor by which the model and the bandwidth are scaled down. See benchmarks/steps/timing.py.
         ranks: The ranks of PowerSGD that suit the link, for a model of width 48.
     """
 
@@ -35,12 +36,12 @@ class Network:
 NETWORKS = {
     network.key: network
     for network in (
-        Network("100M", "100 Mbit/s, 25 ms", Cluster(4, 100, "25ms", COMPUTE_SECONDS), 64, ranks=(1,)),
         Network("1G", "1 Gbit/s", Cluster(4, 1000, "200us", COMPUTE_SECONDS), 256, ranks=(1, 2, 4)),
         Network("10G", "10 Gbit/s", Cluster(4, 10_000, "200us", COMPUTE_SECONDS), 256, ranks=(2, 4)),
         Network(
             "2x8", "1 Gbit/s, 2 hosts x 8", Cluster(2, 1000, "200us", COMPUTE_SECONDS, per_host=8), 256, ranks=(2,)
         ),
+        Network("100M", "100 Mbit/s, 25 ms", Cluster(4, 100, "25ms", COMPUTE_SECONDS), 64, ranks=(1,)),
     )
 }
 
@@ -85,12 +86,12 @@ HOROVOD = Method("Horovod", "horovod")
 POST_LOCAL = Method("post-local SGD", "post_local_sgd", EACH_STEP)
 TORCHFT = Method("torchft", "torchft", EACH_STEP)
 HIVEMIND = Method("hivemind", "hivemind", EACH_STEP)
-WITHOUT_SPEC = Method(RELAXC, "relaxc")
+WITHOUT_SPEC = {tier: Method(tier, "relaxc") for tier in TIERS}
 
 
-def with_spec(spec: str) -> Setting:
+def with_spec(spec: str, tier: str = DEFAULT) -> Setting:
     """Return the setting of a run without a spec that has chosen `spec`."""
-    return Setting(f"`{spec}`", WITHOUT_SPEC, Method(spec, "relaxc"))
+    return Setting(f"`{spec}`", WITHOUT_SPEC[tier], Method(spec, "relaxc"))
 
 
 def powersgd(rank: int) -> Setting:

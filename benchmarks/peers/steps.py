@@ -14,7 +14,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from benchmarks.peers import libraries
 from benchmarks.peers.environments import is_separate
 from benchmarks.peers.launch import in_new_process
-from benchmarks.peers.settings import LOSSES, RELAXC, RUNS, TIMES, Network, Setting
+from benchmarks.peers.settings import FASTEST, LOSSES, RUNS, TIMES, Network, Setting
 from benchmarks.peers.study import Study, key_of, row_from_quality
 from benchmarks.quality import training
 from benchmarks.quality.trainer import Run, Trainer
@@ -24,7 +24,7 @@ from benchmarks.support.workers import on_workers
 
 def measure(network: Network) -> None:
     """Train each setting of a network. The step times must exist, since only the fastest settings get all seeds."""
-    if len(TIMES.rows(network=network.key, method=RELAXC)) < len(RUNS):
+    if len(TIMES.rows(network=network.key, method=FASTEST)) < len(RUNS):
         sys.exit(
             f"the step times are missing. Run `python -m benchmarks.peers --only times --network {network.key}` first"
         )

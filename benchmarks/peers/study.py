@@ -12,9 +12,9 @@ from statistics import mean
 from benchmarks.peers.settings import (
     ALONE,
     LOSSES,
-    RELAXC,
     RUNS,
     SEEDS,
+    TIERS,
     TIMES,
     Network,
     Setting,
@@ -109,30 +109,31 @@ class Study:
         return min([1.0, 2.0, *further], key=lambda factor: self.steps(setting, factor, SEEDS[0]))
 
     def result(self, setting: Setting, seeds: tuple[int, ...] = SEEDS) -> Result:
-        """Return the result of a setting at its best learning rate."""
+        """Return the result of a setting at its best learning rate. relaxc leaves the script's rate, which is DDP's."""
         step = [step_time(setting, self.network, run) for run in RUNS]
         if setting.trained is None:
             return Result(setting, self._ddp.rate_factor, [STEPS] * len(seeds), step)
-        factor = self.best_rate(setting)
+        factor = self._ddp.rate_factor if setting.timed.library == "relaxc" else self.best_rate(setting)
         return Result(setting, factor, self.steps_of_seeds(setting, factor, seeds), step)
 
     def tried(self, peer: str) -> list[Result]:
         """Return the result of each setting of a library with the first seed."""
         return [self.result(setting, SEEDS[:1]) for setting in libraries_on(self.network)[peer]]
 
-    def choices(self) -> list[Row]:
+    def choices(self, tier: str) -> list[Row]:
         """Return the runs of relaxc without a spec."""
-        return [TIMES.one(network=self.network.key, method=RELAXC, number=run) for run in RUNS]
+        return [TIMES.one(network=self.network.key, method=tier, number=run) for run in RUNS]
 
-    def relaxc_result(self) -> Result:
+    def relaxc_result(self, tier: str) -> Result:
         """Return the result of relaxc. If its runs chose different rungs, the higher step count is used for both."""
-        results = [self.result(with_spec(row["chosen"])) for row in self.choices()]
+        results = [self.result(with_spec(row["chosen"], tier)) for row in self.choices(tier)]
         return max(results, key=lambda result: result.seconds)
 
     def results(self) -> dict[str, Result]:
         """Return the result of each library with its best setting and all seeds."""
         best = {peer: min(self.tried(peer), key=lambda result: result.seconds) for peer in libraries_on(self.network)}
-        return {RELAXC: self.relaxc_result()} | {peer: self.result(result.setting) for peer, result in best.items()}
+        tiers = {tier: self.relaxc_result(tier) for tier in TIERS}
+        return tiers | {peer: self.result(result.setting) for peer, result in best.items()}
 
     def computing(self) -> float:
         """Return the seconds that DDP's steps would take without any exchange."""

@@ -13,12 +13,12 @@ from functools import partial
 
 import torch
 
+from benchmarks.peers.choice import time_choice
 from benchmarks.peers.environments import is_separate, python_of
 from benchmarks.peers.launch import in_new_process, with_mpi
 from benchmarks.peers.settings import NO_EXCHANGE, TIMES, WITHOUT_SPEC, Method, Network, libraries_on
 from benchmarks.peers.worker import time_library
 from benchmarks.steps import timing
-from benchmarks.steps.choice import time_choice
 from benchmarks.steps.timing import Cluster, on_cluster
 from benchmarks.support.accelerator import Accelerated, Layers, gpt2_layers
 from benchmarks.support.results import Row
@@ -30,7 +30,7 @@ SLOW_MBIT = 100
 """On such a link an exchange of the whole model takes up to a minute, in which the workers only wait."""
 SLOW_DURATION = 300
 """The seconds for which such steps are timed. Two steps of torchft or hivemind can differ by a tenth."""
-SHORT_STEPS = ("alone", "powersgd_in_buckets", WITHOUT_SPEC.library)
+SHORT_STEPS = ("alone", "powersgd_in_buckets", "relaxc")
 """The libraries whose steps are short on every link. A parallel measurement would distort them."""
 LOW_RANK_SCALE = 64
 """The scale for PowerSGD up to 1 Gbit/s. With a smaller model, the headers of its packets would outweigh the data."""
@@ -42,7 +42,7 @@ PROCESSES = 4
 def measure(network: Network, run: int) -> None:
     """Time each method once. On a slow link, the methods that mostly wait run in parallel, each on its own hosts."""
     timed = {setting.timed.name: setting.timed for settings in libraries_on(network).values() for setting in settings}
-    methods = [NO_EXCHANGE, *timed.values(), WITHOUT_SPEC]
+    methods = [NO_EXCHANGE, *timed.values(), *WITHOUT_SPEC.values()]
     compile_rungs()
     for method in methods:
         python_of(method.library)  # No installation may run beside a measurement.
@@ -66,8 +66,8 @@ def mostly_waits(method: Method, network: Network) -> bool:
 def time_method(method: Method, network: Network) -> Row:
     """Return the result of `time_library`, or for relaxc the result of `time_choice`."""
     cluster, scale = network.cluster, network.scale
-    if method == WITHOUT_SPEC:
-        return time_relaxc(cluster, scale)
+    if method.library == "relaxc":
+        return time_relaxc(method.name, cluster, scale)
     if method.library == "powersgd_in_buckets" and cluster.mbit <= 1000:
         scale = LOW_RANK_SCALE
     cluster = replace(cluster, per_host=1)
@@ -82,15 +82,15 @@ def time_method(method: Method, network: Network) -> Row:
     return on_cluster(cluster, partial(time_library, **job), scale)
 
 
-def time_relaxc(cluster: Cluster, scale: int) -> Row:
-    """Time `relaxc run --up-to fastest`.
+def time_relaxc(command: str, cluster: Cluster, scale: int) -> Row:
+    """Time `command`, which is `relaxc run` with its options.
 
     More than PROCESSES processes would wait for a core, and relaxc would count that wait as computation. So on a
     larger cluster, fewer processes choose the rung. All processes then run the rung, with the computation and the link
     slowed down by one factor, and the time of a step is divided by the same factor.
     """
     small = replace(cluster, per_host=PROCESSES // cluster.hosts)
-    launcher = [sys.executable, "-m", "relaxc", "run", "--up-to", "fastest", "--"]
+    launcher = [sys.executable, "-m", *command.split(), "--"]
     row = in_new_process("relaxc", __name__, {"cluster": asdict(small), "scale": scale}, launcher)
     if small == cluster:
         return row

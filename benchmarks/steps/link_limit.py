@@ -28,7 +28,8 @@ CLUSTERS = {
     Cluster(hosts=4, mbit=1000, delay="200us", seconds=0.5): 64,
     Cluster(hosts=4, mbit=10_000, delay="200us", seconds=0.5): 256,
 }
-"""The scale of each cluster, as in choice.py."""
+"""The scale of each cluster. A fast link needs a small model, or else the steps would measure how fast two cores move
+the bytes of all hosts. A slow link needs a large model, or else one packet would take too long."""
 
 
 def seconds_of_bytes(spec: str, cluster: Cluster) -> float:

@@ -8,15 +8,8 @@ from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 from relaxc.planner import ladder
 
-SCRIPTS = ("links", "link_limit", "tracing", "processor_time", "choice", "overhead")
-LINKS, LINK_LIMIT, TRACING, PROCESSOR, CHOICE, OVERHEAD = Results.of_scripts(__file__, *SCRIPTS)
-CHOSEN, FIRST_TIMED_STEP = "relaxc run --up-to fastest", 30
-HIDDEN, NEAR_BEST = 1.1, 1.1
-"""The bounds of a step relative to its computing, and of a time to a loss relative to the best rung's time."""
-SLOW_MBIT = 1000
-"""The bound `HIDDEN` applies up to this rate. On a faster link, the best plan may wait a little for the network."""
-LONGEST_DDP_STEP = 5
-"""If a run without a spec took more seconds than this for a step with `allreduce`, that step stands for DDP's step."""
+SCRIPTS = ("links", "link_limit", "tracing", "processor_time", "overhead")
+LINKS, LINK_LIMIT, TRACING, PROCESSOR, OVERHEAD = Results.of_scripts(__file__, *SCRIPTS)
 ALONE, SPECS = "no exchange", ("quickstart", "late_gradients", "late_updates")
 NEAR_BOUND = 1.1
 DEFAULT_TO_LOSS = {1000: 2.0, 10_000: 1.08}
@@ -99,47 +92,6 @@ def processor_time() -> str:
     return table(["exchange", "added processor time", "relative to DDP"], [ddp, *rows])
 
 
-def _choices() -> Iterator[tuple[Row, float, dict[str, Row]]]:
-    """Yield each run without a spec, the seconds of computing alone, and the other methods on its cluster by name."""
-    for row in CHOICE.rows(method=CHOSEN):
-        same = CHOICE.rows(**{key: row[key] for key in ("hosts", "mbit", "delay", "seconds", "per_host")})
-        others = {other["method"]: other for other in same if other["method"] != CHOSEN}
-        if "DDP" not in others and row["first_rung"] > LONGEST_DDP_STEP:
-            others["DDP"] = {"method": "allreduce", "step": row["first_rung"], "efficiency": 1.0}
-        if {"DDP", ALONE} <= others.keys():
-            yield row, others.pop(ALONE)["step"], others
-
-
-def to_loss(row: Row) -> float:
-    return row["step"] / row["efficiency"]
-
-
-def _row_of_choice(row: Row, alone: float, others: dict[str, Row]) -> list[str]:
-    ddp, best = others["DDP"]["step"], min(others.values(), key=to_loss)
-    steps = (f"{seconds:.3g} s" for seconds in (row["step"], alone, ddp))
-    other = f"`{best['method']}`, {to_loss(best) / ddp:.3g}"
-    return [_cluster(row), f"`{row['chosen']}`", str(row["since"]), *steps, f"{to_loss(row) / ddp:.3g}", other]
-
-
-def choice() -> str:
-    header = ["cluster", "chosen", "from step", "step", "computing alone", "DDP's step", "time to a loss, of DDP's"]
-    return table([*header, "best other run"], (_row_of_choice(*each) for each in _choices()))
-
-
-def _bounds_of_choice() -> Iterator[tuple[str, tuple[float, float]]]:
-    """Yield the name of each target of a run without a spec, with its bound and its measurement."""
-    for row, alone, others in _choices():
-        name, runs, ddp = f"without a spec on {_cluster(row)}", [row, *others.values()], others["DDP"]["step"]
-        shortest = min(map(to_loss, runs))
-        yield f"{name}: the step of the last switch", (FIRST_TIMED_STEP, row["since"])
-        yield f"{name}: time to a loss relative to the best rung", (NEAR_BEST, to_loss(row) / shortest)
-        yield f"{name}: time to a loss relative to DDP", (1.03, to_loss(row) / ddp)
-        if row["mbit"] <= SLOW_MBIT:
-            yield f"{name}: step relative to computing alone", (HIDDEN, row["step"] / alone)
-        if ddp < 1.03 * alone:
-            yield f"{name}: switches although DDP hardly waits", (0, row["chosen"] != "allreduce")
-
-
 def targets() -> Iterator[Target]:
     (in_order, untraced), (reversed_order, untraced_reversed) = map(_traced_and_untraced, (False, True))
     bounds = {
@@ -151,11 +103,10 @@ def targets() -> Iterator[Target]:
             f"{name}, where no plan pays: step relative to torch's": (1.01, row["relaxc"] / row["torch"])
             for name, row in OVERHEAD.one().items()
         },
-        **dict(_bounds_of_choice()),
         **dict(_bounds_of_link_limit()),
     }
     return (Target(name, bound, measured, at_most=True) for name, (bound, measured) in bounds.items())
 
 
-TEXTS = {text.__name__: text for text in (links, link_limit, tracing, processor_time, choice, overhead)}
+TEXTS = {text.__name__: text for text in (links, link_limit, tracing, processor_time, overhead)}
 PLOTS = {}

@@ -11,8 +11,8 @@ from benchmarks.peers import report, steps, study, times
 from benchmarks.peers.settings import (
     ALONE,
     NETWORKS,
-    RELAXC,
     RUNS,
+    TIERS,
     Setting,
     accumulation,
     diloco,
@@ -35,7 +35,7 @@ LOSSES_OF_DDP = {250: 2.4, 500: 2.2, 1000: 2.0, 2000: 1.8}
 def six_seconds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Give each library a computing of 0.5 s and an exchange of 6 s."""
     rows = {each.timed.name: {"step": 6.5} for settings in libraries_on(NETWORK).values() for each in settings}
-    rows |= {ALONE: {"step": 0.5}, RELAXC: {"step": 0.5, "chosen": "late_updates"}}
+    rows |= {ALONE: {"step": 0.5}} | {tier: {"step": 0.5, "chosen": "late_updates"} for tier in TIERS}
     lines = [{"network": NETWORK.key, "method": name, "number": n, **row} for name, row in rows.items() for n in RUNS]
     (tmp_path / "times.jsonl").write_text("\n".join(map(json.dumps, lines)))
     monkeypatch.setattr(study, "TIMES", Results(tmp_path / "times.jsonl"))
@@ -88,7 +88,9 @@ def test_only_the_best_setting_of_a_library_trains_with_all_seeds() -> None:
     results = study_with({1: 2.2, 2: 2.2}, asked).results()
     assert results["post-local SGD"].setting == post_local(250)
     assert {run.spec for run in asked if run.seed and "post-local" in run.spec} == {post_local(250).trained.name}
-    assert results[RELAXC].setting == with_spec("late_updates") and results[RELAXC].seconds == pytest.approx(1000)
+    for tier in TIERS:
+        assert results[tier].setting == with_spec("late_updates", tier) and results[tier].seconds == pytest.approx(1000)
+    assert {run.rate_factor for run in asked if run.spec == "late_updates"} == {1}, "relaxc keeps the script's rate"
 
 
 def test_the_saved_results_have_each_library_of_the_readme_on_each_network() -> None:
