@@ -14,7 +14,7 @@ ALONE, SPECS = "no exchange", ("quickstart", "late_gradients", "late_updates")
 NEAR_BOUND = 1.1
 DEFAULT_TO_LOSS = {1000: 2.0, 10_000: 1.08}
 """For each link rate in Mbit/s, the target for the default tier's time to a loss, relative to computing alone."""
-TORCHFT_TO_LOSS = 1.59
+TORCHFT_TO_LOSS, TORCHFT_MBIT = 1.59, 1000
 """The same ratio for torchft's DiLoCo at 1 Gbit/s, from the study of peers."""
 
 
@@ -53,7 +53,7 @@ def _bounds_of_link_limit() -> Iterator[tuple[str, tuple[float, float]]]:
         to_loss = {spec: _relative_time_to_loss(row, spec) for spec in row["bounds"]}
         name = f"on {_cluster(row)}: time to a loss relative to computing alone"
         yield f"the default {name}", (DEFAULT_TO_LOSS[row["mbit"]], min(to_loss[spec] for spec in default_tier))
-        if row["mbit"] == SLOW_MBIT:
+        if row["mbit"] == TORCHFT_MBIT:
             yield f"rounded gradients {name}", (TORCHFT_TO_LOSS, min(to_loss.values()))
 
 
