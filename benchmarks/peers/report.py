@@ -7,7 +7,7 @@ from statistics import mean
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.peers.settings import DDP, DEFAULT, FASTEST, NETWORKS, RUNS, SEEDS, TIERS, Network, libraries_on
+from benchmarks.peers.settings import DDP, FASTEST, NETWORKS, RUNS, SEEDS, TIERS, Network, libraries_on
 from benchmarks.peers.study import Result, Study
 from benchmarks.support import plots
 from benchmarks.support.tables import table
@@ -131,10 +131,8 @@ def time_to_loss(figure: Figure) -> None:
 def draw_bars(axes: Axes, network: Network) -> None:
     values = ratios(network)
     for row, (peer, value) in enumerate(values.items()):
-        colour, end = (
-            {DEFAULT: plots.RELAXC, FASTEST: plots.RELAXC, DDP: plots.BASELINE}.get(peer, plots.PEER),
-            min(value, LONGEST_BAR),
-        )
+        colour = plots.RELAXC if peer in TIERS else plots.BASELINE if peer == DDP else plots.PEER
+        end = min(value, LONGEST_BAR)
         tip = end + (0.2 if value > LONGEST_BAR else 0)
         axes.fill([0, end, tip, end, 0], [row + each for each in (-0.34, -0.34, 0, 0.34, 0.34)], color=colour, lw=0)
         weight = "bold" if value == min(values.values()) else "normal"
