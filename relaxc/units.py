@@ -78,7 +78,9 @@ def format_rate(bits: float) -> str:
 
 
 def format_seconds(time: float) -> str:
-    """Format a time in seconds with three digits, such as `50 us`; 0 without a unit."""
+    """Format a time in seconds with about three digits, such as `50 us` or `23.3 min`; 0 without a unit."""
+    if abs(time) >= ROUNDS_UP * 1000:
+        return f"{time / 60:.3g} min" if abs(time) < 7200 else f"{time / 3600:,.1f} h"
     for unit in ("s", "ms", "us"):
         if abs(time) >= ROUNDS_UP * TIMES[unit]:
             return f"{time / TIMES[unit]:.3g} {unit}"

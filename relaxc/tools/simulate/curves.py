@@ -16,6 +16,7 @@ import msgspec
 
 from relaxc.errors import ModelError, UsageError
 from relaxc.tools.simulate.training import Training
+from relaxc.units import format_seconds
 
 PICTURES = (".png", ".svg", ".pdf")
 STYLE = "body{font:16px sans-serif;max-width:70em;margin:2em auto;padding:0 1em} svg{max-width:100%;height:auto}"
@@ -106,7 +107,7 @@ def _compare(one: Curve, other: Curve) -> str:
     if one.seconds is None or other.seconds is None:
         return line
     times = counts[0] * one.seconds, counts[1] * other.seconds
-    line += f"; over this network {times[0]:.3g} s and {times[1]:.3g} s"
+    line += f"; over this network {format_seconds(times[0])} and {format_seconds(times[1])}"
     if min(times) <= 0 or max(times) < 1.01 * min(times):
         return f"{line}: no difference"
     faster, factor = (one, times[1] / times[0]) if times[0] < times[1] else (other, times[0] / times[1])

@@ -104,7 +104,11 @@ def test_format_rate(bits: float, text: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("time", "text"), [(2.0, "2 s"), (2e-4, "200 us"), (3e-3, "3 ms"), (5e-9, "5 ns"), (0, "0"), (0.9999, "1 s")]
+    ("time", "text"),
+    [
+        *((2.0, "2 s"), (2e-4, "200 us"), (3e-3, "3 ms"), (5e-9, "5 ns"), (0, "0"), (0.9999, "1 s")),
+        *((999, "999 s"), (999.7, "16.7 min"), (11300, "3.1 h"), (4e6, "1,111.1 h")),
+    ],
 )
 def test_format_seconds(time: float, text: str) -> None:
     assert format_seconds(time) == text
