@@ -5,7 +5,7 @@ event, and lasts as long as the plan and the other workers stay the same. Each c
 
     the script has loaded other weights   restart(None)
     the script has loaded a checkpoint    restart(saved)
-    the script has a new optimizer        plan = connect_plan(...); restart(take(InFlight.KEEP), plan)
+    the script has a new optimizer        plan = connect_plan(...); restart(take(InFlight.KEEP or FINISH), plan)
     the run takes another plan            plan = connect_plan(...); restart(take(InFlight.FINISH), plan)
     the run has other workers             state = take(InFlight.DROP); restart(state, plan)
 

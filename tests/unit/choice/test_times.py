@@ -92,5 +92,7 @@ def test_a_report_is_read_when_it_has_probably_arrived() -> None:
     assert (
         pacing.exchanges_until_read(StepReport(latency=1.0), SHORT, is_searching=False, stride=1) == pacing.MOST_STEPS
     )
+    far = StepReport(latency=0.1)  # Four round trips take 0.8 s.
+    assert pacing.exchanges_until_read(far, TypicalStep(0.25, 0.0, 0.0), is_searching=False, stride=1) == 4
     assert pacing.exchanges_until_read(TWO_MACHINES, LONG, is_searching=False, stride=32) == 32
     assert pacing.exchanges_until_read(TWO_MACHINES, LONG, is_searching=True, stride=1) == 0

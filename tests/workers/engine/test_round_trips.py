@@ -61,12 +61,13 @@ def messages(rank: int, workers: int, layers: int, spec: str) -> dict[str, int]:
 def test_more_tensors_take_no_more_messages(pool: Pool, spec: str) -> None:
     few, many = (pool.run(messages, 2, layers, spec) for layers in (5, 150))
     assert few == many
-    assert few[0]["attach"] <= 3  # the comparison, the checksums of the tensors, and the tensors that differ
+    # The comparison, the checksums of the tensors, the tensors that differ, and the confirmation of success.
+    assert few[0]["attach"] <= 4
     assert few[0]["state"] == 0
 
 
 def test_equal_models_are_not_sent(pool: Pool) -> None:
-    assert pool.run(equal, 2) == [1, 1]
+    assert pool.run(equal, 2) == [2, 2]  # the comparison, and the confirmation of success
 
 
 def equal(_rank: int, _workers: int) -> int:

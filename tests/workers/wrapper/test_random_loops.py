@@ -420,6 +420,6 @@ def counts_on(rank: int, _workers: int, spec: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("spec", ["diloco", "post_local_sgd", "osgp", "swarm"])
+@pytest.mark.parametrize("spec", ["diloco", "post_local_sgd", "osgp", "swarm", "topology=ring, delay=2"])
 def test_other_specs_keep_their_counters_if_one_optimizer_replaces_two(pool: Pool, spec: str) -> None:
     pool.run(counts_on, 2, spec)
