@@ -12,7 +12,17 @@ from tempfile import TemporaryDirectory
 
 from huggingface_hub import snapshot_download
 
-from benchmarks.fine_tuning.study import DDP, ESTIMATE, FASTEST, HOSTS, MBIT, METHODS, MODEL, RESULTS, target_loss
+from benchmarks.fine_tuning.study import (
+    DDP,
+    ESTIMATE,
+    HOSTS,
+    MBIT,
+    METHODS,
+    MODEL,
+    RESULTS,
+    default_switch,
+    target_loss,
+)
 from benchmarks.fine_tuning.training import fine_tune
 from benchmarks.peers.settings import NETWORKS, with_spec
 from benchmarks.peers.steps import measured_loss
@@ -44,10 +54,10 @@ def measure(method: str) -> Row:
 
 
 def emulate() -> Row:
-    """Time a step of DDP and of the chosen spec on the emulated accelerator, with the real run's computation time."""
-    real, layers = RESULTS.one(method=FASTEST), gpt2_layers(SCALE, blocks=6)
-    cluster = Cluster(HOSTS, MBIT, "0ms", real["computing"])
-    step = time_spec(real["chosen"], cluster, layers, SCALE)
+    """Time a step of DDP and of the default's plan on the emulated accelerator, with the real computation time."""
+    computing = min(RESULTS.one(method=method)["computing"] for method in METHODS if method != DDP)
+    cluster, layers = Cluster(HOSTS, MBIT, "0ms", computing), gpt2_layers(SCALE, blocks=6)
+    step = time_spec(default_switch()[1], cluster, layers, SCALE)
     of_ddp = on_cluster(cluster, partial(time_library, "ddp", {}, layers, cluster.seconds, SCALE))["step"]
     return {"step": step, "step_of_ddp": of_ddp}
 
@@ -58,5 +68,5 @@ if __name__ == "__main__":
     for method in METHODS:
         RESULTS.measure(partial(measure, method), method=method)
     RESULTS.measure(emulate, method=ESTIMATE)
-    Study(NETWORKS["1G"], measured_loss).steps_of_seeds(with_spec(RESULTS.one(method=FASTEST)["chosen"]), 1.0)
+    Study(NETWORKS["1G"], measured_loss).steps_of_seeds(with_spec(default_switch()[1]), 1.0)
     finish("fine_tuning")

@@ -6,7 +6,17 @@ from statistics import mean
 
 from matplotlib.figure import Figure
 
-from benchmarks.fine_tuning.study import DDP, ESTIMATE, FASTEST, MBIT, METHODS, RESULTS, STEPS, target_loss
+from benchmarks.fine_tuning.study import (
+    DDP,
+    DEFAULT,
+    ESTIMATE,
+    MBIT,
+    METHODS,
+    RESULTS,
+    STEPS,
+    default_switch,
+    target_loss,
+)
 from benchmarks.peers.settings import NETWORKS, with_spec
 from benchmarks.peers.study import Study
 from benchmarks.quality.trainer import STEPS as STEPS_OF_THE_GPT
@@ -37,6 +47,11 @@ def name(row: Row) -> str:
     return DDP if row["method"] == DDP else f"`{row['method']}`"
 
 
+def last_switch(row: Row) -> int:
+    """Return the number of steps before a run's last switch, or 0 for DDP."""
+    return row["plans"][-1][0] if "plans" in row else 0
+
+
 def last_loss(row: Row) -> float:
     """Return the held-out loss at the script's last step."""
     return dict(row["losses"])[STEPS]
@@ -45,11 +60,11 @@ def last_loss(row: Row) -> float:
 def comparison() -> str:
     def cells(row: Row) -> list[str]:
         step = step_at_target(row)
-        plan = f"`{row['chosen']}`" if "chosen" in row else ""
+        plan = ", ".join(f"`{spec}` from step {steps + 1}" for steps, spec in row.get("plans", ()))
         at_the_end = f"{row['seconds'][STEPS]:,.0f}", f"{last_loss(row):.3f}", f"{row['megabytes'][STEPS]:,.0f}"
         return [name(row), plan, *at_the_end, str(step), f"{row['seconds'][step]:,.0f}", f"{row['peak_gigabytes']:.1f}"]
 
-    header = ["method", "last plan", f"seconds for {STEPS} steps", f"loss at step {STEPS}", "MB sent"]
+    header = ["method", "plans", f"seconds for {STEPS} steps", f"loss at step {STEPS}", "MB sent"]
     return table([*header, "steps to the target", "seconds to the target", "peak memory, GB"], map(cells, runs()))
 
 
@@ -63,11 +78,11 @@ def seconds_hidden_by_evaluations(row: Row) -> float:
     """Estimate the time that a run saved until the target because its exchanges went on during evaluations.
 
     The estimate is the time by which the steps after an evaluation were shorter than the mean of the other steps.
-    Only the steps after the switch count.
+    Only the steps after the last switch count.
     """
     evaluated = dict(row["losses"])
     seconds = {step: time for step, time in increments(row, "seconds").items() if step <= step_at_target(row)}
-    seconds = {step: time for step, time in seconds.items() if step > row["since"] + 1}
+    seconds = {step: time for step, time in seconds.items() if step > last_switch(row) + 1}
     usual = mean(time for step, time in seconds.items() if step - 1 not in evaluated)
     return max(0.0, sum(usual - time for step, time in seconds.items() if step - 1 in evaluated))
 
@@ -82,28 +97,28 @@ def speed_up(row: Row) -> float:
 
 
 def later_increments(row: Row, total: str) -> list[float]:
-    """Return how much `row[total]` grew in each step after step 1, or for relaxc after the step of its switch."""
-    return [value for step, value in increments(row, total).items() if step > row.get("since", 0) + 1]
+    """Return how much `row[total]` grew in each step after step 1, or for relaxc after its last switch."""
+    return [value for step, value in increments(row, total).items() if step > last_switch(row) + 1]
 
 
 def estimated_steps() -> float:
-    """Return DDP's step count, divided by the efficiency of the chosen spec for the tiny GPT."""
-    study, setting = Study(NETWORKS["1G"]), with_spec(RESULTS.one(method=FASTEST)["chosen"])
+    """Return DDP's step count, divided by the efficiency of the default's plan for the tiny GPT."""
+    study, setting = Study(NETWORKS["1G"]), with_spec(default_switch()[1])
     return STEPS * mean(study.steps_of_seeds(setting, 1.0)) / STEPS_OF_THE_GPT
 
 
 def estimated_seconds() -> float:
-    """Return relaxc's estimated seconds to the target. The steps before the switch get DDP's step time."""
-    first, emulated = RESULTS.one(method=FASTEST)["since"], RESULTS.one(method=ESTIMATE)
+    """Return the default's estimated seconds to the target. The steps before the switch get DDP's step time."""
+    first, emulated = default_switch()[0], RESULTS.one(method=ESTIMATE)
     return first * emulated["step_of_ddp"] + (estimated_steps() - first) * emulated["step"]
 
 
 def estimate() -> str:
-    (ddp, _, real), emulated = runs(), RESULTS.one(method=ESTIMATE)
+    (ddp, real, _), emulated = runs(), RESULTS.one(method=ESTIMATE)
     of_ddp, step, real_step = emulated["step_of_ddp"], emulated["step"], mean(later_increments(real, "seconds"))
     figures = {
         "steps of `relaxc run` to the target": (estimated_steps(), step_at_target(real)),
-        f"seconds of a step with `{real['chosen']}`": (step, real_step),
+        f"seconds of a step with `{default_switch()[1]}`": (step, real_step),
         "**seconds of `relaxc run` to the target**": (estimated_seconds(), seconds_to_target(real)),
         "seconds of DDP's fastest step": (of_ddp, min(later_increments(ddp, "seconds"))),
     }
@@ -112,7 +127,7 @@ def estimate() -> str:
 
 
 def targets() -> Iterator[Target]:
-    error = 100 * abs(estimated_seconds() / seconds_to_target(RESULTS.one(method=FASTEST)) - 1)
+    error = 100 * abs(estimated_seconds() / seconds_to_target(RESULTS.one(method=DEFAULT)) - 1)
     yield Target("fine-tuning: error of the estimate from step count and step time, in %", 15, error, at_most=True)
 
 
@@ -123,8 +138,8 @@ def example() -> str:
     return (
         f"For example, a Trainer script [fine-tunes distilgpt2](docs/studies/fine-tuning.md) for {STEPS} steps on two "
         f"emulated hosts at {MBIT} Mbit/s. With DDP it takes {ddp}, and ends with a held-out loss of {losses[0]}. "
-        f"Under `relaxc run` it takes {default}, and ends with {losses[1]}. With `--up-to fastest` it takes {fastest}, "
-        f"and ends with {losses[2]}. These are wall-clock times, and include the steps before the switch."
+        f"Under `relaxc run` it takes {default} (loss {losses[1]}), and with `--up-to fastest` {fastest} "
+        f"(loss {losses[2]}). These are wall-clock times, and include the steps before the switch."
     )
 
 
@@ -133,7 +148,7 @@ def summary() -> str:
     return (
         f"DDP lowers the held-out loss from {ddp['losses'][0][1]:.3f} to {target_loss():.3f} in {STEPS} steps. Under "
         f"`relaxc run`, the same script reaches this target **{speed_up(default):.1f} times as fast**, and with "
-        f"`--up-to fastest` {speed_up(fastest):.1f} times as fast. These factors include "
+        f"`--up-to fastest` {speed_up(fastest):.1f} times as fast. These speed-ups include "
         f"[two corrections](#how-the-time-is-counted) in favour of DDP."
     )
 
@@ -151,10 +166,10 @@ def times() -> str:
 def corrections() -> str:
     hidden = max(map(seconds_hidden_by_evaluations, runs()[1:]))
     return (
-        "- The steps vary a little. The factor counts each later step of DDP as its fastest step, which "
-        f"gives {seconds_of_undisturbed_ddp():,.0f} s to the target. relaxc keeps its measured steps.\n"
-        "- A delayed exchange goes on during an evaluation, so the next step can be shorter than usual. The factor "
-        f"adds this difference back, which is at most {hidden:.0f} s for a run."
+        "- The steps vary a little. The speed-ups assume that each later step of DDP is as fast as its fastest step, "
+        f"which gives {seconds_of_undisturbed_ddp():,.0f} s to the target. relaxc's times are used as measured.\n"
+        "- A delayed exchange goes on during an evaluation, so the next step can be shorter than usual. The speed-ups "
+        f"add this difference back, which is at most {hidden:.0f} s for a run."
     )
 
 

@@ -11,7 +11,7 @@ DDP, DEFAULT, FASTEST = "DDP", "relaxc run", "relaxc run --up-to fastest"
 METHODS = (DDP, DEFAULT, FASTEST)
 """DDP comes first, because its final held-out loss is the target of relaxc."""
 ESTIMATE = "estimate"
-"""The name of the result row that has the step times of DDP and of the plan of FASTEST on the emulated accelerator."""
+"""The name of the result row that has the step times of DDP and of the plan of DEFAULT on the emulated accelerator."""
 STEPS = 36
 MOST_STEPS = 120
 """A run that hasn't reached the target after `STEPS` steps goes on until it does, or until this step."""
@@ -21,3 +21,9 @@ RESULTS = Results(Path(__file__).with_name("results.jsonl"))
 def target_loss() -> float:
     """Return the final held-out loss of DDP."""
     return RESULTS.one(method=DDP)["losses"][-1][1]
+
+
+def default_switch() -> tuple[int, str]:
+    """Return the steps before the default's only switch, and its plan."""
+    ((steps, plan),) = RESULTS.one(method=DEFAULT)["plans"]
+    return steps, plan

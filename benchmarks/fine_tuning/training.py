@@ -14,8 +14,8 @@ from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "fine_tune.py"
 LINE = re.compile(r"step (\d+): ([\d.]+) s, peak memory ([\d.]+) GB(?:, held-out loss (\S+))?")
-COMPUTING = re.compile(r"relaxc: iteration (\d+): a step computes for ([\d.]+) (m?s)")
-SWITCH = re.compile(r"relaxc: the run .*`--spec '?(.*?)'?` repeats this choice")
+COMPUTING = re.compile(r"relaxc: iteration \d+: a step computes for ([\d.]+) (m?s)")
+SWITCH = re.compile(r"relaxc: the run (?:switches|goes back) to (\w+)")
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "TOKENIZERS_PARALLELISM": "false",
@@ -42,12 +42,19 @@ def steps_in(lines: Iterable[str]) -> Iterator[Step]:
 
 
 def choice_in(log: str) -> Row:
-    """Return a run's last spec (`chosen`), its steps as DDP (`since`), and a step's computation time (`computing`)."""
-    specs, measured = SWITCH.findall(log), COMPUTING.search(log)
-    if not specs or not measured:
+    """Return the facts about the choice in a run's log.
+
+    `plans` has each plan that the run has switched to, with the number of steps before this switch. `computing` is
+    the shortest computation time of a step that the log names, since the first step includes the optimizer's set-up.
+    """
+    plans = []
+    for switch in SWITCH.finditer(log):
+        steps = steps_in(log[: switch.start()].splitlines())
+        plans.append([max((step.number for step in steps), default=0), switch[1]])
+    if not plans:
         raise RuntimeError(f"relaxc has not switched to another plan. Its log was:\n{log}")
-    computing = float(measured[2]) / (1000 if measured[3] == "ms" else 1)
-    return {"chosen": specs[-1], "since": int(measured[1]), "computing": computing}
+    computing = min(float(value) / (1000 if unit == "ms" else 1) for value, unit in COMPUTING.findall(log))
+    return {"plans": plans, "computing": computing}
 
 
 def fine_tune(method: str, model: str, text: Path, target: float) -> Row:

@@ -37,13 +37,13 @@ def rungs() -> str:
         figures = [measured(rung.spec, by_site) or "not measured" for by_site in (False, True)]
         return [name, rung.change, f"{100 * share_of_bytes(rung.spec):.2g} %", *figures, f"{memory:.1f}"]
 
-    header = ["plan", "what changes", "bytes, of DDP's", "efficiency¹", "with data by site¹", "memory²"]
+    header = ["plan", "what changes", "bytes relative to DDP", "efficiency¹", "with data by site¹", "memory²"]
     rows = [row(position, rung) for position, rung in enumerate(ladder.shipped().rungs) if rung.spec != DDP]
     return f"""{table(header, rows)}
 
-¹ The median and the range of the benchmark's tasks with {WORKERS} workers, where a figure above 1 counts as 1.
-With data by site, each worker has another kind of data. More workers lower the efficiency of the plans in which each
-worker steps with its own gradient.
+¹ The median and the range of the benchmark's tasks with {WORKERS} workers, capped at 1.
+With data by site, each worker has a different distribution of data. More workers lower the efficiency of the plans in
+which each worker steps with its own gradient.
 
 ² The bytes per parameter that the plan adds on a GPU. DDP adds 4, and weights, gradients and AdamW take 16."""
 

@@ -28,10 +28,10 @@ from relaxc.training.plan import Plan
 PARAMETERS = gpt2_parameters(12, 768, 50257, 1024)
 TIMED_SECONDS = 15
 QUIET_STEPS = SAMPLES + 4
-"""A run has made its choice when it has neither searched for a plan nor tried one for this many steps."""
+"""A run has made its choice if it has neither searched nor tried a plan for this many steps, plus two periods."""
 
 
-def scale_the_choice(scale: int) -> None:
+def patch_search(scale: int) -> None:
     """Let this process ask about GPT-2's real shapes, and take scaled plans."""
     ask, plan_of = search.ask, search.Search.plan
 
@@ -87,10 +87,10 @@ class Training:
 def time_choice(cluster: Cluster, scale: int) -> Row:
     """Return the plan of a run of STEPS steps, the seconds of its step, and the seconds that the earlier steps add.
 
-    A rung with long rounds needs a long run. To save time, the loop skips to step STEPS after the run's first choice.
-    The steps that such a rung would have had to wait are counted with the step time of this first choice.
+    A rung with a long period is allowed only late in a run. To save time, the loop adds STEPS to relaxc's step counter
+    after the first choice. The steps until the last rung is allowed count with the step time of the first choice.
     """
-    scale_the_choice(scale)
+    patch_search(scale)
     training = Training(cluster, scale)
     start = time.monotonic()
     training.choose()

@@ -67,9 +67,9 @@ def verdicts() -> str:
         best = results(network)[other]
         default, fastest = (results(network)[tier] for tier in TIERS)
         return (
-            f"- **{network.name}:** the best other library is {other} ({best.setting.name}). The default takes "
-            f"{default.seconds / best.seconds:.2f} of its time, with {default.setting.name}. `--up-to fastest` takes "
-            f"{fastest.seconds / best.seconds:.2f} of its time, with {fastest.setting.name}."
+            f"- **{network.name}:** the best other library is {other} ({best.setting.name}). `relaxc run` chooses "
+            f"{default.setting.name}, and takes {default.seconds / best.seconds:.2f} times as long. `--up-to fastest` "
+            f"chooses {fastest.setting.name}, and takes {fastest.seconds / best.seconds:.2f} times as long."
         )
 
     return "\n".join(map(line, NETWORKS.values()))
@@ -87,7 +87,7 @@ def details() -> str:
         time = format_ratio(relative(result, network))
         return [network.name, peer, result.setting.name, f"{result.rate_factor:g}", steps, step, time]
 
-    header = ["network", "library", "setting", "learning rate, times the task's", f"steps with {len(SEEDS)} seeds"]
+    header = ["network", "library", "setting", "learning rate, relative to the base", f"steps with {len(SEEDS)} seeds"]
     rows = (line(network, *each) for network in NETWORKS.values() for each in results(network).items())
     return table([*header, f"seconds of a step in {len(RUNS)} runs", "time"], rows)
 

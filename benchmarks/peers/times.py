@@ -1,7 +1,7 @@
 """Measures the step time of each library, with GPT-2's shapes on the emulated accelerator.
 
 benchmarks/steps/timing.py says how the model and the link are scaled down. The other libraries get one process on each
-host, as if the processes of a host averaged their gradients at no cost. relaxc runs with all processes.
+host, as if the processes of a host averaged their gradients at no cost. relaxc is timed with all processes.
 """
 
 import json
@@ -28,14 +28,14 @@ from relaxc.planner.inquiry import period_of
 
 SLOW_MBIT = 100
 """On such a link an exchange of the whole model takes up to a minute, in which the workers only wait."""
-SLOW_DURATION = 300
+SLOW_DURATION = 200
 """The seconds for which such steps are timed. Two steps of torchft or hivemind can differ by a tenth."""
-SHORT_STEPS = ("alone", "powersgd_in_buckets", "relaxc")
+TIMED_ALONE = ("alone", "powersgd_in_buckets", "relaxc")
 """The libraries whose steps are short on every link. A parallel measurement would distort them."""
 LOW_RANK_SCALE = 64
 """The scale for PowerSGD up to 1 Gbit/s. With a smaller model, the headers of its packets would outweigh the data."""
 LEAST_STEPS = 6
-PROCESSES = 4
+MOST_PROCESSES = 4
 """The number of processes that fit on two cores, if each one computes for half a second on the emulated accelerator."""
 
 
@@ -60,7 +60,7 @@ def measure(network: Network, run: int) -> None:
 
 
 def mostly_waits(method: Method, network: Network) -> bool:
-    return network.cluster.mbit <= SLOW_MBIT and method.library not in SHORT_STEPS
+    return network.cluster.mbit <= SLOW_MBIT and method.library not in TIMED_ALONE
 
 
 def time_method(method: Method, network: Network) -> Row:
@@ -73,11 +73,11 @@ def time_method(method: Method, network: Network) -> Row:
     cluster = replace(cluster, per_host=1)
     job = {"library": method.library, "options": method.options, "layers": gpt2_layers(scale)}
     job |= {"seconds": cluster.seconds, "scale": scale}
-    if is_in_thread := mostly_waits(method, network):
+    if is_parallel := mostly_waits(method, network):
         job["duration"] = SLOW_DURATION
     if method.library == "horovod":
         return with_mpi(cluster.hosts, cluster.link(scale), job)
-    if is_in_thread or is_separate(method.library):  # A thread must not fork workers.
+    if is_parallel or is_separate(method.library):  # A thread must not fork workers.
         return in_new_process(method.library, __name__, {"cluster": asdict(cluster), "scale": scale, "job": job})
     return on_cluster(cluster, partial(time_library, **job), scale)
 
@@ -85,11 +85,11 @@ def time_method(method: Method, network: Network) -> Row:
 def time_relaxc(command: str, cluster: Cluster, scale: int) -> Row:
     """Time `command`, which is `relaxc run` with its options.
 
-    More than PROCESSES processes would wait for a core, and relaxc would count that wait as computation. So on a
+    More than MOST_PROCESSES processes would wait for a core, and relaxc would count that wait as computation. So on a
     larger cluster, fewer processes choose the rung. All processes then run the rung, with the computation and the link
     slowed down by one factor, and the time of a step is divided by the same factor.
     """
-    small = replace(cluster, per_host=PROCESSES // cluster.hosts)
+    small = replace(cluster, per_host=MOST_PROCESSES // cluster.hosts)
     launcher = [sys.executable, "-m", *command.split(), "--"]
     row = in_new_process("relaxc", __name__, {"cluster": asdict(small), "scale": scale}, launcher)
     if small == cluster:

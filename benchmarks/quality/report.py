@@ -54,12 +54,12 @@ def percent(spec: str) -> str:
 
 def baselines() -> str:
     accumulating = "".join(
-        f" DDP that accumulates {m.batch_factor} batches sends {100 * m.bytes:.0f} % of the bytes and has "
-        f"{m.efficiency:.2f}."
+        f" DDP that accumulates {m.batch_factor} batches sends {100 * m.bytes:.0f} % of the bytes, and has "
+        f"an efficiency of {m.efficiency:.2f}."
         for m in shipped().of("accumulation")
     )
     alone = measurements.measured(ALONE)
-    return f"On other small tasks, one of 4 workers alone has an efficiency of {alone}.{accumulating}"
+    return f"For comparison, on other small tasks, 1 worker instead of 4 has an efficiency of {alone}.{accumulating}"
 
 
 def under(columns: dict[str, dict[str, object]], specs: Sequence[str]) -> str:

@@ -359,7 +359,7 @@ GROUPS = {
         "demo": Command(
             "hosts:demo", _demo, "Train an unchanged script with and without `relaxc run`.",
             "The script trains a small GPT with DistributedDataParallel on two emulated hosts, and the demo prints its "
-            "path. If this machine can't emulate hosts, the demo compares only the losses and the bytes.",
+            "path. If this machine can't emulate hosts, the demo runs on loopback, and its times show no speed-up.",
         ),
         "doctor": Command(
             "doctor:doctor", _doctor, "Check this machine for the tools that relaxc needs.",

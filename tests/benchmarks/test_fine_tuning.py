@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import runpy
 import sys
 from pathlib import Path
@@ -48,7 +49,8 @@ def test_the_example_reports_the_loss_of_the_saved_model_and_gets_no_warning(
     output = output_of(
         start("-m", "relaxc", "run", "--spec=late_updates", "--", sys.executable, "-c", LAUNCHER, *script)
     )
-    assert output.count("relaxc: ") == 2 and "relaxc: attached" in output, output
+    account = re.findall(r"relaxc: (?:steps 1 to 10: late_updates|10 steps have sent )", output)
+    assert account and output.count("relaxc: ") == 2 + len(account) and "relaxc: attached" in output, output
     assert "relaxc: the buckets follow the FX graph" in output, output
     losses = {step.number: step.loss for step in steps_in(output.splitlines()) if step.loss is not None}
     assert list(losses) == [0, 4, 8, 10] and losses[10] < losses[0] - 0.5, output
@@ -78,8 +80,19 @@ def test_only_the_docstring_of_the_example_mentions_relaxc() -> None:
 def test_the_choice_is_read_from_a_log_as_the_readme_shows_it() -> None:
     readme = (EXAMPLE.parents[1] / "README.md").read_text()
     choice = choice_in(readme.replace("\n  ", " "))  # the README wraps long lines
-    assert f"`--spec {choice['chosen']}` repeats" in readme and f"iteration {choice['since']}:" in readme
+    assert f"`--spec {choice['plans'][0][1]}` repeats" in readme
     assert f"computes for {format_seconds(choice['computing'])} " in readme
+
+
+def test_a_plan_counts_from_the_start_of_its_trial() -> None:
+    def switch(step: int, computing: str, spec: str) -> str:
+        return (
+            f"step {step}: 1.0 s, peak memory 1.0 GB\nrelaxc: iteration {step}: a step computes for {computing}\n"
+            f"relaxc: the run switches to {spec} for a trial\n"
+        )
+
+    log = switch(3, "2 s", "three_bits") + switch(9, "500 ms", "late_updates")
+    assert choice_in(log) == {"plans": [[3, "three_bits"], [9, "late_updates"]], "computing": 0.5}
 
 
 def test_the_saved_runs_start_with_the_same_model_and_text() -> None:
@@ -88,5 +101,5 @@ def test_the_saved_runs_start_with_the_same_model_and_text() -> None:
 
 
 def test_the_corrections_remove_the_time_that_evaluations_hide() -> None:
-    row = {"seconds": [0, 30, 60, 69, 72, 73, 76], "losses": [[0, 9.0], [4, 9.0], [6, 0.0]], "since": 2}
+    row = {"seconds": [0, 30, 60, 69, 72, 73, 76], "losses": [[0, 9.0], [4, 9.0], [6, 0.0]], "plans": [[2, "a"]]}
     assert report.seconds_hidden_by_evaluations(row) == 2

@@ -42,7 +42,7 @@ def test_a_part_that_fails_or_does_not_end_is_on_the_page_and_the_next_part_runs
     checking.part("has a bug", lambda _: {}["key"])
     part("works", "print('3 passed')")
     text = (tmp_path / check.PAGE).read_text()
-    assert "Parts: 1 passed, 3 failed, 0 left out. **The check has not run to its end.**" in text
+    assert "Parts: 1 passed, 3 failed, 0 skipped. **The check has not run to its end.**" in text
     assert r"ended with the status 1: MemoryError: a \| b |" in text and "Traceback" in text
     assert "| did not end within 0.1 s |" in text and "| KeyError('key') |" in text and "| 3 passed |" in text
 

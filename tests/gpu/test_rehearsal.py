@@ -41,7 +41,7 @@ def page_of(check: subprocess.Popen[bytes], folder: Path, comparisons: int) -> s
 
 def test_the_whole_check_on_one_machine(tmp_path: Path) -> None:
     page = page_of(rehearse(tmp_path), tmp_path, comparisons=2)
-    assert "Parts: 11 passed, 0 failed, 2 left out." in page and "| `4bit` | encode |" in page, page
+    assert "Parts: 11 passed, 0 failed, 2 skipped." in page and "| `4bit` | encode |" in page, page
 
 
 @pytest.mark.slow

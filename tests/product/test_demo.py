@@ -42,7 +42,7 @@ def test_the_steps_before_the_switch_are_compared_with_the_same_steps_of_ddp() -
         ScriptOutput([1.0, 1.2, 1.5, 2.2, 2.3], evaluations),
     )
     assert summary(plain, relaxed, 3, has_links=True)[1:4] == [
-        "mean of steps 2 to 3                  200 ms        250 ms",
+        "mean time of steps 2 to 3             200 ms        250 ms",
         "slowest of these steps                200 ms        300 ms",
         "time to the switch in step 4                         2.2 s",
     ]

@@ -18,13 +18,13 @@ from benchmarks.gpu.check.workload import REAL, REHEARSAL, ROOT
 from relaxc.errors import RelaxError
 from relaxc.tools.hosts.hosts import Link
 
-WITHOUT_GPU = "this machine has no GPU. To try the check on a software stand-in: make gpu-check ARGS=--rehearse"
+WITHOUT_GPU = "CUDA finds no GPU; see `nvidia-smi`. To try the check without a GPU: make gpu-check ARGS=--rehearse"
 
 
 def parse_arguments(words: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser("make gpu-check ARGS=...", description=__doc__)
     parser.add_argument("--first", metavar="ADDRESS", help="with two machines: the IP address of the first machine")
-    parser.add_argument("--port", type=int, default=29500, help="with --first: this port and the next one must be open")
+    parser.add_argument("--port", type=int, default=29500, help="with --first: the first of two ports to meet at")
     parser.add_argument("--only", nargs="+", choices=GROUPS, default=GROUPS, help="run only these parts")
     parser.add_argument("--model", help=f"a model on the Hugging Face Hub, or its folder (default: {REAL.model})")
     parser.add_argument("--network", help=f"the emulated link (default: {REAL.network})")

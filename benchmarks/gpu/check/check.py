@@ -17,7 +17,7 @@ from benchmarks.gpu.check.fine_tuning import METHODS, FineTuning
 from benchmarks.gpu.check.links import Placement, own_links, slow_link
 from benchmarks.gpu.check.machines import Machines
 from benchmarks.gpu.check.page import page
-from benchmarks.gpu.check.parts import Command, LeftOut, PartFailed, last_line, run_commands, run_part
+from benchmarks.gpu.check.parts import Command, PartFailed, Skipped, last_line, run_commands, run_part
 from benchmarks.gpu.check.workload import Workload, text_of_checkout
 from relaxc.tools.hosts.hosts import Link
 
@@ -130,9 +130,9 @@ class Check:
     def _sanitize(self, tool: str, log: Path) -> str:
         _require_gpus(self.own)
         if self.own.is_stand_in:
-            raise LeftOut("compute-sanitizer needs a real GPU")
+            raise Skipped("compute-sanitizer needs a real GPU")
         if not (sanitizer := shutil.which("compute-sanitizer")):
-            raise LeftOut("compute-sanitizer is not installed")
+            raise Skipped("compute-sanitizer is not installed")
         options = ("--tool", tool, "--target-processes", "all", "--error-exitcode", "9")
         command = Command([sanitizer, *options, sys.executable, "-m", "pytest", "-q", *SANITIZED_TESTS])
         return last_line(run_commands([command], log, self._limit("sanitizer")))
@@ -181,7 +181,7 @@ class Check:
 
 def _require_gpus(findings: Findings) -> None:
     if findings.facts is None or not findings.facts.gpus:
-        raise LeftOut("no GPU was found")
+        raise Skipped("no GPU was found")
 
 
 def _has_model(findings: Findings) -> bool:
@@ -189,4 +189,4 @@ def _has_model(findings: Findings) -> bool:
 
 
 def _leave_out_fine_tuning(_log: Path) -> str:
-    raise LeftOut("it needs a GPU and the model on each machine")
+    raise Skipped("it needs a GPU and the model on each machine")

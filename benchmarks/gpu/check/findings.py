@@ -11,7 +11,7 @@ from relaxc.choice.account import RunRecord
 class Verdict(StrEnum):
     PASSED = "passed"
     FAILED = "failed"
-    LEFT_OUT = "left out"
+    SKIPPED = "skipped"
 
 
 class Outcome(msgspec.Struct):

@@ -105,7 +105,7 @@ def _totals(trainings: Sequence[Training]) -> str:
         at_end = [last.number, format_seconds(_seconds_until(last.number, training)), _loss(last.loss)]
         rows.append([f"`{training.method}`", *at_common, *at_end, f"{last.peak_gigabytes:.2f} GB"])
     at_common = [f"time of {common} steps", "speed-up", f"loss at step {common}"]
-    return table(["method", *at_common, "all steps", "their time", "last loss", "peak GPU memory"], rows)
+    return table(["method", *at_common, "total steps", "total time", "last loss", "peak GPU memory"], rows)
 
 
 def _losses(trainings: Sequence[Training]) -> str:
@@ -153,7 +153,7 @@ def _machine(machine: Findings, rank: int, machines: Sequence[Findings]) -> Iter
     if (facts := machine.facts) is not None:
         yield f"## {_with_machine_number('Versions', rank, machines)}"
         gpus = [("GPUs", f"{count} x {gpu}") for gpu, count in Counter(facts.gpus).items()]
-        yield table(["part", "version"], [*gpus, *facts.versions.items()])
+        yield table(["component", "version"], [*gpus, *facts.versions.items()])
         if facts.topology:
             yield _folded("The links between the GPUs", facts.topology)
     if machine.doctor:

@@ -23,7 +23,7 @@ class PartFailed(Exception):
     """A part has failed. The message says why."""
 
 
-class LeftOut(Exception):
+class Skipped(Exception):
     """A part can't run on this machine. The message says why."""
 
 
@@ -48,8 +48,8 @@ def run_part(name: str, work: Callable[[Path], str], folder: Path) -> Outcome:
     start, output = time.monotonic(), ""
     try:
         verdict, message = Verdict.PASSED, work(log)
-    except LeftOut as reason:
-        verdict, message = Verdict.LEFT_OUT, str(reason)
+    except Skipped as reason:
+        verdict, message = Verdict.SKIPPED, str(reason)
     except Exception as error:  # noqa: BLE001 - the other parts must run, whatever has gone wrong
         verdict, message = Verdict.FAILED, str(error) if isinstance(error, PartFailed) else repr(error)
         output = read_log(log)[-KEPT_OUTPUT:]

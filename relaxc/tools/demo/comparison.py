@@ -58,13 +58,13 @@ def compare(network: str, steps: int | None) -> None:
 
 
 def _compare(network: str, steps: int | None, report: Path) -> None:
-    with hosts_or_loopback(HOSTS, Link.parse(network)) as trial:
-        obstacle = trial.reason
+    with hosts_or_loopback(HOSTS, Link.parse(network)) as hosts:
+        emulation_error = hosts.reason
     script = [str(SCRIPT), *(["--steps", str(steps)] if steps else [])]
     print(f"The demo runs this script twice. It trains with DDP, and never mentions relaxc:\n{SCRIPT}")
-    if obstacle:
-        print(f"\nThis machine can't emulate hosts: {obstacle}.")
-        print("So there is no slow link to choose a plan for, and the second run names a spec.")
+    if emulation_error:
+        print(f"\nThis machine can't emulate hosts: {emulation_error}.")
+        print(f"Without a slow link relaxc may stay with DDP, so the second run has `--spec {SPEC_WITHOUT_LINKS}`.")
         plain = ["torchrun", "--standalone", "--nproc-per-node", str(HOSTS), *script]
         relaxed = ["relaxc", "run", "--spec", SPEC_WITHOUT_LINKS, "--", *plain]
     else:
@@ -78,14 +78,14 @@ def _compare(network: str, steps: int | None, report: Path) -> None:
         if build.poll() != 0:
             build_runtime()  # waits for the build and shows its progress, or raises its error
     second = _train(relaxed)
-    plans = [] if obstacle else json.loads(report.read_bytes())["plans"]
+    plans = [] if emulation_error else json.loads(report.read_bytes())["plans"]
     steps_before_switch = plans[1]["first_step"] if len(plans) > 1 else 0
-    print("", *summary(first, second, steps_before_switch, has_links=not obstacle), sep="\n")
+    print("", *summary(first, second, steps_before_switch, has_links=not emulation_error), sep="\n")
 
 
 @contextmanager
 def _low_priority(process: int) -> Iterator[None]:
-    """Lower the priority of `process`, which needs its own session: Linux may share CPU time between sessions."""
+    """Lower the priority of `process`. It must lead its own session, since Linux may divide CPU time by session."""
 
     def set_niceness(value: int) -> None:
         with suppress(OSError):  # The kernel may lack this file.
@@ -142,7 +142,7 @@ def _switch_rows(plain: ScriptOutput, relaxed: ScriptOutput, steps: int) -> dict
         return {}
     times = [[end - start for start, end in pairwise(run.ends[:steps])] for run in (plain, relaxed)]
     return {
-        f"mean of steps 2 to {steps}": [format_seconds(mean(each)) for each in times],
+        f"mean time of steps 2 to {steps}": [format_seconds(mean(each)) for each in times],
         "slowest of these steps": [format_seconds(max(each)) for each in times],
         f"time to the switch in step {steps + 1}": ["", f"{relaxed.ends[steps]:.1f} s"],
     }
