@@ -413,6 +413,15 @@ def test_one_optimizer_can_replace_two(pool: Pool, spec: str, moment: str) -> No
     pool.run(compare_updates, 2, spec, loop_with_replacement(moment))
 
 
+ALWAYS_LATE = """algorithm always_late() {
+  step
+  let change = mean(weight) - weight
+  after 1 { weight += change }
+}
+relax with always_late"""
+"""Each iteration starts a delayed round, so the rounds in flight can never be finished."""
+
+
 def counts_on(rank: int, _workers: int, spec: str) -> None:
     script = Script(rank, loop_with_replacement("after a pause"), spec, curved=False)
     assert {group.t for group in script.wrappers[0].relaxed._worker.runner.programs.lockstep_groups} == {6}
@@ -420,6 +429,6 @@ def counts_on(rank: int, _workers: int, spec: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("spec", ["diloco", "post_local_sgd", "osgp", "swarm", "topology=ring, delay=2"])
+@pytest.mark.parametrize("spec", ["diloco", "post_local_sgd", "osgp", "swarm", ALWAYS_LATE])
 def test_other_specs_keep_their_counters_if_one_optimizer_replaces_two(pool: Pool, spec: str) -> None:
     pool.run(counts_on, 2, spec)
