@@ -1,6 +1,6 @@
 # Each of these targets installs what it needs: `make demo`, `make check`, `make test`, `make test-all`, `make lint`, `make docs`,
 # `make bench`, `make bench-quality`, `make bench-kinds`, `make bench-gpu`. Benchmarks measure only the runs that their result files lack.
-# `make test-gpu` runs tests/gpu with the newest CUDA build of torch, which it keeps in $(GPU_VENV): on the machine's GPUs, or
+# `make test-gpu` runs tests/gpu with a CUDA build of torch, which it keeps in $(GPU_VENV): on the machine's GPUs, or
 # on a software stand-in. `make test-gpu-quick` runs a part. `make gpu-check` tests and measures relaxc on GPUs for up to an hour,
 # and writes a page with the results; `make gpu-check ARGS=--help` lists its options.
 # `make test-versions` tries other builds of torch, clang and aarch64. It keeps 12 GB of environments in $(ENVIRONMENTS), and needs

@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
+import ctypes
+import runpy
+import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from ports import free_port
-from waiting import HANG
+from waiting import HANG, until
 
 from benchmarks.fine_tuning.training import Step
 from benchmarks.gpu.check import check, links
-from benchmarks.gpu.check.__main__ import main
+from benchmarks.gpu.check.__main__ import main, parse_arguments, workload_of
 from benchmarks.gpu.check.findings import Comparison, Facts, Findings, Training, Verdict
 from benchmarks.gpu.check.machines import Machines
 from benchmarks.gpu.check.page import page
 from benchmarks.gpu.check.parts import Command, PartFailed, run_commands
-from benchmarks.gpu.check.workload import REAL
+from benchmarks.gpu.check.workload import REAL, ROOT
 from relaxc.choice.account import Account, PlanPeriod
 from relaxc.choice.times import TypicalStep
 from relaxc.tools.hosts import hosts
@@ -67,6 +71,9 @@ def test_the_page_has_the_steps_the_losses_the_memory_and_the_predicted_step() -
         "| torch | 2.16.0 |",
     } <= set(lines)
 
+    del ddp.steps[1:]  # DDP has failed before its first evaluation
+    assert "| `relaxc run` | 9 s |  | 3.5000 | 20 | 9 s | 3.5000 | 1.90 GB |" in page([findings], is_complete=True)
+
     findings.is_stand_in = True
     lines = page([findings], is_complete=True).splitlines()
     assert "without a real GPU" in lines[0] and "**No real GPU ran.**" in lines[3]
@@ -75,6 +82,42 @@ def test_the_page_has_the_steps_the_losses_the_memory_and_the_predicted_step() -
 def test_the_limits_of_all_parts_add_up_to_at_most_an_hour() -> None:
     repeats = {"sanitizer": 2, "training": 2 * len(check.METHODS)}
     assert sum(seconds * repeats.get(kind, 1) for kind, seconds in check.LIMITS.items()) <= 3600
+
+
+@pytest.mark.parametrize(
+    ("words", "seconds"), [("", 150), ("--network 100Mbps,25ms", 450), ("--seconds 600", 600), ("--rehearse", 20)]
+)
+def test_a_slow_link_gets_longer_trainings(words: str, seconds: float) -> None:
+    assert workload_of(parse_arguments(words.split())).seconds == seconds
+
+
+def test_an_interrupted_check_writes_its_page_and_keeps_the_earlier_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(check, "run_commands", interrupt)
+    monkeypatch.setenv("STAND_IN_DEVICES", "2")  # `main` would otherwise set it for the later tests
+    (tmp_path / check.PAGE).write_text("the earlier results")
+    assert main(["--rehearse", f"--output={tmp_path}"]) == 130
+    assert "has not run to its end" in (tmp_path / check.PAGE).read_text()
+    assert [path.read_text() for path in tmp_path.glob("gpu-check-*.md")] == ["the earlier results"]
+
+
+@pytest.mark.parametrize(
+    ("driver", "variable", "torch"),
+    [(13_000, "", "torch==2.16.0"), (12_080, "", "torch==2.10.0"), (13_000, "torch==2.7.0", "torch==2.7.0")],
+)
+def test_the_build_of_torch_suits_the_driver(
+    driver: int, variable: str, torch: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "path", [str(ROOT / "tests" / "gpu"), *sys.path])
+    torch_for_card = runpy.run_path(str(ROOT / "tests" / "gpu" / "environment.py"))["torch_for_card"]
+    library = SimpleNamespace(cuDriverGetVersion=lambda reference: setattr(reference._obj, "value", driver))
+    monkeypatch.setattr(ctypes, "CDLL", lambda _name: library)
+    monkeypatch.setenv("GPU_TORCH", variable)
+    assert torch_for_card() == torch
 
 
 def test_without_a_gpu_the_check_offers_a_rehearsal(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,7 +144,7 @@ def test_without_the_rights_for_a_link_the_workers_are_two_hosts_on_loopback(
 
 def test_two_machines_exchange_their_findings_and_notice_a_loss(tmp_path: Path) -> None:
     def meet(machines: Machines) -> Machines:
-        machines.connect("127.0.0.1", port, HANG)
+        machines.connect("127.0.0.1", port, "the same settings", HANG)
         machines.own.doctor = f"of rank {machines.rank}"
         machines.meet()
         return machines
@@ -120,5 +163,33 @@ def test_two_machines_exchange_their_findings_and_notice_a_loss(tmp_path: Path) 
 def test_a_machine_goes_on_alone_if_the_other_one_never_appears() -> None:
     machines = Machines(on_card())
     with pytest.raises(PartFailed, match="goes on alone"):
-        machines.connect("127.0.0.1", free_port() - 1, limit=0.01)
+        machines.connect("127.0.0.1", free_port() - 1, "settings", limit=0.01)
     assert machines.count == 1
+
+
+def test_a_port_scan_is_ignored_and_machines_with_different_settings_stay_alone() -> None:
+    def connect(settings: str) -> str:
+        with pytest.raises(PartFailed) as failure:
+            Machines(on_card()).connect("127.0.0.1", port, settings, HANG)
+        return str(failure.value)
+
+    def scan() -> bool:
+        with suppress(ConnectionRefusedError), socket.create_connection(("127.0.0.1", port + 1)):
+            return True
+        return False
+
+    port = free_port() - 1
+    with ThreadPoolExecutor(1) as threads:
+        first = threads.submit(connect, "commit a")
+        until(scan)
+        assert connect("commit b").startswith("the settings differ (here: commit b; there: commit a)")
+        assert first.result().startswith("the settings differ (here: commit a; there: commit b)")
+
+
+def test_an_unknown_address_fails_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(_name: str) -> str:
+        raise socket.gaierror("Name or service not known")
+
+    monkeypatch.setattr(socket, "gethostbyname", refuse)
+    with pytest.raises(PartFailed, match="the host name frist can't be resolved"):
+        Machines(on_card()).connect("frist", 29500, "settings")

@@ -1,12 +1,14 @@
 """Makes the Python environment of `make test-gpu` in the folder that the argument names.
 
-It has the newest CUDA build of torch, and takes all other packages from the environment that runs this file. Without a
-real card it leaves out gigabytes of libraries that the stand-in never calls, such as cuBLAS and cuDNN.
+It has the newest CUDA build of torch that suits the driver, and takes all other packages from the environment that runs
+this file. Without a real card it leaves out gigabytes of libraries that the stand-in never calls, such as cuBLAS and cuDNN.
 """
 
 from __future__ import annotations
 
+import ctypes
 import importlib.metadata
+import os
 import re
 import shutil
 import subprocess
@@ -22,19 +24,31 @@ from versions.environments import NEWEST
 
 UNUSED_FUNCTIONS = ("cublas", "cudnn", "cufft", "curand", "cusparse", "cuFile", "nvshmem")
 UNUSED_LIBRARIES = tuple(f"lib{prefix.lower()}" for prefix in UNUSED_FUNCTIONS)
+NEWEST_FOR_CUDA_12 = "torch==2.10.0"
+"""Later versions on PyPI are built for CUDA 13, which requires driver version 580 or later."""
+
+
+def torch_for_card() -> str:
+    """Return pip's arguments for torch: the variable GPU_TORCH, or else the newest build that the driver supports."""
+    if chosen := os.environ.get("GPU_TORCH"):
+        return chosen
+    version = ctypes.c_int()
+    ctypes.CDLL("libcuda.so.1").cuDriverGetVersion(ctypes.byref(version))
+    return NEWEST if version.value >= 13_000 else NEWEST_FOR_CUDA_12
 
 
 def main(folder: Path) -> None:
-    wanted, stamp = f"{NEWEST} for a {'card' if uses_card() else 'stand-in'}", folder / "installed"
+    torch = torch_for_card() if uses_card() else NEWEST
+    wanted, stamp = f"{torch} for a {'card' if uses_card() else 'stand-in'}", folder / "installed"
     if stamp.is_file() and stamp.read_text() == wanted:
         return
     print(f"installing {wanted} into {folder}; this happens once", flush=True)
     subprocess.run([sys.executable, "-m", "venv", "--clear", "--without-pip", folder], check=True)
     packages = Path(sysconfig.get_path("purelib", vars={"base": folder}))
     if uses_card():
-        install(folder, NEWEST)
+        install(folder, *torch.split())
     else:
-        install(folder, "--no-deps", NEWEST)
+        install(folder, "--no-deps", torch)
         install(folder, *libraries_for_stand_in(packages))
         replace_unused_libraries(packages / "torch" / "lib")
     (packages / "development.pth").write_text(sysconfig.get_path("purelib"))

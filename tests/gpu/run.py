@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import signal
 import subprocess
 import sys
 import tempfile
@@ -52,7 +53,9 @@ def main(arguments: list[str]) -> int:
     if os.environ["TEST_GPU"] == "stand-in":
         use_stand_in()
     with tempfile.NamedTemporaryFile("r") as reports:
-        status = subprocess.call([sys.executable, *arguments], env={**os.environ, "STAND_IN_REPORTS": reports.name})
+        command = subprocess.Popen([sys.executable, *arguments], env={**os.environ, "STAND_IN_REPORTS": reports.name})
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches the command too, which may have to clean up.
+        status = command.wait()
         if mistakes := reports.readlines():
             print(f"the stand-in reported {len(mistakes)} mistakes; the first: {mistakes[0]}", end="", file=sys.stderr)
     return status or int(bool(mistakes))

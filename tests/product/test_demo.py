@@ -25,7 +25,7 @@ def test_the_script_never_mentions_relaxc() -> None:
 def test_the_runs_are_compared_at_the_loss_that_both_have_reached() -> None:
     plain = [Evaluation(40, 8.0, 2.6), Evaluation(80, 16.0, 2.2), Evaluation(120, 24.0, 2.0)]
     relaxed = [Evaluation(40, 8.0, 2.6), Evaluation(80, 9.0, 2.3), Evaluation(120, 10.0, 2.1)]
-    assert summary(ScriptOutput([], plain), ScriptOutput([], relaxed), 0, has_links=True) == [
+    assert summary(ScriptOutput([3.0, 3.2], plain), ScriptOutput([3.0, 3.025], relaxed), 1, has_links=True) == [
         "                                         DDP    relaxc run",
         "time of a step, at the end            200 ms         25 ms",
         "time to a held-out loss of 2.100      20.0 s        10.0 s",
@@ -46,6 +46,11 @@ def test_the_steps_before_the_switch_are_compared_with_the_same_steps_of_ddp() -
         "slowest of these steps                200 ms        300 ms",
         "time to the switch in step 4                         2.2 s",
     ]
+
+
+def test_a_run_without_a_switch_claims_no_gain() -> None:
+    plain, relaxed = (ScriptOutput([end], [Evaluation(1, end, 2.6)]) for end in (1.1, 1.0))
+    assert summary(plain, relaxed, 0, has_links=True)[-1].startswith("The second run did not switch from DDP")
 
 
 def runs_of_the_demo(capfd: pytest.CaptureFixture[str]) -> tuple[list[str], str, str]:
@@ -69,7 +74,7 @@ def test_the_script_runs_on_emulated_hosts_with_and_without_relaxc(capfd: pytest
         f"relaxc hosts --network 100Mbps -- python {SCRIPT} --steps 2",
         f"relaxc hosts --network 100Mbps -- relaxc run --report FILE -- python {SCRIPT} --steps 2",
     ]
-    assert "steps 1 to 2: torch's DDP" in log and "times as fast" in output
+    assert "steps 1 to 2: torch's DDP" in log and "did not switch from DDP" in output
 
 
 @pytest.mark.slow

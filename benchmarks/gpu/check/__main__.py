@@ -1,7 +1,7 @@
 """Tests relaxc on this machine's GPUs, times its kernels, and fine-tunes a model with DDP and under `relaxc run`.
 
-The result is one Markdown page. A part that fails is reported there, and the other parts still run. The check takes at
-most an hour, plus any waits for a second machine. Its exit status is 1 if a part has failed.
+The result is one Markdown page. A part that fails is reported there, and the other parts still run. With the default
+options the check takes at most an hour, plus any waits for a second machine. Its exit status is 1 if a part has failed.
 """
 
 import argparse
@@ -12,9 +12,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from benchmarks.gpu.check.check import GROUPS, PAGE, Check
+from benchmarks.gpu.check.facts import output_of
 from benchmarks.gpu.check.findings import Findings, Verdict
 from benchmarks.gpu.check.machines import Machines
-from benchmarks.gpu.check.workload import REAL, REHEARSAL, ROOT
+from benchmarks.gpu.check.workload import REAL, REHEARSAL, ROOT, SLOW_LINK_MBIT, Workload
 from relaxc.errors import RelaxError
 from relaxc.tools.hosts.hosts import Link
 
@@ -28,6 +29,8 @@ def parse_arguments(words: list[str]) -> argparse.Namespace:
     parser.add_argument("--only", nargs="+", choices=GROUPS, default=GROUPS, help="run only these parts")
     parser.add_argument("--model", help=f"a model on the Hugging Face Hub, or its folder (default: {REAL.model})")
     parser.add_argument("--network", help=f"the emulated link (default: {REAL.network})")
+    default = f"{REAL.seconds}, or more if --network is below {SLOW_LINK_MBIT} Mbit/s"
+    parser.add_argument("--seconds", type=float, help=f"the duration of each fine-tuning (default: {default})")
     parser.add_argument("--rehearse", action="store_true", help="use a tiny model and a few tests; needs no GPU")
     parser.add_argument("--output", type=Path, default=ROOT / "build" / "gpu-check", help="the folder for the results")
     arguments = parser.parse_args(words)
@@ -35,7 +38,19 @@ def parse_arguments(words: list[str]) -> argparse.Namespace:
         Link.parse(arguments.network or REAL.network)
     except RelaxError as error:
         parser.error(error.message)
+    if arguments.seconds is not None and arguments.seconds <= 0:
+        parser.error("--seconds must be positive")
+    if arguments.output.is_file():
+        parser.error(f"--output needs a folder, but {arguments.output} is a file")
     return arguments
+
+
+def workload_of(arguments: argparse.Namespace) -> Workload:
+    base = REHEARSAL if arguments.rehearse else REAL
+    network = arguments.network or base.network
+    time_factor = 1 if arguments.rehearse else max(1, SLOW_LINK_MBIT / Link.parse(network).megabits)
+    seconds = arguments.seconds or base.seconds * time_factor
+    return replace(base, model=arguments.model or base.model, network=network, seconds=seconds)
 
 
 def main(words: list[str]) -> int:
@@ -44,21 +59,28 @@ def main(words: list[str]) -> int:
     if is_stand_in and not arguments.rehearse:
         sys.exit(WITHOUT_GPU)
     os.environ.setdefault("STAND_IN_DEVICES", "2")
-    workload = REHEARSAL if arguments.rehearse else REAL
-    workload = replace(workload, model=arguments.model or workload.model, network=arguments.network or workload.network)
+    workload = workload_of(arguments)
     arguments.output.mkdir(parents=True, exist_ok=True)
     machines = Machines(Findings(is_stand_in, arguments.rehearse))
 
     def connect(_log: Path) -> str:
-        machines.connect(arguments.first, arguments.port)
+        commit, parts = output_of("git", "rev-parse", "HEAD")[:8], " ".join(sorted(arguments.only))
+        options = f"--only {parts} --network {workload.network} --seconds {workload.seconds:g}"
+        machines.connect(arguments.first, arguments.port, f"commit {commit}, {options}")
         return f"this is machine {machines.rank + 1} of {machines.count}"
 
     with TemporaryDirectory(prefix="gpu-check-") as scratch:
         check = Check(machines, workload, arguments.output.absolute(), Path(scratch))
         print(f"the page and the logs are in {check.folder}", flush=True)
-        if arguments.first:
-            check.part("connection to the other machine", connect)
-        check.run(arguments.only)
+        check.keep_earlier_page()
+        try:
+            if arguments.first:
+                check.part("connection to the other machine", connect)
+            check.run(arguments.only)
+        except KeyboardInterrupt:
+            check.write_page(is_complete=False)
+            print(f"\ninterrupted; the results so far are in {check.folder / PAGE}")
+            return 130
     machines.close()
     print(f"the page is {check.folder / PAGE}")
     return int(any(outcome.verdict is Verdict.FAILED for each in machines.findings for outcome in each.outcomes))

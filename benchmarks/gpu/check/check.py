@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import sys
+import time
 from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -18,7 +19,7 @@ from benchmarks.gpu.check.links import Placement, own_links, slow_link
 from benchmarks.gpu.check.machines import Machines
 from benchmarks.gpu.check.page import page
 from benchmarks.gpu.check.parts import Command, PartFailed, Skipped, last_line, run_commands, run_part
-from benchmarks.gpu.check.workload import Workload, text_of_checkout
+from benchmarks.gpu.check.workload import REAL, Workload, text_of_checkout
 from relaxc.tools.hosts.hosts import Link
 
 GROUPS = ("self-test", "tests", "kernels", "sanitizer", "own-links", "slow-link")
@@ -31,7 +32,10 @@ LIMITS = {
     "model": 240,
     "training": 270,
 }
-"""The time limit of each part, in seconds. With two sanitizer tools and six trainings, the sum is below an hour."""
+"""The time limit of each part, in seconds. With two sanitizer tools and six trainings, the sum is below an hour.
+
+A training that is longer than `REAL.seconds` gets a proportionally longer limit.
+"""
 SLOWNESS_OF_STAND_IN = 4
 """The limits are multiplied by this factor on the stand-in."""
 TIME_FOR_LAST_TEST = 120
@@ -62,7 +66,10 @@ class Check:
 
     def run(self, groups: Collection[str]) -> None:
         """Run the parts of these GROUPS, and write the page."""
+        runs_own_links, runs_slow_link = "own-links" in groups, "slow-link" in groups and self.machines.rank == 0
         self.part("versions", self._versions)
+        if runs_own_links or runs_slow_link:
+            self.part("model", self._model)  # early, so that a user without access to the Hub learns this at once
         if "self-test" in groups:
             self.part("self-test", self._doctor)
         if "tests" in groups:
@@ -71,7 +78,7 @@ class Check:
             self.part("kernels", self._kernels)
         for tool in ("memcheck", "racecheck") if "sanitizer" in groups else ():
             self.part(tool, partial(self._sanitize, tool))
-        self._fine_tune(groups)
+        self._fine_tune(runs_own_links, runs_slow_link)
         self.write_page(is_complete=True)
 
     def part(self, name: str, work: Callable[[Path], str]) -> None:
@@ -81,6 +88,12 @@ class Check:
         print(f"{outcome.verdict} after {outcome.seconds:.0f} s: {outcome.message}", flush=True)
         self.own.outcomes.append(outcome)
         self.write_page(is_complete=False)
+
+    def keep_earlier_page(self) -> None:
+        """Add the modification time to the file name of the previous page, so that this check keeps it."""
+        if (earlier := self.folder / PAGE).exists():
+            written = time.strftime("%Y%m%d-%H%M%S", time.localtime(earlier.stat().st_mtime))
+            print(f"renamed the previous page to {earlier.rename(earlier.with_stem(f'{earlier.stem}-{written}'))}")
 
     def write_page(self, is_complete: bool) -> None:
         (self.folder / PAGE).write_text(page(self.machines.findings, is_complete), encoding="utf-8")
@@ -99,7 +112,10 @@ class Check:
         self._run_module("versions", log, "benchmarks.gpu.check.facts", file)
         self.own.facts = facts = msgspec.json.decode(file.read_bytes(), type=Facts)
         if not facts.gpus:
-            raise PartFailed(f"torch {facts.versions['torch']} finds no GPU. The driver may be too old for its CUDA")
+            remedy = (
+                "If the driver is too old for this build, choose another build with GPU_TORCH (docs/how-to/gpus.md)"
+            )
+            raise PartFailed(f"torch {facts.versions['torch']} finds no GPU. {remedy}")
         return f"torch {facts.versions['torch']} finds {len(facts.gpus)} x {facts.gpus[0]}"
 
     def _doctor(self, log: Path) -> str:
@@ -139,17 +155,14 @@ class Check:
 
     # --- the fine-tunings
 
-    def _fine_tune(self, groups: Collection[str]) -> None:
+    def _fine_tune(self, runs_own_links: bool, runs_slow_link: bool) -> None:
         """Run the fine-tunings. The emulated link comes last, since only the first machine takes part in its runs."""
-        has_slow_link = "slow-link" in groups and self.machines.rank == 0
-        if has_slow_link or "own-links" in groups:
-            self.part("model", self._model)
-        if "own-links" in groups:
+        if runs_own_links:
             self._meet("waiting for the other machine")
             title = "the machine's own links" if self.machines.count == 1 else "the link between the machines"
             self._compare(title, self.machines, partial(own_links, self.machines))
         self._meet("the results of the other machine")
-        if has_slow_link:
+        if runs_slow_link:
             gpus, link = len(self.own.facts.gpus) if self.own.facts else 0, Link.parse(self.workload.network)
             self._compare("an emulated link", Machines(self.own), partial(slow_link, gpus, link, self.own.is_stand_in))
 
@@ -157,7 +170,11 @@ class Check:
         _require_gpus(self.own)
         (self.scratch / "text.txt").write_text(text_of_checkout(self.workload.characters), encoding="utf-8")
         arguments = ("benchmarks.gpu.check.workload", self.workload.model, self.scratch / "model")
-        return last_line(self._run_module("model", log, *arguments))
+        try:
+            return last_line(self._run_module("model", log, *arguments))
+        except PartFailed as error:
+            remedy = "If this machine can't reach the Hugging Face Hub, pass a local folder to --model"
+            raise PartFailed(f"loading {self.workload.model} {error}. {remedy}") from error
 
     def _meet(self, name: str) -> None:
         def meet(_log: Path) -> str:
@@ -174,7 +191,8 @@ class Check:
         with place() as placement:
             comparison = Comparison(title, placement.notes)
             self.own.comparisons.append(comparison)
-            runs = FineTuning(self.workload, self.scratch, placement, machines, comparison, self._limit("training"))
+            limit = self._limit("training") * max(1, self.workload.seconds / REAL.seconds)
+            runs = FineTuning(self.workload, self.scratch, placement, machines, comparison, limit)
             for method in METHODS:
                 self.part(f"{method} on {title}", partial(runs.run, method))
 

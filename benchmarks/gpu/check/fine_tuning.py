@@ -11,7 +11,7 @@ from benchmarks.fine_tuning.training import EXAMPLE, Step, steps_in
 from benchmarks.gpu.check.findings import Comparison, Training
 from benchmarks.gpu.check.links import Placement
 from benchmarks.gpu.check.machines import Machines
-from benchmarks.gpu.check.parts import PartFailed, read_log, run_commands
+from benchmarks.gpu.check.parts import PartFailed, TimedOut, read_log, run_commands
 from benchmarks.gpu.check.workload import ROOT, Workload
 from relaxc.choice.account import RunRecord
 from relaxc.units import format_bytes
@@ -50,6 +50,8 @@ class FineTuning:
         sent_before = self.placement.sent_bytes() if self.placement.sent_bytes else 0
         try:
             run_commands([replace(c, environment=ENVIRONMENT | dict(c.environment)) for c in commands], log, self.limit)
+        except TimedOut as error:
+            raise PartFailed(f"{error}. If the log shows slow steps, give more time with --seconds") from error
         finally:
             training = _read_training(method, log, report)
             self.comparison.trainings.append(training)
@@ -63,6 +65,7 @@ class FineTuning:
         return [
             str(EXAMPLE), str(self.folder / "model"), str(self.folder / "text.txt"), *self.workload.options,
             f"--output={self.folder / 'trained'}", f"--backend={self.placement.backend}", "--evaluate-every=10",
+            f"--seconds={self.workload.seconds}",
         ]  # fmt: skip
 
     def _check_traffic(self, sent: int, steps: int) -> None:

@@ -2,7 +2,8 @@
 
 import socket
 import time
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
+from io import BufferedRWPair
 
 import msgspec
 
@@ -13,6 +14,11 @@ START_LIMIT = 900
 """The seconds for which a machine waits for the start of the other one, which may still be installing packages."""
 MEETING_LIMIT = 1800
 """The seconds for which a machine waits until the other one has finished its own parts."""
+GREETING = b"relaxc gpu-check: "
+"""The start of the first line that each machine sends. It distinguishes gpu-check from a port scanner."""
+GREETING_LIMIT = 30
+"""The seconds for which a machine waits for this line."""
+GOES_ON_ALONE = "so this machine goes on alone"
 
 
 class Machines:
@@ -27,25 +33,22 @@ class Machines:
     def count(self) -> int:
         return len(self.findings)
 
-    def connect(self, address: str, port: int, limit: float = START_LIMIT) -> None:
+    def connect(self, address: str, port: int, settings: str, limit: float = START_LIMIT) -> None:
         """Connect to the other machine at `address` and `port` + 1. The machine that can listen there gets rank 0.
 
-        Raises PartFailed if the other machine doesn't appear within `limit` seconds.
+        Raises PartFailed if the address is unknown, if the other machine doesn't appear within `limit` seconds, or if
+        its `settings` differ. The settings are one line of text.
         """
-        meeting_point = (address, port + 1)
-        try:
-            listener = socket.create_server(meeting_point)
-        except OSError:
-            listener = None
-        try:
-            connection = _accept(listener, limit) if listener else _dial(meeting_point, limit)
-        except OSError as error:
-            raise PartFailed(
-                f"no other machine has appeared at {address}:{port + 1} ({error}), so this machine goes on alone"
-            ) from error
-        with connection:  # The stream keeps the socket open.
-            connection.settimeout(MEETING_LIMIT)
-            self._stream = connection.makefile("rwb", buffering=1 << 16)
+        meeting_point, end = (address, port + 1), time.monotonic() + limit
+        with _listen(meeting_point) as listener:
+            while not (greeted := _try_to_greet(listener, meeting_point, settings)):
+                if time.monotonic() > end:
+                    raise PartFailed(f"no other machine has appeared at {address}:{port + 1}, {GOES_ON_ALONE}")
+                time.sleep(0.2)
+        self._stream, other_settings = greeted
+        if other_settings != settings:
+            self._stream.close()
+            raise PartFailed(f"the settings differ (here: {settings}; there: {other_settings}), {GOES_ON_ALONE}")
         self.address, self.port, self.rank = address, port, 0 if listener else 1
         self.findings = [self.own, Findings(self.own.is_stand_in, self.own.is_rehearsal)]
         if self.rank:
@@ -73,16 +76,32 @@ class Machines:
                 self._stream.close()
 
 
-def _accept(listener: socket.socket, limit: float) -> socket.socket:
-    with listener:
-        listener.settimeout(limit)
-        return listener.accept()[0]
+def _listen(meeting_point: tuple[str, int]) -> AbstractContextManager[socket.socket | None]:
+    """Return a listener, or None if this machine has to connect. Print which, so that the user sees if none listens."""
+    address, port = meeting_point
+    try:
+        listener = socket.create_server((socket.gethostbyname(address), port))
+    except socket.gaierror as error:
+        raise PartFailed(f"the host name {address} can't be resolved ({error}), {GOES_ON_ALONE}") from error
+    except OSError as error:
+        print(f"connecting to {address}:{port}, since listening there fails ({error}) ...", end=" ", flush=True)
+        return nullcontext()
+    print(f"listening at {address}:{port} ...", end=" ", flush=True)
+    listener.settimeout(1)
+    return listener
 
 
-def _dial(meeting_point: tuple[str, int], limit: float) -> socket.socket:
-    end = time.monotonic() + limit
-    while time.monotonic() < end:
-        with suppress(OSError):
-            return socket.create_connection(meeting_point, timeout=10)
-        time.sleep(0.2)
-    raise TimeoutError("timed out")
+def _try_to_greet(
+    listener: socket.socket | None, meeting_point: tuple[str, int], settings: str
+) -> tuple[BufferedRWPair, str] | None:
+    """Accept or connect once. Return the stream and the peer's settings, or None if no gpu-check has answered."""
+    with suppress(OSError), listener.accept()[0] if listener else socket.create_connection(meeting_point, 10) as peer:
+        peer.settimeout(GREETING_LIMIT)
+        peer.sendall(GREETING + settings.encode() + b"\n")
+        with peer.makefile("rb", buffering=0) as unbuffered:  # A buffer could swallow the peer's next message.
+            line = unbuffered.readline(1 << 12)
+        if line.startswith(GREETING):
+            peer.settimeout(MEETING_LIMIT)
+            stream = peer.makefile("rwb", buffering=1 << 16)  # The stream keeps the socket open.
+            return stream, line.removeprefix(GREETING).decode().strip()
+    return None

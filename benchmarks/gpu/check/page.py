@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from benchmarks.fine_tuning.training import Step
 from benchmarks.gpu.check.findings import Comparison, Findings, Outcome, Training, Verdict
+from benchmarks.gpu.check.fine_tuning import DDP
 from benchmarks.support.tables import table
 from relaxc.units import format_bytes, format_seconds
 
@@ -95,16 +96,17 @@ def _seconds_until(number: int, training: Training) -> float:
 
 
 def _totals(trainings: Sequence[Training]) -> str:
-    """Compare the runs with the first run at their last common evaluation, and list the end of each run."""
+    """Compare the runs at their last common evaluation, and list the end of each run. Speed-ups are over DDP."""
     common = min(max(_evaluations(each)) for each in trainings)
+    ddp_seconds = next((_seconds_until(common, each) for each in trainings if each.method == DDP), None)
     rows = []
     for training in trainings:
         steps, seconds = _evaluations(training), _seconds_until(common, training)
-        speed_up, last = _seconds_until(common, trainings[0]) / seconds, steps[max(steps)]
-        at_common = [format_seconds(seconds), f"{speed_up:.2f}", _loss(steps[common].loss)]
+        speed_up, last = "" if ddp_seconds is None else f"{ddp_seconds / seconds:.2f}", steps[max(steps)]
+        at_common = [format_seconds(seconds), speed_up, _loss(steps[common].loss)]
         at_end = [last.number, format_seconds(_seconds_until(last.number, training)), _loss(last.loss)]
         rows.append([f"`{training.method}`", *at_common, *at_end, f"{last.peak_gigabytes:.2f} GB"])
-    at_common = [f"time of {common} steps", "speed-up", f"loss at step {common}"]
+    at_common = [f"time of {common} steps", "speed-up over DDP", f"loss at step {common}"]
     return table(["method", *at_common, "total steps", "total time", "last loss", "peak GPU memory"], rows)
 
 

@@ -23,6 +23,10 @@ class PartFailed(Exception):
     """A part has failed. The message says why."""
 
 
+class TimedOut(PartFailed):
+    """A part has not ended within its time limit."""
+
+
 class Skipped(Exception):
     """A part can't run on this machine. The message says why."""
 
@@ -59,7 +63,7 @@ def run_part(name: str, work: Callable[[Path], str], folder: Path) -> Outcome:
 def run_commands(commands: Sequence[Command], log: Path, limit: float) -> str:
     """Run the commands at the same time, and return their output, which they write to `log`.
 
-    Raises PartFailed if a command fails, or if `limit` seconds have passed. All processes are then killed.
+    Raises PartFailed if a command fails, and TimedOut if `limit` seconds have passed. All processes are then killed.
     """
     processes, end = [], time.monotonic() + limit
     try:
@@ -69,7 +73,7 @@ def run_commands(commands: Sequence[Command], log: Path, limit: float) -> str:
             if failures := statuses - {None, 0}:
                 raise PartFailed(f"ended with the status {failures.pop()}: {cause_in(read_log(log))}")
             if time.monotonic() > end:
-                raise PartFailed(f"did not end within {limit:g} s")
+                raise TimedOut(f"did not end within {limit:g} s")
             time.sleep(POLL_INTERVAL)
     finally:
         for process in processes:

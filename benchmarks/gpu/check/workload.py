@@ -23,12 +23,16 @@ class Workload:
     """The emulated link."""
     characters: int
     """The maximum length of the text."""
+    seconds: float
+    """A run ends at the first evaluation after this many seconds of training."""
     options: tuple[str, ...]
-    """Options of examples/fine_tune.py."""
+    """Further options of examples/fine_tune.py."""
 
 
-REAL = Workload(MODEL, "1Gbps", 5_000_000, ("--seconds=150", "--steps=1000", "--batch=4", "--length=256"))
-REHEARSAL = Workload(TINY, "1Mbps", 20_000, ("--seconds=20", "--steps=100", "--length=8", "--learning-rate=0.003"))
+REAL = Workload(MODEL, "1Gbps", 5_000_000, 150, ("--steps=1000", "--batch=4", "--length=256"))
+REHEARSAL = Workload(TINY, "1Mbps", 20_000, 20, ("--steps=100", "--length=8", "--learning-rate=0.003"))
+SLOW_LINK_MBIT = 300
+"""Below this rate, a run of DDP with the seconds of `REAL` may time out before its first evaluation."""
 
 
 def text_of_checkout(characters: int) -> str:

@@ -34,6 +34,7 @@ ENVIRONMENT = {"OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
 """Each worker gets one thread, and c10d doesn't warn that it can't look up the name of an emulated host."""
 BUILD = [sys.executable, "-c", "from relaxc.build.runtime_library import build_runtime; build_runtime()"]
 NICENESS = 10
+STEPS_TO_AVERAGE = 40
 
 
 class Evaluation(NamedTuple):
@@ -124,15 +125,17 @@ def summary(plain: ScriptOutput, relaxed: ScriptOutput, steps_before_switch: int
     rows = {
         "": ["DDP", "relaxc run"],
         **_switch_rows(plain, relaxed, steps_before_switch),
-        "time of a step, at the end": [format_seconds(_last_step_seconds(run)) for run in runs],
+        "time of a step, at the end": [format_seconds(_last_step_seconds(run)) for run in (plain, relaxed)],
         f"time to a held-out loss of {loss:.3f}": [f"{value:.1f} s" for value in seconds],
         "final held-out loss": [f"{run[-1].loss:.3f}" for run in runs],
     }
-    conclusion = (
-        f"Under `relaxc run`, the script reached the same loss {seconds[0] / seconds[1]:.1f} times as fast."
-        if has_links
-        else "Without a slow link, the times say nothing about relaxc. The log shows the bytes that it saves."
-    )
+    if not has_links:
+        conclusion = "Without a slow link, the times say nothing about relaxc. The log shows the bytes that it saves."
+    elif not steps_before_switch:
+        conclusion = "The second run did not switch from DDP, because the link was too fast or the run was too short."
+    else:
+        speed_up = seconds[0] / seconds[1]
+        conclusion = f"Under `relaxc run`, the script reached the same loss {speed_up:.1f} times as fast."
     return [*(f"{title:34}{left:>10}{right:>14}" for title, (left, right) in rows.items()), "", conclusion]
 
 
@@ -148,10 +151,10 @@ def _switch_rows(plain: ScriptOutput, relaxed: ScriptOutput, steps: int) -> dict
     }
 
 
-def _last_step_seconds(run: Sequence[Evaluation]) -> float:
-    """Return the mean time of the steps between the last two evaluations."""
-    before = run[-2] if len(run) > 1 else Evaluation(0, 0.0, 0.0)
-    return (run[-1].seconds - before.seconds) / (run[-1].step - before.step)
+def _last_step_seconds(run: ScriptOutput) -> float:
+    """Return the mean time of the last steps. Step 1 includes the setup, so it counts only if it is the only step."""
+    times = [end - start for start, end in pairwise(run.ends)] or run.ends
+    return mean(times[-STEPS_TO_AVERAGE:])
 
 
 def _seconds_to(loss: float, run: Sequence[Evaluation]) -> float:
