@@ -13,6 +13,7 @@ import inspect
 import itertools
 import multiprocessing as mp
 import os
+import signal
 import sys
 import tempfile
 import traceback
@@ -68,8 +69,8 @@ class Pool:
         for rank in range(workers - failing):
             connection = self._workers[rank][1]
             if not connection.poll(timeout):
-                self.close()
-                raise WorkerError(rank, "TimeoutError", f"no answer within {timeout} s")
+                stacks = self._abort(workers)
+                raise WorkerError(rank, "TimeoutError", f"no answer within {timeout} s\n{stacks}")
             answers.append(self._receive(rank, connection))
         if failing:
             self.close()
@@ -85,6 +86,18 @@ class Pool:
             traces = "".join(path.read_text() for path in self._folder.glob("*.trace"))
             raise WorkerError(rank, "EOFError", f"the worker ended with {process.exitcode}\n{traces}") from None
         return answer
+
+    def _abort(self, workers: int) -> str:
+        """End all workers, and return the stacks of all threads of the first `workers` ranks."""
+        stacks = []
+        for rank, (process, _connection) in enumerate(self._workers[:workers]):
+            if process.is_alive():
+                os.kill(process.pid, signal.SIGABRT)
+                process.join(5)  # A stopped process doesn't handle the signal.
+            if (trace := self._folder / f"{process.pid}.trace").exists():
+                stacks.append(f"--- rank {rank}\n{trace.read_text()}")
+        self.close()
+        return "".join(stacks)
 
     def _grow(self, workers: int) -> None:
         while len(self._workers) < workers:

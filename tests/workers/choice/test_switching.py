@@ -187,13 +187,15 @@ def failed_attach(rank: int, workers: int, hosts: str, spec: str, functions: lis
     run = Run(hosts, shards)
     run.model.register_buffer("own", torch.tensor([float(rank)]))
     before, hooks = run.values(), len(run.model._forward_pre_hooks)
+    older_threads = set(threading.enumerate())  # An earlier test of this process may have left a plan attached.
     for function in functions:
         with failing(run, function), pytest.raises(RelaxError):
             run.attach(spec)
         loops.same(run.values(), before)
         assert run.model.own == rank and len(run.model._forward_pre_hooks) == hooks, function
     gc.collect()
-    until(lambda: not any(t.name in ("relaxc detector", "relaxc failure log") for t in threading.enumerate()))
+    pollers = ("relaxc detector", "relaxc failure log")
+    until(lambda: not any(thread.name in pollers for thread in set(threading.enumerate()) - older_threads))
     run.go_on_with_torch()
     worker = run.attach(spec)
     run.train(2)
