@@ -101,10 +101,12 @@ def _check_quotes(namespace: Namespace, words: list[str]) -> None:
     """Raise UsageError if the `words` before `--` are the rest of an option's value, and not the start of a command."""
     import shlex
     import shutil
+    from itertools import takewhile
 
+    rest = list(takewhile(lambda word: not word.startswith("--"), words))  # further options may follow the value
     for option in ("spec", "network", "predict"):
         if (start := getattr(namespace, option, None)) and not shutil.which(words[0]):
-            value = shlex.quote(" ".join([start, *words]))
+            value = shlex.quote(" ".join([start, *rest]))
             raise UsageError(f"the value of --{option} has spaces, so it needs quotes: --{option} {value}")
 
 

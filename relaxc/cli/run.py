@@ -61,8 +61,10 @@ def run(
     if predict is not None or hosts is not None:
         from relaxc.cli.run_prediction import predict_run
 
-        if predict is None or hosts is None:
-            raise UsageError('a prediction needs a network and a number of machines: --predict "1Gbps" --hosts 2')
+        if predict is None:
+            raise UsageError('--hosts requires --predict: add the link, for example --predict "1Gbps, 200us"')
+        if hosts is None:
+            raise UsageError("--predict requires --hosts: add the number of machines, for example --hosts 2")
         if report is not None:
             raise UsageError("--predict doesn't train, so it has no account for --report")
         _check_prediction(spec is not None or bool(settings), attach_arguments["worker_per"], command)

@@ -116,8 +116,8 @@ def test_a_signal_ends_the_measurement() -> None:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ([*PREDICT[:3], "--", "touch", "ran"], "needs a network and a number of machines"),
-        (["run", "--hosts", "2", "--", "touch", "ran"], "needs a network and a number of machines"),
+        ([*PREDICT[:3], "--", "touch", "ran"], "--predict requires --hosts"),
+        (["run", "--hosts", "2", "--", "touch", "ran"], "--hosts requires --predict"),
         ([*PREDICT, "--spec", "bf16", "--", "touch", "ran"], "takes neither --spec nor --set"),
         ([*PREDICT, "--worker-per", "process", "--", "touch", "ran"], "doesn't take --worker-per"),
         ([*PREDICT, "--predict", "fast", "--", "touch", "ran"], "RX0440"),
