@@ -16,9 +16,9 @@ from ports import free_port
 from waiting import HANG, until
 
 from benchmarks.fine_tuning.training import Step
-from benchmarks.gpu.check import check, links
+from benchmarks.gpu.check import check, fine_tuning, links
 from benchmarks.gpu.check.__main__ import main, parse_arguments, workload_of
-from benchmarks.gpu.check.findings import Comparison, Facts, Findings, Training, Verdict
+from benchmarks.gpu.check.findings import Comparison, Facts, Findings, Outcome, Training, Verdict
 from benchmarks.gpu.check.machines import Machines
 from benchmarks.gpu.check.page import page
 from benchmarks.gpu.check.parts import Command, PartFailed, run_commands
@@ -85,10 +85,32 @@ def test_the_limits_of_all_parts_add_up_to_at_most_an_hour() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "seconds"), [("", 150), ("--network 100Mbps,25ms", 450), ("--seconds 600", 600), ("--rehearse", 20)]
+    ("words", "own_link_seconds", "emulated_link_seconds"),
+    [
+        ("", 150, 150),
+        ("--network 100Mbps,25ms", 150, 450),
+        ("--network 100Mbps --seconds 300", 300, 900),
+        ("--rehearse", 20, 20),
+    ],
 )
-def test_a_slow_link_gets_longer_trainings(words: str, seconds: float) -> None:
-    assert workload_of(parse_arguments(words.split())).seconds == seconds
+def test_only_runs_on_a_slow_emulated_link_last_longer(
+    words: str, own_link_seconds: float, emulated_link_seconds: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    durations, limits = [], []
+
+    def record_and_abort(commands: list[Command], _log: Path, limit: float) -> None:
+        durations.append(float(commands[0].arguments[-1].removeprefix("--seconds=")))
+        limits.append(limit)
+        raise PartFailed("the test stops the run before it trains")
+
+    monkeypatch.setattr(fine_tuning, "run_commands", record_and_abort)
+    monkeypatch.setattr(links, "hosts_or_loopback", lambda count, _link: hosts.loopback_hosts(count))
+    findings = on_card()
+    findings.outcomes.append(Outcome("model", Verdict.PASSED, 0, ""))
+    workload = workload_of(parse_arguments(words.split()))
+    check.Check(Machines(findings), workload, tmp_path, tmp_path)._fine_tune(runs_own_links=True, runs_slow_link=True)
+    assert durations == [own_link_seconds] * 3 + [emulated_link_seconds] * 3
+    assert all(limit > seconds for limit, seconds in zip(limits, durations, strict=True))
 
 
 def test_an_interrupted_check_writes_its_page_and_keeps_the_earlier_one(

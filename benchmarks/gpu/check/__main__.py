@@ -29,8 +29,12 @@ def parse_arguments(words: list[str]) -> argparse.Namespace:
     parser.add_argument("--only", nargs="+", choices=GROUPS, default=GROUPS, help="run only these parts")
     parser.add_argument("--model", help=f"a model on the Hugging Face Hub, or its folder (default: {REAL.model})")
     parser.add_argument("--network", help=f"the emulated link (default: {REAL.network})")
-    default = f"{REAL.seconds}, or more if --network is below {SLOW_LINK_MBIT} Mbit/s"
-    parser.add_argument("--seconds", type=float, help=f"the duration of each fine-tuning (default: {default})")
+    parser.add_argument(
+        "--seconds",
+        type=float,
+        help=f"the duration of each fine-tuning (default: {REAL.seconds}). Runs on an emulated link that is slower "
+        f"than {SLOW_LINK_MBIT} Mbit/s last longer",
+    )
     parser.add_argument("--rehearse", action="store_true", help="use a tiny model and a few tests; needs no GPU")
     parser.add_argument("--output", type=Path, default=ROOT / "build" / "gpu-check", help="the folder for the results")
     arguments = parser.parse_args(words)
@@ -49,8 +53,8 @@ def workload_of(arguments: argparse.Namespace) -> Workload:
     base = REHEARSAL if arguments.rehearse else REAL
     network = arguments.network or base.network
     time_factor = 1 if arguments.rehearse else max(1, SLOW_LINK_MBIT / Link.parse(network).megabits)
-    seconds = arguments.seconds or base.seconds * time_factor
-    return replace(base, model=arguments.model or base.model, network=network, seconds=seconds)
+    seconds, model = arguments.seconds or base.seconds, arguments.model or base.model
+    return replace(base, model=model, network=network, seconds=seconds, emulated_time_factor=time_factor)
 
 
 def main(words: list[str]) -> int:

@@ -160,11 +160,13 @@ class Check:
         if runs_own_links:
             self._meet("waiting for the other machine")
             title = "the machine's own links" if self.machines.count == 1 else "the link between the machines"
-            self._compare(title, self.machines, partial(own_links, self.machines))
+            self._compare(title, self.machines, partial(own_links, self.machines), self.workload.seconds)
         self._meet("the results of the other machine")
         if runs_slow_link:
             gpus, link = len(self.own.facts.gpus) if self.own.facts else 0, Link.parse(self.workload.network)
-            self._compare("an emulated link", Machines(self.own), partial(slow_link, gpus, link, self.own.is_stand_in))
+            place_workers = partial(slow_link, gpus, link, self.own.is_stand_in)
+            seconds = self.workload.seconds * self.workload.emulated_time_factor
+            self._compare("an emulated link", Machines(self.own), place_workers, seconds)
 
     def _model(self, log: Path) -> str:
         _require_gpus(self.own)
@@ -184,15 +186,22 @@ class Check:
         if self.machines.count > 1:
             self.part(name, meet)
 
-    def _compare(self, title: str, machines: Machines, place: Callable[[], AbstractContextManager[Placement]]) -> None:
+    def _compare(
+        self,
+        title: str,
+        machines: Machines,
+        place_workers: Callable[[], AbstractContextManager[Placement]],
+        seconds: float,
+    ) -> None:
+        """Train with each of METHODS for `seconds`."""
         if not all(_has_model(each) for each in machines.findings):
             self.part(f"fine-tuning on {title}", _leave_out_fine_tuning)
             return
-        with place() as placement:
+        with place_workers() as placement:
             comparison = Comparison(title, placement.notes)
             self.own.comparisons.append(comparison)
-            limit = self._limit("training") * max(1, self.workload.seconds / REAL.seconds)
-            runs = FineTuning(self.workload, self.scratch, placement, machines, comparison, limit)
+            limit = self._limit("training") * max(1, seconds / REAL.seconds)
+            runs = FineTuning(self.workload, self.scratch, placement, machines, comparison, seconds, limit)
             for method in METHODS:
                 self.part(f"{method} on {title}", partial(runs.run, method))
 

@@ -28,13 +28,17 @@ ENVIRONMENT = {
 
 @dataclass(frozen=True)
 class FineTuning:
-    """The runs of one comparison. `folder` has the model and the text, and each run has `limit` seconds."""
+    """The runs of one comparison. `folder` contains the model and the training text.
+
+    Each run trains for `seconds`, and fails if it has not ended after `limit` seconds.
+    """
 
     workload: Workload
     folder: Path
     placement: Placement
     machines: Machines
     comparison: Comparison
+    seconds: float
     limit: float
 
     def run(self, method: str, log: Path) -> str:
@@ -65,7 +69,7 @@ class FineTuning:
         return [
             str(EXAMPLE), str(self.folder / "model"), str(self.folder / "text.txt"), *self.workload.options,
             f"--output={self.folder / 'trained'}", f"--backend={self.placement.backend}", "--evaluate-every=10",
-            f"--seconds={self.workload.seconds}",
+            f"--seconds={self.seconds}",
         ]  # fmt: skip
 
     def _check_traffic(self, sent: int, steps: int) -> None:

@@ -24,9 +24,11 @@ class Workload:
     characters: int
     """The maximum length of the text."""
     seconds: float
-    """A run ends at the first evaluation after this many seconds of training."""
+    """The training time of a run. The run ends at the first evaluation after this time."""
     options: tuple[str, ...]
     """Further options of examples/fine_tune.py."""
+    emulated_time_factor: float = 1
+    """A run on the emulated link trains for this multiple of `seconds`."""
 
 
 REAL = Workload(MODEL, "1Gbps", 5_000_000, 150, ("--steps=1000", "--batch=4", "--length=256"))
