@@ -3,7 +3,7 @@
 This is an ordinary script for DistributedDataParallel. The second command trains it with a spec:
 
     torchrun --nproc-per-node 2 examples/fine_tune.py distilbert/distilgpt2 text.txt
-    relaxc run --spec quickstart -- torchrun --nproc-per-node 2 examples/fine_tune.py distilbert/distilgpt2 text.txt
+    relaxc run --spec four_bits -- torchrun --nproc-per-node 2 examples/fine_tune.py distilbert/distilgpt2 text.txt
 """
 
 import argparse

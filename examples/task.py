@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 
-def parse_arguments(spec: str = "quickstart") -> argparse.Namespace:
+def parse_arguments(spec: str = "four_bits") -> argparse.Namespace:
     parser = argparse.ArgumentParser()
     parser.add_argument("--spec", default=spec, help="a .relax file, or the name of a shipped spec")
     parser.add_argument("--steps", type=int, default=400)

@@ -25,7 +25,7 @@ from relaxc.tools.hosts import in_host
 from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
 
 RESULTS = Results.beside(__file__)
-SPEC, WORKERS = "quickstart", (4, 16)
+SPEC, WORKERS = "four_bits", (4, 16)
 PORT, ROUND_TRIP, STEP = 29500, 0.1, 0.1
 """The last two are seconds."""
 PROCESSES = multiprocessing.get_context("forkserver")  # imports torch once, instead of once for each worker

@@ -24,7 +24,7 @@ RESULTS = Results.beside(__file__)
 WORKERS = 2
 STEPS = {
     DDP: FULL_STEPS,
-    "quickstart": FULL_STEPS,
+    "four_bits": FULL_STEPS,
     "relax gradients { compress = 4bit, delay = 1, compensate = none }": FULL_STEPS,
     "relax updates": 18,
     "relax updates { compress = 4bit }": 18,

@@ -31,7 +31,7 @@ WARM_UP = 11
 """DDP itself waits for the GPU in its first ten steps, to time them for its log."""
 
 DDP = "DDP"
-RUNS = [(DDP, "auto", 28), ("quickstart", "auto", 4), ("late_updates", "auto", 1), ("late_updates", "nccl", 1)]
+RUNS = [(DDP, "auto", 28), ("four_bits", "auto", 4), ("late_updates", "auto", 1), ("late_updates", "nccl", 1)]
 """A spec, a transport, and the Mbit/s at which the bytes of a step take about half as long as its computation."""
 
 

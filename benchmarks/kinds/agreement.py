@@ -8,9 +8,9 @@ from benchmarks.kinds.training import Run
 
 CASES = (
     ("fine_tuning", "allreduce"),
-    ("fine_tuning", "quickstart"),
+    ("fine_tuning", "four_bits"),
     ("fine_tuning", "late_updates"),
-    ("batch_norm", "quickstart"),
+    ("batch_norm", "four_bits"),
     ("clicks", "late_embeddings"),
     ("policy", "late_rounds"),
 )

@@ -17,7 +17,7 @@ from benchmarks.kinds.training import Run
 from benchmarks.quality.models import CONTEXT
 
 TOKENS_PER_PARAMETER = 20
-RUNGS = ("quickstart", "late_updates")
+RUNGS = ("four_bits", "late_updates")
 DILOCO_PERIOD = 30
 
 

@@ -14,7 +14,7 @@ from relaxc.resources import folder
 
 RESULTS = Results.beside(__file__)
 ROUNDS, COLD_ROUNDS = 5, 3
-SPEC = folder("specs") / "quickstart.relax"
+SPEC = folder("specs") / "four_bits.relax"
 
 
 def command_seconds() -> Row:

@@ -168,7 +168,7 @@ def outer_momentum() -> str:
 FAMILIES = {
     "fewer_bits": {
         "bytegrad": "gradients in 8 bits",
-        "quickstart": "gradients in 4 bits",
+        "four_bits": "gradients in 4 bits",
         "double_squeeze": "gradients in 1 bit",
         "late_signs": "updates in 1 bit",
     },
@@ -194,7 +194,7 @@ FAMILIES = {
 LABELS = {
     DDP: ("DDP", 0, 9),
     "bf16": ("bf16", 0, 9),
-    "quickstart": ("quickstart", -30, 0),
+    "four_bits": ("four_bits", -30, 0),
     "late_gradients": ("late_gradients", 0, 9),
     "late_updates": ("late_updates", -28, 8),
     "late_signs": ("late_signs", -10, 10),

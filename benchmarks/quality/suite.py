@@ -10,7 +10,7 @@ from benchmarks.quality.training import ACCUMULATION, ALONE, DDP, STEPS, Run
 from relaxc.planner import ladder
 from relaxc.resources import folder
 
-RUNGS = (DDP, "bf16", "quickstart", "late_embeddings", "late_gradients", "late_updates", "late_signs", "late_rounds")
+RUNGS = (DDP, "bf16", "four_bits", "late_embeddings", "late_gradients", "late_updates", "late_signs", "late_rounds")
 """The rungs that run under many conditions here. benchmarks/kinds measures all rungs, and the planner ranks by it."""
 LATE = RUNGS[RUNGS.index("late_embeddings") :]
 """The rungs that change how the optimizer works. The rungs before them only round the gradients."""
@@ -107,7 +107,7 @@ def comparisons() -> list[Run]:
         *under(LATE, LARGE_BATCH),
         *under((ALONE, *RUNGS), {"data": "divided"}),
         *under((ALONE, "diloco", UPDATES), {"steps": LONG}),
-        *under((ALONE, "quickstart", *LATE), MANY_WORKERS),
+        *under((ALONE, "four_bits", *LATE), MANY_WORKERS),
     ]
     return [run for run in dict.fromkeys(runs) if run != TOO_FAST]
 

@@ -9,7 +9,7 @@ from benchmarks.quality.training import ALONE, DDP
 from benchmarks.support.targets import Target
 from relaxc.planner.measurements import Table
 
-CLOSE_TO_DDP = ("bf16", "quickstart", "late_embeddings", "late_gradients")
+CLOSE_TO_DDP = ("bf16", "four_bits", "late_embeddings", "late_gradients")
 """The specs that the documents describe as close to DDP."""
 FRONTIER = {
     "late_gradients": (0.15, 0.95),

@@ -23,7 +23,7 @@ from relaxc.planner.traffic import gpt2_parameters
 from relaxc.schedule.mean_bytes import mean_bytes
 
 RESULTS = Results.beside(__file__)
-SPECS = ("bf16", "quickstart", "three_bits", "two_bits")
+SPECS = ("bf16", "four_bits", "three_bits", "two_bits")
 CLUSTERS = {
     Cluster(hosts=4, mbit=1000, delay="200us", seconds=0.5): 64,
     Cluster(hosts=4, mbit=10_000, delay="200us", seconds=0.5): 256,

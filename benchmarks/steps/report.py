@@ -10,7 +10,7 @@ from relaxc.planner import ladder
 
 SCRIPTS = ("links", "link_limit", "tracing", "processor_time", "overhead")
 LINKS, LINK_LIMIT, TRACING, PROCESSOR, OVERHEAD = Results.of_scripts(__file__, *SCRIPTS)
-ALONE, SPECS = "no exchange", ("quickstart", "late_gradients", "late_updates")
+ALONE, SPECS = "no exchange", ("four_bits", "late_gradients", "late_updates")
 NEAR_BOUND = 1.1
 DEFAULT_TO_LOSS = {1000: 2.0, 10_000: 1.08}
 """For each link rate in Mbit/s, the target for the default tier's time to a loss, relative to computing alone."""
@@ -95,10 +95,10 @@ def processor_time() -> str:
 def targets() -> Iterator[Target]:
     (in_order, untraced), (reversed_order, untraced_reversed) = map(_traced_and_untraced, (False, True))
     bounds = {
-        "`quickstart` at 10 Gbit/s and 25 ms: seconds of a step": (0.35, median(LINKS.one(delay="25ms")["quickstart"])),
+        "`four_bits` at 10 Gbit/s and 25 ms: seconds of a step": (0.35, median(LINKS.one(delay="25ms")["four_bits"])),
         "GPT-2: traced step relative to an untraced step": (1.02, in_order / untraced),
         "layers out of order: traced step relative to an untraced step": (0.9, reversed_order / untraced_reversed),
-        "`quickstart`: added processor time relative to DDP": (0.8, _added("quickstart") / _added("DDP")),
+        "`four_bits`: added processor time relative to DDP": (0.8, _added("four_bits") / _added("DDP")),
         **{
             f"{name}, where no plan pays: step relative to torch's": (1.01, row["relaxc"] / row["torch"])
             for name, row in OVERHEAD.one().items()

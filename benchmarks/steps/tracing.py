@@ -1,4 +1,4 @@
-"""Measures a step of `quickstart` with and without the FX trace, on a link that the backward pass can nearly hide."""
+"""Measures a step of `four_bits` with and without the FX trace, on a link that the backward pass can nearly hide."""
 
 from dataclasses import asdict
 from functools import partial
@@ -12,5 +12,5 @@ CLUSTER = Cluster(hosts=2, mbit=2000, delay="200us", seconds=0.5)
 
 def measure() -> None:
     for reverse in (False, True):
-        methods = {"traced": Method("quickstart", True, reverse), "untraced": Method("quickstart", False, reverse)}
+        methods = {"traced": Method("four_bits", True, reverse), "untraced": Method("four_bits", False, reverse)}
         RESULTS.measure(partial(time_steps, CLUSTER, methods), reverse=reverse, **asdict(CLUSTER))

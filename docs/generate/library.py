@@ -21,7 +21,7 @@ TASK, STEPS, WORKERS = "gpt", 1000, 4
 INTRO = """# The library of specs
 
 relaxc comes with {count} specs, most of them published algorithms. Use one by its name, as in
-`relaxc run --spec quickstart`, or copy it with `relaxc new mine --from NAME`. If you are unsure, take a spec
+`relaxc run --spec four_bits`, or copy it with `relaxc new mine --from NAME`. If you are unsure, take a spec
 with a ★: [`relaxc tune`](../../how-to/choose-a-spec.md) compares them for your model and network.
 
 - **Bytes** are the bytes that a worker sends after any warm-up, as a share of DDP's bytes. `≤` marks a spec whose

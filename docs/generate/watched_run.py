@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from relaxc import Plan
 
 RESULTS = Results(Path(__file__).with_suffix(".jsonl"))
-SPECS = ("quickstart", "late_updates", "gossipgrad")
+SPECS = ("four_bits", "late_updates", "gossipgrad")
 WORKERS, NETWORK = 4, "20Mbps, 1ms"
 ITERATIONS, INTERVAL = 400, 50
 COMPUTE_SECONDS = 0.04

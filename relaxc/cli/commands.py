@@ -253,7 +253,7 @@ def _no_arguments(parser: ArgumentParser) -> None:
 
 def _new(parser: ArgumentParser) -> None:
     parser.add_argument("name", metavar="NAME", help="the name of your spec; NAME.relax is written")
-    add_spec(parser, "--from", f"{SPEC_HELP} (default: quickstart)", dest="origin", default="quickstart")
+    add_spec(parser, "--from", f"{SPEC_HELP} (default: four_bits)", dest="origin", default="four_bits")
 
 
 def _check(parser: ArgumentParser) -> None:

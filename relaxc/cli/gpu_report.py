@@ -21,7 +21,7 @@ from relaxc.errors import RelaxError
 from relaxc.training.setup.kernels import KernelFiles, cuda_version
 from relaxc.units import format_bytes
 
-SPECS = ("quickstart", "topk", "diloco")
+SPECS = ("four_bits", "topk", "diloco")
 """The specs of the self-test. Their kernels quantize, select the largest elements, and update weights and states."""
 DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16}
 OFFLOADS = "attach goes on with offload=True"

@@ -28,7 +28,7 @@ from relaxc.units import format_bytes
 if TYPE_CHECKING:
     from relaxc.protocol.parameters import Parameter
 
-LIKELY_SPEC = "quickstart"
+LIKELY_SPEC = "four_bits"
 """The spec that a run without `--spec` and `--up-to` chooses on a slow link."""
 
 has_advised = False

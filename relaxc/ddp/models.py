@@ -51,11 +51,11 @@ from relaxc.training.worker.worker import Worker
 
 JOINS_OPTIMIZER = (
     "Join has an optimizer beside the model, whose steps would wait for ever after an error of a plan. "
-    "`--spec quickstart` trains this script with a plan"
+    "`--spec four_bits` trains this script with a plan"
 )
 USES_SIDE_STREAM = (
     "the script trains on a side stream, as it does before it captures a CUDA graph, in which no plan can run. "
-    "If it captures no graph, `--spec quickstart` trains it with a plan"
+    "If it captures no graph, `--spec four_bits` trains it with a plan"
 )
 
 
@@ -420,7 +420,7 @@ def refuse_choice(module: nn.Module, arguments: Mapping[str, Any]) -> None:
     raise ModelError(
         "RX0457",
         f"{subject} can't choose its plan, and the wrapper has no spec",
-        'give one, such as spec="quickstart"; `relaxc tune` names the best spec for a network',
+        'give one, such as spec="four_bits"; `relaxc tune` names the best spec for a network',
     )
 
 

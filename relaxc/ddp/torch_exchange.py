@@ -80,7 +80,7 @@ class DdpReducer:
         if self.hook is not None and callable(self.hook[1]) and not _only_averages(self.hook[1]):
             return (
                 f"the script's communication hook {self._hook_name} may do more than average the gradients. "
-                "`--spec quickstart` replaces the hook"
+                "`--spec four_bits` replaces the hook"
             )
         if hasattr(wrapper, "buffer_hook") or wrapper._delay_all_reduce_params:  # noqa: SLF001
             return "the script exchanges some tensors with hooks of its own"

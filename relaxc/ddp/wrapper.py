@@ -75,7 +75,7 @@ class DistributedDataParallel(TorchDDP):
         ModelError: (RX0457) The given spec doesn't support one of the arguments.
 
     Example:
-        >>> model = relaxc.DistributedDataParallel(torch.nn.Linear(4, 2), spec="quickstart")
+        >>> model = relaxc.DistributedDataParallel(torch.nn.Linear(4, 2), spec="four_bits")
         >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         >>> model(torch.ones(3, 4)).sum().backward()
         >>> optimizer.step()
@@ -230,7 +230,7 @@ class DistributedDataParallel(TorchDDP):
             False before the first training pass, after `detach()`, and while torch's own DDP runs.
 
         Example:
-            >>> relaxc.DistributedDataParallel(model, spec="quickstart").is_attached
+            >>> relaxc.DistributedDataParallel(model, spec="four_bits").is_attached
             False
         """
         return self._wrapped.worker is not None
@@ -252,7 +252,7 @@ class DistributedDataParallel(TorchDDP):
                 `Plan.attach` raises further errors.
 
         Example:
-            >>> model = relaxc.DistributedDataParallel(model, spec="quickstart")
+            >>> model = relaxc.DistributedDataParallel(model, spec="four_bits")
             >>> relaxed = model.attach(optimizer, timeout=60)
         """
         return self._wrapped.attach(arguments if optimizer is None else {**arguments, "optimizer": optimizer})
@@ -264,7 +264,7 @@ class DistributedDataParallel(TorchDDP):
         torch's own DDP, and may choose a plan again.
 
         Example:
-            >>> model = relaxc.DistributedDataParallel(model, spec="quickstart")
+            >>> model = relaxc.DistributedDataParallel(model, spec="four_bits")
             >>> model(torch.ones(4, 8)).sum().backward()
             >>> optimizer.step()
             >>> model.detach()

@@ -53,7 +53,7 @@ def test_a_part_that_fails_or_does_not_end_is_on_the_page_and_the_next_part_runs
 
 def test_the_page_has_the_steps_the_losses_the_memory_and_the_predicted_step() -> None:
     account = Account(is_written=False)
-    account.begin(PlanPeriod("quickstart", predicted_step=0.4, steps=10))
+    account.begin(PlanPeriod("four_bits", predicted_step=0.4, steps=10))
     account.record(TypicalStep(0.5, 0.1, 0.1), [])
     ddp = Training("DDP", [Step(0, 1.0, 0.3, 5.0), Step(10, 21.0, 2.0, 4.0)], None, [])
     steps = [Step(0, 0.0, 0.3, 5.0), Step(10, 5.0, 1.9, 4.1), Step(20, 9.0, 1.9, 3.5), Step(21, 9.4, 1.9, None)]
@@ -66,7 +66,7 @@ def test_the_page_has_the_steps_the_losses_the_memory_and_the_predicted_step() -
     assert {
         "| `relaxc run` | 5 s | 4.00 | 4.1000 | 20 | 9 s | 3.5000 | 1.90 GB |",
         "| `DDP` | 5.0000 | 4.0000 |  |",
-        "| `relaxc run` | quickstart | 1 to 10 | 400 ms | 500 ms | 100 ms | 0 |",
+        "| `relaxc run` | four_bits | 1 to 10 | 400 ms | 500 ms | 100 ms | 0 |",
         "| `8bit` | encode | 0.25 | 1.2 | 0.75 |",
         "| torch | 2.16.0 |",
     } <= set(lines)

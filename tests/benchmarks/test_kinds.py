@@ -33,7 +33,7 @@ needs_data = pytest.mark.skipif(
 )
 POLICY = TASKS["policy"]
 """A task that needs no files."""
-COSTS = {"allreduce": 1.0, "quickstart": 0.8, "late_updates": 0.4}
+COSTS = {"allreduce": 1.0, "four_bits": 0.8, "late_updates": 0.4}
 
 
 @pytest.fixture
@@ -80,7 +80,7 @@ def test_a_plan_starts_after_the_exact_steps() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("spec", ["quickstart", "late_gradients", "late_updates"])
+@pytest.mark.parametrize("spec", ["four_bits", "late_gradients", "late_updates"])
 def test_the_interpreter_agrees_with_real_workers(spec: str) -> None:
     task = replace(POLICY, steps=12)
     simulated, real = (train(Run(replace(task, on_workers=on_workers), spec)) for on_workers in (False, True))
@@ -109,33 +109,33 @@ def test_an_efficiency_is_the_share_of_the_steps_that_ddp_needs(trained: list[Ru
 
 def test_only_missing_runs_are_trained(trained: list[Run], tmp_path: Path) -> None:
     path = tmp_path / "results.jsonl"
-    efficiency(SavedRuns(path), POLICY, "quickstart", seeds=1)
+    efficiency(SavedRuns(path), POLICY, "four_bits", seeds=1)
     trained.clear()
-    efficiency(SavedRuns(path), POLICY, "quickstart", seeds=2)
+    efficiency(SavedRuns(path), POLICY, "four_bits", seeds=2)
     assert {run.seed for run in trained} == {1}
     saved = SavedRuns(path, minutes=0)
-    assert [saved_seeds(saved, task, "quickstart") for task in (POLICY, replace(POLICY, rate=1.0))] == [2, 0]
+    assert [saved_seeds(saved, task, "four_bits") for task in (POLICY, replace(POLICY, rate=1.0))] == [2, 0]
     with pytest.raises(OutOfTimeError):
         efficiency(saved, POLICY, "late_updates", seeds=1)
 
 
 def test_a_table_leaves_out_what_has_not_run(trained: list[Run], tmp_path: Path) -> None:
     saved, tasks = SavedRuns(tmp_path / "results.jsonl"), [POLICY, TASKS["masked"]]
-    for task, spec in ((tasks[0], "quickstart"), (tasks[1], "quickstart"), (tasks[0], "late_updates")):
+    for task, spec in ((tasks[0], "four_bits"), (tasks[1], "four_bits"), (tasks[0], "late_updates")):
         efficiency(saved, task, spec, seeds=1)
-    specs = {spec: spec for spec in ("quickstart", "late_updates", "bf16")}
+    specs = {spec: spec for spec in ("four_bits", "late_updates", "bf16")}
     lines = report.efficiency_table(saved, tasks, specs).splitlines()
-    assert lines[0] == "| task | `quickstart` | `late_updates` |"
+    assert lines[0] == "| task | `four_bits` | `late_updates` |"
     assert {"| `masked` (test) | 0.80 |  |", "| **median** | **0.80** | **0.40** |"} <= set(lines)
 
 
 def test_each_bar_is_marked_as_reached_or_missed(trained: list[Run], tmp_path: Path) -> None:
     saved = SavedRuns(tmp_path / "results.jsonl")
     for task in TASKS.values():
-        efficiency(saved, task, "quickstart", seeds=1)
+        efficiency(saved, task, "four_bits", seeds=1)
     efficiency(saved, TASKS["text_sites"], "late_updates", seeds=1)
     lines = report.bar_table(saved).splitlines()
-    assert "| `quickstart`: median efficiency | at least 0.97 | 0.8 | **missed** |" in lines
+    assert "| `four_bits`: median efficiency | at least 0.97 | 0.8 | **missed** |" in lines
     assert "| `three_bits`: lowest efficiency | at least 0.92 |  | not measured |" in lines
     assert lines[-1].startswith("| `late_updates`") and lines[-1].endswith("**missed**, without 1 of its tasks |")
     assert Bar(Target("a figure", 0.92, 0.92)).verdict == "reached"

@@ -165,7 +165,7 @@ def time_steps_of_plan(rank: int, _workers: int) -> list[StepSample]:
     """The GPU begins each step only when the host waits for the exchange, so the host waits for the computing too."""
     device = gpu.use_nccl()
     with on_host("ab", rank), ExitStack() as hold:
-        training = Training(relaxc.DistributedDataParallel(timed_model().to(device), spec="quickstart"), device)
+        training = Training(relaxc.DistributedDataParallel(timed_model().to(device), spec="four_bits"), device)
         training.train(4)
         while_waiting(training.model.relaxed, hold.close)
         with gpu.settings(nccl_latency_us=round(1e6 * EXCHANGE)):
@@ -243,9 +243,9 @@ def hand_over(_rank: int, _workers: int, wrap: Callable, hosts: str, name: str) 
 @pytest.mark.parametrize(
     ("wrap", "hosts", "name", "used"),
     [
-        (ddp, "ab", "quickstart", "nccl"),
+        (ddp, "ab", "four_bits", "nccl"),
         (ddp, "ab", "late_updates", "gloo"),
-        (fsdp, "aabb", "quickstart", "gloo"),
+        (fsdp, "aabb", "four_bits", "gloo"),
         (fsdp, "aabb", "late_updates", "gloo"),
     ],
 )
@@ -265,7 +265,7 @@ def switch_with_real_build(rank: int, _workers: int, fails: bool) -> tuple[list[
     device = gpu.use_nccl()
     error = RuntimeError("NCCL error: out of memory")
     failure = patch.object(transport, "_make_group", side_effect=error) if fails and rank == 1 else nullcontext()
-    with simulated_link("ab", SLOW, wanted=only("quickstart")) as link, patch.object(search, "PlanBuild", PlanBuild):
+    with simulated_link("ab", SLOW, wanted=only("four_bits")) as link, patch.object(search, "PlanBuild", PlanBuild):
         training = Training(ddp(loops.mlp(), device), device)
         with failure:
             until(lambda: training.train() or training.model.is_attached or the_chooser()._policy._ruled_out)
@@ -292,12 +292,12 @@ ACTIVATION_BYTES = 64 << 20
 
 
 def memory_in_turn(_rank: int, _workers: int) -> list[int]:
-    """Return the allocated bytes under DDP, under `quickstart`, and under DDP again."""
+    """Return the allocated bytes under DDP, under `four_bits`, and under DDP again."""
     device, allocated = gpu.use_nccl(), []
     module = nn.Sequential(nn.Linear(6, WIDTH), nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, 3))
-    with simulated_link("ab", FAST, wanted=only("quickstart")) as link:
+    with simulated_link("ab", FAST, wanted=only("four_bits")) as link:
         training = Training(ddp(module, device), device)
-        for link.wait, rung in ((FAST, "allreduce"), (SLOW, "quickstart"), (FAST, "allreduce")):
+        for link.wait, rung in ((FAST, "allreduce"), (SLOW, "four_bits"), (FAST, "allreduce")):
             training.train_until_kept(link, rung)
             training.train(2)
             training.optimizer.zero_grad()

@@ -38,7 +38,7 @@ def compare_with_cpu(rank: int, _workers: int, spec: str, hosts: str) -> None:
 @pytest.mark.parametrize(
     ("spec", "hosts"),
     [
-        ("quickstart", "abab"),
+        ("four_bits", "abab"),
         ("late_updates", "aab"),
         ("late_gradients", "aab"),
         ("relax weights { every = 2 }", "aab"),

@@ -32,7 +32,7 @@ def measured(rank: int, workers: int, spec: str) -> tuple[float, float]:
 @pytest.mark.parametrize(
     "spec",
     [
-        "quickstart",
+        "four_bits",
         "three_bits",
         LATE,
         "late_gradients",

@@ -12,7 +12,7 @@ CASES = ("train_1", "train_2_bf16", "train_3", "train_2_offload", "train_3_offlo
 @pytest.mark.parametrize("case", CASES)
 def test_each_stage_trains_with_4_bits_nearly_as_one_process_does(case: str) -> None:
     gpu.needs_devices(4)
-    found = run("--spec quickstart --shards host", "alone_0", *CASES)
+    found = run("--spec four_bits --shards host", "alone_0", *CASES)
     transport = "Gloo" if "offload" in case else "NCCL"
-    assert f"attached quickstart on 2 workers over {transport}" in found[case]["log"], found[case]["log"]
+    assert f"attached four_bits on 2 workers over {transport}" in found[case]["log"], found[case]["log"]
     assert_same_training(found[case], found["alone_0"], tolerance=0.05)

@@ -87,9 +87,9 @@ def test_without_namespaces_the_demo_shows_losses_and_bytes_but_claims_no_gain(
     monkeypatch.setattr(hosts, "_hold_namespaces", refuse)
     commands, output, log = runs_of_the_demo(capfd)
     plain = f"torchrun --standalone --nproc-per-node 2 {SCRIPT} --steps 2"
-    assert commands == [plain, f"relaxc run --spec quickstart -- {plain}"]
+    assert commands == [plain, f"relaxc run --spec four_bits -- {plain}"]
     assert "can't emulate hosts: no namespaces" in output and "times as fast" not in output
-    assert re.search(r"attached quickstart.* of DDP's bytes", log), log
+    assert re.search(r"attached four_bits.* of DDP's bytes", log), log
 
 
 @pytest.mark.slow

@@ -80,7 +80,7 @@ def run_fragments(rank: int, _workers: int, fragments: list[str], folder: str) -
         "torch": torch, "dist": dist, "relaxc": relaxc, "model": model, "optimizer": optimizer, "rank": rank,
         "loader": [(torch.randn(4, 8), torch.randn(4, 1))] * 4, "loss_fn": torch.nn.functional.mse_loss,
     }  # fmt: skip
-    names["relaxed"] = relaxc.compile("quickstart").attach(model, optimizer)
+    names["relaxed"] = relaxc.compile("four_bits").attach(model, optimizer)
     with chdir(folder), patch.object(dist, "init_process_group"), patch.object(dist, "destroy_process_group"):
         for fragment in fragments:
             if re.search(r"(?<!model)\.attach\(|relaxc\.DistributedDataParallel\(", fragment):

@@ -38,7 +38,7 @@ def test_each_spec_has_a_family_and_a_measurement() -> None:
     ("family", "names"),
     [
         (Family.EXACT, {"allreduce"}),
-        (Family.COMPRESSED, {"bf16", "quickstart", "powersgd", "qadam", "demo"}),
+        (Family.COMPRESSED, {"bf16", "four_bits", "powersgd", "qadam", "demo"}),
         (Family.DELAYED, {"delayed_sgd", "late_gradients"}),
         (Family.LOCAL_STEPS, {"local_sgd", "post_local_sgd", "late_updates", "easgd", "zero_one_adam"}),
         (Family.DILOCO, {"diloco", "streaming_diloco", "eager_diloco", "slowmo"}),
@@ -94,8 +94,8 @@ def test_the_glossary_defines_no_term_twice() -> None:
 
 
 def test_the_watched_runs_show_what_their_page_says() -> None:
-    quickstart, late_updates, gossipgrad = (watched_run.RESULTS.one(spec=spec) for spec in watched_run.SPECS)
-    assert not any(quickstart["drift"])
-    assert np.mean(late_updates["wait_share"]) < np.mean(quickstart["wait_share"]) / 2
+    four_bits, late_updates, gossipgrad = (watched_run.RESULTS.one(spec=spec) for spec in watched_run.SPECS)
+    assert not any(four_bits["drift"])
+    assert np.mean(late_updates["wait_share"]) < np.mean(four_bits["wait_share"]) / 2
     assert late_updates["compression_error"][-1] <= late_updates["compression_error"][0]
     assert not any(gossipgrad["compression_error"]) and gossipgrad["drift"][-1] > 3 * late_updates["drift"][-1]

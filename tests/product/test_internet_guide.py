@@ -147,12 +147,12 @@ def test_containers_without_net_admin_train_over_ssh(count: int, tmp_path: Path)
     outputs = run_machines(tmp_path, [f"COUNT={count}{WAIT}{PROVIDER}" if n < count else "" for n in range(3)])
     results = [re.findall(r"result of .*", outputs[f"machine{n + 1}.log"]) for n in range(count)]
     assert results[0] and results == results[:1] * count, outputs
-    assert re.search(rf"attached quickstart\S* on {count} workers", outputs["machine1.log"])
+    assert re.search(rf"attached four_bits\S* on {count} workers", outputs["machine1.log"])
     if count == 2:
         launch = [
             sys.executable,
             str(Path(__file__).with_name("ddp_scripts") / "launch.py"),
             str(tmp_path / "train.py"),
         ]
-        direct = output_of(start("-m", "relaxc", "run", "--spec", "quickstart", "--", *launch))
+        direct = output_of(start("-m", "relaxc", "run", "--spec", "four_bits", "--", *launch))
         assert results[0][0] in direct, "the weights have the same bits as without the tunnel"

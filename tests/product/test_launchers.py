@@ -27,7 +27,7 @@ pytestmark = pytest.mark.slow
 
 PAGE = (Path(__file__).resolve().parents[2] / "docs" / "how-to" / "several-machines.md").read_text()
 RECIPES = {
-    note: text.replace("relaxc run --", "relaxc run --spec quickstart --")
+    note: text.replace("relaxc run --", "relaxc run --spec four_bits --")
     for note, text in re.findall(r"<!-- (?:file|not run): ([^\n]*) -->\n```\w+\n(.*?)```", PAGE, re.DOTALL)
 }
 NAMES = ("login", "node1", "node2")
@@ -86,7 +86,7 @@ def cluster_in(folder: Path, programs: list[str], remedy: str) -> Iterator[Clust
         pytest.skip("machines with their own names and mounts need root")
     if not all(shutil.which(p) or shutil.which(p, path=Path(sys.executable).parent) for p in programs):
         pytest.skip(f"programs are missing: {remedy}")
-    relaxc.compile("quickstart")  # fills the cache before the workers start
+    relaxc.compile("four_bits")  # fills the cache before the workers start
     try:
         with linked_hosts(len(NAMES), Link(1000)) as hosts:
             names = "".join(f"{hosts.address(number)} {name}\n" for number, name in enumerate(NAMES))
@@ -175,7 +175,7 @@ def test_a_batch_job_starts_torchrun_on_each_node(slurm: Cluster) -> None:
     (slurm.folder / "job.sh").write_text(RECIPES["job.sh"].replace("--nproc-per-node gpu", "--nproc-per-node 1"))
     output = slurm.run("login", "sbatch --wait --output job.log job.sh; cat job.log")
     check_training(output, ["node1", "node2"])
-    assert "attached quickstart on 2 workers" in output and "no process on this machine" not in output, output
+    assert "attached four_bits on 2 workers" in output and "no process on this machine" not in output, output
 
 
 @pytest.mark.parametrize("place", ["behind srun", "before srun"])
@@ -201,10 +201,10 @@ print("signals:", len(signals), flush=True)
 @pytest.mark.parametrize(
     ("command", "options"),
     [
-        ("srun relaxc run --spec quickstart --", "--signal=USR1"),
-        ("srun relaxc run --spec quickstart --", ""),
-        ("relaxc run --spec quickstart -- srun", "--signal=USR1"),
-        ("exec relaxc run --spec quickstart -- srun", "--signal=USR1 --batch"),
+        ("srun relaxc run --spec four_bits --", "--signal=USR1"),
+        ("srun relaxc run --spec four_bits --", ""),
+        ("relaxc run --spec four_bits -- srun", "--signal=USR1"),
+        ("exec relaxc run --spec four_bits -- srun", "--signal=USR1 --batch"),
     ],
 )
 def test_scancel_reaches_each_task_once(slurm: Cluster, command: str, options: str) -> None:

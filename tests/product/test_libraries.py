@@ -18,7 +18,7 @@ from torchrun import GPT2, output_of, start
 IMPORTS = {"transformers": "transformers.trainer", "accelerate": "accelerate", "lightning": "lightning", "peft": "peft"}
 
 
-@pytest.mark.parametrize("spec", some_of(["quickstart", "late_updates"], "late_updates"))
+@pytest.mark.parametrize("spec", some_of(["four_bits", "late_updates"], "late_updates"))
 @pytest.mark.parametrize("library", some_of(IMPORTS, "accelerate"))
 def test_a_library_trains_saves_and_resumes(library: str, spec: str, tmp_path: Path) -> None:
     if importlib.util.find_spec(library) is None:

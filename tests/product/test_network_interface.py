@@ -25,7 +25,7 @@ model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 if sys.argv[1] == "membership":
     membership = relaxc.membership(f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}", min_workers=2)
-    model = relaxc.DistributedDataParallel(model, spec="quickstart", membership=membership)
+    model = relaxc.DistributedDataParallel(model, spec="four_bits", membership=membership)
 elif sys.argv[1] == "unchanged":
     dist.init_process_group("gloo")
     model = torch.nn.parallel.DistributedDataParallel(model)
@@ -36,7 +36,7 @@ else:  # NCCL finds its interface by itself. Here Gloo with the variable stands 
     if sys.argv[1] == "firewall":
         os.system('''nft "add table ip t; add chain ip t in { type filter hook input priority 0; }
             add rule ip t in tcp flags == syn tcp dport != 29500 reject with tcp reset" ''')
-    model = relaxc.DistributedDataParallel(model, spec="quickstart")
+    model = relaxc.DistributedDataParallel(model, spec="four_bits")
 torch.manual_seed(int(os.environ["RANK"]))
 for _ in range(3):
     model(torch.randn(4)).backward()
@@ -50,7 +50,7 @@ HOLD_STORE = "import os, relaxc.elastic.store as s; store = s.serve(int(os.envir
 
 @pytest.fixture
 def hosts() -> Iterator[Hosts]:
-    relaxc.compile("quickstart")  # fills the cache before the workers start
+    relaxc.compile("four_bits")  # fills the cache before the workers start
     try:
         with linked_hosts(2, Link(1000)) as made:
             yield made
@@ -61,7 +61,7 @@ def hosts() -> Iterator[Hosts]:
 def train(hosts: Hosts, folder: Path, kind: str) -> list[str]:
     """Return the output of both hosts. Host 0 knows the store by its own name."""
     (folder / "hosts").write_text(f"127.0.0.1 localhost\n127.0.1.1 {socket.gethostname()}\n")
-    prefix = [sys.executable, "-m", "relaxc", "run", "--spec", "quickstart", "--"] if kind == "unchanged" else []
+    prefix = [sys.executable, "-m", "relaxc", "run", "--spec", "four_bits", "--"] if kind == "unchanged" else []
     workers = []
     for rank, own in enumerate([{"MASTER_ADDR": socket.gethostname()}, {}]):
         script = HOLD_STORE + SCRIPT if (kind, rank) == ("membership", 0) else SCRIPT

@@ -125,9 +125,9 @@ def check_it(python: Path, empty: Path, expected: Path) -> None:
     for line in run(python, "-c", folders, cwd=empty).splitlines():
         assert Path(line).is_relative_to(expected)
     specs = run(python, "-c", "from relaxc.resources import folder; print(folder('specs'))", cwd=empty).strip()
-    run(python.parent / "relaxc", "check", Path(specs) / "quickstart.relax", cwd=empty)
+    run(python.parent / "relaxc", "check", Path(specs) / "four_bits.relax", cwd=empty)
     assert "Remedy: " in run(python.parent / "relaxc", "explain", "RX0001", cwd=empty)
-    tokens = run(python, "-m", "pygments", "-f", "raw", Path(specs) / "quickstart.relax", cwd=empty)
+    tokens = run(python, "-m", "pygments", "-f", "raw", Path(specs) / "four_bits.relax", cwd=empty)
     assert "Token.Keyword\t'relax'" in tokens
 
 

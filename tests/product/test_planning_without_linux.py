@@ -41,10 +41,10 @@ sys.addaudithook(as_on_macos)
 os.environ["CXX"] = "no-compiler"
 cluster = ["--network", "100Mbps, 20ms, 0.1%", "--workers", "4"]
 measured = ["--model", "__main__:model", "--sample", "f32[4,64]", *cluster]
-assert run(["check", "quickstart"]) == 0
+assert run(["check", "four_bits"]) == 0
 assert run(["explain", "relax gradients { compress = 4bit }", *measured, "--html", "page.html"]) == 0
 assert run(["tune", *measured]) == 0
-assert run(["simulate", "quickstart", "--task", "quadratic", "--iterations", "2", *cluster]) == 0
+assert run(["simulate", "four_bits", "--task", "quadratic", "--iterations", "2", *cluster]) == 0
 assert "relaxc_runtime" not in sys.modules
 """
 

@@ -104,7 +104,7 @@ def training_names() -> dict[str, Any]:
     return {
         "torch": torch, "dist": dist, "relaxc": relaxc, "model": model, "optimizer": optimizer, "batches": batches,
         "dataset": torch.utils.data.TensorDataset(torch.randn(64, 8), torch.randn(64, 1)), "loss_fn": loss_fn,
-        "train_step": train_step, "plan": relaxc.compile("quickstart"),
+        "train_step": train_step, "plan": relaxc.compile("four_bits"),
     }  # fmt: skip
 
 
@@ -134,6 +134,6 @@ def run_example(_rank: int, _workers: int, name: str, example: str, folder: str)
 def test_the_example_of_a_docstring_runs(name: str, pool: Pool, tmp_path: Path) -> None:
     example = section(inspect.getdoc(PUBLIC[name]) or "", "Example")
     if '"plan"' in example:
-        assert status(["compile", "quickstart", "-o", str(tmp_path / "plan")]) == 0
+        assert status(["compile", "four_bits", "-o", str(tmp_path / "plan")]) == 0
     for report in pool.run(run_example, 1 if "membership" in example else 2, name, example, str(tmp_path)):
         assert not report, report

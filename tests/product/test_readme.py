@@ -65,7 +65,7 @@ def test_workers_send_the_bytes_of_a_recommended_spec(spec: str, pool: Pool) -> 
 
 
 def test_compile_writes_kernels_in_cpp_and_cuda_and_a_manifest(tmp_path: Path) -> None:
-    assert status(["compile", "quickstart", "-o", str(tmp_path / "plan")]) == 0
+    assert status(["compile", "four_bits", "-o", str(tmp_path / "plan")]) == 0
     assert {"kernels.cpp", "kernels.cu", "manifest.json"} <= {path.name for path in (tmp_path / "plan").iterdir()}
     assert "__global__" in (tmp_path / "plan" / "kernels.cu").read_text()
 

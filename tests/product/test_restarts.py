@@ -94,7 +94,7 @@ def test_restarted_workers_train_on_the_store_of_their_predecessors(
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text(FAILS_ONCE)
     launcher = f"-m torch.distributed.run --nproc-per-node 2 --max-restarts 1 --master-port {free_port()} train.py"
-    command = ["-m", "relaxc", "run", "--spec", "quickstart", "--", sys.executable, *launcher.split()]
+    command = ["-m", "relaxc", "run", "--spec", "four_bits", "--", sys.executable, *launcher.split()]
     output = output_of(start_python(*command))
     first, second = re.findall(r"attempt \d ends with \S+;", output)
-    assert first == second and output.count("attached quickstart on 2 workers") == 2, output
+    assert first == second and output.count("attached four_bits on 2 workers") == 2, output

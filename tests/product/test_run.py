@@ -169,8 +169,8 @@ def test_a_process_keeps_its_sitecustomize_and_imports_no_torch(
 
 def test_the_workers_get_a_compiled_plan(capfd: pytest.CaptureFixture[str]) -> None:
     for _ in range(2):  # the second run finds the plan in the cache
-        assert status(["run", "--spec", "quickstart", "--", "printenv", "RELAXC_SPEC"]) == 0
-        assert read_plan(Path(capfd.readouterr().out.strip())).spec == "quickstart"
+        assert status(["run", "--spec", "four_bits", "--", "printenv", "RELAXC_SPEC"]) == 0
+        assert read_plan(Path(capfd.readouterr().out.strip())).spec == "four_bits"
 
 
 def test_the_wrapper_gets_the_options_of_attach(

@@ -93,7 +93,7 @@ def test_shards_that_do_not_divide_the_ranks_are_refused() -> None:
 
 def test_without_the_option_the_log_has_its_gain_and_its_memory() -> None:
     """The model has 268,803 parameters. 4 ranks send 3/4 of their 4 bytes twice, and Adam needs 16 bytes."""
-    log = run("--spec quickstart", "plain", "flat_and_wide")["flat_and_wide"]["log"]
+    log = run("--spec four_bits", "plain", "flat_and_wide")["flat_and_wide"]["log"]
     assert log.count("has no effect") == 1 and "With `--shards host`, each of the 2 hosts" in log, log
     assert re.search(r"sends 0\.1\d MB per iteration instead of at least 1\.6\d* MB", log), log
     assert re.search(r"needs 2\.[12]\d* MB instead of 1\.[01]\d* MB", log), log
@@ -105,7 +105,7 @@ def test_without_a_spec_the_advice_has_the_likely_plan_and_the_memory_of_all_mod
     assert re.search(r"needs 2\.[67]\d* MB instead of 1\.3\d* MB", found["log"]), found["log"]
     assert found["output"].count("has no effect") == 1
     assert re.search(
-        r"sends 0\.1\d MB per iteration instead of at least 1\.6\d* MB\. This assumes quickstart", found["log"]
+        r"sends 0\.1\d MB per iteration instead of at least 1\.6\d* MB\. This assumes four_bits", found["log"]
     )
     assert "has trained with a plan" in found["output"] and "the spec" not in found["output"], found["output"]
 
@@ -290,7 +290,7 @@ def test_a_code_base_has_the_bits_of_hsdp_with_allreduce(script: str, case: str,
     assert FROM_FX in found["log"] and READ not in found["log"], found["log"]
 
 
-@pytest.mark.parametrize(("spec", "share"), [("allreduce", 1.02), ("quickstart", 0.16), ("late_updates", 0.05)])
+@pytest.mark.parametrize(("spec", "share"), [("allreduce", 1.02), ("four_bits", 0.16), ("late_updates", 0.05)])
 @pytest.mark.parametrize("script", FIRST_CASES)
 def test_a_code_base_sends_its_share_and_resumes_at_the_same_loss(script: str, spec: str, share: float) -> None:
     found, hsdp = code_base(script, spec), code_base(script, None)[FIRST_CASES[script]]

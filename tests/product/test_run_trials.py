@@ -56,5 +56,5 @@ def test_trainer_and_lightning_follow_a_link_that_falls_and_recovers(
     monkeypatch.chdir(tmp_path)
     output = relaxc_run("changing_link.py", "transformers.trainer lightning")
     for library in ("trainer", "lightning"):
-        for name in ("quickstart", "late_updates"):
+        for name in ("four_bits", "late_updates"):
             assert f"with_{library}: allreduce {name} allreduce\n" in output, output

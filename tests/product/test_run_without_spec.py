@@ -71,7 +71,7 @@ def test_without_an_option_a_training_sends_4_bits_and_logs_the_lines_of_the_doc
     output = run_on_hosts(
         [], ["until_lines.py", SWITCH, "allows a faster plan", KEEPS, "of the time"], link="5Mbps, 1ms"
     )
-    assert re.findall(rf"{SWITCH} (\w+)", output) == ["quickstart"]
+    assert re.findall(rf"{SWITCH} (\w+)", output) == ["four_bits"]
     assert output.count("allows a faster plan") == 1
     for page in ("README.md", "docs/tutorial.md", "docs/how-to/run.md"):
         patterns = documented_lines(page)

@@ -196,9 +196,9 @@ def test_trainer_loads_trains_evaluates_saves_and_resumes() -> None:
 
 
 @pytest.mark.slow
-def test_quickstart_sends_at_most_065_bytes_for_a_parameter() -> None:
+def test_four_bits_sends_at_most_065_bytes_for_a_parameter() -> None:
     cases = (*COUNTS, "train_2_fp16_overflow", "train_3_fp16_overflow_offload")
-    found = run("--spec quickstart --shards host", *cases, network="10Gbps")
+    found = run("--spec four_bits --shards host", *cases, network="10Gbps")
     for case in COUNTS:
         assert 0.5 < found[case]["bytes"] <= 0.65 and found[case]["are_equal"], case
         assert found[case]["losses"][-1] < 0.01
@@ -278,7 +278,7 @@ def test_without_the_option_the_log_has_its_gain_and_its_memory() -> None:
     found = run("", "train_2_wide")["train_2_wide"]
     assert found["shards"] == 4 and found["log"].count("has no effect") == 1, found["log"]
     assert re.search(
-        r"sends 0\.1\d MB per iteration instead of at least 4\.2\d* MB. This assumes quickstart", found["log"]
+        r"sends 0\.1\d MB per iteration instead of at least 4\.2\d* MB. This assumes four_bits", found["log"]
     )
     assert re.search(r"needs 3\.4\d* MB instead of 2\.2\d* MB", found["log"]), found["log"]
 
@@ -314,9 +314,9 @@ def test_the_command_deepspeed_takes_the_options_to_other_machines(tmp_path: Pat
     ]
     command = [sys.executable, *launcher, f"--master_port={free_port()}", str(SCRIPTS / "engines.py"), "train_3"]
     with with_deepspeed():
-        output = output_of(start("-m", "relaxc", "run", "--spec", "quickstart", "--shards", "host", "--", *command))
+        output = output_of(start("-m", "relaxc", "run", "--spec", "four_bits", "--shards", "host", "--", *command))
     found = results_in(output)["train_3"]
-    assert found["shards"] == 2 and found["are_equal"] and "attached quickstart" in output, output
+    assert found["shards"] == 2 and found["are_equal"] and "attached four_bits" in output, output
     assert "4 steps have sent" in output, output
 
 

@@ -14,7 +14,7 @@ import relaxc
 SPECS = (
     "allreduce",
     "bf16",
-    "quickstart",
+    "four_bits",
     "late_gradients",
     "late_updates",
     "late_signs",

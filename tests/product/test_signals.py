@@ -163,7 +163,7 @@ exec c++ "$@"
     "arguments",
     [
         "run --spec compress=8bit -- true",
-        pytest.param("compile quickstart -o {folder}/plan", marks=pytest.mark.slow),
+        pytest.param("compile four_bits -o {folder}/plan", marks=pytest.mark.slow),
         pytest.param("hosts --network 100Mbps -- true", marks=pytest.mark.slow),
     ],
 )

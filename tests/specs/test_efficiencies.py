@@ -59,7 +59,7 @@ def missed(table: Table) -> set[str]:
     return {figure.name for figure in targets(table) if not figure.reached}
 
 
-@pytest.mark.parametrize(("spec", "value"), [("relax weights", 0.2), ("relax updates", 0.2), ("quickstart", 0.94)])
+@pytest.mark.parametrize(("spec", "value"), [("relax weights", 0.2), ("relax updates", 0.2), ("four_bits", 0.94)])
 def test_the_benchmark_fails_for_a_harmful_default_or_a_false_claim(spec: str, value: float) -> None:
     table = shipped()
     worse = [replace(m, efficiency=value) if m == measured(spec) else m for m in table.measurements]
@@ -69,7 +69,7 @@ def test_the_benchmark_fails_for_a_harmful_default_or_a_false_claim(spec: str, v
 
 def test_a_result_is_repeated_only_if_its_program_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(results, "RESULTS", tmp_path / "results.jsonl")
-    run, outcome = Run("quickstart"), Outcome(2.0, 100)
+    run, outcome = Run("four_bits"), Outcome(2.0, 100)
     results.keep_only({run: outcome})
     assert results.saved([run, replace(run, seed=1)]) == {run: outcome}
     monkeypatch.setattr(results, "spec_of", lambda _: "relax gradients { compress = 8bit }")

@@ -30,7 +30,7 @@ SYNCHRONOUS = [name for name in SPECS if name in KNOWN or name not in ASYNCHRONO
 COMMON = (
     "allreduce",
     "bf16",
-    "quickstart",
+    "four_bits",
     "three_bits",
     "late_gradients",
     "late_updates",

@@ -26,7 +26,7 @@ BY_SPEC = {
 }
 OF_SHIPPED_RUNGS = {"late_updates": 0.9, "late_signs": 0.85, "late_rounds": 0.75}
 """The other shipped rungs have 1, or UNLIKELY if they are not in USUAL_RUNGS."""
-USUAL_RUNGS = ("allreduce", "bf16", "quickstart", "late_embeddings", "late_gradients")
+USUAL_RUNGS = ("allreduce", "bf16", "four_bits", "late_embeddings", "late_gradients")
 UNLIKELY = 0.5
 """No run chooses a rung with this efficiency, so a new rung changes no test."""
 SITES = "a task with sites"

@@ -31,7 +31,7 @@ from relaxc.run_environment import UP_TO
 
 COMPUTING = 0.1
 """The seconds for which each step computes."""
-SHARES = {"allreduce": 1.0, "bf16": 0.5, "quickstart": 0.14, "three_bits": 0.11, "two_bits": 0.08}
+SHARES = {"allreduce": 1.0, "bf16": 0.5, "four_bits": 0.14, "three_bits": 0.11, "two_bits": 0.08}
 SHARES |= {"late_embeddings": 0.14, "late_gradients": 0.1}
 """The wait of a rung as a share of DDP's wait. The rungs with local steps have `OTHER_SHARE`."""
 OTHER_SHARE = 0.001

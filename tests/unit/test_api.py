@@ -19,7 +19,7 @@ def test_dir_lists_the_public_names() -> None:
 def test_a_misspelt_name_gets_a_suggestion() -> None:
     with pytest.raises(RelaxError, match=r"RX0112.*no file 'quickstrat'") as caught:
         relaxc.compile("quickstrat")
-    assert caught.value.help == "did you mean `quickstart`?"
+    assert caught.value.help == "did you mean `four_bits`?"
 
 
 def test_a_file_has_priority_over_the_library(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -84,7 +84,7 @@ def test_a_build_for_cuda_has_what_the_gpu_path_needs(name: str, tmp_path: Path)
         import ctypes, os, torch, relaxc
         ctypes.CDLL({library!r}, os.RTLD_NOLOAD).{symbol}
         torch.distributed.ProcessGroupNCCL.Options(is_high_priority_stream=True)._timeout
-        print(*relaxc.compile("quickstart", target="cuda").manifest.architectures)
+        print(*relaxc.compile("four_bits", target="cuda").manifest.architectures)
     """
     assert "sm_80 sm_90" in run(built(name), "-c", script)
 

@@ -31,7 +31,7 @@ RANK, STEPS = int(os.environ["RANK"]), 48
 TIMEOUT = timedelta(minutes=5)
 FAMILIES = {
     "exact": "allreduce",
-    "compressed": "quickstart",
+    "compressed": "four_bits",
     "delayed": "relax gradients { compress = 8bit, delay = 1, compensate = none }",
     "local steps": "relax weights { every = 4 }",
     "DiLoCo": "relax updates { every = 4, compress = 4bit }",
@@ -102,7 +102,7 @@ def with_adam_and_tools() -> str:
     """Adam has other settings in each version of torch. The profiler and checkpoints use much of torch."""
     model = Distance()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
-    relaxed = relaxc.compile("quickstart", model=model).attach(model, optimizer)
+    relaxed = relaxc.compile("four_bits", model=model).attach(model, optimizer)
     with tempfile.TemporaryDirectory() as folder:
         with torch.profiler.profile(), relaxed.join():
             train(model, optimizer)
@@ -114,7 +114,7 @@ def with_shards(replicas: int) -> str:
     mesh = init_device_mesh("cpu", (replicas, 2 // replicas), mesh_dim_names=("replicate", "shard"))
     model = fully_shard(Distance(), mesh=mesh["shard"])
     optimizer = torch.optim.SGD(model.parameters(), lr=0.25)
-    relaxed = relaxc.compile("quickstart").attach(model, optimizer, group=mesh["replicate"])
+    relaxed = relaxc.compile("four_bits").attach(model, optimizer, group=mesh["replicate"])
     train(model, optimizer)
     return finish(model, relaxed)
 
@@ -124,7 +124,7 @@ def with_a_membership(port: int) -> None:
     _store = serve(port) if RANK == 0 else None
     model, optimizer = start()
     membership = relaxc.membership(f"127.0.0.1:{port}", timeout=TIMEOUT)
-    relaxed = relaxc.compile("quickstart", model=model).attach(model, optimizer, membership=membership)
+    relaxed = relaxc.compile("four_bits", model=model).attach(model, optimizer, membership=membership)
     for workers in (2, 1):
         while membership.workers != workers:
             train(model, optimizer, 1)

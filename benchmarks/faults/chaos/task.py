@@ -31,13 +31,13 @@ class Case:
 
 CASES = {
     "exact": Case("allreduce", ("weights",)),
-    "compressed": Case("quickstart", ("weights",)),
+    "compressed": Case("four_bits", ("weights",)),
     "delayed": Case("relax gradients { compress = 4bit, delay = 1 }", ("weights",)),
     "local": Case("relax with local_sgd { period = 4 }", ()),
     "diloco": Case("relax with diloco { period = 16, momentum = 0.5 }", ("anchor", "velocity")),
     "gossip": Case("choco", ()),
     "asynchronous": Case("swarm", ()),
-    "sharded": Case("quickstart", ("weights",), members=2, shards=2),
+    "sharded": Case("four_bits", ("weights",), members=2, shards=2),
 }
 
 

@@ -80,5 +80,5 @@ def refuse_spec(manifest: Manifest) -> None:
             raise ModelError(
                 "RX0493",
                 f"ZeRO can't train with `{body.statement}` of this spec, which has a delay, local steps or a program",
-                "take allreduce, bf16, quickstart, or `relax gradients` with a codec. Or leave out --spec",
+                "take allreduce, bf16, four_bits, or `relax gradients` with a codec. Or leave out --spec",
             )

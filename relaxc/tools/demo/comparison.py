@@ -22,7 +22,7 @@ from relaxc.units import format_seconds
 SCRIPT = Path(__file__).with_name("train.py")
 STEP = re.compile(r"step +(\d+) +(\S+) s(?: +held-out loss (\S+))?")
 HOSTS = 2
-SPEC_WITHOUT_LINKS = "quickstart"
+SPEC_WITHOUT_LINKS = "four_bits"
 """The spec to use if hosts can't be emulated. Without a slow link, a run without a spec may stay with DDP."""
 PROGRAMS = {
     "python": [sys.executable],

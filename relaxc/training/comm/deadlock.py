@@ -25,7 +25,7 @@ STALL = 5.0
 """Seconds for which the loop stands still before a worker uses the store, and seconds between two such uses."""
 SKIP_HELP = (
     "count a skipped step like any other step, and make no collective call between a skipped step and the next pass. "
-    "Or let all workers skip together: all-reduce the decision, or take a spec with equal gradients, such as quickstart"
+    "Or let all workers skip together: all-reduce the decision, or take a spec with equal gradients, such as four_bits"
 )
 
 

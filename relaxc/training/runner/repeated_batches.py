@@ -29,7 +29,7 @@ WARNING = (
     "the loop trains on batches that it has just passed through the model under no_grad(), as with cached gradients or "
     "in reinforcement learning. That pass gets the spec's result, and the training pass gets other weights, which can "
     "ruin the training. Add the clause `result = none` to the spec, as in `relaxc run --spec 'relax with late_rounds "
-    "{ result = none }'`, or pass `--up-to quickstart`"
+    "{ result = none }'`, or pass `--up-to four_bits`"
 )
 
 

@@ -423,5 +423,5 @@ class RestoredWeightsCheck:
                 "RX0474",
                 "the script copies the weights before the forward pass and puts the copy back before "
                 "optimizer.step(), which undoes the plan's changes of the weights",
-                "copy and change the weights in a forward pre-hook of the model, or take a spec such as quickstart",
+                "copy and change the weights in a forward pre-hook of the model, or take a spec such as four_bits",
             )

@@ -251,12 +251,12 @@ def test_invalid_targets(arguments: list[str], said: str, tmp_path: Path, capsys
 
 
 def test_compile_names_the_architectures_that_nvrtc_knows(capsys: pytest.CaptureFixture[str]) -> None:
-    status, _, said = compile_it(capsys, "quickstart", "--target", "cuda", "--arch", "sm_81")
+    status, _, said = compile_it(capsys, "four_bits", "--target", "cuda", "--arch", "sm_81")
     assert status == 1 and "error[RX0531]: " in said
     assert "does not compile for sm_81" in said and "sm_80" in said
 
 
 def test_compile_for_gpus_without_nvrtc(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr(nvrtc, "_candidates", lambda: iter(()))
-    status, _, said = compile_it(capsys, "quickstart", "--target", "cuda")
+    status, _, said = compile_it(capsys, "four_bits", "--target", "cuda")
     assert status == 1 and "error[RX0530]: NVRTC" in said and "relaxc[cuda]" in said

@@ -61,7 +61,7 @@ dist.init_process_group("gloo")
 torch.manual_seed(0)
 data = [{"x": x, "labels": x.sum(0, keepdim=True)} for x in torch.randn(256, 6)]
 for train in (with_trainer, with_lightning):
-    for name in ("quickstart", "late_updates"):
+    for name in ("four_bits", "late_updates"):
         with simulated_link("ab", FAST_LINK, "fastest", wanted=only(name)) as link:
             module, optimizer = train(link)
         assert_equal_on_all_ranks([*module.parameters(), *(state["exp_avg"] for state in optimizer.state.values())])

@@ -17,7 +17,7 @@ from relaxc.manifest import Manifest
 def plan(**fields: object) -> Manifest:
     manifest = Manifest(
         relaxc=relaxc.__version__,
-        spec="quickstart.relax",
+        spec="four_bits.relax",
         hash="0",
         cpu=str(compiler.cpu_from_system().architecture),
         seed=0,

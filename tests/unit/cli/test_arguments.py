@@ -85,7 +85,7 @@ def test_bash_completes_commands_options_and_specs(tmp_path: Path) -> None:
         done
     """
     done = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=True)
-    assert done.stdout.splitlines() == ["explain", "--computation", "quickstart quick.relax"], done.stderr
+    assert done.stdout.splitlines() == ["explain", "--computation", "four_bits quick.relax"], done.stderr
 
 
 def use_everywhere(spec: str) -> None:

@@ -288,7 +288,7 @@ def test_a_check_imports_little(good: Path) -> None:
 def test_a_check_leaves_the_collector_little_to_do_at_exit() -> None:
     """Without `gc.freeze`, the last collections visit tens of thousands of objects."""
     program = "import atexit, gc; atexit.register(lambda: print(len(gc.get_objects()))); from relaxc.cli.main import main; main()"
-    done = subprocess.run([sys.executable, "-c", program, "check", "quickstart"], capture_output=True, check=True)
+    done = subprocess.run([sys.executable, "-c", program, "check", "four_bits"], capture_output=True, check=True)
     assert int(done.stdout.split()[-1]) < 1000
 
 

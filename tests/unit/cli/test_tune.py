@@ -60,7 +60,7 @@ def test_without_an_option_tune_stays_in_the_default_tier_and_offers_a_faster_ru
 @pytest.mark.parametrize("command", [["tune"], ["run", "--", "true"]])
 def test_a_misspelt_rung_is_refused_with_the_names(command: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main.status([command[0], "--up-to", "late_update", *command[1:]]) == 2
-    assert "(did you mean late_updates?). Give one of allreduce, bf16, quickstart, " in capsys.readouterr().err
+    assert "(did you mean late_updates?). Give one of allreduce, bf16, four_bits, " in capsys.readouterr().err
 
 
 def test_a_spec_and_a_limit_exclude_each_other(capsys: pytest.CaptureFixture[str]) -> None:

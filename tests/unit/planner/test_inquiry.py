@@ -64,7 +64,7 @@ def test_the_candidates_are_the_later_rungs_with_their_traits(monkeypatch: pytes
     invent_for_shipped_ladder(monkeypatch)
     by_name = {each.name: each for each in answer(question(running=1, waiting=30.0)).candidates}
     assert list(by_name) == list(ladder.shipped().names[2:])
-    default, delayed, local = by_name["quickstart"], by_name["late_gradients"], by_name["late_updates"]
+    default, delayed, local = by_name["four_bits"], by_name["late_gradients"], by_name["late_updates"]
     assert default.description.startswith("gradients are sent in 4 bits") and "efficiency" not in default.description
     assert re.search(r"a step is predicted to take .* efficiency .* was [\d.]+ \(0\.\d+ to [\d.]+\)", local.description)
     traits = [(c.has_programs, c.needs_momentum, c.has_own_weights, c.lag) for c in (default, delayed)]

@@ -117,7 +117,7 @@ def test_the_embedding_gets_a_delay_if_only_its_exchange_takes_time(monkeypatch:
     assert choose(gpt2).best.spec == "late_embeddings"
     assert choose(target("1Gbps, 200us, per_machine=4", workers=8)).best.spec == "late_updates"
     nameless = estimated_profile([replace(p, name=str(p.number)) for p in GPT2], 0.5, "cuda")
-    assert choose(replace(gpt2, profile=nameless)).best.spec == "quickstart", "the same plan, and an earlier rung"
+    assert choose(replace(gpt2, profile=nameless)).best.spec == "four_bits", "the same plan, and an earlier rung"
 
 
 def test_one_bad_task_does_not_decide_the_rank_of_a_rung(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -167,7 +167,7 @@ def test_more_workers_lower_the_efficiency_of_local_steps(monkeypatch: pytest.Mo
     assert by_host.efficiency == (0.8, 0.5, 1.0)
 
 
-@pytest.mark.parametrize("spec", ["bf16", "quickstart"])
+@pytest.mark.parametrize("spec", ["bf16", "four_bits"])
 def test_the_rate_of_the_link_follows_from_a_measured_exchange(spec: str) -> None:
     real, manifest = target("300Mbps, 10ms"), manifest_of(spec)
     step = Forecast(manifest, real.profile, 4).seconds(real.network)
@@ -184,8 +184,8 @@ def test_a_large_model_is_predicted_with_few_pieces() -> None:
     """The prediction is close to the prediction with the real buckets, which takes much longer for a larger model."""
     parameters = [Parameter(number, str(number), (4096, 4096), "f32") for number in range(48)]
     large = Target(estimated_profile(parameters, 2.0, "cuda"), parse_network("2Gbps"), 4)
-    exact = Forecast(manifest_of("quickstart"), large.profile, 4).seconds(large.network)
-    assert predict_rung("", manifest_of("quickstart"), large).step == pytest.approx(exact, rel=0.05)
+    exact = Forecast(manifest_of("four_bits"), large.profile, 4).seconds(large.network)
+    assert predict_rung("", manifest_of("four_bits"), large).step == pytest.approx(exact, rel=0.05)
 
 
 @pytest.mark.parametrize("row", STEPS, ids=lambda row: f"{row['hosts']}x{row['per_host']}-{row['mbit']}")
@@ -195,7 +195,7 @@ def test_predictions_hold_against_measured_steps(row: dict) -> None:
     profile = estimated_profile(parameters, median(row["no exchange"]))
     network = network_from_rates(row["mbit"] * 1e6 / 64, parse_network(f"1Gbps, {row['delay']}").link.fixed)
     scaled = Target(profile, replace(network, per_machine=row["per_host"]), row["hosts"] * row["per_host"])
-    for name in ("DDP", "quickstart", "late_gradients", "late_updates"):
+    for name in ("DDP", "four_bits", "late_gradients", "late_updates"):
         manifest = manifest_of(name.replace("DDP", "allreduce"))
         sizes = {key: size // 64 for key, size in msgspec.structs.asdict(manifest).items() if "_bytes" in key}
         manifest = msgspec.structs.replace(manifest, **sizes)

@@ -77,7 +77,7 @@ def test_each_schedule_reason_is_given_once() -> None:
     assert told[0][1:3] == ("the mix starts", "at the start of the iteration")
 
 
-def a_report(text: str = "quickstart", **more) -> PageContent:
+def a_report(text: str = "four_bits", **more) -> PageContent:
     manifest, profile = manifest_of(text), profile_of([1000, 2000])
     forecast = Forecast(manifest, profile, 2)
     timeline = forecast.over(network_with(1e-4))
@@ -118,7 +118,7 @@ def tags(text: str) -> list[tuple[str, dict[str, str | None]]]:
     return parser.found
 
 
-@pytest.mark.parametrize("text", ["quickstart", "dpsgd", "choco", "delayed_sgd", "streaming_diloco"])
+@pytest.mark.parametrize("text", ["four_bits", "dpsgd", "choco", "delayed_sgd", "streaming_diloco"])
 def test_a_page_has_no_external_resources_and_links_every_bucket(text: str) -> None:
     found = tags(page(a_report(text)))
     links = [value or "" for _, attributes in found for name, value in attributes.items() if name in ("src", "href")]

@@ -30,7 +30,7 @@ def counts_of(schedule: Schedule) -> Counter[str]:
 
 
 @pytest.mark.parametrize("workers", [3, 4, 16, 64])
-@pytest.mark.parametrize(("spec", "period"), [("quickstart", 1), ("late_gradients", 1), ("late_updates", 2)])
+@pytest.mark.parametrize(("spec", "period"), [("four_bits", 1), ("late_gradients", 1), ("late_updates", 2)])
 def test_a_step_has_few_launches_copies_and_waits(spec: str, period: int, workers: int) -> None:
     counts = counts_of(schedule_plan(manifest_of(spec), GPT2, workers, 1))
     assert counts[ActionKind.RUN] / period <= 60
@@ -39,7 +39,7 @@ def test_a_step_has_few_launches_copies_and_waits(spec: str, period: int, worker
 
 
 def test_a_round_trip_of_50_ms_holds_most_pieces() -> None:
-    sizes = [piece.size for piece in schedule_plan(manifest_of("quickstart"), GPT2, 2, 0).pieces]
+    sizes = [piece.size for piece in schedule_plan(manifest_of("four_bits"), GPT2, 2, 0).pieces]
     assert pipeline_depth(window_bytes(10e9, 0.025), sizes) >= 0.8 * len(sizes)
     assert pipeline_depth(window_bytes(10e9, 0.0002), sizes) == 1
 
@@ -56,13 +56,13 @@ def all_reduces(spec: str, parameters: list[Parameter]) -> list[int]:
     return [t.dense_bytes for bucket in schedule.buckets for t in bucket.first_round if t.dense_bytes]
 
 
-@pytest.mark.parametrize("spec", ["quickstart", "powersgd"])
+@pytest.mark.parametrize("spec", ["four_bits", "powersgd"])
 def test_a_plan_that_compresses_sends_nothing_around_a_ring(spec: str) -> None:
     assert all_reduces(spec, GPT2) == all_reduces(spec, [Parameter(0, "vector", (1 << 20,), "f32")]) == []
 
 
 def test_two_workers_wait_for_the_link_once() -> None:
-    for piece in schedule_plan(manifest_of("quickstart"), GPT2, 2, 0).pieces:
+    for piece in schedule_plan(manifest_of("four_bits"), GPT2, 2, 0).pieces:
         assert sum(any(action.kind == ActionKind.RECEIVE for action in phase) for phase in piece.phases) == 1
 
 

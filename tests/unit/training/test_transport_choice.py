@@ -45,7 +45,7 @@ def test_the_argument_is_checked_before_a_worker_joins() -> None:
 @pytest.mark.parametrize(
     ("spec", "obstacle"),
     [
-        ("quickstart", ""),
+        ("four_bits", ""),
         ("relax gradients { delay = 1 }", ""),
         ("dpsgd", ""),
         ("swarm", "the plan has asynchronous exchanges"),

@@ -28,7 +28,7 @@ from relaxc.planner import measurements
 WAIT = 1.9
 """The seconds for which a step of DDP waits."""
 WITH_SITES = 0.25
-"""With this efficiency, `late_updates` reaches a loss later than `quickstart`, but sooner than DDP."""
+"""With this efficiency, `late_updates` reaches a loss later than `four_bits`, but sooner than DDP."""
 STEPS = MOST_STEPS + 10
 DIFFER = "the workers' data differ"
 
@@ -65,11 +65,11 @@ class Training:
 
 
 def choose(rank: int, workers: int, hosts: str, sites: str, loop: str, differ: bool) -> None:
-    with link_with(hosts, "quickstart", "late_updates") as link:
+    with link_with(hosts, "four_bits", "late_updates") as link:
         training = Training(sites, loop)
         rungs = rungs_of(training.step, link, STEPS)
         account = link.account()
-    assert in_order(rungs) == ["allreduce", "quickstart"] + ["late_updates"] * (not differ), link.lines
+    assert in_order(rungs) == ["allreduce", "four_bits"] + ["late_updates"] * (not differ), link.lines
     assert rungs.count("allreduce") <= 6, "the measurement has delayed the first gain"
     assert count("compares the workers' gradients", link) == 1
     assert count(DIFFER, link) == differ == account.has_sites == (DIFFER in "".join(describe(account))), link.lines
@@ -92,12 +92,12 @@ def test_only_a_difference_between_hosts_or_replicas_counts(pool: Pool, sites: s
 
 
 def build_slowly(rank: int, workers: int) -> None:
-    with link_with("ab", "quickstart", "late_updates") as link:
+    with link_with("ab", "four_bits", "late_updates") as link:
         training = Training("ab")
         with patch.object(Search, "ready", []):
             rungs_of(training.step, link, STEPS)
         assert count(DIFFER, link) == 1
-        assert "quickstart" in rungs_of(training.step, link, 4)
+        assert "four_bits" in rungs_of(training.step, link, 4)
     assert rank or len(link.questions) == 1
 
 
@@ -132,9 +132,9 @@ def train_with_plan(rank: int, workers: int, up_to: str, *names: str) -> tuple[l
 
 @SLOW
 def test_only_a_run_that_wants_local_steps_measures_and_it_keeps_the_bits_of_its_plan(pool: Pool) -> None:
-    weights, heterogeneity = pool.run(train_with_plan, 2, "fastest", "quickstart", "late_updates")[0]
+    weights, heterogeneity = pool.run(train_with_plan, 2, "fastest", "four_bits", "late_updates")[0]
     assert heterogeneity is not None
-    for arguments in (("fastest", "quickstart"), ("late_embeddings", "quickstart", "late_updates")):
+    for arguments in (("fastest", "four_bits"), ("late_embeddings", "four_bits", "late_updates")):
         other_weights, heterogeneity = pool.run(train_with_plan, 2, *arguments)[0]
         assert heterogeneity is None
         loops.same(weights, other_weights)

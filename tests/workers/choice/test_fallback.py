@@ -75,17 +75,17 @@ AFTER_UPDATE = "runner.loop_checks.LoopChecks.after_update"
 @pytest.mark.parametrize(
     ("hosts", "spec", "function", "shards"),
     [
-        ("ab", "quickstart", BEFORE_FORWARD, 1),
+        ("ab", "four_bits", BEFORE_FORWARD, 1),
         ("ab", UPDATES, AFTER_UPDATE, 1),
-        pytest.param("abc", "quickstart", AFTER_BACKWARD, 1, marks=SLOW),
+        pytest.param("abc", "four_bits", AFTER_BACKWARD, 1, marks=SLOW),
         pytest.param("abc", "late_gradients", BEFORE_UPDATE, 1, marks=SLOW),
         pytest.param("ab", "late_gradients", "execution.result.BucketResult.show", 1, marks=SLOW),
         pytest.param("abc", ROUNDS, "exchange.transfers.TransferCache.send_bucket", 1, marks=SLOW),
-        pytest.param("aabb", "quickstart", BEFORE_FORWARD, 1, marks=SLOW),
+        pytest.param("aabb", "four_bits", BEFORE_FORWARD, 1, marks=SLOW),
         pytest.param("aabb", "late_gradients", AFTER_UPDATE, 1, marks=SLOW),
         pytest.param("aabb", UPDATES, "runner.host_processes.count_user_calls", 1, marks=SLOW),
         pytest.param("aabb", ROUNDS, BEFORE_UPDATE, 1, marks=SLOW),
-        pytest.param("aabb", "quickstart", AFTER_BACKWARD, 2, marks=SLOW),
+        pytest.param("aabb", "four_bits", AFTER_BACKWARD, 2, marks=SLOW),
         pytest.param("aabb", "late_gradients", BEFORE_FORWARD, 2, marks=SLOW),
         pytest.param("aabb", UPDATES, AFTER_UPDATE, 2, marks=SLOW),
         pytest.param("aabb", ROUNDS, BEFORE_FORWARD, 2, marks=SLOW),
@@ -136,11 +136,11 @@ def with_habit(rank: int, workers: int, hosts: str, spec: str, habit: str) -> st
 @pytest.mark.parametrize(
     ("hosts", "spec", "habit", "code"),
     [
-        ("ab", "quickstart", "uses_module_twice", "RX0611"),
-        pytest.param("ab", "quickstart", "changes_weights_alone", "RX0605", marks=SLOW),
+        ("ab", "four_bits", "uses_module_twice", "RX0611"),
+        pytest.param("ab", "four_bits", "changes_weights_alone", "RX0605", marks=SLOW),
         pytest.param("aabb", UPDATES, "changes_weights_alone", "RX0605", marks=SLOW),
         pytest.param("ab", "late_gradients", "sets_gradients", "RX0613", marks=SLOW),
-        pytest.param("abc", "quickstart", "loses_connections", "RX0603", marks=SLOW),
+        pytest.param("abc", "four_bits", "loses_connections", "RX0603", marks=SLOW),
     ],
 )
 def test_a_script_that_ddp_trains_is_not_ended(pool: Pool, hosts: str, spec: str, habit: str, code: str) -> None:
@@ -177,8 +177,8 @@ def with_closure(rank: int, workers: int, spec: str, function: str) -> None:
         (UPDATES, AFTER_BACKWARD),
         pytest.param(UPDATES, "runner.passes.Passes.pre_step", marks=SLOW),
         pytest.param(UPDATES, BEFORE_UPDATE, marks=SLOW),
-        pytest.param("quickstart", AFTER_BACKWARD, marks=SLOW),
-        pytest.param("quickstart", "runner.passes.Passes.hide", marks=SLOW),
+        pytest.param("four_bits", AFTER_BACKWARD, marks=SLOW),
+        pytest.param("four_bits", "runner.passes.Passes.hide", marks=SLOW),
     ],
 )
 def test_a_closure_runs_once_and_its_own_error_reaches_the_script(pool: Pool, spec: str, function: str) -> None:
@@ -187,7 +187,7 @@ def test_a_closure_runs_once_and_its_own_error_reaches_the_script(pool: Pool, sp
 
 def with_lost_worker(rank: int, workers: int) -> None:
     run = Run("ab")
-    fallback = Fallback(run.attach("quickstart"))
+    fallback = Fallback(run.attach("four_bits"))
     run.train(2)
     dist.barrier()
     if run.is_last:
@@ -204,7 +204,7 @@ def test_a_lost_worker_still_ends_the_run(pool: Pool) -> None:
 
 def ending_early(rank: int, workers: int) -> None:
     run = Run("ab")
-    worker = run.attach("quickstart")
+    worker = run.attach("four_bits")
     Fallback(worker)
     sets_gradients(run)
     assert cause_of_failure(worker)

@@ -73,11 +73,11 @@ BEFORE_FORWARD = "execution.plan_programs.PlanPrograms.pre_forward"
 @pytest.mark.parametrize(
     ("hosts", "name", "function", "options"),
     [
-        ("ab", "quickstart", "runner.passes.Passes.backward_done", {}),
+        ("ab", "four_bits", "runner.passes.Passes.backward_done", {}),
         pytest.param("ab", "late_gradients", "worker.resume.loaded_entry", {}, marks=SLOW),
         pytest.param("ab", "late_updates", BEFORE_FORWARD, {"is_compiled": True}, marks=SLOW),
         pytest.param("aabb", "late_updates", BEFORE_UPDATE, {}, marks=SLOW),
-        pytest.param("aabb", "quickstart", BEFORE_UPDATE, {"shards": 2}, marks=SLOW),
+        pytest.param("aabb", "four_bits", BEFORE_UPDATE, {"shards": 2}, marks=SLOW),
         pytest.param("aabb", "late_updates", BEFORE_FORWARD, {"shards": 2}, marks=SLOW),
     ],
 )
@@ -91,12 +91,12 @@ def test_the_run_goes_back_after_an_error_and_says_why(
 
 def with_failing_attach(rank: int, workers: int, function: str, shards: int) -> None:
     hosts = "a" * shards + "b" * shards
-    with simulated_link(hosts, SLOW_LINK, wanted=only("quickstart")) as link:
+    with simulated_link(hosts, SLOW_LINK, wanted=only("four_bits")) as link:
         run = WrappedRun(link, hosts, shards)
         for _ in range(12):
             run.step(function)
         run.check_end(TORCH)
-    assert rank or any(line.startswith("quickstart is ruled out") for line in link.lines), link.lines
+    assert rank or any(line.startswith("four_bits is ruled out") for line in link.lines), link.lines
     if shards == 1:
         plain = Run(hosts)
         plain.train(run.steps, torch.nn.parallel.DistributedDataParallel(plain.model))
@@ -116,16 +116,16 @@ def test_after_a_failed_attach_torch_goes_on(pool: Pool, function: str, shards: 
 
 
 def with_broken_switch(rank: int, workers: int) -> None:
-    with simulated_link("ab", SLOW_LINK, "fastest", wanted=only("quickstart")) as link:
+    with simulated_link("ab", SLOW_LINK, "fastest", wanted=only("four_bits")) as link:
         run = WrappedRun(link, "ab")
         for _ in range(30):
             run.step()
         link.wait, link.wanted = 10 * SLOW_LINK, only("late_updates")
         for _ in range(60):
             run.step("runner.plan_runner.fit_state")
-        run.check_end(TORCH, "quickstart")
+        run.check_end(TORCH, "four_bits")
         assert run.wrapper.is_attached
-    line = "late_updates is ruled out, and the run goes on with quickstart"
+    line = "late_updates is ruled out, and the run goes on with four_bits"
     assert rank or any(line in each and "MemoryError" in each for each in link.lines), link.lines
 
 
@@ -135,12 +135,12 @@ def test_after_a_broken_switch_the_run_is_on_its_old_plan(pool: Pool) -> None:
 
 
 def with_new_optimizer(rank: int, workers: int) -> None:
-    with simulated_link("ab", SLOW_LINK, wanted=only("quickstart")) as link:
+    with simulated_link("ab", SLOW_LINK, wanted=only("four_bits")) as link:
         run = WrappedRun(link, "ab")
-        until(lambda: run.step() == "quickstart")
+        until(lambda: run.step() == "four_bits")
         run.optimizer = loops.sgd(run.model)
         until(lambda: run.step("setup.steps.make_reducer") == TORCH)
-        run.check_end(TORCH, "quickstart", TORCH)
+        run.check_end(TORCH, "four_bits", TORCH)
 
 
 @SLOW
@@ -151,7 +151,7 @@ def test_an_optimizer_that_the_plan_could_not_follow_becomes_equal_too(pool: Poo
 def with_compiled_autograd(rank: int, workers: int, shards: int) -> None:
     from torch._dynamo import compiled_autograd
 
-    with simulated_link("aabb" if shards > 1 else "ab", SLOW_LINK, wanted=only("quickstart")) as link:
+    with simulated_link("aabb" if shards > 1 else "ab", SLOW_LINK, wanted=only("four_bits")) as link:
         run = WrappedRun(link, "aabb" if shards > 1 else "ab", shards)
         if shards == 1:  # So RX0610 ends no run that DDP would have trained.
             with (
@@ -160,7 +160,7 @@ def with_compiled_autograd(rank: int, workers: int, shards: int) -> None:
             ):
                 run.step()
             return
-        until(lambda: run.step() == "quickstart")
+        until(lambda: run.step() == "four_bits")
         with compiled_autograd._enable(lambda graph: graph):
             for _ in range(4):
                 run.step()

@@ -64,8 +64,8 @@ def with_two_models(rank: int, workers: int, loop: str, name: str) -> None:
 @pytest.mark.parametrize(
     ("loop", "name"),
     [
-        pytest.param("shared optimizer", "quickstart", marks=SLOW),
-        ("gan", "quickstart"),
+        pytest.param("shared optimizer", "four_bits", marks=SLOW),
+        ("gan", "four_bits"),
         pytest.param("shared optimizer", "late_updates", marks=SLOW),
         pytest.param("gan", "late_gradients", marks=SLOW),
     ],
@@ -78,7 +78,7 @@ def with_later_model(rank: int, workers: int, case: str) -> None:
     with simulated_link("ab", SLOW_LINK) as link:
         first = wrapped()
         of_first = loops.sgd(first)
-        assert train(first, of_first, link, STEPS)[-1] == "quickstart"
+        assert train(first, of_first, link, STEPS)[-1] == "four_bits"
         second = wrapped(first.module if case == "same module" else None)
         of_second = of_first if case == "same module" else loops.sgd(second)
         if case == "dropped":
@@ -88,11 +88,11 @@ def with_later_model(rank: int, workers: int, case: str) -> None:
                 loops.step(first, of_first, rank, step)
             loops.step(second, of_second, rank, step)
             assert_equal_on_all_ranks(second.parameters())
-        assert rung_of(second) == "quickstart", link.lines
-        assert [plan.plan for plan in link.account().plans] == ["torch's DDP", "quickstart"] * 2
+        assert rung_of(second) == "four_bits", link.lines
+        assert [plan.plan for plan in link.account().plans] == ["torch's DDP", "four_bits"] * 2
         if first is not None:
             train(first, of_first, link, STEPS)
-            assert rung_of(first) == ("allreduce" if case == "same module" else "quickstart"), link.lines
+            assert rung_of(first) == ("allreduce" if case == "same module" else "four_bits"), link.lines
             assert count("since several wrappers train the same parameters", link) == (case == "same module")
             assert_equal_on_all_ranks(first.parameters())
 
@@ -119,7 +119,7 @@ def with_odd_rank(rank: int, workers: int, case: str, odd_rank: int) -> list[str
                 model.train()
 
         rungs = rungs_of(make_step, link, STEPS)
-    assert in_order(rungs) == ["allreduce", "quickstart"], link.lines
+    assert in_order(rungs) == ["allreduce", "four_bits"], link.lines
     assert count("the optimizer states of the ranks differ", link) == (case == "skips" and odd_rank >= 0)
     assert_equal_on_all_ranks(model.parameters())
     return rungs
@@ -149,8 +149,8 @@ def with_pause(rank: int, workers: int, first_pause: int) -> None:
             of_second.step()
             if not first_pause <= step < first_pause + 2 * STEPS:
                 of_first.step()
-            assert step != first_pause + 2 * STEPS - 1 or rung_of(second) == "quickstart", link.lines
-        assert rung_of(first) == rung_of(second) == "quickstart", link.lines
+            assert step != first_pause + 2 * STEPS - 1 or rung_of(second) == "four_bits", link.lines
+        assert rung_of(first) == rung_of(second) == "four_bits", link.lines
         assert not count("goes back", link) and not count("ruled out", link), link.lines
     assert_equal_on_all_ranks([*first.parameters(), *second.parameters()])
 
@@ -162,7 +162,7 @@ def test_an_optimizer_that_pauses_does_not_stop_the_choice(pool: Pool, first_pau
 
 
 def with_copies(rank: int, workers: int, wait: float) -> None:
-    with simulated_link("ab", wait, "fastest", wanted=only("quickstart")) as link:
+    with simulated_link("ab", wait, "fastest", wanted=only("four_bits")) as link:
         model = wrapped()
         optimizer = loops.sgd(model)
         train(model, optimizer, link, STEPS)
@@ -222,12 +222,12 @@ def test_a_script_with_join_switches_between_two_blocks_and_only_within_the_defa
 
 
 def with_error_in_join(rank: int, workers: int, function: str, failing: int, first_error: int) -> None:
-    with simulated_link("abc"[:workers], SLOW_LINK, wanted=only("quickstart")) as link:
+    with simulated_link("abc"[:workers], SLOW_LINK, wanted=only("four_bits")) as link:
         model = relaxc.DistributedDataParallel(nn.Sequential(loops.mlp(), nn.BatchNorm1d(3)))
         optimizer = loops.sgd(model)
         train(model, optimizer, link, STEPS)
         with model.join():  # The ranks now have counted different numbers of steps.
-            assert set(train(model, optimizer, link, 5 - rank)) == {"quickstart"}
+            assert set(train(model, optimizer, link, 5 - rank)) == {"four_bits"}
         error = patch(f"relaxc.training.runner.{function}", side_effect=MemoryError("no room"))
         with ExitStack() as stack, model.join():
             for step in range(2 + 4 * rank):
@@ -260,7 +260,7 @@ def test_after_an_error_within_join_torch_serves_the_rest_of_the_block(
 
 def with_idle_rank(rank: int, workers: int, case: str) -> tuple[list[torch.Tensor], float]:
     """End with a block in which rank 0 has no batch. Return the weights and the rate that all ranks must get."""
-    with simulated_link("ab", SLOW_LINK, wanted=only("quickstart")) as link:
+    with simulated_link("ab", SLOW_LINK, wanted=only("four_bits")) as link:
         model = wrapped(nn.Sequential(loops.mlp(), nn.BatchNorm1d(3)))
         optimizer = loops.sgd(model)
         train(model, optimizer, link, STEPS)

@@ -80,7 +80,7 @@ def go_down(rank: int, workers: int, hosts: str, specs: list[str], shards: int) 
     ("hosts", "specs", "shards"),
     [
         ("abc", TWO_PLANS, 1),
-        pytest.param("abc", ["bf16", "quickstart", "late_gradients", UPDATES, SIGNS, EXACT_UPDATES], 1, marks=SLOW),
+        pytest.param("abc", ["bf16", "four_bits", "late_gradients", UPDATES, SIGNS, EXACT_UPDATES], 1, marks=SLOW),
         pytest.param("abc", [SIGNS, *ROUNDS, EXACT_UPDATES], 1, marks=SLOW),
         pytest.param("aabbcc", ["late_gradients", UPDATES, EXACT_UPDATES], 1, marks=SLOW),
         pytest.param("aabb", ["late_gradients", UPDATES, EXACT_UPDATES], 2, marks=SLOW),

@@ -148,7 +148,7 @@ def with_habit(rank: int, workers: int, case: str, name: str, habit: ScriptHabit
         pytest.param("targets", "late_updates", ScriptHabit.PASS_WITHOUT_GRADIENTS, marks=SLOW),
         pytest.param("evaluations", "late_updates", None, marks=SLOW),
         pytest.param("closure", "late_gradients", None, marks=SLOW),
-        pytest.param("zero", "quickstart", None, marks=SLOW),
+        pytest.param("zero", "four_bits", None, marks=SLOW),
     ],
 )
 def test_a_script_gets_only_plans_that_suit_its_habits(pool: Pool, case: str, name: str, habit: Any) -> None:
@@ -227,11 +227,11 @@ def test_a_plan_must_fit_into_the_memory_of_each_worker(pool: Pool) -> None:
 
 def with_refused_rung(rank: int, workers: int, cause: str) -> list[str]:
     errors = {"late_updates": "no space left"} if rank and cause == "build" else {}
-    with simulated_link("ab", 10.0, "fastest", wanted=only("quickstart", "late_updates"), build_errors=errors) as link:
+    with simulated_link("ab", 10.0, "fastest", wanted=only("four_bits", "late_updates"), build_errors=errors) as link:
         model = relaxc.DistributedDataParallel(loops.mlp())
         trained = model.module[2:] if cause == "attach" else model
         rungs = train(model, loops.sgd(trained), link, 24)
-    assert in_order(rungs) == ["allreduce", "quickstart"], link.lines
+    assert in_order(rungs) == ["allreduce", "four_bits"], link.lines
     return link.lines
 
 
@@ -268,18 +268,18 @@ def with_limit(rank: int, workers: int, option: str | None, arguments: list[str 
     assert in_order(rungs) == in_order(["allreduce", last]), link.lines
     assert count("different values of --up-to", link) == (arguments[0] != arguments[1])
     assert count("` allows a faster plan", link) == 1, link.lines
-    if last == "quickstart":
-        assert count("the run switches to quickstart for a trial: gradients are sent in 4 bits.", link) == 1
-        assert count("`--spec quickstart` repeats this choice", link) == 1
+    if last == "four_bits":
+        assert count("the run switches to four_bits for a trial: gradients are sent in 4 bits.", link) == 1
+        assert count("`--spec four_bits` repeats this choice", link) == 1
 
 
 @pytest.mark.parametrize(
     ("option", "arguments", "last"),
     [
-        (None, [None, None], "quickstart"),
+        (None, [None, None], "four_bits"),
         pytest.param("allreduce", ["fastest", "fastest"], "allreduce", marks=SLOW),
         pytest.param("fastest", ["bf16", "bf16"], "bf16", marks=SLOW),
-        pytest.param(None, [None, "late_updates"], "quickstart", marks=SLOW),
+        pytest.param(None, [None, "late_updates"], "four_bits", marks=SLOW),
         pytest.param(None, ["fastest", "bf16"], "bf16", marks=SLOW),
     ],
 )

@@ -49,7 +49,7 @@ def with_steps_in_forward(rank: int, workers: int) -> None:
             model.require_backward_grad_sync = True
             model(model, loops.batch(rank, step))
 
-        assert in_order(rungs_of(make_step, link, STEPS)) == ["allreduce", "quickstart"], link.lines
+        assert in_order(rungs_of(make_step, link, STEPS)) == ["allreduce", "four_bits"], link.lines
         assert link.account().steps == STEPS
         assert link.account().torch_bytes == STEPS * sum(weight.nbytes for weight in model.parameters())
     assert_equal_on_all_ranks(model.parameters())
@@ -75,7 +75,7 @@ def with_odd_rank(rank: int, workers: int, case: str) -> list[str]:
                 model.train(step % 3 == 2)
 
         rungs = rungs_of(make_step, link, STEPS)
-    assert in_order(rungs) == ["allreduce", "quickstart"], link.lines
+    assert in_order(rungs) == ["allreduce", "four_bits"], link.lines
     return rungs
 
 
@@ -203,7 +203,7 @@ class Experts(nn.Module):
 def with_experts(rank: int, workers: int) -> None:
     with simulated_link("ab", SLOW_LINK) as link:
         model = relaxc.DistributedDataParallel(Experts(), find_unused_parameters=True)
-        assert in_order(train(model, loops.sgd(model), link, STEPS)) == ["allreduce", "quickstart"], link.lines
+        assert in_order(train(model, loops.sgd(model), link, STEPS)) == ["allreduce", "four_bits"], link.lines
     assert_equal_on_all_ranks(model.parameters())
 
 

@@ -51,7 +51,7 @@ def resume(rank: int, workers: int, hosts: str, way: str, folder: Path) -> tuple
 @pytest.mark.parametrize(
     ("hosts", "name", "way"),
     [
-        ("ab", "quickstart", "each rank"),
+        ("ab", "four_bits", "each rank"),
         pytest.param("aabb", "late_updates", "each rank", marks=SLOW),
         pytest.param("aabb", "late_updates", "rank 0", marks=SLOW),
         pytest.param("ab", "late_updates", "after attach", marks=SLOW),

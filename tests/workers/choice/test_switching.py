@@ -97,8 +97,8 @@ def leave_equal_gradients(rank: int, workers: int, hosts: str, spec: str, shards
     ("hosts", "spec", "shards"),
     [
         ("ab", "late_gradients", 1),
-        pytest.param("aabb", "quickstart", 1, marks=SLOW),
-        pytest.param("aabb", "quickstart", 2, marks=SLOW),
+        pytest.param("aabb", "four_bits", 1, marks=SLOW),
+        pytest.param("aabb", "four_bits", 2, marks=SLOW),
     ],
 )
 def test_leaving_a_plan_with_equal_gradients_changes_nothing(pool: Pool, hosts: str, spec: str, shards: int) -> None:
@@ -144,7 +144,7 @@ def broken_switch(rank: int, workers: int, hosts: str, old: str, function: str, 
         pytest.param("abc", UPDATES, "runner.plan_runner.take_finished", 1, marks=SLOW),
         pytest.param("ab", UPDATES, "worker.hooks._register_step_hooks", 1, marks=SLOW),
         pytest.param("ab", "late_gradients", "runner.plan_runner.PlanRunner.start", 1, marks=SLOW),
-        pytest.param("aabb", "quickstart", "runner.plan_runner.load_state", 1, marks=SLOW),
+        pytest.param("aabb", "four_bits", "runner.plan_runner.load_state", 1, marks=SLOW),
         pytest.param("aabb", UPDATES, "runner.plan_runner.PlanRunner.drain", 1, marks=SLOW),
         pytest.param("aabb", UPDATES, "runner.plan_runner.PlanRunner.drain", 2, marks=SLOW),
         pytest.param("aabb", UPDATES, "runner.plan_runner.fit_state", 2, marks=SLOW),
@@ -207,7 +207,7 @@ def failed_attach(rank: int, workers: int, hosts: str, spec: str, functions: lis
     [
         ("ab", UPDATES, ATTACH_STEPS[-3:], 1),
         pytest.param("aabb", UPDATES, [*ATTACH_STEPS, "setup.hosts.make_groups"], 1, marks=SLOW),
-        pytest.param("aabb", "quickstart", ATTACH_STEPS, 2, marks=SLOW),
+        pytest.param("aabb", "four_bits", ATTACH_STEPS, 2, marks=SLOW),
     ],
 )
 def test_an_attach_that_fails_on_one_worker_fails_on_all(

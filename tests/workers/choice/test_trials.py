@@ -87,10 +87,10 @@ def with_slow_plan(rank: int, workers: int, name: str, options: dict[str, Any], 
 @pytest.mark.parametrize(
     ("name", "options", "hook"),
     [
-        ("quickstart", {}, "fp16"),
+        ("four_bits", {}, "fp16"),
         ("late_updates", {}, "none"),
-        pytest.param("quickstart", {"static_graph": True}, "built-in", marks=SLOW),
-        pytest.param("quickstart", {"gradient_as_bucket_view": True}, "PowerSGD", marks=SLOW),
+        pytest.param("four_bits", {"static_graph": True}, "built-in", marks=SLOW),
+        pytest.param("four_bits", {"gradient_as_bucket_view": True}, "PowerSGD", marks=SLOW),
         pytest.param("late_gradients", {"find_unused_parameters": True}, "none", marks=SLOW),
         pytest.param("late_signs", {}, "none", marks=SLOW),
     ],
@@ -123,11 +123,11 @@ def unchanged(model: nn.Module) -> Any:
 @pytest.mark.parametrize(
     ("hosts", "name", "wrap"),
     [
-        ("ab", "quickstart", unchanged),
-        pytest.param("aabb", "quickstart", unchanged, marks=SLOW),
+        ("ab", "four_bits", unchanged),
+        pytest.param("aabb", "four_bits", unchanged, marks=SLOW),
         pytest.param("aabb", "late_updates", unchanged, marks=SLOW),
         pytest.param("ab", "late_updates", compiled, marks=SLOW),
-        pytest.param("aa", "quickstart", unchanged, marks=SLOW),
+        pytest.param("aa", "four_bits", unchanged, marks=SLOW),
     ],
 )
 def test_the_run_follows_a_link_that_falls_and_recovers(pool: Pool, hosts: str, name: str, wrap: Any) -> None:
@@ -138,7 +138,7 @@ def test_the_run_follows_a_link_that_falls_and_recovers(pool: Pool, hosts: str, 
     assert plan.torch_step_seconds == pytest.approx(COMPUTING + SLOW_LINK)
     assert before.predicted_step_seconds is None and 0 < plan.predicted_step_seconds < plan.torch_step_seconds
     assert account.saved_seconds > plan.steps * SLOW_LINK / 2
-    assert ("probably higher than with DDP" in describe(account)[-1]) == (name != "quickstart")
+    assert ("probably higher than with DDP" in describe(account)[-1]) == (name != "four_bits")
 
 
 def with_shards(rank: int, workers: int, name: str, waits: list[float]) -> None:
@@ -160,11 +160,11 @@ def with_shards(rank: int, workers: int, name: str, waits: list[float]) -> None:
 
 @SLOW
 def test_where_no_plan_pays_a_sharded_run_has_the_bits_of_fsdp(pool: Pool) -> None:
-    pool.run(with_shards, 4, "quickstart", [FAST_LINK])
+    pool.run(with_shards, 4, "four_bits", [FAST_LINK])
 
 
 @SLOW
-@pytest.mark.parametrize("name", ["quickstart", "late_updates"])
+@pytest.mark.parametrize("name", ["four_bits", "late_updates"])
 def test_a_run_with_two_shards_follows_a_link_that_falls_and_recovers(pool: Pool, name: str) -> None:
     pool.run(with_shards, 4, name, [FAST_LINK, SLOW_LINK, FAST_LINK])
 
@@ -173,7 +173,7 @@ def on_one_machine(rank: int, workers: int) -> None:
     with simulated_link("aa", 10 * SLOW_LINK, "fastest") as link:
         model = relaxc.DistributedDataParallel(loops.mlp())
         rungs = train(model, loops.sgd(model), link, 40)
-    assert in_order(rungs) == ["allreduce", "quickstart"], link.lines
+    assert in_order(rungs) == ["allreduce", "four_bits"], link.lines
     assert count("on this machine's own link", link) and not count("--up-to", link) and not count("alone", link)
 
 

@@ -44,7 +44,7 @@ LIBRARY = [
     "majority_vote",
     "natural",
     "qsgd",
-    "quickstart",
+    "four_bits",
     "terngrad",
 ]
 """Specs that exchange gradients only."""
@@ -145,7 +145,7 @@ def interpreted(spec: str, workers: int) -> tuple[list[list[list[Any]]], Interpr
 @pytest.mark.parametrize(
     ("name", "workers"),
     pairs(
-        [*some_of(LIBRARY, "quickstart", "bf16"), *dict.fromkeys([*one_in(9, list(VARIANTS)), "fading"])],
+        [*some_of(LIBRARY, "four_bits", "bf16"), *dict.fromkeys([*one_in(9, list(VARIANTS)), "fading"])],
         worker_counts()[::-1],
     ),
 )

@@ -50,7 +50,7 @@ def train(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("spec", ["quickstart", "moniqua"])
+@pytest.mark.parametrize("spec", ["four_bits", "moniqua"])
 def test_buckets_pieces_and_the_window_change_no_bit(pool: Pool, spec: str) -> None:
     weights = pool.run(train, 4, spec, {}, 0.0)
     for latency in (0.0, 2e-5, 0.025):
@@ -61,7 +61,7 @@ def test_the_bits_of_uncompressed_vectors_do_not_depend_on_the_size_of_their_buc
     """The vectors have 1.2 MB together. They are in one bucket, or each in its own."""
     shapes = {"a": (150_000,), "b": (150_000,), "matrix": (4, 4)}
     together, apart = (
-        pool.run(train, 3, "quickstart", {"first_bucket_bytes": size, "bucket_bytes": size}, 0.0, shapes)
+        pool.run(train, 3, "four_bits", {"first_bucket_bytes": size, "bucket_bytes": size}, 0.0, shapes)
         for size in (1 << 22, 1)
     )
     assert [one == other for one, other in zip(together[0], apart[0], strict=True)] == [True] * 3

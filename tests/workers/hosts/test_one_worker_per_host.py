@@ -71,7 +71,7 @@ def shared_and_alone(rank: int, workers: int, spec: str, hosts: str, width: int 
 @pytest.mark.parametrize(
     ("spec", "hosts"),
     [
-        ("late_updates", "aabb"), ("quickstart", "abaab"), (FAMILIES["diloco"], "abab"),
+        ("late_updates", "aabb"), ("four_bits", "abaab"), (FAMILIES["diloco"], "abab"),
         pytest.param("late_updates", "aaabb", marks=slow), pytest.param("late_signs", "aab", marks=slow),
         pytest.param("late_gradients", "aaabb", marks=slow), pytest.param("bf16", "aabb", marks=slow),
         pytest.param(loops.EXACT, "aaabb", marks=slow), pytest.param(loops.EXACT, "aabbcc", marks=slow),
@@ -95,7 +95,7 @@ def test_a_host_has_the_bits_and_the_bytes_of_one_worker(pool: Pool, spec: str, 
 
 @slow
 def test_a_model_with_several_buckets(pool: Pool) -> None:
-    answers = pool.run(shared_and_alone, 4, "quickstart", "aabb", 70_000)
+    answers = pool.run(shared_and_alone, 4, "four_bits", "aabb", 70_000)
     assert all(shared["weights"] == answers[0][1]["weights"] for shared, _ in answers)
 
 

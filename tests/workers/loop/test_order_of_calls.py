@@ -53,11 +53,11 @@ def assert_follows_table(heading: str, calls: list[Call]) -> None:
 
 
 def calls_of_the_default(rank: int, _workers: int) -> list[list[Call]]:
-    with simulated_link("ab", SLOW_LINK, wanted=only("quickstart")) as link:
+    with simulated_link("ab", SLOW_LINK, wanted=only("four_bits")) as link:
         # The planner and the compiler are slow under a profiler, so an earlier run fills their caches.
         train(model := relaxc.DistributedDataParallel(loops.mlp()), loops.sgd(model), link, 8)
         model.detach()
-    with simulated_link("ab", SLOW_LINK, wanted=only("quickstart")):
+    with simulated_link("ab", SLOW_LINK, wanted=only("four_bits")):
         return calls_of_steps(relaxc.DistributedDataParallel(loops.mlp()), rank, 24)
 
 
@@ -65,7 +65,7 @@ def test_the_default_makes_the_calls_of_the_architecture_page(pool: Pool) -> Non
     for steps in pool.run(calls_of_the_default, 2):
         assert_follows_table("Rung 0", steps[1])
         assert_follows_table("The switch", [call for step in steps for call in step])
-        assert_follows_table("A step of `quickstart`", steps[-1])
+        assert_follows_table("A step of `four_bits`", steps[-1])
 
 
 def calls_of_late_updates(rank: int, _workers: int) -> list[list[Call]]:

@@ -47,7 +47,7 @@ def train(mesh: DeviceMesh, spec: str | None, backend: str) -> list[torch.Tensor
 def compare_with_hsdp(_rank: int, _workers: int, backend: str) -> None:
     mesh = sharded.make_mesh()
     loops.same(train(mesh, "relax gradients", backend), train(mesh, None, backend))
-    assert all(bool(weight.isfinite().all()) for weight in train(mesh, "quickstart", backend))
+    assert all(bool(weight.isfinite().all()) for weight in train(mesh, "four_bits", backend))
 
 
 @pytest.mark.slow

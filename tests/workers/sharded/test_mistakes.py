@@ -48,7 +48,7 @@ def shard_after_attach(mesh: DeviceMesh) -> None:
 
 
 def compile_with_sample(mesh: DeviceMesh) -> None:
-    relaxc.compile("quickstart", model=sharded_net(mesh), sample=(torch.zeros(1, 6),))
+    relaxc.compile("four_bits", model=sharded_net(mesh), sample=(torch.zeros(1, 6),))
 
 
 def optimizer_of_gathered_weights(mesh: DeviceMesh) -> None:

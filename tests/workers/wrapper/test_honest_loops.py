@@ -72,7 +72,7 @@ def run_loop(rank: int, workers: int, loop: Callable[..., None], spec: str) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("spec", ["quickstart", LOCAL])
+@pytest.mark.parametrize("spec", ["four_bits", LOCAL])
 @pytest.mark.parametrize(
     "loop",
     [
@@ -118,7 +118,7 @@ def call_after_the_end(rank: int, _workers: int, spec: str) -> None:
     model.detach()
 
 
-@pytest.mark.parametrize("spec", ["quickstart", LOCAL])
+@pytest.mark.parametrize("spec", ["four_bits", LOCAL])
 def test_the_model_can_be_called_without_a_process_group(pool: Pool, spec: str) -> None:
     pool.run(call_after_the_end, 2, spec)
 
@@ -126,7 +126,7 @@ def test_the_model_can_be_called_without_a_process_group(pool: Pool, spec: str) 
 def bytes_with_a_mask(rank: int, _workers: int) -> float:
     module = loops.mlp()
     module.register_buffer("mask", torch.ones(100_000, dtype=torch.uint8))
-    train(model := wrap(module, "quickstart"), loops.sgd(model), rank, 4)
+    train(model := wrap(module, "four_bits"), loops.sgd(model), rank, 4)
     sent = model.relaxed.stats()["bytes_sent"]
     model.detach()
     return sent // 100_000
@@ -139,7 +139,7 @@ def test_the_broadcasts_of_buffers_are_counted(pool: Pool) -> None:
 def bytes_before_attach(rank: int, workers: int) -> int:
     """Return the bytes that were sent before attach, in units of the model's size."""
     torch.manual_seed(rank)
-    model = relaxc.DistributedDataParallel(nn.Linear(500, 500, bias=False), spec="quickstart")
+    model = relaxc.DistributedDataParallel(nn.Linear(500, 500, bias=False), spec="four_bits")
     with warned("full precision") if rank == 0 else nullcontext():
         model(torch.ones(500)).sum().backward()
     sent = model.attach(loops.sgd(model)).stats()["bytes_sent"]

@@ -369,7 +369,7 @@ def compare_updates(rank: int, workers: int, spec: str, loop: Loop) -> None:
 ROUNDS = "relax with late_rounds { period = 2, late = 1, momentum = 0, rate = 1 }"
 """A rising momentum would give each round another length."""
 LOCAL = ["late_updates", ROUNDS]
-RECOMMENDED = ["quickstart", "late_gradients", *LOCAL]
+RECOMMENDED = ["four_bits", "late_gradients", *LOCAL]
 
 
 @pytest.mark.parametrize(("number", "spec"), list(enumerate(RECOMMENDED)))

@@ -22,7 +22,7 @@ import relaxc
 
 LOCAL = "relax with local_sgd { period = 3 }"
 DILOCO = "relax with diloco { period = 3 }"
-SYNCHRONOUS = ["allreduce", "quickstart", "late_gradients", LOCAL, DILOCO, "dpsgd"]
+SYNCHRONOUS = ["allreduce", "four_bits", "late_gradients", LOCAL, DILOCO, "dpsgd"]
 
 
 def wrap(model: nn.Module, spec: str, **arguments: Any) -> relaxc.DistributedDataParallel:
@@ -117,7 +117,7 @@ def older_optimizer_first(rank: int, _workers: int, spec: str) -> None:
 
 
 def test_two_optimizers_that_exist_from_the_start_may_take_turns(pool: Pool) -> None:
-    pool.run(older_optimizer_first, 2, "quickstart")
+    pool.run(older_optimizer_first, 2, "four_bits")
 
 
 def flag_with_attach(rank: int, _workers: int, spec: str) -> None:
@@ -130,7 +130,7 @@ def flag_with_attach(rank: int, _workers: int, spec: str) -> None:
     loops.same(loops.weights(model), by_hand(spec, rank, 4))
 
 
-@pytest.mark.parametrize("spec", ["quickstart", "late_gradients", DILOCO])
+@pytest.mark.parametrize("spec", ["four_bits", "late_gradients", DILOCO])
 def test_attach_obeys_the_flag_of_ddp(pool: Pool, spec: str) -> None:
     pool.run(flag_with_attach, 2, spec)
 
@@ -154,7 +154,7 @@ def with_closure(rank: int, _workers: int, spec: str) -> None:
     loops.same(loops.weights(model), by_hand(spec, rank, 4))
 
 
-@pytest.mark.parametrize("spec", ["quickstart", DILOCO])
+@pytest.mark.parametrize("spec", ["four_bits", DILOCO])
 def test_the_first_forward_pass_may_be_in_the_closure_of_a_step(pool: Pool, spec: str) -> None:
     pool.run(with_closure, 2, spec)
 
@@ -176,7 +176,7 @@ def with_scalers(rank: int, _workers: int, spec: str) -> None:
     loops.close(loops.weights(model), by_hand(spec, rank, 6))
 
 
-@pytest.mark.parametrize("spec", ["quickstart", "late_gradients"])
+@pytest.mark.parametrize("spec", ["four_bits", "late_gradients"])
 def test_residuals_follow_a_later_and_then_replaced_scaler(pool: Pool, spec: str) -> None:
     pool.run(with_scalers, 2, spec)
 
@@ -218,7 +218,7 @@ def test_parameters_that_are_added_to_the_optimizer_are_exchanged(pool: Pool) ->
 
 
 def frozen_at_first(rank: int, workers: int) -> None:
-    model = wrap(loops.mlp(), "quickstart")
+    model = wrap(loops.mlp(), "four_bits")
     optimizer = loops.sgd(model)
     for t in range(2):
         model.module[0].requires_grad_(t > 0)
@@ -234,7 +234,7 @@ def test_parameters_that_are_frozen_during_the_first_pass_are_exchanged_later(po
 def with_membership(rank: int, _workers: int) -> None:
     dist.destroy_process_group()
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    model = wrap(normalized(0), "quickstart", membership=relaxc.membership(f"127.0.0.1:{store.port}"))
+    model = wrap(normalized(0), "four_bits", membership=relaxc.membership(f"127.0.0.1:{store.port}"))
     optimizer = loops.sgd(model)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
     model.attach(state=[scheduler])
@@ -348,13 +348,13 @@ def test_uneven_inputs_give_the_weights_of_ddp(pool: Pool, joinable: bool, batch
 
 
 def copies(rank: int, _workers: int) -> None:
-    model = wrap(loops.mlp(), "quickstart")
+    model = wrap(loops.mlp(), "four_bits")
     train(model, torch.optim.SGD(model.parameters(), 0.0), rank, range(1))
     for other in (copy.deepcopy(model), pickle.loads(pickle.dumps(model))):
         assert not other.is_attached
         train(other, torch.optim.SGD(other.parameters(), 0.1), rank, range(2))
         other.detach()
-        loops.same(loops.weights(other), by_hand("quickstart", rank, 2))
+        loops.same(loops.weights(other), by_hand("four_bits", rank, 2))
     assert model.relaxed.stats()["iterations"] == 1
     model.detach()
 
@@ -366,7 +366,7 @@ def test_a_copy_trains_with_a_plan_of_its_own(pool: Pool) -> None:
 def wrap_again(rank: int, _workers: int) -> None:
     bare = loops.mlp()
     optimizer = torch.optim.SGD(bare.parameters(), 0.0)
-    train(wrap(bare, "quickstart"), optimizer, rank, range(1))
+    train(wrap(bare, "four_bits"), optimizer, rank, range(1))
     gc.collect()
     if rank == 0:
         loops.backward(bare, rank, 0)  # without the wrapper, this exchanges nothing
@@ -395,7 +395,7 @@ def compiled(rank: int, _workers: int, spec: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("spec", ["quickstart", DILOCO])
+@pytest.mark.parametrize("spec", ["four_bits", DILOCO])
 def test_torch_compile_around_the_wrapper_compiles_the_module(pool: Pool, spec: str) -> None:
     pool.run(compiled, 2, spec)
 
@@ -433,7 +433,7 @@ def advice(rank: int, _workers: int, spec: str) -> int:
     return sum("model.relaxed.consensus()" in line for line in lines)
 
 
-@pytest.mark.parametrize(("spec", "count"), [("quickstart", 0), (LOCAL, 1), (DILOCO, 0)])
+@pytest.mark.parametrize(("spec", "count"), [("four_bits", 0), (LOCAL, 1), (DILOCO, 0)])
 def test_rank_0_says_once_that_the_workers_have_no_common_model(pool: Pool, spec: str, count: int) -> None:
     assert pool.run(advice, 2, spec) == [count, 0]
 

@@ -42,7 +42,7 @@ def simulate(cores: int, *threads: list[Compute | SimulatedEvent]) -> Simulator:
     return simulator
 
 
-@pytest.mark.parametrize(("spec", "moved"), [("quickstart", 0), ("late_gradients", 24), ("late_rounds", 32)])
+@pytest.mark.parametrize(("spec", "moved"), [("four_bits", 0), ("late_gradients", 24), ("late_rounds", 32)])
 def test_each_step_pays_for_the_swap_of_the_result(spec: str, moved: int) -> None:
     processor = replace(FREE, kernel=LinearCost(0.0, 1e-9))
     found = predict(manifest_of(spec), profile_of([MILLION]), network_with(EACH), 2, processor, cores=9)
@@ -147,7 +147,7 @@ def test_an_encoded_exchange_takes_the_time_of_its_bytes() -> None:
 
 
 def test_the_simulator_sends_the_bytes_of_the_schedule() -> None:
-    forecast = Forecast(manifest_of("quickstart"), profile_of([MILLION, 100], ready=[2.0, 2.0]), 4)
+    forecast = Forecast(manifest_of("four_bits"), profile_of([MILLION, 100], ready=[2.0, 2.0]), 4)
     found = forecast.over(network_with(EACH), FREE)
     messages = sum(int(s.label.split()[0]) for s in found.spans if s.label.endswith("sent"))
     assert messages == sum(piece.sent for piece in forecast.schedule.pieces)

@@ -53,7 +53,7 @@ def test_all_words_of_a_place(text: str, expected: set[str]) -> None:
     ("text", "offered", "left_out"),
     [
         ("relax gradients { compress = 4b|", {"4bit", "lowrank", "none", *library.codecs()}, {"ring", "mean"}),
-        (OWN + "relax with |", {"mine", "diloco"}, {"quickstart"}),
+        (OWN + "relax with |", {"mine", "diloco"}, {"four_bits"}),
         ('relax gradients for "#" or |', {"ndim", "not"}, {"mean"}),
         ("algorithm a(p = 1) { state s = 0 |", {"step", "every", "weight", "s", "p"}, {"send", "x"}),
         ("algorithm a { grad = |", {"mean", "mix", "grad"}, {"dither", "step"}),
