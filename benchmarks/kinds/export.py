@@ -1,6 +1,6 @@
 """Writes the saved efficiencies of the rungs into the library and into the documents. It trains nothing.
 
-The library gets them in specs/rungs.json, from which `relaxc run` chooses, and in the comment of each rung's spec.
+The library gets them in specs/efficiency_by_task.json, and in the comment of each spec.
 """
 
 import argparse
@@ -14,28 +14,30 @@ from benchmarks.kinds.tasks import TASKS
 from benchmarks.publish import publish
 from benchmarks.quality.export import COMMENT, write_comment
 from relaxc.planner import ladder, measurements
-from relaxc.planner.measurements import DDP, WORKERS, RungTable
+from relaxc.planner.measurements import DDP, WORKERS, TaskTable
 from relaxc.resources import folder
 
 
-def table_of(saved: SavedRuns) -> RungTable:
-    """Return the content of specs/rungs.json. Each rung has the tasks on which it has run."""
+def table_of(saved: SavedRuns) -> TaskTable:
+    """Return the content of specs/efficiency_by_task.json. Each rung has the tasks on which it has run."""
     found = {spec: saved_efficiencies(saved, spec) for spec in ladder.shipped().specs if spec != DDP}
     rounded = {spec: {task: round(value, 2) for task, value in values.items()} for spec, values in found.items()}
     with_sites = tuple(task.name for task in TASKS.values() if task.has_sites)
-    return RungTable(with_sites, {spec: values for spec, values in rounded.items() if values})
+    return TaskTable(with_sites, {spec: values for spec, values in rounded.items() if values})
 
 
 def comment(spec: str) -> str:
-    """Return the line of a rung's comment with the efficiency that specs/rungs.json has."""
-    tasks = len(measurements.of_rungs().efficiencies[spec])
+    """Return the line of a rung's comment with the efficiency that specs/efficiency_by_task.json has."""
+    tasks = len(measurements.by_task().efficiencies[spec])
     return f"{COMMENT}{measurements.measured(spec)}, the median and range of {tasks} tasks with {WORKERS} workers."
 
 
 def export(saved: SavedRuns) -> None:
     table = table_of(saved)
-    (folder("specs") / "rungs.json").write_bytes(msgspec.json.format(msgspec.json.encode(asdict(table))) + b"\n")
-    measurements.of_rungs.cache_clear()
+    (folder("specs") / "efficiency_by_task.json").write_bytes(
+        msgspec.json.format(msgspec.json.encode(asdict(table))) + b"\n"
+    )
+    measurements.by_task.cache_clear()
     for spec in table.efficiencies:
         write_comment(spec, comment(spec))
 

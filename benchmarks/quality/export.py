@@ -6,7 +6,7 @@ import re
 from benchmarks.quality import suite
 from benchmarks.quality.efficiency import Outcomes, efficiency, table
 from benchmarks.quality.training import Run
-from relaxc.planner.measurements import of_rungs
+from relaxc.planner.measurements import by_task
 from relaxc.resources import folder
 
 COMMENT = "# Efficiency: "
@@ -21,7 +21,7 @@ def export(outcomes: Outcomes) -> None:
         f'{json.dumps(content, indent=1)[:-2]},\n "measurements": [\n{rows}\n ]\n}}\n'
     )
     for name, run in suite.library().items():
-        if run in outcomes and name not in of_rungs().efficiencies:
+        if run in outcomes and name not in by_task().efficiencies:
             write_comment(name, comment(name, run, efficiency(run, outcomes)))
 
 

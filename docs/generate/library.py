@@ -11,7 +11,7 @@ from docs.generate.families import Family, exchanges_of, family_of
 from docs.generate.spec_text import described, first_sentence
 from relaxc import pipeline
 from relaxc.planner import ladder
-from relaxc.planner.measurements import ALONE, Efficiency, Measurement, measured, of_rungs, shipped
+from relaxc.planner.measurements import ALONE, Efficiency, Measurement, by_task, measured, shipped
 from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
 from relaxc.resources import folder
 
@@ -68,7 +68,7 @@ class Entry:
     @property
     def figures(self) -> tuple[float, Efficiency] | None:
         """The share of DDP's bytes and the efficiency, or None if the spec was not measured."""
-        if self.name in of_rungs().efficiencies:
+        if self.name in by_task().efficiencies:
             return share_of_bytes(self.name), measured(self.name)
         return self.measured and (self.measured.bytes, Efficiency(*[self.measured.efficiency] * 3))
 

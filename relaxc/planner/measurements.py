@@ -1,7 +1,7 @@
 """Reads the measured efficiencies that come with the library, and finds the efficiencies of a spec.
 
 The efficiency of a plan is the number of steps that DistributedDataParallel needs for the same held-out loss, divided
-by the steps taken. specs/rungs.json has the rungs of the ladder on many kinds of training (`make bench-kinds`).
+by the steps taken. specs/efficiency_by_task.json has the main specs on many kinds of training (`make bench-kinds`).
 specs/efficiency.json has the other specs on three tasks (`make bench-quality`).
 """
 
@@ -43,13 +43,13 @@ class Efficiency(NamedTuple):
 
 
 @dataclass(frozen=True)
-class RungTable:
-    """The content of specs/rungs.json."""
+class TaskTable:
+    """The content of specs/efficiency_by_task.json."""
 
     tasks_with_sites: tuple[str, ...]
     """The tasks in which each worker has another kind of data."""
     efficiencies: dict[str, dict[str, float]]
-    """For the spec of each rung, its efficiency on each task."""
+    """For each spec, its efficiency on each task."""
 
 
 @dataclass(frozen=True)
@@ -101,9 +101,9 @@ def shipped() -> Table:
 
 
 @cache
-def of_rungs() -> RungTable:
-    """Read specs/rungs.json. Raises MissingResource if the installation lacks it."""
-    return msgspec.json.decode(_read("rungs.json"), type=RungTable)
+def by_task() -> TaskTable:
+    """Read specs/efficiency_by_task.json. Raises MissingResource if the installation lacks it."""
+    return msgspec.json.decode(_read("efficiency_by_task.json"), type=TaskTable)
 
 
 def _read(name: str) -> bytes:
@@ -119,9 +119,9 @@ def measured(name: str, has_sites: bool = False) -> Efficiency | None:
     With `has_sites`, it uses only the tasks in which each worker has another kind of data. A value above 1 counts as 1,
     so that noise in the measurements can't rank a plan above DDP.
     """
-    rungs, table = of_rungs(), shipped()
-    if name in rungs.efficiencies:
-        found = [(value, task in rungs.tasks_with_sites) for task, value in rungs.efficiencies[name].items()]
+    tasks, table = by_task(), shipped()
+    if name in tasks.efficiencies:
+        found = [(value, task in tasks.tasks_with_sites) for task, value in tasks.efficiencies[name].items()]
     else:
         found = [(table.relative_to_ddp(m), m.data == "divided") for m in table.of(name) if m.workers == WORKERS]
     values = [min(value, 1.0) for value, is_by_site in found if is_by_site or not has_sites]
@@ -132,7 +132,7 @@ def name_of(spec: Spec) -> str:
     """Return the measured spec with the same algorithms and arguments as `spec`, or "" if there is none."""
     table = shipped()
     others = sorted(dict.fromkeys(each.spec for each in table.measurements), key=lambda name: -len(table.of(name)))
-    names = [name for name in (*of_rungs().efficiencies, *others) if name not in (ALONE, ACCUMULATION)]
+    names = [name for name in (*by_task().efficiencies, *others) if name not in (ALONE, ACCUMULATION)]
     wanted = [(use.selector, _computation(use)) for use in spec.uses]
     return next((name for name in names if _computation_of(name) == wanted), "")
 

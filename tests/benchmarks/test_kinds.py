@@ -143,9 +143,9 @@ def test_each_bar_is_marked_as_reached_or_missed(trained: list[Run], tmp_path: P
 
 def test_the_library_ships_the_saved_efficiencies_of_the_rungs() -> None:
     advice = "run `python -m benchmarks.kinds.export`"
-    assert measurements.of_rungs() == export.table_of(SavedRuns(minutes=0)), advice
+    assert measurements.by_task() == export.table_of(SavedRuns(minutes=0)), advice
     for spec in ladder.shipped().specs[1:]:
-        assert spec in measurements.of_rungs().efficiencies, "run `make bench-kinds`"
+        assert spec in measurements.by_task().efficiencies, "run `make bench-kinds`"
         assert export.comment(spec) in measurements.source_of(spec).text.splitlines(), advice
 
 

@@ -15,7 +15,7 @@ from benchmarks.quality.targets import targets
 from benchmarks.quality.training import ALONE, Outcome, Run
 from relaxc import pipeline
 from relaxc.compiler.check.check import cautions_of
-from relaxc.planner.measurements import Table, of_rungs, shipped
+from relaxc.planner.measurements import Table, by_task, shipped
 from relaxc.resources import folder
 
 RUN = "run `make bench-quality` and commit what it writes"
@@ -41,7 +41,7 @@ def test_a_spec_states_its_efficiency_and_warns_if_one_worker_does_as_well(
     name: str, outcomes: dict[Run, Outcome]
 ) -> None:
     run, lines = suite.library()[name], (folder("specs") / f"{name}.relax").read_text().splitlines()
-    assert name in of_rungs().efficiencies or comment(name, run, efficiency(run, outcomes)) in lines, RUN
+    assert name in by_task().efficiencies or comment(name, run, efficiency(run, outcomes)) in lines, RUN
     assert len(lines) <= 50, "a spec must fit on one page"
     # The efficiency of an asynchronous spec depends on the link, which its comment names, and not on a setting.
     if not run.network and efficiency(run, outcomes) <= efficiency(Run(ALONE), outcomes):

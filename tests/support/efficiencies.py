@@ -11,7 +11,7 @@ import pytest
 
 from relaxc import background
 from relaxc.planner import ladder, measurements
-from relaxc.planner.measurements import RungTable
+from relaxc.planner.measurements import TaskTable
 
 FOUR_BITS = "relax gradients { compress = 4bit }"
 DELAYED = "relax gradients { delay = 1 }"
@@ -43,10 +43,10 @@ def invent(
 
     `with_sites` adds the efficiencies of some specs on a task with data by site.
     """
-    by_task = {spec: {str(n): v for n, v in enumerate(values)} for spec, values in {**BY_SPEC, **changed}.items()}
+    table = {spec: {str(n): v for n, v in enumerate(values)} for spec, values in {**BY_SPEC, **changed}.items()}
     for spec, value in with_sites.items():
-        by_task[spec][SITES] = value
-    monkeypatch.setattr(measurements, "of_rungs", lambda: RungTable((SITES,), by_task))
+        table[spec][SITES] = value
+    monkeypatch.setattr(measurements, "by_task", lambda: TaskTable((SITES,), table))
     monkeypatch.setattr(measurements, "shipped", lambda: measurements.Table({}, ()))
     known = {rung.spec: rung for rung in _LADDER.rungs}
     invented = tuple(known.get(spec, ladder.Rung(spec, spec, "something changes")) for spec in rungs)

@@ -97,7 +97,7 @@ def simulated_link(
         link.questions.append(question)
         spare = None if question.spare_memory is None else min(question.spare_memory, AMPLE_MEMORY)
         asked = msgspec.structs.replace(question, latency=50e-6, spare_memory=spare)
-        answer = _answer(msgspec.json.encode(asked), repr(measurements.of_rungs()))
+        answer = _answer(msgspec.json.encode(asked), repr(measurements.by_task()))
         kept = tuple(filter(link.wanted, answer.candidates))
         return SimpleNamespace(result=msgspec.structs.replace(answer, candidates=kept), error="")
 

@@ -36,7 +36,7 @@ DIFFER = "the workers' data differ"
 @contextmanager
 def link_with(hosts: str, *names: str, up_to: str = "fastest") -> Iterator[Link]:
     with simulated_link(hosts, WAIT, up_to, wanted=only(*names), measures_data=True) as link:
-        measurements.of_rungs().efficiencies["late_updates"][SITES] = WITH_SITES
+        measurements.by_task().efficiencies["late_updates"][SITES] = WITH_SITES
         yield link
 
 
