@@ -380,6 +380,7 @@ class BodyPlan(msgspec.Struct, frozen=True):
     result: ResultPlan | None = None
     replicated_states: tuple[str, ...] = ()
     only_averages_gradients: bool = False
+    weight_states: tuple[str, ...] = ()
 
     @property
     def has_replicated_gradient(self) -> bool:

@@ -62,6 +62,8 @@ class BodySummary:
     """The states that are always equal on all workers."""
     only_averages_gradients: bool = False
     """Whether the only assignment to `grad` is `grad = mean(grad, ...)`, which may be repeated on accumulated sums."""
+    weight_states: tuple[str, ...] = ()
+    """The states that begin as `weight`."""
 
     @property
     def consensus(self) -> bool:
@@ -86,6 +88,7 @@ def summarize(body: Body) -> BodySummary:
         result_plan(body),
         equal,
         _only_averages_gradients(body),
+        tuple(state.name for state in body.states if state.initial == Read("weight")),
     )
 
 

@@ -254,6 +254,7 @@ def _body(body: PathBody, facts: BodySummary, kernels: Kernels) -> BodyPlan:
         result=facts.result,
         replicated_states=facts.replicated_states,
         only_averages_gradients=facts.only_averages_gradients,
+        weight_states=facts.weight_states,
     )
 
 

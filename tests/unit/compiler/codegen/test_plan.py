@@ -37,6 +37,7 @@ class Known:
     result: None = None
     replicated_states: tuple[str, ...] = ()
     only_averages_gradients: bool = False
+    weight_states: tuple[str, ...] = ()
 
 
 def emitted(made: PathBody, parameters: list[Parameter] | None = None) -> PlanSources:
@@ -70,6 +71,14 @@ def test_manifests_can_be_read_again(name):
     assert msgspec.json.encode(plan) == msgspec.json.encode(made.manifest)
     functions = set(re.findall(r'extern "C" (?:RELAXRT_\w+ )?void (\w+)\(', made.kernels))
     assert {kernel.symbol for kernel in kernels_of(plan)} == functions
+
+
+def test_the_manifest_names_the_states_that_begin_as_the_weights():
+    typed = pipeline.to_checked(pipeline.to_spec(Source("spec", "relax updates { every = 4, delay = 1 }"), {}))
+    made = emit(typed.program, pipeline.to_paths(typed.program), typed.facts, "spec", F32)
+    (plan,) = made.manifest.bodies
+    assert plan.weight_states == ("start", "anchor")
+    assert "anchor" in plan.replicated_states and "start" not in plan.replicated_states
 
 
 def kernels_of(plan: manifest.Manifest) -> list[manifest.KernelPlan]:
