@@ -1,0 +1,150 @@
+"""The plans that a run without a spec chooses from, and the formula that picks one. It needs no torch and no compiler.
+
+The formula divides the bytes of a plan by the rate of the link, and subtracts the time that overlaps with computing.
+It only picks the plan to try: in a run, the measured steps of the trial decide.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from relaxc.planner.measurements import measured
+from relaxc.planner.profile.profile import BACKWARD_SHARE
+from relaxc.protocol.parameters import Parameter
+
+TOLERANCE = 0.03
+"""Two times that differ by at most this share count as equal."""
+MUCH_FASTER = 1.25
+"""Local steps are suggested if they reach a loss this many times as fast as the best other plan."""
+LAST_BYTES_SHARE = 1 / 3
+"""The share of an exchange that can't overlap with the backward pass, since its gradients are computed last."""
+LATENCIES = 4
+"""The one-way latencies that an exchange takes."""
+FASTEST_LINK = 400e9
+"""The highest rate that is inferred for a link, in bits per second."""
+
+
+class Candidate(NamedTuple):
+    """A spec of the library, with the bits that it sends for each element in an average exchange, including scales."""
+
+    spec: str
+    change: str
+    """How training with this spec differs from training with DDP, as words for the log."""
+    matrix_bits: float
+    vector_bits: float | None
+    """The bits for a parameter with fewer than two dimensions. None stands for the bits of its dtype."""
+    has_local_steps: bool = False
+    """Whether the spec exchanges once in a step, during the computing of the next step."""
+
+    def bytes_of(self, parameter: Parameter) -> float:
+        bits = self.matrix_bits if len(parameter.full_shape) > 1 else self.vector_bits
+        return parameter.bytes if bits is None else parameter.elements * bits / 8
+
+
+PRECISIONS = (
+    Candidate("four_bits", "gradients are sent in 4 bits", 4.5, None),
+    Candidate("three_bits", "gradients are sent in 3 bits", 3.5, 8.125),
+)
+"""The plans that a run may choose, from the finest to the coarsest. They only round gradients."""
+
+LOCAL_STEPS = (
+    Candidate("late_updates", "each worker steps alone, and the updates are averaged in 2 bits", 1.25, 1.25, True),
+    Candidate("late_signs", "each worker steps alone, and the updates are averaged in 1 bit", 0.254, 0.254, True),
+)
+"""The specs that the log may suggest. A run takes them only if the user names them."""
+
+
+class Estimate(NamedTuple):
+    """The formula's result for one plan. A `candidate` of None stands for torch's own exchange."""
+
+    candidate: Candidate | None
+    bytes: float
+    """The bytes that leave a host in a step."""
+    step: float
+    """The seconds of a step."""
+    efficiency: float
+    """The median of the measured efficiencies."""
+
+    @property
+    def time_to_loss(self) -> float:
+        """The seconds in which the plan learns as much as DDP does in one step."""
+        return self.step / self.efficiency
+
+
+@dataclass(frozen=True, kw_only=True)
+class Workload:
+    """A model, its step and its cluster.
+
+    Example:
+        >>> workload = Workload(parameters=parameters, torch_bytes=750e6, hosts=4, computing=0.5, rate=1e9)
+        >>> best([workload.estimate(each) for each in (None, *PRECISIONS)]).candidate.spec
+        'three_bits'
+    """
+
+    parameters: Sequence[Parameter]
+    """The parameters that one process exchanges."""
+    torch_bytes: float
+    """The bytes that leave a host in one exchange without a plan."""
+    hosts: int
+    """The hosts among which a gradient is averaged. On a single machine, the processes."""
+    computing: float
+    """The seconds of a step without its waits."""
+    shards: int = 1
+    """The processes of a host that exchange different shards over the same link."""
+    rate: float = FASTEST_LINK
+    """The bits per second of a host's link."""
+    latency: float = 0.0
+    """The one-way latency, in seconds."""
+    passes: float = 1.0
+    """The backward passes of a step."""
+    exchanges: float = 1.0
+    """The passes of a step outside of no_sync(). An exchange can overlap only with its own pass."""
+    overlaps: bool = True
+    """Whether an exchange begins during the backward pass. ZeRO's begins only afterwards."""
+
+    def exchange_bytes(self, candidate: Candidate | None) -> float:
+        """Return the bytes that leave a host in one exchange."""
+        if candidate is None:
+            return self.torch_bytes
+        return 2 * (self.hosts - 1) / self.hosts * self.shards * sum(map(candidate.bytes_of, self.parameters))
+
+    def estimate(self, candidate: Candidate | None) -> Estimate:
+        """Predict a step with `candidate`, or with torch's own exchange for None."""
+        sent = self.exchange_bytes(candidate)
+        link = 8 * sent / self.rate + LATENCIES * self.latency
+        if candidate is not None and candidate.has_local_steps:
+            return Estimate(candidate, sent, max(self.computing, link), efficiency_of(candidate))
+        waiting = max(link - self._overlap, LAST_BYTES_SHARE * link)
+        step = self.computing + self.exchanges * waiting
+        return Estimate(candidate, self.exchanges * sent, step, efficiency_of(candidate))
+
+    def with_measured_wait(self, sent: float, waiting: float) -> Workload:
+        """Return this workload with the rate at which exchanges of `sent` bytes make a step wait `waiting` seconds."""
+        of_exchange = waiting / self.exchanges
+        transfer = min(of_exchange + self._overlap, of_exchange / LAST_BYTES_SHARE) - LATENCIES * self.latency
+        return replace(self, rate=min(8 * sent / transfer, FASTEST_LINK) if transfer > 0 < sent else FASTEST_LINK)
+
+    @property
+    def _overlap(self) -> float:
+        return BACKWARD_SHARE * self.computing / self.passes if self.overlaps else 0.0
+
+
+def efficiency_of(candidate: Candidate | None) -> float:
+    """Return the median of a candidate's measured efficiencies. torch's own exchange has 1."""
+    efficiency = None if candidate is None else measured(candidate.spec)
+    return 1.0 if efficiency is None else efficiency.median
+
+
+def best(estimates: Iterable[Estimate]) -> Estimate:
+    """Return the first estimate whose time to a loss comes within TOLERANCE of the shortest time."""
+    estimates = list(estimates)
+    longest = (1 + TOLERANCE) * min(each.time_to_loss for each in estimates)
+    return next(each for each in estimates if each.time_to_loss <= longest)
+
+
+def much_faster_local_steps(workload: Workload, time_to_loss: float) -> Estimate | None:
+    """Return the best spec with local steps, if its time to a loss is much shorter than `time_to_loss`."""
+    local = best(map(workload.estimate, LOCAL_STEPS))
+    return local if MUCH_FASTER * local.time_to_loss <= time_to_loss else None
