@@ -51,13 +51,15 @@ class Plan:
     """A plan that `relaxc.compile` or `relaxc.load` returned.
 
     `library` is the file with its compiled kernels for a CPU, and `runtime` is a binary of the C++ runtime that the
-    plan carries. Both may be None. `folder` has the plan's files.
+    plan carries. Both may be None. `folder` has the plan's files. `is_chosen` is True for a plan that a run without a
+    spec has chosen.
     """
 
     manifest: Manifest
     library: Path | None
     runtime: Path | None = None
     folder: Path | None = None
+    is_chosen: bool = False
 
     def attach(
         self,
@@ -148,6 +150,7 @@ class Plan:
             offload=offload,
             worker_per=worker_per,
             bandwidth=rate,
+            is_chosen=self.is_chosen,
         )
         check_transport(transport, options.is_fault_tolerant)
         if group is not None and membership is not None:
@@ -166,7 +169,7 @@ class Plan:
         else:
             check_member(membership, model)
             worker = attach_member(self._check_model(early_error, training, options), options, membership)
-        _log_attach(worker.runner)
+        _log_attach(worker.runner, self.is_chosen)
         return AttachedPlan(worker)
 
     def _check_model(
@@ -231,7 +234,7 @@ def _undone_after_error(model: nn.Module, group: dist.ProcessGroup | None) -> It
         undo.pop_all()
 
 
-def _log_attach(runner: PlanRunner) -> None:
+def _log_attach(runner: PlanRunner, is_chosen: bool) -> None:
     rank = runner.connection.groups.rank
     writes_log = is_first_process(rank, runner.checked.parameters)
     if writes_log:
@@ -239,7 +242,7 @@ def _log_attach(runner: PlanRunner) -> None:
             advise(message)
     if runner.checked.kernels.warning:
         advise(f"rank {rank}: {runner.checked.kernels.warning}")
-    if writes_log:
+    if writes_log and not is_chosen:  # The choice logs its own switch.
         logger.info(summary(runner.scheduled, runner.connection.transport))
         if runner.scheduled.manifest.trace is not None:
             logger.info("%s", runner.scheduled.manifest.trace)

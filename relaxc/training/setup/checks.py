@@ -57,6 +57,8 @@ class AttachOptions:
     bandwidth: float | None = None
     """The bits per second of the link, if the user or the plan gives them."""
     trace: ModelTrace | None = None
+    is_chosen: bool = False
+    """Whether the run has chosen the plan. Such a plan saves no state, and ignores a loaded state."""
 
     def __post_init__(self) -> None:
         if self.worker_per not in ("auto", "host", "process"):

@@ -285,7 +285,8 @@ class TorchHooks:
         self._keep_alive = register(worker, checked.training.model, checked.parameters.tensors)
         self._handles.extend(_register_model_hooks(worker))  # one by one, so that `remove` works after an error
         self._handles.extend(_register_step_hooks(worker))
-        self._slots = [(state_dict_hook_of(o), slot_of(checked.training.model, o)) for o in checked.training.optimizers]
+        saved_with = () if worker.options.is_chosen else checked.training.optimizers
+        self._slots = [(state_dict_hook_of(o), slot_of(checked.training.model, o)) for o in saved_with]
         for number, (hook, slot) in enumerate(self._slots):
             hook.make_entry[slot] = partial(_guarded_event(make_entry, worker), number == 0)
 

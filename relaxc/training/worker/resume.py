@@ -158,7 +158,7 @@ def restart_if_loaded(worker: Worker, in_backward: bool = False, optimizers: Seq
 
     `optimizers` are about to replace the worker's optimizers.
     """
-    if worker.phase in PAUSED:
+    if worker.phase in PAUSED or worker.options.is_chosen:
         return
     optimizers = (*optimizers, *worker.training.optimizers)
     saved = loaded_entry(worker.training.model, optimizers)
