@@ -1,21 +1,33 @@
 """The logger `relaxc`, through which a run reports its events (docs/how-to/watch-a-run.md).
 
-relaxc adds no handler and sets no level, so an application's configuration of `logging` alone decides where the lines
-go. A line is written to stderr only if no handler would receive it. `logging.lastResort` does the same, but drops
-the level INFO.
+Under `relaxc run` the lines go to the stderr of the process, whatever the script does with `logging` or `sys.stderr`:
+the user has asked for relaxc on the command line, and the script's author knows nothing of it.
+
+Otherwise relaxc adds no handler and sets no level, so an application's configuration of `logging` alone decides where
+the lines go. A line is written to stderr only if no handler would receive it. `logging.lastResort` does the same, but
+drops the level INFO.
 """
 
 from __future__ import annotations
 
 import logging
+import os
 import sys
+from contextlib import suppress
 from functools import cache
 from typing import Any
+
+from relaxc.run_environment import LOG_LEVEL
+
+STDERR = 2
 
 
 class _VisibleByDefault(logging.LoggerAdapter[logging.Logger]):
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
-        if self.logger.hasHandlers():
+        if LOG_LEVEL in os.environ:
+            if level >= int(os.environ[LOG_LEVEL]):
+                _write_to_stderr(f"relaxc: {str(msg) % args if args else msg}\n")
+        elif self.logger.hasHandlers():
             kwargs["stacklevel"] = kwargs.get("stacklevel", 1) + 1  # the record names the caller, not this method
             self.logger.log(level, msg, *args, **kwargs)
         elif self._shows(level):
@@ -28,6 +40,12 @@ class _VisibleByDefault(logging.LoggerAdapter[logging.Logger]):
         is_chosen = self.logger.level != logging.NOTSET or logging.root.level != logging.WARNING
         lowest = self.logger.getEffectiveLevel() if is_chosen else logging.INFO
         return level >= lowest and level > self.logger.manager.disable and not self.logger.disabled
+
+
+def _write_to_stderr(line: str) -> None:
+    """Write a line with a single call, so that the lines of several processes don't mix."""
+    with suppress(OSError):  # A closed terminal must not end the training.
+        os.write(STDERR, line.encode(errors="backslashreplace"))
 
 
 logger = _VisibleByDefault(logging.getLogger("relaxc"))

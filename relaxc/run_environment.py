@@ -27,6 +27,9 @@ PREDICT = "RELAXC_RUN_PREDICT"
 REPORT = "RELAXC_RUN_REPORT"
 """The file of `--report`, into which rank 0 writes the account of the run."""
 
+LOG_LEVEL = "RELAXC_RUN_LOG_LEVEL"
+"""The value of `--log-level`, as a number of `logging`. If it is set, the log ignores the script's configuration."""
+
 MARKER = "RELAXC_RUN_MARKER"
 """A file that exists until a process of the command has attached this spec."""
 

@@ -6,8 +6,10 @@ the command runs, so that `relaxc check` and the completion in a shell stay fast
 
 from __future__ import annotations
 
+import re
 from argparse import REMAINDER, Action, ArgumentParser, ArgumentTypeError, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Callable
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,6 +19,8 @@ from relaxc.units import MAX_WORKERS
 from relaxc.version import __version__
 
 SPEC_HELP = "a name from `relaxc specs`, a file, the folder of a plan, the text of a spec, or - for standard input"
+
+ASSIGNMENT = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
 
 MAX_HOSTS = 4
 """Emulated hosts share the cores of this machine."""
@@ -84,24 +88,29 @@ class _Settings(Action):
 
 
 def add_command(parser: ArgumentParser, help: str) -> None:
-    """Add `command`: another program with its arguments, which come last and may follow `--`."""
+    """Add `command` and `variables`: another program, which comes last and may follow `--`.
+
+    As in a shell, words of the form NAME=VALUE before the program set variables of its environment.
+    """
     parser.add_argument("command", nargs=REMAINDER, action=_OtherProgram, metavar="-- COMMAND", help=help)
 
 
 class _OtherProgram(Action):
     def __call__(self, parser: ArgumentParser, namespace: Namespace, words: Any, option_string: Any = None) -> None:
-        namespace.command = words[1:] if words[:1] == ["--"] else words
-        if not namespace.command:
-            parser.error("the command is missing: write it at the end, after --")
         if "--" in words and words[0] != "--":
             _check_quotes(namespace, words[: words.index("--")])
+        words = words[1:] if words[:1] == ["--"] else words
+        assignments = list(takewhile(ASSIGNMENT.match, words))
+        namespace.variables = dict(word.split("=", 1) for word in assignments)
+        namespace.command = words[len(assignments) :]
+        if not namespace.command:
+            parser.error("the command is missing: write it at the end, after --, and without quotes")
 
 
 def _check_quotes(namespace: Namespace, words: list[str]) -> None:
     """Raise UsageError if the `words` before `--` are the rest of an option's value, and not the start of a command."""
     import shlex
     import shutil
-    from itertools import takewhile
 
     rest = list(takewhile(lambda word: not word.startswith("--"), words))  # further options may follow the value
     for option in ("spec", "network", "predict"):
@@ -184,6 +193,12 @@ def _run(parser: ArgumentParser) -> None:
         help="let ZeRO or fully_shard shard within replicas of N ranks, or of one host",
     )
     parser.add_argument("--report", type=Path, metavar="FILE", help="write the account of the run as JSON")
+    parser.add_argument(
+        "--log-level",
+        choices=("debug", "info", "warning", "error"),
+        default="info",
+        help="the lowest level of the lines that relaxc writes to stderr (default: info)",
+    )
     parser.add_argument(
         "--predict",
         metavar="NETWORK",

@@ -31,7 +31,7 @@ def demo(network: str, steps: int | None) -> int:
     return 0
 
 
-def hosts(command: list[str], network: str, count: int, congestion: str) -> int:
+def hosts(command: list[str], variables: dict[str, str], network: str, count: int, congestion: str) -> int:
     """Run `command` on `count` emulated hosts. Return the status of the first one that fails, or 0."""
     from relaxc.tools.hosts.hosts import Link, Unavailable, linked_hosts
 
@@ -39,17 +39,17 @@ def hosts(command: list[str], network: str, count: int, congestion: str) -> int:
     try:
         with linked_hosts(count, link) as emulated:
             sys.stderr.write(f"relaxc: {count} hosts, each with a link of {link}\n")
-            return _run(emulated, command)
+            return _run(emulated, command, variables)
     except Unavailable as error:
         raise UsageError(f"this machine can't emulate hosts: {error}") from error
 
 
-def _run(emulated: Hosts, command: list[str]) -> int:
+def _run(emulated: Hosts, command: list[str], variables: dict[str, str]) -> int:
     """Run the command on all hosts until all have ended. Return the first status that is not 0, or 0."""
     port = emulated.free_port()
 
     def start() -> list[subprocess.Popen[bytes]]:
-        environments = (_environment(emulated, rank, port) for rank in range(emulated.count))
+        environments = (_environment(emulated, rank, port, variables) for rank in range(emulated.count))
         return [emulated.spawn(rank, supervised(command), env=own, stdin=None) for rank, own in enumerate(environments)]
 
     # Ctrl-C kills, since a worker that waits for a failed host within torch would not react to SIGINT for minutes.
@@ -68,11 +68,15 @@ def _run(emulated: Hosts, command: list[str]) -> int:
     return exit_status(-signal.SIGINT if signal.SIGINT in received else status)
 
 
-def _environment(emulated: Hosts, rank: int, port: int) -> dict[str, str]:
-    """The variables for a script (env://), and the variables that torchrun reads instead of its options."""
+def _environment(emulated: Hosts, rank: int, port: int, given: dict[str, str]) -> dict[str, str]:
+    """The variables for a script (env://), and the variables that torchrun reads instead of its options.
+
+    The emulated addresses replace the addresses in `given`, which a published command has for its own cluster.
+    """
     return {
         "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"),  # the hosts share the cores of this machine
         "LOCAL_WORLD_SIZE": "1",
+        **given,
         **emulated.rendezvous(rank, port),
         "PET_NNODES": str(emulated.count),
         "PET_NODE_RANK": str(rank),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import subprocess
 import sys
@@ -19,7 +20,7 @@ from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.errors import UsageError
 from relaxc.planner import ladder
 from relaxc.resources import PACKAGE, PLAN_SPEC
-from relaxc.run_environment import ATTACH, MARKER, REPORT, SHARDS, SOURCE, SPEC, UP_TO
+from relaxc.run_environment import ATTACH, LOG_LEVEL, MARKER, REPORT, SHARDS, SOURCE, SPEC, UP_TO
 from relaxc.supervisor import exit_status, passing_signals, supervised
 
 STARTUP = PACKAGE / "ddp" / "startup"
@@ -39,7 +40,9 @@ def run(
     up_to: str | None,
     settings: dict[str, str],
     command: list[str],
+    variables: dict[str, str],
     shards: str,
+    log_level: str,
     predict: str | None = None,
     hosts: int | None = None,
     report: Path | None = None,
@@ -56,8 +59,11 @@ def run(
         SpecError: The spec has a mistake.
         BuildError: (RX05) The plan can't be built or read.
     """
-    environment = {name: value for name, value in os.environ.items() if name not in (SPEC, SOURCE, UP_TO, REPORT)}
-    environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(STARTUP), os.environ.get("PYTHONPATH")]))
+    # The variables come first, so that `-- PYTHONPATH=. COMMAND` doesn't replace the folder that relaxc adds.
+    given = os.environ | variables
+    environment = {name: value for name, value in given.items() if name not in (SPEC, SOURCE, UP_TO, REPORT)}
+    environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(STARTUP), given.get("PYTHONPATH")]))
+    environment[LOG_LEVEL] = str(getattr(logging, log_level.upper()))
     if predict is not None or hosts is not None:
         from relaxc.cli.run_prediction import predict_run
 

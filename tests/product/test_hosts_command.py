@@ -53,6 +53,11 @@ def test_torchrun_starts_a_job_across_the_hosts(tmp_path: Path) -> None:
     assert "2 hosts, each with a link of 1 Gbit/s, 1 ms delay" in done.stderr
 
 
+def test_variables_may_stand_before_the_command() -> None:
+    done = run(hosts("--", "A=1", "OMP_NUM_THREADS=3", "RANK=7", "sh", "-c", "echo $RANK $A $OMP_NUM_THREADS"))
+    assert sorted(done.stdout.splitlines()) == ["0 1 3", "1 1 3"], done.stderr
+
+
 def test_each_host_has_the_variables_of_torchrun() -> None:
     done = run(hosts("sh", "-c", "echo $PET_NODE_RANK $PET_NNODES $PET_MASTER_ADDR $PET_MASTER_PORT"))
     first, second = sorted(line.split() for line in done.stdout.splitlines())

@@ -1,4 +1,4 @@
-"""The logger `relaxc`: visible by default, and subject to the application's configuration."""
+"""The logger `relaxc`: visible by default, and subject to the application's configuration except under `relaxc run`."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import subprocess
 import sys
 
 import pytest
+
+from relaxc.cli.main import status
 
 LINES = """
 from relaxc.log import logger
@@ -33,6 +35,45 @@ def test_lines_are_visible_once_unless_the_application_decides_otherwise(configu
     script = f"import logging, relaxc.log\nassert not logging.root.handlers\n{configuration}{LINES}"
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert (result.stdout, result.stderr.splitlines()) == ("", lines)
+
+
+@pytest.mark.parametrize(
+    "configuration",
+    [
+        "",
+        f"{BASIC})",
+        f"{BASIC}, level='DEBUG', stream=sys.stdout, force=True)",
+        "logging.config.dictConfig({'version': 1, 'disable_existing_loggers': True})",
+        "logging.disable()",
+        "logging.root.addHandler(logging.NullHandler())",
+        "[logging.getLogger(name).setLevel('ERROR') for name in list(logging.root.manager.loggerDict)]",
+        "sys.stderr = io.StringIO()",
+        "sys.stderr = io.TextIOWrapper(sys.stderr.detach())",
+    ],
+)
+def test_under_relaxc_run_no_script_changes_the_lines(configuration: str, capfd: pytest.CaptureFixture[str]) -> None:
+    assert output_of_run([], configuration, capfd) == ("", ["relaxc: joined 1", "relaxc: lost"])
+
+
+@pytest.mark.parametrize(
+    ("level", "lines"), [("debug", ["detail", "joined 1", "lost"]), ("warning", ["lost"]), ("error", [])]
+)
+def test_relaxc_run_has_an_option_for_the_level(
+    level: str, lines: list[str], capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert output_of_run(["--log-level", level], "", capfd) == ("", [f"relaxc: {line}" for line in lines])
+
+
+def test_a_closed_stderr_does_not_end_the_script(capfd: pytest.CaptureFixture[str]) -> None:
+    assert output_of_run([], "os.close(2)", capfd) == ("", [])
+
+
+def output_of_run(options: list[str], configuration: str, capfd: pytest.CaptureFixture[str]) -> tuple[str, list[str]]:
+    """Return the stdout and the lines of stderr of a script. Its status of 3 avoids the note that it hasn't trained."""
+    script = f"import io, logging.config, os, sys, relaxc.log\n{configuration}{LINES}sys.exit(3)"
+    assert status(["run", *options, "--", sys.executable, "-c", script]) == 3
+    output = capfd.readouterr()
+    return output.out, output.err.splitlines()
 
 
 def test_advice_is_shown_once_in_a_script_that_silences_warnings() -> None:

@@ -4,6 +4,7 @@ resuming_trainer.py FOLDER
 """
 
 import logging
+import os
 import sys
 
 import torch
@@ -56,6 +57,7 @@ def train(resumes):
 
 
 invented_in_inquiries().start()
+del os.environ["RELAXC_RUN_LOG_LEVEL"]  # The lines then go to the handler below.
 logging.basicConfig(stream=sys.stdout, format="%(message)s")
 logging.getLogger("relaxc").setLevel(logging.INFO)
 torch.set_num_threads(1)

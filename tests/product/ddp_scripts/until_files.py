@@ -4,6 +4,7 @@ until_files.py FOLDER
 """
 
 import logging
+import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -12,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 folder = Path(sys.argv[1])
+del os.environ["RELAXC_RUN_LOG_LEVEL"]  # The lines then go to the handler below.
 logging.basicConfig(level=logging.INFO, filename=folder / "log")
 dist.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(256, 256))

@@ -4,6 +4,7 @@ until_lines.py TEXT...
 """
 
 import logging
+import os
 import sys
 import time
 
@@ -24,6 +25,7 @@ class Lines(logging.Handler):
             awaited.pop(0)
 
 
+del os.environ["RELAXC_RUN_LOG_LEVEL"]  # The lines then go to the handler below.
 logging.basicConfig(level=logging.INFO, handlers=[Lines()])
 dist.init_process_group("gloo")
 torch.manual_seed(0)

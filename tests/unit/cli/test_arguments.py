@@ -17,6 +17,7 @@ import relaxc
 from relaxc import pipeline
 from relaxc.cli.commands import COMMANDS, GROUPS, make_parser
 from relaxc.cli.main import status
+from relaxc.cli.run import STARTUP
 
 TEXT = "relax gradients { delay = 1 }"
 MODEL = ["--model", "m", "--sample", "s", "--workers", "4"]
@@ -141,6 +142,18 @@ def test_a_wrong_value_of_an_option_gets_the_right_option(
 
 def test_a_command_may_have_its_own_double_dash() -> None:
     assert make_parser().parse_args(["run", "--spec", "bf16", "env", "--", "true"]).command == ["env", "--", "true"]
+
+
+@pytest.mark.parametrize("options", ["", "--predict 1Gbps --hosts 2"])
+def test_variables_may_stand_before_the_command(options: str, capfd: pytest.CaptureFixture[str]) -> None:
+    command = ["A=0,1", "B=x=y z", "PYTHONPATH=own", "sh", "-c", 'echo "$A|$B|$PYTHONPATH|$0"', "C=2"]
+    status(["run", *options.split(), "--", *command])
+    assert capfd.readouterr().out == f"0,1|x=y z|{STARTUP}:own|C=2\n"
+
+
+def test_variables_alone_are_no_command(capsys: pytest.CaptureFixture[str]) -> None:
+    assert status(["run", "--", "A=1 torchrun train.py"]) == 2
+    assert "the command is missing: write it at the end, after --, and without quotes" in capsys.readouterr().err
 
 
 def test_a_spec_that_is_given_as_text_has_the_same_name_as_in_python() -> None:
