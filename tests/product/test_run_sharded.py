@@ -154,19 +154,14 @@ def test_without_a_spec_all_shards_switch_to_one_plan_on_a_slow_link(options: st
 # --- scripts that believe that their shards span all ranks
 
 SEEDS = ("own_seeds", "own_seeds_on_meta")
-NORMS = ("norm_over_all", "norm_over_first", "norm_over_last")
+NORMS = ("norm_over_all", "norm_over_last")
 CUT_CASES = {
     "--shards 2": (*SEEDS, *NORMS, *PENALTIES, "noise_once", "noise_always", "distributed", "assigned", "load_by_rank"),
     "--shards 2 --spec allreduce": (*SEEDS, *NORMS, *PENALTIES, "distributed", "assigned", "load_by_rank"),
     "--shards 1": (*SEEDS, *NORMS),
-    "--shards 2 --spec late_updates": ("norm_over_all", "penalty_first", "penalty_last"),
+    "--shards 2 --spec late_updates": ("penalty_first", "penalty_last"),
 }
 EXACT = ("--shards 2", "--shards 2 --spec allreduce")
-WRONG_SUMS = (
-    "sum_single", "sum_packed", "sum_asynchronous", "sum_threaded", "sum_gathered", "sum_gathered_into",
-    "sum_functional", "sum_partial",
-)  # fmt: skip
-OF_SUMS = ("without_reads", "metrics", "compiled_reads", *WRONG_SUMS)
 
 
 @pytest.fixture(scope="module")
@@ -200,31 +195,18 @@ def test_replicas_that_come_to_differ_are_repaired_once_and_then_refused() -> No
 
 @pytest.mark.usefixtures("of_torch")
 @pytest.mark.parametrize("options", [*EXACT, "--shards 1"])
-def test_a_sum_of_local_parts_over_several_replicas_is_refused(options: str) -> None:
-    for case in ("norm_over_all", "norm_over_first"):
-        (line,) = lines_in(cut(options, case)["error"], "combines a value of the local shards")
-        assert "all_reduce(squares" in line
+def test_a_sum_of_local_parts_gets_a_warning_whose_remedy_is_right(options: str) -> None:
+    over_all, replicas = cut(options, "norm_over_all"), 4 // int(options.split()[1])
+    (line,) = lines_in(over_all["log"], READ)
+    assert "p.grad.to_local()" in line and f"{replicas} ranks have each part" in over_all["log"]
+    assert over_all["ratios"] == pytest.approx([replicas] * 3, rel=1e-5)
     assert cut(options, "norm_over_last")["ratios"] == pytest.approx([1] * 3, rel=1e-5)
 
 
-@pytest.mark.usefixtures("of_torch")
-def test_a_sum_of_gradients_that_differ_between_the_replicas_gets_a_warning() -> None:
-    (line,) = lines_in(cut("--shards 2 --spec late_updates", "norm_over_all")["log"], READ)
-    assert "p.grad.to_local()" in line
-
-
-@pytest.mark.parametrize("case", WRONG_SUMS)
-def test_one_late_sum_of_local_parts_is_refused_in_each_form(case: str) -> None:
-    error = run("--shards 2", "plain", *OF_SUMS)[case]["error"]
-    assert "RX0496" in error and "_local_tensor" in lines_in(error, "has read them")[0]
-    assert case == "sum_threaded" or case.removeprefix("sum_") in lines_in(error, "combines a value")[0]
-
-
-def test_right_sums_pass_and_each_line_that_reads_a_part_is_named() -> None:
-    found = run("--shards 2", "plain", *OF_SUMS)
+def test_each_line_that_reads_a_part_is_named() -> None:
+    found = run("--shards 2", "plain", "without_reads", "reads", "compiled_reads")
     assert "error" not in found["without_reads"] and READ not in found["without_reads"]["log"]
-    assert "error" not in found["metrics"], found["metrics"]
-    public, private = lines_in(found["metrics"]["log"], READ)
+    public, private = lines_in(found["reads"]["log"], READ)
     assert "to_local()" in public and "_local_tensor" in private
     public, private = lines_in(found["compiled_reads"]["log"], READ)
     assert "to_local()" in public and "def private" in private

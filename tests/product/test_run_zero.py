@@ -126,9 +126,9 @@ def test_the_script_reads_the_gradient_of_all_replicas(case: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", SUMS)
-def test_a_sum_of_partitions_over_all_ranks_is_refused(case: str) -> None:
-    (line,) = lines_in(with_allreduce(case)["error"], "combines a value of the local shards")
-    assert "all_reduce(total" in line
+def test_each_way_to_read_partitions_gets_a_warning(case: str) -> None:
+    lines = lines_in(with_allreduce(case)["log"], READ)
+    assert any(f'"{case.split("_")[2]}": lambda' in line for line in lines), lines
 
 
 @pytest.mark.slow

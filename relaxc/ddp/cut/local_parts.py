@@ -1,8 +1,7 @@
 """Notices where a script reads a *local part*, such as `DTensor.to_local()` or ZeRO's `ds_tensor`, and warns of it.
 
 With `--shards`, each replica has a copy of each part, so the parts of all ranks no longer add up to one tensor. The
-script may pass the parts through any code, so relaxc can't follow them. Only this warning covers all ways to combine
-them. sums.py also refuses the most common wrong sums and all-gathers.
+script may pass the parts through any code, so relaxc can't tell whether it combines them correctly.
 """
 
 from __future__ import annotations
@@ -12,32 +11,47 @@ import sys
 from collections.abc import Callable, Iterable
 from functools import cache, wraps
 from types import CodeType, FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch._dynamo.eval_frame import skip_code
 from torch._guards import TracingContext
 
-from relaxc.ddp.cut import sums
 from relaxc.log import advise
 
-CopiesOf = Callable[[Any], sums.Copies | None]
+LIBRARIES = ("torch", "relaxc", "deepspeed", "transformers", "accelerate")
+"""The packages that combine local parts over the right ranks. All other code counts as the script."""
+
+
+class Copies(NamedTuple):
+    """How many ranks have the same local part, and how to combine the parts of one replica."""
+
+    ranks: int
+    remedy: str
+
+
+CopiesOf = Callable[[Any], Copies | None]
 """Takes the object that the script has read, and returns the `Copies` of its local part, or None if it has none."""
 
 
 def note_read(caller: FrameType, copies_of: CopiesOf, owner: Any) -> None:
-    """Warn of a read if `caller` belongs to the script, and check the script's next sums."""
+    """Warn of a read if `caller` belongs to the script."""
     traced = TracingContext.extract_stack()  # torch.compile calls `to_local` on behalf of the line that it traces.
-    if not (traced or sums.is_script(caller)) or not dist.is_initialized() or (copies := copies_of(owner)) is None:
+    if not (traced or _is_script(caller)) or not dist.is_initialized() or (copies := copies_of(owner)) is None:
         return
-    place = f"{traced[-1].filename}:{traced[-1].lineno}" if traced else sums.place_of(caller)
-    sums.check_after(place, copies)
+    file, line = (traced[-1].filename, traced[-1].lineno) if traced else (caller.f_code.co_filename, caller.f_lineno)
     if dist.get_rank() == 0:
         advise(
-            f"{place} takes a rank's part of a tensor. With --shards, {copies.peers.size()} ranks have each part, so a "
-            f"sum, a count or a list of the parts of all ranks is wrong. To combine parts, {copies.remedy}"
+            f"{file}:{line} takes a rank's part of a tensor. With --shards, {copies.ranks} ranks have each part, so a "
+            "sum, a count or a list of the parts of all ranks is wrong, and raises no error. "
+            f"To combine parts, {copies.remedy}"
         )
+
+
+def _is_script(frame: FrameType) -> bool:
+    """Whether `frame` belongs to the script. Code that torch.compile has generated has no module."""
+    return frame.f_globals.get("__name__", "torch").partition(".")[0] not in LIBRARIES
 
 
 @cache
@@ -48,7 +62,7 @@ def watch_attribute(owner: type, name: str, copies_of: CopiesOf) -> None:
     def read(instance: Any) -> Any:
         value = stored.__get__(instance)
         # torch's C++ operators also read such attributes below the script's frame, so the line must name the attribute.
-        if not torch.compiler.is_compiling() and sums.is_script(caller := sys._getframe(1)):  # noqa: SLF001, SIM102
+        if not torch.compiler.is_compiling() and _is_script(caller := sys._getframe(1)):  # noqa: SLF001, SIM102
             if value is not None and caller.f_lineno in _lines_with(name, caller.f_code):
                 note_read(caller, copies_of, instance)
         return value

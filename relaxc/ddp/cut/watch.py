@@ -13,10 +13,9 @@ from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
-from relaxc.ddp.cut import sums
 from relaxc.ddp.cut.equal_replicas import CutModels
 from relaxc.ddp.cut.loads import move_state
-from relaxc.ddp.cut.local_parts import watch_attribute, watch_method
+from relaxc.ddp.cut.local_parts import Copies, watch_attribute, watch_method
 from relaxc.ddp.cut.meshes import NAMES, Cut, is_cut
 from relaxc.training.model.sharded_parameter import sharded_parameters
 from relaxc.training.model.step_watchers import watch_steps
@@ -69,7 +68,6 @@ def _watches_of(weights: Sequence[Any]) -> list[MeshWatch]:
 @cache
 def _change_torch() -> None:
     watch_steps(_before_step)
-    sums.watch_collectives()
     watch_attribute(DTensor, "_local_tensor", _copies_of)
     FSDPState._lazy_init = _with_first_pass(FSDPState._lazy_init)  # type: ignore[method-assign, assignment]  # noqa: SLF001
     Optimizer.load_state_dict = _with_moved_states(Optimizer.load_state_dict)  # type: ignore[method-assign]
@@ -88,8 +86,6 @@ def _with_first_pass(lazy_init: Callable[[Any], None]) -> Callable[[Any], None]:
             model = state._modules[0]  # noqa: SLF001
             for watch in _watches_of(sharded_parameters(model)):
                 watch.before_first_pass(model)
-        if not torch.compiler.is_compiling():
-            sums.stop_checks()  # FSDP calls this method before each forward pass.
         lazy_init(state)
 
     return replaced
@@ -110,9 +106,9 @@ def _with_moved_states(load_state_dict: Callable[..., None]) -> Callable[..., No
     return _disable_dynamo(replaced)
 
 
-def _copies_of(tensor: DTensor) -> sums.Copies | None:
+def _copies_of(tensor: DTensor) -> Copies | None:
     """Return the copies of a tensor's local part, or None unless a cut mesh divides this tensor."""
     mesh: Any = tensor.device_mesh
     if mesh not in _watches or tensor.placements[mesh.mesh_dim_names.index(NAMES[1])].is_replicate():
         return None
-    return sums.Copies(_watches[mesh].cut.peers, REMEDY)
+    return Copies(_watches[mesh].cut.peers.size(), REMEDY)

@@ -1,12 +1,11 @@
-"""Notices where a script reads ZeRO's partitions, so that relaxc/ddp/cut/ checks how the script combines them."""
+"""Notices where a script reads ZeRO's partitions, so that relaxc/ddp/cut/local_parts.py warns of it."""
 
 import weakref
 from typing import Any
 
 from torch import nn, optim
 
-from relaxc.ddp.cut import sums
-from relaxc.ddp.cut.local_parts import WatchedList, watch_attribute, watch_method
+from relaxc.ddp.cut.local_parts import Copies, WatchedList, watch_attribute, watch_method
 from relaxc.ddp.zero.replicas import own_groups
 
 PARTITION_ATTRIBUTES = (
@@ -19,13 +18,11 @@ _optimizers = weakref.WeakSet[Any]()
 
 
 def watch_parameters() -> None:
-    sums.watch_collectives()
     for name in ("ds_tensor", "_hp_mapping"):
         watch_attribute(nn.Parameter, name, _copies_of)
 
 
 def watch_optimizer(engine: Any) -> None:
-    engine.register_forward_pre_hook(sums.stop_checks)
     for name in PARTITION_ATTRIBUTES:
         watch_attribute(engine.optimizer.__class__, name, _copies_of)
     watch_attribute(engine.basic_optimizer.__class__, "state", _copies_of)
@@ -36,6 +33,6 @@ def watch_optimizer(engine: Any) -> None:
         group["params"] = WatchedList(group["params"], _copies_of)
 
 
-def _copies_of(owner: Any) -> sums.Copies | None:
+def _copies_of(owner: Any) -> Copies | None:
     is_other = isinstance(owner, optim.Optimizer) and owner not in _optimizers  # It may have the same class.
-    return None if is_other or (groups := own_groups()) is None else sums.Copies(groups.peers, REMEDY)
+    return None if is_other or (groups := own_groups()) is None else Copies(groups.peers.size(), REMEDY)

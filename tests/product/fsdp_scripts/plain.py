@@ -8,11 +8,9 @@ import hashlib
 import json
 import os
 import sys
-from concurrent.futures import ThreadPoolExecutor
 
 import torch
 import torch.distributed as dist
-import torch.distributed._functional_collectives as functional
 import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed._composable import replicate, replicate_with_fsdp
@@ -25,7 +23,7 @@ from torch.distributed.fsdp import (
     fully_shard,
     register_fsdp_forward_method,
 )
-from torch.distributed.tensor import DTensor, Partial, Shard, distribute_module, distribute_tensor
+from torch.distributed.tensor import DTensor, Shard, distribute_module, distribute_tensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 dist.init_process_group("gloo")
@@ -340,13 +338,11 @@ def with_noise(steps):
 
 
 def own_norm(group_of):
-    """Sum the squares of the local gradients over a group, after sums of a loss, a count and a constant."""
+    """Sum the squares of the local gradients over a group."""
     ratios = []
 
     def passes(model, step):
-        (loss := loss_of(model, batch(step))).backward()
-        for value in (loss.detach(), torch.tensor(float(RANK % 2)), torch.tensor(0.1)):
-            dist.all_reduce(value)
+        loss_of(model, batch(step)).backward()
         squares = torch.tensor(sum(p.grad.to_local().norm().item() ** 2 for p in model.parameters()))
         dist.all_reduce(squares, group=group_of(model.head.weight.device_mesh))
         ratios.append(squares.item() / sum(p.grad.full_tensor().square().sum().item() for p in model.parameters()))
@@ -355,63 +351,20 @@ def own_norm(group_of):
     return {"ratios": ratios}
 
 
-def metrics():
-    """Sum values that are right for all ranks, although the ranks with the same shard may have the same value."""
-
-    def passes(model, step):
-        ordinary(model, step)
-        model.head.weight.to_local()
-        accuracy = [[1, 2, 1, 2], [2, 2, 3, 1], [4, 3, 4, 3]][step % 3][RANK] / 7
-        memory = 1.23 + 0.01 * (RANK % 2)
-        for value in (accuracy, memory):
-            dist.all_reduce(torch.tensor(value))
-        dist.all_reduce(torch.tensor(10.8125 + (RANK % 2 if step == 0 else RANK) / 16))  # a loss in bf16
-        dist.all_reduce(squares_of(model), dist.ReduceOp.MAX)
-        dist.all_reduce(squares := squares_of(model), group=model.head.weight.device_mesh.get_group(1))
-        dist.all_reduce(squares)  # a value of the whole model
-        dist.all_reduce(torch.tensor(1.0) if RANK == 0 else squares_of(model))  # Only some ranks read.
-
-    return train(make(None), passes, range(5))
-
-
-def squares_of(model):
-    return sum(p.grad._local_tensor.square().sum() for p in model.parameters())
-
-
-def in_thread(function, *arguments):
-    with ThreadPoolExecutor() as threads:
-        return threads.submit(function, *arguments).result()
-
-
-WRONG_SUMS = {
-    "single": lambda squares, _: dist.all_reduce(squares),
-    "packed": lambda squares, loss: dist.all_reduce(torch.stack([loss, squares])),
-    "asynchronous": lambda squares, _: dist.all_reduce(squares, async_op=True),
-    "threaded": lambda squares, _: in_thread(dist.all_reduce, squares),
-    "gathered": lambda squares, _: dist.all_gather(list(torch.empty(4)), squares),
-    "gathered_into": lambda squares, _: dist.all_gather_into_tensor(torch.empty(4), squares.view(1)),
-    "functional": lambda squares, _: functional.all_reduce(squares, "sum", dist.group.WORLD),
-    "partial": lambda squares, _: DTensor.from_local(squares, init_device_mesh("cpu", (4,)), [Partial()]).full_tensor(),
-}
-
-
-def late_sum(combine):
-    """Combine the local gradients only once, in the seventh step."""
-    model = train(make(None), steps=range(6))
-    (loss := loss_of(model, batch(6))).backward()
-    combine(squares_of(model), loss.detach())
+def reads():
+    model = train(make(None))
+    model.head.weight.to_local()
+    model.head.weight._local_tensor.sum()
     return model
 
 
 def without_reads():
-    """Use only DTensors, also in compiled code, and sum a value that depends on the shard."""
+    """Use only DTensors, also in compiled code."""
 
     def passes(model, step):
         clipped(model, step)
         total = torch.compile(lambda gradient: gradient.square().sum(), backend="aot_eager")(model.head.weight.grad)
-        total = total.full_tensor() + model.head.bias.grad.norm().full_tensor() + RANK % 2
-        torch.compile(lambda x: dist.all_reduce(x, op=dist.ReduceOp.SUM), backend="aot_eager", fullgraph=True)(total)
-        dist.all_reduce(torch.tensor(RANK % 2 + 0.3).sin())
+        total.full_tensor() + model.head.bias.grad.norm().full_tensor()
 
     optimizer = torch.optim.AdamW((model := make(None, width=4)).head.parameters())
     optimizer.step = torch.compile(optimizer.step, backend="eager")
@@ -498,10 +451,8 @@ CASES = {
     "noise_once": lambda: with_noise([2]),
     "noise_always": lambda: with_noise(range(8)),
     "norm_over_all": lambda: own_norm(lambda mesh: None),
-    "norm_over_first": lambda: own_norm(lambda mesh: mesh.get_group(0)),
     "norm_over_last": lambda: own_norm(lambda mesh: mesh.get_group(mesh.ndim - 1)),
-    "metrics": metrics,
-    **{f"sum_{name}": lambda combine=combine: late_sum(combine) for name, combine in WRONG_SUMS.items()},
+    "reads": reads,
     "without_reads": without_reads,
     "compiled_reads": compiled_reads,
     "distributed": lambda: distributed(load=True),
