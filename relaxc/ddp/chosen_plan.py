@@ -22,7 +22,7 @@ class ChosenPlan:
         self._model = weakref.proxy(model)
 
     def __getattr__(self, name: str) -> Any:
-        if name in ("paced", "share", "record", "join", "no_sync"):
+        if name in ("record", "join", "no_sync"):
             raise ModelError(
                 "RX0457",
                 f"relaxed.{name}() needs a given plan, and this run chooses its plan",

@@ -113,16 +113,6 @@ def test_a_replica_with_a_stopped_rank_is_excluded_and_joins_again(run: Run) -> 
     run.end(healthy, faulty)
 
 
-def test_the_shards_of_a_slow_replica_skip_the_same_iterations(run: Run) -> None:
-    run.job |= {"spec": "rarely", "paced": True}
-    fast, slow, faulty = run.start(), run.start(pause=0.3), run.start({0: "is killed"}, may_end=True)
-    run.until_members(fast, slow, faulty)
-    run.arm()
-    run.until_members(fast, slow)
-    run.until(lambda: last_step(slow[0])["skipped"])
-    run.end(fast, slow)
-
-
 @pytest.mark.parametrize("spec", ["late", "late updates"])
 def test_sharded_members_resume_from_a_checkpoint(run: Run, tmp_path: Path, spec: str) -> None:
     """A result is in flight when the checkpoint is saved."""

@@ -23,7 +23,6 @@ import control
 import torch
 import torch.distributed as dist
 from interrupted import member  # noqa: F401 - a behaviour
-from paced import paced  # noqa: F401 - a behaviour
 from sharded_member import shard  # noqa: F401 - a behaviour
 from torch import nn
 from waiting import until

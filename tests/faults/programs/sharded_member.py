@@ -1,7 +1,6 @@
 """A worker of test_sharded_members.py: one shard of a replica, in an ordinary loop with a real membership."""
 
 import hashlib
-import itertools
 import os
 import signal
 import time
@@ -87,7 +86,7 @@ def shard(job, log):
     data = torch.randn(600, 6, generator=torch.Generator().manual_seed(0))
     fault = job.get("fault")
     sampler = iter(relaxc.ElasticBatchSampler(data, 12, membership))
-    for _ in relaxed.paced(10**9, scheduler) if job.get("paced") else itertools.count():
+    while True:
         samples = next(sampler)
         loss = (model(data[samples]) - data[samples, :3].sin()).square().mean()
         soon = relaxed.iterations // 4 * 4 + 12
@@ -104,7 +103,7 @@ def shard(job, log):
         log(
             "step", iteration=relaxed.iterations, view=membership.view.number, workers=membership.workers,
             left_out=membership.left_out_count, rate=scheduler.get_last_lr(), samples=samples,
-            weights=digest(model.parameters()), moments=digest(moments), skipped=relaxed.stats()["skipped"],
+            weights=digest(model.parameters()), moments=digest(moments),
         )  # fmt: skip
         if relaxed.iterations == job.get("saves_at"):
             loops.save(file, model, optimizer, scheduler)
@@ -113,7 +112,7 @@ def shard(job, log):
                 model(data[:2])  # FSDP keeps the gathered weights of the outermost module
             if relaxed.iterations >= job.get("steps", last):
                 break
-        time.sleep(job.get("pause", 0.02))
+        time.sleep(0.02)
     with relaxed.consensus():
         weights = digest(model.parameters())
     relaxed.detach()

@@ -441,11 +441,9 @@ def test_all_processes_see_one_model_after_an_overflow_a_skipped_step_and_a_load
     assert answers[0][2] == answers[1][2] < 2**16
 
 
-def uneven(rank: int, _workers: int, family: str, call: str) -> list[float]:
+def uneven(rank: int, _workers: int, family: str) -> list[float]:
     with on_host("aabb", rank):
         training = Training(family)
-    if call == "paced":
-        next(iter(training.relaxed.paced(4)))
     with training.relaxed.join():
         for iteration in range(2 + rank):
             training.step(iteration)
@@ -455,15 +453,14 @@ def uneven(rank: int, _workers: int, family: str, call: str) -> list[float]:
 
 @slow
 def test_join_works_with_exchanged_gradients(pool: Pool) -> None:
-    first, *others = pool.run(uneven, 4, "compressed", "join")
+    first, *others = pool.run(uneven, 4, "compressed")
     assert others == [first] * 3
 
 
 @slow
-@pytest.mark.parametrize(("call", "code"), [("join", "RX0617"), ("paced", "RX0750")])
-def test_uneven_local_steps_name_the_option(pool: Pool, call: str, code: str) -> None:
-    with pytest.raises(WorkerError, match=f'(?s){code}.*worker_per="process"'):
-        pool.run(uneven, 4, "diloco", call)
+def test_uneven_local_steps_name_the_option(pool: Pool) -> None:
+    with pytest.raises(WorkerError, match=r'(?s)RX0617.*worker_per="process"'):
+        pool.run(uneven, 4, "diloco")
 
 
 # --- checkpoints
