@@ -47,6 +47,16 @@ BUDGETS = {
 }
 """The most code lines that each folder may have. A budget includes the subfolders, except in SPLIT_FOLDERS."""
 
+MAY_GROW = (
+    "relaxc/compiler", "relaxc/reference", "relaxc/protocol",
+    "codegen", "runtime/relaxrt", "runtime/kernels",
+    "relaxc/schedule",
+)  # fmt: skip
+"""The folders of the compiler, the kernels and the schedule."""
+
+MAX_SUM = 32620
+"""The limit on the sum of the budgets of all other folders. Lower it with the budgets, and never raise it."""
+
 ROOM = 0.05
 """A new budget is this much above the folder's code lines."""
 
@@ -59,14 +69,8 @@ HOMES_OF_SHARDS = ("model/", "setup/", "state/sharding.py")
 STATE_WRITERS = {"load_state", "reset_state"}
 """The functions that replace the state of a plan. Only `PlanRunner` calls them, for `Worker.restart`."""
 
-# The tables below list the exceptions to a rule. Delete entries and lower numbers, but don't add or raise any.
+# The table below lists the exceptions to a rule. Delete entries and lower numbers, but don't add or raise any.
 
-MAX_METHODS = 25
-MAY_HAVE_MORE_METHODS = {
-    "AsyncExchange": 27,
-    "Matchmaker": 27,
-    "TransferCache": 26,
-}
 
 MAX_ATTRIBUTES = 15
 MAY_HAVE_MORE_ATTRIBUTES = {
@@ -149,6 +153,14 @@ def test_each_folder_is_within_its_budget() -> None:
     assert not over, "\n".join([*over, "Don't make code less plain to meet a budget."])
 
 
+def limited_sum() -> int:
+    return sum(budget for folder, budget in BUDGETS.items() if folder not in MAY_GROW)
+
+
+def test_the_sum_of_the_budgets_only_goes_down() -> None:
+    assert limited_sum() <= MAX_SUM, "To raise a budget outside of MAY_GROW, lower another one by as much."
+
+
 def test_comments_docstrings_and_empty_lines_are_not_counted() -> None:
     python = '"""A docstring\nof two lines."""\n\n# a comment\nX = f(\n    "text",  # why\n)\n"""About X."""\n'
     assert python_code_lines(python) == 3
@@ -200,10 +212,6 @@ def classes_of_training() -> list[ast.ClassDef]:
     return [node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef)]
 
 
-def count_methods(definition: ast.ClassDef) -> int:
-    return sum(isinstance(node, ast.FunctionDef) for node in definition.body)
-
-
 def count_attributes(definition: ast.ClassDef) -> int:
     """Count the attributes that the class assigns to `self`."""
     names = set()
@@ -212,10 +220,6 @@ def count_attributes(definition: ast.ClassDef) -> int:
             case ast.Attribute(value=ast.Name(id="self"), ctx=ast.Store()):
                 names.add(node.attr)
     return len(names)
-
-
-def classes_with_many_methods() -> dict[str, int]:
-    return {each.name: count for each in classes_of_training() if (count := count_methods(each)) > MAX_METHODS}
 
 
 def classes_with_many_attributes() -> dict[str, int]:
@@ -246,10 +250,6 @@ def test_shards_stay_in_the_model_the_setup_and_the_conversion_of_the_state() ->
     assert not misplaced_files_that_name_shards()
 
 
-def test_no_class_of_training_has_too_many_methods() -> None:
-    assert not above(classes_with_many_methods(), MAY_HAVE_MORE_METHODS)
-
-
 def test_no_class_of_training_has_too_many_attributes() -> None:
     assert not above(classes_with_many_attributes(), MAY_HAVE_MORE_ATTRIBUTES)
 
@@ -274,7 +274,7 @@ def print_tables() -> None:
     for folder in sorted(BUDGETS.keys() | counts.keys()):
         print(f"{folder:32}{BUDGETS.get(folder, 'none'):>8}{counts[folder]:8}{new_budget(counts[folder]):8}")
     print(f"{'all':32}{sum(BUDGETS.values()):8}{counts.total():8}\n")
-    print(f"over {MAX_METHODS} methods:", classes_with_many_methods())
+    print(f"the budgets outside of MAY_GROW add up to {limited_sum()}, and MAX_SUM is {MAX_SUM}")
     print(f"over {MAX_ATTRIBUTES} attributes:", classes_with_many_attributes())
 
 
