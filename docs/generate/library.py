@@ -10,8 +10,8 @@ from benchmarks.support.tables import table
 from docs.generate.families import Family, exchanges_of, family_of
 from docs.generate.spec_text import described, first_sentence
 from relaxc import pipeline
-from relaxc.planner import ladder
 from relaxc.planner.measurements import ALONE, Efficiency, Measurement, by_task, measured, shipped
+from relaxc.planner.ranking import RECOMMENDED
 from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
 from relaxc.resources import folder
 
@@ -31,8 +31,8 @@ with a ★: [`relaxc tune`](../../how-to/choose-a-spec.md) compares them for you
 - **Efficiency** is the number of steps that DDP needs for the same held-out loss, divided by the steps taken. Higher
   is better, and one worker alone has {alone:.2f}.
 
-For a spec with a ★, the tables give the bytes for GPT-2, and the median and range of the efficiencies on
-[many kinds of training](../../../benchmarks/kinds/RESULTS.md). The figures of the other specs come from one run of a
+An efficiency with a range is the median on [many kinds of training](../../../benchmarks/kinds/RESULTS.md),
+and the bytes of such a spec are for GPT-2. The figures of the other specs come from one run of a
 small GPT, with {workers} workers and {steps:,} steps, so differences below 0.1 may be noise.
 **These specs are untuned:** unless its entry names other settings, a published algorithm ran with DDP's learning rate
 and its paper's constants.
@@ -124,7 +124,7 @@ def _section(family: Family) -> str:
 def _row(entry: Entry) -> tuple[str, ...]:
     link, figures = f"[`{entry.name}`](#{entry.name})", entry.figures
     return (
-        link + "&nbsp;★" * (entry.name in ladder.shipped().specs) + "¹" * entry.has_other_settings,
+        link + "&nbsp;★" * (entry.name in RECOMMENDED) + "¹" * entry.has_other_settings,
         "≤" * entry.has_unknown_period + f"{100 * figures[0]:.3g}&nbsp;%" if figures else "",
         f"{entry.memory:.1f}",
         str(figures[1]) if figures else "",

@@ -202,8 +202,8 @@ def _run(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--predict",
         metavar="NETWORK",
-        help='measure a few steps on this machine, end the command, and predict each plan for this network: "1Gbps, '
-        '200us"',
+        help="measure a few steps on this machine, end the command, and predict the recommended plans for this "
+        'network: "1Gbps, 200us"',
     )
     parser.add_argument("--hosts", type=integer(2, MAX_WORKERS), metavar="N", help="the machines to predict for")
     add_command(parser, "the command that starts the workers, such as torchrun or accelerate launch")
@@ -316,7 +316,6 @@ def _tune(parser: ArgumentParser) -> None:
     add_network(parser, "the network to predict for")
     add_workers(parser, "to predict for")
     add_shards(parser)
-    add_up_to(parser)
 
 
 def _simulate(parser: ArgumentParser) -> None:
@@ -403,9 +402,9 @@ GROUPS = {
         ),
         "tune": Command(
             "tune:tune", _tune, "Predict the best spec for machines that you don't have yet.",
-            "It makes the same choice as `relaxc run` without a spec, from a description of the network. Plans are "
-            "compared by the time in which they reach the loss of DistributedDataParallel. The time is the predicted "
-            "step, divided by the median efficiency that was measured on the tasks of a benchmark.",
+            "It says which plan `relaxc run` would probably take without a spec, and names a spec if that is much "
+            "faster. Plans are compared by the time in which they reach the loss of DistributedDataParallel. The time "
+            "is the predicted step, divided by the median efficiency that was measured on the tasks of a benchmark.",
         ),
         "simulate": Command(
             "simulate:simulate", _simulate, "Train with simulated workers to see if a spec converges.",

@@ -47,9 +47,9 @@ def explain(
     if (html or trace) and len(counts) > 1:
         raise UsageError("--html and --trace show one prediction: give --workers only once")
     from relaxc.cli import report
-    from relaxc.planner.ladder import Target
     from relaxc.planner.network_text import parse_network
     from relaxc.planner.predict.forecast import parameters_of
+    from relaxc.planner.ranking import Target
 
     link = parse_network(network)  # mistakes are reported before the model is measured
     clusters = [predict.replicas_on(link, count * shards, shards) for count in counts]

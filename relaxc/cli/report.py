@@ -10,10 +10,10 @@ from rich.table import Table
 
 from relaxc import pipeline
 from relaxc.cli import predict as prediction
-from relaxc.planner import ladder, measurements
-from relaxc.planner.ladder import Target
+from relaxc.planner import measurements
 from relaxc.planner.network_text import describe_network
 from relaxc.planner.predict.forecast import Forecast
+from relaxc.planner.ranking import Target, predict_plan, rank
 from relaxc.planner.report import bucket_rows, chart, schedule_reasons, summary
 
 if TYPE_CHECKING:
@@ -37,16 +37,16 @@ def explain_iteration(
     setting = _setting(target, forecast.schedule.workers)
     files = [] if trace is None else [(trace, trace_events(timeline))]
     if html is not None:
-        own = ladder.predict_rung(measurements.name_of(program.spec), manifest, target)
+        own = predict_plan(measurements.name_of(program.spec), manifest, target)
         own = replace(own, step=timeline.iteration)
-        choice = ladder.choose(target)
+        ranking = rank(target)
         profile = target.profile
         source = "estimated" if profile.estimated else "measured"
         content = PageContent(
             name,
             [f"Predicted for {setting}. The model's times are {source} on {profile.device}."],
-            list(ratios_to_ddp(own, choice)),
-            advice_for(own, choice),
+            list(ratios_to_ddp(own, ranking)),
+            advice_for(own, ranking),
             timeline,
             bucket_rows(manifest, profile, forecast, timeline),
             schedule_reasons(manifest),

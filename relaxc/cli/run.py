@@ -74,7 +74,7 @@ def run(
         if report is not None:
             raise UsageError("--predict doesn't train, so it has no account for --report")
         _check_prediction(spec is not None or bool(settings), attach_arguments["worker_per"], command)
-        return predict_run(predict, hosts, up_to, shards, bool(attach_arguments["offload"]), command, environment)
+        return predict_run(predict, hosts, shards, bool(attach_arguments["offload"]), command, environment)
     if spec is not None and up_to is not None:
         raise UsageError("--spec and --up-to can't be combined, since --up-to applies only if the run chooses its plan")
     if up_to is not None:
@@ -102,7 +102,7 @@ def _check_prediction(has_spec: bool, worker_per: object, command: list[str]) ->
     """Raises UsageError if `--predict` doesn't suit the other options or the command."""
     if has_spec:
         raise UsageError(
-            "--predict compares all plans of the ladder, so it takes neither --spec nor --set. "
+            "--predict compares the recommended plans, so it takes neither --spec nor --set. "
             "`relaxc explain SPEC` predicts one spec"
         )
     if worker_per != "auto":

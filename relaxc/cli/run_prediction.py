@@ -15,26 +15,25 @@ from math import prod
 from pathlib import Path
 
 from relaxc.cli import predict as prediction
-from relaxc.cli.tune import print_choice, print_paragraph
+from relaxc.cli.tune import print_paragraph, print_ranking
 from relaxc.errors import ModelError
-from relaxc.planner import ladder
-from relaxc.planner.inquiry import COPY_RATE
-from relaxc.planner.ladder import Choice, Prediction
 from relaxc.planner.network import BITS, LinearCost
 from relaxc.planner.network_text import describe_network, parse_measures, parse_network
 from relaxc.planner.profile.profile import Profile, with_shards
 from relaxc.planner.profile.script_profile import STEPS, ScriptProfile
+from relaxc.planner.ranking import Target, rank
 from relaxc.run_environment import PREDICT
 from relaxc.supervisor import exit_status, kill_command, passing_signals, supervised
 from relaxc.units import format_seconds
 
 POLL_SECONDS = 0.1
+COPY_RATE = 100e9
+"""The bits per second between a GPU and its host, for workers that offload."""
 
 
 def predict_run(
     network: str,
     hosts: int,
-    up_to: str | None,
     shards: str,
     offload: bool,
     command: list[str],
@@ -61,12 +60,11 @@ def predict_run(
         profile = with_shards(profile, int(shards) if shards.isdecimal() else per_machine)
         option = f" --shards {shards or 'host'}"
     of_replicas = prediction.with_machines_of(link, per_machine, profile.shards)
-    limit = ladder.shipped().limit(up_to)
-    choice = ladder.choose(ladder.Target(profile, of_replicas, hosts * of_replicas.per_machine), limit=limit)
+    ranking = rank(Target(profile, of_replicas, hosts * of_replicas.per_machine))
     print("\n")  # The script's last line may be unfinished, as with a progress bar.
     print_paragraph(" ".join(_description(measured, profile)))
     print(f"\nPredicted for {hosts} machines over {describe_network(replace(link, per_machine=per_machine))}:\n")
-    print_choice(_repeated(choice, measured.exchanges), limit, hosts, option + (" --offload" if offload else ""))
+    print_ranking(ranking.repeated(measured.exchanges), hosts, option + (" --offload" if offload else ""))
     return 0
 
 
@@ -121,14 +119,3 @@ def _description(measured: ScriptProfile, profile: Profile) -> Iterator[str]:
     if measured.has_hook:
         yield "The prediction for DDP leaves out the script's communication hook."
     yield "The prediction assumes that each further process has the same speed and the same batch size."
-
-
-def _repeated(choice: Choice, exchanges: float) -> Choice:
-    """Turn the prediction for one exchange into the prediction for a step with several exchanges."""
-
-    def of_step(predicted: Prediction) -> Prediction:
-        return replace(predicted, step=exchanges * predicted.step, bytes=exchanges * predicted.bytes)
-
-    rungs = {predicted.spec: of_step(predicted) for predicted in choice.predictions}
-    best, best_without_limit = rungs[choice.best.spec], rungs[choice.best_without_limit.spec]
-    return Choice(tuple(rungs.values()), best, best_without_limit, of_step(choice.alone))

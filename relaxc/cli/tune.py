@@ -1,4 +1,4 @@
-"""`relaxc tune`: shows the choice that `relaxc run` would make for a model on machines that you don't have yet."""
+"""`relaxc tune`: compares the recommended plans for a model, on machines that you don't have yet."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from rich.table import Table
 from relaxc.cli import predict as prediction
 from relaxc.compiler.syntax.diagnostics import join_words
 from relaxc.errors import UsageError
-from relaxc.planner import ladder
-from relaxc.planner.ladder import Choice, Prediction, Target
+from relaxc.planner.measurements import ALONE, DDP
 from relaxc.planner.network_text import parse_network
+from relaxc.planner.precisions import LOCAL_STEPS
 from relaxc.planner.profile.profile import Profile, estimated_profile, with_shards
+from relaxc.planner.ranking import FOR_DATA_BY_SITE, Prediction, Ranking, Target, rank
 from relaxc.units import format_bytes, format_seconds
 
 TEXT_WIDTH = 100
@@ -26,9 +27,8 @@ def tune(
     network: str | None,
     workers: int | None,
     shards: int,
-    up_to: str | None,
 ) -> int:
-    """Print the prediction for each rung of the ladder, and the choice. Return the exit status.
+    """Print the prediction for each recommended plan, and the command that trains. Return the exit status.
 
     relaxc/cli/commands.py describes the arguments. Raises UsageError and ModelError (RX04).
     """
@@ -45,34 +45,53 @@ def tune(
         profile = prediction.profile_of(model, sample, shards)
         for note in prediction.notes(profile):
             print(f"note: {note}")
-    limit = ladder.shipped().limit(up_to)
     target = Target(profile, link, replicas)
-    print_choice(ladder.choose(target, limit=limit), limit, target.hosts)
+    print_ranking(rank(target), target.hosts)
     return 0
 
 
-def print_choice(choice: Choice, limit: int, hosts: int, options: str = "") -> None:
-    """Print the table of all rungs, the conclusions, and the command that trains, which ends with `options`."""
-    _print_table(choice, limit)
-    print_paragraph(" ".join(_verdict(choice, limit)))
-    if (faster := choice.much_faster_than(choice.best.time_to_loss)) is not None:
+def print_ranking(ranking: Ranking, hosts: int, options: str = "") -> None:
+    """Print the table of the plans, the conclusions, and the commands that train, which have the `options`."""
+    _print_table(ranking)
+    print_paragraph(" ".join(_legend(ranking)))
+    if ranking.alone.efficiency is not None:
         print()
-        print_paragraph(f"{faster.offer}.")
-    if choice.alone.efficiency is not None:
+        print_paragraph(_gain_over_one_machine(ranking, hosts))
+    print()
+    print_paragraph(_choice_of_a_run(ranking))
+    print(f"\n    relaxc run{options} -- COMMAND")
+    if (faster := ranking.much_faster) is not None:
         print()
-        print_paragraph(_gain_over_one_machine(choice, hosts))
-    print(f"\n    relaxc run {choice.best.option}{options} -- COMMAND")
+        print_paragraph(_offer(faster, ranking))
+        print(f"\n    relaxc run --spec {faster.spec}{options} -- COMMAND")
 
 
-def _gain_over_one_machine(choice: Choice, hosts: int) -> str:
-    """Return a sentence that says whether the further machines pay: with DDP, with the choice, and beyond the limit."""
-    plans = {"DDP": choice.predictions[0]}
-    if choice.best is not choice.predictions[0]:
-        plans[choice.best.rung.name] = choice.best
-    if choice.best_without_limit.time_to_loss < choice.best.time_to_loss:
-        plans[f"`--up-to {choice.best_without_limit.rung.name}`"] = choice.best_without_limit
-    gains = [f"{choice.alone.time_to_loss / p.time_to_loss:.2f} times as fast with {name}" for name, p in plans.items()]
-    return f"Compared with one machine alone, {hosts} machines reach a loss {join_words(gains, 'and')}."
+def _gain_over_one_machine(ranking: Ranking, hosts: int) -> str:
+    """Return sentences that say whether the further machines pay, with DDP and with the plans that are advised."""
+    plans = dict.fromkeys(filter(None, (ranking.ddp, ranking.without_spec, ranking.much_faster)))
+    gains = [f"{ranking.alone.time_to_loss / plan.time_to_loss:.2f} times as fast with {_name(plan)}" for plan in plans]
+    verdict = " One machine alone is faster than each plan." if ranking.alone_is_faster else ""
+    return f"Compared with one machine alone, {hosts} machines reach a loss {join_words(gains, 'and')}.{verdict}"
+
+
+def _choice_of_a_run(ranking: Ranking) -> str:
+    if ranking.without_spec is ranking.ddp:
+        return "A run without a spec would probably stay with DDP, since rounding the gradients isn't clearly faster:"
+    return f"A run without a spec would probably take {ranking.without_spec.spec}, which only rounds the gradients:"
+
+
+def _offer(faster: Prediction, ranking: Ranking) -> str:
+    factor = ranking.without_spec.time_to_loss / faster.time_to_loss
+    change = next(each.change for each in LOCAL_STEPS if each.spec == faster.spec)
+    return (
+        f"{faster.spec} is predicted to reach a loss {factor:.1f} times as fast as that run. With this spec, {change}. "
+        "Your training may have a lower efficiency than the median, and end with a higher loss than with DDP. If each "
+        f"worker has another kind of data, name {FOR_DATA_BY_SITE} instead."
+    )
+
+
+def _name(plan: Prediction) -> str:
+    return {DDP: "DDP", ALONE: "one machine alone"}.get(plan.spec, plan.spec)
 
 
 def _on_a_gpu(model: str, seconds: float, shards: int) -> Profile:
@@ -88,35 +107,24 @@ def print_paragraph(text: str) -> None:
     print(textwrap.fill(text, TEXT_WIDTH, break_on_hyphens=False))
 
 
-def _print_table(choice: Choice, limit: int) -> None:
+def _print_table(ranking: Ranking) -> None:
     table = Table(box=None, padding=(0, 1), pad_edge=False)
     for number, name in enumerate(("", "plan", "time to a loss", "step", "efficiency", "bytes", "memory")):
         table.add_column(name, justify="left" if number < 2 else "right", no_wrap=number != 1)
-    for position, predicted in enumerate(choice.predictions):
-        mark = "->" if predicted is choice.best else "+" if position > limit else ""
-        table.add_row(mark, predicted.rung.name, *_figures(predicted, choice))
-    if choice.alone.efficiency is not None:
-        table.add_row("", "one machine alone", *_figures(choice.alone, choice))
+    for plan in (*ranking.plans.values(), ranking.alone):
+        if plan.efficiency is not None:
+            table.add_row("->" if plan is ranking.without_spec else "", _name(plan), *_figures(plan, ranking))
     prediction.console().print(table, "")
 
 
-def _figures(rung: Prediction, choice: Choice) -> list[str]:
-    time = f"{choice.time_ratio(rung):.3f}" if rung.efficiency else ""
-    efficiency = f"~{rung.efficiency}" if rung.is_extrapolated else str(rung.efficiency or "not measured")
-    return [time, format_seconds(rung.step), efficiency, f"{100 * rung.share:.3g} %", format_bytes(rung.memory)]
+def _figures(plan: Prediction, ranking: Ranking) -> list[str]:
+    time = f"{ranking.time_ratio(plan):.3f}"
+    efficiency = f"~{plan.efficiency}" if plan.is_extrapolated else str(plan.efficiency)
+    return [time, format_seconds(plan.step), efficiency, f"{100 * plan.share:.3g} %", format_bytes(plan.memory)]
 
 
-def _verdict(choice: Choice, limit: int) -> Iterator[str]:
+def _legend(ranking: Ranking) -> Iterator[str]:
     yield "The time to a loss and the bytes are shares of DDP's. The time is the step divided by the median efficiency."
     yield "Each efficiency is the median of the tasks of relaxc's benchmark, followed by their range."
-    if any(rung.is_extrapolated for rung in (*choice.predictions, choice.alone)):
+    if any(plan.is_extrapolated for plan in (*ranking.plans.values(), ranking.alone)):
         yield "An efficiency marked with ~ is extrapolated, since it was measured only with fewer workers."
-    if limit < len(choice.predictions) - 1:
-        yield "A plan marked with + is allowed only if --up-to names this plan or a later one."
-    tolerance = ladder.shipped().tolerance
-    yield f"The arrow marks the most exact plan that is within {tolerance:.0%} of the fastest allowed plan."
-    yield f"With this plan, {choice.best.rung.change}."
-    if choice.best is choice.predictions[0]:
-        yield "No allowed plan is clearly faster than DDP."
-    if choice.alone_is_faster:
-        yield "One machine alone is faster than each allowed plan."

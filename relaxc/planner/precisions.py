@@ -16,6 +16,8 @@ from relaxc.protocol.parameters import Parameter
 
 TOLERANCE = 0.03
 """Two times that differ by at most this share count as equal."""
+NOTABLE_FACTOR = 1.15
+"""A run tries a plan only if it is predicted to be this many times as fast. A smaller ratio may be noise."""
 MUCH_FASTER = 1.25
 """Local steps are suggested if they reach a loss this many times as fast as the best other plan."""
 LAST_BYTES_SHARE = 1 / 3

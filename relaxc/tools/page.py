@@ -15,9 +15,9 @@ from pathlib import Path
 from string import Template
 from typing import Any, NamedTuple
 
-from relaxc.planner import ladder
-from relaxc.planner.ladder import Choice, Prediction
+from relaxc.planner.precisions import TOLERANCE
 from relaxc.planner.profile.profile import ParameterTimes
+from relaxc.planner.ranking import Prediction, Ranking
 from relaxc.planner.report import BucketRow, summary
 from relaxc.schedule.timeline import LANES, Activity, Timeline, busy, merge_spans, while_idle
 from relaxc.units import format_seconds
@@ -123,9 +123,9 @@ class PageContent:
     """Limits of the predicted times."""
 
 
-def ratios_to_ddp(own: Prediction, choice: Choice) -> Iterator[Figure]:
+def ratios_to_ddp(own: Prediction, ranking: Ranking) -> Iterator[Figure]:
     """Yield the plan's time of an iteration and its time to a loss, each as a multiple of DDP's time."""
-    ddp = choice.predictions[0].step
+    ddp = ranking.ddp.step
     times = f"{format_seconds(own.step)} an iteration, against {format_seconds(ddp)} with DDP."
     yield Figure("Iteration", _ratio(own.step / ddp), times)
     if own.efficiency is None:
@@ -133,30 +133,31 @@ def ratios_to_ddp(own: Prediction, choice: Choice) -> Iterator[Figure]:
     else:
         efficiency = "an extrapolated median efficiency" if own.is_extrapolated else "a median efficiency"
         detail = f"The tasks of relaxc's benchmark give {efficiency} of {own.efficiency}."
-        yield Figure("Time to a loss", _ratio(choice.time_ratio(own)), detail)
+        yield Figure("Time to a loss", _ratio(ranking.time_ratio(own)), detail)
 
 
 def _ratio(share: float) -> str:
     return f"{share:.{2 if share >= 0.1 else 3}f} × DDP"
 
 
-def advice_for(own: Prediction, choice: Choice) -> Advice:
-    """Compare the user's plan with the best rung of the whole ladder, and say which plan to use or to try next."""
-    best, margin = choice.best, 1 + ladder.shipped().tolerance
-    command = f"relaxc run {best.option} -- torchrun ... train.py"
-    note = f" One machine alone is faster: {_ratio(choice.time_ratio(choice.alone))}." if choice.alone_is_faster else ""
+def advice_for(own: Prediction, ranking: Ranking) -> Advice:
+    """Compare the user's plan with the best recommended plan, and say which plan to use or to try next."""
+    best, margin = ranking.best, 1 + TOLERANCE
+    command = f"relaxc run --spec {best.spec} -- torchrun ... train.py"
+    of_one_machine = _ratio(ranking.time_ratio(ranking.alone))
+    note = f" One machine alone is faster: {of_one_machine}." if ranking.alone_is_faster else ""
     if own.efficiency is None and own.step * margin < best.time_to_loss:
         least = own.step / best.time_to_loss
         reason = f"This plan reaches a loss sooner only if its efficiency on your model is above {least:.2f}."
         return Advice(f"Compare this plan with `{best.spec}`", reason, command)
     none_faster = f"No plan that `relaxc tune` compares reaches a loss clearly sooner.{note}"
-    if best is choice.predictions[0] and best.time_to_loss <= own.time_to_loss * margin:
+    if best is ranking.ddp and best.time_to_loss <= own.time_to_loss * margin:
         return Advice("Stay with DDP", none_faster)
     if own.time_to_loss <= best.time_to_loss * margin:
         return Advice("Keep this plan", none_faster)
-    times = f"{format_seconds(best.step)} an iteration, and {_ratio(choice.time_ratio(best))} to a loss"
+    times = f"{format_seconds(best.step)} an iteration, and {_ratio(ranking.time_ratio(best))} to a loss"
     return Advice(
-        f"Try `{best.spec}`", f"It is the choice of `relaxc tune --up-to fastest`, and takes {times}.{note}", command
+        f"Try `{best.spec}`", f"It is the best plan that `relaxc tune` compares, and takes {times}.{note}", command
     )
 
 

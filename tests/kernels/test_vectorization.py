@@ -23,7 +23,7 @@ from relaxc.compiler.codegen.swap_kernels import swap_plans
 from relaxc.compiler.ir.program import Encode, Program, expressions
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.kinds import ResultPlan
-from relaxc.planner import ladder
+from relaxc.planner.ranking import RECOMMENDED
 from relaxc.protocol.parameters import ITEM_BYTES
 from relaxc.protocol.routes import ROUTES, gather_kernels
 from relaxc.resources import folder
@@ -100,7 +100,7 @@ def test_the_kernels_of_dense_codecs(codec: str, processor: str, tmp_path: Path)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("processor", PROCESSORS)
-@pytest.mark.parametrize("spec", ladder.shipped().specs[1:])
+@pytest.mark.parametrize("spec", RECOMMENDED)
 def test_the_kernels_of_recommended_specs(spec: str, processor: str, tmp_path: Path) -> None:
     kernels = Kernels(tuple(ITEM_BYTES))
     for body in pipeline.to_paths(program_of((folder("specs") / f"{spec}.relax").read_text())).bodies:

@@ -12,7 +12,7 @@ from pool import Pool
 
 import relaxc
 from relaxc.cli.main import status
-from relaxc.planner import ladder
+from relaxc.planner import ranking
 
 ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()
@@ -27,7 +27,7 @@ STEPS = 32
 
 
 def test_the_table_of_recommended_specs_is_found() -> None:
-    assert list(RECOMMENDED) == ladder.shipped().names[1:]
+    assert set(RECOMMENDED) >= set(ranking.RECOMMENDED)
 
 
 @pytest.mark.parametrize("spec", RECOMMENDED)

@@ -16,7 +16,7 @@ from torchrun import output_of
 from torchrun import start as start_python
 from waiting import HANG
 
-from relaxc.planner import ladder
+from relaxc.planner.ranking import RECOMMENDED
 from relaxc.tools.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
 
 pytestmark = pytest.mark.slow
@@ -24,8 +24,6 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[2]
 GUIDE = (ROOT / "docs" / "how-to" / "failed-worker.md").read_text()
 COMMAND = re.findall(r"<!-- not run: on three hosts -->\n```sh\n(.*?)```", GUIDE, re.DOTALL)[0]
-RECOMMENDED = ladder.shipped().names[1:]
-"""The plans in the table of the README."""
 assert "--spec late_updates" in COMMAND
 SCRIPT = Path(__file__).with_name("ddp_scripts") / "restarts.py"
 

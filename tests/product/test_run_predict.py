@@ -14,7 +14,7 @@ from torchrun import output_of, start
 from waiting import HANG, until
 
 from relaxc.cli.main import status
-from relaxc.planner import ladder
+from relaxc.planner.ranking import RECOMMENDED
 
 SCRIPTS = Path(__file__).with_name("ddp_scripts")
 SCRIPT = str(SCRIPTS / "to_predict.py")
@@ -28,9 +28,7 @@ def _in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None
 
 def predict(*command: str, habits: str = "", options: tuple[str, ...] = ()) -> str:
     """Predict Python with the arguments `command`, check that it has ended without a trace, and return the output."""
-    output = output_of(
-        start("-m", "relaxc", *PREDICT, *options, "--", "env", f"HABITS={habits}", sys.executable, *command)
-    )
+    output = output_of(start("-m", "relaxc", *PREDICT, *options, "--", f"HABITS={habits}", sys.executable, *command))
     assert "Traceback" not in output and "no effect" not in output, output
     assert not Path("saved").exists(), "a handler of the script has run"
     assert not [file for file in Path().glob("*.pid") if Path("/proc", file.stem).exists()]
@@ -42,13 +40,14 @@ def with_two_processes(habits: str) -> str:
     return predict(str(SCRIPTS / "launch.py"), SCRIPT, "torch._dynamo", habits=habits)
 
 
-def test_a_script_without_ddp_gets_the_table_of_both_tiers() -> None:
+def test_a_script_without_ddp_gets_the_table_of_the_recommended_plans() -> None:
     output = predict(SCRIPT, habits="accumulate two_models two_optimizers checkpoint")
     assert "step 6 Measured with 1 process on cpu" in output and "trains 20,000 parameters" in output
     assert "exchanges the gradients" not in output
-    assert all(f" {name} " in output for name in (*ladder.shipped().names, "one machine alone"))
+    assert all(f" {name} " in output for name in ("DDP", *RECOMMENDED, "one machine alone"))
     assert re.search(r"2 machines reach a loss \S+ times as fast with DDP, \S+ times as fast with three_bits", output)
-    assert output.endswith("relaxc run --spec three_bits -- COMMAND")
+    assert "would probably take three_bits, which only rounds the gradients: relaxc run -- COMMAND" in output
+    assert re.search(r"relaxc run --spec late_\w+ -- COMMAND$", output)
 
 
 @pytest.mark.slow
@@ -75,9 +74,9 @@ def test_a_flat_mesh_becomes_a_replica_on_each_machine() -> None:
 
 
 @pytest.mark.slow
-def test_the_options_describe_larger_machines_and_a_limit() -> None:
-    output = predict(SCRIPT, options=("--predict", "1Mbps, per_machine=8", "--hosts", "3", "--up-to", "bf16"))
-    assert "3 machines over 1 Mbit/s, 50 us, 8 per node" in output and output.endswith("--spec bf16 -- COMMAND")
+def test_the_options_describe_larger_machines() -> None:
+    output = predict(SCRIPT, options=("--predict", "1Mbps, per_machine=8", "--hosts", "3"))
+    assert "3 machines over 1 Mbit/s, 50 us, 8 per node" in output
 
 
 @pytest.mark.slow

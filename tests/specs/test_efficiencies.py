@@ -26,7 +26,7 @@ def outcomes() -> dict[Run, Outcome]:
     return results.saved(suite.all_runs())
 
 
-def test_each_spec_and_rung_has_a_result_for_its_current_program(outcomes: dict[Run, Outcome]) -> None:
+def test_each_spec_has_a_result_for_its_current_program(outcomes: dict[Run, Outcome]) -> None:
     assert [run for run in suite.required() if run not in outcomes] == [], RUN
 
 

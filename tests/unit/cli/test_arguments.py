@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
-import shlex
 import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from efficiencies import invent
+from invented_efficiencies import invent
 from sample_plans import profile_of
 
 import relaxc
@@ -109,12 +108,6 @@ def test_every_form_of_a_spec_works_everywhere(spec: str) -> None:
     Path("my spec.relax").write_text(TEXT)
     assert status(["compile", TEXT, "-o", "my plan"]) == 0
     use_everywhere(spec)
-
-
-def test_what_tune_prints_can_be_pasted(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    invent(monkeypatch, rungs=(TEXT,))
-    assert status(["tune", *MODEL, "--network", "2Mbps"]) == 0
-    assert shlex.split(capsys.readouterr().out.splitlines()[-1]) == ["relaxc", "run", "--spec", TEXT, "--", "COMMAND"]
 
 
 def test_compile_loads_a_plan_unless_it_is_asked_to_change_it() -> None:

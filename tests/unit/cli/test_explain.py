@@ -13,7 +13,7 @@ from relaxc.cli.explain import explain
 from relaxc.cli.main import status
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.planner import ladder, measurements
+from relaxc.planner import measurements, ranking
 
 
 def explained(text: str, workers: tuple[int, ...] = (4,), analyzed: tuple[int, ...] = ()) -> str:
@@ -40,9 +40,9 @@ def test_the_measured_efficiency_is_shown(spec: str, capsys: pytest.CaptureFixtu
     assert shown.startswith("statement 1: relax weights { ") and "consensus()" in shown
 
 
-def test_a_rung_is_shown_with_the_efficiency_by_which_it_is_chosen(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_spec_is_shown_with_the_efficiency_by_which_it_is_ranked(capsys: pytest.CaptureFixture[str]) -> None:
     assert status(["explain", "three_bits"]) == 0
-    assert f"\nefficiency: {ladder.efficiency_of('three_bits', 4)} with 4 workers\n" in capsys.readouterr().out
+    assert f"\nefficiency: {ranking.efficiency_of('three_bits', 4)} with 4 workers\n" in capsys.readouterr().out
 
 
 def test_other_settings_have_no_measured_efficiency(capsys: pytest.CaptureFixture[str]) -> None:

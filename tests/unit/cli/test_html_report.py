@@ -10,7 +10,7 @@ from html import unescape
 from pathlib import Path
 
 import pytest
-from efficiencies import FOUR_BITS, invent
+from invented_efficiencies import FOUR_BITS, invent
 from sample_plans import profile_of
 
 from relaxc.cli import main, predict
@@ -27,7 +27,6 @@ FAMILIES = {
 }
 FAST, SLOW, LONG = "100Gbps, 5us", "5Mbps, 100us", "10Gbps, 200ms"
 PROFILE = profile_of([50_000, 50_000], forward=0.02, backward=0.04)
-RUNGS = ("allreduce", "bf16", "late_gradients")
 MODEL = ["--model", "mine:model", "--sample", "f32[8,16]"]
 
 
@@ -66,7 +65,7 @@ def explain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Explain:
     """Writes the page of a spec. The model has fixed times, since measured times vary."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(predict, "profile_of", lambda *_: PROFILE)
-    invent(monkeypatch, rungs=RUNGS, late_gradients=(0.9, 1.0), alone=(0.01,))
+    invent(monkeypatch, alone=(0.01,))
 
     def page(spec: str, network: str, workers: int = 4) -> Page:
         cluster = ["--network", network, "--workers", str(workers)]
@@ -93,8 +92,8 @@ def test_the_page_of_each_family_on_each_link(explain: Explain, family: str, net
 
 
 def test_the_ratio_and_the_advice_agree_with_tune(explain: Explain, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.status(["tune", *MODEL, "--network", SLOW, "--workers", "4", "--up-to", "fastest"]) == 0
-    found = re.search(r"-> +(\w+) +([\d.]+)", capsys.readouterr().out)
+    assert main.status(["tune", *MODEL, "--network", SLOW, "--workers", "4"]) == 0
+    found = re.search(r"(\w+) +([\d.]+) .*--spec \1 ", capsys.readouterr().out, re.DOTALL)
     assert found is not None
     assert explain("allreduce", SLOW).action == f"Try {found[1]}"
     picked = explain(found[1], SLOW)
@@ -106,18 +105,18 @@ def test_the_ratio_and_the_advice_agree_with_tune(explain: Explain, capsys: pyte
 
 def test_the_command_of_the_advice_is_valid(explain: Explain) -> None:
     (command,) = explain("allreduce", SLOW).texts("next", "pre")
-    assert shlex.split(command)[:5] == ["relaxc", "run", "--spec", "late_gradients", "--"]
+    assert shlex.split(command)[:5] == ["relaxc", "run", "--spec", "late_updates", "--"]
 
 
 def test_a_plan_without_a_measured_efficiency_is_never_called_the_best(explain: Explain) -> None:
     page = explain("swarm", SLOW)
-    assert page.action == "Compare this plan with late_gradients"
+    assert page.action == "Compare this plan with late_updates"
     assert re.search(r"only if its efficiency on your model is above 0\.\d\d", page.section("next"))
 
 
 def test_the_page_says_where_one_machine_is_faster(explain: Explain, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "One machine alone" not in explain("bf16", LONG).html
-    invent(monkeypatch, rungs=RUNGS, alone=(0.9,))
+    invent(monkeypatch, alone=(0.9,))
     assert "One machine alone is faster" in explain("bf16", LONG).section("next")
 
 

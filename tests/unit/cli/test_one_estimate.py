@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from efficiencies import invent
+from invented_efficiencies import invent
 
 from relaxc.cli import main
 from relaxc.planner.profile import measure
@@ -42,7 +42,7 @@ class Task:
 """
 CLUSTER = ["--network", "1Gbps, 25ms", "--workers", "4"]
 ON = ["--model", "six_layers:model", "--sample", "f32[1]", *CLUSTER]
-SPECS = ["allreduce", "choco"]
+SPECS = ["allreduce", "late_signs"]
 Run = Callable[..., str]
 
 
@@ -55,7 +55,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
     monkeypatch.delitem(sys.modules, "six_layers", raising=False)
     profile = estimated_profile(load_task("six_layers:Task", 4, 0).parameters, 0.2)
     monkeypatch.setattr(measure, "profile_model", lambda model, sample: profile)
-    invent(monkeypatch, rungs=tuple(SPECS))
+    invent(monkeypatch)
 
     def command(*arguments: str) -> str:
         main.status(arguments)
@@ -78,7 +78,7 @@ def test_all_commands_predict_the_same_time(run: Run, spec: str) -> None:
     times = {
         "explain": found("^iteration +TIME", run("explain", spec, *ON, "--html", "page.html")),
         "page": found("TIME an iteration", Path("page.html").read_text()),
-        "tune": found(rf"^[->+ ]+{spec} .* TIME +(?:1.00|not measured)", run("tune", *ON)),
+        "tune": found(rf"^[-> ]+{spec.replace('allreduce', 'DDP')} +\S+ +TIME", run("tune", *ON)),
         "simulate": format_seconds(float(found(rf"an iteration over .*{spec} ([\d.]+) s", simulated))),
     }
     assert len(set(times.values())) == 1, times

@@ -10,7 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from efficiencies import invent
+from invented_efficiencies import invent
 
 from relaxc.cli import main
 from relaxc.schedule.timeline import LANES

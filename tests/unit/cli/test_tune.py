@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
-from efficiencies import RUNGS, invent
+from invented_efficiencies import invent
 from sample_plans import profile_of
 
 from relaxc.cli import main
@@ -31,7 +31,7 @@ def tune(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) ->
 
 
 def rows_of(out: str) -> dict[str, list[str]]:
-    lines = [re.split(r"\s{2,}", line.lstrip("->+").strip()) for line in out.split("\n\n", maxsplit=1)[0].splitlines()]
+    lines = [re.split(r"\s{2,}", line.lstrip("->").strip()) for line in out.split("\n\n", maxsplit=1)[0].splitlines()]
     return {name: figures for name, *figures in lines}
 
 
@@ -39,45 +39,39 @@ def prose(out: str) -> str:
     return " ".join(out.split())
 
 
-def test_each_rung_stands_beside_ddp_and_one_machine(tune: Tune) -> None:
-    out = tune("--network", "20Mbps, 1ms", "--up-to", "fastest")
-    rows = rows_of(out)
+def commands_of(out: str) -> list[str]:
+    return re.findall(r"^    (relaxc .*)", out, re.MULTILINE)
+
+
+def test_the_recommended_specs_stand_beside_ddp_and_one_machine(tune: Tune) -> None:
+    rows = rows_of(tune("--network", "20Mbps, 1ms"))
     assert rows.pop("plan") == ["time to a loss", "step", "efficiency", "bytes", "memory"]
-    assert list(rows) == [*RUNGS, "one machine alone"]
-    assert rows["local_sgd"][2:4] == ["0.75 (0.70 to 0.80)", "12.5 %"]
-    assert (rows["allreduce"][0], rows["allreduce"][3]) == ("1.000", "100 %")
-    assert re.findall(r"^-> +(\w+)", out, re.MULTILINE) == ["local_sgd"]
-    assert out.endswith("relaxc run --spec local_sgd -- COMMAND\n") and "One machine" not in out
+    local_steps = ["late_updates", "late_signs", "late_moments"]
+    assert list(rows) == ["DDP", "four_bits", "three_bits", *local_steps, "one machine alone"]
+    assert rows["late_signs"][2] == "0.75 (0.70 to 0.80)"
+    assert (rows["DDP"][0], rows["DDP"][3]) == ("1.000", "100 %")
 
 
-def test_without_an_option_tune_stays_in_the_default_tier_and_offers_a_faster_rung(tune: Tune) -> None:
+def test_tune_says_which_plan_a_run_would_take_and_names_a_much_faster_spec(tune: Tune) -> None:
     out = tune("--network", "5Mbps, 1ms")
-    assert re.findall(r"^(->|\+) +(\w+)", out, re.MULTILINE) == [("->", "bf16"), ("+", "relax"), ("+", "local_sgd")]
-    assert "`--up-to local_sgd` allows a faster plan" in prose(out)
-    assert out.endswith("relaxc run --spec bf16 -- COMMAND\n")
-
-
-@pytest.mark.parametrize("command", [["tune"], ["run", "--", "true"]])
-def test_a_misspelt_rung_is_refused_with_the_names(command: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.status([command[0], "--up-to", "late_update", *command[1:]]) == 2
-    assert "(did you mean late_updates?). Give one of allreduce, bf16, four_bits, " in capsys.readouterr().err
-
-
-def test_a_spec_and_a_limit_exclude_each_other(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.status(["run", "--spec", "bf16", "--up-to", "fastest", "--", "true"]) == 2
-    assert "can't be combined" in capsys.readouterr().err
+    assert re.findall(r"^-> +(\w+)", out, re.MULTILINE) == ["three_bits"]
+    assert "A run without a spec would probably take three_bits" in prose(out)
+    assert re.search(r"late_updates is predicted to reach a loss \S+ times as fast .* name late_moments", prose(out))
+    assert commands_of(out) == ["relaxc run -- COMMAND", "relaxc run --spec late_updates -- COMMAND"]
+    assert "One machine alone is faster" not in prose(out)
 
 
 def test_ddp_or_one_machine_alone_can_be_fastest(tune: Tune) -> None:
-    assert "No allowed plan is clearly faster than DDP" in prose(tune("--network", "1000Gbps, 1us"))
-    assert "One machine alone is faster" in prose(tune("--network", "1Mbps, 1ms"))
+    out = tune("--network", "1000Gbps, 1us")
+    assert "would probably stay with DDP" in prose(out) and commands_of(out) == ["relaxc run -- COMMAND"]
+    assert "One machine alone is faster" in prose(tune("--network", "100kbps, 1ms"))
 
 
 def test_an_efficiency_that_was_measured_only_with_fewer_workers_is_marked(tune: Tune) -> None:
     assert "~" not in tune("--network", "20Mbps, 1ms, per_machine=2", workers=8), "4 hosts are 4 workers"
     out = tune("--network", "20Mbps, 1ms", workers=7)
     rows = rows_of(out)
-    assert [rows[name][2] for name in ("allreduce", "local_sgd")] == ["1.00", "~0.60 (0.54 to 0.67)"]
+    assert [rows[name][2] for name in ("DDP", "late_signs")] == ["1.00", "~0.60 (0.54 to 0.67)"]
     assert rows["one machine alone"][2] == "~0.22"
     assert "An efficiency marked with ~ is extrapolated" in prose(out)
 
@@ -86,4 +80,5 @@ def test_the_bytes_of_a_bf16_model(tune: Tune, monkeypatch: pytest.MonkeyPatch) 
     profile = profile_of([512 * 200], forward=0.05, backward=0.05)
     in_bf16 = replace(profile, parameters=tuple(replace(p, dtype="bf16") for p in profile.parameters))
     monkeypatch.setattr("relaxc.cli.predict.profile_of", lambda *options: in_bf16)
-    assert rows_of(tune("--network", "20Mbps, 1ms"))["bf16"][3] == "100 %"
+    rows = rows_of(tune("--network", "20Mbps, 1ms"))
+    assert rows["four_bits"][3] == "28.1 %", "4.5 of 16 bits"

@@ -1,0 +1,34 @@
+"""A table of efficiencies with invented values, so that no test of a prediction depends on the measured values."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from relaxc.planner import measurements
+
+FOUR_BITS = "relax gradients { compress = 4bit }"
+DELAYED = "relax gradients { delay = 1 }"
+BY_SPEC = {
+    "alone": (0.36, 0.36),
+    "allreduce": (1.0, 1.0),
+    "bf16": (1.02, 0.97),
+    FOUR_BITS: (1.0, 0.9),
+    "four_bits": (1.0, 1.0),
+    "three_bits": (0.98, 0.98),
+    DELAYED: (0.5, 0.7),
+    "late_gradients": (0.9, 1.0),
+    "late_updates": (0.8, 1.0),
+    "late_signs": (0.7, 0.8),
+    "late_moments": (0.9, 1.0),
+    "local_sgd": (0.7, 0.8),
+}
+
+
+def invent(monkeypatch: pytest.MonkeyPatch, **changed: tuple[float, ...]) -> None:
+    """Replace the efficiencies by BY_SPEC and `changed`, which have a value for each task."""
+    values = {spec: {str(n): v for n, v in enumerate(each)} for spec, each in {**BY_SPEC, **changed}.items()}
+    table = replace(measurements.by_task(), efficiencies=values)
+    monkeypatch.setattr(measurements, "by_task", lambda: table)
+    monkeypatch.setattr(measurements, "shipped", lambda: measurements.Table({}, ()))
