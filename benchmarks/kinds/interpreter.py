@@ -13,7 +13,6 @@ from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.ir.program import Codec, Exchange
 from relaxc.compiler.numerics.functions import Array
 from relaxc.kinds import ExchangeKind
-from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.routes import DEFAULT_ROUTE, kernels_of, route_for
 from relaxc.reference.environment import Scope, Values
 from relaxc.reference.vectorized import Rows, VectorizedInterpreter
@@ -25,14 +24,6 @@ class KernelInterpreter(VectorizedInterpreter):
     def __init__(self, *arguments: Any) -> None:
         self._means: dict[tuple[int, int], _EncodedMean] = {}
         super().__init__(*arguments)
-
-    def visible_rows(self, parameter: Parameter) -> Rows:
-        """Return the weights that each worker's script sees between two steps: the spec's result, if it has one."""
-        body = self._body(parameter)
-        if body is None or body.result is None:
-            return self.rows(parameter.number)
-        scope = self._scope(parameter, body, self._stores[parameter.number], None)
-        return self._stored(self._evaluate(body.result.value, scope), scope)
 
     def _exchange(
         self, exchange: Exchange, values: Values, scope: Scope, has_gradient: Sequence[bool] | None = None

@@ -106,16 +106,15 @@ def _train_in_interpreter(run: Run, model: nn.Module) -> float:
             world = start(run.spec, world.weights[0])
         optimizer.factor = task.recipe.rate_factor(step, task.steps)
         own = [world.rows(p.number) for p in parameters]
-        visible = [world.visible_rows(p) for p in parameters] if task.problem.is_on_policy else None
         if not all(np.isfinite(rows).all() for rows in own):
             return math.nan
         gradients = []
         for replica in replicas:
             seed_batch(run, replica.worker, step)
-            gradients.append(replica.gradients(own, visible))
+            gradients.append(replica.gradients(own))
         with np.errstate(all="ignore"):
             world.advance([np.stack(rows) for rows in zip(*gradients, strict=True)])
-    replicas[0].load([world.visible_rows(p) for p in parameters])
+    replicas[0].load([world.rows(p.number) for p in parameters])
     return task.problem.held_out_loss(replicas[0].model)
 
 
@@ -130,10 +129,8 @@ class _Replica:
         for parameter, rows in zip(self._parameters, weights, strict=True):
             parameter.data = torch.from_numpy(rows[self.worker]).view(parameter.shape)
 
-    def gradients(self, own: Sequence[Rows], visible: Sequence[Rows] | None) -> list[np.ndarray]:
-        """Draw a batch, with the `visible` weights if it needs the model. Return its gradients at the `own` weights."""
-        if visible is not None:
-            self.load(visible)
+    def gradients(self, weights: Sequence[Rows]) -> list[np.ndarray]:
+        """Load this worker's weights, draw a batch, and return its gradients."""
+        self.load(weights)
         batch = self.problem.batch(self.worker, self.model)
-        self.load(own)
         return [gradient.numpy().ravel() for gradient in torch.autograd.grad(self.model(*batch), self._parameters)]

@@ -51,7 +51,7 @@ def identity(text: str, workers: int) -> str:
     It names no class or field of relaxc, so that results stay valid when these are renamed.
     """
     bodies = (replace(body, statements=on_routes(body.statements, workers)) for body in program_of(text).bodies)
-    program = Program(tuple(replace(body, result=None) for body in bodies))  # training ignores the result
+    program = Program(tuple(bodies))
     parts = [e for b in program.bodies for value in expressions(b.statements) for e in subexpressions(value)]
     codecs = dict.fromkeys(e.codec for e in parts if isinstance(e, Encode | Exchange) and e.codec)
     codecs |= dict.fromkeys(f.wire.values for codec in codecs for f in codec.layout.fields if f.wire.values)
