@@ -1,6 +1,6 @@
 """Fine-tunes distilgpt2 on two emulated hosts with DDP and under `relaxc run`, and estimates these times, too.
 
-The run with DDP takes 20 minutes, and the rest 12 minutes. The study needs root or user namespaces, the extra
+The run with DDP takes 20 minutes, and the rest 8 minutes. The study needs root or user namespaces, the extra
 `transformers`, and Debian's package dict-gcide. It downloads the model.
 """
 
@@ -14,6 +14,7 @@ from huggingface_hub import snapshot_download
 
 from benchmarks.fine_tuning.study import (
     DDP,
+    DEFAULT,
     ESTIMATE,
     HOSTS,
     MBIT,
@@ -27,7 +28,7 @@ from benchmarks.fine_tuning.training import fine_tune
 from benchmarks.peers.settings import NETWORKS, with_spec
 from benchmarks.peers.steps import measured_loss
 from benchmarks.peers.study import Study
-from benchmarks.peers.times import compile_rungs, time_spec
+from benchmarks.peers.times import compile_default_plans, time_spec
 from benchmarks.peers.worker import time_library
 from benchmarks.quality.data import DICTIONARY, read
 from benchmarks.steps.timing import SCALE, Cluster, on_cluster
@@ -46,7 +47,7 @@ def measure(method: str) -> Row:
     model = snapshot_download(
         MODEL, allow_patterns=["model.safetensors", "*.json", "merges.txt"], ignore_patterns="*/*"
     )
-    compile_rungs()
+    compile_default_plans()
     with TemporaryDirectory() as folder:
         text = Path(folder, "dictionary.txt")
         text.write_text(dictionary_text())
@@ -55,7 +56,7 @@ def measure(method: str) -> Row:
 
 def emulate() -> Row:
     """Time a step of DDP and of the default's plan on the emulated accelerator, with the real computation time."""
-    computing = min(RESULTS.one(method=method)["computing"] for method in METHODS if method != DDP)
+    computing = RESULTS.one(method=DEFAULT)["computing"]
     cluster, layers = Cluster(HOSTS, MBIT, "0ms", computing), gpt2_layers(SCALE, blocks=6)
     step = time_spec(default_switch()[1], cluster, layers, SCALE)
     of_ddp = on_cluster(cluster, partial(time_library, "ddp", {}, layers, cluster.seconds, SCALE))["step"]

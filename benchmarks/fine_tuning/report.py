@@ -74,25 +74,12 @@ def seconds_of_undisturbed_ddp() -> float:
     return row["seconds"][1] + (step_at_target(row) - 1) * min(increments(row, "seconds").values())
 
 
-def seconds_hidden_by_evaluations(row: Row) -> float:
-    """Estimate the time that a run saved until the target because its exchanges went on during evaluations.
-
-    The estimate is the time by which the steps after an evaluation were shorter than the mean of the other steps.
-    Only the steps after the last switch count.
-    """
-    evaluated = dict(row["losses"])
-    seconds = {step: time for step, time in increments(row, "seconds").items() if step <= step_at_target(row)}
-    seconds = {step: time for step, time in seconds.items() if step > last_switch(row) + 1}
-    usual = mean(time for step, time in seconds.items() if step - 1 not in evaluated)
-    return max(0.0, sum(usual - time for step, time in seconds.items() if step - 1 in evaluated))
-
-
 def seconds_to_target(row: Row) -> float:
-    return row["seconds"][step_at_target(row)] + seconds_hidden_by_evaluations(row)
+    return row["seconds"][step_at_target(row)]
 
 
 def speed_up(row: Row) -> float:
-    """Return DDP's time to the target divided by the time of a run, with both corrections in favour of DDP."""
+    """Return DDP's time to the target divided by the time of a run, with a correction in favour of DDP."""
     return seconds_of_undisturbed_ddp() / seconds_to_target(row)
 
 
@@ -114,7 +101,7 @@ def estimated_seconds() -> float:
 
 
 def estimate() -> str:
-    (ddp, real, _), emulated = runs(), RESULTS.one(method=ESTIMATE)
+    (ddp, real), emulated = runs(), RESULTS.one(method=ESTIMATE)
     of_ddp, step, real_step = emulated["step_of_ddp"], emulated["step"], mean(later_increments(real, "seconds"))
     figures = {
         "steps of `relaxc run` to the target": (estimated_steps(), step_at_target(real)),
@@ -133,23 +120,22 @@ def targets() -> Iterator[Target]:
 
 def example() -> str:
     """Return the sentences of the README."""
-    ddp, default, fastest = (f"{row['seconds'][STEPS]:,.0f} s" for row in runs())
+    ddp, default = (f"{row['seconds'][STEPS]:,.0f} s" for row in runs())
     losses = [f"{last_loss(row):.2f}" for row in runs()]
     return (
         f"For example, a Trainer script [fine-tunes distilgpt2](docs/studies/fine-tuning.md) for {STEPS} steps on two "
         f"emulated hosts at {MBIT} Mbit/s. With DDP it takes {ddp}, and ends with a held-out loss of {losses[0]}. "
-        f"Under `relaxc run` it takes {default} (loss {losses[1]}), and with `--up-to fastest` {fastest} "
-        f"(loss {losses[2]}). These are wall-clock times, and include the steps before the switch."
+        f"Under `relaxc run` it takes {default} (loss {losses[1]}). These are wall-clock times, and include the "
+        "steps before the switch."
     )
 
 
 def summary() -> str:
-    ddp, default, fastest = runs()
+    ddp, default = runs()
     return (
         f"DDP lowers the held-out loss from {ddp['losses'][0][1]:.3f} to {target_loss():.3f} in {STEPS} steps. Under "
-        f"`relaxc run`, the same script reaches this target **{speed_up(default):.1f} times as fast**, and with "
-        f"`--up-to fastest` {speed_up(fastest):.1f} times as fast. These speed-ups include "
-        f"[two corrections](#how-the-time-is-counted) in favour of DDP."
+        f"`relaxc run`, the same script reaches this target **{speed_up(default):.1f} times as fast**. This "
+        "speed-up includes [a correction](#how-the-time-is-counted) in favour of DDP."
     )
 
 
@@ -163,13 +149,10 @@ def times() -> str:
     return table(header, map(cells, runs()))
 
 
-def corrections() -> str:
-    hidden = max(map(seconds_hidden_by_evaluations, runs()[1:]))
+def correction() -> str:
     return (
-        "- The steps vary a little. The speed-ups assume that each later step of DDP is as fast as its fastest step, "
-        f"which gives {seconds_of_undisturbed_ddp():,.0f} s to the target. relaxc's times are used as measured.\n"
-        "- A delayed exchange goes on during an evaluation, so the next step can be shorter than usual. The speed-ups "
-        f"add this difference back, which is at most {hidden:.0f} s for a run."
+        "The steps vary a little. The speed-up at the top of the page assumes that each later step of DDP is as fast "
+        f"as its fastest step, which gives {seconds_of_undisturbed_ddp():,.0f} s to the target."
     )
 
 
@@ -194,7 +177,7 @@ TEXTS = {
     "summary": summary,
     "comparison": comparison,
     "times": times,
-    "corrections": corrections,
+    "correction": correction,
     "estimate": estimate,
 }
 PLOTS = {"fine-tuning": curves}

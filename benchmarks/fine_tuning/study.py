@@ -7,8 +7,7 @@ from benchmarks.support.results import Results
 MODEL = "distilbert/distilgpt2"
 MBIT = 100
 HOSTS = 2
-DDP, DEFAULT, FASTEST = "DDP", "relaxc run", "relaxc run --up-to fastest"
-METHODS = (DDP, DEFAULT, FASTEST)
+DDP, DEFAULT = METHODS = "DDP", "relaxc run"
 """DDP comes first, because its final held-out loss is the target of relaxc."""
 ESTIMATE = "estimate"
 """The name of the result row that has the step times of DDP and of the plan of DEFAULT on the emulated accelerator."""

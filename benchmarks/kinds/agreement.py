@@ -12,9 +12,9 @@ CASES = (
     ("fine_tuning", "late_updates"),
     ("batch_norm", "four_bits"),
     ("clicks", "late_embeddings"),
-    ("policy", "late_rounds"),
+    ("policy", "late_updates"),
 )
-"""Pairs of a task and a spec. They cover clipping, buffers, delays, local steps, and sampling from a spec's result."""
+"""Pairs of a task and a spec. They cover clipping, buffers, delays, local steps, and sampling from the model."""
 
 
 def pairs_of_runs() -> list[tuple[Run, Run]]:

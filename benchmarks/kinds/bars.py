@@ -1,4 +1,4 @@
-"""The bars that the rungs are meant to reach, each with its measured figure."""
+"""The bars that the default plans and the recommended specs are meant to reach, each with its measured figure."""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -7,9 +7,9 @@ from statistics import median
 
 from benchmarks.kinds.efficiency import saved_efficiencies, share_of_bytes
 from benchmarks.kinds.results import SavedRuns
+from benchmarks.kinds.specs import DEFAULT
 from benchmarks.kinds.tasks import TASKS
 from benchmarks.support.targets import Target
-from relaxc.planner import ladder
 
 ALL = tuple(TASKS)
 WITH_SITES = tuple(name for name, task in TASKS.items() if task.has_sites)
@@ -36,7 +36,7 @@ class Bar:
 
 
 def bars(saved: SavedRuns) -> Iterator[Bar]:
-    """Yield the bars of the default tier, of the rung after it, and of the rungs with local steps."""
+    """Yield the bars of the default plans, and then the bars of the recommended specs."""
 
     def at_least(
         bound: float, spec: str, figure: str, of: Callable[[Iterable[float]], float], tasks: Sequence[str] = ALL
@@ -49,19 +49,11 @@ def bars(saved: SavedRuns) -> Iterator[Bar]:
         measured = round(100 * share_of_bytes(spec), 2)
         return Bar(Target(f"`{spec}`: percent of DDP's bytes for GPT-2", percent, measured, at_most=True))
 
-    specs, default = ladder.shipped().specs, ladder.shipped().limit()
-    for spec in specs[1 : default + 1]:
+    for spec in DEFAULT:
         yield at_least(0.97, spec, "median efficiency", median)
         yield at_least(0.92, spec, "lowest efficiency", min)
-    yield bytes_at_most(11, specs[default])
-    yield bytes_at_most(8.5, specs[default + 1])
-    yield at_least(0.88, specs[default + 1], "lowest efficiency", min)
+    yield bytes_at_most(11, "three_bits")
     yield at_least(0.90, "late_updates", "median efficiency", median)
     yield at_least(0.78, "late_updates", "lowest efficiency without data by site", min, WITHOUT_SITES)
     yield at_least(0.90, "late_updates", "efficiency on `distilgpt2`", min, ["distilgpt2"])
-    yield at_least(0.70, "late_rounds_4", "median efficiency", median)
-    figure = "lowest efficiency with data by site, for the best rung with local steps"
-    local = [
-        at_least(0.80, s, figure, min, WITH_SITES) for s in specs if not ladder.manifest_of(s).keeps_replicas_equal
-    ]
-    yield max(local, key=lambda bar: (-len(bar.missing), bar.target.measured))
+    yield at_least(0.80, "late_moments", "lowest efficiency with data by site", min, WITH_SITES)

@@ -1,4 +1,4 @@
-"""Writes the saved efficiencies of the rungs into the library and into the documents. It trains nothing.
+"""Writes the saved efficiencies into the library and into the documents. It trains nothing.
 
 The library gets them in specs/efficiency_by_task.json, and in the comment of each spec.
 """
@@ -10,24 +10,25 @@ import msgspec
 
 from benchmarks.kinds.efficiency import saved_efficiencies
 from benchmarks.kinds.results import SavedRuns
+from benchmarks.kinds.specs import SPECS
 from benchmarks.kinds.tasks import TASKS
 from benchmarks.publish import publish
 from benchmarks.quality.export import COMMENT, write_comment
-from relaxc.planner import ladder, measurements
-from relaxc.planner.measurements import DDP, WORKERS, TaskTable
+from relaxc.planner import measurements
+from relaxc.planner.measurements import WORKERS, TaskTable
 from relaxc.resources import folder
 
 
 def table_of(saved: SavedRuns) -> TaskTable:
-    """Return the content of specs/efficiency_by_task.json. Each rung has the tasks on which it has run."""
-    found = {spec: saved_efficiencies(saved, spec) for spec in ladder.shipped().specs if spec != DDP}
+    """Return the content of specs/efficiency_by_task.json. Each spec has the tasks on which it has run."""
+    found = {spec: saved_efficiencies(saved, spec) for spec in SPECS}
     rounded = {spec: {task: round(value, 2) for task, value in values.items()} for spec, values in found.items()}
     with_sites = tuple(task.name for task in TASKS.values() if task.has_sites)
     return TaskTable(with_sites, {spec: values for spec, values in rounded.items() if values})
 
 
 def comment(spec: str) -> str:
-    """Return the line of a rung's comment with the efficiency that specs/efficiency_by_task.json has."""
+    """Return the line of a spec's comment with the efficiency that specs/efficiency_by_task.json has."""
     tasks = len(measurements.by_task().efficiencies[spec])
     return f"{COMMENT}{measurements.measured(spec)}, the median and range of {tasks} tasks with {WORKERS} workers."
 

@@ -1,4 +1,4 @@
-"""The tables and the plot of RESULTS.md. The README and the guides show the first table, `rungs`."""
+"""The tables and the plot of RESULTS.md. The README and the guides show the first table, `plans`."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
@@ -6,20 +6,19 @@ from statistics import median
 
 from matplotlib.figure import Figure
 
-from benchmarks.kinds import agreement, heterogeneity, scaling
+from benchmarks.kinds import agreement, scaling
 from benchmarks.kinds.bars import bars
 from benchmarks.kinds.efficiency import efficiency, saved_seeds, share_of_bytes
-from benchmarks.kinds.results import FOLDER, OutOfTimeError, SavedRuns
-from benchmarks.kinds.tasks import REAL, SMALL, TASKS, Task
+from benchmarks.kinds.results import OutOfTimeError, SavedRuns
+from benchmarks.kinds.specs import DEFAULT, RECOMMENDED, SPECS
+from benchmarks.kinds.tasks import TASKS, Task
 from benchmarks.kinds.training import Run
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
-from relaxc.choice.heterogeneity import THRESHOLD, has_sites
-from relaxc.planner import ladder
-from relaxc.planner.measurements import DDP, WORKERS, measured
+from relaxc import pipeline
+from relaxc.planner.measurements import WORKERS, measured
 from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
 
-CANDIDATES = sorted(FOLDER.glob("candidates/*.relax"))
 NOT_MEASURED = "This has not been measured yet."
 
 
@@ -28,17 +27,18 @@ def _saved() -> SavedRuns:
     return SavedRuns(minutes=0)
 
 
-def rungs() -> str:
-    """Return the table of the ladder, with the efficiencies that the library ships."""
+def plans() -> str:
+    """Return the table of the default plans and the recommended specs, with the efficiencies that the library ships."""
 
-    def row(position: int, rung: ladder.Rung) -> list[object]:
-        memory = bytes_per_parameter(ladder.manifest_of(rung.spec), gpt2_parameters(), WORKERS)[-1]
-        name = f"`{rung.name}`" + " (default)" * (position <= ladder.shipped().limit())
-        figures = [measured(rung.spec, by_site) or "not measured" for by_site in (False, True)]
-        return [name, rung.change, f"{100 * share_of_bytes(rung.spec):.2g} %", *figures, f"{memory:.1f}"]
+    def row(spec: str, change: str) -> list[object]:
+        manifest = pipeline.manifest_of(pipeline.read_spec(spec), {}, "plan")
+        memory = bytes_per_parameter(manifest, gpt2_parameters(), WORKERS)[-1]
+        name = f"`{spec}` (default)" if spec in DEFAULT else f"`--spec {spec}`"
+        figures = [measured(spec, by_site) or "not measured" for by_site in (False, True)]
+        return [name, change, f"{100 * share_of_bytes(spec):.2g} %", *figures, f"{memory:.1f}"]
 
     header = ["plan", "what changes", "bytes relative to DDP", "efficiency¹", "with data by site¹", "memory²"]
-    rows = [row(position, rung) for position, rung in enumerate(ladder.shipped().rungs) if rung.spec != DDP]
+    rows = [row(spec, change) for spec, change in (DEFAULT | RECOMMENDED).items()]
     return f"""{table(header, rows)}
 
 ¹ The median and the range of the benchmark's tasks with {WORKERS} workers, capped at 1.
@@ -56,7 +56,7 @@ def bar_table(saved: SavedRuns) -> str:
     return table(["figure", "bar", "measured", ""], rows)
 
 
-def bars_of_rungs() -> str:
+def bars_of_plans() -> str:
     return bar_table(_saved())
 
 
@@ -102,21 +102,8 @@ def tasks() -> str:
     return table(["task", "training", "steps", "learning rate"], map(row, TASKS.values()))
 
 
-def _rungs() -> dict[str, str]:
-    return {rung.name: rung.spec for rung in ladder.shipped().rungs if rung.spec != DDP}
-
-
 def all_tasks() -> str:
-    return efficiency_table(_saved(), (*SMALL, *REAL), _rungs())
-
-
-def candidates() -> str:
-    tuning = [task for task in SMALL if not task.is_test]
-    return efficiency_table(_saved(), tuning, {path.stem: str(path) for path in CANDIDATES})
-
-
-def candidates_on_real_models() -> str:
-    return efficiency_table(_saved(), REAL, {path.stem: str(path) for path in CANDIDATES})
+    return efficiency_table(_saved(), list(TASKS.values()), {spec: spec for spec in SPECS})
 
 
 def real_workers() -> str:
@@ -133,17 +120,6 @@ def real_workers() -> str:
     except OutOfTimeError:
         return NOT_MEASURED
     return table(["task", "spec", "loss in the interpreter", "on real workers", "DDP's loss"], rows)
-
-
-def data_by_site() -> str:
-    def row(task: Task) -> list[object]:
-        runs = heterogeneity.RESULTS.rows(task=task.name)
-        values, steps = ([run[name] for run in runs] for name in ("heterogeneity", "steps"))
-        detected = f"{sum(map(has_sites, values))} of {len(runs)}"
-        figures = [", ".join(f"{value:z.2f}" for value in values), ", ".join(map(str, steps))]
-        return [_label(task), "yes" if task.has_sites else "no", *figures, detected]
-
-    return table(["task", "data by site", "heterogeneity", "steps", f"runs above {THRESHOLD}"], map(row, SMALL))
 
 
 @cache
@@ -181,18 +157,5 @@ def draw_sizes(figure: Figure) -> None:
     axes.legend()
 
 
-TEXTS = {
-    text.__name__: text
-    for text in (
-        rungs,
-        bars_of_rungs,
-        tasks,
-        all_tasks,
-        candidates,
-        candidates_on_real_models,
-        real_workers,
-        data_by_site,
-        sizes,
-    )
-}
+TEXTS = {text.__name__: text for text in (plans, bars_of_plans, tasks, all_tasks, real_workers, sizes)}
 PLOTS = {"efficiency_against_size": draw_sizes} if _points() else {}

@@ -17,7 +17,7 @@ from benchmarks.kinds.training import Run
 from benchmarks.quality.models import CONTEXT
 
 TOKENS_PER_PARAMETER = 20
-RUNGS = ("four_bits", "late_updates")
+SPECS = ("four_bits", "late_updates")
 DILOCO_PERIOD = 30
 
 
@@ -74,7 +74,7 @@ def study(saved: SavedRuns, sizes: tuple[Size, ...] = SIZES) -> list[Point]:
     points, settings, rate = [], GRID, 0.008
     for size in sizes:
         task = _tuned_task(saved, size, rate)
-        values = {name: efficiency(saved, task, name, 1).value for name in RUNGS}
+        values = {name: efficiency(saved, task, name, 1).value for name in SPECS}
         settings = sorted(settings[: size.finalists], key=lambda diloco: saved.loss(diloco.run(task)))
         best, rate = settings[0], task.rate
         values["tuned DiLoCo"] = efficiency(saved, task, best.spec, 1, best.inner).value

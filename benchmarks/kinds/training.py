@@ -1,7 +1,7 @@
 """Trains a task with a spec, in the interpreter or on real workers.
 
 A run starts with exact steps and then changes to its plan, as a run under `relaxc run` does. Both loops draw the same
-batches for all specs, and evaluate the weights that the script of rank 0 would save.
+batches for all specs, and evaluate the own weights of rank 0, which its script would save.
 """
 
 import copy

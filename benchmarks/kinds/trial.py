@@ -1,27 +1,22 @@
-"""Tries specs that are not rungs on the tuning tasks, and prints their efficiencies. It refuses the test tasks.
+"""Tries any specs on the tuning tasks, and prints their efficiencies. It refuses the test tasks.
 
 python -m benchmarks.kinds.trial two_bits "relax with late_updates { ramp = 20 }" --tasks tuning resnet18
 """
 
 from benchmarks.kinds.command import parser_of, runs_within, tasks_named
 from benchmarks.kinds.efficiency import efficiency
-from benchmarks.kinds.report import CANDIDATES, efficiency_table
+from benchmarks.kinds.report import efficiency_table
 from benchmarks.kinds.results import short_name
-
-
-def spec_named(name: str) -> str:
-    """Return the path of the candidate `name`. Any other argument is a spec as `relaxc.compile` takes it."""
-    return {path.stem: str(path) for path in CANDIDATES}.get(name, name)
 
 
 def main() -> None:
     parser = parser_of(__doc__, ["tuning"])
-    parser.add_argument("specs", nargs="+", help="names in the folder candidates, files, or texts of specs")
+    parser.add_argument("specs", nargs="+", help="names of the library, files, or texts of specs")
     parser.add_argument("--seeds", type=int, default=1, help="the number of seeds (default: 1)")
     arguments = parser.parse_args()
-    tasks, specs = tasks_named(arguments.tasks), [spec_named(name) for name in arguments.specs]
+    tasks, specs = tasks_named(arguments.tasks), arguments.specs
     if tests := [task.name for task in tasks if task.is_test]:
-        parser.error(f"only rungs may run on the test tasks {', '.join(tests)}. Give --tasks tuning")
+        parser.error(f"no spec may be tuned on the test tasks {', '.join(tests)}. Give --tasks tuning")
     with runs_within(arguments.minutes) as saved:
         for spec in specs:
             for task in tasks:

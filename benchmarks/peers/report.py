@@ -7,7 +7,7 @@ from statistics import mean
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.peers.settings import DDP, FASTEST, NETWORKS, RUNS, SEEDS, TIERS, Network, libraries_on
+from benchmarks.peers.settings import DDP, DEFAULT, NAMED, NETWORKS, RUNS, SEEDS, Network, libraries_on
 from benchmarks.peers.study import Result, Study
 from benchmarks.support import plots
 from benchmarks.support.tables import table
@@ -65,11 +65,11 @@ def verdicts() -> str:
     def line(network: Network) -> str:
         other = rival(network)
         best = results(network)[other]
-        default, fastest = (results(network)[tier] for tier in TIERS)
+        default, named = results(network)[DEFAULT], results(network)[NAMED]
         return (
             f"- **{network.name}:** the best other library is {other} ({best.setting.name}). `relaxc run` chooses "
-            f"{default.setting.name}, and takes {default.seconds / best.seconds:.2f} times as long. `--up-to fastest` "
-            f"chooses {fastest.setting.name}, and takes {fastest.seconds / best.seconds:.2f} times as long."
+            f"{default.setting.name}, and takes {default.seconds / best.seconds:.2f} times as long. With "
+            f"`--spec {network.spec}`, relaxc takes {named.seconds / best.seconds:.2f} times as long."
         )
 
     return "\n".join(map(line, NETWORKS.values()))
@@ -109,13 +109,12 @@ def settings() -> str:
 def first_steps() -> str:
     """Return a table of the time that relaxc loses before its last switch."""
 
-    def line(network: Network, tier: str) -> list[object]:
-        runs = study(network).choices(tier)
-        plans = (", ".join(dict.fromkeys(f"`{row[key]}`" for row in runs)) for key in ("early", "chosen"))
-        return [network.name, f"`{tier}`", *plans, ", ".join(f"{row['added']:.0f}" for row in runs)]
+    def line(network: Network) -> list[object]:
+        runs = study(network).choices()
+        plans = ", ".join(dict.fromkeys(f"`{row['chosen']}`" for row in runs))
+        return [network.name, plans, ", ".join(f"{row['added']:.0f}" for row in runs)]
 
-    header = ["network", "command", "plan of a short run", "plan of a long run", "seconds that the earlier steps add"]
-    return table(header, (line(network, tier) for network in NETWORKS.values() for tier in TIERS))
+    return table(["network", "plan", "seconds that the earlier steps add"], map(line, NETWORKS.values()))
 
 
 def time_to_loss(figure: Figure) -> None:
@@ -131,14 +130,14 @@ def time_to_loss(figure: Figure) -> None:
 def draw_bars(axes: Axes, network: Network) -> None:
     values = ratios(network)
     for row, (peer, value) in enumerate(values.items()):
-        colour = plots.RELAXC if peer in TIERS else plots.BASELINE if peer == DDP else plots.PEER
+        colour = plots.RELAXC if peer in (DEFAULT, NAMED) else plots.BASELINE if peer == DDP else plots.PEER
         end = min(value, LONGEST_BAR)
         tip = end + (0.2 if value > LONGEST_BAR else 0)
         axes.fill([0, end, tip, end, 0], [row + each for each in (-0.34, -0.34, 0, 0.34, 0.34)], color=colour, lw=0)
         weight = "bold" if value == min(values.values()) else "normal"
         axes.text(tip + 0.1, row, format_ratio(value), va="center", fontweight=weight)
     axes.axvline(1, color="black", linestyle="--", linewidth=0.7)
-    axes.set_yticks(range(len(values)), [peer.replace(" --", "\n--") for peer in values])
+    axes.set_yticks(range(len(values)), list(values))
     axes.set(title=network.name, xlim=(0, 1.3 * LONGEST_BAR), xticks=[], ylim=(len(values) - 0.4, -0.6))
     axes.spines["bottom"].set_visible(False)
     axes.tick_params(left=False)
@@ -146,7 +145,7 @@ def draw_bars(axes: Axes, network: Network) -> None:
 
 def targets() -> Iterator[Target]:
     for network in NETWORKS.values():
-        name, own = f"GPT-2 at {network.name}, `--up-to fastest`", ratios(network)[FASTEST]
+        name, own = f"GPT-2 at {network.name}, `--spec {network.spec}`", ratios(network)[NAMED]
         of_rival, largest = own / ratios(network)[rival(network)], max(map(difference, results(network).values()))
         yield Target(f"{name}: time to a loss relative to the best other library", 1, of_rival, at_most=True)
         if network.cluster.mbit >= FROM_MBIT:

@@ -11,7 +11,7 @@ LOSSES, TIMES = Results.of_scripts(__file__, "steps", "times")
 RUNS, SEEDS = (1, 2), (0, 1, 2)
 COMPUTE_SECONDS = 0.5
 """The seconds for which a step computes on the emulated accelerator."""
-DEFAULT, FASTEST = TIERS = "relaxc run", "relaxc run --up-to fastest"
+DEFAULT, NAMED = "relaxc run", "relaxc run --spec"
 DDP, HOOK, ALONE = "DDP", "DDP, best hook", "computing alone"
 
 
@@ -24,6 +24,7 @@ class Network:
         name: The name in tables.
         scale: The factor by which the model and the bandwidth are scaled down. See benchmarks/steps/timing.py.
         ranks: The ranks of PowerSGD that suit the link, for a model of width 48.
+        spec: The spec that relaxc's row NAMED gets on this network.
     """
 
     key: str
@@ -31,17 +32,23 @@ class Network:
     cluster: Cluster
     scale: int
     ranks: tuple[int, ...]
+    spec: str
 
 
 NETWORKS = {
     network.key: network
     for network in (
-        Network("1G", "1 Gbit/s", Cluster(4, 1000, "200us", COMPUTE_SECONDS), 256, ranks=(1, 2, 4)),
-        Network("10G", "10 Gbit/s", Cluster(4, 10_000, "200us", COMPUTE_SECONDS), 256, ranks=(2, 4)),
+        Network("1G", "1 Gbit/s", Cluster(4, 1000, "200us", COMPUTE_SECONDS), 256, (1, 2, 4), "late_moments"),
+        Network("10G", "10 Gbit/s", Cluster(4, 10_000, "200us", COMPUTE_SECONDS), 256, (2, 4), "late_embeddings"),
         Network(
-            "2x8", "1 Gbit/s, 2 hosts x 8", Cluster(2, 1000, "200us", COMPUTE_SECONDS, per_host=8), 256, ranks=(2,)
+            "2x8",
+            "1 Gbit/s, 2 hosts x 8",
+            Cluster(2, 1000, "200us", COMPUTE_SECONDS, per_host=8),
+            256,
+            (2,),
+            "late_moments",
         ),
-        Network("100M", "100 Mbit/s, 25 ms", Cluster(4, 100, "25ms", COMPUTE_SECONDS), 64, ranks=(1,)),
+        Network("100M", "100 Mbit/s, 25 ms", Cluster(4, 100, "25ms", COMPUTE_SECONDS), 64, (1,), "late_signs"),
     )
 }
 
@@ -86,12 +93,12 @@ HOROVOD = Method("Horovod", "horovod")
 POST_LOCAL = Method("post-local SGD", "post_local_sgd", EACH_STEP)
 TORCHFT = Method("torchft", "torchft", EACH_STEP)
 HIVEMIND = Method("hivemind", "hivemind", EACH_STEP)
-WITHOUT_SPEC = {tier: Method(tier, "relaxc") for tier in TIERS}
+WITHOUT_SPEC = Method(DEFAULT, "relaxc")
 
 
-def with_spec(spec: str, tier: str = DEFAULT) -> Setting:
-    """Return the setting of a run without a spec that has chosen `spec`."""
-    return Setting(f"`{spec}`", WITHOUT_SPEC[tier], Method(spec, "relaxc"))
+def with_spec(spec: str) -> Setting:
+    """Return the setting of a run of relaxc with this spec."""
+    return Setting(f"`{spec}`", Method(spec, "relaxc"), Method(spec, "relaxc"))
 
 
 def powersgd(rank: int) -> Setting:

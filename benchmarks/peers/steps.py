@@ -14,9 +14,10 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from benchmarks.peers import libraries
 from benchmarks.peers.environments import is_separate
 from benchmarks.peers.launch import in_new_process
-from benchmarks.peers.settings import FASTEST, LOSSES, RUNS, TIMES, Network, Setting
-from benchmarks.peers.study import Study, key_of, row_from_quality
+from benchmarks.peers.settings import DEFAULT, LOSSES, RUNS, TIMES, Network, Setting
+from benchmarks.peers.study import Study, key_of
 from benchmarks.quality import training
+from benchmarks.quality.results import hash_of
 from benchmarks.quality.trainer import Run, Trainer
 from benchmarks.support.results import Row
 from benchmarks.support.workers import on_workers
@@ -24,7 +25,7 @@ from benchmarks.support.workers import on_workers
 
 def measure(network: Network) -> None:
     """Train each setting of a network. The step times must exist, since only the fastest settings get all seeds."""
-    if len(TIMES.rows(network=network.key, method=FASTEST)) < len(RUNS):
+    if len(TIMES.rows(network=network.key, method=DEFAULT)) < len(RUNS):
         sys.exit(
             f"the step times are missing. Run `python -m benchmarks.peers --only times --network {network.key}` first"
         )
@@ -32,8 +33,11 @@ def measure(network: Network) -> None:
 
 
 def measured_loss(setting: Setting, run: Run) -> float | None:
-    row = row_from_quality(setting, run) or LOSSES.measure(partial(train, setting, run), **key_of(setting, run))
-    return row["loss"]
+    """Return the loss of a training. It is trained if it isn't saved, or if the program of its spec has changed."""
+    key = key_of(run)
+    program = {"hash": hash_of(run)} if setting.trained.library == "relaxc" else {}
+    LOSSES.forget(lambda row: key.items() <= row.items() and row.get("hash") != program.get("hash"))
+    return LOSSES.measure(partial(train, setting, run), **key, **program)["loss"]
 
 
 def train(setting: Setting, run: Run) -> Row:

@@ -11,17 +11,18 @@ from statistics import mean
 
 from benchmarks.peers.settings import (
     ALONE,
+    DEFAULT,
     LOSSES,
+    NAMED,
     RUNS,
     SEEDS,
-    TIERS,
     TIMES,
+    WITHOUT_SPEC,
     Network,
     Setting,
     libraries_on,
     with_spec,
 )
-from benchmarks.quality import results as quality
 from benchmarks.quality.efficiency import steps_for
 from benchmarks.quality.training import DDP, STEPS, Run
 from benchmarks.support.results import Row
@@ -32,22 +33,14 @@ DDP_RUN_LENGTHS = (STEPS // 4, STEPS // 2, STEPS)
 Loss = Callable[[Setting, Run], float | None]
 
 
-def key_of(setting: Setting, run: Run) -> Row:
-    """Return the fields that identify a training in the result file. The hash changes with the program of a spec."""
-    names = ("spec", "workers", "batch_factor", "steps", "rate_factor", "seed")
-    key = {name: getattr(run, name) for name in names}
-    return key | {"hash": quality.hash_of(run)} if setting.trained.library == "relaxc" else key
+def key_of(run: Run) -> Row:
+    """Return the fields that identify a training in the result file."""
+    return {name: getattr(run, name) for name in ("spec", "workers", "batch_factor", "steps", "rate_factor", "seed")}
 
 
-def row_from_quality(setting: Setting, run: Run) -> Row | None:
-    """Return the result of the quality benchmark, if that benchmark has made the same training."""
-    outcome = setting.trained.library == "relaxc" and quality.saved([run]).get(run)
-    return {"loss": outcome.loss} if outcome else None
-
-
-def saved_loss(setting: Setting, run: Run) -> float | None:
+def saved_loss(_setting: Setting, run: Run) -> float | None:
     """Return the held-out loss of a training, or None if it diverged. Raises LookupError if none is saved."""
-    return (row_from_quality(setting, run) or LOSSES.one(**key_of(setting, run)))["loss"]
+    return LOSSES.one(**key_of(run))["loss"]
 
 
 def step_time(setting: Setting, network: Network, run: int) -> float:
@@ -120,20 +113,20 @@ class Study:
         """Return the result of each setting of a library with the first seed."""
         return [self.result(setting, SEEDS[:1]) for setting in libraries_on(self.network)[peer]]
 
-    def choices(self, tier: str) -> list[Row]:
+    def choices(self) -> list[Row]:
         """Return the runs of relaxc without a spec."""
-        return [TIMES.one(network=self.network.key, method=tier, number=run) for run in RUNS]
+        return [TIMES.one(network=self.network.key, method=DEFAULT, number=run) for run in RUNS]
 
-    def relaxc_result(self, tier: str) -> Result:
-        """Return the result of relaxc. If its runs chose different rungs, the higher step count is used for both."""
-        results = [self.result(with_spec(row["chosen"], tier)) for row in self.choices(tier)]
+    def default_result(self) -> Result:
+        """Return the result without a spec. If the runs chose different plans, the higher step count is used."""
+        results = [self.result(replace(with_spec(row["chosen"]), timed=WITHOUT_SPEC)) for row in self.choices()]
         return max(results, key=lambda result: result.seconds)
 
     def results(self) -> dict[str, Result]:
         """Return the result of each library with its best setting and all seeds."""
         best = {peer: min(self.tried(peer), key=lambda result: result.seconds) for peer in libraries_on(self.network)}
-        tiers = {tier: self.relaxc_result(tier) for tier in TIERS}
-        return tiers | {peer: self.result(result.setting) for peer, result in best.items()}
+        of_relaxc = {DEFAULT: self.default_result(), NAMED: self.result(with_spec(self.network.spec))}
+        return of_relaxc | {peer: self.result(result.setting) for peer, result in best.items()}
 
     def computing(self) -> float:
         """Return the seconds that DDP's steps would take without any exchange."""

@@ -13,17 +13,18 @@ from functools import partial
 
 import torch
 
+from benchmarks.kinds import specs
 from benchmarks.peers.choice import time_choice
 from benchmarks.peers.environments import is_separate, python_of
 from benchmarks.peers.launch import in_new_process, with_mpi
-from benchmarks.peers.settings import NO_EXCHANGE, TIMES, WITHOUT_SPEC, Method, Network, libraries_on
+from benchmarks.peers.settings import NO_EXCHANGE, TIMES, WITHOUT_SPEC, Method, Network, libraries_on, with_spec
 from benchmarks.peers.worker import time_library
 from benchmarks.steps import timing
 from benchmarks.steps.timing import Cluster, on_cluster
 from benchmarks.support.accelerator import Accelerated, Layers, gpt2_layers
 from benchmarks.support.results import Row
 from benchmarks.support.timing import rounded
-from relaxc.planner import ladder
+from relaxc import pipeline
 from relaxc.planner.inquiry import period_of
 
 SLOW_MBIT = 100
@@ -42,8 +43,8 @@ MOST_PROCESSES = 4
 def measure(network: Network, run: int) -> None:
     """Time each method once. On a slow link, the methods that mostly wait run in parallel, each on its own hosts."""
     timed = {setting.timed.name: setting.timed for settings in libraries_on(network).values() for setting in settings}
-    methods = [NO_EXCHANGE, *timed.values(), *WITHOUT_SPEC.values()]
-    compile_rungs()
+    methods = [NO_EXCHANGE, *timed.values(), WITHOUT_SPEC, with_spec(network.spec).timed]
+    compile_default_plans()
     for method in methods:
         python_of(method.library)  # No installation may run beside a measurement.
 
@@ -64,10 +65,12 @@ def mostly_waits(method: Method, network: Network) -> bool:
 
 
 def time_method(method: Method, network: Network) -> Row:
-    """Return the result of `time_library`, or for relaxc the result of `time_choice`."""
+    """Return a row whose `step` has the seconds of a step."""
     cluster, scale = network.cluster, network.scale
+    if method == WITHOUT_SPEC:
+        return time_default(cluster, scale)
     if method.library == "relaxc":
-        return time_relaxc(method.name, cluster, scale)
+        return {"step": time_on_all_processes(method.name, cluster, scale)}
     if method.library == "powersgd_in_buckets" and cluster.mbit <= 1000:
         scale = LOW_RANK_SCALE
     cluster = replace(cluster, per_host=1)
@@ -82,22 +85,29 @@ def time_method(method: Method, network: Network) -> Row:
     return on_cluster(cluster, partial(time_library, **job), scale)
 
 
-def time_relaxc(command: str, cluster: Cluster, scale: int) -> Row:
-    """Time `command`, which is `relaxc run` with its options.
+def time_default(cluster: Cluster, scale: int) -> Row:
+    """Return the result of `time_choice` under `relaxc run`.
 
     More than MOST_PROCESSES processes would wait for a core, and relaxc would count that wait as computation. So on a
-    larger cluster, fewer processes choose the rung. All processes then run the rung, with the computation and the link
-    slowed down by one factor, and the time of a step is divided by the same factor.
+    larger cluster, fewer processes choose the plan, and all processes then run it.
     """
     small = replace(cluster, per_host=MOST_PROCESSES // cluster.hosts)
-    launcher = [sys.executable, "-m", *command.split(), "--"]
+    launcher = [sys.executable, "-m", "relaxc", "run", "--"]
     row = in_new_process("relaxc", __name__, {"cluster": asdict(small), "scale": scale}, launcher)
     if small == cluster:
         return row
-    factor = cluster.per_host // small.per_host
+    return row | {"step": time_on_all_processes(row["chosen"], cluster, scale), "step_of_fewer": row["step"]}
+
+
+def time_on_all_processes(spec: str, cluster: Cluster, scale: int) -> float:
+    """Return the seconds of a step with a spec.
+
+    With more than MOST_PROCESSES processes, the computation and the link are slowed down by one factor, and the time
+    of a step is divided by the same factor.
+    """
+    factor = math.ceil(cluster.hosts * cluster.per_host / MOST_PROCESSES)
     slow = replace(cluster, mbit=cluster.mbit // factor, seconds=cluster.seconds * factor)
-    step = time_spec(row["chosen"], slow, gpt2_layers(scale), scale)
-    return row | {"step": rounded(step / factor), "step_of_fewer": row["step"]}
+    return rounded(time_spec(spec, slow, gpt2_layers(scale), scale) / factor)
 
 
 def time_spec(spec: str, cluster: Cluster, layers: Layers, scale: int) -> float:
@@ -106,16 +116,16 @@ def time_spec(spec: str, cluster: Cluster, layers: Layers, scale: int) -> float:
     def on_worker() -> Row:
         torch.manual_seed(0)
         step = timing.make_step(timing.Method(spec, traced=False), Accelerated(layers, cluster.seconds), scale)
-        period = period_of(ladder.manifest_of(spec), cluster.hosts)
+        period = period_of(pipeline.manifest_of(pipeline.read_spec(spec), {}, "plan"), cluster.hosts)
         return {"step": timing.mean_seconds(step, period + 2, period * math.ceil(LEAST_STEPS / period))}
 
     timing.prepare({spec: timing.Method(spec)}, scale)
     return on_cluster(cluster, on_worker, scale)["step"]
 
 
-def compile_rungs() -> None:
-    """Put the kernels of all rungs into the cache, so that no measurement waits for the compiler."""
-    timing.prepare({spec: timing.Method(spec) for spec in ladder.shipped().specs}, 1)
+def compile_default_plans() -> None:
+    """Put the kernels of the default plans into the cache, so that no measurement waits for the compiler."""
+    timing.prepare({spec: timing.Method(spec) for spec in specs.DEFAULT}, 1)
 
 
 def _main(cluster: Row, scale: int, job: Row | None = None) -> Row:

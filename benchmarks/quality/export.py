@@ -14,7 +14,7 @@ COMMENT = "# Efficiency: "
 
 
 def export(outcomes: Outcomes) -> None:
-    """Write all files. Runs without a result are left out. benchmarks/kinds writes the comments of the rungs."""
+    """Write all files. Runs without a result are left out. benchmarks/kinds writes the comments of its specs."""
     content = table(outcomes)
     rows = ",\n".join(f"  {json.dumps(row)}" for row in content.pop("measurements"))
     (folder("specs") / "efficiency.json").write_text(

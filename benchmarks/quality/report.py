@@ -77,9 +77,9 @@ def under(columns: dict[str, dict[str, object]], specs: Sequence[str]) -> str:
 
 
 def suggested() -> str:
-    from benchmarks.quality.suite import RUNGS
+    from benchmarks.quality.suite import SUGGESTED
 
-    specs = [*RUNGS, ALONE]
+    specs = [*SUGGESTED, ALONE]
     return f"{under(TASK_COLUMNS, specs)}\n\nThe GPT under other conditions:\n\n{under(CONDITIONS, specs)}"
 
 
@@ -217,7 +217,7 @@ def efficiency_against_bytes(figure: Figure) -> None:
         axes.annotate(text, place, offset, textcoords="offset points", ha="center", va="center", **style)
 
     draw([m for m in others.values() if m.spec not in LABELS], color=plots.PEER, ms=4.5, label="other specs, untuned")
-    draw([measured(spec) for spec in LABELS], color=plots.RELAXC, label="rungs of the ladder")
+    draw([measured(spec) for spec in LABELS], color=plots.RELAXC, label="DDP and specs tuned for relaxc")
     for spec, place in LABELS.items():
         label(spec, *place, color=plots.RELAXC)
     for spec in NAMED:

@@ -5,15 +5,17 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Any
 
+from benchmarks.kinds.specs import SPECS as OF_KINDS
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import ACCUMULATION, ALONE, DDP, STEPS, Run
-from relaxc.planner import ladder
 from relaxc.resources import folder
 
-RUNGS = (DDP, "bf16", "four_bits", "late_embeddings", "late_gradients", "late_updates", "late_signs", "late_rounds")
-"""The rungs that run under many conditions here. benchmarks/kinds measures all rungs, and the planner ranks by it."""
-LATE = RUNGS[RUNGS.index("late_embeddings") :]
-"""The rungs that change how the optimizer works. The rungs before them only round the gradients."""
+LATE = ("late_updates", "late_signs")
+"""The recommended specs with local steps."""
+SUGGESTED = (DDP, "four_bits", *LATE)
+"""The specs that run under many conditions."""
+ONLY_IN_KINDS = set(OF_KINDS) - {*SUGGESTED, "bf16", "late_embeddings", "late_gradients", "late_rounds"}
+"""The specs of the library that only benchmarks/kinds measures."""
 
 DELAY = "relax gradients { delay = 1 }"
 FOUR_BITS = "relax gradients { compress = 4bit }"
@@ -57,9 +59,8 @@ OWN_SETTINGS = {
 
 
 def library() -> dict[str, Run]:
-    """The run of each spec of the library on the first task. Rungs that only benchmarks/kinds measures are left out."""
-    left_out = set(ladder.shipped().specs) - set(RUNGS)
-    names = sorted(path.stem for path in folder("specs").glob("*.relax") if path.stem not in left_out)
+    """The run of each spec of the library on the first task, except for ONLY_IN_KINDS."""
+    names = sorted(path.stem for path in folder("specs").glob("*.relax") if path.stem not in ONLY_IN_KINDS)
     return {
         name: OWN_SETTINGS.get(name, Run(name, network=SLOW_LINK if name in ASYNCHRONOUS else "")) for name in names
     }
@@ -85,8 +86,8 @@ def scale_of(run: Run) -> list[Run]:
 
 
 def required() -> list[Run]:
-    """The runs without which a spec may not be shipped: one for each spec, rung and short form."""
-    return list(dict.fromkeys([*library().values(), *map(Run, (ALONE, *RUNGS, *SHORT_FORMS, *STATEMENTS))]))
+    """The runs without which a spec may not be shipped: one for each spec and short form."""
+    return list(dict.fromkeys([*library().values(), *map(Run, (ALONE, *SHORT_FORMS, *STATEMENTS))]))
 
 
 def comparisons() -> list[Run]:
@@ -98,16 +99,15 @@ def comparisons() -> list[Run]:
     tasks = [{"task": task} for task in TASKS]
     runs = [
         *required(),
-        *under(("late_updates", "late_rounds"), *OTHER_OPTIMIZERS),
-        *under((DDP, "late_updates"), TWICE_THE_RATE, *({"task": task} | TWICE_THE_RATE for task in TASKS)),
         ACCUMULATED,
-        *under((ALONE, *RUNGS, *STATEMENTS), *tasks),
-        *under(LATE, TWICE_THE_RATE, *OTHER_OPTIMIZERS),
-        *under(RUNGS[1:], *({"seed": seed} for seed in SEEDS)),
-        *under(LATE, LARGE_BATCH),
-        *under((ALONE, *RUNGS), {"data": "divided"}),
+        *under((ALONE, *SUGGESTED, *STATEMENTS), *tasks),
+        *under(LATE, *OTHER_OPTIMIZERS, LARGE_BATCH),
+        *under((ALONE, *SUGGESTED), {"data": "divided"}),
+        *under((DDP, "late_updates"), *({"task": task} | TWICE_THE_RATE for task in TASKS)),
+        *under(LATE, TWICE_THE_RATE),
+        *under(SUGGESTED[1:], *({"seed": seed} for seed in SEEDS)),
         *under((ALONE, "diloco", UPDATES), {"steps": LONG}),
-        *under((ALONE, "four_bits", *LATE), MANY_WORKERS),
+        *under((ALONE, *SUGGESTED[1:]), MANY_WORKERS),
     ]
     return [run for run in dict.fromkeys(runs) if run != TOO_FAST]
 

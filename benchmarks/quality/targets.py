@@ -9,15 +9,8 @@ from benchmarks.quality.training import ALONE, DDP
 from benchmarks.support.targets import Target
 from relaxc.planner.measurements import Table
 
-CLOSE_TO_DDP = ("bf16", "four_bits", "late_embeddings", "late_gradients")
-"""The specs that the documents describe as close to DDP."""
-FRONTIER = {
-    "late_gradients": (0.15, 0.95),
-    "late_updates": (0.045, 0.90),
-    "late_signs": (0.01, 0.75),
-    "late_rounds": (0.01, 0.75),
-}
-"""The best spec of each class, with its largest share of DDP's bytes and its goal for the efficiency."""
+FRONTIER = {"late_updates": (0.045, 0.90), "late_signs": (0.01, 0.75)}
+"""The recommended specs, each with its largest share of DDP's bytes and its goal for the efficiency."""
 CLEARLY_BETTER = 1.25
 """A plan is clearly better than one worker if its efficiency is this multiple."""
 
@@ -38,7 +31,7 @@ def targets(table: Table) -> Iterator[Target]:
     yield from at_least(0.85, DELAY)
     yield from at_least(1, UPDATES, "diloco", steps=LONG)
     for task in TASKS:
-        for spec, goal in (dict.fromkeys(CLOSE_TO_DDP, 0.95) | {FOUR_BITS: 0.97, DELAY: 0.75}).items():
+        for spec, goal in {"four_bits": 0.95, FOUR_BITS: 0.97, DELAY: 0.75}.items():
             yield from at_least(goal, spec, task=task)
         yield from at_least(CLEARLY_BETTER, UPDATES, ALONE, task=task)
         if (ddp := measured(DDP, table, task=task, rate_factor=2)) and ddp.efficiency >= 0.95:
@@ -48,5 +41,4 @@ def targets(table: Table) -> Iterator[Target]:
         yield from at_least(goal, spec)
     for optimizer in ("muon", "sgd"):
         yield from at_least(0.80, "late_updates", optimizer=optimizer)
-        yield from at_least(0.60, "late_rounds", optimizer=optimizer)
     yield from at_least(0.75, "late_updates", **MANY_WORKERS)

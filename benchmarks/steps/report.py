@@ -3,17 +3,18 @@
 from collections.abc import Iterator
 from statistics import median
 
+from benchmarks.kinds.specs import DEFAULT
 from benchmarks.support.results import Results, Row
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
-from relaxc.planner import ladder
+from relaxc.planner.measurements import measured
 
 SCRIPTS = ("links", "link_limit", "tracing", "processor_time", "overhead")
 LINKS, LINK_LIMIT, TRACING, PROCESSOR, OVERHEAD = Results.of_scripts(__file__, *SCRIPTS)
 ALONE, SPECS = "no exchange", ("four_bits", "late_gradients", "late_updates")
 NEAR_BOUND = 1.1
 DEFAULT_TO_LOSS = {1000: 2.0, 10_000: 1.08}
-"""For each link rate in Mbit/s, the target for the default tier's time to a loss, relative to computing alone."""
+"""For each link rate in Mbit/s, the target for the default's time to a loss, relative to computing alone."""
 TORCHFT_TO_LOSS, TORCHFT_MBIT = 1.59, 1000
 """The same ratio for torchft's DiLoCo at 1 Gbit/s, from the study of peers."""
 
@@ -30,7 +31,7 @@ def links() -> str:
 
 
 def _relative_time_to_loss(row: Row, spec: str) -> float:
-    return median(row[spec]) / median(row[ALONE]) / ladder.efficiency_of(spec, row["hosts"]).median
+    return median(row[spec]) / median(row[ALONE]) / measured(spec).median
 
 
 def link_limit() -> str:
@@ -45,14 +46,13 @@ def link_limit() -> str:
 
 def _bounds_of_link_limit() -> Iterator[tuple[str, tuple[float, float]]]:
     """Yield each target for the plans that round gradients: its name, and then its bound and its measured value."""
-    default_tier = ladder.shipped().specs[1 : ladder.shipped().limit() + 1]
     for row in LINK_LIMIT.rows():
-        for spec in default_tier:
+        for spec in DEFAULT:
             ratio = median(row[spec]) / row["bounds"][spec]["bytes"]
             yield f"`{spec}` on {_cluster(row)}: step relative to the bound of the bytes", (NEAR_BOUND, ratio)
         to_loss = {spec: _relative_time_to_loss(row, spec) for spec in row["bounds"]}
         name = f"on {_cluster(row)}: time to a loss relative to computing alone"
-        yield f"the default {name}", (DEFAULT_TO_LOSS[row["mbit"]], min(to_loss[spec] for spec in default_tier))
+        yield f"the default {name}", (DEFAULT_TO_LOSS[row["mbit"]], min(to_loss[spec] for spec in DEFAULT))
         if row["mbit"] == TORCHFT_MBIT:
             yield f"rounded gradients {name}", (TORCHFT_TO_LOSS, min(to_loss.values()))
 
@@ -105,7 +105,7 @@ def targets() -> Iterator[Target]:
         },
         **dict(_bounds_of_link_limit()),
     }
-    return (Target(name, bound, measured, at_most=True) for name, (bound, measured) in bounds.items())
+    return (Target(name, bound, value, at_most=True) for name, (bound, value) in bounds.items())
 
 
 TEXTS = {text.__name__: text for text in (links, link_limit, tracing, processor_time, overhead)}

@@ -98,8 +98,3 @@ def test_a_plan_counts_from_the_start_of_its_trial() -> None:
 def test_the_saved_runs_start_with_the_same_model_and_text() -> None:
     ddp, *relaxed = report.runs()
     assert all(ddp["losses"][0] == pytest.approx(row["losses"][0], abs=1e-3) for row in relaxed)
-
-
-def test_the_corrections_remove_the_time_that_evaluations_hide() -> None:
-    row = {"seconds": [0, 30, 60, 69, 72, 73, 76], "losses": [[0, 9.0], [4, 9.0], [6, 0.0]], "plans": [[2, "a"]]}
-    assert report.seconds_hidden_by_evaluations(row) == 2

@@ -17,13 +17,14 @@ from benchmarks.kinds.efficiency import efficiency, saved_seeds
 from benchmarks.kinds.interpreter import KernelInterpreter
 from benchmarks.kinds.rates import with_best_rate
 from benchmarks.kinds.results import OutOfTimeError, SavedRuns
+from benchmarks.kinds.specs import SPECS
 from benchmarks.kinds.tasks import SMALL, TASKS
 from benchmarks.kinds.training import EXACT_STEPS, Run, train
 from benchmarks.quality import data
 from benchmarks.quality.results import program_of
 from benchmarks.support import plots
 from benchmarks.support.targets import Target
-from relaxc.planner import ladder, measurements
+from relaxc.planner import measurements
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.vectorized import VectorizedInterpreter
 from relaxc.tools.simulate.tasks import TorchOptimizer
@@ -95,12 +96,6 @@ def test_each_small_task_learns(name: str) -> None:
     assert train(Run(replace(task, steps=8))) < train(Run(replace(task, steps=0)))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("path", report.CANDIDATES, ids=lambda path: path.stem)
-def test_each_candidate_trains(path: Path) -> None:
-    assert train(Run(replace(POLICY, steps=24), str(path))) < train(Run(replace(POLICY, steps=EXACT_STEPS)))
-
-
 def test_an_efficiency_is_the_share_of_the_steps_that_ddp_needs(trained: list[Run], tmp_path: Path) -> None:
     saved = SavedRuns(tmp_path / "results.jsonl")
     found = {spec: efficiency(saved, POLICY, spec, seeds=2).value for spec in (*COSTS, "late_signs")}
@@ -133,18 +128,18 @@ def test_each_bar_is_marked_as_reached_or_missed(trained: list[Run], tmp_path: P
     saved = SavedRuns(tmp_path / "results.jsonl")
     for task in TASKS.values():
         efficiency(saved, task, "four_bits", seeds=1)
-    efficiency(saved, TASKS["text_sites"], "late_updates", seeds=1)
+    efficiency(saved, TASKS["text_sites"], "late_moments", seeds=1)
     lines = report.bar_table(saved).splitlines()
     assert "| `four_bits`: median efficiency | at least 0.97 | 0.8 | **missed** |" in lines
     assert "| `three_bits`: lowest efficiency | at least 0.92 |  | not measured |" in lines
-    assert lines[-1].startswith("| `late_updates`") and lines[-1].endswith("**missed**, without 1 of its tasks |")
+    assert lines[-1].startswith("| `late_moments`") and lines[-1].endswith("**missed**, without 1 of its tasks |")
     assert Bar(Target("a figure", 0.92, 0.92)).verdict == "reached"
 
 
-def test_the_library_ships_the_saved_efficiencies_of_the_rungs() -> None:
+def test_the_library_ships_the_saved_efficiencies() -> None:
     advice = "run `python -m benchmarks.kinds.export`"
     assert measurements.by_task() == export.table_of(SavedRuns(minutes=0)), advice
-    for spec in ladder.shipped().specs[1:]:
+    for spec in SPECS:
         assert spec in measurements.by_task().efficiencies, "run `make bench-kinds`"
         assert export.comment(spec) in measurements.source_of(spec).text.splitlines(), advice
 
@@ -153,7 +148,7 @@ def test_a_trial_refuses_test_tasks(monkeypatch: pytest.MonkeyPatch, capsys: pyt
     monkeypatch.setattr(sys, "argv", ["trial", "compress=2bit", "--tasks", "small", "--minutes", "0"])
     with pytest.raises(SystemExit):
         trial.main()
-    assert "only rungs may run on the test tasks masked, " in capsys.readouterr().err
+    assert "no spec may be tuned on the test tasks masked, " in capsys.readouterr().err
 
 
 def test_the_tuned_rates_are_the_best_ones_of_the_saved_runs() -> None:

@@ -10,9 +10,10 @@ import pytest
 from benchmarks.peers import report, steps, study, times
 from benchmarks.peers.settings import (
     ALONE,
+    DEFAULT,
+    NAMED,
     NETWORKS,
     RUNS,
-    TIERS,
     Setting,
     accumulation,
     diloco,
@@ -22,6 +23,7 @@ from benchmarks.peers.settings import (
     powersgd,
     with_spec,
 )
+from benchmarks.quality.results import hash_of
 from benchmarks.quality.training import Run
 from benchmarks.support.results import Results
 from relaxc.tools.hosts.hosts import Unavailable
@@ -35,7 +37,7 @@ LOSSES_OF_DDP = {250: 2.4, 500: 2.2, 1000: 2.0, 2000: 1.8}
 def six_seconds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Give each library a computing of 0.5 s and an exchange of 6 s."""
     rows = {each.timed.name: {"step": 6.5} for settings in libraries_on(NETWORK).values() for each in settings}
-    rows |= {ALONE: {"step": 0.5}} | {tier: {"step": 0.5, "chosen": "late_updates"} for tier in TIERS}
+    rows |= {ALONE: {"step": 0.5}, DEFAULT: {"step": 1.0, "chosen": "three_bits"}, NETWORK.spec: {"step": 0.5}}
     lines = [{"network": NETWORK.key, "method": name, "number": n, **row} for name, row in rows.items() for n in RUNS]
     (tmp_path / "times.jsonl").write_text("\n".join(map(json.dumps, lines)))
     monkeypatch.setattr(study, "TIMES", Results(tmp_path / "times.jsonl"))
@@ -88,9 +90,19 @@ def test_only_the_best_setting_of_a_library_trains_with_all_seeds() -> None:
     results = study_with({1: 2.2, 2: 2.2}, asked).results()
     assert results["post-local SGD"].setting == post_local(250)
     assert {run.spec for run in asked if run.seed and "post-local" in run.spec} == {post_local(250).trained.name}
-    for tier in TIERS:
-        assert results[tier].setting == with_spec("late_updates", tier) and results[tier].seconds == pytest.approx(1000)
-    assert {run.rate_factor for run in asked if run.spec == "late_updates"} == {1}, "relaxc keeps the script's rate"
+    assert (results[DEFAULT].setting.name, results[DEFAULT].seconds) == ("`three_bits`", pytest.approx(2000))
+    assert (results[NAMED].setting, results[NAMED].seconds) == (with_spec(NETWORK.spec), pytest.approx(1000))
+    assert {run.rate_factor for run in asked if run.spec == NETWORK.spec} == {1}, "relaxc keeps the script's rate"
+
+
+def test_a_spec_is_trained_again_if_its_program_has_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    losses, found = iter([2.0, 3.0]), []
+    monkeypatch.setattr(steps, "LOSSES", Results(tmp_path / "steps.jsonl"))
+    monkeypatch.setattr(steps, "train", lambda *_: {"loss": next(losses)})
+    for text in ("compress = 4bit", "compress = 4bit", "compress = 2bit"):
+        monkeypatch.setattr(steps, "hash_of", lambda _, text=text: hash_of(Run(text)))
+        found.append(steps.measured_loss(with_spec("own"), Run("own")))
+    assert found == [2.0, 2.0, 3.0] and len(steps.LOSSES.rows()) == 1
 
 
 def test_the_saved_results_have_each_library_of_the_readme_on_each_network() -> None:

@@ -15,6 +15,7 @@ from benchmarks.quality.targets import targets
 from benchmarks.quality.training import ALONE, Outcome, Run
 from relaxc import pipeline
 from relaxc.compiler.check.check import cautions_of
+from relaxc.compiler.ir.printer import print_program
 from relaxc.planner.measurements import Table, by_task, shipped
 from relaxc.resources import folder
 
@@ -65,6 +66,40 @@ def test_the_benchmark_fails_for_a_harmful_default_or_a_false_claim(spec: str, v
     worse = [replace(m, efficiency=value) if m == measured(spec) else m for m in table.measurements]
     new = missed(replace(table, measurements=tuple(worse))) - missed(table)
     assert new and all(name.startswith(f"`{spec}`") for name in new)
+
+
+OWN = """
+algorithm own() {
+  state anchor = weight
+  step
+  every 4 { weight = anchor + mean(weight - anchor, compress = 4bit) }
+}
+relax with own
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("anchor = weight", "anchor = 0"),
+        ("every 4", "every 8"),
+        ("every 4", "every staggered(4)"),
+        ("4bit", "2bit"),
+        ("4bit", "4bit, feedback = none"),
+        ("4bit", "4bit, feedback = fading(0.5)"),
+        ("  step\n", "  step\n  anchor = weight\n"),
+        ("  step\n", "  grad = mean(grad)\n  step\n"),
+        ("relax with own", "relax gradients for ndim < 2\nrelax with own"),
+    ],
+)
+def test_specs_that_end_with_other_weights_never_share_their_results(old: str, new: str) -> None:
+    assert results.identity(OWN.replace(old, new), 4) != results.identity(OWN, 4)
+
+
+def test_the_identity_of_a_spec_has_its_whole_program() -> None:
+    """No part of a program may be left out, as if it didn't change what is trained or evaluated."""
+    for name in ("diloco", "late_updates", "dpsgd"):
+        assert print_program(results.program_of(name)) in results.identity(name, 4)
 
 
 def test_a_result_is_repeated_only_if_its_program_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

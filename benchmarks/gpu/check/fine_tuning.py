@@ -17,7 +17,7 @@ from relaxc.choice.account import RunRecord
 from relaxc.units import format_bytes
 
 DDP = "DDP"
-METHODS = (DDP, "relaxc run", "relaxc run --up-to fastest")
+METHODS = (DDP, "relaxc run", "relaxc run --spec late_updates")
 ENVIRONMENT = {
     "PYTHONPATH": str(ROOT),  # without the settings of the tests
     "OMP_NUM_THREADS": "1",  # as under torchrun

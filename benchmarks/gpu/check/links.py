@@ -43,12 +43,11 @@ def own_links(machines: Machines) -> Iterator[Placement]:
         )
         return
     with loopback_hosts(2) as hosts:
-        limit = "On one machine, a run takes no plan with a delay or local steps, even with `--up-to`."
         if gpus == 1:
-            yield Placement([ONE_GPU, limit], partial(_on_hosts, hosts, gpus, are_apart=False), "gloo")
+            yield Placement([ONE_GPU], partial(_on_hosts, hosts, gpus, are_apart=False), "gloo")
         else:
             commands = partial(_with_torchrun, machines, hosts.address(0), hosts.free_port())
-            yield Placement([f"{gpus} workers run on one machine, over NCCL.", limit], commands, "nccl")
+            yield Placement([f"{gpus} workers run on one machine, over NCCL."], commands, "nccl")
 
 
 @contextmanager

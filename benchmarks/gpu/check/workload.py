@@ -15,7 +15,7 @@ class Workload:
     """The settings of all fine-tunings.
 
     A run ends after a fixed time, since the rate of the link is unknown. So a run of relaxc can make more steps than
-    DDP, and has time to build and try the later rungs.
+    DDP, and has time to build and try its plans.
     """
 
     model: str

@@ -68,7 +68,6 @@ class PolicyGradient(Problem):
 
     size: int
     bonus: float = 0.15
-    is_on_policy = True
 
     def model(self) -> nn.Module:
         return _Policy(self.bonus)

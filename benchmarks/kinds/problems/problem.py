@@ -1,7 +1,6 @@
 """What the training loops need to know about a model and its data."""
 
 from abc import ABC, abstractmethod
-from typing import ClassVar
 
 import torch
 from torch import Tensor, nn
@@ -16,9 +15,6 @@ class Problem(ABC):
 
     All methods draw from torch's default generator, which the training loop seeds for each worker and step.
     """
-
-    is_on_policy: ClassVar[bool] = False
-    """Whether `batch` calls the model."""
 
     @abstractmethod
     def model(self) -> nn.Module:

@@ -1,0 +1,16 @@
+"""The specs of the library that this benchmark measures."""
+
+DEFAULT = {
+    "four_bits": "gradients are sent in 4 bits",
+    "three_bits": "gradients are sent in 3 bits",
+}
+"""The plans that a run without a spec chooses from, each with its difference from DDP."""
+RECOMMENDED = {
+    "late_updates": "each worker steps with its own gradient, and the updates are averaged in 2 bits, every 2 steps "
+    "and 1 step late",
+    "late_signs": "the same in 1 bit, every 4 steps",
+    "late_moments": "as `late_updates`, with a shared second moment, for data by site",
+}
+"""The specs that the guides recommend for `--spec`."""
+OTHERS = ("bf16", "two_bits", "late_embeddings", "late_gradients", "late_rounds_4", "late_rounds")
+SPECS = (*DEFAULT, *RECOMMENDED, *OTHERS)
