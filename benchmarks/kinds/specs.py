@@ -1,9 +1,8 @@
 """The specs of the library that this benchmark measures."""
 
-DEFAULT = {
-    "four_bits": "gradients are sent in 4 bits",
-    "three_bits": "gradients are sent in 3 bits",
-}
+from relaxc.planner.precisions import PRECISIONS
+
+DEFAULT = {candidate.spec: candidate.change for candidate in PRECISIONS}
 """The plans that a run without a spec chooses from, each with its difference from DDP."""
 RECOMMENDED = {
     "late_updates": "each worker steps with its own gradient, and the updates are averaged in 2 bits, every 2 steps "

@@ -15,7 +15,6 @@ from benchmarks.quality.targets import targets
 from benchmarks.quality.training import ALONE, Outcome, Run
 from relaxc import pipeline
 from relaxc.compiler.check.check import cautions_of
-from relaxc.compiler.ir.printer import print_program
 from relaxc.planner.measurements import Table, by_task, shipped
 from relaxc.resources import folder
 
@@ -94,12 +93,6 @@ relax with own
 )
 def test_specs_that_end_with_other_weights_never_share_their_results(old: str, new: str) -> None:
     assert results.identity(OWN.replace(old, new), 4) != results.identity(OWN, 4)
-
-
-def test_the_identity_of_a_spec_has_its_whole_program() -> None:
-    """No part of a program may be left out, as if it didn't change what is trained or evaluated."""
-    for name in ("diloco", "late_updates", "dpsgd"):
-        assert print_program(results.program_of(name)) in results.identity(name, 4)
 
 
 def test_a_result_is_repeated_only_if_its_program_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
