@@ -72,20 +72,20 @@ def test_another_program_keeps_its_options() -> None:
 
 
 def test_bash_completes_commands_options_and_specs(tmp_path: Path) -> None:
-    (tmp_path / "quick.relax").touch()
-    (tmp_path / "quick.txt").touch()
+    (tmp_path / "four.relax").touch()
+    (tmp_path / "four.txt").touch()
     script = f"""
         relaxc() {{ {sys.executable} -m relaxc "$@"; }}
         eval "$(relaxc --completion bash)"
         function=$(complete -p relaxc | sed -E 's/.*-F ([^ ]+).*/\\1/')
-        for COMP_LINE in 'relaxc ex' 'relaxc tune --comp' 'relaxc simulate bf16 --against quick'; do
+        for COMP_LINE in 'relaxc ex' 'relaxc tune --comp' 'relaxc simulate bf16 --against four'; do
             COMP_POINT=${{#COMP_LINE}}
             $function relaxc
             echo ${{COMPREPLY[@]}}
         done
     """
     done = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=True)
-    assert done.stdout.splitlines() == ["explain", "--computation", "four_bits quick.relax"], done.stderr
+    assert done.stdout.splitlines() == ["explain", "--computation", "four_bits four.relax"], done.stderr
 
 
 def use_everywhere(spec: str) -> None:

@@ -200,7 +200,7 @@ def test_tune_takes_the_seconds_of_a_step_in_place_of_a_sample(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert status("tune", *ON[:2], "--computation", "3", *NETWORK, "--workers", "4", "--shards", "2") == 0
-    assert re.search(r"-> +allreduce +1.000 +3 s", capsys.readouterr().out)
+    assert re.search(r"-> +DDP +1.000 +3 s", capsys.readouterr().out)
 
 
 @pytest.mark.parametrize("time", [["--computation", "3"], ON[2:]])
