@@ -12,9 +12,6 @@ removes it so that the run chooses its plan."""
 SOURCE = "RELAXC_RUN_SOURCE"
 """The text of the plan's spec. A worker compiles this text if its machine lacks the plan's folder."""
 
-UP_TO = "RELAXC_UP_TO"
-"""The value of `--up-to`. If the script passes `up_to` too, the lower limit holds."""
-
 ATTACH = "RELAXC_RUN_ATTACH"
 """Keyword arguments of `Plan.attach` as JSON. The arguments that a script gives to the wrapper take precedence."""
 

@@ -16,10 +16,8 @@ from statistics import median
 
 import msgspec
 
-from relaxc.choice.heterogeneity import has_sites
 from relaxc.choice.times import TypicalStep
 from relaxc.log import logger
-from relaxc.planner.measurements import Efficiency
 from relaxc.run_environment import REPORT
 from relaxc.training.worker.worker import Worker
 from relaxc.units import format_bytes, format_seconds
@@ -44,14 +42,6 @@ class PlanRecord(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
 
 
-class FurtherSteps(msgspec.Struct, frozen=True):
-    """The additional steps that the tasks of relaxc's benchmark would have needed to reach DDP's loss."""
-
-    median: float
-    most: float
-    fewest: float
-
-
 class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The content of the file of `--report`."""
 
@@ -61,9 +51,6 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     bytes: int
     torch_bytes: int
     saved_seconds: float | None
-    heterogeneity: float | None
-    has_sites: bool
-    further_steps: FurtherSteps | None
 
 
 @dataclass
@@ -74,9 +61,9 @@ class PlanPeriod:
     reason: str = ""
     is_torch: bool = False
     """Whether torch's own exchange runs in this period, and no plan."""
-    efficiency: Efficiency | None = None
-    """The efficiency of a plan beyond the default tier."""
     switch_seconds: float = 0.0
+    shards: int = 1
+    """The processes of this host that send different shards. The counters of a worker cover only one of them."""
     torch_step: float | None = None
     """The last step time that was measured with torch's own exchange."""
     predicted_step: float | None = None
@@ -103,8 +90,6 @@ class Account:
     """Adds up the periods of a run. Only an account that `is_written` appears in the log and in the report."""
 
     def __init__(self, is_written: bool) -> None:
-        self.heterogeneity: float | None = None
-        """How much the workers' data differ, or None if the run has not measured it."""
         self._periods: list[PlanPeriod] = []
         self._before_writing: Callable[[], None] = lambda: None
         if is_written:
@@ -147,7 +132,8 @@ class Account:
         if period.is_torch:
             period.bytes_per_step = period.torch_bytes_per_step
         elif workers:
-            period.bytes_per_step = (_sent_bytes(workers) - period.earlier_bytes) / max(period.steps - 1, 1)
+            sent = period.shards * (_sent_bytes(workers) - period.earlier_bytes)
+            period.bytes_per_step = sent / max(period.steps - 1, 1)
 
     def summary(self) -> RunRecord:
         periods = [period for period in self._periods if period.steps]
@@ -162,9 +148,6 @@ class Account:
             bytes=sum(plan.bytes for plan in plans),
             torch_bytes=round(sum(period.steps * period.torch_bytes_per_step for period in periods)),
             saved_seconds=_saved_seconds(periods),
-            heterogeneity=self.heterogeneity,
-            has_sites=has_sites(self.heterogeneity),
-            further_steps=_further_steps(periods),
         )
 
     def _write(self) -> None:
@@ -180,7 +163,7 @@ class Account:
 
 
 def _sent_bytes(workers: Sequence[Worker]) -> float:
-    """Return the bytes that have left this host. On a single machine, the bytes that have left this process."""
+    """Return the bytes of this shard that have left this host, or on a single machine this process."""
     stats = [worker.metrics.stats(worker.runner) for worker in workers]
     return sum(each.get("host_bytes", each["bytes_sent"]) for each in stats)
 
@@ -209,13 +192,6 @@ def _saved_seconds(periods: Sequence[PlanPeriod]) -> float | None:
     return saved - sum(period.switch_seconds for period in periods)
 
 
-def _further_steps(periods: Sequence[PlanPeriod]) -> FurtherSteps | None:
-    """Return the steps that the plans beyond the default tier may have cost, or None if the run had no such plan."""
-    least = 0.01  # A task on which a plan has diverged has an efficiency of 0.
-    of_plans = [[p.steps * (1 / max(value, least) - 1) for value in p.efficiency] for p in periods if p.efficiency]
-    return FurtherSteps(*map(sum, zip(*of_plans, strict=True))) if of_plans else None
-
-
 def describe(record: RunRecord) -> list[str]:
     """Return the lines of the log for an account."""
     if not record.plans:
@@ -227,14 +203,6 @@ def describe(record: RunRecord) -> list[str]:
         if (saved := record.saved_seconds) is not None:
             total += f", and have {'saved' if saved >= 0 else 'lost'} about {format_seconds(abs(saved))}"
         lines.append(total)
-    if record.has_sites:
-        lines.append("the workers' data differ, so the run has used the efficiencies of the tasks with data by site")
-    if (further := record.further_steps) is not None:
-        lines.append(
-            "the loss at this step is probably higher than with DDP. With these plans, relaxc's benchmark tasks needed "
-            f"more steps to reach DDP's loss: a median of {further.median:.0f}, and from {further.fewest:.0f} to "
-            f"{further.most:.0f}"
-        )
     return lines
 
 

@@ -49,7 +49,7 @@ class BuildResult(msgspec.Struct, frozen=True):
 class PlanBuild:
     """Starts to build the kernels of `spec` for `device`, and the runtime if the cache lacks it. Nothing waits.
 
-    `spec` is the name of a spec of the library, or the text of a spec. If several processes of a machine build the
+    `spec` is the name of a spec of the library. If several processes of a machine build the
     same spec, only one of them does the work. The build ends when this object is deleted.
 
     The plan fits only parameters of `dtypes`, since each dtype adds to the time of the build. It has the same hash
@@ -105,8 +105,7 @@ def build(request: BuildRequest) -> BuildResult:
         from relaxc import pipeline, plan_builder
 
         # A file in the working directory must not hide a spec of the library.
-        in_library = resources.folder("specs") / f"{request.spec}.relax"
-        source = pipeline.read_spec(in_library if request.spec.isidentifier() else request.spec)
+        source = pipeline.read_spec(resources.folder("specs") / f"{request.spec}.relax")
         targets = Targets(cpu=False, architectures=request.architectures)
         compiled = plan_builder.compile_plan(source, {}, Path(source.name).name, targets=targets)
         shutil.copytree(compiled.folder, folder, dirs_exist_ok=True)
@@ -119,5 +118,5 @@ def build(request: BuildRequest) -> BuildResult:
     # machine only wait for the lock.
     compiler = find()
     key = cache.key_of([cache.fingerprint(), repr(request), compiler.version, str(compiler.cpu)])
-    folder = cache.get_or_build("rungs", key, write, what="the plan", report=cache.on_stderr)
+    folder = cache.get_or_build("chosen", key, write, what="the plan", report=cache.on_stderr)
     return BuildResult(str(folder), str(build_runtime(torch=request.torch)))

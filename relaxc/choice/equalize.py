@@ -18,7 +18,6 @@ from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_map_on
 
 from relaxc.choice.model import ChosenModel
 from relaxc.choice.replicas import Replicas
-from relaxc.log import logger
 from relaxc.training.comm.collectives import checksum
 from relaxc.training.model.parameters import dense, flat_view, is_plain, local_part, plain_parts
 from relaxc.training.model.places import buffer_places
@@ -30,34 +29,19 @@ NOT_OWNED, NO_STATE = -2, -1
 """The layouts of a parameter that is not in this rank's optimizer, and of a parameter without a state."""
 
 
-def make_equal_if_states_differ(model: ChosenModel) -> None:
-    """Average the weights and the optimizer states of the replicas, if these states differ. Collective.
+def make_equal_if_different(model: ChosenModel) -> bool:
+    """Average the weights and the optimizer states of the replicas if they differ. Collective.
 
-    Call it before a switch to a plan that needs equal states. Under DDP the states differ after join(), or after a
-    step that one rank has skipped.
+    Return whether they were averaged. Under DDP the states differ after join(), after a step that one rank has skipped,
+    and after a resume from local steps. A model whose optimizer may shard its states is left as it is.
     """
-    are_equal = Replicas(model.group, model.device).are_equal(state_tensors(model))
-    if not are_equal and make_models_equal([model]) and dist.get_rank() == 0:
-        logger.info("the optimizer states of the ranks differ, so the run averages the weights and the states")
-
-
-def make_models_equal(models: Sequence[ChosenModel]) -> bool:
-    """Average the weights and the optimizer states of each model that has no plan. Collective.
-
-    Return whether any model was averaged. A model whose optimizer may shard its states is left as it is.
-    """
-    averaged = [model for model in models if model.worker is None and not _may_shard_states(model)]
-    for model in averaged:
-        training = model.training()
-        make_equal(model.module, training.optimizers, training.scaler, model.group)
-    return bool(averaged)
-
-
-def state_tensors(model: ChosenModel) -> list[torch.Tensor]:
-    """Return the optimizer states of the model's weights. Its optimizer's other weights may differ by rank."""
-    optimizers = model.training().optimizers
-    states = [optimizer.state.get(weight, {}) for optimizer in optimizers for weight in model.module.parameters()]
-    return [local_part(value) for state in states for value in state.values() if isinstance(value, torch.Tensor)]
+    training = model.training()
+    states = [each.state.get(weight, {}) for each in training.optimizers for weight in model.weights]
+    tensors = [*model.weights, *(value for state in states for value in state.values() if torch.is_tensor(value))]
+    if Replicas(model.group, model.device).are_equal(list(map(local_part, tensors))) or _may_shard_states(model):
+        return False
+    make_equal(model.module, training.optimizers, training.scaler, model.group)
+    return True
 
 
 def _may_shard_states(model: ChosenModel) -> bool:

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import logging
-import shlex
 
 import torch.distributed as dist
 
 from relaxc.choice.account import Account
-from relaxc.choice.heterogeneity import MOST_STEPS, THRESHOLD
-from relaxc.choice.policy import Policy, Trial, obstacle_for
-from relaxc.choice.reports import StepReport
-from relaxc.choice.search import alone_note, describe_link
+from relaxc.choice.policy import Precision, Trial
 from relaxc.choice.times import TypicalStep
 from relaxc.log import logger
-from relaxc.planner import ladder
-from relaxc.planner.inquiry import Candidate
-from relaxc.units import format_seconds
+from relaxc.planner.precisions import Candidate, efficiency_of
+from relaxc.units import format_bytes, format_seconds
 
 
 class ChoiceLog:
@@ -27,11 +22,16 @@ class ChoiceLog:
         self._account = account
         self._is_first_process = dist.get_rank() == 0
         self._said: set[str] = set()
+        self._has_tried = False
         self.reason = ""
         """The last line that has explained a decision."""
 
-    def name_of(self, rung: int) -> str:
-        return ladder.shipped().names[rung] if rung else self._torch_name
+    @property
+    def has_suggested(self) -> bool:
+        return "local steps" in self._said
+
+    def name_of(self, precision: Precision) -> str:
+        return self._torch_name if precision is None else precision.spec
 
     def _say(self, line: str, level: int = logging.INFO, once: str = "") -> None:
         """Log a line on rank 0. If `once` names a topic, only the first line of this topic is logged."""
@@ -52,8 +52,17 @@ class ChoiceLog:
         if not self.reason:
             self._decide(f"{times}, so the run stays with {self._torch_name}", stays=True)
 
+    def stays_while_slow(self, times: TypicalStep) -> None:
+        if not self._has_tried:  # After a trial, the log has given the true reason.
+            line = f"{times}, but fewer bits would hardly shorten it, so the run stays with {self._torch_name}"
+            self._decide(line, stays=True, once="no gain")
+
     def stays_for_good(self, reason: str) -> None:
-        self._decide(f"the run stays with {self._torch_name}, since {reason}", stays=True)
+        self._decide(f"the run stays with {self._torch_name}, since {reason}", stays=True, once=reason)
+
+    def lacks_memory(self, missing: int) -> None:
+        line = f"the run stays with {self._torch_name}, since a plan needs {format_bytes(missing)} more than is free"
+        self._decide(line, stays=True, once="memory")
 
     def notes_join(self) -> None:
         self._say(
@@ -61,82 +70,49 @@ class ChoiceLog:
         )
 
     def sees_no_step(self) -> None:
-        self._say(f"the run stays with {self.name_of(0)} as long as no torch.optim.Optimizer updates the model")
+        self._say(f"the run stays with {self._torch_name} as long as no torch.optim.Optimizer updates the model")
 
     def has_no_reports(self, reason: str) -> None:
         self._say(f"the run no longer changes its plan, since {reason}", logging.WARNING)
 
-    def has_several_limits(self, lowest: int) -> None:
-        name = ladder.shipped().names[lowest]
-        line = f"the workers have different values of --up-to, so the run takes the lowest: {name}"
-        self._say(line, logging.WARNING, once="limits")
-
-    # --- data by site
-
-    def measures_heterogeneity(self) -> None:
-        self._say(f"before any local steps, the run compares the workers' gradients in up to {MOST_STEPS} steps")
-
-    def finds_sites(self, heterogeneity: float) -> None:
+    def suggests(self, local: Candidate, gain: float) -> None:
         self._say(
-            f"the workers' data differ: their heterogeneity is {heterogeneity:.2f}, and equal data have at most "
-            f"{THRESHOLD}. So the run uses the efficiencies of relaxc's benchmark tasks with data by site"
+            f"`--spec {local.spec}` may reach a loss {gain:.1f} times as fast: {local.change}", once="local steps"
         )
 
     # --- trials
 
-    def follows_answer(self, policy: Policy, chosen: Candidate | None, times: TypicalStep, report: StepReport) -> None:
-        """Log the measurement and the decision. Only once in a run, also log a much faster rung beyond the limit."""
-        assert report.answer is not None
-        answer, habits = report.answer, report.habits or ()
-        measurement = describe_link(report.step, times, answer, report)
-        obstacles = (obstacle_for(each, habits) for each in answer.candidates if each.rung <= policy.limit)
-        if habit := next(filter(None, obstacles), None):
-            measurement += f". Some plans with a delay or local steps are ruled out, since {habit}"
-        self._say(measurement)
-        if chosen is None:
-            note = alone_note(answer, times.step / answer.running_efficiency, report)
-            name = self.name_of(policy.rung)
-            self._decide(f"the run stays with {name}, since no allowed plan is clearly faster{note}", stays=True)
-        else:
-            note = alone_note(answer, chosen.time_to_loss, report)
-            self._decide(f"the run switches to {chosen.name} for a trial: {chosen.description}{note}")
-        if len(report.machines) > 1 and (offered := policy.offered(answer, times, habits)):
-            line = f"`--up-to {offered.name}` allows a faster plan, in which {offered.description}"
-            self._say(line, once="offer")
+    def tries_coarser(self, precision: Candidate, times: TypicalStep, step: int) -> None:
+        self._has_tried = True
+        self._decide(f"step {step}: {times}, so the run switches to {precision.spec} for a trial: {precision.change}")
 
-    def tries_earlier(self, rung: int, times: TypicalStep, report: StepReport) -> None:
-        self._decide(f"iteration {report.step}: {times}, so the run tries {self.name_of(rung)} again")
+    def tries_earlier(self, precision: Precision, times: TypicalStep, step: int) -> None:
+        self._decide(f"step {step}: {times}, so the run tries {self.name_of(precision)} again")
 
-    def ends_trial(self, trial: Trial, times: TypicalStep, last_rung: int, is_kept: bool) -> None:
-        name, last_name = self.name_of(trial.rung), self.name_of(last_rung)
+    def ends_trial(self, trial: Trial, times: TypicalStep, last: Precision, is_kept: bool) -> None:
+        name, last_name = self.name_of(trial.precision), self.name_of(last)
         now, before = format_seconds(times.step), format_seconds(trial.before.step)
         comparison = f"a step takes {now} with {name}, and took {before} with {last_name}"
-        if not is_kept:
-            if times.step < trial.before.step and trial.efficiency < 1:
-                comparison += f". This gain doesn't make up for the plan's median efficiency of {trial.efficiency:.2f}"
-            self._decide(f"the run goes back to {last_name}: {comparison}")
+        if is_kept:
+            option = "" if trial.precision is None else f". `--spec {name}` repeats this choice"
+            self._decide(f"the run keeps {name}: {comparison}{option}", stays=True)
             return
-        option = f". `--spec {shlex.quote(ladder.shipped().specs[trial.rung])}` repeats this choice"
-        self._decide(f"the run keeps {name}: {comparison}{option if trial.rung else ''}", stays=True)
+        if times.step < trial.before.step and (efficiency := efficiency_of(trial.precision)) < 1:
+            comparison += f". This gain is too small for a plan with a median efficiency of {efficiency:.2f}"
+        self._decide(f"the run goes back to {last_name}: {comparison}")
 
     # --- failures and checkpoints
 
-    def rules_out(self, rung: int, reason: str, next_rung: int) -> None:
-        line = f"{self.name_of(rung)} is ruled out, and the run goes on with {self.name_of(next_rung)}: {reason}"
+    def rules_out(self, precision: Precision, reason: str, following: Precision) -> None:
+        line = f"{self.name_of(precision)} is ruled out, and the run goes on with {self.name_of(following)}: {reason}"
         self._decide(line, logging.WARNING)
 
     def goes_back(self, reason: str) -> None:
         self._decide(f"the run goes back to {self._torch_name}, since {reason}")
 
-    def resumes(self, rung: int) -> None:
-        self._decide(f"the run goes on with {self.name_of(rung)}, since its checkpoint was saved with this plan")
-
-    def cannot_resume(self, reason: str) -> None:
-        self._say(f"the run can't go on with the plan of its checkpoint, and chooses anew: {reason}", logging.WARNING)
-
     def makes_equal(self) -> None:
         line = (
-            "the ranks have loaded different optimizer states, as a plan with local steps saves them. With "
-            f"{self._torch_name} their weights would drift apart, so the run averages the weights and the states"
+            "the ranks have loaded different weights or optimizer states, as a spec with local steps saves them. "
+            "Without this spec their weights would drift apart, so the run averages the weights and the states"
         )
         self._say(line, logging.WARNING)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import Counter
 from collections.abc import Callable
 from functools import cached_property
 from typing import Any
@@ -13,15 +14,17 @@ from torch import nn
 from torch.optim import Optimizer
 
 from relaxc.choice.fallback import Fallback
-from relaxc.choice.habits import HabitFinder
 from relaxc.choice.timer import BackwardWaits, StepTimer
 from relaxc.choice.times import StepSample
 from relaxc.manifest import ModelTrace
+from relaxc.planner.precisions import Candidate
 from relaxc.planner.profile.profile import in_order_of_registration
 from relaxc.protocol.parameters import Parameter
 from relaxc.trace.graph import tensors_in
+from relaxc.training.detection import machine
 from relaxc.training.model.callbacks import weak_call
-from relaxc.training.model.sharded_parameter import local_part
+from relaxc.training.model.parameters import gather_over_shards
+from relaxc.training.model.sharded_parameter import fsdp_groups, local_part
 from relaxc.training.model.training_objects import TrainingObjects, parameters_of
 from relaxc.training.plan import Plan
 from relaxc.training.state.state import Progress
@@ -29,23 +32,26 @@ from relaxc.training.worker.worker import Worker
 
 
 class WatchedModel(ABC):
-    """A model that the script trains in parallel. At rung 0 torch exchanges its gradients, and it has no `worker`."""
+    """A model that the script trains in parallel. While torch exchanges its gradients, it has no `worker`."""
 
     def __init__(self, module: nn.Module) -> None:
         self.module = module
         self.weights = [parameter for parameter in module.parameters() if parameter.requires_grad]
         """The parameters that required gradients when the script wrapped the model."""
         self.progress = Progress()
-        """The observer counts the iterations here at rung 0. The worker of a chosen plan counts on in this object."""
+        """The observer counts the iterations here without a plan. The worker of a chosen plan counts on in it."""
         self.updates = 0
         """The steps since the wrap. Unlike a plan's iterations, they also count while a second optimizer pauses."""
-        self.habits: HabitFinder | None = None
         self.exchanges = True
         """Whether the backward pass of the last forward pass is outside of no_sync()."""
         self.has_exchanged = False
         """Whether a backward pass has exchanged gradients since the observer last looked."""
         self.overlaps = True
         """Whether an exchange begins during the backward pass. ZeRO's begins only afterwards."""
+        self.torch_dtype: torch.dtype | None = None
+        """The dtype in which the script's communication hook or DeepSpeed's settings have the gradients sent."""
+        self.shards_on_host = 1
+        """The processes of this replica on this host."""
         self._trains_in_train_mode = False
         self._ids = frozenset(map(id, module.parameters()))
         self._waits: BackwardWaits | None = None
@@ -58,11 +64,26 @@ class WatchedModel(ABC):
     def iterations(self) -> int:
         return (self.progress if self.worker is None else self.worker.progress).iterations
 
-    @cached_property
+    @property
     def torch_bytes(self) -> float:
-        """The bytes that this process sends in an exchange without a plan."""
+        """The bytes that leave this host in an exchange without a plan. The ring of each shard leaves the host once."""
         replicas = self.group.size()
-        return 2 * (replicas - 1) / replicas * sum(local_part(weight).nbytes for weight in self.weights)
+        size = sum(count * (self.torch_dtype or dtype).itemsize for dtype, count in self._reduced_elements.items())
+        return 2 * (replicas - 1) / replicas * self.shards_on_host * size
+
+    @cached_property
+    def _reduced_elements(self) -> Counter[torch.dtype]:
+        """The elements of this process's gradients, by the dtype in which DDP or FSDP2 reduces them."""
+        groups, elements = fsdp_groups(self.module), Counter[torch.dtype]()
+        for weight in self.weights:
+            policy = groups[id(weight)].mp_policy if id(weight) in groups else None
+            dtype = None if policy is None else policy.reduce_dtype or policy.param_dtype
+            elements[dtype or weight.dtype] += local_part(weight).numel()
+        return elements
+
+    def count_shards(self) -> None:
+        """Set `shards_on_host`. Collective for the processes of a replica."""
+        self.shards_on_host = gather_over_shards(machine(), self.module, self.group).count(machine())
 
     def is_updated_by(self, optimizer: Optimizer) -> bool:
         return not self._ids.isdisjoint(map(id, parameters_of(optimizer)))
@@ -87,8 +108,6 @@ class WatchedModel(ABC):
 
     def begin_step(self, timer: StepTimer) -> None:
         """Let `timer` mark the waits for this model's exchanges in the step that begins."""
-        if self.habits is not None:
-            self.habits.begin_step()
         if self._waits is None:
             self._waits = BackwardWaits(timer, self.weights, weak_call(self.note_backward))
         self._waits.begin_step(has_plan=self.worker is not None)
@@ -109,26 +128,31 @@ class WatchedModel(ABC):
 class ChosenModel(WatchedModel):
     """A model without a spec. All processes call the methods that change its plan between the same two passes."""
 
-    def __init__(self, module: nn.Module, name: str, limit: int, obstacle: str, offloads: bool) -> None:
+    def __init__(self, module: nn.Module, name: str, obstacle: str, offloads: bool) -> None:
         super().__init__(module)
         self.name = name
         """The name of torch's own exchange for the log, such as "torch's DDP"."""
-        self.limit = limit
-        """The position of the last rung that the user allows."""
         self.obstacle = obstacle
         """Why no plan can train the model, or an empty string."""
         self.offloads = offloads
-        self.rung = 0
+        self.precision: Candidate | None = None
+        """The plan that is attached, or None while torch's own exchange runs."""
+        self.has_loaded_plan_state = False
+        """Whether the script has loaded a checkpoint of a run with a spec, in which the ranks may differ."""
         self.uses_join = False
         self.was_replaced = False
         """Whether a later wrapper has trained parameters of this model."""
         self.parameters: dict[int, Parameter] = {}
-        """The trained parameters by their ids, after `find_obstacle`."""
+        """The trained parameters by their ids, after `read_parameters`."""
         self.fallback: Fallback | None = None
 
     @cached_property
-    def torch_bytes(self) -> float:
-        return super().torch_bytes / (2 if self.equivalent_rung else 1)
+    def elements(self) -> Counter[tuple[int, str]]:
+        """The elements of `parameters` by their dtype, and by whether they are in vectors (1) or in matrices (2)."""
+        elements = Counter[tuple[int, str]]()
+        for parameter in self.parameters.values():
+            elements[2 if len(parameter.full_shape) > 1 else 1, parameter.dtype] += parameter.elements
+        return elements
 
     def observed_order(self) -> ModelTrace | None:
         """Return the order of the gradients in the first step, or None before this step.
@@ -146,25 +170,29 @@ class ChosenModel(WatchedModel):
 
     @property
     @abstractmethod
-    def equivalent_rung(self) -> int:
-        """The rung that sends as many bytes as torch's own exchange with the script's communication hook."""
+    def bucket_bytes(self) -> int:
+        """The memory of torch's own exchange that a plan frees."""
 
     @abstractmethod
-    def take_rung(self, rung: int) -> None:
-        """Switch to `rung` without a trial, and restart the choice from there. Rung 0 leaves the plan. Collective."""
+    def detach(self) -> None:
+        """Go back to torch's own exchange, and restart the choice. Collective."""
 
     @abstractmethod
     def samples(self) -> list[StepSample]:
         """Return this process's recent samples."""
 
     @abstractmethod
-    def find_obstacle(self) -> None:
-        """Set `obstacle` and `parameters`. Called before the first training pass."""
+    def read_parameters(self) -> None:
+        """Set `parameters`, or else `obstacle`. Called before the first training pass."""
 
     @abstractmethod
-    def prepare(self, rung: int, plan: Plan | None) -> Callable[[], None]:
+    def find_obstacle(self) -> str:
+        """Return `obstacle`, or else why no plan can replace torch's exchange now, or else an empty string."""
+
+    @abstractmethod
+    def prepare(self, precision: Candidate | None, plan: Plan | None) -> Callable[[], None]:
         """Run the checks of a switch that need no other process, and return the function that makes the switch.
 
-        `plan` is None for rung 0. The returned function is collective. If it fails, it raises a RelaxError on all
-        processes, and the model is on its old rung or on rung 0.
+        Both arguments are None for torch's own exchange. The returned function is collective. If it fails, it raises a
+        RelaxError on all processes, and the model has torch's own exchange.
         """

@@ -232,6 +232,7 @@ class Observer(ABC, Generic[Model]):
     def add(self, model: Model) -> bool:
         """Observe a model from now on, and return whether it is new."""
         if is_new := self.loop.add(model):
+            model.count_shards()
             model.begin_step(self.watch.timer)
             self._add(model)
         return is_new

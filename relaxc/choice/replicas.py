@@ -1,6 +1,6 @@
 """Compares and exchanges values between the replicas of a model, over the script's own process group.
 
-These calls need no plan, so they work at rung 0, and after a plan has failed.
+These calls need no plan, so they work with torch's own exchange, and after a plan has failed.
 """
 
 from __future__ import annotations

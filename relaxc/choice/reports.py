@@ -19,10 +19,8 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store  # not exported to type checkers
 
-from relaxc.choice.habits import ScriptHabit
-from relaxc.choice.heterogeneity import Sketches, heterogeneity_of
 from relaxc.choice.times import StepSample, merge_samples
-from relaxc.planner.inquiry import Predictions
+from relaxc.protocol.parameters import Parameter
 from relaxc.training.comm.collectives import own_calls
 from relaxc.training.comm.failure import first_line
 from relaxc.training.comm.process_groups import Rendezvous, measure_latency, to_timedelta
@@ -32,6 +30,14 @@ from relaxc.training.setup.steps import timeout_of
 ABSENT = "absent"
 FIRST_PAUSE, LONGEST_PAUSE = 0.002, 0.1
 """The seconds between two looks into the store. The pause doubles after each look."""
+
+
+class ModelSize(msgspec.Struct, frozen=True):
+    """The size of the models on rank 0, as in `Workload`. All processes use it, since their own shards may differ."""
+
+    parameters: list[Parameter]
+    torch_bytes: float
+    shards: int
 
 
 class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -50,30 +56,21 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     latency: float = 0.0
     round_seconds: float = 0.0
     """The time that the last round of reports has taken."""
-    spare_memory: int | None = None
-    """The bytes that a plan could take. A `Chooser` measures them only if the steps wait notably."""
-    limits: list[int] = []
-    """The last rung that each wrapper allows. The machines may have been started with different options."""
+    size: ModelSize | None = None
+    missing_memory: int = 0
+    """The bytes that a first plan would lack. A process measures them only if its steps wait notably."""
+    suits_local_steps: bool = False
+    """Whether the log may suggest a spec with local steps. A process checks it only if its steps wait notably."""
     error: str = ""
-    """Why the run can't take any plan: it then goes back to torch, and stops reporting. In a vote on a switch or on the
-    rung of a checkpoint, why this rung can't be taken."""
-    habits: list[ScriptHabit] | None = None
-    """The habits of the script. None outside of a search, and while a process has seen too few steps."""
-    sketches: Sketches | None = None
-    """The sketches of one process's gradients, while the run measures the heterogeneity."""
-    heterogeneity: float | None = None
-    """The measured heterogeneity, or the value in a checkpoint that the script has loaded."""
-    answer: Predictions | None = None
-    """The planner's predictions, once they are ready. Only rank 0 asks the planner."""
-    ready: list[int] = []
-    """The rungs that are built."""
-    refusals: dict[int, str] = {}
-    """The rungs that can't be built, with the reasons."""
-    saved_rung: int = 0
-    """The rung of the checkpoint that the script has loaded before its first step."""
+    """Why the run can't take any plan: it then goes back to torch, and stops reporting. In a vote on a switch, why this
+    plan can't be taken."""
+    ready: list[str] = []
+    """The plans that are built."""
+    build_error: str = ""
+    has_loaded_plan_state: bool = False
+    """Whether the script has loaded a checkpoint of a run with a spec since the last report."""
     checksums: dict[str, list[int]] = {}
-    """The checksums of tensors that must be equal under each key: loaded optimizer states, or in a vote the frozen
-    parameters."""
+    """In a vote, the checksums of the frozen parameters, which must be equal under each key."""
 
     @property
     def has_different_tensors(self) -> bool:
@@ -82,9 +79,6 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 def merge(reports: Sequence[StepReport]) -> StepReport:
     """Merge the reports of all processes."""
-    habits = [report.habits for report in reports]
-    sketches = [report.sketches for report in reports if report.sketches]
-    saved = next((report.heterogeneity for report in reports if report.heterogeneity is not None), None)
     latency = max(report.latency for report in reports)
     by_key: dict[str, set[int]] = {}
     for report in reports:
@@ -98,15 +92,13 @@ def merge(reports: Sequence[StepReport]) -> StepReport:
         machines=dict(sum((Counter(report.machines) for report in reports), Counter())),
         latency=latency,
         round_seconds=max(report.round_seconds for report in reports),
-        spare_memory=min((r.spare_memory for r in reports if r.spare_memory is not None), default=None),
-        limits=sorted({limit for report in reports for limit in report.limits}),
+        size=next((report.size for report in reports if report.rank == 0), None),
+        missing_memory=max(report.missing_memory for report in reports),
+        suits_local_steps=all(report.suits_local_steps for report in reports),
         error=next((report.error for report in reports if report.error), ""),
-        habits=None if None in habits else [h for h in ScriptHabit if any(h in (each or ()) for each in habits)],
-        heterogeneity=heterogeneity_of(sketches) if sketches else saved,
-        answer=next((report.answer for report in reports if report.answer), None),
         ready=sorted(set.intersection(*(set(report.ready) for report in reports))),
-        refusals={rung: reason for report in reports for rung, reason in report.refusals.items()},
-        saved_rung=min(report.saved_rung for report in reports),
+        build_error=next((report.build_error for report in reports if report.build_error), ""),
+        has_loaded_plan_state=any(report.has_loaded_plan_state for report in reports),
         checksums={key: sorted(checksums) for key, checksums in by_key.items()},
     )
 

@@ -1,125 +1,63 @@
-"""Asks the planner and builds plans in the background, while the run trains on."""
+"""Builds the plan that the run wants to try in the background, while the run trains on."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Collection, Sequence
+import socket
+from collections.abc import Sequence
 from dataclasses import replace
 
 import torch
-import torch.distributed as dist
 
-import relaxc
-from relaxc.background import BackgroundCall, SpareCores
+from relaxc.background import SpareCores
 from relaxc.choice.builds import PlanBuild
-from relaxc.choice.model import ChosenModel, WatchedModel
-from relaxc.choice.reports import StepReport
+from relaxc.choice.model import ChosenModel
 from relaxc.choice.times import TypicalStep
-from relaxc.errors import RelaxError
-from relaxc.manifest import Manifest
-from relaxc.planner import ladder
-from relaxc.planner.inquiry import FASTEST_LINK, NOTABLE_FACTOR, Predictions, Question
-from relaxc.protocol.parameters import Parameter
+from relaxc.planner.precisions import NOTABLE_FACTOR, Candidate, Estimate
 from relaxc.training.plan import Plan
-from relaxc.units import format_rate, format_seconds
 
 SLOWER_FACTOR = 3
-"""The run asks again if the waits have grown by this factor since a question, or the computing has shrunk by it."""
-
-
-def question_of(
-    running: int | Manifest,
-    of_models: Sequence[Sequence[Parameter]],
-    model: WatchedModel,
-    times: TypicalStep,
-    report: StepReport,
-    offloads: bool,
-    has_sites: bool = False,
-) -> Question:
-    """Return the question for the planner. Several models count as one model, with the device and group of `model`."""
-    parameters: list[Parameter] = []
-    for position, of_model in enumerate(of_models):
-        prefix, first = f"{position}." if len(of_models) > 1 else "", len(parameters)
-        parameters += [replace(p, number=first + p.number, name=prefix + p.name) for p in of_model]
-    replicas = model.group.size()
-    traced = model.worker.runner.checked.compiled.trace if model.worker and len(of_models) == 1 else None
-    hosts = min(len(report.machines), replicas)
-    return Question(
-        running=running,
-        parameters=tuple(parameters),
-        trace=traced,
-        device=model.device.type,
-        offloads=offloads,
-        hosts=hosts,
-        per_host=math.ceil(replicas / hosts),
-        computing=times.computing,
-        waiting=times.waiting,
-        passes=times.passes,
-        exchanges=times.exchanges,
-        overlaps=model.overlaps,
-        latency=report.latency,
-        spare_memory=report.spare_memory,
-        has_sites=has_sites,
-    )
-
-
-def ask(question: Question, is_idle: bool = False) -> BackgroundCall[Predictions]:
-    """Start the *inquiry*: the process that answers a question."""
-    return BackgroundCall("relaxc.planner.inquiry:answer", question, Predictions, is_idle)
-
-
-def describe_link(step: int, times: TypicalStep, answer: Predictions, report: StepReport) -> str:
-    """Return the line of the log with the measurement that has led to a decision."""
-    link = "a link" if len(report.machines) > 1 else "this machine's own link"
-    rate = f" of about {format_rate(answer.rate)}" if answer.rate < FASTEST_LINK else ""
-    return f"iteration {step}: {times} on {link}{rate} with a latency of {format_seconds(report.latency)}"
-
-
-def alone_note(answer: Predictions, time_to_loss: float, report: StepReport) -> str:
-    is_faster = len(report.machines) > 1 and answer.alone * (1 + ladder.shipped().tolerance) < time_to_loss
-    return ". One machine alone would probably reach a loss sooner" if is_faster else ""
+"""The run picks again if the waits have grown by this factor during a build, or the computing has shrunk by it."""
 
 
 class Search:
-    """Runs the inquiry on rank 0, and the builds of this process.
+    """Runs the builds of this process.
 
-    `times` has the step times about which the planner was asked. It is None while no question is open.
+    `wanted` is the plan that the run waits for, and `times` has the step times for which the formula has picked it.
+    Both are None while the run wants no plan.
     """
 
     def __init__(self, device: torch.device) -> None:
+        self.wanted: Estimate | None = None
         self.times: TypicalStep | None = None
-        self.has_sites = False
-        """Whether the last question to the planner has stated that the workers' data differ."""
         self._device = device
         self._cores = SpareCores()
         self._is_idle = False
-        """Whether the background processes get the idle priority."""
-        self._inquiry: BackgroundCall[Predictions] | None = None
-        self._builds: dict[int, PlanBuild] = {}
-        self._of_checkpoints: dict[int, Plan] = {}
+        """Whether the builds get the idle priority."""
+        self._builds: dict[str, PlanBuild] = {}
 
-    def start(
-        self, models: Sequence[ChosenModel], rung: int, times: TypicalStep, report: StepReport, has_sites: bool
-    ) -> None:
-        """Ask which rungs would be faster than `rung`, whose steps have the `times`."""
-        if self.times is None:  # During a search, its own processes keep the cores busy.
+    def start(self, wanted: Estimate, times: TypicalStep, models: Sequence[ChosenModel]) -> None:
+        """Build a plan for the dtypes of the models, unless that has begun. End any other build that still runs."""
+        assert wanted.candidate is not None
+        if self.wanted is None:  # During a search, its own processes keep the cores busy.
             self._is_idle = self._cores.are_enough()
-        self.times, self._inquiry = times, None  # ends the old process before the new one starts
-        self.has_sites = has_sites
-        if dist.get_rank() == 0:
-            running = rung or min(model.equivalent_rung for model in models)
-            of_models = [tuple(model.parameters.values()) for model in models]
-            question = question_of(running, of_models, models[0], times, report, models[0].offloads, has_sites)
-            self._inquiry = ask(question, self._is_idle)
+        self.wanted, self.times = wanted, times
+        spec = wanted.candidate.spec
+        dtypes = {parameter.dtype for model in models for parameter in model.parameters.values()}
+        self._builds = {
+            name: build
+            for name, build in self._builds.items()
+            if (name == spec or build.is_ready) and dtypes <= build.dtypes
+        }
+        if spec not in self._builds:
+            self._builds[spec] = PlanBuild(spec, self._device, dtypes, self._is_idle)
 
-    def stop(self, keeps_builds: bool = False) -> None:
-        """Forget the question, and end the background processes. The plans that are ready stay."""
-        self.times = self._inquiry = None
-        if not keeps_builds:
-            self.build((), ())
+    def stop(self) -> None:
+        """Forget the wanted plan, and end its build. The plans that are ready stay."""
+        self.wanted = self.times = None
+        self._builds = {spec: build for spec, build in self._builds.items() if build.is_ready}
 
     def is_stale(self, times: TypicalStep) -> bool:
-        """Whether the planner must be asked: no question is open, or the times have changed since the question.
+        """Whether the formula must pick a plan: no plan is wanted, or the times have changed since the pick.
 
         The waits may grow more than they may shrink, since the builds themselves slow the steps. The first steps
         seem to compute for too long on a link with a long latency, since they wait for the first report.
@@ -129,46 +67,16 @@ class Search:
         return not 1 / NOTABLE_FACTOR <= times.waiting / self.times.waiting <= SLOWER_FACTOR
 
     @property
-    def answer(self) -> Predictions | None:
-        return None if self._inquiry is None else self._inquiry.result
+    def ready(self) -> list[str]:
+        return [spec for spec, build in self._builds.items() if build.is_ready]
 
     @property
     def error(self) -> str:
-        error = "" if self._inquiry is None else self._inquiry.error
-        return error and f"the planner has failed: {error}"
+        """Why a build has failed on this host, or an empty string."""
+        error = next((build.error for build in self._builds.values() if build.error), "")
+        return error and f"host {socket.gethostname()} can't build a plan: {error}"
 
-    def build(self, rungs: Collection[int], models: Sequence[ChosenModel]) -> None:
-        """Build these rungs for the dtypes of the models. End all other builds that still run."""
-        dtypes = {parameter.dtype for model in models for parameter in model.parameters.values()}
-        self._builds = {
-            rung: build
-            for rung, build in self._builds.items()
-            if (rung in rungs or build.is_ready) and dtypes <= build.dtypes
-        }
-        for rung in rungs:
-            if rung not in self._builds:
-                self._builds[rung] = PlanBuild(ladder.shipped().specs[rung], self._device, dtypes, self._is_idle)
-
-    def build_now(self, rung: int, limit: int) -> str:
-        """Build the rung of a checkpoint, and wait for it. Return why the run can't take it, or an empty string."""
-        if rung > limit:
-            names = ladder.shipped().names
-            return f"{names[rung]} needs `--up-to {names[rung]}`" if rung < len(names) else "its plan is unknown"
-        try:
-            if rung:
-                self._of_checkpoints[rung] = relaxc.compile(ladder.shipped().specs[rung])
-        except RelaxError as error:
-            return error.message
-        return ""
-
-    @property
-    def ready(self) -> list[int]:
-        return [rung for rung, build in self._builds.items() if build.is_ready]
-
-    @property
-    def refusals(self) -> dict[int, str]:
-        return {rung: f"it can't be built: {build.error}" for rung, build in self._builds.items() if build.error}
-
-    def plan(self, rung: int) -> Plan | None:
-        """Return the plan of a rung that has been built. Rung 0 has none."""
-        return None if rung == 0 else self._of_checkpoints.get(rung) or self._builds[rung].plan
+    def plan(self, precision: Candidate | None) -> Plan | None:
+        """Return a plan that has been built. torch's own exchange has none."""
+        plan = None if precision is None else self._builds[precision.spec].plan
+        return None if plan is None else replace(plan, is_chosen=True)

@@ -1,7 +1,4 @@
-"""Checks whether a plan suits a model, without any other process.
-
-A warning that `Plan.attach` would give about the model counts as an error here, so the run doesn't choose that plan.
-"""
+"""Checks whether a plan suits a model, without any other process."""
 
 from __future__ import annotations
 
@@ -10,57 +7,66 @@ from dataclasses import replace
 
 import torch
 
+from relaxc.build.compiler import find
 from relaxc.build.runtime_library import load_runtime
 from relaxc.choice.model import ChosenModel
-from relaxc.errors import ModelError, RelaxError
-from relaxc.training.attach_results import CheckedModel, ScheduledPlan
+from relaxc.errors import BuildError, ModelError
 from relaxc.training.model.callbacks import unfrozen
-from relaxc.training.model.training_objects import TrainingObjects
+from relaxc.training.model.sharded_parameter import Fragment
+from relaxc.training.model.training_objects import parameters_of
 from relaxc.training.plan import Plan
 from relaxc.training.setup.checks import AttachOptions, check_arguments
 from relaxc.training.setup.kernels import KernelFiles
-from relaxc.training.setup.steps import check_model, check_plan, prepare
-from relaxc.training.worker.worker import Worker
+from relaxc.training.setup.steps import check_model
 
-OUT_OF_MEMORY = "RX0425"
+PRECISION_BYTES, LOCAL_STEPS_BYTES = 3.5, 12
+"""The memory that must be free for each element of the model, for a plan that rounds gradients and for local steps."""
 
 
 def check_first_plan(plan: Plan, model: ChosenModel) -> None:
-    """Check a plan for a model that has no plan yet. Raises ModelError or BuildError if it doesn't suit the model."""
+    """Check a plan for a model that has no plan yet. Raises ModelError or BuildError if it doesn't suit the model.
+
+    A warning that `Plan.attach` would give about the model counts as an error here.
+    """
     load_runtime(plan.runtime)
     training = model.training()
     training = replace(training, optimizers=check_arguments(model.module, training.optimizers, None, 0))
     options = AttachOptions(model.group, None, 0, False, False, "auto", model.offloads)
     with unfrozen(model.weights):
-        _refuse_warnings(plan, check_model(_files(plan), training, options))
-
-
-def prepare_plan(
-    plan: Plan, worker: Worker, training: TrainingObjects | None = None
-) -> tuple[CheckedModel, ScheduledPlan]:
-    """Check and schedule the next plan of a worker. Raises ModelError or BuildError if it doesn't suit the model."""
-    running = worker.runner.checked
-    options = replace(worker.options, trace=running.compiled.trace, offload=running.offloads)
-    checked = check_plan(_files(plan), training or running.training, running.parameters, options)
-    _refuse_warnings(plan, checked)
-    return checked, prepare(checked, options, worker.runner.scheduled.hosts)
-
-
-def suits(plan: Plan, worker: Worker, optimizers: Sequence[torch.optim.Optimizer]) -> bool:
-    """Whether the worker's plan may go on with other optimizers."""
-    try:
-        unwrapped = check_arguments(worker.training.model, optimizers, None, 0)
-        prepare_plan(plan, worker, replace(worker.training, optimizers=unwrapped))
-    except RelaxError as error:
-        return error.code == OUT_OF_MEMORY  # The running plan has allocated that memory already.
-    return True
-
-
-def _files(plan: Plan) -> KernelFiles:
-    return KernelFiles(plan.manifest, plan.folder, plan.library)
-
-
-def _refuse_warnings(plan: Plan, checked: CheckedModel) -> None:
+        checked = check_model(KernelFiles(plan.manifest, plan.folder, plan.library), training, options)
     of_model = checked.warnings[len(plan.manifest.cautions) :]  # The spec's own cautions come first.
     if warning := next(filter(None, of_model), checked.kernels.warning):
         raise ModelError("RX0457", warning, "give the run a spec")
+
+
+def missing_memory(models: Sequence[ChosenModel], spare: int | None, bytes_per_element: float) -> int:
+    """Return the bytes that a plan would lack in place of the present exchange, if `spare` further bytes are free."""
+    on_device = [model for model in models if not model.offloads or model.device.type == "cpu"]
+    needed = sum(bytes_per_element * model.elements.total() - _present_bytes(model) for model in on_device)
+    return 0 if spare is None else max(round(needed) - spare, 0)
+
+
+def _present_bytes(model: ChosenModel) -> float:
+    return model.bucket_bytes if model.precision is None else PRECISION_BYTES * model.elements.total()
+
+
+def suits_local_steps(models: Sequence[ChosenModel], spare: int | None) -> bool:
+    """Whether this process could train with local steps, so that the log may suggest them. In doubt, it is False."""
+    try:
+        find()
+    except BuildError:
+        return False
+    return not missing_memory(models, spare, LOCAL_STEPS_BYTES) and all(map(_has_plain_steps, models))
+
+
+def _has_plain_steps(model: ChosenModel) -> bool:
+    """Whether ordinary optimizers of torch update all weights. Another optimizer may communicate, or copy weights."""
+    training = model.training()
+    optimized = {id(parameter) for optimizer in training.optimizers for parameter in parameters_of(optimizer)}
+    are_ordinary = all(
+        type(each).__module__.startswith("torch.optim.") and not isinstance(each, torch.optim.LBFGS)
+        for each in training.optimizers
+    )
+    is_zero = isinstance(model.weights[0], Fragment)
+    scales_half = training.scaler is not None and any(weight.dtype == torch.float16 for weight in model.weights)
+    return are_ordinary and optimized >= set(map(id, model.weights)) and not (is_zero or scales_half or model.uses_join)

@@ -1,4 +1,4 @@
-"""Switches the models of a process to the policy's rung. All processes switch before the same step."""
+"""Switches the models of a process to the policy's plan. All processes switch before the same step."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import torch.distributed as dist
 
 from relaxc.choice.messages import ChoiceLog
 from relaxc.choice.model import ChosenModel
-from relaxc.choice.policy import Policy
+from relaxc.choice.policy import Policy, Precision
 from relaxc.choice.reports import ReportError, Reports, StepReport
 from relaxc.choice.search import Search
 from relaxc.errors import RelaxError, WorkerLost
@@ -23,7 +23,7 @@ DIFFERENT_FROZEN = "the frozen parameters differ between the ranks, and a plan w
 
 
 class Switcher:
-    """Lets the processes vote on a switch, and then switches. A rung that fails on any process is ruled out on all."""
+    """Lets the processes vote on a switch, and then switches. A plan that fails on any process is ruled out on all."""
 
     def __init__(self, policy: Policy, reports: Reports, search: Search, log: ChoiceLog) -> None:
         self._policy = policy
@@ -32,44 +32,44 @@ class Switcher:
         self._log = log
 
     def is_due(self, models: Sequence[ChosenModel]) -> bool:
-        """Whether any model is on another rung than the policy names."""
-        return any(model.rung != self._policy.rung for model in models)
+        """Whether any model has another plan than the policy names."""
+        return any(model.precision != self._policy.precision for model in models)
 
     def switch(self, models: Sequence[ChosenModel], begins_step: bool) -> float | None:
-        """Switch the models to the policy's rung, and return the duration in seconds.
+        """Switch the models to the policy's plan, and return the duration in seconds.
 
         `begins_step` says whether this process is at the beginning of a step. If any process is not, nothing is
-        switched, and the result is None. A rung that fails is ruled out, and the models take the policy's next choice.
+        switched, and the result is None. A plan that fails is ruled out, and the models take the policy's next choice.
 
         Raises:
             WorkerLost: (RX0602) A process doesn't take part.
         """
         start = time.perf_counter()
-        drops_plan = any(model.rung for model in models)
-        while moving := [model for model in models if model.rung != self._policy.rung]:
+        drops_plan = any(model.precision for model in models)
+        while moving := [model for model in models if model.precision != self._policy.precision]:
             vote, switches = self._vote(moving, begins_step)
             if vote.is_within_step:
                 return None
             refusal = vote.error or (DIFFERENT_FROZEN if vote.has_different_tensors else "")
             if failure := refusal or self._run_switches(switches):
-                self.rule_out(self._policy.rung, failure)
+                self.rule_out(self._policy.precision, failure)
                 drops_plan = True
         if drops_plan:
             gc.collect()  # Reference cycles hold the buffers of an old or a failed plan.
         return time.perf_counter() - start
 
-    def rule_out(self, rung: int, reason: str) -> None:
-        """Exclude a rung from the choice, and log the reason unless the rung was already excluded."""
-        if self._policy.rule_out(rung):
-            self._log.rules_out(rung, reason, self._policy.rung)
+    def rule_out(self, precision: Precision, reason: str) -> None:
+        """Exclude a plan from the choice, and log the reason unless the plan was already excluded."""
+        if self._policy.rule_out(precision):
+            self._log.rules_out(precision, reason, self._policy.precision)
 
     def _vote(self, models: Sequence[ChosenModel], begins_step: bool) -> tuple[StepReport, list[Callable[[], None]]]:
         """Prepare each model. Return the merged report of all processes, and the functions that switch the models."""
-        rung, error = self._policy.rung, ""
+        precision, error = self._policy.precision, ""
         switches, checksums = [], {}
         try:
-            switches = [model.prepare(rung, self._search.plan(rung)) for model in models if begins_step]
-            checksums = _frozen_checksums(models) if switches and rung else {}
+            switches = [model.prepare(precision, self._search.plan(precision)) for model in models if begins_step]
+            checksums = _frozen_checksums(models) if switches and precision else {}
         except Exception as failure:  # noqa: BLE001 - the present exchange still works, so the run goes on with it
             error = reason_of(failure)
         self._reports.send(StepReport(is_within_step=not begins_step, error=error, checksums=checksums))
@@ -85,7 +85,7 @@ class Switcher:
             for switch in switches:
                 switch()
         except RelaxError as error:
-            if isinstance(error, WorkerLost) or self._policy.rung == 0:
+            if isinstance(error, WorkerLost) or self._policy.precision is None:
                 raise
             return error.message
         return ""

@@ -40,32 +40,6 @@ def _specs_and_files(prefix: str, **context: Any) -> list[str]:
     return [*names, *FilesCompleter(["relax"])(prefix, **context)]
 
 
-def add_up_to(parser: ArgumentParser) -> None:
-    action = parser.add_argument(
-        "--up-to", type=_rung, metavar="RUNG",
-        help="the last plan of the ladder that may be chosen, such as late_updates, or `fastest` for all. Plans "
-        "beyond the default can end with a higher loss (default: only plans that send gradients in 3 bits or more, "
-        "and change nothing else)",
-    )  # fmt: skip
-    action.completer = _rung_names  # type: ignore[attr-defined]
-
-
-def _rung(text: str) -> str:
-    from relaxc.planner import ladder
-
-    try:
-        ladder.shipped().limit(text)
-    except ValueError as error:
-        raise ArgumentTypeError(str(error)) from error
-    return text
-
-
-def _rung_names(**_context: Any) -> list[str]:
-    from relaxc.planner import ladder
-
-    return [*ladder.shipped().names, ladder.FASTEST]
-
-
 def add_settings(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--set",
@@ -175,7 +149,6 @@ class Command(NamedTuple):
 
 def _run(parser: ArgumentParser) -> None:
     add_spec(parser, "--spec", f"{SPEC_HELP} (default: the run chooses its plan)")
-    add_up_to(parser)
     add_settings(parser)
     parser.add_argument("--transport", choices=("auto", "nccl", "gloo"), default="auto", help="how GPUs exchange")
     parser.add_argument("--offload", action="store_true", help="keep the plan's memory and kernels on the host")

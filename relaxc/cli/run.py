@@ -16,11 +16,9 @@ from relaxc.build import cache
 from relaxc.build.cache import on_stderr
 from relaxc.build.plan_directory import is_plan, read_plan
 from relaxc.cli import spec_commands
-from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.errors import UsageError
-from relaxc.planner import ladder
 from relaxc.resources import PACKAGE, PLAN_SPEC
-from relaxc.run_environment import ATTACH, LOG_LEVEL, MARKER, REPORT, SHARDS, SOURCE, SPEC, UP_TO
+from relaxc.run_environment import ATTACH, LOG_LEVEL, MARKER, REPORT, SHARDS, SOURCE, SPEC
 from relaxc.supervisor import exit_status, passing_signals, supervised
 
 STARTUP = PACKAGE / "ddp" / "startup"
@@ -37,7 +35,6 @@ NOTHING_ATTACHED = (
 
 def run(
     spec: str | None,
-    up_to: str | None,
     settings: dict[str, str],
     command: list[str],
     variables: dict[str, str],
@@ -50,7 +47,7 @@ def run(
 ) -> int:
     """Compile the spec, run the command, and return its exit status. The other options are for attach.
 
-    Without a spec, the workers choose the plan among the rungs up to `up_to`. With the network `predict`, the
+    Without a spec, the workers choose the plan themselves. With the network `predict`, the
     command runs only for a few steps, which are then predicted for `hosts` machines. Rank 0 writes the account of the
     run into the file `report`.
 
@@ -61,7 +58,7 @@ def run(
     """
     # The variables come first, so that `-- PYTHONPATH=. COMMAND` doesn't replace the folder that relaxc adds.
     given = os.environ | variables
-    environment = {name: value for name, value in given.items() if name not in (SPEC, SOURCE, UP_TO, REPORT)}
+    environment = {name: value for name, value in given.items() if name not in (SPEC, SOURCE, REPORT)}
     environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(STARTUP), given.get("PYTHONPATH")]))
     environment[LOG_LEVEL] = str(getattr(logging, log_level.upper()))
     if predict is not None or hosts is not None:
@@ -75,10 +72,6 @@ def run(
             raise UsageError("--predict doesn't train, so it has no account for --report")
         _check_prediction(spec is not None or bool(settings), attach_arguments["worker_per"], command)
         return predict_run(predict, hosts, shards, bool(attach_arguments["offload"]), command, environment)
-    if spec is not None and up_to is not None:
-        raise UsageError("--spec and --up-to can't be combined, since --up-to applies only if the run chooses its plan")
-    if up_to is not None:
-        environment[UP_TO] = up_to
     if report is not None:
         if report.is_dir() or not os.access(report.absolute().parent, os.W_OK):
             raise UsageError(f"--report can't write the file {report}: give a file in a folder that exists")
@@ -115,7 +108,7 @@ def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
     if is_plan(spec) and not settings:
         read_plan(Path(spec))
         return Path(spec).resolve()
-    source = _read_spec(spec)
+    source = spec_commands.read_spec(spec)
     built = plan_builder.compile_plan(source, settings, spec_commands.plan_name(source), warn=spec_commands.show).folder
     # `built` is not a plan that `relaxc.load` takes: the workers would compile its spec a second time.
     entry = cache.get_or_build(
@@ -126,18 +119,6 @@ def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
         report=on_stderr,
     )
     return (entry / "plan").resolve()
-
-
-def _read_spec(spec: str) -> Source:
-    """Read the value of `--spec`. Raises UsageError, which points to `--up-to` if the value belongs to that option."""
-    try:
-        return spec_commands.read_spec(spec)
-    except UsageError:
-        if spec == ladder.FASTEST:
-            raise UsageError(
-                f"{spec!r} is not a spec, but a limit for the run's choice: write --up-to {spec}"
-            ) from None
-        raise
 
 
 def _only_submits_job(command: list[str]) -> bool:

@@ -19,9 +19,8 @@ from torch._compile import _disable_dynamo
 from torch.distributed.utils import _verify_param_shape_across_processes
 from torch.optim import Optimizer
 
+from relaxc.choice.leaving import leave_plan
 from relaxc.choice.replicas import Replicas
-from relaxc.choice.suitability import suits
-from relaxc.choice.switching import leave_plan
 from relaxc.ddp.arguments import ignored_names
 from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers, newest_number
 from relaxc.ddp.scalers import NewScalers
@@ -70,7 +69,7 @@ def take_model(module: nn.Module, group: dist.ProcessGroup | None, with_buffers:
 def _detach_others(module: nn.Module) -> None:
     own = set(map(id, module.parameters()))
     for worker in attached_workers():
-        if worker.rung and not own.isdisjoint(map(id, worker.runner.checked.parameters.tensors)):
+        if worker.options.is_chosen and not own.isdisjoint(map(id, worker.runner.checked.parameters.tensors)):
             leave_plan(worker, worker.options.group)  # The run has chosen it, so the script expects equal replicas.
     for relaxed in [relaxed for relaxed, ids in _trained_ids_by_plan.items() if not own.isdisjoint(ids)]:
         del _trained_ids_by_plan[relaxed]
@@ -444,7 +443,7 @@ class Attacher:
         has_same_parameters = previous is not None and _trained_ids_by_plan[previous] == list(map(id, trained))
         if previous is None or running is None:
             self._attach_anew(optimizers, scaler, trained)
-        elif self._leave is not None and not (has_same_parameters and suits(self.plan, running, optimizers)):
+        elif self._leave is not None and not has_same_parameters:
             self._leave()
             return
         elif has_same_options and has_same_parameters:

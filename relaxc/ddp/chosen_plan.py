@@ -11,8 +11,6 @@ from relaxc.choice.model import ChosenModel
 from relaxc.choice.times import typical_step
 from relaxc.errors import ModelError
 from relaxc.training.session import AttachedPlan
-from relaxc.training.state.checkpoint import RUNG
-from relaxc.training.state.entries import Key
 
 
 class ChosenPlan:
@@ -36,16 +34,15 @@ class ChosenPlan:
 
     def detach(self) -> None:
         """Go back to torch's own exchange. All workers must call it."""
-        self._model.take_rung(0)
+        self._model.detach()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return no state, since a resumed run begins with torch's own exchange."""
+        return {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Change to the plan of `state`, and go on from this state. All workers must call it."""
-        rung, has_same_plan = int(state.get(RUNG, 0)), state.get(RUNG) == self._model.rung
-        self._model.take_rung(rung)
-        # torch.distributed.checkpoint loads only the keys of the current plan. Another plan then starts anew.
-        has_state = has_same_plan or any(Key.parse(key).rank is not None for key in state)
-        if rung and rung == self._model.rung and has_state:
-            AttachedPlan(self._model.worker).load_state_dict(state)
+        """Ignore the state of a run with a spec. If the ranks of that run had different weights, they are averaged."""
+        self._model.has_loaded_plan_state |= bool(state)
 
 
 class NoPlan:
@@ -67,11 +64,8 @@ class NoPlan:
             asked[period] = self.iterations
         return is_due
 
-    def state_dict(self) -> dict[str, Any]:
-        return {RUNG: 0}
-
     def stats(self) -> dict[str, Any]:
-        sent = round(self.iterations * self._model.torch_bytes)
+        sent = round(self.iterations * self._model.torch_bytes / self._model.shards_on_host)
         counters = {"iterations": self.iterations, "steps": self.iterations, "workers": self._model.group.size()}
         return {**counters, "bytes_sent": sent, "ddp_bytes": sent, "transport": self._model.group.name().lower()}
 

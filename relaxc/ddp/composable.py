@@ -172,14 +172,14 @@ class ShardedModel:
 
     def __init__(self, module: nn.Module, replicas: Any) -> None:
         # Only processes that train need these modules.
-        from relaxc.ddp.models import GivenModel, ModelWithChoice, limit_of
+        from relaxc.ddp.models import GivenModel, ModelWithChoice
         from relaxc.ddp.torch_exchange import FsdpAllReduce
         from relaxc.training.model.callbacks import weak_call
 
         arguments = {**json.loads(os.environ.get(ATTACH, "{}")), "group": replicas}
         self._module = module
         self._watched = (
-            ModelWithChoice(module, FsdpAllReduce(module), arguments, limit_of(None))
+            ModelWithChoice(module, FsdpAllReduce(module), arguments)
             if (plan := plan_of(None, None)) is None
             else GivenModel(module, plan, arguments, advises=True)
         )

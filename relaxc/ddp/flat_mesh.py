@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from relaxc.protocol.parameters import Parameter
 
 LIKELY_SPEC = "four_bits"
-"""The spec that a run without `--spec` and `--up-to` chooses on a slow link."""
+"""The spec that a run without `--spec` chooses on a slow link."""
 
 has_advised = False
 """Whether the log has said why the spec has no effect on a sharded model."""
@@ -158,13 +158,13 @@ def advise_one_replica(ranks: dist.ProcessGroup | None, costs_of: Callable[[int]
 
 def _gain_and_memory(costs: ReplicaCosts, hosts: int, shards: int) -> str:
     """Return the sentences of the advice that say how `--shards host` changes the traffic and the memory."""
-    from relaxc.planner import ladder
+    from relaxc.planner.ranking import manifest_of
     from relaxc.schedule.mean_bytes import own_mean_bytes
     from relaxc.schedule.memory_use import count_memory
     from relaxc.schedule.plan_schedule import schedule_plan
 
     plan = plan_of(None, None)
-    manifest = ladder.manifest_of(LIKELY_SPEC) if plan is None else plan.manifest
+    manifest = manifest_of(LIKELY_SPEC) if plan is None else plan.manifest
     relaxed = shards * own_mean_bytes(schedule_plan(manifest, costs.parts, hosts, 0)).size
     likely = "" if plan else f". This assumes {LIKELY_SPEC}, which the run may choose on a slow link"
     return (

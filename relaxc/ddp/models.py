@@ -6,7 +6,6 @@ interface that relaxc/choice/ uses. Its `attacher` is None while torch's own exc
 
 from __future__ import annotations
 
-import os
 import weakref
 from collections.abc import Callable, Mapping
 from functools import cached_property, partial
@@ -19,12 +18,12 @@ from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 import relaxc
-from relaxc.choice import suitability, switching
-from relaxc.choice.advisor import Advisor
+from relaxc.choice import suitability
 from relaxc.choice.chooser import Chooser, chooser_for
-from relaxc.choice.equalize import make_equal_if_states_differ
+from relaxc.choice.equalize import make_equal_if_different
 from relaxc.choice.fallback import Fallback
-from relaxc.choice.habits import HabitFinder
+from relaxc.choice.given_plan import GivenPlanObserver
+from relaxc.choice.leaving import leave_plan
 from relaxc.choice.model import ChosenModel, WatchedModel
 from relaxc.choice.observer import Timekeeper
 from relaxc.choice.times import StepSample
@@ -33,10 +32,10 @@ from relaxc.ddp.chosen_plan import ChosenPlan
 from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers
 from relaxc.ddp.torch_exchange import TorchExchange
 from relaxc.errors import ExchangeError, ModelError, RelaxError
-from relaxc.planner import ladder
-from relaxc.run_environment import UP_TO, note_attached
-from relaxc.trace.graph import Sample
-from relaxc.trace.tracer import trace_model
+from relaxc.log import logger
+from relaxc.planner.measurements import DDP
+from relaxc.planner.precisions import Candidate
+from relaxc.run_environment import note_attached
 from relaxc.training.model.callbacks import unfrozen, weak_call
 from relaxc.training.model.parameters import read_parameters
 from relaxc.training.model.sharded_parameter import Fragment, drop_gathered_weights, is_sharded, uses_fsdp
@@ -45,7 +44,7 @@ from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.plan import Plan
 from relaxc.training.runner.misuse import is_capturing
 from relaxc.training.session import AttachedPlan
-from relaxc.training.setup.next_plan import SwitchError
+from relaxc.training.state.in_optimizer import forget_loads, loaded_entry
 from relaxc.training.worker.guard import give_up
 from relaxc.training.worker.worker import Worker
 
@@ -67,7 +66,7 @@ class GivenModel(WatchedModel):
         self.plan = plan
         self.attacher = Attacher(module, plan, arguments, advises)
         self._has_members = arguments.get("membership") is not None
-        self._advisor: Advisor | None = None
+        self._observer: GivenPlanObserver | None = None
 
     @property
     def group(self) -> dist.ProcessGroup:
@@ -92,8 +91,8 @@ class GivenModel(WatchedModel):
             return
         self.attacher.before_training_pass(args, kwargs)
         if self.worker is not None and not self._has_members:  # Members have no common steps and no common store.
-            self._advisor = self._advisor or Advisor(self)
-            self._advisor.before_pass(self)
+            self._observer = self._observer or GivenPlanObserver(self)
+            self._observer.before_pass(self)
         self.exchanges = exchanges
 
     def after_call(self) -> None:
@@ -122,15 +121,13 @@ class ModelWithChoice(ChosenModel):
     """
 
     def __init__(
-        self, module: nn.Module, exchange: TorchExchange, arguments: Mapping[str, Any], limit: int, obstacle: str = ""
+        self, module: nn.Module, exchange: TorchExchange, arguments: Mapping[str, Any], obstacle: str = ""
     ) -> None:
-        super().__init__(module, exchange.name, limit, obstacle, bool(arguments.get("offload")))
+        super().__init__(module, exchange.name, obstacle, bool(arguments.get("offload")))
         self.attacher: Attacher | None = None
         self._exchange = exchange
         self._arguments = dict(arguments)
         self._observer: Chooser | Timekeeper | None = None
-        self._batch: Sample | None = None
-        """The arguments of the pass that begins. A resumed run traces them, since it has observed no step yet."""
         self._is_in_pass = self._seemed_to_evaluate = False
         self._known_optimizers = weakref.WeakSet[Optimizer]()
         weakref.finalize(self, watch_steps(weak_call(self.before_step)).remove)
@@ -141,27 +138,13 @@ class ModelWithChoice(ChosenModel):
             self.obstacle = self.obstacle or _obstacle_of_group(self.module, self.group)
             self._observer = Timekeeper(self, self.obstacle) if self.obstacle else chooser_for(self)
             self._exchange.mark_waits(self._observer.watch.timer)
-            self._watch_habits()
         return self._observer
-
-    def _watch_habits(self) -> None:
-        """Start or stop the `HabitFinder`. It is needed only if the run may take a first plan with a program.
-
-        A rung that changes only the precision of gradients has no program. A plan with a program has its own checks.
-        """
-        has_programs = self.worker is not None and bool(self.worker.runner.programs)
-        is_needed = self.limit > ladder.shipped().last_of_precision and not self.obstacle and not has_programs
-        if is_needed and self.habits is None:
-            self.habits = HabitFinder(self.module, self.group, self.weights)
-        elif not is_needed and self.habits is not None:
-            self.habits.remove()
-            self.habits = None
 
     # --- for the wrapper
 
     @property
     def plan(self) -> Plan:
-        return relaxc.compile(ladder.shipped().specs[0]) if self.attacher is None else self.attacher.plan
+        return relaxc.compile(DDP) if self.attacher is None else self.attacher.plan
 
     @cached_property
     def relaxed(self) -> AttachedPlan:
@@ -172,19 +155,13 @@ class ModelWithChoice(ChosenModel):
         return self.relaxed
 
     def detach(self) -> None:
-        self.take_rung(0)
-
-    def take_rung(self, rung: int) -> None:
-        if isinstance(chooser := self.start_observer(), Chooser) and rung != self.rung:
-            chooser.add(self)
-            chooser.take_rung(self, rung)
+        if isinstance(self._observer, Chooser) and self.precision is not None:
+            self._observer.restart(self)
 
     def before_call(self, args: tuple[Any, ...], kwargs: dict[str, Any], exchanges: bool) -> None:
         if self.attacher is not None and self.attacher.relaxed is None:  # Another wrapper has taken the model.
             self._resume_torch()
         if not torch.is_grad_enabled():
-            if self.habits is not None:
-                self.habits.before_call()
             return
         if self._observer is None or not self._observer.loop.steps:
             note_attached(None)
@@ -196,17 +173,11 @@ class ModelWithChoice(ChosenModel):
         if _is_on_side_stream(self.device):
             self._before_warm_up()
         self._seemed_to_evaluate = not self.may_train
-        self._batch = Sample(args, kwargs)
-        try:
-            self.start_observer().before_pass(self)
-        finally:
-            self._batch = None
+        self.start_observer().before_pass(self)
         self.exchanges = exchanges
         if self.attacher is not None:
             self.attacher.before_training_pass(args, kwargs)
         self._is_in_pass = True
-        if self.habits is not None:
-            self.habits.set_in_pass(True)
 
     def note_backward(self, *_: Any) -> None:
         if self._seemed_to_evaluate and self._observer is not None:
@@ -230,15 +201,13 @@ class ModelWithChoice(ChosenModel):
         """Keep the timer's events out of a CUDA graph, and keep torch's exchange, whose buffers the graph will use."""
         if self.attacher is not None:  # A plan that is given up would let the graph train each rank alone.
             message = "a step is captured in a CUDA graph, but the run has already switched to a plan"
-            raise ExchangeError("RX0631", message, "warm up on a side stream, or run with `--up-to allreduce`")
+            raise ExchangeError("RX0631", message, "warm up on a side stream, or train without relaxc")
         self.obstacle = "the script captures its step in a CUDA graph"
         if self._observer is not None:
             self._observer.watch.timer.restart()
 
     def after_call(self) -> None:
         self._is_in_pass = False
-        if self.habits is not None:
-            self.habits.set_in_pass(False)
 
     def set_sync(self, exchanges: bool, once: bool = True) -> None:
         self.exchanges = exchanges
@@ -281,13 +250,14 @@ class ModelWithChoice(ChosenModel):
             self._known_optimizers.add(optimizer)
             if self.attacher is None and optimizer not in find_optimizers(self.weights):
                 count_as_newest(optimizer)
+        if loaded_entry(self.module, [optimizer]) is not None:
+            forget_loads(self.module, [optimizer])  # Otherwise the optimizer would save this state again.
+            self.has_loaded_plan_state = True
         if closure_of(args, kwargs) is not None:
             if not self._is_in_pass:  # With manual optimization, Lightning makes its updates within the pass.
                 self.start_observer().before_pass(self, has_closure=True)
             if self.attacher is not None:
                 self.attacher.before_step(optimizer, args, kwargs)  # A new attacher has missed this step.
-        if self.habits is not None:
-            self.habits.watch(optimizer)
 
     # --- for the chooser
 
@@ -300,8 +270,8 @@ class ModelWithChoice(ChosenModel):
         return None if self.attacher is None else self.attacher.worker
 
     @property
-    def equivalent_rung(self) -> int:
-        return ladder.shipped().names.index("bf16") if self._exchange.sends_16_bits else 0
+    def bucket_bytes(self) -> int:
+        return self._exchange.bucket_bytes
 
     def training(self) -> TrainingObjects:
         if self.worker is not None:
@@ -311,7 +281,7 @@ class ModelWithChoice(ChosenModel):
     def samples(self) -> list[StepSample]:
         return [] if self._observer is None else self._observer.watch.samples()
 
-    def find_obstacle(self) -> None:
+    def read_parameters(self) -> None:
         try:
             drop_gathered_weights(self.module)
             with unfrozen(self.weights):
@@ -319,40 +289,26 @@ class ModelWithChoice(ChosenModel):
             self.parameters = dict(zip(map(id, found.tensors), found.parameters, strict=True))
         except ModelError as error:
             self.obstacle = error.message
-        self.obstacle = self.obstacle or self._exchange.obstacle()
-        self._watch_habits()
 
-    def prepare(self, rung: int, plan: Plan | None) -> Callable[[], None]:
+    def find_obstacle(self) -> str:
+        return self.obstacle or self._exchange.obstacle()
+
+    def prepare(self, precision: Candidate | None, plan: Plan | None) -> Callable[[], None]:
         if plan is None:
             return self._leave_plan
-        if obstacle := self.obstacle or self._exchange.obstacle():  # Both may be newer than the last report.
+        if obstacle := self.find_obstacle():  # It may be newer than the last report.
             raise ModelError("RX0457", obstacle)
         if self.worker is None:
             suitability.check_first_plan(plan, self)
-        elif rung > self.rung:
-            return partial(self._switch_plan, rung, plan, suitability.prepare_plan(plan, self.worker))
-        return partial(self._attach_plan, rung, plan)
+        return partial(self._attach_plan, precision, plan)
 
-    def _switch_plan(self, rung: int, plan: Plan, prepared: switching.Prepared) -> None:
-        """Change to a later rung over the same connections. The new plan sends what the old plan has not sent."""
-        assert self.attacher is not None and self.worker is not None
-        try:
-            switching.switch_plan(self.worker, prepared)
-        except switching.BrokenSwitchError:
-            self._leave_plan()
-            raise
-        self.attacher.plan = plan
-        self._set_rung(rung)
-
-    def _attach_plan(self, rung: int, plan: Plan) -> None:
-        """Attach a plan in place of torch's exchange. If that fails, torch's exchange goes on."""
+    def _attach_plan(self, precision: Candidate | None, plan: Plan) -> None:
+        """Leave any other plan, and attach a plan in place of torch's exchange. If that fails, the latter goes on."""
         self._leave_plan()
         drop_gathered_weights(self.module)
-        if plan.manifest.keeps_replicas_equal:
-            make_equal_if_states_differ(self)
+        if make_equal_if_different(self) and dist.get_rank() == 0:
+            logger.info("the ranks have come to differ, so the run averages their weights and optimizer states")
         trace = self.observed_order()
-        if trace is None and "sample" not in self._arguments and (batch := self._batch) is not None:
-            trace = trace_model(self.module, lambda: batch)
         with unfrozen(self.weights):
             attacher = Attacher(self.module, plan, self._arguments, advises=False, leave=weak_call(self._leave_plan))
         try:
@@ -360,17 +316,17 @@ class ModelWithChoice(ChosenModel):
         except RelaxError as error:
             attacher.detach()
             # A worker that the plan can't reach may still be reachable for torch, which reports a lost worker itself.
-            raise SwitchError(error.code, error.message) from error
+            raise ExchangeError(error.code, error.message) from error
         assert attacher.worker is not None
         attacher.worker.progress = self.progress
         self.attacher = attacher
         self._exchange.stop()
-        self._set_rung(rung)
+        self.precision, self.fallback = precision, Fallback(attacher.worker)
 
     def _leave_plan(self) -> None:
         if (worker := self.worker) is not None:
             used = [optimizer for optimizer in find_optimizers(self.weights) if optimizer in self._known_optimizers]
-            switching.leave_plan(worker, self.group, used)
+            leave_plan(worker, self.group, used)
         if self.attacher is not None:
             self._resume_torch()
 
@@ -379,34 +335,12 @@ class ModelWithChoice(ChosenModel):
         self.attacher.detach()
         if self.fallback is not None:
             self.fallback.remove()
-        self.attacher = self.fallback = None
+        self.attacher = self.fallback = self.precision = None
         self._exchange.resume()
-        self._set_rung(0)
-
-    def _set_rung(self, rung: int) -> None:
-        self.rung = rung
-        if self.worker is not None:
-            self.worker.rung = rung
-            if self.fallback is None:
-                self.fallback = Fallback(self.worker)
-        self._watch_habits()
 
 
 def _is_on_side_stream(device: torch.device) -> bool:
     return device.type == "cuda" and torch.cuda.current_stream(device) != torch.cuda.default_stream(device)
-
-
-def limit_of(up_to: str | None) -> int:
-    """Return the lower limit of the wrapper's `up_to` and the option of `relaxc run`, or else the default limit.
-
-    Raises:
-        ModelError: (RX0457) `up_to` is not the name of a rung.
-    """
-    try:
-        given = [ladder.shipped().limit(value) for value in (up_to, os.environ.get(UP_TO)) if value is not None]
-    except ValueError as error:
-        raise ModelError("RX0457", f"`up_to` of relaxc.DistributedDataParallel is invalid: {error}") from None
-    return min(given, default=ladder.shipped().limit())
 
 
 def refuse_choice(module: nn.Module, arguments: Mapping[str, Any]) -> None:

@@ -15,10 +15,8 @@ from relaxc.choice.timer import StepTimer
 from relaxc.training.model.callbacks import weak_call
 from relaxc.training.model.sharded_parameter import fsdp_groups
 
-TORCH_HOOKS = "torch.distributed.algorithms.ddp_comm_hooks."
-AVERAGING_HOOKS = ("default_hooks", "powerSGD_hook", "quantization_hooks")
-"""The modules of torch whose hooks only average the gradients. A plan may replace these hooks."""
-HOOKS_OF_16_BITS = ("fp16_compress_hook", "bf16_compress_hook", "FP16_COMPRESS")
+AVERAGING_HOOKS = "torch.distributed.algorithms.ddp_comm_hooks.default_hooks"
+"""The module of torch whose hooks only average the gradients, and have no state. A plan may replace these hooks."""
 REBUILD_METHODS = (
     "_remove_autograd_hooks",
     "_build_params_for_reducer",
@@ -29,12 +27,13 @@ REBUILD_METHODS = (
 
 
 class TorchExchange(Protocol):
-    """The exchange of a model at rung 0. All processes stop it and resume it between the same two passes."""
+    """The exchange of a model without a plan. All processes stop it and resume it between the same two passes."""
 
     name: str
 
     @property
-    def sends_16_bits(self) -> bool: ...
+    def bucket_bytes(self) -> int:
+        """The memory that `stop` frees."""
 
     def obstacle(self) -> str:
         """Return why no plan can take the place of this exchange, or an empty string."""
@@ -63,24 +62,17 @@ class DdpReducer:
         self._wrapper: Any = weakref.proxy(wrapper)
         self._stand_in = stand_in
         self._trained = {id(parameter) for parameter in wrapper.module.parameters() if parameter.requires_grad}
+        trained_bytes = sum(parameter.nbytes for parameter in wrapper.module.parameters() if parameter.requires_grad)
+        self.bucket_bytes = 0 if wrapper.gradient_as_bucket_view else trained_bytes
         self.hook: tuple[object, Any] | None = None
         """The state and the script's communication hook, which is a function or a `BuiltinCommHookType`."""
-
-    @property
-    def _hook_name(self) -> str:
-        hook = None if self.hook is None else self.hook[1]
-        return str(getattr(hook, "__name__", None) or getattr(hook, "name", ""))
-
-    @property
-    def sends_16_bits(self) -> bool:
-        return self._hook_name in HOOKS_OF_16_BITS
 
     def obstacle(self) -> str:
         wrapper = self._wrapper
         if self.hook is not None and callable(self.hook[1]) and not _only_averages(self.hook[1]):
             return (
-                f"the script's communication hook {self._hook_name} may do more than average the gradients. "
-                "`--spec four_bits` replaces the hook"
+                f"the script's communication hook {name_of_hook(self.hook[1])} may have a state, or do more than "
+                "average the gradients. `--spec four_bits` replaces the hook"
             )
         if hasattr(wrapper, "buffer_hook") or wrapper._delay_all_reduce_params:  # noqa: SLF001
             return "the script exchanges some tensors with hooks of its own"
@@ -117,11 +109,22 @@ class DdpReducer:
             _register_again(wrapper.reducer, *self.hook)
 
 
+def name_of_hook(hook: Any) -> str:
+    """Return the name of a function, or of a `BuiltinCommHookType`."""
+    return str(getattr(hook, "__name__", None) or getattr(hook, "name", hook))
+
+
+def dtype_of_hook(hook: Any) -> torch.dtype | None:
+    """Return the dtype into which one of torch's hooks converts the gradients, or None for any other hook."""
+    name = name_of_hook(hook).lower()
+    return torch.float16 if name.startswith("fp16_compress") else torch.bfloat16 if "bf16_compress" in name else None
+
+
 def _only_averages(hook: Callable[..., Any]) -> bool:
     """Whether a hook is one of torch's hooks that only average. A hook that it wraps must be such a hook too."""
     module = getattr(hook, "__module__", None) or ""
     inner = [cell.cell_contents for cell in getattr(hook, "__closure__", None) or ()]
-    return module.removeprefix(TORCH_HOOKS) in AVERAGING_HOOKS and all(map(_only_averages, filter(callable, inner)))
+    return module == AVERAGING_HOOKS and all(map(_only_averages, filter(callable, inner)))
 
 
 def _toggle_requires_grad(parameters: list[nn.Parameter]) -> None:
@@ -132,18 +135,15 @@ def _toggle_requires_grad(parameters: list[nn.Parameter]) -> None:
 def _register_again(reducer: Any, state: Any, hook: Any) -> None:
     if not callable(hook):
         dist._register_builtin_comm_hook(reducer, hook)  # type: ignore[attr-defined]  # noqa: SLF001
-        return
-    if hasattr(state, "start_powerSGD_iter"):
-        # PowerSGD keeps tensors for each bucket, and a new reducer has its final buckets only after two steps.
-        state.iter = min(state.iter, max(state.start_powerSGD_iter - 2, 0))
-    dist._register_comm_hook(reducer, state, hook)  # type: ignore[attr-defined]  # noqa: SLF001
+    else:
+        dist._register_comm_hook(reducer, state, hook)  # type: ignore[attr-defined]  # noqa: SLF001
 
 
 class FsdpAllReduce:
     """FSDP2's all-reduce between the replicas. An attached plan turns it off, so `stop` and `resume` do nothing."""
 
     name = "torch's FSDP2"
-    sends_16_bits = False
+    bucket_bytes = 0
 
     def __init__(self, module: Any) -> None:
         self._module = module

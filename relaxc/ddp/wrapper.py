@@ -60,10 +60,7 @@ class DistributedDataParallel(TorchDDP):
         module: The model.
         *args: The positional arguments of DDP.
         spec: A plan, or an argument for `relaxc.compile`, such as the name of a spec. Default: the spec of `relaxc
-            run`. Without any spec, the run chooses among the plans that `up_to` allows.
-        up_to: The last rung of the ladder that a run without a spec may take, such as "late_updates", or "fastest" for
-            all rungs. If `relaxc run` has `--up-to` too, the lower limit holds. If neither is given, the run takes
-            only plans that change nothing but the precision of gradients.
+            run`. Without any spec, the run chooses among plans that only round the gradients.
         settings: Values for the params of the spec.
         advise: Warn once if the workers have different weights and the spec has no result.
         **kwargs: The keyword arguments of DDP and of `Plan.attach`. DDP's arguments about buckets and unused parameters
@@ -105,51 +102,47 @@ class DistributedDataParallel(TorchDDP):
         module: nn.Module,
         *args: Any,
         spec: str | Path | relaxc.Plan | None = None,
-        up_to: str | None = None,
         settings: Mapping[str, Any] | None = None,
         advise: bool = True,
         **kwargs: Any,
     ) -> None:
-        if spec is not None and up_to is not None:
-            message = "`spec` and `up_to` can't be combined, since `up_to` applies only if the run chooses its plan"
-            raise ModelError("RX0457", message, "pass only one of them")
         plan, kwargs = plan_of(spec, settings), json.loads(os.environ.get(ATTACH, "{}")) | kwargs
         if plan is None:
-            self._init_with_torch(module, args, kwargs, up_to)
+            self._init_with_torch(module, args, kwargs)
         else:
             self._init_with_plan(module, args, kwargs, plan, advise)
-        self._given_plan, self._up_to = plan, up_to
+        self._given_plan = plan
         advise_unused_shards("a model of DistributedDataParallel")
 
-    def _init_with_torch(self, module: nn.Module, args: Any, kwargs: dict[str, Any], up_to: str | None) -> None:
+    def _init_with_torch(self, module: nn.Module, args: Any, kwargs: dict[str, Any]) -> None:
         from relaxc.ddp.attacher import take_model
-        from relaxc.ddp.models import limit_of, refuse_choice
+        from relaxc.ddp.models import refuse_choice
 
         refuse_choice(module, kwargs)
-        limit, of_torch = limit_of(up_to), torch_arguments(_TORCH["__init__"], args, kwargs)
+        of_torch = torch_arguments(_TORCH["__init__"], args, kwargs)
         try:
             arguments = sort_arguments(_TORCH["__init__"], module, args, kwargs)
         except ModelError as error:
             _TORCH["__init__"](self, module, **of_torch)
-            self._start_choice(limit, {}, obstacle=error.message)
+            self._start_choice({}, obstacle=error.message)
             return
         # relaxc's own broadcast leaves out the tensors that are equal already, which saves minutes on a slow link.
         _TORCH["__init__"](self, module, **of_torch | {"init_sync": False})
         take_model(module, self.process_group if arguments.init_sync else None, arguments.init_sync_buffers)
-        self._start_choice(limit, arguments.attach_arguments).start_observer()
+        self._start_choice(arguments.attach_arguments).start_observer()
         if getattr(self, "_use_python_reducer", False) and type(self).forward is DistributedDataParallel.forward:
             # torch.compile then compiles DDP's own forward and its exchange, and `fullgraph` allows no code of relaxc.
             self.forward = MethodType(_TORCH["forward"], self)  # type: ignore[method-assign]
             log.advise("the run stays with torch's DDP, since torch.compile compiles DDP's exchange")
             note_attached(None)
 
-    def _start_choice(self, limit: int, arguments: dict[str, Any], obstacle: str = "") -> ModelWithChoice:
+    def _start_choice(self, arguments: dict[str, Any], obstacle: str = "") -> ModelWithChoice:
         from relaxc.ddp.models import ModelWithChoice
         from relaxc.ddp.torch_exchange import DdpReducer
 
         self._torch_reducer = DdpReducer(self, _reducer_stand_in(self))
         arguments = {**arguments, "group": self.process_group}
-        self._watched = ModelWithChoice(self.module, self._torch_reducer, arguments, limit, obstacle)
+        self._watched = ModelWithChoice(self.module, self._torch_reducer, arguments, obstacle)
         return self._watched
 
     def _init_with_plan(
@@ -423,7 +416,11 @@ class DistributedDataParallel(TorchDDP):
     # --- the rest of DDP's interface
 
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
-        """Register a hook as DDP does. A plan says how gradients are exchanged, so it doesn't call the hook."""
+        """Register a hook as DDP does.
+
+        A given spec replaces the hook. Without a spec, a plan may replace only torch's hooks that average and have no
+        state. With any other hook, such as PowerSGD's, the run stays with torch's own DDP.
+        """
         if self._runs_torch:
             _TORCH["register_comm_hook"](self, state, hook)
         self._note_hook(state, hook)
@@ -434,10 +431,14 @@ class DistributedDataParallel(TorchDDP):
         self._note_hook(None, comm_hook_type)
 
     def _note_hook(self, state: object, hook: Any) -> None:
+        from relaxc.ddp.torch_exchange import dtype_of_hook, name_of_hook
+
+        if self._watched is not None:
+            self._watched.torch_dtype = dtype_of_hook(hook)
         if self._torch_reducer is not None:
             self._torch_reducer.hook = state, hook
-        if not self._runs_torch:
-            log.advise(f"relaxc's spec replaces the communication hook {getattr(hook, '__name__', hook)}")
+        elif not self._runs_torch:
+            log.advise(f"relaxc's spec replaces the communication hook {name_of_hook(hook)}")
 
     def _set_static_graph(self) -> None:
         if self._runs_torch:
@@ -454,11 +455,11 @@ class DistributedDataParallel(TorchDDP):
         return {name: value for name, value in state.items() if name not in _OF_THIS_PROCESS}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        from relaxc.ddp.models import GivenModel, limit_of
+        from relaxc.ddp.models import GivenModel
 
         if state.get("_given_plan") is None:
             _TORCH["__setstate__"](self, state)
-            self._start_choice(limit_of(state.get("_up_to")), {})
+            self._start_choice({})
         else:
             nn.Module.__setstate__(self, state)  # type: ignore[no-untyped-call]
             self.require_forward_param_sync = False

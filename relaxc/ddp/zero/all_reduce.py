@@ -1,4 +1,4 @@
-"""Averages the gradients of ZeRO's replicas while no plan does so: at rung 0, and after a chosen plan has failed."""
+"""Averages the gradients of ZeRO's replicas while no plan does so: before a switch, and after a plan has failed."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ BUCKET_BYTES = 250 << 20
 
 
 class AllReduce:
-    """Averages gradients exactly, with torch.distributed. It implements the protocol `TorchExchange`."""
+    """Averages gradients with torch.distributed. It implements the protocol `TorchExchange`."""
 
     name = "torch's all-reduce"
-    sends_16_bits = False
+    bucket_bytes = 0
 
-    def __init__(self, peers: dist.ProcessGroup) -> None:
+    def __init__(self, peers: dist.ProcessGroup, dtype: torch.dtype) -> None:
+        """`dtype` is the dtype in which DeepSpeed would send the gradients."""
+        self._dtype = dtype
         self._peers = peers
         self._timer: StepTimer | None = None
 
@@ -30,7 +32,7 @@ class AllReduce:
         filled = [gradient for gradient in gradients if gradient.numel()]
         numbers, _ = dist._compute_bucket_assignment_by_size(filled, [BUCKET_BYTES])  # type: ignore[attr-defined]  # noqa: SLF001 - as DDP does
         for bucket in ([filled[number] for number in of_bucket] for of_bucket in numbers):
-            joined = torch.cat(bucket).div_(self._peers.size())  # A sum could overflow in fp16.
+            joined = torch.cat(bucket).div_(self._peers.size()).to(self._dtype)  # A sum could overflow in fp16.
             self._timer.begin_wait()
             dist.all_reduce(joined, group=self._peers)
             self._timer.end_wait()

@@ -14,7 +14,7 @@ from torch import nn
 
 from relaxc.choice.replicas import Replicas
 from relaxc.ddp.cut.equal_replicas import is_compared
-from relaxc.ddp.models import GivenModel, ModelWithChoice, limit_of
+from relaxc.ddp.models import GivenModel, ModelWithChoice
 from relaxc.ddp.wrapper import plan_of
 from relaxc.ddp.zero import internals
 from relaxc.ddp.zero.all_reduce import AllReduce
@@ -22,9 +22,7 @@ from relaxc.ddp.zero.partitions import Stage1And2Partition, Stage3Partition, rec
 from relaxc.ddp.zero.refusals import refuse_spec
 from relaxc.ddp.zero.replicas import Groups, make_peers
 from relaxc.errors import ExchangeError
-from relaxc.log import advise
 from relaxc.manifest import ModelTrace
-from relaxc.planner import ladder
 from relaxc.run_environment import ATTACH
 from relaxc.training.comm.collectives import checksum
 from relaxc.training.model.sharded_parameter import Fragment
@@ -82,8 +80,9 @@ class ZeroExchange:
         names = {p: name for name, p in engine.module.named_parameters() if p in weights}
         self.fragments = {p: Fragment.of(weights[p], getattr(p, "ds_shape", p.shape), groups.replica) for p in names}
         self._optimizer = NoUpdate(self.fragments.values(), {})
-        self._all_reduce = AllReduce(peers)
+        self._all_reduce = AllReduce(peers, engine.communication_data_type)
         self._model = self._make_model(FragmentModel({names[p]: part for p, part in self.fragments.items()}), peers)
+        self._model.torch_dtype = engine.communication_data_type
         self._steps = 0
         self._has_new_gradients = False
         engine.relaxed = self._model.relaxed  # With --spec, reading this property attaches the plan.
@@ -101,10 +100,7 @@ class ZeroExchange:
             refuse_spec(plan.manifest)
             model = GivenModel(module, plan, arguments, advises=False)
         else:
-            limit, last = limit_of(None), ladder.shipped().last_of_precision
-            if limit > last and dist.get_rank() == 0:
-                advise(f"with ZeRO, the run chooses only up to {ladder.shipped().names[last]}, despite --up-to")
-            model = ModelWithChoice(module, self._all_reduce, arguments, min(limit, last))
+            model = ModelWithChoice(module, self._all_reduce, arguments)
         model.overlaps = False
         return model
 

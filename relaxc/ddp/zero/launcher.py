@@ -6,7 +6,7 @@ import base64
 import json
 import os
 
-from relaxc.run_environment import SPEC, UP_TO
+from relaxc.run_environment import SPEC
 
 PACKED = "PYTHON_RELAXC_RUN"
 """The variable into which the other variables are packed.
@@ -17,7 +17,7 @@ DeepSpeed passes on the variables whose names begin with PYTHON. It doesn't esca
 
 def share_environment() -> None:
     """Pack the variables in the first process that imports DeepSpeed, and unpack them in its descendants."""
-    own = {n: value for n, value in os.environ.items() if n.startswith("RELAXC_RUN_") or n in (SPEC, UP_TO)}
+    own = {n: value for n, value in os.environ.items() if n.startswith("RELAXC_RUN_") or n == SPEC}
     if PACKED in os.environ:
         # accelerate appends all variables to the file .deepspeed_env, so they may come from an earlier run.
         for name in own:

@@ -209,4 +209,4 @@ PHRASES = {
 def log_line(iteration: int, metrics: Metrics) -> str:
     percent = 100 * float(metrics.get("bytes_share", 0))
     phrases = [phrase.format(**metrics, percent=percent) for name, phrase in PHRASES.items() if name in metrics]
-    return f"iteration {iteration}: {', '.join(phrases)}"
+    return f"step {iteration}: {', '.join(phrases)}"
