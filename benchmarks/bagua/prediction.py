@@ -6,7 +6,7 @@ from benchmarks.bagua import settings
 from benchmarks.bagua.models import timed_model
 from benchmarks.bagua.settings import Network
 from benchmarks.support.results import Row
-from relaxc.planner.ladder import Target, manifest_of, predict_rung
+from relaxc.planner.ranking import Target, manifest_of, predict_plan
 from relaxc.planner.network_text import parse_network
 from relaxc.planner.profile.profile import Profile, estimated_profile
 from relaxc.planner.traffic import gpt2_parameters
@@ -28,5 +28,5 @@ def as_measured(model: str, network: Network) -> dict[str, Row]:
 def _predict(profile: Profile, network: Network, hosts: int, per_host: int) -> dict[str, Row]:
     """Return for each algorithm the time of a step, and the bytes that leave a host by the plan's schedule."""
     target = Target(profile, replace(parse_network(network.link), per_machine=per_host), hosts * per_host)
-    rungs = (predict_rung(name, manifest_of(name), target) for name in settings.PREDICTED)
-    return {rung.spec: {"milliseconds": round(1000 * rung.step), "bytes": round(rung.bytes)} for rung in rungs}
+    plans = (predict_plan(name, manifest_of(name), target) for name in settings.PREDICTED)
+    return {plan.spec: {"milliseconds": round(1000 * plan.step), "bytes": round(plan.bytes)} for plan in plans}

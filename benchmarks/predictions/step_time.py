@@ -17,7 +17,7 @@ from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import medians, rounded
 from benchmarks.support.training import NO_EXCHANGE, training_step
 from benchmarks.support.workers import on_workers
-from relaxc.planner.ladder import Target, manifest_of, predict_rung
+from relaxc.planner.ranking import Target, manifest_of, predict_plan
 from relaxc.planner.network_text import parse_network
 from relaxc.planner.profile.profile import estimated_profile
 from relaxc.tools.simulate.transformer import CharTransformer, Size
@@ -62,7 +62,7 @@ def pin_to_a_core() -> None:
 def predicted_seconds(link: str, computing: float) -> Row:
     profile = estimated_profile(read_parameters(model_and_sample()[0]).parameters, computing)
     target = Target(profile, parse_network(link), HOSTS, cores=1)
-    return {spec: rounded(predict_rung(spec, manifest_of(spec), target).step) for spec in SPECS}
+    return {spec: rounded(predict_plan(spec, manifest_of(spec), target).step) for spec in SPECS}
 
 
 def step_seconds(link: str) -> Row:

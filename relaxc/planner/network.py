@@ -62,9 +62,6 @@ class Network:
         """The bits per second of the link between nodes."""
         return BITS_ON_A_LINK / self.link.each if self.link.each else math.inf
 
-    def with_rate(self, rate: float) -> Network:
-        return replace(self, link=LinearCost(self.link.fixed, BITS_ON_A_LINK / rate))
-
     def cost(self, within_node: bool) -> LinearCost:
         return self.inner if within_node and self.inner is not None else self.link
 

@@ -234,7 +234,7 @@ class Forecast:
 
 @lru_cache(maxsize=32)
 def _schedule(manifest: bytes, parameters: tuple[Parameter, ...], workers: int) -> Schedule:
-    """Schedule an encoded manifest. A running script predicts the same plans again with other times."""
+    """Schedule an encoded manifest. A command may predict the same plan for several networks."""
     return schedule_plan(decode(manifest), parameters, workers, rank=0)
 
 
