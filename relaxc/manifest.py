@@ -515,6 +515,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         return all(body.replication == "replicated" or body.result is not None for body in self.bodies)
 
     @property
+    def only_rounds_gradients(self) -> bool:
+        """Whether each step gets the mean gradient of its own batches, and the plan's only state is its residuals."""
+        return not any(body.program or body.staleness for body in self.bodies)
+
+    @property
     def compresses(self) -> bool:
         """Whether some exchange has a low rank or a codec that rounds. Other plans sum in the same order as DDP."""
         return any(e.rank or (e.codec is not None and e.codec.layout != EXACT) for e in self.exchanges)

@@ -24,7 +24,7 @@ from relaxc.choice.times import SAMPLES, StepSample, typical_step
 from relaxc.log import logger
 from relaxc.training.runner.plan_runner import PlanRunner
 from relaxc.training.worker.guard import cause_of_failure
-from relaxc.training.worker.phase import PAUSED
+from relaxc.training.worker.phase import Phase
 from relaxc.training.worker.worker import Worker
 
 Model = TypeVar("Model", bound=WatchedModel)
@@ -196,7 +196,7 @@ class Observer(ABC, Generic[Model]):
 
     def before_pass(self, model: Model, has_closure: bool = False) -> None:
         """Called before each forward pass that records gradients, and before each step with a closure."""
-        if (model.worker is not None and model.worker.phase in PAUSED) or not (has_closure or model.may_train):
+        if (model.worker is not None and model.worker.phase is Phase.CONSENSUS) or not (has_closure or model.may_train):
             return
         is_new = self.add(model)
         begins_step = self.loop.before_pass(model)

@@ -25,7 +25,7 @@ from relaxc.ddp.arguments import ignored_names
 from relaxc.ddp.optimizers import count_as_newest, find_optimizers, find_scalers, newest_number
 from relaxc.ddp.scalers import NewScalers
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.log import advise
+from relaxc.log import advise, logger
 from relaxc.manifest import ModelTrace
 from relaxc.run_environment import note_attached
 from relaxc.trace.graph import Sample
@@ -41,10 +41,11 @@ from relaxc.training.remedies import WRAPPER_KEY
 from relaxc.training.runner.misuse import group_sizes
 from relaxc.training.session import AttachedPlan
 from relaxc.training.setup.checks import process_group
+from relaxc.training.state.in_optimizer import loaded_entry
 from relaxc.training.worker.guard import guarded
 from relaxc.training.worker.model_calls import is_training_pass
-from relaxc.training.worker.new_optimizers import all_have_new_optimizers, keep_optimizers, replace_optimizers
-from relaxc.training.worker.phase import PAUSED, Phase, Sync
+from relaxc.training.worker.phase import Phase, Sync
+from relaxc.training.worker.restart import average_weights, gather_for_restart
 from relaxc.training.worker.resume import restart_if_loaded
 from relaxc.training.worker.worker import Worker
 
@@ -54,6 +55,8 @@ BROADCAST_BUCKET_BYTES = 250 << 20
 _trained_ids_by_plan: weakref.WeakKeyDictionary[AttachedPlan, list[int]] = weakref.WeakKeyDictionary()
 """The plans that wrappers have attached, with the ids of their parameters. A plan may outlive its wrapper."""
 
+NEW_OPTIMIZER = "the constructor of an optimizer or a GradScaler"
+"""The call that an error names if only some workers restart."""
 NO_BATCH = ModelTrace(failure="the plan was attached before the first batch, and the wrapper got no `sample=`")
 
 
@@ -170,13 +173,13 @@ class _PassReached(BaseException):
 
 
 class Attacher:
-    """Attaches `plan` as late as possible, and restarts it when the script has new optimizers.
+    """Attaches `plan` as late as possible, and restarts it when the script has new optimizers or a new scaler.
 
     `arguments` are the keyword arguments of `Plan.attach`. If they name an optimizer or a scaler, that object is not
     searched for. With `advises`, the first attach warns if the workers will evaluate different weights.
 
-    For a plan that the run has chosen, `leave` goes back to torch's own exchange. It is called if the plan can't follow
-    a change of the script.
+    A plan that the run has chosen only rounds gradients, so it goes on with new optimizers. If other parameters train,
+    it calls `leave`, which goes back to torch's own exchange.
     """
 
     def __init__(
@@ -204,8 +207,6 @@ class Attacher:
         self._uncounted_broadcasts = 0
         """The bytes of the broadcasts before attach, which the plan counts when it is attached."""
         self._checked_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-        self._lone_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-        """The optimizers that only some workers have created. The plan doesn't follow them."""
         self._trace = self.plan.manifest.trace
         """The trace of the first batch, which also serves each later attach."""
         self._stops_at_pass = False
@@ -262,12 +263,8 @@ class Attacher:
         if self._stops_at_pass:
             raise _PassReached(Sample(args, kwargs))
         self._update(lambda: Sample(args, kwargs))
-        self._restart_if_loaded()
-
-    def _restart_if_loaded(self) -> None:
-        """Restart from a loaded optimizer before the model is called."""
-        if (worker := self.worker) is not None:
-            guarded(restart_if_loaded, worker)
+        if self.worker is not None and is_training_pass(self.worker):
+            restart_if_loaded(self.worker)
 
     def _update(self, get_sample: Callable[[], Sample] | None = None) -> None:
         """Attach, or let the attached plan follow new optimizers. The first attach traces the sample."""
@@ -287,25 +284,20 @@ class Attacher:
         self._attach(optimizers, scaler)
 
     def _follow_script(self, worker: Worker) -> None:
-        """Restart the plan if all workers have new optimizers or a new scaler. One worker may create one alone."""
-        if self.is_current() or worker.phase in PAUSED or worker.runner.join:
-            keep_optimizers(worker)
+        """Restart the plan if the script has new optimizers or a new scaler for this model."""
+        if self.is_current() or worker.phase is Phase.CONSENSUS or worker.runner.join:
             return
         self._newest_number = newest_number()
+        if self._leave is not None:
+            self._group_sizes = group_sizes(*self._optimizers)
+            known = set(map(id, worker.runner.checked.parameters.tensors))
+            if any(p.requires_grad and id(p) not in known for p in self._module.parameters()):
+                self._leave()
+            return
         optimizers = self._find_optimizers()
         scaler = self._find_scaler()
-        same_objects = optimizers == self._optimizers and not self._has_other_scaler()
-        if same_objects and self._group_sizes == group_sizes(*optimizers):
-            keep_optimizers(worker)
-        elif all_have_new_optimizers(worker):
+        if optimizers != self._optimizers or self._has_other_scaler() or self._group_sizes != group_sizes(*optimizers):
             self._attach(optimizers, scaler)
-        else:
-            advise(
-                f"rank {self.group.rank()} has changed the model's optimizers, and another worker has not, so the plan "
-                "keeps its optimizers. To replace them, create the new ones before the same pass on all workers"
-            )
-            self._lone_optimizers.update(optimizer for optimizer in optimizers if optimizer not in self._optimizers)
-            self._group_sizes = group_sizes(*self._optimizers)
 
     def attach(self, arguments: Mapping[str, Any]) -> AttachedPlan:
         """Attach now, unless the plan is attached and nothing has changed."""
@@ -313,7 +305,7 @@ class Attacher:
         if not arguments:
             self._update()
         if arguments or self.relaxed is None:
-            self._attach(self._find_optimizers(), self._find_scaler(), arguments.keys() <= {"optimizer", "scaler"})
+            self._attach(self._find_optimizers(), self._find_scaler())
         assert self._relaxed is not None
         return self._relaxed
 
@@ -341,16 +333,9 @@ class Attacher:
             self._plain_average.require_backward_grad_sync = exchanges
 
     def broadcast_buffers(self) -> None:
-        """Broadcast the buffers, as DDP does.
-
-        With local steps a training pass must not wait, so a spec with a result broadcasts only before an evaluation.
-        """
+        """Broadcast the buffers as DDP does, if the plan keeps the weights equal. Other workers have their own."""
         worker = self.worker
-        evaluates = worker is not None and not (
-            self._module.training or is_training_pass(worker) or worker.phase in PAUSED
-        )
-        is_needed = self.plan.manifest.shows_one_model if evaluates else self.plan.manifest.keeps_replicas_equal
-        if not is_needed or self._has_membership or (worker is not None and worker.runner.join):
+        if not self.plan.manifest.keeps_replicas_equal or self._has_membership or (worker and worker.runner.join):
             return
         if not dist.is_initialized():  # A script may evaluate its model after destroy_process_group().
             return
@@ -375,13 +360,12 @@ class Attacher:
         if optimizer not in self._optimizers and optimizer not in self._checked_optimizers:
             self._checked_optimizers.add(optimizer)  # Two optimizers that alternate must not cause an attach each time.
             if self.updates_model(optimizer) and optimizer not in self._find_optimizers():
-                self._lone_optimizers.discard(optimizer)
                 count_as_newest(optimizer)
         closure = closure_of(args, kwargs)
         if closure is not None and not self.is_current() and self.updates_model(optimizer):
             self._update(lambda: self._batch_of(closure))
-        if closure is not None and optimizer in self._optimizers and self.relaxed is not None:
-            self._restart_if_loaded()
+        if closure is not None and optimizer in self._optimizers and self.worker is not None:
+            restart_if_loaded(self.worker)
 
     def _batch_of(self, closure: Callable[[], Any]) -> Sample:
         """Run the closure until it calls the wrapper. Only the process of a trace may do this."""
@@ -411,7 +395,7 @@ class Attacher:
     def _find_optimizers(self) -> list[Optimizer]:
         given = self._arguments.get("optimizer")
         if given is None:
-            return find_optimizers(self.trainable(), self._lone_optimizers)
+            return find_optimizers(self.trainable())
         return [given] if isinstance(given, Optimizer) else list(given)
 
     def trainable(self) -> list[nn.Parameter]:
@@ -433,32 +417,49 @@ class Attacher:
 
     # --- attaching
 
-    def _attach(self, optimizers: list[Optimizer], scaler: Any, has_same_options: bool = True) -> None:
-        """Let the plan follow these objects. An attached plan keeps its state if the same parameters train."""
+    def _attach(self, optimizers: list[Optimizer], scaler: Any) -> None:
+        """Let the plan follow these objects. An attached plan restarts from the average of the weights."""
         self._refuse_attach(optimizers)
         optimized = {id(p) for optimizer in optimizers for p in parameters_of(optimizer)}
         trained = [p for p in self.trainable() if p.requires_grad or id(p) in optimized]
         previous = self.relaxed
         running = self.worker
-        has_same_parameters = previous is not None and _trained_ids_by_plan[previous] == list(map(id, trained))
-        if previous is None or running is None:
-            self._attach_anew(optimizers, scaler, trained)
-        elif self._leave is not None and not has_same_parameters:
-            self._leave()
-            return
-        elif has_same_options and has_same_parameters:
-            replace_optimizers(running, optimizers, scaler)
-        else:
-            if self.group.rank() == 0:
-                change = "other parameters train now" if has_same_options else "attach() has got new arguments"
-                advise(f"{change}, so the plan starts anew from rank 0's weights")
-            self._attach_anew(optimizers, scaler, trained)
+        if running is not None and not running.runner.is_stopped:
+            self._end_for_restart(running, optimizers)
+        self._attach_anew(optimizers, scaler, trained)
+        if previous is not None and running is not None:
+            self._continue(previous, running)
         self.set_sync(False)  # until a forward pass through the wrapper
         self._optimizers = optimizers
         self._scaler = scaler
-        if previous is None or "scaler" in self._arguments:
-            self._new_scalers = None if "scaler" in self._arguments else NewScalers(scaler)
+        if "scaler" in self._arguments or self._leave is not None:
+            self._new_scalers = None
+        elif previous is None:
+            self._new_scalers = NewScalers(scaler)
         self._group_sizes = group_sizes(*optimizers)
+
+    def _end_for_restart(self, running: Worker, optimizers: Sequence[Optimizer]) -> None:
+        """Average the weights, unless all new optimizers have loaded a state of the plan, and end it. Collective."""
+        running.finish_skipped_step()
+        resumes = gather_for_restart(running.runner, NEW_OPTIMIZER, bool(loaded_entry(self._module, optimizers)))
+        running.runner.drain(applies_arrivals=False)
+        if not all(resumes):
+            average_weights(running.runner, NEW_OPTIMIZER)
+        running.close()
+
+    def _continue(self, previous: AttachedPlan, ended: Worker) -> None:
+        """Let the new plan go on with the public object and the counters of the plan that has ended."""
+        assert self._relaxed is not None and self._worker is not None
+        self._worker.progress = ended.progress
+        vars(previous).update(vars(self._relaxed))  # The script may hold the earlier object.
+        _trained_ids_by_plan[previous] = _trained_ids_by_plan.pop(self._relaxed)
+        self._module.__dict__[WRAPPER_KEY] = KeepAlive(previous)
+        self._relaxed = previous
+        if ended.progress.iterations and self._writes_log:
+            logger.info(
+                "step %d: the plan restarts with the new optimizers",
+                ended.progress.iterations,
+            )
 
     def _attach_anew(self, optimizers: list[Optimizer], scaler: Any, trained: list[nn.Parameter]) -> None:
         """Attach from the weights of rank 0. Each worker keeps its buffers."""
@@ -496,16 +497,17 @@ class Attacher:
                 "create both before the first training pass, and keep them",
             )
 
-    def _advise(self) -> None:
+    @property
+    def _writes_log(self) -> bool:
         assert self._worker is not None
         runner = self._worker.runner
-        is_first_of_several = is_first_process(runner.scheduled.hosts.rank, runner.checked.parameters)
-        is_first_of_several = is_first_of_several and self.group.size() > 1
-        if self._advises and is_first_of_several and not self.plan.manifest.shows_one_model:
+        return is_first_process(runner.scheduled.hosts.rank, runner.checked.parameters)
+
+    def _advise(self) -> None:
+        if self._advises and self._writes_log and self.group.size() > 1 and not self.plan.manifest.keeps_replicas_equal:
             advise(
-                "with this spec the workers have different weights, so each evaluates and saves its own, and they may "
-                "decide differently, as in early stopping. Use a spec with a result, such as late_updates or diloco, "
-                "or let all workers evaluate and save within `with model.relaxed.consensus():`"
+                "with this spec each worker has its own weights and gradients. Don't let them decide how long a loop "
+                "runs. `with model.relaxed.consensus():` gives the average of the weights"
             )
         self._advises = False
 

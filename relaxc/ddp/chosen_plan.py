@@ -55,9 +55,6 @@ class NoPlan:
     def consensus(self) -> AbstractContextManager[None]:
         return nullcontext()
 
-    def swap(self) -> AbstractContextManager[None]:
-        return nullcontext()
-
     def every(self, period: int) -> bool:
         asked = self._model.progress.asked
         if is_due := self.iterations // period != asked.get(period, 0) // period:

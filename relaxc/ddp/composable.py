@@ -9,8 +9,7 @@ from __future__ import annotations
 import json
 import os
 import weakref
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
 from functools import cache, partial, wraps
 from typing import TYPE_CHECKING, Any
 
@@ -120,8 +119,8 @@ def _call_method(module: nn.Module, method: Callable[..., Any], /, *args: Any, *
     if (model := _begin_call(module, args, kwargs)) is None:
         return method(*args, **kwargs)
     try:
-        with model.forward_hooks(module):
-            return model.watch_backward(module, method(*args, **kwargs))
+        model.before_method(module)
+        return model.watch_backward(module, method(*args, **kwargs))
     finally:
         model.after_forward(module)
 
@@ -201,16 +200,12 @@ class ShardedModel:
         if module is self._module:
             self._watched.after_call()
 
-    @contextmanager
-    def forward_hooks(self, module: nn.Module) -> Iterator[None]:
-        """Run the plan's hooks around a method other than `forward`, since FSDP must gather the own weights."""
+    def before_method(self, module: nn.Module) -> None:
+        """Run the plan's hook before a method other than `forward`, since FSDP gathers the weights next."""
         from relaxc.training.worker import model_calls  # Only processes that train need the runtime.
 
-        with ExitStack() as stack:
-            if module is self._module and (worker := self._watched.worker) is not None:
-                stack.callback(model_calls.outside_of_graph, model_calls.after_model, worker)
-                model_calls.before_model(worker, module)
-            yield
+        if module is self._module and (worker := self._watched.worker) is not None:
+            model_calls.before_model(worker, module)
 
     @_disable_dynamo
     def watch_backward(self, module: nn.Module, output: Any) -> Any:

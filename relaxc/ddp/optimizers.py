@@ -38,7 +38,7 @@ def count_as_newest(optimizer: Optimizer) -> None:
         _numbers[optimizer] = next(_counter)
 
 
-def find_optimizers(parameters: Sequence[nn.Parameter], ignored: Collection[Optimizer] = ()) -> list[Optimizer]:
+def find_optimizers(parameters: Sequence[nn.Parameter]) -> list[Optimizer]:
     """Return the optimizers that update some of the parameters, in the order of their construction.
 
     An optimizer counts as replaced if a newer optimizer has one of its parameters.
@@ -51,7 +51,7 @@ def find_optimizers(parameters: Sequence[nn.Parameter], ignored: Collection[Opti
         first_position = min(positions[p] for p in _parameter_ids(optimizer) if p in positions)
         return _numbers[optimizer], first_position
 
-    found = sorted((o for o in _without_wrappers(_optimizers_of(positions)) if o not in ignored), key=order)
+    found = sorted(_without_wrappers(_optimizers_of(positions)), key=order)
     updated = [_parameter_ids(optimizer) & positions.keys() for optimizer in found]
     return [o for n, o in enumerate(found) if all(updated[n].isdisjoint(newer) for newer in updated[n + 1 :])]
 

@@ -49,7 +49,7 @@ class DistributedDataParallel(TorchDDP):
 
     All workers get the weights of rank 0 when they wrap the model. A given spec is attached in the first forward pass
     that records gradients once an optimizer exists, so all workers must run this pass. The wrapper finds the optimizers
-    and the GradScaler itself. If the script replaces them, the plan goes on with the new ones and keeps its state.
+    and the GradScaler itself. If the script replaces them, a given plan restarts from the average of the weights.
 
     The batch of this pass is traced with torch.export, and the buckets follow the FX graph. If the script needs the
     plan earlier, for example for `model.relaxed.load_state_dict()`, pass `sample=`.
@@ -62,11 +62,10 @@ class DistributedDataParallel(TorchDDP):
         spec: A plan, or an argument for `relaxc.compile`, such as the name of a spec. Default: the spec of `relaxc
             run`. Without any spec, the run chooses among plans that only round the gradients.
         settings: Values for the params of the spec.
-        advise: Warn once if the workers have different weights and the spec has no result.
+        advise: Warn once if the workers have different weights.
         **kwargs: The keyword arguments of DDP and of `Plan.attach`. DDP's arguments about buckets and unused parameters
             have no effect on a plan, and no plan takes `mixed_precision`. `broadcast_buffers` applies to persistent
-            buffers, if the spec keeps the weights of all workers equal and there is no membership. With local steps
-            and a result, it applies only to the first evaluation after training.
+            buffers, if the spec keeps the weights of all workers equal and there is no membership.
 
     Raises:
         ModelError: (RX0457) The given spec doesn't support one of the arguments.
@@ -206,7 +205,7 @@ class DistributedDataParallel(TorchDDP):
         the result follows the run's choice, and also answers while torch's own DDP runs.
 
         Returns:
-            The attached plan. It stays the same object as long as the same parameters train.
+            The attached plan. It stays the same object when the plan restarts.
 
         Example:
             >>> model = relaxc.DistributedDataParallel(model, spec="local_sgd", advise=False)

@@ -24,7 +24,6 @@ from relaxc.errors import ExchangeError
 from relaxc.training.attach_results import CheckedModel
 from relaxc.training.model.callbacks import after_backward, weak_call
 from relaxc.training.setup.checks import AttachOptions
-from relaxc.training.state.state import InFlight
 from relaxc.training.worker.hooks import TorchHooks
 from relaxc.training.worker.worker import Worker
 
@@ -90,7 +89,7 @@ class Elastic:
         return worker.is_void or self._membership.change_requested
 
     def _change_view(self, worker: Worker) -> None:
-        state = worker.take(InFlight.DROP)
+        state = worker.stop_for_other_workers()
         self._progress.add_results(self._membership.view.number, self._plan.connection.programs.results)
         checksum = replicated_checksum(state, self._plan.scheduled)
         carried = CarriedState(state, checksum, is_finite=self._guard.values.all_are_finite())

@@ -35,7 +35,7 @@ from relaxc.training.setup.hosts import hosts_of
 from relaxc.training.setup.scheduling import TracesDifferError, refuse_worker_counts
 from relaxc.training.setup.steps import make_connection, prepare
 from relaxc.training.state.in_optimizer import Saved, forget_loads, loaded_entry, state_of_entry
-from relaxc.training.state.state import OWN, WEIGHT, State
+from relaxc.training.state.state import WEIGHT, State
 from relaxc.training.state.taking import drop_rounds
 
 MAX_FAILURES = 3
@@ -142,8 +142,8 @@ def _carry_saved(saved: Saved, scheduled: ScheduledPlan) -> CarriedState | None:
     if saved["plan"] != scheduled.manifest.hash or saved.get("checksum") != of_weights:
         return None
     state = state_of_entry(saved)
-    copy_into_weights(state.below(WEIGHT) | state.below(OWN), scheduled.parameters)
-    state = state.where(lambda key: key.kind not in ("weight", "own", "owner"))
+    copy_into_weights(state.below(WEIGHT), scheduled.parameters)
+    state = state.where(lambda key: key.kind not in ("weight", "owner"))
     return CarriedState(drop_rounds(state, scheduled), of_weights, is_loaded=True)
 
 

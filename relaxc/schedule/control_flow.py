@@ -99,13 +99,6 @@ class Control:
         self.counts = BlockCounters()
         self.async_blocks: Mapping[int, AsyncBlock] = {}
         """The asynchronous blocks, by number."""
-        self.starts_rounds = True
-        """False while a plan ends: no `every` is due, and only the rounds in flight are applied."""
-
-    @property
-    def can_finish(self) -> bool:
-        """Whether `starts_rounds` can stop all new rounds. A delayed block outside of `every` always starts one."""
-        return all(step.parent >= 0 for step in self.plan if step.kind == ControlKind.APPLY)
 
     def start_staggered(self, block: int, offset: int) -> None:
         """Set the stagger offset of an `every staggered`."""
@@ -195,8 +188,6 @@ class _ControlEvaluation:
 
     def _is_due(self, every: ControlPlan) -> bool:
         period = evaluate(every.value, self._scalars)
-        if not self._control.starts_rounds:
-            return False
         if every.how == "geometric":
             reached = self._counts.reached.get(every.block, 0)
             self._counts.reached[every.block] = reached + 1

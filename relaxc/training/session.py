@@ -14,15 +14,14 @@ from relaxc.training.asynchronous.async_exchanges import EventLog
 from relaxc.training.comm.failure import FailureMonitor
 from relaxc.training.execution.plan_programs import PlanPrograms
 from relaxc.training.worker import blocks, resume
-from relaxc.training.worker.paced_loop import PacedLoop, share_of
 from relaxc.training.worker.worker import Worker
 
 
 class AttachedPlan:
     """A plan that exchanges the gradients and weights of a model while it trains.
 
-    When backward() returns, `.grad` has the plan's result. Weights are complete when optimizer.step() returns.
-    If the spec has a result, the model holds the result from the step until the next training pass.
+    When backward() returns, `.grad` has the exchanged gradient. Weights are complete when optimizer.step() returns.
+    With local steps or gossip, each worker has its own weights and gradients.
     Buffers, such as the running statistics of BatchNorm, are each worker's own, and averaged within `consensus()`.
 
     The plan stays attached as long as the model exists, also if nobody holds this object.
@@ -58,8 +57,6 @@ class AttachedPlan:
     def consensus(self) -> Iterator[None]:
         """Replace the weights by their average over all workers, for evaluation and for saving a model.
 
-        A spec with a result, such as `late_updates`, needs this method only to include the most recent steps.
-
         The buffers of `state_dict()` are averaged, too; integer buffers are copied from rank 0. At the end of the block
         each worker gets back its own weights and buffers.
 
@@ -78,25 +75,7 @@ class AttachedPlan:
             >>> with relaxed.consensus(), torch.no_grad():
             ...     losses = [loss_fn(model(x), y) for x, y in batches]
         """
-        with self.swap(), blocks.consensus(self._worker):
-            yield
-
-    @contextmanager
-    def swap(self) -> Iterator[None]:
-        """Pause the plan while your code replaces the weights, for example to evaluate a running average.
-
-        No iteration starts within the block, so no exchange depends on the replaced weights.
-
-        Example:
-            >>> best = {name: value.clone() for name, value in model.state_dict().items()}
-            >>> train_step()
-            >>> with relaxed.swap(), torch.no_grad():
-            ...     current = {name: value.clone() for name, value in model.state_dict().items()}
-            ...     _ = model.load_state_dict(best)
-            ...     outputs = [model(x) for x, y in batches]
-            ...     _ = model.load_state_dict(current)
-        """
-        with blocks.swap(self._worker):
+        with blocks.consensus(self._worker):
             yield
 
     @contextmanager
@@ -121,65 +100,14 @@ class AttachedPlan:
         with blocks.join(self._worker):
             yield
 
-    def paced(self, iterations: int, *schedulers: Any) -> Iterator[int]:
-        """Iterate like `range`, but let slow workers skip iterations, so that they don't hold up fast workers.
-
-        A worker that is behind the fastest worker skips iterations: the loop's body doesn't run, and the worker only
-        takes part in the plan's exchanges and steps the schedulers. The plan must have local steps, as DiLoCo has.
-        Put collective calls, such as `consensus()`, under `if relaxed.every(period):`, which no worker skips.
-
-        Args:
-            iterations: The loop ends when the run has finished this many iterations.
-            *schedulers: The learning-rate schedulers, which the body steps once after `optimizer.step()`.
-
-        Returns:
-            The numbers of the iterations that this worker computes. They continue from `relaxed.iterations`.
-
-        Raises:
-            ExchangeError: (RX0750) The plan uses gradients or exchanges in each iteration. (RX0751) The body does
-                something that a worker which skips it would miss.
-
-        Example:
-            >>> relaxed = relaxc.compile("relax updates { every = 10 }").attach(model, optimizer)
-            >>> for t in relaxed.paced(20):
-            ...     train_step()
-            >>> relaxed.iterations
-            20
-        """
-        self._worker.has_uneven_loops = True
-        resume.restart_if_loaded(self._worker)
-        return PacedLoop(self._worker, schedulers).iterations(iterations)
-
-    def share(self, samples: float | torch.Tensor) -> float:
-        """Return the factor for this worker's loss that weighs all samples equally when batch sizes differ.
-
-        All workers must call it once in each iteration, before backward(). It sends one small message and waits for
-        the others. The loss must be a mean over the samples.
-
-        Args:
-            samples: The number of samples or tokens in this worker's batch, or in all its micro-batches. It may be 0.
-
-        Returns:
-            `samples` divided by its mean over all processes, or 0 if no process has a sample.
-
-        Raises:
-            ExchangeError: (RX0752) `samples` is negative, the plan has local steps, or the call is within `join()`.
-
-        Example:
-            >>> x, y = dataset[: 24 if dist.get_rank() == 0 else 8]
-            >>> (loss_fn(model(x), y) * relaxed.share(len(x))).backward()
-            >>> optimizer.step()
-        """
-        return share_of(float(samples), self._worker)
-
     @property
     def iterations(self) -> int:
         """The progress of the run.
 
         Returns:
-            How many iterations the run has finished, including the iterations before this worker joined, and the
-            iterations that it has skipped in `paced()`. An iteration counts even if a GradScaler has skipped its step.
-            After `optimizer.load_state_dict()` it is the number of the checkpoint.
+            How many iterations the run has finished, including the iterations before this worker joined. An
+            iteration counts even if a GradScaler has skipped its step. After `optimizer.load_state_dict()` it is the
+            number of the checkpoint.
 
         Example:
             >>> while relaxed.iterations < 3:
@@ -190,17 +118,14 @@ class AttachedPlan:
     def every(self, period: int) -> bool:
         """Tell all workers when to do periodic work, such as an evaluation.
 
-        All workers must call it after each step. They get the same answer, even if a worker has just joined, has left
-        out an iteration, or skips iterations in `paced()`. So they can call consensus() together.
+        All workers must call it after each step. They get the same answer, even if a worker has just joined or has left
+        out an iteration. So they can call consensus() together.
 
         Args:
             period: A number of iterations.
 
         Returns:
             Whether the run has passed a multiple of `period` since the last call with this period.
-
-        Raises:
-            ExchangeError: (RX0751) In a paced loop, the call precedes the step or was not made in the first iteration.
 
         Example:
             >>> while relaxed.iterations < 4:
@@ -212,9 +137,6 @@ class AttachedPlan:
         """
         self._worker.finish_skipped_step()
         progress = self._worker.progress
-        paced = self._worker.paced
-        if paced is not None:
-            paced.note_period(period, is_after_step=progress.iterations != paced.t or self._failures.is_void)
         if self.iterations // period == progress.asked.get(period, 0) // period:
             return False
         if self._worker.options.is_fault_tolerant:
@@ -225,22 +147,7 @@ class AttachedPlan:
             if self._failures.is_void:
                 return False
         progress.asked[period] = progress.iterations
-        if paced is not None:
-            paced.is_common = True
         return True
-
-    def complete(self) -> None:
-        """Put the spec's result into the model now. Only a plan with `offload` needs this call.
-
-        With `offload`, a step may leave this worker's own weights in the model, since the result is in host memory.
-        An evaluation, `state_dict()` and `detach()` fetch the result by themselves.
-
-        Example:
-            >>> train_step()
-            >>> relaxed.complete()
-            >>> norms = [p.norm() for p in model.parameters()]
-        """
-        self._worker.complete()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the plan's state for a checkpoint: residuals, states of algorithms, and results in flight.
@@ -266,8 +173,6 @@ class AttachedPlan:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint. With the same number of workers, training continues with the same bits.
-
-        A run that chooses its plan changes to the plan of `state`. In such a run, all workers must call this method.
 
         Args:
             state: The result of `state_dict()` on this rank. To continue with another number of workers, pass the union
@@ -305,7 +210,6 @@ class AttachedPlan:
             - `drift`: the distance of the replicas from their average, relative to the norm of the weights.
             - `staleness`: the iterations between the start of an exchange and the use of its result.
             - `members`: the number of workers that take part now.
-            - `skipped_share`: the share of the iterations that this worker has skipped in `paced()`, if any.
 
             The compression error and the drift are measured now and then, and have their latest values.
 
@@ -323,7 +227,6 @@ class AttachedPlan:
         - `iterations`, `workers`, `buckets`.
         - `transport`: "nccl" or "gloo". All other values are numbers.
         - `steps`: steps of the last optimizer. `ddp_bytes`: the bytes that DDP would have sent for these steps.
-        - `skipped`: how many of these steps this worker has skipped in `paced()`.
         - `exchanges`: exchanges of gradients. `program_exchanges`: exchanges of programs.
         - `bytes_sent`: all messages to other workers. `control_bytes` of them are not exchanges of the plan: they
           belong to attach, `consensus()`, checks, `join()` and handovers of state.
@@ -384,9 +287,8 @@ class AttachedPlan:
                 exchanges.event_log = None
 
     def detach(self) -> None:
-        """Complete the weights, remove all hooks and leave the process groups. The model then trains alone.
+        """Remove all hooks and leave the process groups. The model keeps this worker's weights, and then trains alone.
 
-        The model keeps the spec's result, if there is one.
         Delayed results that are still in flight are dropped. All workers must call it after the same iteration. With a
         membership, a worker may leave earlier, and detach() waits until the other members have finished or go on.
 

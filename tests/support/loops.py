@@ -9,7 +9,6 @@ import copy
 import functools
 import os
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,6 @@ import torch
 from torch import nn
 
 import relaxc
-from relaxc.training.model import parameters
 from relaxc.training.plan import Plan
 from relaxc.training.session import AttachedPlan
 
@@ -110,19 +108,6 @@ def gradients(model: nn.Module) -> Gradients:
 
 def weights(model: nn.Module) -> list[torch.Tensor]:
     return [p.detach().clone() for p in model.parameters()]
-
-
-def holding_own_weights(model: nn.Module) -> AbstractContextManager[None]:
-    """Give the model this worker's own weights in place of the result, if a plan is attached."""
-    plans = (m.__dict__[parameters.KEY].plan for m in model.modules() if parameters.KEY in m.__dict__)
-    worker = next(filter(None, plans), None)
-    return nullcontext() if worker is None else worker.own_weights()
-
-
-def own_weights(model: nn.Module) -> list[torch.Tensor]:
-    """Return the weights with which this worker trains."""
-    with holding_own_weights(model):
-        return weights(model)
 
 
 def mean_alone(model: nn.Module, workers: int, backward: Callable[[nn.Module, int], None]) -> Gradients:

@@ -1,10 +1,11 @@
-"""Finds the deadlock that can follow a step that one worker has skipped alone, for example for its own loss.
+"""Finds the deadlock of workers whose loops have come apart, and names the steps of both workers.
 
-The plan counts a skipped step as an iteration. A loop that counts only real steps therefore makes its own collective
-calls in different iterations. For example, rank 1 has skipped 2 steps, and the loop averages its loss after 10 steps:
+For example, rank 0 stops early because of its own loss:
 
-    rank 0   has finished 10 iterations   has made 1 call    waits in the script's all-reduce for rank 1
+    rank 0   has finished 10 iterations   has made 1 call    waits in the script's barrier for rank 1
     rank 1   is in its 12th iteration     has made 0 calls   waits in the plan for rank 0's 11th iteration
+
+A loop that doesn't count a step which one worker has skipped ends in the same way, since the plan counts this step.
 
 A worker whose loop stands still writes its position to the store. A worker that waits in the plan reads the positions
 of the awaited workers. A slow worker is behind too, but it has not made more collective calls.
@@ -13,16 +14,20 @@ of the awaited workers. A slow worker is behind too, but it has not made more co
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from enum import IntEnum
 from typing import Any
 
 import msgspec
-
-from relaxc.training.comm.proposals import Proposals
+from msgspec.structs import replace
 
 STALL = 5.0
 """Seconds for which the loop stands still before a worker uses the store, and seconds between two such uses."""
+SAME_LOOP = (
+    "let all workers leave the loop after the same step: all-reduce a decision that depends on a worker's own loss, "
+    "weights or gradients. If the workers have different numbers of batches, put the loop into a block of join()"
+)
+SAME_CALL = "make this call on all workers, after the same step"
 SKIP_HELP = (
     "count a skipped step like any other step, and make no collective call between a skipped step and the next pass. "
     "Or let all workers skip together: all-reduce the decision, or take a spec with equal gradients, such as four_bits"
@@ -47,67 +52,105 @@ class Position(msgspec.Struct, frozen=True):
     skips: int = 0
     last_skip: int = 0
     """The iteration of the last skipped step."""
-    calls: int = 0
+    script_calls: int = 0
     """The collective calls of the script. Only a position in the store has them."""
+    plan_calls: int = 0
+    """The calls of the plan that need all workers, such as consensus()."""
+    last_plan_call: str = ""
+
+    @property
+    def place(self) -> tuple[int, LoopEvent]:
+        return self.iteration, self.event
+
+
+class Deadlock(msgspec.Struct, frozen=True, tag=True):
+    """Two workers wait for each other."""
+
+    description: str
+    help: str
 
 
 class LoopWatch:
-    """Follows the loop of this worker. The loop calls `reach` and `skip`, and another thread calls `find_deadlock`."""
+    """Follows the loop of this worker. Another thread calls `find_deadlock`, and the loop calls the other methods."""
 
-    def __init__(self, store: Any, rank: int, workers: int) -> None:
+    def __init__(self, store: Any, rank: int) -> None:
         self.position = Position()
-        self.proposals = Proposals(store, workers)
-        self.count_calls: Callable[[], int] = lambda: 0
-        """Returns the number of the script's collective calls."""
+        self.count_calls: Callable[[], int] | None = None
+        """Returns the number of the script's collective calls. While it is None, no deadlock is searched for."""
         self._store = store
         self._rank = rank
         self._seen = self.position
         self._seen_at = time.monotonic()
 
     def reach(self, iteration: int, event: LoopEvent) -> None:
-        old = self.position
-        if iteration != old.iteration or event > old.event:
-            self.position = Position(iteration, event, old.skips, old.last_skip)
+        if iteration != self.position.iteration or event > self.position.event:
+            self.position = replace(self.position, iteration=iteration, event=event)
 
     def skip(self, iteration: int) -> None:
-        self.position = Position(iteration, LoopEvent.STEP, self.position.skips + 1, iteration)
+        self.reach(iteration, LoopEvent.STEP)
+        self.position = replace(self.position, skips=self.position.skips + 1, last_skip=iteration)
 
-    def find_deadlock(self, awaited: Iterable[int]) -> str:
-        """Describe the deadlock between this worker and one of the `awaited` ranks, or return an empty string."""
+    def enter_call(self, name: str) -> None:
+        """Record a call of the plan that all workers must make after the same step."""
+        self.position = replace(self.position, plan_calls=self.position.plan_calls + 1, last_plan_call=name)
+
+    def find_deadlock(self, awaited: Iterable[int]) -> Deadlock | None:
+        """Return the deadlock between this worker and one of the `awaited` ranks, if there is one."""
         position = self.position
         now = time.monotonic()
         if position is not self._seen:
             self._seen = position
             self._seen_at = now
-        if now - self._seen_at < STALL:
-            return ""
+        if now - self._seen_at < STALL or self.count_calls is None:
+            return None
         self._seen_at = now
-        own = msgspec.structs.replace(position, calls=self.count_calls())
+        own = replace(position, script_calls=self.count_calls())
         if self.position is not position:  # the count may belong to a later position
-            return ""
+            return None
         self._store.set(f"position/{self._rank}", msgspec.json.encode(own).decode())
         for rank in awaited:
             if self._store.check([key := f"position/{rank}"]):
                 other = msgspec.json.decode(self._store.get(key), type=Position)
-                if description := _describe(self._rank, own, rank, other):
-                    return description
-        return ""
+                if deadlock := _deadlock_between(self._rank, own, rank, other):
+                    return deadlock
+        return None
 
 
-def _describe(rank: int, own: Position, peer: int, other: Position) -> str:
-    """Describe the deadlock if `peer` has made a collective call at a position that `rank` has passed without it."""
-    if other.calls <= own.calls or (other.iteration, other.event) >= (own.iteration, own.event):
-        return ""
-    if own.skips > other.skips:
-        cause = describe_skip(rank, own.last_skip)
-    elif other.event is LoopEvent.BACKWARD:  # relaxc notices this skip only at the next pass
-        cause = describe_skip(peer, other.iteration)
-    else:
-        return ""
-    return (
-        f"{cause}. Now rank {rank} waits for rank {peer} in an exchange of the plan, and rank {peer} waits for rank "
-        f"{rank} in a collective call of the script"
+def _deadlock_between(rank: int, own: Position, peer: int, other: Position) -> Deadlock | None:
+    """Return the deadlock if one worker has made a collective call at a place that the other has passed without it.
+
+    `rank` waits for `peer` in the plan.
+    """
+    if other.plan_calls > own.plan_calls and other.place < own.place:
+        return _lone_call(peer, other, rank)
+    # A forward pass alone doesn't count, since one worker may evaluate before it makes the call.
+    if own.plan_calls == other.plan_calls + 1 and other.place > max(own.place, (own.iteration, LoopEvent.FORWARD)):
+        return _lone_call(rank, own, peer)
+    if other.script_calls <= own.script_calls or other.place >= own.place:
+        return None
+    waits = (
+        f"Now rank {rank} waits for rank {peer} in an exchange of the plan, and rank {peer} waits for rank {rank} in "
+        "a collective call of the script"
     )
+    if own.skips > other.skips:
+        return Deadlock(f"{describe_skip(rank, own.last_skip)}. {waits}", SKIP_HELP)
+    if other.event is LoopEvent.BACKWARD:  # relaxc notices this skip only at the next pass
+        return Deadlock(f"{describe_skip(peer, other.iteration)}. {waits}", SKIP_HELP)
+    return Deadlock(f"{describe_steps({peer: other.iteration}, rank, own)}. {waits}", SAME_LOOP)
+
+
+def _lone_call(caller: int, position: Position, other: int) -> Deadlock:
+    description = (
+        f"rank {caller} has called {position.last_plan_call} after {position.iteration} steps, and rank {other} has "
+        "trained on without this call"
+    )
+    return Deadlock(description, f"{SAME_CALL}. Also {SAME_LOOP}")
+
+
+def describe_steps(stopped: Mapping[int, int], rank: int, position: Position) -> str:
+    """Say that `rank` has reached `position`, although other ranks have stopped after the numbers of steps given."""
+    ends = ", ".join(f"rank {other} has left its loop after {steps} steps" for other, steps in sorted(stopped.items()))
+    return f"{ends}, and rank {rank} has gone on to step {position.iteration + (position.event > LoopEvent.NONE)}"
 
 
 def describe_skip(rank: int, iteration: int) -> str:

@@ -23,10 +23,17 @@ from torch.distributed import DistError
 
 from relaxc.errors import ExchangeError, ModelError, RelaxError, WorkerLost
 from relaxc.log import logger
-from relaxc.training.comm.deadlock import SKIP_HELP, LoopWatch, describe_skip
+from relaxc.training.comm.deadlock import (
+    SAME_LOOP,
+    SKIP_HELP,
+    Deadlock,
+    LoopEvent,
+    LoopWatch,
+    describe_skip,
+    describe_steps,
+)
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups
-from relaxc.training.comm.proposals import Proposal
-from relaxc.training.detection import FailureDetector, Lost, Poller, Wait, own_socket
+from relaxc.training.detection import Lost, Poller, Wait, own_socket
 
 POLL_INTERVAL = 0.5
 """Seconds between two reads of the store while nothing has failed."""
@@ -38,8 +45,6 @@ ANNOUNCE_TIMEOUT = 1.0
 """The longest time in seconds for which the store's host waits at its exit until the other workers have finished."""
 IDLE_AFTER = 0.5
 """Seconds without a call of `raise_if_failed` after which a worker counts as idle. A waiting worker calls it often."""
-VERDICT_INTERVAL = 0.02
-"""Seconds between two reads of the store by a worker that has proposed a change."""
 DELIVERY_TIMEOUT = 60.0
 """Seconds for which the last messages of a worker that has finished may still be on a slow link."""
 
@@ -76,37 +81,32 @@ class Finished(msgspec.Struct, frozen=True, tag=True):
     """A worker has stopped its plan without an error. Its process may end before its last messages have arrived."""
 
     rank: int
+    steps: int
     ends_store: bool = False
     """Whether the worker's process hosts the store, and is about to end."""
 
 
-class Deadlock(msgspec.Struct, frozen=True, tag=True):
-    """Two workers wait for each other, as deadlock.py explains."""
-
-    description: str
-
-
-LogRecord = FailureReport | Lost | Finished | Deadlock | Proposal
+LogRecord = FailureReport | Lost | Finished | Deadlock
 
 
 class FailureLog:
     """The verdicts and reports of all workers. A thread writes and reads them, so that a worker reports while it
     computes, and a store that does not answer delays nobody."""
 
-    def __init__(self, store: Any, detector: FailureDetector) -> None:
+    def __init__(self, groups: ProcessGroups) -> None:
         self.reports: dict[int, FailureReport] = {}
         """By rank, the newest report that this worker has read."""
-        self._finished: dict[int, float] = {}
-        """By rank, when this worker first read that the rank has finished."""
+        self._finished: dict[int, tuple[int, float]] = {}
+        """By rank, the steps after which the rank has finished, and when this worker first read that."""
         self.last_wait = 0.0
         """When this worker last waited for an exchange, in seconds of the monotonic clock."""
-        self.loop = LoopWatch(store, detector.rank, len(detector.processes))
-        self.deadlock = ""
-        """The description of a deadlock that any worker has found."""
+        self.loop = LoopWatch(groups.store, groups.detector.rank)
+        self.deadlock: Deadlock | None = None
+        """A deadlock that any worker has found."""
         self.poller = Poller("relaxc failure log", self._poll, ends_with=DistError)  # RX0604 reports a lost store
-        self._store = store
-        self._detector = detector
-        self._rank = detector.rank
+        self._groups = groups
+        self._detector = groups.detector
+        self._rank = groups.detector.rank
         self._complete = self._all_complete = False
         """Whether this worker knows that every rank has reported or is lost, and whether all these workers know it."""
         self._unwritten: list[LogRecord] = []
@@ -122,7 +122,7 @@ class FailureLog:
         is_ending = not threading.main_thread().is_alive() or not dist.is_initialized()
         ends_store = succeeded and self._hosts_store and is_ending
         if succeeded and not self._store_ends:
-            self._unwritten.append(Finished(self._rank, ends_store))
+            self._unwritten.append(Finished(self._rank, self.loop.position.iteration, ends_store))
         self._wait_until(lambda: not self._unwritten, 1.0, pause=0.001)
         if ends_store:  # The others must read the record while the store exists.
             self._wait_until(lambda: self._finished.keys() >= set(self._detector.others), ANNOUNCE_TIMEOUT)
@@ -132,9 +132,14 @@ class FailureLog:
     def finished_ranks(self) -> set[int]:
         return set(self._finished)
 
+    @property
+    def last_steps(self) -> dict[int, int]:
+        """By rank, the number of steps after which the rank has finished."""
+        return {rank: steps for rank, (steps, _) in self._finished.copy().items()}
+
     def is_delivering(self, rank: int) -> bool:
         """Whether `rank` has finished so recently that its last messages may still arrive."""
-        return rank in self._finished and time.monotonic() - self._finished[rank] < DELIVERY_TIMEOUT
+        return rank in self._finished and time.monotonic() - self._finished[rank][1] < DELIVERY_TIMEOUT
 
     def publish(self, report: FailureReport) -> None:
         self.append(msgspec.structs.replace(report, call=self._detector.call))
@@ -175,19 +180,19 @@ class FailureLog:
             time.sleep(pause)
 
     def _poll(self) -> float:
+        store: Any = self._groups.store
         self._unwritten += self._detector.take_verdicts()
         written = list(self._unwritten)
         if self._store_ends and not (written or self.reports or time.monotonic() - self.last_wait < IDLE_AFTER):
             return POLL_INTERVAL
         if written:
-            self._store.append("log", msgspec.json.Encoder().encode_lines(written).decode())
-        if self._store.check(["log"]):
-            self._read(msgspec.json.Decoder(LogRecord).decode_lines(self._store.get("log")))
+            store.append("log", msgspec.json.Encoder().encode_lines(written).decode())
+        if store.check(["log"]):
+            self._read(msgspec.json.Decoder(LogRecord).decode_lines(store.get("log")))
         del self._unwritten[: len(written)]  # only now, since `append` does not wait for the store's answer
         if not self.reports:
             if deadlock := self.loop.find_deadlock(self._detector.awaited()):
-                logger.error("%s; %s", deadlock, SKIP_HELP)  # a wait within torch can't raise the error
-                self._unwritten += [Deadlock(deadlock), FailureReport(self._rank, deadlock)]
+                self._end_deadlock(deadlock)
             return POLL_INTERVAL
         if self._rank not in self.reports and not self._unwritten:
             self.publish(FailureReport(self._rank, OTHER_FAILED, idle=time.monotonic() - self.last_wait > IDLE_AFTER))
@@ -196,10 +201,18 @@ class FailureLog:
         missing = set(self._detector.others) - self.reports.keys()
         self._detector.ask_soon(missing)
         if not missing and not self._complete and self._rank in self.reports:
-            self._store.add("complete", 1)
+            store.add("complete", 1)
             self._complete = True
-        self._all_complete = self._complete and self._store.add("complete", 0) >= len(self.reports)
+        self._all_complete = self._complete and store.add("complete", 0) >= len(self.reports)
         return 0.1
+
+    def _end_deadlock(self, deadlock: Deadlock) -> None:
+        """Make the waits of the plan fail on all workers. A wait of the script can't raise the error, so log it too."""
+        logger.error("%s; %s", deadlock.description, deadlock.help)
+        self.deadlock = deadlock
+        self._unwritten += [deadlock, FailureReport(self._rank, deadlock.description)]
+        if self._detector.call:  # A call such as consensus() waits within Gloo, where it reads no reports.
+            self._groups.abort()
 
     def _read(self, records: Sequence[LogRecord]) -> None:
         """Take over the reports and verdicts. The lowest remaining rank and the lost rank itself log each verdict."""
@@ -209,11 +222,9 @@ class FailureLog:
             if isinstance(record, Lost) and ranks[record.by] not in lost:
                 lost.setdefault(ranks[record.member], record.reason)
             elif isinstance(record, Deadlock):
-                self.deadlock = record.description
-            elif isinstance(record, Proposal):
-                self.loop.proposals.answer(record)
+                self.deadlock = record
             elif isinstance(record, Finished):
-                self._finished.setdefault(record.rank, time.monotonic())
+                self._finished.setdefault(record.rank, (record.steps, time.monotonic()))
                 self._store_ends |= record.ends_store and record.rank != self._rank
         self.reports = {record.rank: record for record in records if isinstance(record, FailureReport)}
         self._detector.lost = lost
@@ -238,7 +249,7 @@ class FailureMonitor:
         self._workers = groups.workers
         self._timeout = groups.timeout.total_seconds()
         self._detector = groups.detector
-        self._log = FailureLog(groups.store, groups.detector)
+        self._log = FailureLog(groups)
         self.loop = self._log.loop
         self._failure: ExchangeError | None = None
         """Why no more exchanges can succeed. Only `on_failure`, `void_step` and `give_up` set it."""
@@ -318,23 +329,6 @@ class FailureMonitor:
                 raise
         finally:
             self._detector.call = outer
-
-    def propose(self, change: str, iteration: int) -> bool:
-        """Return whether all workers propose a change before this pass of `iteration`. See proposals.py.
-
-        Raises ExchangeError (RX0603) if another worker fails, or doesn't reach the pass within the timeout.
-        """
-        proposal = self.loop.proposals.support(iteration)
-        self._log.append(proposal)
-        with self._detector.waiting(f"the vote on {change}") as wait:
-            while (verdict := self.loop.proposals.verdict(proposal)) is None:
-                self.raise_if_failed()
-                if self._detector.lost or self.finished_ranks.intersection(wait.ranks):
-                    return False
-                if time.monotonic() - wait.since > self._timeout:
-                    self.on_failure(iteration, -1, -1, f"the vote on {change} has timed out")
-                time.sleep(VERDICT_INTERVAL)
-        return verdict
 
     def void_step(self, reason: str) -> None:
         """Give up all exchanges with the present workers. The next iteration begins with a restart."""
@@ -417,7 +411,9 @@ class FailureMonitor:
         if self._log.cause:
             return ExchangeError("RX0603", self._log.cause)
         if self._log.deadlock:
-            return ExchangeError("RX0603", self._log.deadlock, SKIP_HELP)
+            return ExchangeError("RX0603", self._log.deadlock.description, self._log.deadlock.help)
+        if early_end := self._diagnose_early_end():
+            return early_end
         if not reports:
             state = "has ended" if self._log.poller.error else "does not answer"
             return ExchangeError(
@@ -428,10 +424,6 @@ class FailureMonitor:
         if sick := [rank for rank, report in reports.items() if report.error == NOT_FINITE]:
             return ExchangeError("RX0701", f"rank {self._rank}: {NOT_FINITE} on rank {_list(sick)}", RESTART)
         missing = [r for r in range(self._workers) if r not in reports]
-        if self.loop.position.skips and missing and self.finished_ranks.issuperset(missing):
-            skip = describe_skip(self._rank, self.loop.position.last_skip)
-            message = f"{failed}: the loop of rank {_list(missing)} has ended earlier, and {skip}"
-            return WorkerLost("RX0603", message, f"{SKIP_HELP}; {UNEVEN_LOOPS}")
         calls = {rank: report.call for rank, report in reports.items() if report.call}
         if calls and len(calls) < len(reports) and not missing:
             message = (
@@ -442,6 +434,17 @@ class FailureMonitor:
         interrupted = any(report.error == INTERRUPTED for report in reports.values())
         advice = RESTART if interrupted else f"{LOST_WORKER_HELP}; {UNEVEN_LOOPS}"
         return WorkerLost("RX0603", self._describe(own, reports, missing), advice)
+
+    def _diagnose_early_end(self) -> WorkerLost | None:
+        """Return the error for a failure after other workers have finished at a step that this worker has passed."""
+        own = self.loop.position
+        earlier = {rank: steps for rank, steps in self._log.last_steps.items() if (steps, LoopEvent.NONE) < own.place}
+        if not earlier:
+            return None
+        message = describe_steps(earlier, self._rank, own)
+        if own.skips:
+            return WorkerLost("RX0603", f"{message}; {describe_skip(self._rank, own.last_skip)}", SKIP_HELP)
+        return WorkerLost("RX0603", message, SAME_LOOP)
 
     def _describe(self, own: FailureReport, reports: Mapping[int, FailureReport], missing: list[int]) -> str:
         """Return the message for a failure while all workers train."""

@@ -7,7 +7,6 @@ the number of groups in this process, which can differ between workers and repea
 from __future__ import annotations
 
 import hashlib
-import itertools
 import json
 import os
 import threading
@@ -17,7 +16,7 @@ import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from typing import Any, NamedTuple
@@ -141,8 +140,6 @@ class ProcessGroups:
     matching_store: RecoverableStore | None = None
     """In a fault-tolerant run, the keys by which asynchronous exchanges find their peers."""
     traffic: ControlTraffic = field(default_factory=ControlTraffic)
-    _next_plans: Iterator[int] = field(default_factory=itertools.count)
-    """Gives each call of `for_next_plan` its own prefix in the store, since a failed switch leaves its keys there."""
 
     def close(self) -> None:
         """Close the connections, if nothing else uses the groups. Other objects may still refer to this one."""
@@ -201,17 +198,6 @@ class ProcessGroups:
             return messages + [self.control.send([rows[self.rank]], peer, tag) for peer in peers]
         except RuntimeError as error:
             raise CollectiveError(str(error)) from error
-
-    def for_next_plan(self) -> ProcessGroups:
-        """Return the same connections for another plan, with new keys and counters. No message may be in flight.
-
-        If the first plan had no programs, the next plan may send gradients or the values of programs, but not both.
-        """
-        store = PrefixStore(f"next/{next(self._next_plans)}", self.store)
-        groups = replace(self, store=store, traffic=ControlTraffic())
-        if self.programs is None:
-            return replace(groups, programs=self.gradients, more_programs=self.more_gradients)
-        return groups
 
     def gather_in_ring(self, tensor: torch.Tensor) -> list[torch.Tensor]:
         """Like `gather_tensors`, but with Gloo's all-gather, which can't be mistaken for another call of a peer."""

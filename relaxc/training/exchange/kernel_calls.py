@@ -21,7 +21,6 @@ from relaxc.build import native
 from relaxc.kinds import ActionKind, OperandKind
 from relaxc.manifest import (
     GRAD,
-    OWN_WEIGHT,
     RESIDUAL,
     SQUARES,
     VALUE,
@@ -251,21 +250,6 @@ def plain_calls(bucket: BoundBucket, number: int, versions: BufferVersions) -> l
     fused_kernel = bucket.program.fused_kernels[number]
     ranges = [Range(p.number, 0, p.elements) for p in bucket.members if p.elements or fused_kernel.writes_scalars]
     return [fused_call(bucket, number, ranges, versions)]
-
-
-def swap_call(bucket: BoundBucket, kernel: KernelPlan, copy: FlatBuffer) -> native.Call:
-    """Return the call of a kernel that shows or hides the result. `copy` is the memory for the own weights.
-
-    The call doesn't advance the version counters of the weights, so it doesn't count as a change by the script.
-    """
-
-    def bind(operand: Operand, range: Range) -> native.Operand:
-        if operand == OWN_WEIGHT:
-            return bucket.buffer_operand(copy, range.parameter, range.first)
-        return bucket.operand(operand, range, {}, written=(), encoded=None)
-
-    segments = bucket.segments(kernel, [Range(p.number, 0, p.elements) for p in bucket.members if p.elements], bind)
-    return bucket.engine.call(kernel.symbol, f"relaxc::{kernel.kernel}/bucket{bucket.number}", segments)
 
 
 def zero_copy_send(bucket: BoundBucket, number: int, range: Range, message: torch.Tensor) -> native.Call:

@@ -7,8 +7,7 @@ copies are asynchronous. The module uses only torch's device-neutral calls, so i
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import torch
 
@@ -146,15 +145,6 @@ class OffloadedBucket:
                 self.copies[WEIGHT][p].store(self._on_device[p].local)
             if GRAD in written and (gradient := source.grad) is not None:
                 self._gradients[p].store(gradient)
-
-    @contextmanager
-    def weights_on_host(self) -> Iterator[None]:
-        """Let kernels change the weights within the block. The change doesn't advance torch's version counters."""
-        self.fetch([WEIGHT])
-        self.has_arrived([WEIGHT], wait=True)
-        yield
-        for p, copy in self.copies[WEIGHT].items():
-            copy.store(self._on_device[p].local.data)
 
 
 def _pinned_like(weights: Sequence[torch.Tensor]) -> list[HostCopy]:

@@ -1,23 +1,23 @@
 """The programs of one optimizer's parameters, and the stage of the iteration that they have reached.
 
-The stages are start, backward, pre_step, the optimizer's own step, post_step and deferred. The next iteration starts at
-the end of the step. If work is deferred or the spec has a result, it starts with the next training pass instead.
+The stages are start, backward, pre_step, the optimizer's own step, post_step and deferred. The next iteration starts
+with the next training pass, so the script may write to the weights between two steps.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from enum import Enum, auto
+
+import torch
 
 from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.kinds import OperationKind, Stage
-from relaxc.manifest import GRAD, WEIGHT, BodyPlan
+from relaxc.manifest import GRAD, WEIGHT
 from relaxc.schedule.memory_use import Version, versions_in_flight
 from relaxc.training.execution.executor import BackwardOverlap, Executor
 from relaxc.training.execution.lockstep_group import GroupSnapshot, LockstepGroup, flatten, restore, take_snapshot
-from relaxc.training.execution.result import Result
 from relaxc.training.execution.weight_versions import WeightVersions
 
 
@@ -37,9 +37,7 @@ class OptimizerPrograms:
     `backwards` counts the backward passes since the last step. `overlap` is None if no exchange starts during a pass.
     """
 
-    def __init__(
-        self, lockstep_groups: Sequence[LockstepGroup], executor: Executor, bodies: Sequence[BodyPlan]
-    ) -> None:
+    def __init__(self, lockstep_groups: Sequence[LockstepGroup], executor: Executor) -> None:
         self.lockstep_groups = tuple(lockstep_groups)
         self.executor = executor
         early = [group for group in lockstep_groups if any(path.overlaps for path in group.program.paths)]
@@ -52,21 +50,12 @@ class OptimizerPrograms:
         self.parameters = tuple(p for bucket in buckets for p in bucket.members)
         self.sources = tuple(bucket.sources[p.number] for bucket in buckets for p in bucket.members)
         self.versions = WeightVersions(self.parameters, [source.local for source in self.sources])
-        self.result = Result(self.lockstep_groups, bodies)
         self._initial = [flatten(take_snapshot(group)) for group in self.lockstep_groups]
 
     @property
     def t(self) -> int:
         """The spec's `t`: the number of the current iteration, which ends when the weights are complete."""
         return self.lockstep_groups[0].t
-
-    @property
-    def completed_steps(self) -> int:
-        return self.t + 1 if self.weights_pending else self.t
-
-    @property
-    def weights_pending(self) -> bool:
-        return self.reached is Reached.POST_STEP_DONE
 
     @property
     def updated_by_programs(self) -> list[native.GradientSource]:
@@ -96,7 +85,6 @@ class OptimizerPrograms:
     # --- the stages of an iteration. Each first runs the earlier stages, if they are not done.
 
     def start(self) -> None:
-        self.result.hide()
         self.complete()
         if self.reached is Reached.IDLE:
             self.snapshots = [take_snapshot(group) for group in self.lockstep_groups]
@@ -141,21 +129,12 @@ class OptimizerPrograms:
         self._run(Stage.POST_STEP, Reached.POST_STEP_DONE)
         self.backwards = 0
         self.versions.allow_changes()
-        self.result.count_step()
-        self.versions.accept()
-        if self.has_work(Stage.DEFERRED):
-            return
-        if self.result:  # the script may still change the result, so the next iteration must not start yet
-            self.complete()
-        else:
-            self.start()
+        self.complete()
 
     def complete(self) -> None:
         """Run the deferred stage, which completes the weights, and end the iteration."""
         if self.reached is not Reached.POST_STEP_DONE:
             return
-        if self.has_work(Stage.DEFERRED):
-            self.versions.refuse_changed()
         self._run(Stage.DEFERRED, Reached.IDLE)
         for group in self.lockstep_groups:
             group.commit()
@@ -169,6 +148,7 @@ class OptimizerPrograms:
 
     # --- iterations that differ from the ordinary one
 
+    @torch.no_grad()
     def skip(self) -> None:
         """Run an iteration without the optimizer's step, since the peers wait for this worker's messages.
 
@@ -181,17 +161,6 @@ class OptimizerPrograms:
         self.post_step()
         for source, gradient in zip(self.sources, gradients, strict=True):
             source.grad = gradient
-
-    def finish_rounds(self) -> None:
-        """Apply the delayed rounds in flight, in iterations without a step. The programs can't train afterwards."""
-        self.complete()
-        if self.reached is not Reached.IDLE:
-            self.restore()
-        for group in self.lockstep_groups:
-            group.control.starts_rounds = False
-        while any(queue for group in self.lockstep_groups for queue in group.control.counts.queues.values()):
-            self.skip()
-            self.complete()
 
     def end_interrupted_step(self) -> None:
         """After a step that has failed or was left out, run the kernels that follow it, without their exchanges.
@@ -240,31 +209,16 @@ class OptimizerPrograms:
             restore(group, flatten(snapshot))
         self.reached = Reached.IDLE
 
-    def reset(self, keeps_counters: bool) -> None:
-        """Forget the iteration that has started, since states are about to be loaded.
-
-        With `keeps_counters`, this worker keeps its iteration number, and so stays in step with the other workers.
-        """
-        if not keeps_counters:
-            self.backwards = 0
-        elif self.weights_pending:
-            for group in self.lockstep_groups:
-                group.commit()
-        elif self.reached is not Reached.IDLE:
-            self.restore()
+    def reset(self) -> None:
+        """Forget the iteration that has started, since states are about to be loaded."""
+        self.backwards = 0
         self.reached = Reached.IDLE
         self.versions.allow_changes()
-        self.result.forget()
 
-    def initialize(self, keeps_counters: bool) -> None:
-        """Start the states anew from the current weights, after `reset`. The states must be zero."""
+    def initialize(self) -> None:
+        """Start the counters and the states anew from the current weights, after `reset`. The states must be zero."""
         for group, initial in zip(self.lockstep_groups, self._initial, strict=True):
-            t = group.t
-            counts = replace(group.control.counts, queues={})
             restore(group, initial)
-            if keeps_counters:
-                group.t = t
-                group.control.counts = counts
         self.executor.initialize_states(self.lockstep_groups)
 
 

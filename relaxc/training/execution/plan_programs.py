@@ -6,8 +6,7 @@ optimizers, and handles asynchronous exchanges, the loss scale, and skipped step
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 
 import torch
 
@@ -42,10 +41,6 @@ class PlanPrograms:
         self._by_number = by_number
         self.per_optimizer = list(by_number.values())
         self.lockstep_groups = [group for programs in self.per_optimizer for group in programs.lockstep_groups]
-        self.result_buckets = [bucket for programs in self.per_optimizer for bucket in programs.result.buckets]
-        self._shows_each_step = bool(self.result_buckets) and all(r.follows_each_step for r in self.result_buckets)
-        self._sees_forwards = False
-        """Whether a hook has seen a training forward. Until then no step shows the result: no hook might hide it."""
         # Which optimizers take part in a backward pass is known only at its end. So only the first optimizer that
         # may exchange there starts early. Otherwise the order of exchanges would depend on the order of gradients.
         first = next((programs for programs in self.per_optimizer if _runs_in_backward(programs)), None)
@@ -75,26 +70,18 @@ class PlanPrograms:
     @property
     def reads_are_safe(self) -> bool:
         """Whether the next iteration has started, so that a training forward has nothing to prepare."""
-        return all(p.reached is Reached.STARTED and not p.backwards and not p.result.is_due for p in self.per_optimizer)
+        return all(p.reached is Reached.STARTED and not p.backwards for p in self.per_optimizer)
 
     # --- events of the training loop, in their order
 
-    def start(self) -> None:
-        for programs in self.per_optimizer:
-            programs.start()
-
-    def pre_forward(self, training: bool, whole: bool = True) -> None:
-        """Start the next iteration if a backward pass will follow. `whole` is True for a forward of the whole model."""
+    @torch.no_grad()
+    def pre_forward(self, whole: bool) -> None:
+        """Start the next iteration before a training pass. `whole` is True for a forward of the whole model."""
         self.transfers.release_retired()
-        if not training:
-            self.complete()
-            return
-        self._sees_forwards = True
-        self.hide_result()
         for programs in self.per_optimizer:
             if whole and not programs.versions.changed_since_backward:
                 programs.versions.allow_changes()  # a forward may change weights, as max_norm of an Embedding does
-        self.start()
+            programs.start()
 
     @torch.no_grad()
     def buckets_ready(self, count: int, scale: float) -> bool:
@@ -118,25 +105,9 @@ class PlanPrograms:
                     _exchange_gradients(programs, scale)
 
     @torch.no_grad()
-    def skip_step(self, programs: OptimizerPrograms) -> None:
-        """Run the programs of a step that the optimizer doesn't make."""
-        programs.skip()
-        self.complete_step(programs)
-
-    @torch.no_grad()
     def end_interrupted_steps(self) -> None:
         for programs in self.per_optimizer:
             programs.end_interrupted_step()
-
-    def complete_step(self, programs: OptimizerPrograms) -> None:
-        """Complete the weights at the end of a step: the loop may read them, for example for a running average."""
-        programs.complete()
-        for other in self.per_optimizer:  # a forward between the steps of two optimizers has hidden the earlier result
-            if other is programs or other.completed_steps >= programs.completed_steps:
-                other.result.is_due = self._sees_forwards
-        if self._shows_each_step:
-            self.transfers.release_retired(wait_for_applied=True)  # the copy of the own weights takes this memory
-            self._show_due_results()
 
     @property
     def waits_in_step(self) -> bool:
@@ -144,54 +115,16 @@ class PlanPrograms:
         synchronous = [group for group in self.lockstep_groups if not group.async_exchanges]
         return any(group.stage(Stage.DEFERRED) for group in synchronous)
 
+    @torch.no_grad()
     def complete(self) -> None:
-        """Complete a step that an error has interrupted, and show a result that is due."""
-        with torch.no_grad():
-            for programs in self.per_optimizer:
-                programs.complete()
-        self._show_due_results()
-
-    # --- the result
-
-    def _show_due_results(self, may_be_edited: bool = False) -> None:
-        if self.result_buckets:
-            self.transfers.release_retired()  # the copy of the own weights can take this memory
+        """Complete a step that an error has interrupted after the optimizer's update."""
         for programs in self.per_optimizer:
-            if not programs.weights_pending:
-                programs.result.show_if_due(may_be_edited)
-
-    def show_result(self) -> None:
-        """Put the result into the model at another time than the end of a step, for example after a resume."""
-        self.end_interrupted_steps()
-        for programs in self.per_optimizer:
-            programs.result.is_due = True
-        self._show_due_results(may_be_edited=True)
-
-    def hide_result(self) -> None:
-        for programs in self.per_optimizer:
-            programs.result.hide()
-
-    @contextmanager
-    def own_weights(self, keep_replicated: bool = False) -> Iterator[None]:
-        """Give the model this worker's own weights within the block.
-
-        With `keep_replicated`, the result stays where the own weights are equal on all workers, as with late_gradients.
-        """
-        self.end_interrupted_steps()
-        due = [programs.result for programs in self.per_optimizer if programs.result.is_due]
-        for result in due:
-            result.hide(keep_replicated)
-        try:
-            yield
-        finally:
-            for result in due:
-                result.is_due = True
-            self._show_due_results()
+            programs.complete()
 
     # --- weights that the user replaces
 
     def accept_weights(self) -> None:
-        """Count the weights as unchanged. Called when consensus() or swap() has put them back."""
+        """Count the weights as unchanged. Called when consensus() has put them back."""
         for programs in self.per_optimizer:
             programs.versions.accept()
 
@@ -201,19 +134,21 @@ class PlanPrograms:
 
     # --- exchanges in flight
 
-    def quiesce(self) -> None:
-        """Apply or drop every asynchronous exchange, and start none until `resume_async`. All workers must call it."""
+    def quiesce(self, applies_arrivals: bool = True) -> None:
+        """Finish or drop every asynchronous exchange, and start none until `resume_async`. All workers must call it."""
         if self.async_exchanges is None:
             return
         self.complete()
         self.async_exchanges.quiesce()
+        if not applies_arrivals:
+            return
         if any(p.reached is Reached.STARTED and p.has_work(Stage.START) for p in self.per_optimizer):
             self.transfers.discard()
         with torch.no_grad():
             for programs in self.per_optimizer:
                 programs.apply_arrived()
 
-    def discard_iteration(self, keeps_counters: bool = False) -> None:
+    def discard_iteration(self) -> None:
         """Forget the iteration that has started and all exchanges in flight, since states are about to be loaded.
 
         No asynchronous exchange starts until `resume_async`. All workers must call it.
@@ -224,7 +159,7 @@ class PlanPrograms:
         self.transfers.discard()
         self.transfers.before_load()
         for programs in self.per_optimizer:
-            programs.reset(keeps_counters)
+            programs.reset()
 
     def resume_async(self) -> None:
         if self.async_exchanges is not None:
@@ -244,11 +179,7 @@ def _exchange_gradients(programs: OptimizerPrograms, scale: float) -> None:
     if programs.reached is Reached.BACKWARD_DONE and programs.only_saves_in_backward:
         programs.reached = Reached.STARTED
     if programs.reached is not Reached.STARTED:
-        raise ExchangeError(
-            "RX0615",
-            "a second backward() before optimizer.step(), and this program exchanges gradients in each",
-            "accumulate within no_sync(), all micro-batches but the last",
-        )
+        raise pass_without_step()
     for group in programs.lockstep_groups:
         if group.path.overlaps:  # `send` has unscaled these gradients
             continue
@@ -256,6 +187,17 @@ def _exchange_gradients(programs: OptimizerPrograms, scale: float) -> None:
             multiply_gradients(bucket.sources.values(), 1 / scale)
     programs.backward()
     multiply_gradients(programs.sources, scale)
+
+
+def pass_without_step() -> ExchangeError:
+    """Return the error for a backward pass that follows an earlier one without a step between them."""
+    return ExchangeError(
+        "RX0615",
+        "a second backward() before optimizer.step(). This spec changes gradients, so it needs one step after each "
+        "backward pass outside of no_sync()",
+        "put each pass that no step follows into no_sync(). To drop the gradients of a pass, call "
+        "optimizer.zero_grad() and then optimizer.step(). Or take a spec that only rounds gradients, such as four_bits",
+    )
 
 
 def _runs_in_backward(programs: OptimizerPrograms) -> bool:

@@ -32,8 +32,8 @@ class WeightVersions:
                 "RX0619",
                 f"weights of {self._first_changed(self._accepted)} were changed in place after this "
                 "iteration's exchange had begun with them, which would undo the change",
-                "change them in a hook on optimizer.step() that is registered before training begins, or choose a spec "
-                "that only compresses gradients; `relaxc explain RX0619` has further remedies",
+                "change the weights between optimizer.step() and the next forward pass, or choose a spec that only "
+                "compresses gradients",
             )
 
     def note_backward(self) -> None:

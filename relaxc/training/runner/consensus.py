@@ -92,6 +92,12 @@ class Consensus:
             self._accept_buffers()
         return self.last[1]
 
+    def average_weights(self, groups: ProcessGroups) -> None:
+        """Replace the weights that differ between the workers by their average. Collective."""
+        if self._weights:
+            _write(self._weights, {name: mean for name, mean in self.average(groups).items() if name in self._weights})
+            self.last = None
+
     def _average(self, tensors: list[torch.Tensor], groups: ProcessGroups) -> None:
         if (host := self._host) is None:
             average(tensors, groups)

@@ -90,11 +90,8 @@ class UnevenInputs:
                 self._shadow_backward()
             else:
                 self._shadow_step(event - STEP)
-        self._programs.complete()
         if self._last_rank >= 0:
-            self._programs.hide_result()
             self._copy_replicated()
-            self._programs.show_result()
         self.is_behind = False
 
     def _copy_replicated(self) -> None:
@@ -136,8 +133,7 @@ class UnevenInputs:
         """Run a backward pass without gradients. Autograd needs one unfrozen parameter, which gets a zero gradient."""
         self._drop_gradients()
         self._passes.forget()
-        with torch.no_grad():
-            self._programs.pre_forward(training=False)
+        self._programs.transfers.release_retired()
         if self._exchanges_gradients:
             parameter = next(s.parameter for s in self._sources if s.parameter.requires_grad)
             was_enabled, self._reducer.enabled = self._reducer.enabled, True  # no forward pass has permitted this pass
@@ -154,7 +150,7 @@ class UnevenInputs:
         self._drop_gradients()
         self._replicated_gradients.pre_step(optimizer, has_batch=False)
         if (programs := self._programs.for_optimizer(optimizer)) is not None:
-            self._programs.skip_step(programs)
+            programs.skip()
 
     def _drop_gradients(self) -> None:
         for source in self._sources:

@@ -1,17 +1,10 @@
 """Handles a backward pass that no step follows, because the loop accumulates its gradients or drops them.
 
-In DistributedDataParallel a pass only replaces `.grad` by its mean over all workers. With a plan, a pass also leaves
-an exchange in flight and residuals. With a delay, `.grad` gets the delayed mean, which belongs to an earlier iteration.
-So before autograd adds to `.grad` again, relaxc takes the earlier pass back:
+In DistributedDataParallel a pass only replaces `.grad` by its mean over all workers. With a plan, a pass also changes
+the residuals. If the loop drops `.grad`, the residuals return to their values from the beginning of the iteration.
 
-- If the loop has kept the gradients, `.grad` gets the mean of the earlier pass, as with DistributedDataParallel.
-- If the loop has dropped `.grad`, the residuals return to their values from the beginning of the iteration.
-
-The next pass replaces the exchange in flight, and gets the same delayed mean. Only a step advances the delay:
-
-    pass 1   Ranks 0 and 1 compute 1 and 3, and send them. `.grad` gets the delayed mean, say 9.
-    pass 2   `.grad` gets 2, the mean of pass 1. The ranks add 4 and 6, and send 6 and 8. `.grad` gets 9 again.
-    step     The optimizer applies 9. With a delay of 1, the next step applies 7, the mean of 6 and 8.
+A spec that delays gradients, or computes something else from them, needs a step after each pass outside of no_sync().
+A further pass raises an error, since autograd would add to a gradient that is not the mean of the earlier pass.
 
 With local gradients one worker may drop its gradients and skip the step alone, for example because their norm is
 large. The other workers then wait for its part of the step's exchanges, so `Passes` reports the skip.
@@ -26,18 +19,16 @@ import torch
 
 from relaxc.build import native
 from relaxc.kinds import OperationKind, Stage
-from relaxc.log import logger
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.exchange.buffers import HOST
 from relaxc.training.exchange.kernel_calls import BoundBucket
+from relaxc.training.execution.plan_programs import pass_without_step
 from relaxc.training.model.callbacks import NO_PASS, current_pass
 from relaxc.training.model.parameters import change_mark
 from relaxc.training.model.training_objects import TrainingObjects, add_momentum_buffers, parameters_of
 
 STEPS_WITH_COPIES = 100
 """For this many steps after a dropped pass, each iteration begins with a copy of the residuals."""
-DROPS_IN_A_ROW = 8
-"""After this many dropped passes without any step, relaxc assumes that the loop rejects the delayed mean."""
 NO_OPTIMIZER = -1
 
 
@@ -48,6 +39,7 @@ class LastPass(Enum):
     DELIVERED = auto()
     """The pass has written a mean to `.grad`, and no step has followed."""
     TAKEN_BACK = auto()
+    """A further pass has begun, or the loop has set the gradients to None."""
 
 
 class Passes:
@@ -58,7 +50,7 @@ class Passes:
         self._sources = connection.sources
         self._optimizers = training.optimizers
         self._owners = [group.optimizer for group in scheduled.optimizer_groups]
-        gradients = {n: OptimizerGradients(n, training, scheduled, connection) for n in sorted(set(self._owners))}
+        gradients = {n: OptimizerGradients(n, scheduled, connection) for n in sorted(set(self._owners))}
         self._by_owner = {number: owned for number, owned in gradients.items() if owned.parameters}
         self.all = list(self._by_owner.values())
         owner_of = dict(zip(map(id, scheduled.parameters.tensors), self._owners, strict=True))
@@ -123,7 +115,7 @@ class Passes:
         return not is_used and not any(_has_values(source.grad) for source in self._awaited)
 
     def expect_no_step(self) -> None:
-        """Don't report the last pass as a skipped step."""
+        """Don't report the last pass as a skipped step. A GAN's critic hasn't skipped one when the generator steps."""
         self._unused = None
         self.has_skipped_late = False
 
@@ -137,8 +129,7 @@ class Passes:
 
         Until a mean is due, `.grad` is zero, so that code between backward() and the step finds a tensor.
         """
-        taken_back = {owner for owner, owned in self._by_owner.items() if owned.last is LastPass.TAKEN_BACK}
-        pending = [self._sources[p] for p in self._reducer.pending_parameters() if self._owners[p] not in taken_back]
+        pending = [self._sources[p] for p in self._reducer.pending_parameters()]
         if pending:
             ids = set(map(id, parameters_of(self._optimizers[number])))
             pending = [source for source in pending if id(source.parameter) in ids]
@@ -167,19 +158,8 @@ class Passes:
         """After optimizer `number` has stepped, or a GradScaler has skipped it. None means an unattached optimizer."""
         for owned in self.all if number is None else self._stepped_by[number]:
             owned.end_iteration()
-        self.any_optimizer_stepped()
-        self._update_watch()
-
-    def any_optimizer_stepped(self) -> None:
-        """Record a step, also of another model. In a GAN, the critic hasn't skipped a step when the generator steps."""
         self.expect_no_step()
-        for owned in self.all:
-            owned.drops_in_a_row = 0
-
-    def take_back(self) -> None:
-        """Take the last pass back now, and not at the next pass, if no step has followed it."""
-        for owned in self.all:
-            owned.pre_pass(exchanges=False)
+        self._update_watch()
 
     def forget(self) -> None:
         """Don't take the last pass back. Called after a load, and within join() by a worker without batches."""
@@ -196,11 +176,8 @@ class Passes:
 class OptimizerGradients:
     """The gradients of one optimizer that have a delay, residuals, or a program that runs in backward()."""
 
-    def __init__(
-        self, number: int, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection
-    ) -> None:
+    def __init__(self, number: int, scheduled: ScheduledPlan, connection: Connection) -> None:
         owners = [group.optimizer for group in scheduled.optimizer_groups]
-        self._training = training
         self._connection = connection
         self._tensors = scheduled.parameters.tensors
         buckets = [b for b in connection.buckets if any(owners[p] == number for p in b.sources)]
@@ -208,52 +185,45 @@ class OptimizerGradients:
         program_buckets = [b for b in buckets if any(path.stage(Stage.BACKWARD) for path in b.program.paths)]
         followed = [*gradient_buckets, *program_buckets]
         self.parameters = sorted({p for b in followed for p in b.sources if owners[p] == number})
-        self._delays = {b.number: delay for b in gradient_buckets if (delay := b.program.transfers[0].delay)}
+        self._delayed_buckets = [b.number for b in gradient_buckets if b.program.transfers[0].delay]
         self._programs = connection.programs.for_optimizer(number) if program_buckets else None
         bodies = scheduled.manifest.bodies
         self._programs_only_average = all(bodies[b.bucket.body].only_averages_gradients for b in program_buckets)
-        self._delayed = [p for b in gradient_buckets if b.number in self._delays for p in b.sources]
         self.residuals = ResidualCopies(followed, set(self.parameters), connection)
         self.last = LastPass.USED
-        self._is_dropped = False
-        self._delivered: dict[int, object] = {}
-        """By parameter, the `change_mark` of the gradient that the last pass has left."""
-        self.drops_in_a_row = 0
-        self._drop_limit = DROPS_IN_A_ROW
-        self._has_dropped = False
+        self._delivered: list[int] = []
+        """The parameters to which the last pass has given a gradient."""
 
     def pre_pass(self, exchanges: bool) -> bool:
-        """Take the previous pass back when a new pass begins. Return whether programs repeat their backward stage."""
+        """Take the previous pass back when a new pass begins. Return whether programs repeat their backward stage.
+
+        Raises ExchangeError (RX0615) if the gradients are delayed, and no step has followed the previous pass.
+        """
         if self.last is not LastPass.USED:
+            if self._delayed_buckets:
+                raise pass_without_step()
             self._take_back()
         if not exchanges:
             return False
         self.residuals.copy()
-        may_repeat = self._is_dropped or self._programs_only_average
-        return may_repeat and self._programs is not None and self._programs.undo_backward()
+        return self._programs_only_average and self._programs is not None and self._programs.undo_backward()
 
     def backward_done(self) -> None:
         self.last = LastPass.DELIVERED
-        self._is_dropped = False
-        gradients = ((p, self._tensors[p].grad) for p in self.parameters)
-        self._delivered = {p: change_mark(gradient) for p, gradient in gradients if gradient is not None}
+        self._delivered = [p for p in self.parameters if self._tensors[p].grad is not None]
 
     def pre_step(self) -> None:
         """Take the last pass back if its gradients are None. A test for zeros would make each step wait for the GPU."""
-        if self.last is LastPass.USED or not self._delivered:
-            return
-        if all(self._tensors[p].grad is None for p in self._delivered):
+        is_dropped = bool(self._delivered) and all(self._tensors[p].grad is None for p in self._delivered)
+        if is_dropped and self.last is not LastPass.USED:
             self._take_back()
 
     def end_iteration(self) -> None:
-        """Advance the delay, unless the last pass was taken back: the step has then not used the delayed mean."""
-        if self.last is LastPass.DELIVERED:
-            for bucket in self._delays:
+        """Advance the delay, if a pass has preceded the step."""
+        if self.last is not LastPass.USED:
+            for bucket in self._delayed_buckets:
                 self._connection.reducer.advance(bucket)
-        if not self._has_dropped:
-            self._drop_limit = DROPS_IN_A_ROW
         self.last = LastPass.USED
-        self._has_dropped = False
         self.residuals.end_iteration()
 
     def forget(self) -> None:
@@ -264,63 +234,11 @@ class OptimizerGradients:
 
     @torch.no_grad()
     def _take_back(self) -> None:
-        is_delivered = self.last is LastPass.DELIVERED
-        zeroed = [p for p in self._delivered if not _has_values(self._connection.sources[p].grad)]
-        due = self._results(is_due=True) if zeroed and is_delivered else {}
-        dropped = {p for p in zeroed if not is_delivered or not self._is_delivered_zero(p, due)}
+        dropped = {p for p in self._delivered if not _has_values(self._connection.sources[p].grad)}
         if dropped and len(dropped) == len(self._delivered):
-            if not self._training.has_loss_scale and not all(result.isfinite().all() for result in due.values()):
-                self.end_iteration()  # the loop has rejected the delayed mean, so the gradients of this pass stay
-                return
             dropped = set(self.parameters)  # also the gradients that only other workers had
-            self._is_dropped = True
-            if due:
-                self._count_drop()
-        if is_delivered:
-            self._write_means([p for p in self._delayed if p not in dropped])
         self.residuals.undo(dropped)
         self.last = LastPass.TAKEN_BACK
-
-    def _is_delivered_zero(self, parameter: int, due: dict[int, torch.Tensor]) -> bool:
-        """Whether a gradient is zero because the delay has delivered zeros, and not because the loop has zeroed it."""
-        gradient = self._tensors[parameter].grad
-        if gradient is None or change_mark(gradient) != self._delivered[parameter] or parameter not in self._delayed:
-            return False
-        return parameter not in due or not due[parameter].any()  # a change through `.data` keeps the version
-
-    def _write_means(self, parameters: Sequence[int]) -> None:
-        """Replace the delayed means in `.grad` by the means of the last pass."""
-        means = self._results(is_due=False) if parameters else {}
-        for p in parameters:
-            source = self._connection.sources[p]
-            if p not in means:
-                source.grad = None
-            elif (gradient := source.grad) is None:
-                source.grad = torch.empty_like(source.local).copy_(means[p])
-            else:
-                gradient.copy_(means[p])
-
-    def _results(self, is_due: bool) -> dict[int, torch.Tensor]:
-        by_bucket = (
-            self._connection.reducer.results(bucket, delay if is_due else 0) for bucket, delay in self._delays.items()
-        )
-        return {p: result for results in by_bucket for p, result in results.items()}
-
-    def _count_drop(self) -> None:
-        """Count a dropped pass. Discard a delayed mean that the loop keeps rejecting, for example for its norm."""
-        self.drops_in_a_row += 1
-        self._has_dropped = True
-        if self.drops_in_a_row < self._drop_limit:
-            return
-        self._drop_limit *= 2  # a loop that always drops 10 passes then loses a mean only in its first iteration
-        for bucket in self._delays:
-            self._connection.reducer.discard_due(bucket)
-        if self._connection.groups.rank == 0:
-            logger.warning(
-                "the loop has dropped the gradients of %d passes in a row, so the delayed gradient that each pass has "
-                "delivered is discarded",
-                self.drops_in_a_row,
-            )
 
 
 class ResidualCopies:

@@ -22,28 +22,26 @@ from relaxc.training.runner.host_processes import HostProcesses
 from relaxc.training.runner.join import UnevenInputs
 from relaxc.training.runner.loop_checks import LoopChecks
 from relaxc.training.runner.misuse import Closure
-from relaxc.training.runner.owed_gradients import OwedGradients
 from relaxc.training.runner.passes import Passes
 from relaxc.training.runner.replicated_gradients import ReplicatedGradients
 from relaxc.training.runner.shared_skips import SharedSkips
-from relaxc.training.runner.writes import Writes
 from relaxc.training.setup.checks import AttachOptions
 from relaxc.training.state.entries import release_unused
 from relaxc.training.state.fitting import fit_state
 from relaxc.training.state.loading import load_state, reset_state
-from relaxc.training.state.state import InFlight, State
-from relaxc.training.state.taking import take_dropped, take_finished, take_kept
+from relaxc.training.state.state import State
+from relaxc.training.state.taking import take_dropped, take_kept
 
 
 class PlanRunner:
     """Owns the threads of a connection, and each object that is valid only for this plan and these workers.
 
     A `Worker` calls the events in their order, through `attempt` if they may communicate. An event serves `join`, and
-    then the programs. The reducer (runtime/engine/reducer/) calls `pre_accumulate` and `buckets_ready` in backward().
+    then the programs. The reducer (runtime/engine/reducer/) calls `buckets_ready` in backward().
     """
 
-    def __init__(self, plan: ConnectedPlan, options: AttachOptions, state: State | None, is_new: bool) -> None:
-        """Load `state` into a connection that has not started. `is_new` is False if the run has trained before."""
+    def __init__(self, plan: ConnectedPlan, options: AttachOptions, state: State | None) -> None:
+        """Load `state` into a connection that has not started."""
         checked, scheduled, connection = plan
         self.checked = checked
         self.scheduled = scheduled
@@ -51,16 +49,13 @@ class PlanRunner:
         self.programs = connection.programs
         with torch.no_grad():
             for programs in self.programs.per_optimizer:
-                programs.initialize(keeps_counters=False)  # the weights may have changed since `connect`
+                programs.initialize()  # the weights may have changed since `connect`
         if state is not None:
-            state = fit_state(state, scheduled, connection)
-            load_state(state, scheduled, connection)
+            load_state(fit_state(state, connection), scheduled, connection)
         checked.training.drop_gathered_weights()
-        if scheduled.has_local_gradients:
-            # With equal gradients all workers skip together, so the search for a deadlock could only be wrong.
+        # The workers of an asynchronous plan need not stay in step, and a chosen plan must not object to a loop.
+        if not (scheduled.manifest.has_asynchronous_exchanges or options.is_chosen):
             connection.failures.loop.count_calls = partial(count_user_calls, options.group, of_all=True)
-        self.owed = OwedGradients(state, scheduled, connection)
-        self.writes = Writes(scheduled, connection, options, is_new)
         self.passes = Passes(checked.training, scheduled, connection)
         self.skips = SharedSkips(len(checked.training.optimizers), scheduled, connection)
         self.checks = LoopChecks(plan, options)
@@ -75,11 +70,10 @@ class PlanRunner:
 
     # --- the threads
 
-    def start(self, has_new_group: bool) -> None:
+    def start(self) -> None:
         """Start the reducer and the programs. They stop at the latest when this object is freed."""
         connection = self.connection
-        if has_new_group:
-            connection.failures.start()
+        connection.failures.start()
         if (scaler := self.checked.training.scaler) is not None:
             connection.reducer.set_loss_scale(scaler.get_scale)
         for bucket in self.programs.early_buckets:
@@ -87,26 +81,25 @@ class PlanRunner:
         connection.reducer.start(connection.failures)
         if self.programs.async_exchanges is not None:
             self.programs.async_exchanges.start()
-        with torch.no_grad(), self.collective():
-            self.programs.start()
 
-    def drain(self) -> None:
-        """Wait until no exchange is in flight, unless the step is void. Collective if exchanges are asynchronous."""
+    def drain(self, applies_arrivals: bool = True) -> None:
+        """Wait until no exchange is in flight, unless the step is void. Collective if exchanges are asynchronous.
+
+        With `applies_arrivals`, the asynchronous rounds that have arrived change the weights.
+        """
         if self.is_void:
             return
         with self.collective():
             self.connection.reducer.drain()
             self.programs.complete()
-            self.writes.sample.renew()
-            self.programs.quiesce()
+            self.programs.quiesce(applies_arrivals)
             self.programs.drain()
             self.checks.replicas.finish()
             self.skips.drain()
 
-    def stop(self, keeps_group: bool = False) -> None:
-        """End the threads. With `keeps_group`, the failure monitor goes on for the next plan."""
-        if self._finalizer.detach():
-            _stop(self.connection.reducer, _queues(self.connection), None if keeps_group else self.connection.failures)
+    def stop(self) -> None:
+        """End the threads."""
+        self._finalizer()
 
     def abort(self) -> None:
         """Break the connections, so that the waits of all workers fail at once, and end the threads that exchange."""
@@ -155,15 +148,13 @@ class PlanRunner:
 
     # --- the state
 
-    def take(self, in_flight: InFlight) -> State:
-        """See Worker.take."""
+    def take_kept(self) -> State:
+        """Return the state between two steps, with the results of the exchanges in flight. The plan can go on."""
+        return take_kept(self.scheduled, self.connection)
+
+    def take_dropped(self) -> State:
+        """Give up the exchanges in flight, stop, and return a state that can go on with other workers."""
         connection = self.connection
-        if in_flight is InFlight.KEEP:
-            return take_kept(self.scheduled, connection)
-        if in_flight is InFlight.FINISH:
-            self.drain()
-            with self.collective():
-                return take_finished(self.scheduled, connection, self.owed.remaining())
         self.attempt(connection.reducer.drain)  # another worker may still wait for a message of the last iteration
         connection.groups.abort()
         self.stop()
@@ -174,56 +165,38 @@ class PlanRunner:
             source.grad = None
         return state
 
-    def replace_state(self, state: State | None, in_backward: bool) -> None:
+    def replace_state(self, state: State | None) -> None:
         """Drop the exchanges in flight, and go on from `state` or from the weights in the model."""
         if state is None:
-            reset_state(self.scheduled, self.connection, in_backward)
+            reset_state(self.connection)
         else:
             self.programs.discard_iteration()
             load_state(state, self.scheduled, self.connection)
             self.checks.state_loaded()
         release_unused(self.connection)
         self.programs.resume_async()
-        self.owed = OwedGradients(state, self.scheduled, self.connection)
-        self.writes.accept(has_states=state is not None)
         self.passes.forget()
         self.skips.forget()
 
-    def leave_result(self) -> bool:
-        """Put the result into the model, unless the script has loaded other weights. Return whether it was put."""
-        if self.writes.has_loaded:
-            return False
-        self.programs.show_result()
-        self.checked.training.drop_gathered_weights()
-        return True
-
     # --- backward
-
-    def pre_accumulate(self, parameter: int) -> None:
-        if self.owed.added:
-            self.owed.owe_again_if_dropped()
-        self.passes.pre_accumulate(parameter)
 
     def buckets_ready(self, count: int) -> bool:
         """When `count` buckets of programs have their gradients. Return whether any was sent."""
         return bool(self.attempt(self.programs.buckets_ready, count, self.connection.reducer.scale))
 
-    def after_backward(self, is_shadow: bool, is_paced: bool, expects_step: bool) -> None:
+    def after_backward(self, is_shadow: bool, expects_step: bool) -> None:
         """`is_shadow` marks the pass of a worker that has run out of batches, which has no gradients of its own."""
         reducer = self.connection.reducer
-        if self.owed.gradients:
-            self.owed.add_to_gradients()
         if self.join:
             self.join.has_announced_backward = False
         if self.programs:
             used = [True] * len(self.connection.sources) if is_shadow else reducer.used_parameters()
             self.programs.backward_done(used, reducer.scale)
         if self.checked.training.scaler is not None:
-            self.replicated_gradients.share_overflows(self.programs.waits_in_step and not (self.join or is_paced))
+            self.replicated_gradients.share_overflows(self.programs.waits_in_step and not self.join)
         if not (self.join or self.checked.training.has_loss_scale):  # a GradScaler must lower its scale at once
             self.skips.after_backward(self.passes.awaits_step)
         self.passes.backward_done(expects_step)
-        self.writes.sample.renew()
 
     # --- the step of optimizer `number`
 
@@ -237,11 +210,6 @@ class PlanRunner:
         if self.host_processes is not None:
             self.host_processes.pre_step()
         return has_run
-
-    def has_load_before_step(self, number: int) -> bool:
-        """Whether the script has loaded weights since the backward pass, which the optimizer's programs must know."""
-        programs = self.programs.for_optimizer(number)
-        return programs is not None and not self.is_void and self.writes.has_load_before_step(programs.t)
 
     @torch.no_grad()
     def before_update(self, number: int) -> None:
@@ -268,7 +236,6 @@ class PlanRunner:
         is_last = number == len(self.checked.training.optimizers) - 1
         own_socket().record_event(iterations + is_last)
         self.consensus.last = None  # frees the average, which the step has made useless
-        self.owed.added.clear()
         self.passes.stepped(number)
         self.programs.allow_changes()
         self.checks.after_update(number, is_uneven=self.join is not None)
@@ -277,7 +244,6 @@ class PlanRunner:
                 self.skips.end_step(number, iterations, is_skipped=False)
             with torch.no_grad():
                 programs.post_step()
-                self.programs.complete_step(programs)
         self._end_step(number)
 
     def skip_step(self, number: int, iterations: int) -> None:
@@ -287,14 +253,12 @@ class PlanRunner:
             self._announce_step(number)
             if not self.join:
                 self.skips.end_step(number, iterations, is_skipped=True)
-            self.programs.skip_step(programs)
+            programs.skip()
         self._end_step(number)
 
     def _end_step(self, number: int) -> None:
-        self.writes.step_ended()
         if number == len(self.checked.training.optimizers) - 1:
-            self.checks.replicas.end_iteration(self.programs.complete)
-            self.writes.sample.renew()
+            self.checks.replicas.end_iteration()
 
     def count_iteration(self) -> None:
         self.steps += 1
@@ -309,8 +273,8 @@ def _queues(connection: Connection) -> list[Any]:
     return [queue for queue in queues if queue is not None]
 
 
-def _stop(reducer: native.GradientReducer, queues: Sequence[Any], failures: FailureMonitor | None) -> None:
-    if failures is not None and not threading.main_thread().is_alive():  # A script for DDP never calls detach().
+def _stop(reducer: native.GradientReducer, queues: Sequence[Any], failures: FailureMonitor) -> None:
+    if not threading.main_thread().is_alive():  # A script for DDP never calls detach().
         for drain in (reducer.drain, *(queue.drain for queue in queues if isinstance(queue, native.Engine))):
             failures.deliver_at_exit(drain)
     reducer.set_on_backward(None)
@@ -318,5 +282,4 @@ def _stop(reducer: native.GradientReducer, queues: Sequence[Any], failures: Fail
     reducer.stop()
     for queue in queues:
         queue.stop()
-    if failures is not None:
-        failures.stop()
+    failures.stop()

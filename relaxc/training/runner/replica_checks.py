@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain, compress
@@ -114,15 +114,14 @@ class EqualReplicas:
             self._due = iteration
             self._sketch = make_sketch(self._scheduled.parameters.local, iteration) if self._weights_differ else None
 
-    def end_iteration(self, complete: Callable[[], None]) -> None:
-        """Send or compare the checksums if they are due. `complete` completes the weights.
+    def end_iteration(self) -> None:
+        """Send or compare the checksums if they are due.
 
         Raises ExchangeError (RX0605) if the replicas differ, and the run is not fault-tolerant.
         """
         iteration, self._due = self._due, None
         if iteration is not None:
             self.finish()
-            complete()
             delay = max(0, *(body.staleness for body in self._scheduled.manifest.bodies))
             self._send(f"after iteration {iteration}", iteration, delay, self._sketch)
         if self._pending is not None:

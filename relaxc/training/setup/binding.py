@@ -106,7 +106,7 @@ def make_programs(
         all_groups.append(lockstep)
         lockstep_groups.setdefault(group.optimizer, []).append(lockstep)
     exchanges = _make_async_exchanges(checked, all_groups, groups, failures, transfers, window)
-    by_number = {n: OptimizerPrograms(lockstep_groups[n], executor, manifest.bodies) for n in sorted(lockstep_groups)}
+    by_number = {n: OptimizerPrograms(lockstep_groups[n], executor) for n in sorted(lockstep_groups)}
     programs = PlanPrograms(engine, transfers, by_number, exchanges)
     if exchanges is not None:
         for exchange in exchanges.exchanges:

@@ -28,9 +28,8 @@ from relaxc.training.comm.collectives import checksum, tensors_of
 from relaxc.training.comm.failure import reason_of
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups, during_attach
 from relaxc.training.comm.transport import FAULT_TOLERANT, TransportChoice, Vote, choose_transport
-from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.network_interface import interface_speed
-from relaxc.training.setup.checks import OPTIMIZER_STATE, PASS_REPLICAS, AttachOptions, optimizer_facts, part_facts
+from relaxc.training.setup.checks import PASS_REPLICAS, AttachOptions, optimizer_facts, part_facts
 from relaxc.training.setup.facts import Facts, difference, hash_of
 from relaxc.training.setup.scheduling import compare_traces, trace_facts
 from relaxc.training.state.in_optimizer import forget_loads, loaded_entry
@@ -49,38 +48,27 @@ class LowRankDeviceError(ExchangeError):
     """Only some workers compute a low-rank exchange on a GPU. All workers can go on with offload."""
 
 
-class OptimizerStatesError(ExchangeError):
-    """The optimizers of the workers have different states. A plan with local steps can go on with them."""
-
-
 class AttachFailedError(ExchangeError):
     """Attaching the plan has failed on one worker, which has reported the failure to all other workers."""
 
 
 def compare_workers(
-    checked: CheckedModel,
-    scheduled: ScheduledPlan,
-    options: AttachOptions,
-    groups: ProcessGroups,
-    is_running: bool = False,
+    checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups
 ) -> tuple[bool, int, TransportChoice]:
     """Compare all workers. Raises ExchangeError (RX0601) on each of them, with the first difference.
 
     Returns whether all models have equal values, the window in bytes, and the transport, alike on all workers. The
     window is the highest bandwidth of a worker times the longest round trip between a worker and the store.
-
-    `is_running` marks a change of the plan, in which the values of the models and the optimizers are not compared.
     """
     vote = transport_vote(checked, scheduled, options, groups)
     is_handed_over = options.is_fault_tolerant  # the workers then take over the donor's state
-    is_start = not (is_handed_over or is_running)
     facts = model_facts(checked, options.check_every) | schedule_facts(scheduled)
-    if is_start:
-        facts |= optimizer_facts(scheduled.manifest, checked.parameters, checked.training.optimizers)
     if is_handed_over:  # they were compared in detail before the workers joined
         facts = {"facts": hash_of(facts)}
+    else:
+        facts |= optimizer_facts(scheduled.manifest, checked.parameters, checked.training.optimizers)
     messages = _message_sizes(scheduled.schedule.pieces)
-    values = int(checksum(tensors_of(checked.training.model))) if is_start else 0
+    values = 0 if is_handed_over else int(checksum(tensors_of(checked.training.model)))
     answer = {"facts": facts, "spec": scheduled.manifest.spec, "values": values, "latency": groups.latency}
     answer["bandwidth"] = options.bandwidth or interface_speed(DEFAULT_BANDWIDTH)
     answer["trace"] = trace_facts(scheduled.manifest)
@@ -96,20 +84,11 @@ def compare_workers(
     if unequal := next(_unequal_messages([answers[rank] for rank in ranks]), None):
         sender, receiver = (ranks[worker] for worker in unequal)
         raise ExchangeError("RX0601", f"ranks {sender} and {receiver} differ in the sizes of their messages")
-    if is_start and not all(a["resumes"] for a in answers):  # a restart from a loaded state needs all workers
+    if not (is_handed_over or all(a["resumes"] for a in answers)):  # a restart from a loaded state needs all workers
         forget_loads(checked.training.model, checked.training.optimizers)
     transport = choose_transport([Vote(*a["vote"]) for a in answers])
     window = window_bytes(max(a["bandwidth"] for a in answers), max(a["latency"] for a in answers))
     return all(a["values"] == values for a in answers), window, transport
-
-
-def compare_optimizers(scheduled: ScheduledPlan, training: TrainingObjects, groups: ProcessGroups) -> None:
-    """Compare new optimizers of a running plan, as `compare_workers` compares the first optimizers. Collective."""
-    facts = optimizer_facts(scheduled.manifest, scheduled.parameters, training.optimizers)
-    answers = _gather(groups, {"facts": facts, "resumes": bool(loaded_entry(training.model, training.optimizers))})
-    _compare_facts([answer["facts"] for answer in answers], specs=())
-    if not all(answer["resumes"] for answer in answers):
-        forget_loads(training.model, training.optimizers)
 
 
 @contextmanager
@@ -236,9 +215,7 @@ def _compare_facts(all_facts: Sequence[Facts], specs: Sequence[str]) -> None:
             if items := difference(first[what], facts.get(what, [])):
                 if what == "plan":
                     items = (f"{specs[0]} ({items[0]})", f"{specs[rank]} ({items[1]})")
-                kind: type[ExchangeError] = OptimizerStatesError if what == OPTIMIZER_STATE else ExchangeError
-                if what.startswith(LOW_RANK_DEVICE):
-                    kind = LowRankDeviceError
+                kind = LowRankDeviceError if what.startswith(LOW_RANK_DEVICE) else ExchangeError
                 raise kind(
                     "RX0601",
                     f"the workers differ in {what}: rank 0 has {items[0]}, rank {rank} has {items[1]}",

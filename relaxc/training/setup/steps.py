@@ -133,13 +133,6 @@ def check_model(files: KernelFiles, training: TrainingObjects, options: AttachOp
     ranks = dist.get_process_group_ranks(options.group) if any(map(is_sharded, training.model.parameters())) else ()
     parameters = replace(read_parameters(training.model), worker_ranks=frozenset(ranks))
     refuse_attached(parameters.tensors)
-    return check_plan(files, training, parameters, options)
-
-
-def check_plan(
-    files: KernelFiles, training: TrainingObjects, parameters: ModelParameters, options: AttachOptions
-) -> CheckedModel:
-    """Do the part of `check_model` that depends on the plan. Another plan may still be attached to the parameters."""
     compiled = msgspec.structs.replace(files.manifest, trace=options.trace)
     check_sharding(compiled, training.model, parameters)
     refuse_other_model(compiled, parameters)
@@ -173,20 +166,12 @@ def prepare(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> 
 
 
 def connect(
-    checked: CheckedModel,
-    scheduled: ScheduledPlan,
-    options: AttachOptions,
-    groups: ProcessGroups,
-    running: FailureMonitor | None = None,
+    checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups
 ) -> Connection:
-    """Compare the plan with the other workers' plans, give all workers the weights of rank 0, and make the engines.
-
-    In a change of the plan, `running` is the monitor of the run, and the model stays as it is.
-    """
-    drop_gathered_weights(checked.training.model)  # A change of the plan may follow an evaluation.
+    """Compare the plan with the other workers' plans, give all workers the weights of rank 0, and make the engines."""
     if checked.device.type == "cuda":
         torch.cuda.empty_cache()  # NCCL allocates outside of torch's cache, which may fill the device.
-    models_are_equal, window, transport = compare_workers(checked, scheduled, options, groups, bool(running))
+    models_are_equal, window, transport = compare_workers(checked, scheduled, options, groups)
     if not models_are_equal:
         try:
             with during_attach(groups.rank, CollectiveError):
@@ -194,8 +179,7 @@ def connect(
         except Exception:
             groups.abort()  # The other workers wait in a broadcast, in which they can't receive a report.
             raise
-    failures = running or FailureMonitor(groups)
-    return make_connection(checked, scheduled, options, groups, failures, window, transport)
+    return make_connection(checked, scheduled, options, groups, FailureMonitor(groups), window, transport)
 
 
 def make_connection(

@@ -1,7 +1,7 @@
 """Converts between a `State` and the dictionary of `relaxed.state_dict()`, which other workers can load too.
 
 The dictionary is flat. It has the keys of the state, each with the end `/rankR`, and the keys `workers`, `iterations`,
-`delayed`, `hosts`, `format` and `rung`. If another number of workers loads it, each worker gets the replicated values,
+`delayed`, `hosts` and `format`. If another number of workers loads it, each worker gets the replicated values,
 and the mean of each local value. `SavedState.worker_residual` explains the residuals.
 """
 
@@ -19,19 +19,16 @@ from relaxc.schedule.routes import on_route, residual_of
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.exchange.buffers import real_type
 from relaxc.training.execution.lockstep_group import LockstepGroup
-from relaxc.training.execution.result import BucketResult
 from relaxc.training.state.counters import control_prefix
 from relaxc.training.state.entries import KINDS, Entry, Key, entries, values_of_rank
 from relaxc.training.state.sharding import DTensorConverter
-from relaxc.training.state.state import OWN, State
+from relaxc.training.state.state import State
 
 HOSTS = "hosts"
 """The key of the host of each rank, if the hosts were the workers."""
 STATE_DICT = "pass the result of relaxed.state_dict()"
 
-FORMAT = 3
-RUNG = "rung"
-"""The key of the plan's position in the ladder, if the run chooses its plan."""
+FORMAT = 4
 INCOMPLETE = "incomplete"
 """The only key of a state that was saved while the members of a run changed."""
 USE_OPTIMIZER = "with a membership, load the model and the optimizer before attach"
@@ -219,8 +216,6 @@ def _read(saved: SavedState, scheduled: ScheduledPlan, connection: Connection) -
     values: dict[str, Any] = {entry.key: _value(saved, entry, scheduled) for entry in own if entry.elements}
     for group in connection.programs.lockstep_groups:
         values |= saved_scalars(saved, group, scheduled)
-    for result in connection.programs.result_buckets:
-        values |= _own_weights(saved, result)
     for back in range(saved.state["delayed"]):
         key = f"delayed/{back}/scales"
         values[key] = saved.of_any_rank(key, len(connection.sources))
@@ -234,14 +229,6 @@ def _refuse_unknown_keys(saved: SavedState, own: Sequence[Entry], connection: Co
     for key in map(Key.parse, saved.state):
         if key.kind in {*KINDS, "control"} and key.stem not in known and not key.stem.startswith(control):
             raise another_plan(f"{key}, which this plan does not use")
-
-
-def _own_weights(saved: SavedState, result: BucketResult) -> dict[str, torch.Tensor]:
-    """Return the saved own weights of a bucket. There are none if the result was not shown at the save."""
-    members = result.bucket.members
-    if not any(key.startswith(f"{OWN}{members[0].name}/") for key in saved.state):
-        return {}
-    return {OWN + p.name: saved.mean(OWN + p.name, p.elements, result.plan.is_lead).flatten() for p in members}
 
 
 def _value(saved: SavedState, entry: Entry, scheduled: ScheduledPlan) -> torch.Tensor:

@@ -123,7 +123,6 @@ class Entry:
 
 def entries(connection: Connection) -> Iterator[Entry]:
     """Yield all entries of a worker. Their values are complete only while no exchange is in flight."""
-    in_model = {(r.bucket.number, r.plan.state): r.states_in_model() for r in connection.programs.result_buckets}
     for bound in connection.buckets:
         bucket = bound.bucket
         for buffer in bound.memory.named():
@@ -131,8 +130,6 @@ def entries(connection: Connection) -> Iterator[Entry]:
                 continue
             read: Callable[[int], torch.Tensor]
             read = buffer.flat.view if buffer.temporary is None else partial(_read, connection, bound, buffer.temporary)
-            if buffer.kind == "state" and (values := in_model.get((bound.number, buffer.name))):
-                read = values.__getitem__
             scale = connection.reducer.scale if bucket.holds_gradients and buffer.kind in RESIDUAL_KINDS else 1.0
             yield from (Entry(buffer, bucket, parameter, scale, read) for parameter in bucket.members)
 
@@ -183,7 +180,7 @@ def _read(connection: Connection, bucket: BoundBucket, temporary: Version, param
 def replicated_values(scheduled: ScheduledPlan, connection: Connection) -> dict[str, torch.Tensor]:
     """Return the weights and states that the plan keeps equal on all workers, by their names in messages.
 
-    The tensors share the memory that holds the values now. While the result is shown, a state may be in the model.
+    The tensors share the memory that holds the values now.
     """
     bodies, parameters = scheduled.manifest.bodies, scheduled.parameters
     weights = zip(parameters.parameters, parameters.local, scheduled.schedule.bodies, strict=True)

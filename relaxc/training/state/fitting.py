@@ -1,62 +1,23 @@
-"""Adapts a `State` to a connection with another plan or with other workers, before that connection starts."""
+"""Adapts a `State` to a connection with other workers, before that connection starts."""
 
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 import torch
 
 from relaxc.manifest import BodyPlan
-from relaxc.training.attach_results import Connection, ScheduledPlan
-from relaxc.training.execution.lockstep_group import LockstepGroup, flatten, take_snapshot
+from relaxc.training.attach_results import Connection
+from relaxc.training.execution.lockstep_group import flatten, take_snapshot
 from relaxc.training.execution.plan_programs import PlanPrograms
-from relaxc.training.state.counters import control_prefix, stopped_counters, with_prefix
+from relaxc.training.state.counters import control_prefix, with_prefix
 from relaxc.training.state.entries import RESIDUAL_KINDS, entries
-from relaxc.training.state.state import CONTROL, NUMBER, UNSENT_GRADIENT, UNSENT_UPDATE, WEIGHT, State
+from relaxc.training.state.state import CONTROL, State
 
 
-def fit_state(state: State, scheduled: ScheduledPlan, connection: Connection) -> State:
+def fit_state(state: State, connection: Connection) -> State:
     """Return `state` with the keys and sizes of a connection that has not started."""
-    if not state.plan:
-        return _fit_to_plan(state, scheduled, connection)
-    assert state.plan == scheduled.manifest.hash
     return with_all_counters(_fit_to_owners(state, connection), connection.programs)
-
-
-def _fit_to_plan(state: State, scheduled: ScheduledPlan, connection: Connection) -> State:
-    """Turn the unsent values of a finished plan into residuals, and keep the states that both plans have.
-
-    Without a residual, an unsent update is added to the own weights, and an unsent gradient stays in the state.
-    """
-    finished = state.values
-    values: dict[str, Any] = {}
-    for entry in entries(connection):
-        unsent = (UNSENT_GRADIENT if entry.bucket.holds_gradients else UNSENT_UPDATE) + entry.parameter.name
-        if entry.buffer.kind == "residual" and entry.elements and unsent in finished:
-            values[entry.key] = finished.pop(unsent)
-        elif entry.key in finished:
-            values[entry.key] = finished[entry.key]
-    for name, weights in state.below(WEIGHT).items():
-        assert scheduled.bodies_by_name[name].replication != "replicated", "the caller must average the own weights"
-        update = finished.get(UNSENT_UPDATE + name)
-        values[WEIGHT + name] = weights if update is None else weights + update
-    values |= {key: value for key, value in finished.items() if key.startswith(UNSENT_GRADIENT)}
-    values |= stopped_counters(connection.programs)
-    scalars = state.where(lambda key: key.kind == "number")
-    for group in connection.programs.lockstep_groups:
-        values |= with_prefix(group, _scalars_for(group, scalars))
-    return State.of(scheduled, values)
-
-
-def _scalars_for(group: LockstepGroup, finished: State) -> dict[str, float]:
-    """Return the host scalars that a finished plan had for a parameter of `group`, or else for any parameter."""
-    members = [p.name for bucket in group.buckets for p in bucket.members]
-    scalars = {}
-    for name in group.scalars:
-        if by_parameter := finished.below(f"{NUMBER}{name}/"):
-            scalars[NUMBER + name] = next(by_parameter[p] for p in (*members, *by_parameter) if p in by_parameter)
-    return scalars
 
 
 def _fit_to_owners(state: State, connection: Connection) -> State:

@@ -4,11 +4,7 @@ Residuals are stored without the loss scale. A key has one of the forms in entri
 
     control/NAME/KEY        a host scalar or counter of the lockstep group whose first parameter is NAME
     delayed/B/scales        each parameter's loss scale in delayed exchange B (0 is the newest), or 0 without a mean
-    own/weight/NAME         this worker's own weights, while the model holds the result
-    weight/NAME             this worker's own weights, which the model itself holds
-    unsent/gradient/NAME    gradients that a finished plan has not applied
-    unsent/update/NAME      updates that a finished plan has not sent
-    number/KEY/NAME         a host scalar that a finished plan had for parameter NAME
+    weight/NAME             the weights, if they differ between the workers
 
 The host scalars and counters belong to the last complete iteration. An iteration that has started, but not stepped, is
 not part of the state: it starts again. taking.py makes a state, fitting.py adapts it, and loading.py puts it to use.
@@ -18,31 +14,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from enum import Enum, auto
-from typing import Any, NamedTuple
+from typing import Any
 
 from relaxc.manifest import BodyPlan
 from relaxc.training.attach_results import ScheduledPlan
 from relaxc.training.state.entries import Key
 
 CONTROL = "control/"
-OWN = "own/weight/"
 WEIGHT = "weight/"
-UNSENT_GRADIENT = "unsent/gradient/"
-UNSENT_UPDATE = "unsent/update/"
-NUMBER = "number/"
-COUNTER_KINDS = frozenset({"control", "delayed", "number"})
-
-
-class InFlight(Enum):
-    """What `Worker.take` does with the exchanges in flight."""
-
-    KEEP = auto()
-    """Wait for their results, which become part of the state. The plan can go on, and one worker may take it alone."""
-    FINISH = auto()
-    """Apply their results. Another plan can continue from the state. All workers must take it in the same step."""
-    DROP = auto()
-    """Give them up, and undo the start of their rounds if possible. The same plan can go on with other workers."""
+COUNTER_KINDS = frozenset({"control", "delayed"})
 
 
 @dataclass(frozen=True)
@@ -50,7 +30,7 @@ class State:
     """The values that a plan keeps from one iteration to the next. Tensors are flat, in memory order."""
 
     plan: str
-    """The hash of the plan that the values belong to. It is empty if that plan has finished its exchanges."""
+    """The hash of the plan that the values belong to."""
     shared: Mapping[str, Any] = field(default_factory=dict)
     """The values that are equal on all workers: counters, an outer momentum, and means in flight."""
     private: Mapping[str, Any] = field(default_factory=dict)
@@ -58,13 +38,13 @@ class State:
     passes: int = 0
     """How many backward passes have exchanged gradients."""
     owned_from: Mapping[str, int] = field(default_factory=dict)
-    """After DROP, the position in its parameter of each residual that this worker keeps as an owner."""
+    """After `take_dropped`, the position in its parameter of each residual that this worker keeps as an owner."""
     has_lost_a_round: bool = False
-    """Whether DROP has left states that differ between the workers. For example, ranks 0 and 1 start a round by adding
-    their own updates, 3 and 5, to a state. The round's result would replace both by the mean, 4, but it never arrives.
-    So one worker must take over the whole state of the other."""
+    """Whether `take_dropped` has left states that differ between the workers. For example, ranks 0 and 1 start a round
+    by adding their own updates, 3 and 5, to a state. The round's result would replace both by the mean, 4, but it never
+    arrives. So one worker must take over the whole state of the other."""
     is_outvoted: bool = False
-    """After DROP, whether this worker has found that its values differ from the values of the majority."""
+    """After `take_dropped`, whether this worker has found that its values differ from the values of the majority."""
 
     @classmethod
     def of(cls, scheduled: ScheduledPlan, values: Mapping[str, Any], passes: int = 0) -> State:
@@ -103,15 +83,6 @@ def _is_shared(key: Key, bodies: Mapping[str, BodyPlan]) -> bool:
     return key.kind in COUNTER_KINDS
 
 
-class UnconfirmedLoad(NamedTuple):
-    """A checkpoint that this worker may have loaded alone. Its progress counts only if all workers have loaded it."""
-
-    have_all_loaded: Callable[[], bool]
-    shift: int
-    """The iterations of the checkpoint, minus the iterations of this worker."""
-    asked: dict[int, int]
-
-
 @dataclass
 class Progress:
     """How far a worker has come in the run. Unlike a `State`, it doesn't depend on the plan."""
@@ -120,8 +91,3 @@ class Progress:
     """The iterations that the run has completed. Each ends with the step of the last optimizer."""
     asked: dict[int, int] = field(default_factory=dict)
     """By period, the iteration in which `AttachedPlan.every` last returned True."""
-    open_steps: int = 0
-    """The steps of other optimizers since the step of the last optimizer, which may pause for a long time."""
-    heterogeneity: float | None = None
-    """How much the workers' data differ, if a run that chooses its plan has measured it."""
-    unconfirmed_load: UnconfirmedLoad | None = None

@@ -1,4 +1,4 @@
-"""The `with` blocks of an `AttachedPlan` that change the phase of the loop: swap(), consensus() and join()."""
+"""The `with` blocks of an `AttachedPlan` that change the phase of the loop: consensus() and join()."""
 
 from __future__ import annotations
 
@@ -8,67 +8,53 @@ from operator import itemgetter
 
 from relaxc.errors import ExchangeError
 from relaxc.log import logger
+from relaxc.training.comm.deadlock import LoopEvent
 from relaxc.training.runner.consensus import Tensors
 from relaxc.training.runner.join import UnevenInputs
-from relaxc.training.runner.plan_runner import PlanRunner
 from relaxc.training.worker.guard import guarded
 from relaxc.training.worker.hooks import register_module_hooks
 from relaxc.training.worker.model_calls import begin_pass
-from relaxc.training.worker.phase import PAUSED, Phase
+from relaxc.training.worker.phase import Phase
+from relaxc.training.worker.resume import restart_if_loaded
 from relaxc.training.worker.worker import Worker
 
 
 @contextmanager
-def swap(worker: Worker) -> Iterator[None]:
-    """See AttachedPlan.swap."""
-    was_paused = worker.phase in PAUSED
-    if not was_paused:
-        worker.finish_skipped_step()
-        worker.complete()
-    worker.training.drop_gathered_weights()
-    try:
-        with worker.within(worker.phase if was_paused else Phase.SWAPPED):
-            yield
-    finally:
-        worker.training.drop_gathered_weights()
-        if not was_paused:
-            worker.runner.programs.accept_weights()
-
-
-@contextmanager
 def consensus(worker: Worker) -> Iterator[None]:
-    """See AttachedPlan.consensus. The caller is within `swap`."""
-    runner = worker.runner
+    """See AttachedPlan.consensus."""
     if worker.phase is Phase.CONSENSUS:
         yield
-    elif (call := runner.consensus.collective_call()) is None:
-        with worker.within(Phase.CONSENSUS), runner.consensus.replaced({}):
+        return
+    runner = worker.runner
+    worker.finish_skipped_step()
+    worker.training.drop_gathered_weights()
+    call = runner.consensus.collective_call()
+    try:
+        means = {} if call is None else _average_replicas(worker, call)
+        with worker.within(Phase.CONSENSUS), runner.consensus.replaced(means):
             yield
-    else:
-        if worker.paced is not None:
-            worker.paced.refuse_collective(call)
-        try:
-            with (
-                worker.own_weights(keep_replicated=True),
-                worker.within(Phase.CONSENSUS),
-                runner.consensus.replaced(_average_replicas(runner, call)),
-            ):
-                yield
-        finally:
-            runner.programs.resume_async()
+    finally:
+        runner.programs.resume_async()
+        runner.programs.accept_weights()
+        worker.training.drop_gathered_weights()
 
 
-def _average_replicas(runner: PlanRunner, call: str) -> Tensors:
+def _average_replicas(worker: Worker, call: str) -> Tensors:
     """Return the average of the replicas, after all asynchronous exchanges have completed. Collective."""
+    runner = worker.runner
     if runner.join:
         raise ExchangeError(
             "RX0617",
             "consensus() within join(): workers that have run out of batches can't take part",
             "evaluate after the loop, or before join()",
         )
+    restart_if_loaded(worker)
+    runner.connection.failures.loop.enter_call(call)
+    runner.programs.end_interrupted_steps()
     means = None
     if not runner.is_void:
         with runner.collective(call):
+            runner.programs.complete()
             runner.programs.quiesce()
             means = runner.consensus.average(runner.connection.remaining_groups)
     runner.connection.failures.share_void_step()
@@ -104,7 +90,6 @@ def join(worker: Worker) -> Iterator[None]:
 
 def _enter_join(worker: Worker) -> UnevenInputs:
     runner = worker.runner
-    worker.has_uneven_loops = True
     begin_pass(worker)  # a worker without a batch runs no forward
     runner.checks.replicas.finish()
     inputs = UnevenInputs(
@@ -119,7 +104,6 @@ def _leave_join(worker: Worker, inputs: UnevenInputs) -> None:
         worker.finish_skipped_step()
         with worker.within(Phase.SHADOWING):
             inputs.leave()
-        worker.runner.writes.accept()  # the plan itself has replaced weights
         _take_longest_progress(worker)
 
 
@@ -128,3 +112,4 @@ def _take_longest_progress(worker: Worker) -> None:
     progress = worker.progress
     by_worker = worker.runner.connection.remaining_groups.gather([progress.iterations, progress.asked])
     progress.iterations, progress.asked = max(by_worker, key=itemgetter(0))
+    worker.runner.connection.failures.loop.reach(progress.iterations, LoopEvent.NONE)

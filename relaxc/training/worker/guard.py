@@ -7,10 +7,7 @@ unless the worker has an `on_give_up`. Once the plan is given up, the hooks do n
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
-
-import torch
 
 from relaxc.errors import ExchangeError
 from relaxc.training.runner.misuse import Closure
@@ -94,11 +91,5 @@ def give_up(worker: Worker, error: Exception | str) -> None:
     runner.abort()
     for number in range(len(worker.training.optimizers)):
         runner.passes.unhide(number)
-    with torch.no_grad(), suppress(Exception):  # The error may recur in a kernel. The weights then stay as they are.
-        runner.programs.end_interrupted_steps()
-    for programs in runner.programs.per_optimizer:
-        with torch.no_grad(), suppress(Exception):
-            programs.result.hide(keep_leads=True)
-        programs.result.forget()
     if worker.on_give_up is not None:
         worker.on_give_up(cause_of_failure(worker))

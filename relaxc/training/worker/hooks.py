@@ -21,21 +21,18 @@ from torch.amp.grad_scaler import OptState
 from torch.optim import Optimizer
 
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.kinds import Stage
 from relaxc.training.attach_results import CheckedModel
-from relaxc.training.execution.plan_programs import PlanPrograms
 from relaxc.training.model.callbacks import unfrozen, weak_call
 from relaxc.training.model.parameters import KeepAlive, register, unregister
 from relaxc.training.model.step_watchers import closure_of, watch_steps
 from relaxc.training.model.training_objects import inner_optimizers, parameters_of
 from relaxc.training.remedies import begin_again, change_the_optimizer
 from relaxc.training.runner.misuse import refuse_step_in_backward
-from relaxc.training.runner.repeated_batches import RepeatedBatches
 from relaxc.training.state.in_optimizer import StateDictHook, slot_of, state_dict_hook_of
 from relaxc.training.worker import model_calls
 from relaxc.training.worker.guard import guarded, guarded_step, survives
-from relaxc.training.worker.phase import AWAITING_STEP
-from relaxc.training.worker.resume import confirm_load, ignore_load_within_step, make_entry, restart_if_loaded
+from relaxc.training.worker.phase import Phase
+from relaxc.training.worker.resume import make_entry, restart_if_loaded
 from relaxc.training.worker.worker import Worker
 
 FUSED_UNSCALING = "_step_supports_amp_scaling"
@@ -228,7 +225,8 @@ class StepHooks:
         self._step = _frame_of_step()
         self._inner_steps = 0
         closure = closure_of(args, kwargs)
-        guarded(ignore_load_within_step, worker)
+        if closure is None:  # A closure has a forward pass, which restarts the plan.
+            restart_if_loaded(worker, follows_pass=worker.phase is Phase.TRAINING)
         replaced = guarded_step(worker, self._number, closure)
         if replaced is None:
             return None
@@ -317,8 +315,8 @@ def _guarded_event(event: Callable[..., Any], worker: Worker) -> Callable[..., A
     return _weak_event(partial(guarded, event), worker)
 
 
-def _guarded_hook(event: Callable[..., None], worker: Worker) -> ModuleHook:
-    return ModuleHook(model_calls.outside_of_graph, event, worker)
+def _guarded_hook(event: Callable[..., None], worker: Worker, *arguments: Any) -> ModuleHook:
+    return ModuleHook(model_calls.outside_of_graph, event, worker, *arguments)
 
 
 def _set_reducer_callbacks(worker: Worker) -> None:
@@ -333,22 +331,16 @@ def _set_reducer_callbacks(worker: Worker) -> None:
 
 
 def _on_accumulate(worker: Worker, parameter: int) -> None:
-    worker.runner.attempt(worker.runner.pre_accumulate, parameter)
+    worker.runner.attempt(worker.runner.passes.pre_accumulate, parameter)
 
 
 def _on_backward(worker: Worker) -> None:
-    confirm_load(worker)
-    if worker.phase not in AWAITING_STEP:  # no hook has seen a forward
-        restart_if_loaded(worker, in_backward=True)
     worker.runner.attempt(worker.after_backward)
 
 
 def _on_scaler_skip(worker: Worker, number: int) -> None:
     """Handle a step that a GradScaler skips. Unlike a skip by the loop, it counts as a step of a delay."""
-    runner = worker.runner
-    runner.passes.stepped(number)
-    if runner.owed.added:
-        runner.connection.reducer.watch(True)  # the next pass must call `pre_accumulate`
+    worker.runner.passes.stepped(number)
     worker.skip_step(number)
 
 
@@ -370,22 +362,23 @@ def _register_model_hooks(worker: Worker) -> Iterator[Any]:
     checked = worker.runner.checked
     programs = worker.runner.programs
     model = checked.training.model
-    if programs or any(body.gradient is not None and body.gradient.is_remembered for body in checked.compiled.bodies):
-        load = _guarded_hook(model_calls.before_load, worker)
-        yield from (m.register_load_state_dict_pre_hook(load) for m in model.modules())  # type: ignore[no-untyped-call]
+    if not worker.options.is_chosen:
+        yield from _register_load_hooks(worker)
     if programs:
         read = _guarded_hook(model_calls.before_state_dict, worker)
         yield from (m.register_state_dict_pre_hook(read) for m in model.modules())  # type: ignore[no-untyped-call]
-    if programs.result_buckets:
-        yield model.register_forward_hook(_guarded_hook(model_calls.after_model, worker), always_call=True)
     if _follows_all_steps(worker):
         yield from register_module_hooks(worker)
-    if programs.result_buckets:
-        layer = next((m for m in model.modules() if m is not model and _owns_parameters(m)), model)
-        batches = RepeatedBatches(is_training=lambda: worker.phase in AWAITING_STEP)
-        yield layer.register_forward_pre_hook(ModuleHook(batches.pre_forward))
     yield model.register_forward_pre_hook(ModuleHook(model_calls.before_model, worker), prepend=True)
     yield from (_refuse_unfrozen(n, p, worker) for n, p in checked.parameters.frozen if p.is_floating_point())
+
+
+def _register_load_hooks(worker: Worker) -> Iterator[Any]:
+    """Register a hook for `load_state_dict` on each module that owns a trained parameter, and yield the handles."""
+    trained = set(map(id, worker.runner.checked.parameters.tensors))
+    for module in worker.training.model.modules():
+        if names := [name for name, p in module.named_parameters(recurse=False) if id(p) in trained]:
+            yield module.register_load_state_dict_pre_hook(_guarded_hook(model_calls.before_load, worker, names))  # type: ignore[no-untyped-call]
 
 
 def _register_step_hooks(worker: Worker) -> Iterator[Any]:
@@ -395,20 +388,12 @@ def _register_step_hooks(worker: Worker) -> Iterator[Any]:
     for hooks, optimizer in zip(step_hooks, training.optimizers, strict=True):
         yield optimizer.register_step_pre_hook(hooks.before)
         yield optimizer.register_step_post_hook(hooks.after)
-        if not _sends_within_step(worker.runner.programs):
-            _move_before_other_hooks(optimizer)
+        _move_before_other_hooks(optimizer)
     if training.scaler is not None:
         on_skip = _guarded_event(_on_scaler_skip, worker)
         sees_all_skips = _guarded_event(_must_see_skips, worker)
         yield from ScalerHooks(training.scaler, training.optimizers, on_skip, sees_all_skips).handles
-    has_delay = any(body.gradient is not None and body.gradient.delay for body in worker.runner.checked.compiled.bodies)
-    yield _refuse_other_optimizers(worker, step_hooks, bool(worker.runner.programs) or has_delay)
-
-
-def _sends_within_step(programs: PlanPrograms) -> bool:
-    """Whether a step may end by starting an exchange of the next iteration, after which no hook may edit weights."""
-    paths = (path for group in programs.lockstep_groups for path in group.program.paths)
-    return not programs.result_buckets and any(p.stage(Stage.START) and not p.stage(Stage.DEFERRED) for p in paths)
+    yield _refuse_other_optimizers(worker, step_hooks)
 
 
 def _move_before_other_hooks(optimizer: Optimizer) -> None:
@@ -427,11 +412,11 @@ def _owns_parameters(module: nn.Module) -> bool:
     return any(True for _ in module.parameters(recurse=False))
 
 
-def _refuse_other_optimizers(worker: Worker, step_hooks: Sequence[StepHooks], needs_step_hooks: bool) -> Any:
+def _refuse_other_optimizers(worker: Worker, step_hooks: Sequence[StepHooks]) -> Any:
     """Watch all steps, and raise RX0432 if an optimizer that was not passed to attach updates the model.
 
-    The plan's step hooks would not run for such an optimizer. A plan that needs no step hooks only refuses a step
-    during backward() (RX0475).
+    The plan's step hooks would not run for such an optimizer. A plan that only rounds gradients needs no such hooks,
+    and only refuses a step during backward() (RX0475).
     """
 
     def refuse(worker: Worker, optimizer: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
@@ -444,17 +429,19 @@ def _refuse_other_optimizers(worker: Worker, step_hooks: Sequence[StepHooks], ne
             if inner in checked.training.optimizers:
                 trained -= set(map(id, parameters_of(inner)))
         if trained.isdisjoint(map(id, parameters_of(optimizer))):
-            runner.passes.any_optimizer_stepped()  # the optimizer belongs to another model
+            runner.passes.expect_no_step()  # the optimizer belongs to another model
             runner.programs.allow_changes()
             return
         refuse_step_in_backward(optimizer)
-        if needs_step_hooks:
+        if not checked.compiled.only_rounds_gradients:
             raise ModelError(
                 "RX0432",
                 f"{type(optimizer).__name__} updates parameters for which the plan follows another optimizer",
                 change_the_optimizer(checked.training.model),
             )
         runner.passes.stepped(None)
+        if worker.options.is_chosen and worker.phase is Phase.TRAINING:
+            worker.end_iteration_of_other_optimizer()
 
     return watch_steps(_guarded_event(refuse, worker))
 

@@ -35,16 +35,13 @@ class RunMetrics:
     def __init__(self, first: PlanRunner) -> None:
         self._earlier: dict[str, float | int] = {}
         """The counters of the runners that have ended."""
-        self.skipped_iterations = 0
-        """The iterations that this worker has skipped in paced loops."""
-        self.warns_of_old_result = True
         self._intervals = Intervals(self.stats(first))
 
-    def carry_over(self, ended: PlanRunner, has_new_group: bool) -> None:
-        """Keep the counters that begin at 0 in the next runner. With a new group, the reducer keeps its iterations."""
+    def carry_over(self, ended: PlanRunner) -> None:
+        """Keep the counters that begin at 0 in the next runner. The reducer keeps its iterations."""
         stats = self.stats(ended)
         names = [*COUNTERS, "staleness"]
-        if ended.programs or not has_new_group:
+        if ended.programs:
             names.append("iterations")
         self._earlier = {name: stats[name] for name in names if name in stats}
 
@@ -56,7 +53,6 @@ class RunMetrics:
         stats = stats_of(scheduled, connection, runner.steps)
         stats["control_bytes"] = control.bytes_sent
         stats["control_seconds"] = control.exposed_seconds
-        stats["skipped"] = self.skipped_iterations
         stats["ddp_bytes"] = runner.steps * ddp_bytes(scheduled.parameters.parameters, connection.groups.workers)
         if scheduled.hosts.count > 1 or "host_bytes" in self._earlier:
             stats["host_bytes"] = host_bytes(stats, scheduled, connection)
@@ -77,21 +73,6 @@ class RunMetrics:
             metrics = self.of_interval(runner, LOG_READER)  # on all workers, since another one may become rank 0
             if is_first_process(runner.connection.groups.rank, runner.checked.parameters):
                 logger.info("%s", log_line(iterations, metrics))
-
-    def warn_of_old_result(self, runner: PlanRunner, steps: int) -> None:
-        """Warn once if the model holds a result that lacks a noticeable part of the run's `steps`."""
-        if not self.warns_of_old_result:
-            return
-        results = [programs.result for programs in runner.programs.per_optimizer if programs.result.is_due]
-        if missing := max((result.missing_steps(steps) for result in results), default=0):
-            self.warns_of_old_result = False
-            logger.warning(
-                "the model holds the weights of the spec's last exchange, which lack the last %d of %d steps. With "
-                "`relaxc run --up-to late_updates` or `--spec late_updates`, they lack at most 2 steps. Or shorten the "
-                "spec's period, or save the newest average within consensus()",
-                missing,
-                steps,
-            )
 
 
 def host_bytes(stats: dict[str, float | int], scheduled: ScheduledPlan, connection: Connection) -> int:
@@ -166,7 +147,6 @@ def metrics_of(
         "drift": drift,
         "staleness": _staleness(grown, scheduled),
         "members": members,
-        "skipped_share": _ratio(grown["skipped"], grown["steps"]) if grown["skipped"] else None,
     }
     return {name: value for name, value in metrics.items() if value is not None}
 
@@ -202,7 +182,6 @@ PHRASES = {
     "drift": "drift {drift:.2g}",
     "staleness": "staleness {staleness:.3g}",
     "members": "members {members}",
-    "skipped_share": "skipped {skipped_share:.0%} of the iterations",
 }
 
 

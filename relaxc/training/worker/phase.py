@@ -12,32 +12,22 @@ from relaxc.build import native
 
 
 class Phase(Enum):
-    """Where the training loop is. An ordinary loop goes through BETWEEN, FORWARD and TRAINING."""
+    """Where the training loop is. An ordinary loop goes through BETWEEN and TRAINING."""
 
     BETWEEN = auto()
     """The last optimizer has stepped, and no training forward has followed. Only now may the workers change."""
     OPEN = auto()
     """Within an iteration, but before its next training forward: for example, after the first of two optimizers."""
-    FORWARD = auto()
-    """Within a training forward of the whole model. The result is hidden, so the hooks of submodules do nothing."""
     TRAINING = auto()
     """A training forward has run, and no step has followed."""
-    EVALUATING = auto()
-    """Within the forward of an evaluation that has interrupted the phase TRAINING. The model holds the result."""
-    SWAPPED = auto()
-    """Within swap(), whose block may replace the weights."""
     CONSENSUS = auto()
     """Within consensus(), which has replaced the weights."""
     SHADOWING = auto()
     """At the end of join(): this worker has no batch left, and takes part in the exchanges of the others."""
 
 
-AWAITING_STEP = (Phase.FORWARD, Phase.TRAINING)
-"""The phases in which a training forward has begun, and no step has followed it."""
-LOOP_PHASES = (Phase.BETWEEN, Phase.OPEN, *AWAITING_STEP)
-"""The phases that events of the loop change. The other phases last until the end of a forward or a `with` block."""
-PAUSED = (Phase.SWAPPED, Phase.CONSENSUS)
-"""The phases in which other values have replaced the weights. No iteration of a program starts then."""
+LOOP_PHASES = (Phase.BETWEEN, Phase.OPEN, Phase.TRAINING)
+"""The phases that events of the loop change. The other phases last until the end of a `with` block."""
 
 
 class Sync(Enum):

@@ -7,9 +7,8 @@ from collections.abc import Callable
 
 import pytest
 import torch
-from torch import nn
-
 from relaxc.choice.heterogeneity import FEWEST_STEPS, MOST_STEPS, SKETCH_SIZE, Sketcher, has_sites, heterogeneity_of
+from torch import nn
 
 SIZES = (5, SKETCH_SIZE, 3000)
 Passes = Callable[[int, int], list[torch.Tensor]]

@@ -6,8 +6,8 @@ import itertools
 from typing import Any
 
 import pytest
-
 from relaxc.choice.habits import ScriptHabit
+
 from relaxc.choice.policy import STEPS_BEFORE_RETRY, STEPS_BEFORE_RETURN, Policy
 from relaxc.choice.times import SAMPLES, TypicalStep
 from relaxc.planner.inquiry import Candidate, Predictions

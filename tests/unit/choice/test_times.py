@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 import torch
+from relaxc.choice.habits import ScriptHabit
 
 from relaxc.choice import pacing
-from relaxc.choice.habits import ScriptHabit
 from relaxc.choice.reports import StepReport, merge
 from relaxc.choice.search import Search
 from relaxc.choice.times import SAMPLES, StepSample, TypicalStep, merge_samples, typical_step

@@ -15,13 +15,13 @@ import torch.distributed as dist
 from choosing import SLOW, count, in_order, reach, rungs_of, with_two_replicas
 from efficiencies import SITES
 from pool import Pool
+from relaxc.choice.heterogeneity import MOST_STEPS
 from simulated_link import Link, only, simulated_link
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
 import relaxc
 from relaxc.choice.account import describe
-from relaxc.choice.heterogeneity import MOST_STEPS
 from relaxc.choice.search import Search
 from relaxc.planner import measurements
 

@@ -16,11 +16,11 @@ import torch.distributed as dist
 from chosen_plans import Run
 from log_lines import warned
 from pool import Pool
+from relaxc.choice.switching import leave_plan
 from torch.utils.checkpoint import checkpoint
 from waiting import until
 
 from relaxc.choice.fallback import Fallback
-from relaxc.choice.switching import leave_plan
 from relaxc.errors import WorkerLost
 from relaxc.training.model.parameters import worker_of
 from relaxc.training.worker.guard import cause_of_failure

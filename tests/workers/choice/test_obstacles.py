@@ -15,13 +15,13 @@ import torch
 import torch.distributed as dist
 from choosing import SLOW, SLOW_LINK, count, in_order, rung_of, rungs_of, train
 from pool import Pool
+from relaxc.choice.habits import ScriptHabit
 from simulated_link import only, simulated_link
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
 import relaxc
 from relaxc.choice import search
-from relaxc.choice.habits import ScriptHabit
 
 
 class WithSparseGradients(nn.Module):

@@ -14,13 +14,13 @@ import torch
 from chosen_plans import Run
 from log_lines import warned
 from pool import Pool
+from relaxc.choice.switching import BrokenSwitchError, leave_plan, switch_plan
+from relaxc.training.setup.next_plan import SwitchError
 from torch import nn
 from waiting import until
 
 from relaxc.choice.suitability import prepare_plan
-from relaxc.choice.switching import BrokenSwitchError, leave_plan, switch_plan
 from relaxc.errors import RelaxError
-from relaxc.training.setup.next_plan import SwitchError
 
 SLOW = pytest.mark.slow
 UPDATES = "relax with late_updates { boost = 1 }"

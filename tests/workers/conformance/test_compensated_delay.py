@@ -62,7 +62,7 @@ def full_loop(rank: int, workers: int, delay: int) -> None:
         nn.utils.clip_grad_norm_(model.parameters(), CLIP)
         scaler.step(optimizer)
         scaler.update()
-        loops.close(loops.own_weights(model), wanted, 1e-4)
+        loops.close(loops.weights(model), wanted, 1e-4)
     assert scaler.get_scale() == 32.0
     result = loops.weights(model)
     with relaxed.consensus():

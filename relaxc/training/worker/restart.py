@@ -1,0 +1,41 @@
+"""Lets all workers restart a plan together, after a load or with a new optimizer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from relaxc.training.model.parameters import gather_over_replica
+from relaxc.training.runner.plan_runner import PlanRunner
+
+RESTART_TAG = 17
+"""No other message of the group `control` has this tag."""
+
+
+def gather_for_restart(runner: PlanRunner, call: str, value: Any) -> list[Any]:
+    """Wait until all workers are about to restart, and return the `value` of each process. Collective.
+
+    `call` names the cause of the restart in errors. No asynchronous round starts until the plan has restarted.
+
+    Raises ExchangeError (RX0603) if another worker trains on instead.
+    """
+    of_replica = gather_over_replica(value, runner.checked.parameters)
+    runner.connection.failures.loop.enter_call(call)
+    with runner.collective(call):
+        runner.programs.quiesce(applies_arrivals=False)
+        groups = runner.connection.remaining_groups
+        # These messages have their own tag. Gloo would pair a collective call with another call of a worker that
+        # trains on, and abort the process.
+        messages = groups.start_gather(torch.zeros(groups.workers, 1, device="cpu"), RESTART_TAG)
+        while messages:
+            groups.collective(messages.pop, sent=0)
+        return [each for values in groups.gather(of_replica) for each in values]
+
+
+def average_weights(runner: PlanRunner, call: str) -> None:
+    """Give all workers the average of their weights, after `gather_for_restart`. Collective."""
+    runner.checked.training.drop_gathered_weights()
+    with runner.collective(call):
+        runner.programs.end_interrupted_steps()
+        runner.consensus.average_weights(runner.connection.remaining_groups)
