@@ -14,8 +14,8 @@ from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "fine_tune.py"
 LINE = re.compile(r"step (\d+): ([\d.]+) s, peak memory ([\d.]+) GB(?:, held-out loss (\S+))?")
-COMPUTING = re.compile(r"relaxc: iteration \d+: a step computes for ([\d.]+) (m?s)")
-SWITCH = re.compile(r"relaxc: the run (?:switches|goes back) to (\w+)")
+COMPUTING = re.compile(r"relaxc: step \d+: a step computes for ([\d.]+) (m?s)")
+SWITCH = re.compile(r"relaxc: .*the run (?:switches|goes back) to (\w+)")
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "TOKENIZERS_PARALLELISM": "false",

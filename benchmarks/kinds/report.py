@@ -15,8 +15,8 @@ from benchmarks.kinds.tasks import TASKS, Task
 from benchmarks.kinds.training import Run
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
-from relaxc import pipeline
 from relaxc.planner.measurements import WORKERS, measured
+from relaxc.planner.ranking import manifest_of
 from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
 
 NOT_MEASURED = "This has not been measured yet."
@@ -31,8 +31,7 @@ def plans() -> str:
     """Return the table of the default plans and the recommended specs, with the efficiencies that the library ships."""
 
     def row(spec: str, change: str) -> list[object]:
-        manifest = pipeline.manifest_of(pipeline.read_spec(spec), {}, "plan")
-        memory = bytes_per_parameter(manifest, gpt2_parameters(), WORKERS)[-1]
+        memory = bytes_per_parameter(manifest_of(spec), gpt2_parameters(), WORKERS)[-1]
         name = f"`{spec}` (default)" if spec in DEFAULT else f"`--spec {spec}`"
         figures = [measured(spec, by_site) or "not measured" for by_site in (False, True)]
         return [name, change, f"{100 * share_of_bytes(spec):.2g} %", *figures, f"{memory:.1f}"]

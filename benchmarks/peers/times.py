@@ -24,8 +24,8 @@ from benchmarks.steps.timing import Cluster, on_cluster
 from benchmarks.support.accelerator import Accelerated, Layers, gpt2_layers
 from benchmarks.support.results import Row
 from benchmarks.support.timing import rounded
-from relaxc import pipeline
-from relaxc.planner.inquiry import period_of
+from relaxc.planner.predict.programs import periods
+from relaxc.planner.ranking import manifest_of
 
 SLOW_MBIT = 100
 """On such a link an exchange of the whole model takes up to a minute, in which the workers only wait."""
@@ -116,7 +116,7 @@ def time_spec(spec: str, cluster: Cluster, layers: Layers, scale: int) -> float:
     def on_worker() -> Row:
         torch.manual_seed(0)
         step = timing.make_step(timing.Method(spec, traced=False), Accelerated(layers, cluster.seconds), scale)
-        period = period_of(pipeline.manifest_of(pipeline.read_spec(spec), {}, "plan"), cluster.hosts)
+        period = math.lcm(*(each for program in manifest_of(spec).programs for each in periods(program, cluster.hosts)))
         return {"step": timing.mean_seconds(step, period + 2, period * math.ceil(LEAST_STEPS / period))}
 
     timing.prepare({spec: timing.Method(spec)}, scale)

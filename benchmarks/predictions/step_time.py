@@ -1,6 +1,6 @@
 """Compares predicted with measured steps of six specs, on two hosts that train a transformer with one core each.
 
-Each step is predicted as `relaxc run` predicts it: from the shapes of the parameters, the measured step without an
+Each step is predicted as `relaxc tune` predicts it: from the shapes of the parameters, the measured step without an
 exchange, and the rate and the delay of the link.
 """
 
@@ -17,9 +17,9 @@ from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import medians, rounded
 from benchmarks.support.training import NO_EXCHANGE, training_step
 from benchmarks.support.workers import on_workers
-from relaxc.planner.ranking import Target, manifest_of, predict_plan
 from relaxc.planner.network_text import parse_network
 from relaxc.planner.profile.profile import estimated_profile
+from relaxc.planner.ranking import Target, manifest_of, predict_plan
 from relaxc.tools.simulate.transformer import CharTransformer, Size
 from relaxc.training.model.parameters import read_parameters
 

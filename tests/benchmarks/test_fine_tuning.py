@@ -87,8 +87,8 @@ def test_the_choice_is_read_from_a_log_as_the_readme_shows_it() -> None:
 def test_a_plan_counts_from_the_start_of_its_trial() -> None:
     def switch(step: int, computing: str, spec: str) -> str:
         return (
-            f"step {step}: 1.0 s, peak memory 1.0 GB\nrelaxc: iteration {step}: a step computes for {computing}\n"
-            f"relaxc: the run switches to {spec} for a trial\n"
+            f"step {step}: 1.0 s, peak memory 1.0 GB\nrelaxc: step {step}: a step computes for {computing} and "
+            f"waits for 3 s, so the run switches to {spec} for a trial\n"
         )
 
     log = switch(3, "2 s", "three_bits") + switch(9, "500 ms", "late_updates")
