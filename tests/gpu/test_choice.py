@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from pool import Pool
 from pretended_hosts import on_host
-from simulated_link import Link, only, simulated_link
+from simulated_link import Link, simulated_link
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
@@ -68,11 +68,11 @@ class Training:
             if len(self._events) > LEAD:
                 self._events.popleft().synchronize()
 
-    def train_until_kept(self, link: Link, rung: str) -> None:
-        """Train until the run has tried and kept this rung. The times are invented, so the steps for this are limited."""
+    def train_until_kept(self, link: Link, plan: str) -> None:
+        """Train until the run has tried and kept this plan. The times are invented, so the steps for this are limited."""
         for _ in range(100):
             self.train()
-            if link.rung == rung and the_chooser()._policy.trial is None:
+            if link.plan == plan and the_chooser()._policy.trial is None:
                 return
         raise AssertionError(link.lines)
 
@@ -98,11 +98,11 @@ def fsdp(module: nn.Module, device: torch.device, is_torch: bool = False) -> nn.
 # --- before a switch
 
 
-def run_ahead(_rank: int, _workers: int, wrap: Callable, wait: float, up_to: str | None) -> None:
+def run_ahead(_rank: int, _workers: int, wrap: Callable, wait: float) -> None:
     device, waits = gpu.use_nccl(), []
     endless_build = SimpleNamespace(is_ready=False, error="", dtypes={"f32"})
     builds = patch.object(search, "PlanBuild", return_value=endless_build)
-    with simulated_link("ab", wait, up_to, measures_data=True) as link, builds:
+    with simulated_link("ab", wait), builds as build:
         tensors = []
         for is_torch in (True, False):
             training = Training(wrap(loops.mlp(), device, is_torch), device)
@@ -115,21 +115,15 @@ def run_ahead(_rank: int, _workers: int, wrap: Callable, wait: float, up_to: str
                 training.launch(8)
                 assert not torch.cuda.current_stream().query()
             tensors.append(training.tensors())
-        assert dist.get_rank() or bool(link.questions) == (wait == SLOW)
-        assert (link.account().heterogeneity is not None) == (wait == SLOW and up_to == "fastest")
+        assert build.called == (wait == SLOW)
     loops.same(*tensors)
 
 
 @gpu.only_stand_in
-@pytest.mark.parametrize(
-    ("wrap", "wait", "up_to"),
-    [(ddp, FAST, "fastest"), (ddp, SLOW, None), (ddp, SLOW, "fastest"), (fsdp, SLOW, "fastest")],
-)
-def test_before_a_switch_the_host_runs_ahead_and_has_the_bits_of_torch(
-    pool: Pool, wrap: Callable, wait: float, up_to: str | None
-) -> None:
-    """On the slow link the run asks the planner, traces the model, compares the gradients and waits for its build."""
-    pool.run(run_ahead, 2, wrap, wait, up_to)
+@pytest.mark.parametrize(("wrap", "wait"), [(ddp, FAST), (ddp, SLOW), (fsdp, SLOW)])
+def test_before_a_switch_the_host_runs_ahead_and_has_the_bits_of_torch(pool: Pool, wrap: Callable, wait: float) -> None:
+    """On the slow link the run picks a plan, and waits for its build."""
+    pool.run(run_ahead, 2, wrap, wait)
     if wrap is fsdp:
         pool.close()
 
@@ -173,7 +167,7 @@ def time_steps_of_plan(rank: int, _workers: int) -> list[StepSample]:
                 hold.enter_context(gpu.held_back())
                 training.launch()
         torch.cuda.synchronize()
-        samples = training.model._watched._advisor.watch.samples()
+        samples = training.model._watched._observer.watch.samples()
         training.model.detach()
     return samples[-3:]
 
@@ -227,7 +221,7 @@ def there_and_back(training: Training, link: Link, name: str) -> str:
 
 def hand_over(_rank: int, _workers: int, wrap: Callable, hosts: str, name: str) -> tuple[str, list[torch.Tensor]]:
     device = gpu.use_nccl()
-    with simulated_link(hosts, FAST, "fastest", wanted=only(name)) as link:
+    with simulated_link(hosts, FAST, plans=[name]) as link:
         training = Training(wrap(loops.mlp(), device), device)
         used = there_and_back(training, link, name)
         if wrap is ddp:  # It goes on as a new DDP with these weights and moments would.
@@ -244,9 +238,8 @@ def hand_over(_rank: int, _workers: int, wrap: Callable, hosts: str, name: str) 
     ("wrap", "hosts", "name", "used"),
     [
         (ddp, "ab", "four_bits", "nccl"),
-        (ddp, "ab", "late_updates", "gloo"),
+        (ddp, "ab", "three_bits", "nccl"),
         (fsdp, "aabb", "four_bits", "gloo"),
-        (fsdp, "aabb", "late_updates", "gloo"),
     ],
 )
 def test_the_run_hands_over_and_goes_back_with_equal_replicas(
@@ -265,7 +258,7 @@ def switch_with_real_build(rank: int, _workers: int, fails: bool) -> tuple[list[
     device = gpu.use_nccl()
     error = RuntimeError("NCCL error: out of memory")
     failure = patch.object(transport, "_make_group", side_effect=error) if fails and rank == 1 else nullcontext()
-    with simulated_link("ab", SLOW, wanted=only("four_bits")) as link, patch.object(search, "PlanBuild", PlanBuild):
+    with simulated_link("ab", SLOW) as link, patch.object(search, "PlanBuild", PlanBuild):
         training = Training(ddp(loops.mlp(), device), device)
         with failure:
             until(lambda: training.train() or training.model.is_attached or the_chooser()._policy._ruled_out)
@@ -295,10 +288,10 @@ def memory_in_turn(_rank: int, _workers: int) -> list[int]:
     """Return the allocated bytes under DDP, under `four_bits`, and under DDP again."""
     device, allocated = gpu.use_nccl(), []
     module = nn.Sequential(nn.Linear(6, WIDTH), nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, 3))
-    with simulated_link("ab", FAST, wanted=only("four_bits")) as link:
+    with simulated_link("ab", FAST) as link:
         training = Training(ddp(module, device), device)
-        for link.wait, rung in ((FAST, "allreduce"), (SLOW, "four_bits"), (FAST, "allreduce")):
-            training.train_until_kept(link, rung)
+        for link.wait, plan in ((FAST, "allreduce"), (SLOW, "four_bits"), (FAST, "allreduce")):
+            training.train_until_kept(link, plan)
             training.train(2)
             training.optimizer.zero_grad()
             torch.cuda.synchronize()

@@ -112,7 +112,7 @@ def test_without_a_spec_the_advice_has_the_likely_plan_and_the_memory_of_all_mod
 
 def test_only_one_shard_logs() -> None:
     log = run("--spec dpsgd", "plain", "until_metrics")["until_metrics"]["log"]
-    lines = ("attached dpsgd", FROM_FX, "the workers have different weights", "iteration 100: waited")
+    lines = ("attached dpsgd", FROM_FX, "the workers have different weights", "step 100: waited")
     assert [log.count(line) for line in lines] == [1] * len(lines), log
 
 
@@ -147,7 +147,7 @@ def test_evaluations_and_checkpoints_see_one_model_and_a_load_is_the_truth(spec:
 def test_without_a_spec_all_shards_switch_to_one_plan_on_a_slow_link(options: str, case: str) -> None:
     found = run(options, "plain", case, network="10Mbps")[case]
     assert "the run switches to" in found["log"] and "no effect" not in found["log"], found["log"]
-    assert all(rungs == found["rungs"][0] for rungs in found["rungs"]) and len(set(found["bits"])) == 1
+    assert all(plans == found["plans"][0] for plans in found["plans"]) and len(set(found["bits"])) == 1
     assert found["losses"][-1] < found["losses"][0]
 
 

@@ -38,9 +38,12 @@ def test_a_run_that_never_switches_has_the_bits_of_torch_without_a_compiler(
 
 
 @pytest.mark.slow
-def test_a_run_ends_with_its_account_and_writes_it_into_the_report(tmp_path: Path) -> None:
+def test_a_run_ends_with_its_account_and_writes_it_into_the_report(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CXX", "false")  # On a busy machine, the run could otherwise switch.
     launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", str(SCRIPTS / "short.py")]
-    options = ["--up-to", "allreduce", "--report", str(file := tmp_path / "report.json")]
+    options = ["--report", str(file := tmp_path / "report.json")]
     output = output_of(start("-m", "relaxc", "run", *options, "--", sys.executable, *launcher))
     last = re.findall(r"relaxc: (.*)", output)[-1]  # Rank 1 may print its loss after the account of rank 0.
     assert re.fullmatch(r"steps 1 to 6: torch's DDP, .* per step, of which \d+% was waiting", last), output
@@ -56,5 +59,4 @@ def test_trainer_and_lightning_follow_a_link_that_falls_and_recovers(
     monkeypatch.chdir(tmp_path)
     output = relaxc_run("changing_link.py", "transformers.trainer lightning")
     for library in ("trainer", "lightning"):
-        for name in ("four_bits", "late_updates"):
-            assert f"with_{library}: allreduce {name} allreduce\n" in output, output
+        assert f"with_{library}: allreduce four_bits allreduce\n" in output, output

@@ -8,7 +8,7 @@ import shlex
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -18,8 +18,7 @@ from waiting import HANG
 from relaxc.build.compiler import find
 from relaxc.build.runtime_library import build_runtime
 from relaxc.cli.main import status
-from relaxc.planner import ladder
-from relaxc.tools.hosts.hosts import Hosts, Link, hosts_or_loopback
+from relaxc.tools.hosts.hosts import Link, hosts_or_loopback
 
 pytestmark = pytest.mark.slow
 
@@ -27,21 +26,20 @@ SCRIPTS = Path(__file__).with_name("ddp_scripts")
 SWITCH, KEEPS = "the run switches to", "the run keeps"
 ROOT = Path(__file__).resolve().parents[2]
 VALUE = re.compile(
-    r"\d[\d.]*(?: m?s\b| Mbit/s| steps?| bits?)?|(?<=switches to )\w+|(?<=--spec )\w+|(?<=--up-to )\w+|\.\.\."
+    r"\d[\d.]*(?: m?s\b| Mbit/s| steps?| bits?)?|(?<=switches to )\w+|(?<=--spec )\w+|four_bits|three_bits|\.\.\."
 )
 
 
 def documented_lines(page: str) -> list[str]:
     """Return a pattern for each line of the log that a page shows about the choice. Figures and specs may differ."""
     text = (ROOT / page).read_text().replace("\n  ", " ")
-    lines = re.findall(rf"^relaxc: ((?:iteration|{SWITCH}|{KEEPS}|`--up-to) .*)", text, re.MULTILINE)
+    lines = re.findall(rf"^relaxc: ((?:step \d+:|{KEEPS}|`--spec) .*)", text, re.MULTILINE)
     return [".+".join(map(re.escape, VALUE.split(line))) for line in lines]
 
 
 def run_on_hosts(
     options: list[str],
     script: list[str],
-    on_line: Callable[[Hosts, str], None] = lambda *_: None,
     link: str = "20Mbps, 1ms",
     prefix: Sequence[str] = (),
 ) -> str:
@@ -51,15 +49,13 @@ def run_on_hosts(
     with hosts_or_loopback(2, Link.parse(link)) as hosts:
         if hosts.link is None:
             pytest.skip(hosts.reason)
-        port, output = hosts.free_port(), ""
+        port = hosts.free_port()
         first = hosts.spawn(0, command, env=hosts.rendezvous(0, port), stdout=subprocess.PIPE)
         second = hosts.spawn(1, command, env=hosts.rendezvous(1, port))
         (watchdog := threading.Timer(HANG, hosts.close)).start()
         try:
             with first.stdout:
-                for line in map(bytes.decode, first.stdout):
-                    output += line
-                    on_line(hosts, line)
+                output = first.stdout.read().decode()
             assert first.wait() == second.wait() == 0 and "reached the loss" in output, output
         finally:
             watchdog.cancel()
@@ -67,28 +63,14 @@ def run_on_hosts(
     return output
 
 
-def test_without_an_option_a_training_sends_4_bits_and_logs_the_lines_of_the_documents() -> None:
-    output = run_on_hosts(
-        [], ["until_lines.py", SWITCH, "allows a faster plan", KEEPS, "of the time"], link="5Mbps, 1ms"
-    )
-    assert re.findall(rf"{SWITCH} (\w+)", output) == ["four_bits"]
-    assert output.count("allows a faster plan") == 1
+def test_without_an_option_a_training_rounds_its_gradients_and_logs_the_lines_of_the_documents() -> None:
+    output = run_on_hosts([], ["until_lines.py", SWITCH, KEEPS, "times as fast", "of the time"], link="5Mbps, 1ms")
+    assert re.findall(rf"{SWITCH} (\w+)", output) == ["three_bits"]
+    assert output.count("times as fast") == 1
+    assert status(["run", *shlex.split(re.findall("`(.*)` may reach a loss", output)[0]), "--", "true"]) == 0
     for page in ("README.md", "docs/tutorial.md", "docs/how-to/run.md"):
         patterns = documented_lines(page)
         assert len(patterns) >= 2 and not [pattern for pattern in patterns if not re.search(pattern, output)], page
-
-
-def test_a_training_moves_down_the_ladder_when_its_link_falls_to_a_tenth(capfd: pytest.CaptureFixture[str]) -> None:
-    def slow_down(hosts: Hosts, line: str) -> None:
-        if KEEPS in line:
-            print(2e6, file=hosts.switch.stdin, flush=True)  # the new rate of all links
-
-    output = run_on_hosts(["--up-to", "fastest"], ["until_lines.py", KEEPS, KEEPS], slow_down)
-    options = re.findall(rf"{KEEPS} .* `(.*)` repeats this choice", output)
-    rungs = [ladder.shipped().specs.index(shlex.split(option)[1]) for option in options]
-    assert 0 < rungs[0] < rungs[1], output
-    assert "no process on this machine" not in capfd.readouterr().err
-    assert status(["run", *shlex.split(options[-1]), "--", "true"]) == 0
 
 
 @pytest.mark.parametrize("options", [[], ["--spec", "late_updates"]])
@@ -96,19 +78,12 @@ def test_a_run_on_a_link_with_a_long_delay_ends_with_the_status_0(options: list[
     run_on_hosts(options, ["short.py"], link="20Mbps, 400ms")
 
 
-def test_a_run_that_waits_with_its_own_spec_names_a_better_one_once() -> None:
-    output = run_on_hosts(["--spec", "allreduce"], ["until_lines.py", "times as fast"])
-    assert len(re.findall(r"`--spec .*` is predicted to reach a loss .* times as fast", output)) == 1, output
-    assert SWITCH not in output
-
-
 @pytest.mark.skipif(importlib.util.find_spec("transformers") is None, reason="transformers is not installed")
 def test_a_trainer_switches_evaluates_saves_and_resumes(tmp_path: Path) -> None:
     output = run_on_hosts([], ["resuming_trainer.py", str(tmp_path)])
     first, resumed = output.split("a new run\n")[1:]
-    chosen = re.findall(f"{SWITCH} (\\w+) for a trial", first)[-1]
-    assert f"the run goes on with {chosen}, since its checkpoint was saved with this plan" in resumed
-    assert "the plan resumes at iteration" in resumed
+    assert SWITCH in first and SWITCH in resumed
+    assert "relaxc" not in torch.load(next(tmp_path.glob("*/optimizer.pt")), weights_only=True)
     saved, loaded = re.search("last evaluation: (.*)", first), re.search("first evaluation: (.*)", resumed)
     assert float(loaded[1]) == pytest.approx(float(saved[1]), rel=0.01)
 

@@ -222,10 +222,11 @@ def test_selectors_see_the_name_and_the_shape_of_a_parameter(tmp_path: Path) -> 
 @pytest.mark.parametrize("case", CHOICES[:2])
 def test_without_a_spec_the_run_tries_a_plan_and_goes_back_when_the_link_recovers(case: str) -> None:
     found = run("--shards host", *CHOICES, script="choice")[case]
-    assert (found["on_slow_link"], found["rung"]) == ("two_bits", "allreduce"), found["lines"]
-    assert found["plans"][0] == found["plans"][-1] == "torch's all-reduce" and "two_bits" in found["plans"]
-    assert found["last"]["are_equal"] and found["last"]["losses"][-1] < 0.1 and not any(found["overlaps"])
-    assert case != CHOICES[0] or any("chooses only up to two_bits" in line for line in found["lines"])
+    assert (found["on_slow_link"], found["plan"]) == ("three_bits", "allreduce"), found["lines"]
+    assert found["plans"][0] == found["plans"][-1] == "torch's all-reduce" and "three_bits" in found["plans"]
+    assert found["last"]["are_equal"] and found["last"]["losses"][-1] < 0.1
+    assert not any("--spec late_" in line for line in found["lines"]), "ZeRO refuses local steps"
+    assert found["bytes"] == pytest.approx(found["elements"] * found["item_bytes"], rel=0.1), "both shards of the host"
 
 
 @pytest.mark.slow
@@ -239,7 +240,7 @@ def test_tensor_and_sequence_parallelism_are_refused(kind: str) -> None:
 @pytest.mark.slow
 def test_the_replicas_stay_equal_if_a_chosen_plan_fails() -> None:
     found = run("--shards host", *CHOICES, script="choice")[CHOICES[2]]
-    assert found["on_slow_link"] == "two_bits" != found["rung"] and found["last"]["are_equal"], found["lines"]
+    assert found["on_slow_link"] == "three_bits" != found["plan"] and found["last"]["are_equal"], found["lines"]
 
 
 # --- refusals and advice

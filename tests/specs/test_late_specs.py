@@ -5,14 +5,12 @@ from __future__ import annotations
 from functools import partial
 from itertools import pairwise
 
-import loops
 import pytest
 import torch
 from pool import Pool
 
 import relaxc
 from relaxc import pipeline
-from relaxc.choice import suitability, switching
 from relaxc.compiler.codegen.plan import emit
 
 STEPS, RATE, DECAY = 400, 0.02, 0.1
@@ -67,22 +65,6 @@ def test_the_steps_get_longer_only_after_the_warm_up(pool: Pool, warm_up: int, r
     found = pool.run(factors, 2, "Adam", warm_up)[0]
     shares = [min(1, max(0, step - warm_up) / ramp) for step in range(1, len(found) + 1)]
     assert found == pytest.approx([1 + share * (2**0.4 - 1) for share in shares])
-
-
-def peaks_after_switch(rank: int, workers: int) -> set[float]:
-    model = loops.mlp()
-    optimizer = torch.optim.SGD([{"params": model[n].parameters(), "lr": RATE / (1 + n)} for n in (0, 2, 4)])
-    relaxed = loops.plan("late_moments").attach(model, optimizer)
-    loops.step(model, optimizer, rank, 0)
-    worker = relaxed._worker
-    switching.switch_plan(worker, suitability.prepare_plan(loops.plan("late_updates"), worker))
-    peaks = {group.scalars["peak"] for group in worker.runner.programs.lockstep_groups}
-    relaxed.detach()
-    return peaks
-
-
-def test_each_parameter_group_keeps_its_highest_learning_rate_in_a_switch(pool: Pool) -> None:
-    assert pool.run(peaks_after_switch, 2)[0] == {RATE, RATE / 3, RATE / 5}
 
 
 def test_the_steps_of_sgd_keep_their_length(pool: Pool) -> None:

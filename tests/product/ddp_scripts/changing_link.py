@@ -1,10 +1,10 @@
-"""Trains with Trainer and with Lightning on a simulated link that falls and recovers. Rank 0 prints the rungs."""
+"""Trains with Trainer and with Lightning on a simulated link that falls and recovers. Rank 0 prints the plans."""
 
 import lightning
 import torch
 import torch.distributed as dist
 from choosing import FAST_LINK, SLOW_LINK, assert_equal_on_all_ranks, in_order
-from simulated_link import only, simulated_link
+from simulated_link import simulated_link
 from torch import nn
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
@@ -16,11 +16,11 @@ class Regression(lightning.LightningModule):
     def __init__(self, link, passes):
         super().__init__()
         self.layers = nn.Sequential(nn.Linear(6, 16), nn.Tanh(), nn.Linear(16, 1))
-        self.rungs = []
+        self.plans = []
 
         def note_pass():
-            link.wait = WAITS[len(self.rungs) // passes]
-            self.rungs.append(link.rung)
+            link.wait = WAITS[len(self.plans) // passes]
+            self.plans.append(link.plan)
 
         self.note_pass = note_pass
 
@@ -61,9 +61,8 @@ dist.init_process_group("gloo")
 torch.manual_seed(0)
 data = [{"x": x, "labels": x.sum(0, keepdim=True)} for x in torch.randn(256, 6)]
 for train in (with_trainer, with_lightning):
-    for name in ("four_bits", "late_updates"):
-        with simulated_link("ab", FAST_LINK, "fastest", wanted=only(name)) as link:
-            module, optimizer = train(link)
-        assert_equal_on_all_ranks([*module.parameters(), *(state["exp_avg"] for state in optimizer.state.values())])
-        if dist.get_rank() == 0:
-            print(*link.lines, f"{train.__name__}: {' '.join(in_order(module.rungs))}", sep="\n", flush=True)
+    with simulated_link("ab", FAST_LINK) as link:
+        module, optimizer = train(link)
+    assert_equal_on_all_ranks([*module.parameters(), *(state["exp_avg"] for state in optimizer.state.values())])
+    if dist.get_rank() == 0:
+        print(*link.lines, f"{train.__name__}: {' '.join(in_order(module.plans))}", sep="\n", flush=True)

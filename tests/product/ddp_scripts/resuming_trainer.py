@@ -9,7 +9,6 @@ import sys
 
 import torch
 import torch.distributed as dist
-from efficiencies import invented_in_inquiries
 from torch import nn
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
@@ -26,13 +25,13 @@ class Regression(nn.Module):
 
 
 class AfterSwitch(TrainerCallback):
-    """Evaluates, saves and stops when the run has made some steps after a switch or a resume."""
+    """Evaluates, saves and stops when the run has made some steps after a switch."""
 
-    def __init__(self, trainer, resumes):
-        self.trainer, self.resumes, self.steps = trainer, resumes, 0
+    def __init__(self, trainer):
+        self.trainer, self.steps = trainer, 0
 
     def on_step_end(self, args, state, control, **_):
-        self.steps += self.resumes or self.trainer.model_wrapped.is_attached
+        self.steps += self.trainer.model_wrapped.is_attached
         if self.steps == STEPS_AFTER_SWITCH:
             control.should_evaluate = control.should_save = control.should_training_stop = True
 
@@ -48,7 +47,7 @@ def train(resumes):
     )  # fmt: skip
     torch.manual_seed(0)
     trainer = Trainer(Regression(), arguments, train_dataset=data, eval_dataset=data[:64])
-    trainer.add_callback(AfterSwitch(trainer, resumes))
+    trainer.add_callback(AfterSwitch(trainer))
     trainer.train(resume_from_checkpoint=resumes)
     dist.barrier()  # Rank 0 has written the checkpoint.
     first, last = [record["eval_loss"] for record in trainer.state.log_history if "eval_loss" in record][-2:]
@@ -56,7 +55,6 @@ def train(resumes):
     return first, last
 
 
-invented_in_inquiries().start()
 del os.environ["RELAXC_RUN_LOG_LEVEL"]  # The lines then go to the handler below.
 logging.basicConfig(stream=sys.stdout, format="%(message)s")
 logging.getLogger("relaxc").setLevel(logging.INFO)

@@ -37,6 +37,6 @@ train_until((folder / "compiles").exists)
 for _ in range(10):
     step()
 (folder / "go").touch()
-train_until(lambda: "attached" in (folder / "log").read_text())
+train_until(lambda: "the run keeps" in (folder / "log").read_text())
 print("reached the loss")
 dist.destroy_process_group()

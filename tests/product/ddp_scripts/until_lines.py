@@ -10,11 +10,9 @@ import time
 
 import torch
 import torch.distributed as dist
-from efficiencies import invented_in_inquiries
 
 SIZE, TARGET = 256, 0.05
 
-invented_in_inquiries().start()
 awaited = sys.argv[1:]
 
 

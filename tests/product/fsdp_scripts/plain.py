@@ -265,13 +265,13 @@ def checkpoint():
 def until_switch(mesh=HSDP):
     """Train until a run without a spec has taken a plan, and then for 8 more steps. Evaluate all the time."""
     model = make(mesh, width=512)
-    optimizer, losses, rungs = torch.optim.AdamW(model.parameters(), lr=1e-4), [], []
-    while len(rungs) < 8 or rungs[-8] == rungs[0]:
-        train(model, steps=[len(rungs)], optimizer=optimizer)
-        rungs.append(model.relaxed._model.rung)
+    optimizer, losses, plans = torch.optim.AdamW(model.parameters(), lr=1e-4), [], []
+    while len(plans) < 8 or plans[-8] == plans[0]:
+        train(model, steps=[len(plans)], optimizer=optimizer)
+        plans.append(model.relaxed._model.precision is not None)
         with torch.no_grad():
             losses.append(loss_of(model, batch(99, rank=0)).item())
-    return {"bits": report(model)["bits"], "losses": losses, "rungs": of_all_ranks(rungs)}
+    return {"bits": report(model)["bits"], "losses": losses, "plans": of_all_ranks(plans)}
 
 
 def unfinished():

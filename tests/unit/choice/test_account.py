@@ -13,7 +13,6 @@ from log_lines import logged
 
 from relaxc.choice.account import Account, PlanPeriod, describe
 from relaxc.choice.times import TypicalStep
-from relaxc.planner.measurements import Efficiency
 from relaxc.run_environment import REPORT
 
 DDP_BYTES = 1_000_000
@@ -32,10 +31,10 @@ def add(account: Account, period: PlanPeriod, steps: int, times: TypicalStep, st
     account.record(times, workers)
 
 
-def with_plan(step: float, efficiency: Efficiency | None = None) -> Account:
+def with_plan(step: float) -> Account:
     account = Account(is_written=False)
     add(account, PlanPeriod("torch's DDP", is_torch=True), 10, TypicalStep(2.0, 1.5, 1.5))
-    plan = PlanPeriod("a_plan", "it is faster", efficiency=efficiency, switch_seconds=5.0)
+    plan = PlanPeriod("a_plan", "it is faster", switch_seconds=5.0)
     add(account, plan, 40, TypicalStep(step, step / 10, 0.5), DDP_BYTES // 8)
     return account
 
@@ -50,12 +49,6 @@ def test_the_last_lines_give_the_plans_their_steps_the_bytes_and_the_saved_time(
 
 def test_a_slower_plan_has_lost_time() -> None:
     assert describe(with_plan(3.0).summary())[-1].endswith("and have lost about 45 s")
-
-
-def test_a_plan_beyond_the_default_tier_says_how_many_more_steps_it_may_need() -> None:
-    last = describe(with_plan(1.0, Efficiency(2 / 3, 0.5, 0.8)).summary())[-1]
-    assert last.startswith("the loss at this step is probably higher than with DDP")
-    assert "a median of 20, and from 10 to 40" in last
 
 
 def test_a_run_without_steps_of_torch_claims_no_saved_time() -> None:

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import pytest
 import torch
-from relaxc.choice.habits import ScriptHabit
 
 from relaxc.choice import pacing
-from relaxc.choice.reports import StepReport, merge
+from relaxc.choice.reports import ModelSize, StepReport, merge
 from relaxc.choice.search import Search
 from relaxc.choice.times import SAMPLES, StepSample, TypicalStep, merge_samples, typical_step
 
@@ -67,12 +66,12 @@ def test_a_sample_of_several_steps_gives_the_times_of_one_step() -> None:
 
 
 def test_the_merged_report_has_what_holds_for_all_processes() -> None:
-    first = StepReport(machines={"a": 1}, ready=[2, 5], habits=[], saved_rung=5, spare_memory=9, limits=[9])
-    second = StepReport(machines={"a": 1}, ready=[2], habits=[ScriptHabit.JOINS], refusals={5: "full"}, limits=[2])
-    merged = merge([first, second])
-    assert (merged.machines, merged.ready, merged.refusals, merged.limits) == ({"a": 2}, [2], {5: "full"}, [2, 9])
-    assert (merged.habits, merged.saved_rung, merged.spare_memory) == ([ScriptHabit.JOINS], 0, 9)
-    assert merge([first, StepReport()]).habits is None
+    size = ModelSize([], 8.0, 2)
+    first = StepReport(rank=0, machines={"a": 1}, ready=["four_bits", "three_bits"], size=size, suits_local_steps=True)
+    second = StepReport(rank=1, machines={"a": 1}, ready=["four_bits"], build_error="full", missing_memory=9)
+    merged = merge([second, first])
+    assert (merged.machines, merged.ready, merged.build_error) == ({"a": 2}, ["four_bits"], "full")
+    assert (merged.size, merged.missing_memory, merged.suits_local_steps) == (size, 9, False)
 
 
 SHORT, LONG = TypicalStep(0.01, 0.0, 0.0), TypicalStep(5.0, 4.0, 4.0)

@@ -123,7 +123,6 @@ def test_compile_loads_a_plan_unless_it_is_asked_to_change_it() -> None:
         ("run --spec relax gradients -- true", "needs quotes: --spec 'relax gradients'"),
         ("hosts --network 200Mbps, 25ms -- true", "needs quotes: --network '200Mbps, 25ms'"),
         ("run --predict 1Gbps, 200us --hosts 2 -- true", "needs quotes: --predict '1Gbps, 200us'"),
-        ("run --spec fastest -- true", "write --up-to fastest"),
     ],
 )
 def test_a_wrong_value_of_an_option_gets_the_right_option(

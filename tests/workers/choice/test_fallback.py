@@ -16,22 +16,20 @@ import torch.distributed as dist
 from chosen_plans import Run
 from log_lines import warned
 from pool import Pool
-from relaxc.choice.switching import leave_plan
 from torch.utils.checkpoint import checkpoint
 from waiting import until
 
 from relaxc.choice.fallback import Fallback
+from relaxc.choice.leaving import leave_plan
 from relaxc.errors import WorkerLost
 from relaxc.training.model.parameters import worker_of
 from relaxc.training.worker.guard import cause_of_failure
 
 SLOW = pytest.mark.slow
-UPDATES = "relax with late_updates { boost = 1 }"
-ROUNDS = "relax with late_rounds { late = 2, period = 4, rate = 1, momentum = 0 }"
 FAILS_AT = 3
 
 
-def train_until_reason(run: Run, spec: str, step: Callable[[], object], has_collective: bool = True) -> str:
+def train_until_reason(run: Run, spec: str, step: Callable[[], object]) -> str:
     """Call `step` until the fallback has a reason, go back to torch, and return the reason."""
     worker = run.attach(spec)
     fallback = Fallback(worker)
@@ -39,8 +37,7 @@ def train_until_reason(run: Run, spec: str, step: Callable[[], object], has_coll
     def step_or_reason() -> str | None:
         if (reason := fallback.reason()) is None:
             step()
-            if has_collective:  # as a script that averages its loss
-                dist.all_reduce(torch.ones(1))
+            dist.all_reduce(torch.ones(1))  # as a script that averages its loss
         return reason
 
     reason = until(step_or_reason)
@@ -61,9 +58,9 @@ def with_error(rank: int, workers: int, hosts: str, spec: str, function: str, sh
         before = run.values()[0]
         with patch(f"relaxc.training.{function}", side_effect=MemoryError("no room")) if fails else nullcontext():
             run.train(1)
-        assert run.steps == 1 or spec == ROUNDS or not fails or not torch.equal(run.values()[0], before)
+        assert run.steps == 1 or not fails or not torch.equal(run.values()[0], before)
 
-    return train_until_reason(run, spec, step, has_collective=spec != ROUNDS)
+    return train_until_reason(run, spec, step)
 
 
 BEFORE_FORWARD = "runner.loop_checks.check_forward"
@@ -76,19 +73,14 @@ AFTER_UPDATE = "runner.loop_checks.LoopChecks.after_update"
     ("hosts", "spec", "function", "shards"),
     [
         ("ab", "four_bits", BEFORE_FORWARD, 1),
-        ("ab", UPDATES, AFTER_UPDATE, 1),
+        ("ab", "three_bits", AFTER_UPDATE, 1),
         pytest.param("abc", "four_bits", AFTER_BACKWARD, 1, marks=SLOW),
-        pytest.param("abc", "late_gradients", BEFORE_UPDATE, 1, marks=SLOW),
-        pytest.param("ab", "late_gradients", "execution.result.BucketResult.show", 1, marks=SLOW),
-        pytest.param("abc", ROUNDS, "exchange.transfers.TransferCache.send_bucket", 1, marks=SLOW),
+        pytest.param("abc", "three_bits", BEFORE_UPDATE, 1, marks=SLOW),
         pytest.param("aabb", "four_bits", BEFORE_FORWARD, 1, marks=SLOW),
-        pytest.param("aabb", "late_gradients", AFTER_UPDATE, 1, marks=SLOW),
-        pytest.param("aabb", UPDATES, "runner.host_processes.count_user_calls", 1, marks=SLOW),
-        pytest.param("aabb", ROUNDS, BEFORE_UPDATE, 1, marks=SLOW),
+        pytest.param("aabb", "three_bits", AFTER_UPDATE, 1, marks=SLOW),
         pytest.param("aabb", "four_bits", AFTER_BACKWARD, 2, marks=SLOW),
-        pytest.param("aabb", "late_gradients", BEFORE_FORWARD, 2, marks=SLOW),
-        pytest.param("aabb", UPDATES, AFTER_UPDATE, 2, marks=SLOW),
-        pytest.param("aabb", ROUNDS, BEFORE_FORWARD, 2, marks=SLOW),
+        pytest.param("aabb", "three_bits", BEFORE_FORWARD, 2, marks=SLOW),
+        pytest.param("aabb", "three_bits", AFTER_UPDATE, 2, marks=SLOW),
     ],
 )
 def test_an_error_on_one_worker_takes_all_back(pool: Pool, hosts: str, spec: str, function: str, shards: int) -> None:
@@ -138,8 +130,8 @@ def with_habit(rank: int, workers: int, hosts: str, spec: str, habit: str) -> st
     [
         ("ab", "four_bits", "uses_module_twice", "RX0611"),
         pytest.param("ab", "four_bits", "changes_weights_alone", "RX0605", marks=SLOW),
-        pytest.param("aabb", UPDATES, "changes_weights_alone", "RX0605", marks=SLOW),
-        pytest.param("ab", "late_gradients", "sets_gradients", "RX0613", marks=SLOW),
+        pytest.param("aabb", "three_bits", "changes_weights_alone", "RX0605", marks=SLOW),
+        pytest.param("ab", "three_bits", "sets_gradients", "RX0613", marks=SLOW),
         pytest.param("abc", "four_bits", "loses_connections", "RX0603", marks=SLOW),
     ],
 )
@@ -174,10 +166,9 @@ def with_closure(rank: int, workers: int, spec: str, function: str) -> None:
 @pytest.mark.parametrize(
     ("spec", "function"),
     [
-        (UPDATES, AFTER_BACKWARD),
-        pytest.param(UPDATES, "runner.passes.Passes.pre_step", marks=SLOW),
-        pytest.param(UPDATES, BEFORE_UPDATE, marks=SLOW),
-        pytest.param("four_bits", AFTER_BACKWARD, marks=SLOW),
+        pytest.param("three_bits", "runner.passes.Passes.pre_step", marks=SLOW),
+        pytest.param("three_bits", BEFORE_UPDATE, marks=SLOW),
+        ("four_bits", AFTER_BACKWARD),
         pytest.param("four_bits", "runner.passes.Passes.hide", marks=SLOW),
     ],
 )

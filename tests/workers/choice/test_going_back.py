@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from chosen_plans import Run
 from pool import Pool
-from simulated_link import Link, only, simulated_link
+from simulated_link import BOTH_PLANS, TORCH, Link, simulated_link
 from waiting import until
 
 import relaxc
@@ -22,7 +22,6 @@ from relaxc.ddp import composable
 
 SLOW = pytest.mark.slow
 SLOW_LINK = 1.0
-TORCH = "allreduce"
 
 
 class WrappedRun(Run):
@@ -30,7 +29,7 @@ class WrappedRun(Run):
 
     def __init__(self, link: Link, hosts: str, shards: int = 1, is_compiled: bool = False) -> None:
         super().__init__(hosts, shards)
-        self.link, self.rungs = link, [TORCH]
+        self.link, self.plans = link, [TORCH]
         self.called: Any = self.model
         if shards > 1:
             composable._outermost[self.model] = composable._prepare_sharded  # as `relaxc run` does
@@ -40,24 +39,24 @@ class WrappedRun(Run):
             self.called = torch.compile(self.wrapper, backend="aot_eager") if is_compiled else self.wrapper
 
     def step(self, failing: str = "") -> str:
-        """Make a step, and return its rung. The function `failing` of relaxc/training/ fails on the last rank."""
+        """Make a step, and return its plan. The function `failing` of relaxc/training/ fails on the last rank."""
         fails = failing and self.is_last
         with patch(f"relaxc.training.{failing}", side_effect=MemoryError("no room")) if fails else nullcontext():
             self.train(1, self.called)
         dist.all_reduce(torch.ones(1))
-        self.rungs.append(self.link.rung)
-        return self.link.rung
+        self.plans.append(self.link.plan)
+        return self.link.plan
 
-    def check_end(self, *rungs: str) -> None:
+    def check_end(self, *plans: str) -> None:
         for _ in range(3):
             self.step()
-        assert [rung for rung, _ in itertools.groupby(self.rungs)] == list(rungs), self.link.lines
+        assert [plan for plan, _ in itertools.groupby(self.plans)] == list(plans), self.link.lines
         self.check_equal()
         assert self.shards > 1 or self.wrapper.relaxed.iterations == self.steps
 
 
 def with_failing_plan(rank: int, workers: int, hosts: str, name: str, function: str, options: dict) -> list[str]:
-    with simulated_link(hosts, SLOW_LINK, "fastest", wanted=only(name)) as link:
+    with simulated_link(hosts, SLOW_LINK, plans=[name]) as link:
         run = WrappedRun(link, hosts, **options)
         until(lambda: run.step() == name)
         run.step()
@@ -67,18 +66,17 @@ def with_failing_plan(rank: int, workers: int, hosts: str, name: str, function: 
 
 
 BEFORE_UPDATE = "runner.loop_checks.LoopChecks.before_update"
-BEFORE_FORWARD = "execution.plan_programs.PlanPrograms.pre_forward"
+BEFORE_FORWARD = "runner.loop_checks.check_forward"
 
 
 @pytest.mark.parametrize(
     ("hosts", "name", "function", "options"),
     [
         ("ab", "four_bits", "runner.passes.Passes.backward_done", {}),
-        pytest.param("ab", "late_gradients", "worker.resume.loaded_entry", {}, marks=SLOW),
-        pytest.param("ab", "late_updates", BEFORE_FORWARD, {"is_compiled": True}, marks=SLOW),
-        pytest.param("aabb", "late_updates", BEFORE_UPDATE, {}, marks=SLOW),
+        pytest.param("ab", "three_bits", BEFORE_FORWARD, {"is_compiled": True}, marks=SLOW),
+        pytest.param("aabb", "three_bits", BEFORE_UPDATE, {}, marks=SLOW),
         pytest.param("aabb", "four_bits", BEFORE_UPDATE, {"shards": 2}, marks=SLOW),
-        pytest.param("aabb", "late_updates", BEFORE_FORWARD, {"shards": 2}, marks=SLOW),
+        pytest.param("aabb", "three_bits", BEFORE_FORWARD, {"shards": 2}, marks=SLOW),
     ],
 )
 def test_the_run_goes_back_after_an_error_and_says_why(
@@ -91,7 +89,7 @@ def test_the_run_goes_back_after_an_error_and_says_why(
 
 def with_failing_attach(rank: int, workers: int, function: str, shards: int) -> None:
     hosts = "a" * shards + "b" * shards
-    with simulated_link(hosts, SLOW_LINK, wanted=only("four_bits")) as link:
+    with simulated_link(hosts, SLOW_LINK) as link:
         run = WrappedRun(link, hosts, shards)
         for _ in range(12):
             run.step(function)
@@ -116,16 +114,23 @@ def test_after_a_failed_attach_torch_goes_on(pool: Pool, function: str, shards: 
 
 
 def with_broken_switch(rank: int, workers: int) -> None:
-    with simulated_link("ab", SLOW_LINK, "fastest", wanted=only("four_bits")) as link:
+    attach = relaxc.Plan.attach
+
+    def fail_for_three_bits(plan: relaxc.Plan, *args: Any, **kwargs: Any) -> Any:
+        fails = rank and plan.manifest.spec.startswith("three_bits")
+        with patch("relaxc.training.setup.steps.make_reducer", side_effect=MemoryError) if fails else nullcontext():
+            return attach(plan, *args, **kwargs)
+
+    with simulated_link("ab", 0.03, plans=BOTH_PLANS) as link, patch.object(relaxc.Plan, "attach", fail_for_three_bits):
         run = WrappedRun(link, "ab")
         for _ in range(30):
             run.step()
-        link.wait, link.wanted = 10 * SLOW_LINK, only("late_updates")
+        link.wait = 10 * SLOW_LINK
         for _ in range(60):
-            run.step("runner.plan_runner.fit_state")
+            run.step()
         run.check_end(TORCH, "four_bits")
         assert run.wrapper.is_attached
-    line = "late_updates is ruled out, and the run goes on with four_bits"
+    line = "three_bits is ruled out, and the run goes on with four_bits"
     assert rank or any(line in each and "MemoryError" in each for each in link.lines), link.lines
 
 
@@ -135,23 +140,23 @@ def test_after_a_broken_switch_the_run_is_on_its_old_plan(pool: Pool) -> None:
 
 
 def with_new_optimizer(rank: int, workers: int) -> None:
-    with simulated_link("ab", SLOW_LINK, wanted=only("four_bits")) as link:
+    with simulated_link("ab", SLOW_LINK) as link:
         run = WrappedRun(link, "ab")
         until(lambda: run.step() == "four_bits")
         run.optimizer = loops.sgd(run.model)
-        until(lambda: run.step("setup.steps.make_reducer") == TORCH)
+        until(lambda: run.step(BEFORE_UPDATE) == TORCH)
         run.check_end(TORCH, "four_bits", TORCH)
 
 
 @SLOW
-def test_an_optimizer_that_the_plan_could_not_follow_becomes_equal_too(pool: Pool) -> None:
+def test_a_new_optimizer_becomes_equal_too(pool: Pool) -> None:
     pool.run(with_new_optimizer, 2)
 
 
 def with_compiled_autograd(rank: int, workers: int, shards: int) -> None:
     from torch._dynamo import compiled_autograd
 
-    with simulated_link("aabb" if shards > 1 else "ab", SLOW_LINK, wanted=only("four_bits")) as link:
+    with simulated_link("aabb" if shards > 1 else "ab", SLOW_LINK) as link:
         run = WrappedRun(link, "aabb" if shards > 1 else "ab", shards)
         if shards == 1:  # So RX0610 ends no run that DDP would have trained.
             with (

@@ -13,15 +13,15 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
-from choosing import FAST_LINK, SLOW, SLOW_LINK, assert_equal_on_all_ranks, count, in_order, rung_of, rungs_of, train
+from choosing import FAST_LINK, SLOW, SLOW_LINK, assert_equal_on_all_ranks, count, in_order, plan_of, plans_of, train
 from pool import Pool
 from pretended_hosts import on_host
-from simulated_link import only, simulated_link
+from simulated_link import simulated_link
 from torch import nn
 from torch.distributed.algorithms.join import Join
 
 import relaxc
-from relaxc.planner.inquiry import span_of
+from relaxc.choice.given_plan import span_of
 from relaxc.training.worker.guard import give_up
 
 STEPS = 20
@@ -33,7 +33,7 @@ def wrapped(module: nn.Module | None = None, **options: Any) -> relaxc.Distribut
 
 
 def with_two_models(rank: int, workers: int, loop: str, name: str) -> None:
-    with simulated_link("ab", SLOW_LINK, "fastest", wanted=only(name)) as link:
+    with simulated_link("ab", SLOW_LINK, plans=[name]) as link:
         first, second = wrapped(), wrapped(nn.Linear(3, 3))
         both, of_first, of_second = None, None, None
         if loop == "shared optimizer":
@@ -53,10 +53,9 @@ def with_two_models(rank: int, workers: int, loop: str, name: str) -> None:
             optimizer.zero_grad()
             second(output).square().mean().backward()
             optimizer.step()
-            assert rung_of(first) == rung_of(second)
-        assert rung_of(first) == name, link.lines
+            assert plan_of(first) == plan_of(second)
+        assert plan_of(first) == name, link.lines
         assert count("switches to", link) == count("the run keeps", link) == 1, link.lines
-        assert rank or len(link.questions[0].parameters) == 8
         assert link.account().steps == STEPS + 10
     assert_equal_on_all_ranks([*first.parameters(), *second.parameters()])
 
@@ -66,8 +65,7 @@ def with_two_models(rank: int, workers: int, loop: str, name: str) -> None:
     [
         pytest.param("shared optimizer", "four_bits", marks=SLOW),
         ("gan", "four_bits"),
-        pytest.param("shared optimizer", "late_updates", marks=SLOW),
-        pytest.param("gan", "late_gradients", marks=SLOW),
+        pytest.param("gan", "three_bits", marks=SLOW),
     ],
 )
 def test_all_models_of_a_process_choose_together(pool: Pool, loop: str, name: str) -> None:
@@ -88,11 +86,11 @@ def with_later_model(rank: int, workers: int, case: str) -> None:
                 loops.step(first, of_first, rank, step)
             loops.step(second, of_second, rank, step)
             assert_equal_on_all_ranks(second.parameters())
-        assert rung_of(second) == "four_bits", link.lines
+        assert plan_of(second) == "four_bits", link.lines
         assert [plan.plan for plan in link.account().plans] == ["torch's DDP", "four_bits"] * 2
         if first is not None:
             train(first, of_first, link, STEPS)
-            assert rung_of(first) == ("allreduce" if case == "same module" else "four_bits"), link.lines
+            assert plan_of(first) == ("allreduce" if case == "same module" else "four_bits"), link.lines
             assert count("since several wrappers train the same parameters", link) == (case == "same module")
             assert_equal_on_all_ranks(first.parameters())
 
@@ -118,11 +116,11 @@ def with_odd_rank(rank: int, workers: int, case: str, odd_rank: int) -> list[str
                     model.eval()(loops.batch(rank, step)[0])
                 model.train()
 
-        rungs = rungs_of(make_step, link, STEPS)
-    assert in_order(rungs) == ["allreduce", "four_bits"], link.lines
-    assert count("the optimizer states of the ranks differ", link) == (case == "skips" and odd_rank >= 0)
+        plans = plans_of(make_step, link, STEPS)
+    assert in_order(plans) == ["allreduce", "four_bits"], link.lines
+    assert count("the ranks have come to differ", link) == (case == "skips" and odd_rank >= 0)
     assert_equal_on_all_ranks(model.parameters())
-    return rungs
+    return plans
 
 
 @pytest.mark.parametrize(
@@ -132,9 +130,9 @@ def with_odd_rank(rank: int, workers: int, case: str, odd_rank: int) -> list[str
 def test_a_step_or_an_evaluation_of_only_some_ranks_does_not_shift_the_choice(
     pool: Pool, case: str, odd_rank: int
 ) -> None:
-    (rungs, of_rank_1), (usual, _) = pool.run(with_odd_rank, 2, case, odd_rank), pool.run(with_odd_rank, 2, case, -1)
-    assert rungs == of_rank_1
-    assert abs(rungs.count("allreduce") - usual.count("allreduce")) <= 2 * (case == "skips")
+    (plans, of_rank_1), (usual, _) = pool.run(with_odd_rank, 2, case, odd_rank), pool.run(with_odd_rank, 2, case, -1)
+    assert plans == of_rank_1
+    assert abs(plans.count("allreduce") - usual.count("allreduce")) <= 2 * (case == "skips")
 
 
 def with_pause(rank: int, workers: int, first_pause: int) -> None:
@@ -149,8 +147,8 @@ def with_pause(rank: int, workers: int, first_pause: int) -> None:
             of_second.step()
             if not first_pause <= step < first_pause + 2 * STEPS:
                 of_first.step()
-            assert step != first_pause + 2 * STEPS - 1 or rung_of(second) == "four_bits", link.lines
-        assert rung_of(first) == rung_of(second) == "four_bits", link.lines
+            assert step != first_pause + 2 * STEPS - 1 or plan_of(second) == "four_bits", link.lines
+        assert plan_of(first) == plan_of(second) == "four_bits", link.lines
         assert not count("goes back", link) and not count("ruled out", link), link.lines
     assert_equal_on_all_ranks([*first.parameters(), *second.parameters()])
 
@@ -162,7 +160,7 @@ def test_an_optimizer_that_pauses_does_not_stop_the_choice(pool: Pool, first_pau
 
 
 def with_copies(rank: int, workers: int, wait: float) -> None:
-    with simulated_link("ab", wait, "fastest", wanted=only("four_bits")) as link:
+    with simulated_link("ab", wait) as link:
         model = wrapped()
         optimizer = loops.sgd(model)
         train(model, optimizer, link, STEPS)
@@ -185,26 +183,26 @@ def test_a_copy_of_the_wrapper_trains_by_itself(pool: Pool, wait: float) -> None
 
 
 def in_epochs(rank: int, workers: int, case: str, wait: float) -> tuple[list[str], list[torch.Tensor]]:
-    """Train for some epochs within join(). Return the rung of each epoch, and the weights."""
+    """Train for some epochs within join(). Return the plan of each epoch, and the weights."""
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
     from torch.distributed.optim import ZeroRedundancyOptimizer
 
-    with simulated_link("ab", wait or FAST_LINK, "fastest") as link:
+    with simulated_link("ab", wait or FAST_LINK) as link:
         model = wrapped() if wait else nn.parallel.DistributedDataParallel(loops.mlp())
         if case == "hook":
             model.register_comm_hook(None, default_hooks.allreduce_hook)
         is_sharded = case == "zero"
         optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW) if is_sharded else loops.sgd(model)
-        rungs = []
+        plans = []
         for epoch in range(6):
             has_no_batches = case == "no batches" and rank == 1 and epoch % 3 == 0
             with Join([model, optimizer]) if is_sharded else model.join():
                 of_epoch = train(model, optimizer, link, 0 if has_no_batches else 10 + 3 * rank)
-                assert set(of_epoch) <= {link.rung}
-            rungs.append(link.rung)
+                assert set(of_epoch) <= {link.plan}
+            plans.append(link.plan)
             assert_equal_on_all_ranks(model.parameters())
-    assert len(in_order(rungs)) == (2 if wait == SLOW_LINK and not is_sharded else 1), (rungs, link.lines)
-    return rungs, loops.weights(model)
+    assert len(in_order(plans)) == (2 if wait == SLOW_LINK and not is_sharded else 1), (plans, link.lines)
+    return plans, loops.weights(model)
 
 
 JOINS = ["uneven", *(pytest.param(case, marks=SLOW) for case in ("hook", "zero", "no batches"))]
@@ -216,13 +214,13 @@ def test_without_a_plan_join_gives_the_bits_of_ddp(pool: Pool, case: str) -> Non
 
 
 @pytest.mark.parametrize("case", JOINS)
-def test_a_script_with_join_switches_between_two_blocks_and_only_within_the_default_tier(pool: Pool, case: str) -> None:
-    (rungs, _), (of_rank_1, _) = pool.run(in_epochs, 2, case, SLOW_LINK)
-    assert rungs == of_rank_1
+def test_a_script_with_join_switches_between_two_blocks(pool: Pool, case: str) -> None:
+    (plans, _), (of_rank_1, _) = pool.run(in_epochs, 2, case, SLOW_LINK)
+    assert plans == of_rank_1
 
 
 def with_error_in_join(rank: int, workers: int, function: str, failing: int, first_error: int) -> None:
-    with simulated_link("abc"[:workers], SLOW_LINK, wanted=only("four_bits")) as link:
+    with simulated_link("abc"[:workers], SLOW_LINK) as link:
         model = relaxc.DistributedDataParallel(nn.Sequential(loops.mlp(), nn.BatchNorm1d(3)))
         optimizer = loops.sgd(model)
         train(model, optimizer, link, STEPS)
@@ -260,7 +258,7 @@ def test_after_an_error_within_join_torch_serves_the_rest_of_the_block(
 
 def with_idle_rank(rank: int, workers: int, case: str) -> tuple[list[torch.Tensor], float]:
     """End with a block in which rank 0 has no batch. Return the weights and the rate that all ranks must get."""
-    with simulated_link("ab", SLOW_LINK, wanted=only("four_bits")) as link:
+    with simulated_link("ab", SLOW_LINK) as link:
         model = wrapped(nn.Sequential(loops.mlp(), nn.BatchNorm1d(3)))
         optimizer = loops.sgd(model)
         train(model, optimizer, link, STEPS)
@@ -302,17 +300,17 @@ def test_a_rank_without_batches_gets_all_steps_of_the_other_rank(pool: Pool, cas
 
 
 def with_late_join(rank: int, workers: int, steps: int) -> None:
-    with simulated_link("ab", SLOW_LINK, "fastest", wanted=only("late_updates")) as link:
+    with simulated_link("ab", SLOW_LINK) as link:
         model = wrapped()
         optimizer = loops.sgd(model)
         train(model, optimizer, link, steps)
         with Join([model]):
-            assert set(train(model, optimizer, link, 3 * rank)) <= {"allreduce"} and not model.is_attached
+            assert len(set(train(model, optimizer, link, 3 * rank))) <= 1
     assert_equal_on_all_ranks(model.parameters())
 
 
 @SLOW
-def test_the_first_join_ends_a_plan_with_local_steps_and_any_switch_that_is_under_way(pool: Pool) -> None:
+def test_the_first_join_may_come_while_a_switch_is_under_way(pool: Pool) -> None:
     for steps in (3, 4, 5, 6, STEPS):
         pool.run(with_late_join, 2, steps)
 

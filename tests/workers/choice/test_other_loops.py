@@ -11,7 +11,7 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
-from choosing import FAST_LINK, SLOW, SLOW_LINK, assert_equal_on_all_ranks, count, in_order, rungs_of, train
+from choosing import FAST_LINK, SLOW, SLOW_LINK, assert_equal_on_all_ranks, count, in_order, plans_of, train
 from pool import Pool
 from simulated_link import simulated_link
 from torch import nn
@@ -49,7 +49,7 @@ def with_steps_in_forward(rank: int, workers: int) -> None:
             model.require_backward_grad_sync = True
             model(model, loops.batch(rank, step))
 
-        assert in_order(rungs_of(make_step, link, STEPS)) == ["allreduce", "four_bits"], link.lines
+        assert in_order(plans_of(make_step, link, STEPS)) == ["allreduce", "four_bits"], link.lines
         assert link.account().steps == STEPS
         assert link.account().torch_bytes == STEPS * sum(weight.nbytes for weight in model.parameters())
     assert_equal_on_all_ranks(model.parameters())
@@ -74,15 +74,15 @@ def with_odd_rank(rank: int, workers: int, case: str) -> list[str]:
             if (case, rank) == ("stays in eval mode", 0):
                 model.train(step % 3 == 2)
 
-        rungs = rungs_of(make_step, link, STEPS)
-    assert in_order(rungs) == ["allreduce", "four_bits"], link.lines
-    return rungs
+        plans = plans_of(make_step, link, STEPS)
+    assert in_order(plans) == ["allreduce", "four_bits"], link.lines
+    return plans
 
 
 @pytest.mark.parametrize("case", ["skips its first step", "evaluates a copy", "stays in eval mode"])
 def test_the_ranks_decide_alike_if_one_rank(pool: Pool, case: str) -> None:
-    rungs, of_rank_1 = pool.run(with_odd_rank, 2, case)
-    assert rungs == of_rank_1
+    plans, of_rank_1 = pool.run(with_odd_rank, 2, case)
+    assert plans == of_rank_1
 
 
 class ShardedMomentum(torch.optim.Optimizer):
@@ -140,7 +140,7 @@ def with_graph(rank: int, workers: int, warm_up: int) -> None:
         train(model, optimizer, link, warm_up)
         if model.is_attached:
             with capturing():
-                assert "--up-to allreduce" in loops.refused("RX0631", lambda: loops.backward(model, rank, 0))
+                assert "side stream" in loops.refused("RX0631", lambda: loops.backward(model, rank, 0))
             return
         with capturing():
             loops.backward(model, rank, 0)

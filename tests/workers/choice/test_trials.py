@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
 from typing import Any
 from unittest.mock import patch
 
@@ -16,19 +18,18 @@ from choosing import (
     SLOW,
     SLOW_LINK,
     assert_equal_on_all_ranks,
-    count,
     in_order,
+    plans_of,
     reach,
     train,
     with_two_replicas,
 )
 from pool import Pool
-from simulated_link import COMPUTING, only, simulated_link
+from simulated_link import BOTH_PLANS, COMPUTING, simulated_link
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
 import relaxc
-from relaxc.choice.account import describe
 
 
 def with_hook(model: Any, hook: str) -> Any:
@@ -36,9 +37,6 @@ def with_hook(model: Any, hook: str) -> Any:
         model.register_comm_hook(None, default_hooks.fp16_compress_hook)
     elif hook == "built-in":
         model._register_builtin_comm_hook(dist.BuiltinCommHookType.FP16_COMPRESS)
-    elif hook == "PowerSGD":
-        state = powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=2, min_compression_rate=0.5)
-        model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     return model
 
 
@@ -51,7 +49,7 @@ def on_fast_link(rank: int, workers: int, hook: str) -> list[str]:
         for model in (plain, wrapped):
             train(model, loops.sgd(model), link, 24)
         assert wrapped.relaxed.iterations == 24 and wrapped.relaxed.metrics()["wait_share"] < 0.1
-        assert not wrapped.is_attached and not link.questions
+        assert not wrapped.is_attached and not link.builds
         assert [plan.plan for plan in link.account().plans] == ["torch's DDP"]
     assert len(dist.distributed_c10d._world.pg_map) == groups
     loops.same(loops.weights(wrapped), loops.weights(plain))
@@ -67,15 +65,15 @@ def test_where_no_plan_pays_the_run_has_the_bits_of_ddp(pool: Pool, hook: str) -
 
 def with_slow_plan(rank: int, workers: int, name: str, options: dict[str, Any], hook: str) -> None:
     slower = {name: 2 * SLOW_LINK}
-    with simulated_link("ab", SLOW_LINK, "fastest", computing=slower, wanted=only(name)) as link:
+    with simulated_link("ab", SLOW_LINK, computing=slower, plans=[name]) as link:
         model = with_hook(relaxc.DistributedDataParallel(loops.mlp(), **options), hook)
         optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-        rungs = train(model, optimizer, link, 130 if name == "late_signs" else 60)  # late_signs needs a run of 80 steps
-    assert in_order(rungs) == ["allreduce", name, "allreduce"], link.lines
-    assert rungs.count(name) <= 20
+        plans = train(model, optimizer, link, 60)
+    assert in_order(plans) == ["allreduce", name, "allreduce"], link.lines
+    assert plans.count(name) <= 20
     assert rank or any(line.startswith("the run goes back to torch's DDP: a step takes 2") for line in link.lines)
     assert_equal_on_all_ranks(model.parameters())
-    if not options.get("static_graph") and hook != "PowerSGD":  # DDP goes on as a new DDP with these weights would.
+    if not options.get("static_graph"):  # DDP goes on as a new DDP with these weights would.
         module, state = copy.deepcopy((model.module, optimizer.state_dict()))
         plain = with_hook(nn.parallel.DistributedDataParallel(module), hook)
         (other := torch.optim.AdamW(plain.parameters())).load_state_dict(state)
@@ -88,11 +86,10 @@ def with_slow_plan(rank: int, workers: int, name: str, options: dict[str, Any], 
     ("name", "options", "hook"),
     [
         ("four_bits", {}, "fp16"),
-        ("late_updates", {}, "none"),
+        ("three_bits", {}, "none"),
         pytest.param("four_bits", {"static_graph": True}, "built-in", marks=SLOW),
-        pytest.param("four_bits", {"gradient_as_bucket_view": True}, "PowerSGD", marks=SLOW),
-        pytest.param("late_gradients", {"find_unused_parameters": True}, "none", marks=SLOW),
-        pytest.param("late_signs", {}, "none", marks=SLOW),
+        pytest.param("four_bits", {"gradient_as_bucket_view": True}, "none", marks=SLOW),
+        pytest.param("four_bits", {"find_unused_parameters": True}, "none", marks=SLOW),
     ],
 )
 def test_a_plan_that_is_slower_than_predicted_is_left_for_good(pool: Pool, name: str, options: dict, hook: str) -> None:
@@ -100,14 +97,14 @@ def test_a_plan_that_is_slower_than_predicted_is_left_for_good(pool: Pool, name:
 
 
 def with_recovering_link(rank: int, workers: int, hosts: str, name: str, wrap: Callable[[nn.Module], Any]) -> Any:
-    with simulated_link(hosts, FAST_LINK, "fastest", wanted=only(name)) as link:
+    with simulated_link(hosts, FAST_LINK, plans=[name]) as link:
         model = relaxc.DistributedDataParallel(loops.mlp())
-        called, optimizer, rungs = wrap(model), torch.optim.AdamW(model.parameters(), lr=0.01), []
+        called, optimizer, plans = wrap(model), torch.optim.AdamW(model.parameters(), lr=0.01), []
         for link.wait in (FAST_LINK, SLOW_LINK, FAST_LINK):
-            rungs += train(called, optimizer, link, 60, len(rungs))
-        assert model.relaxed.iterations == len(rungs)
+            plans += train(called, optimizer, link, 60, len(plans))
+        assert model.relaxed.iterations == len(plans)
         account = link.account()
-    assert in_order(rungs) == ["allreduce", name, "allreduce"], link.lines
+    assert in_order(plans) == ["allreduce", name, "allreduce"], link.lines
     assert_equal_on_all_ranks([*model.parameters(), *(state["exp_avg"] for state in optimizer.state.values())])
     return account
 
@@ -125,8 +122,7 @@ def unchanged(model: nn.Module) -> Any:
     [
         ("ab", "four_bits", unchanged),
         pytest.param("aabb", "four_bits", unchanged, marks=SLOW),
-        pytest.param("aabb", "late_updates", unchanged, marks=SLOW),
-        pytest.param("ab", "late_updates", compiled, marks=SLOW),
+        pytest.param("ab", "three_bits", compiled, marks=SLOW),
         pytest.param("aa", "four_bits", unchanged, marks=SLOW),
     ],
 )
@@ -138,22 +134,21 @@ def test_the_run_follows_a_link_that_falls_and_recovers(pool: Pool, hosts: str, 
     assert plan.torch_step_seconds == pytest.approx(COMPUTING + SLOW_LINK)
     assert before.predicted_step_seconds is None and 0 < plan.predicted_step_seconds < plan.torch_step_seconds
     assert account.saved_seconds > plan.steps * SLOW_LINK / 2
-    assert ("probably higher than with DDP" in describe(account)[-1]) == (name != "four_bits")
 
 
 def with_shards(rank: int, workers: int, name: str, waits: list[float]) -> None:
-    with simulated_link("a" * (workers // 2) + "b" * (workers // 2), FAST_LINK, "fastest", wanted=only(name)) as link:
+    with simulated_link("a" * (workers // 2) + "b" * (workers // 2), FAST_LINK, plans=[name]) as link:
         (plain, _), (module, replicas) = with_two_replicas(loops.mlp()), with_two_replicas(loops.mlp())
-        optimizer, rungs = torch.optim.AdamW(module.parameters(), lr=0.01), []
+        optimizer, plans = torch.optim.AdamW(module.parameters(), lr=0.01), []
         model, groups = reach(module), len(dist.distributed_c10d._world.pg_map)
         for link.wait in waits:
-            rungs += train(model, optimizer, link, 50, len(rungs))
+            plans += train(model, optimizer, link, 50, len(plans))
         assert link.account().plans[-1].plan == "torch's FSDP2"
         if SLOW_LINK not in waits:
-            assert not link.questions and len(dist.distributed_c10d._world.pg_map) == groups
-            train(plain, torch.optim.AdamW(plain.parameters(), lr=0.01), link, len(rungs))
+            assert not link.builds and len(dist.distributed_c10d._world.pg_map) == groups
+            train(plain, torch.optim.AdamW(plain.parameters(), lr=0.01), link, len(plans))
             loops.same(*([weight.to_local() for weight in each.parameters()] for each in (module, plain)))
-    assert in_order(rungs) == (["allreduce", name, "allreduce"] if SLOW_LINK in waits else ["allreduce"]), link.lines
+    assert in_order(plans) == (["allreduce", name, "allreduce"] if SLOW_LINK in waits else ["allreduce"]), link.lines
     states = [state["exp_avg"] for state in optimizer.state.values()]
     assert_equal_on_all_ranks([*module.parameters(), *states], replicas)
 
@@ -164,35 +159,57 @@ def test_where_no_plan_pays_a_sharded_run_has_the_bits_of_fsdp(pool: Pool) -> No
 
 
 @SLOW
-@pytest.mark.parametrize("name", ["four_bits", "late_updates"])
+@pytest.mark.parametrize("name", BOTH_PLANS)
 def test_a_run_with_two_shards_follows_a_link_that_falls_and_recovers(pool: Pool, name: str) -> None:
     pool.run(with_shards, 4, name, [FAST_LINK, SLOW_LINK, FAST_LINK])
 
 
-def on_one_machine(rank: int, workers: int) -> None:
-    with simulated_link("aa", 10 * SLOW_LINK, "fastest") as link:
+def with_falling_link(rank: int, workers: int, loop: str) -> None:
+    with simulated_link("ab", 0.03, plans=BOTH_PLANS) as link:
+        model, scaler = (
+            relaxc.DistributedDataParallel(loops.mlp()),
+            torch.amp.GradScaler("cpu", enabled=loop == "scaler"),
+        )
+        optimizer, plans = torch.optim.AdamW(model.parameters(), lr=0.01), []
+
+        def passes(step: int) -> None:
+            for number in reversed(range(3 if loop in ("no_sync", "accumulation") else 1)):
+                with model.no_sync() if number and loop == "no_sync" else nullcontext():
+                    scaler.scale(loops.loss(model, loops.batch(rank, step + number))).backward()
+
+        def make_step(step: int) -> None:
+            if loop == "closure":
+                optimizer.step(partial(passes, step))
+            else:
+                passes(step)
+                scaler.step(optimizer)
+                scaler.update()
+            optimizer.zero_grad()
+
+        for link.wait in (0.03, 10 * SLOW_LINK, 1e-4):
+            plans += plans_of(make_step, link, 70)
+        assert model.relaxed.iterations == len(plans)
+    assert in_order(plans) == ["allreduce", *BOTH_PLANS, "four_bits", "allreduce"], link.lines
+    assert_equal_on_all_ranks([*model.parameters(), *(state["exp_avg"] for state in optimizer.state.values())])
+
+
+@pytest.mark.parametrize(
+    "loop", ["plain", *(pytest.param(loop, marks=SLOW) for loop in ("no_sync", "accumulation", "closure", "scaler"))]
+)
+def test_the_run_takes_fewer_bits_on_a_slower_link_and_returns_plan_by_plan(pool: Pool, loop: str) -> None:
+    pool.run(with_falling_link, 2, loop)
+
+
+def with_long_wait(rank: int, workers: int) -> int:
+    with simulated_link("ab", 500.0, plans=BOTH_PLANS) as link:
         model = relaxc.DistributedDataParallel(loops.mlp())
-        rungs = train(model, loops.sgd(model), link, 40)
-    assert in_order(rungs) == ["allreduce", "four_bits"], link.lines
-    assert count("on this machine's own link", link) and not count("--up-to", link) and not count("alone", link)
+        plans = train(model, loops.sgd(model), link, 8)
+    assert link.builds == ["three_bits"]
+    return plans.count("allreduce")
 
 
-def test_one_machine_tries_only_the_default_tier(pool: Pool) -> None:
-    pool.run(on_one_machine, 2)
-
-
-def with_long_wait(rank: int, workers: int, wait: float) -> tuple[int, list[str]]:
-    with simulated_link("ab", wait) as link:
-        model = relaxc.DistributedDataParallel(loops.mlp())
-        rungs = train(model, loops.sgd(model), link, 8)
-    assert len(link.questions) == (rank == 0)
-    return rungs.count("allreduce"), link.lines
-
-
-def test_with_long_waits_one_question_leads_to_a_switch_within_four_steps(pool: Pool) -> None:
-    for steps, lines in pool.run(with_long_wait, 2, 500.0):
-        assert steps <= 4
-        assert not lines or any("One machine alone would probably reach a loss sooner" in line for line in lines)
+def test_with_long_waits_one_build_leads_to_a_switch_within_four_steps(pool: Pool) -> None:
+    assert max(pool.run(with_long_wait, 2)) <= 4
 
 
 class Backwards(nn.Sequential):
@@ -203,13 +220,12 @@ class Backwards(nn.Sequential):
 
 
 def with_observed_order(rank: int, workers: int) -> list[str]:
-    with simulated_link("ab", SLOW_LINK) as link, patch("os.fork", side_effect=AssertionError("a trace")):
+    with simulated_link("ab", SLOW_LINK), patch("os.fork", side_effect=AssertionError("a trace")):
         model = relaxc.DistributedDataParallel(Backwards(nn.Linear(64, 64, bias=False), nn.Linear(64, 64, bias=False)))
         optimizer = loops.sgd(model)
         while not model.is_attached:
             model(torch.ones(64)).sum().backward()
             optimizer.step()
-    assert rank or "the buckets follow the order of the gradients in the first step" in link.lines
     trace = model._watched.worker.runner.scheduled.manifest.trace
     model.detach()
     return sorted(trace.weights, key=trace.ready)

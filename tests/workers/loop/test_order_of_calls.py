@@ -11,7 +11,7 @@ from typing import Any
 import loops
 from choosing import SLOW_LINK, train
 from pool import Pool
-from simulated_link import only, simulated_link
+from simulated_link import simulated_link
 
 import relaxc
 
@@ -53,17 +53,17 @@ def assert_follows_table(heading: str, calls: list[Call]) -> None:
 
 
 def calls_of_the_default(rank: int, _workers: int) -> list[list[Call]]:
-    with simulated_link("ab", SLOW_LINK, wanted=only("four_bits")) as link:
-        # The planner and the compiler are slow under a profiler, so an earlier run fills their caches.
+    with simulated_link("ab", SLOW_LINK) as link:
+        # The compiler is slow under a profiler, so an earlier run fills its caches.
         train(model := relaxc.DistributedDataParallel(loops.mlp()), loops.sgd(model), link, 8)
         model.detach()
-    with simulated_link("ab", SLOW_LINK, wanted=only("four_bits")):
+    with simulated_link("ab", SLOW_LINK):
         return calls_of_steps(relaxc.DistributedDataParallel(loops.mlp()), rank, 24)
 
 
 def test_the_default_makes_the_calls_of_the_architecture_page(pool: Pool) -> None:
     for steps in pool.run(calls_of_the_default, 2):
-        assert_follows_table("Rung 0", steps[1])
+        assert_follows_table("Before a switch", steps[1])
         assert_follows_table("The switch", [call for step in steps for call in step])
         assert_follows_table("A step of `four_bits`", steps[-1])
 

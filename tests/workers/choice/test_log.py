@@ -1,0 +1,141 @@
+"""The log of the choice is short and true, and the account counts the bytes that torch would have sent."""
+
+from __future__ import annotations
+
+import re
+import socket
+from contextlib import nullcontext
+from typing import Any
+from unittest.mock import patch
+
+import loops
+import pytest
+import torch
+import torch.distributed as dist
+from choosing import FAST_LINK, SLOW, SLOW_LINK, in_order, reach, train
+from pool import Pool
+from simulated_link import BOTH_PLANS, TORCH, simulated_link
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+
+import relaxc
+from relaxc.errors import BuildError
+
+SWITCH = (
+    r"step \d+: a step computes for 100 ms and waits for .*, so the run switches to (\w+) for a trial: "
+    r"gradients are sent in \d bits"
+)
+KEEPS = r"the run keeps (\w+): a step takes .* with \1, and took .* with torch's DDP. `--spec \1` repeats this choice"
+SUGGESTION = r"`--spec late_\w+` may reach a loss [\d.]+ times as fast: each worker steps alone, .*"
+
+
+class OwnOptimizer(torch.optim.SGD):
+    """relaxc can't know whether such an optimizer keeps a copy of the weights."""
+
+
+def lines_of_a_run(rank: int, workers: int, hosts: str, wait: float, case: str = "") -> list[str]:
+    no_compiler = patch("relaxc.choice.suitability.find", side_effect=BuildError("RX0501", "none"))
+    latency = wait / 4 if case.startswith("latency") else 50e-6
+    with (
+        simulated_link(hosts, wait, plans=BOTH_PLANS, latency=latency) as link,
+        no_compiler if rank and case.endswith("no compiler") else nullcontext(),
+    ):
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        trained = model.module[2:] if case == "a part of the model" else model
+        optimizer = OwnOptimizer(model.parameters()) if case == "own optimizer" else loops.sgd(trained)
+        train(model, optimizer, link, 40)
+    return link.lines
+
+
+def assert_lines(lines: list[str], *patterns: str) -> None:
+    assert len(lines) == len(patterns) and all(map(re.fullmatch, patterns, lines)), lines
+
+
+@pytest.mark.parametrize(("wait", "plan"), [(0.03, "four_bits"), (0.3, "three_bits")])
+def test_a_switch_takes_two_lines(pool: Pool, wait: float, plan: str) -> None:
+    lines, of_rank_1 = pool.run(lines_of_a_run, 2, "ab", wait)
+    assert_lines(lines, SWITCH, KEEPS)
+    assert all(plan in line for line in lines) and not of_rank_1
+
+
+def test_one_further_line_names_much_faster_local_steps(pool: Pool) -> None:
+    assert_lines(pool.run(lines_of_a_run, 2, "ab", 10 * SLOW_LINK)[0], SWITCH, KEEPS, SUGGESTION)
+
+
+@pytest.mark.parametrize(("hosts", "case"), [("aa", ""), ("ab", "own optimizer"), ("ab", "a part of the model")])
+def test_local_steps_are_not_suggested_where_they_may_be_refused(pool: Pool, hosts: str, case: str) -> None:
+    assert_lines(pool.run(lines_of_a_run, 2, hosts, 10 * SLOW_LINK, case)[0], SWITCH, KEEPS)
+
+
+@pytest.mark.parametrize("case", ["latency", "latency and no compiler"])
+def test_a_run_that_waits_only_for_the_latency_tries_no_plan(pool: Pool, case: str) -> None:
+    lines = pool.run(lines_of_a_run, 2, "ab", 0.15, case)[0]
+    stays = ".* waits for 150 ms, but fewer bits would hardly shorten it, so the run stays with torch's DDP"
+    assert_lines(lines, stays, *[SUGGESTION] * (case == "latency"))
+
+
+def without_compiler(rank: int, workers: int) -> list[str]:
+    errors = dict.fromkeys(BOTH_PLANS if rank else (), "no C++ compiler was found")
+    host_name = patch.object(socket, "gethostname", return_value=f"node{rank}")
+    with simulated_link("ab", 10 * SLOW_LINK, plans=BOTH_PLANS, build_errors=errors) as link, host_name:
+        for _ in range(2):
+            model = relaxc.DistributedDataParallel(loops.mlp())
+            assert set(train(model, loops.sgd(model), link, 30)) == {TORCH}
+    return link.lines
+
+
+def test_a_host_without_a_compiler_is_named_once(pool: Pool) -> None:
+    line = "the run stays with torch's DDP, since host node1 can't build a plan: no C++ compiler was found"
+    assert pool.run(without_compiler, 2) == [[line], []]
+
+
+# --- the bytes of the account
+
+ELEMENTS = sum(parameter.numel() for parameter in loops.mlp().parameters())
+
+
+def bytes_of_ddp(rank: int, workers: int, case: str, spec: str | None) -> float:
+    """Return the bytes for an element in a step without a plan."""
+    with simulated_link("ab", FAST_LINK) as link:
+        dtype = torch.bfloat16 if case == "bf16 weights" else torch.float32
+        model = relaxc.DistributedDataParallel(loops.mlp().to(dtype), spec=spec)
+        if case == "fp16 hook":
+            model.register_comm_hook(None, default_hooks.fp16_compress_hook)
+        elif case == "built-in hook":
+            model._register_builtin_comm_hook(dist.BuiltinCommHookType.FP16_COMPRESS)
+        optimizer = loops.sgd(model)
+        for _ in range(10):
+            model(torch.ones(6, dtype=dtype)).sum().backward()
+            optimizer.step()
+        observer = model._watched._observer
+        observer.watch.record()
+        assert link.plan == TORCH
+        return observer.account.summary().torch_bytes / 10 / ELEMENTS
+
+
+@pytest.mark.parametrize(
+    ("case", "spec", "size"),
+    [("", None, 4), ("bf16 weights", None, 2), ("fp16 hook", None, 2), ("built-in hook", "four_bits", 2)],
+)
+def test_the_account_counts_the_dtype_that_ddp_sends(pool: Pool, case: str, spec: str | None, size: int) -> None:
+    assert pool.run(bytes_of_ddp, 2, case, spec)[0] == size
+
+
+def bytes_of_shards(rank: int, workers: int, reduce_dtype: Any) -> list[float]:
+    """Return the bytes for an element in a step with FSDP2's own all-reduce, and in a step with four_bits."""
+    from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+
+    with simulated_link("aabb", SLOW_LINK) as link:
+        module = nn.Sequential(nn.Linear(6, 256, bias=False), nn.Linear(256, 256, bias=False))
+        mesh = dist.init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
+        fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(reduce_dtype=reduce_dtype))
+        optimizer, call = loops.sgd(module), reach(module)
+        plans = train(lambda inputs: call(inputs)[:, :3], optimizer, link, 30)
+        assert in_order(plans) == [TORCH, "four_bits"], link.lines
+        return [plan.bytes / plan.steps / (262 * 256) for plan in link.account().plans]
+
+
+@SLOW
+@pytest.mark.parametrize(("reduce_dtype", "size"), [(None, 4), (torch.bfloat16, 2)])
+def test_the_account_counts_all_shards_of_the_host(pool: Pool, reduce_dtype: Any, size: int) -> None:
+    assert pool.run(bytes_of_shards, 4, reduce_dtype)[0] == pytest.approx([size, 4.5 / 8], rel=0.05)
