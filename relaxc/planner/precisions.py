@@ -22,8 +22,8 @@ MUCH_FASTER = 1.25
 """Local steps are suggested if they reach a loss this many times as fast as the best other plan."""
 LAST_BYTES_SHARE = 1 / 3
 """The share of an exchange that can't overlap with the backward pass, since its gradients are computed last."""
-LATENCIES = 4
-"""The one-way latencies that an exchange takes."""
+LATENCIES = 2
+"""The one-way latencies that an exchange takes after its last gradient: one to reduce it, and one to gather it."""
 FASTEST_LINK = 400e9
 """The highest rate that is inferred for a link, in bits per second."""
 
@@ -115,18 +115,18 @@ class Workload:
     def estimate(self, candidate: Candidate | None) -> Estimate:
         """Predict a step with `candidate`, or with torch's own exchange for None."""
         sent = self.exchange_bytes(candidate)
-        link = 8 * sent / self.rate + LATENCIES * self.latency
+        transfer, latency = 8 * sent / self.rate, LATENCIES * self.latency
         if candidate is not None and candidate.has_local_steps:
-            return Estimate(candidate, sent, max(self.computing, link), efficiency_of(candidate))
-        waiting = max(link - self._overlap, LAST_BYTES_SHARE * link)
+            return Estimate(candidate, sent, max(self.computing, transfer + latency), efficiency_of(candidate))
+        waiting = max(transfer - self._overlap, LAST_BYTES_SHARE * transfer) + latency
         step = self.computing + self.exchanges * waiting
         return Estimate(candidate, self.exchanges * sent, step, efficiency_of(candidate))
 
     def with_measured_wait(self, sent: float, waiting: float) -> Workload:
         """Return this workload with the rate at which exchanges of `sent` bytes make a step wait `waiting` seconds."""
-        of_exchange = waiting / self.exchanges
-        transfer = min(of_exchange + self._overlap, of_exchange / LAST_BYTES_SHARE) - LATENCIES * self.latency
-        return replace(self, rate=min(8 * sent / transfer, FASTEST_LINK) if transfer > 0 < sent else FASTEST_LINK)
+        for_bytes = waiting / self.exchanges - LATENCIES * self.latency
+        transfer = min(for_bytes + self._overlap, for_bytes / LAST_BYTES_SHARE)
+        return replace(self, rate=min(8 * sent / transfer, FASTEST_LINK) if min(transfer, sent) > 0 else FASTEST_LINK)
 
     @property
     def _overlap(self) -> float:

@@ -35,7 +35,7 @@ class OwnOptimizer(torch.optim.SGD):
 
 def lines_of_a_run(rank: int, workers: int, hosts: str, wait: float, case: str = "") -> list[str]:
     no_compiler = patch("relaxc.choice.suitability.find", side_effect=BuildError("RX0501", "none"))
-    latency = wait / 4 if case.startswith("latency") else 50e-6
+    latency = wait / 2 if case.startswith("latency") else 50e-6
     with (
         simulated_link(hosts, wait, plans=BOTH_PLANS, latency=latency) as link,
         no_compiler if rank and case.endswith("no compiler") else nullcontext(),
