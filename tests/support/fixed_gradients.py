@@ -68,7 +68,6 @@ def train(
         optimizer.zero_grad()
         backward(model, rank, iteration)
         optimizer.step()
-        relaxed.complete()
         found.append(b"".join(p.detach().cpu().numpy().tobytes() for p in model.values()))
     state = relaxed.state_dict()
     found.append(b"".join(v.cpu().numpy().tobytes() for _, v in sorted(state.items()) if isinstance(v, torch.Tensor)))

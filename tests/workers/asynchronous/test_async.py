@@ -227,8 +227,6 @@ def test_an_async_exchange_after_a_synchronous_one_is_not_waited_for(pool: Pool)
 
 def interrupted(rank: int, workers: int, spec: str, folder: str) -> Any:
     """Train, save and continue. Then a second plan resumes from the saved state."""
-    import torch
-
     weights, optimizer, relaxed = start(rank, spec)
     for _ in range(10 + 5 * rank):
         step(weights, optimizer, rank)
@@ -241,8 +239,6 @@ def interrupted(rank: int, workers: int, spec: str, folder: str) -> Any:
     relaxed.detach()
     dist.barrier()
     weights, optimizer, relaxed = start(rank, spec)
-    with torch.no_grad():
-        relaxed.complete()
     weights.load_state_dict({str(n): tensor for n, tensor in enumerate(held)})
     relaxed.load_state_dict(saved)
     started = {key: value for key, value in saved.items() if "/runs/" in key}

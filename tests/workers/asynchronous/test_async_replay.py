@@ -98,7 +98,6 @@ def train(rank: int, workers: int, spec: str, path: str) -> tuple[list[list[Any]
             optimizer.zero_grad()
             torch.autograd.backward(tensors, made)
             optimizer.step()
-            relaxed.complete()
             seen.append([t.detach().numpy().ravel().copy() for t in tensors])
             time.sleep(0.006 * draw.random())
         applied = relaxed.stats()["applied"]

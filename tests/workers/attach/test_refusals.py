@@ -226,21 +226,16 @@ def short_of_memory(rank: int, workers: int) -> str:
 
     model = nn.Module()
     model.weight = nn.Parameter(torch.zeros(1 << 25))
-    relaxed = loops.plan("relax gradients { compress = topk(10) }").attach(model, torch.optim.SGD([model.weight], 0.1))
+    loops.plan("relax gradients { compress = topk(10) }").attach(model, torch.optim.SGD([model.weight], 0.1))
     loss = model.weight.sum()
     model.weight.grad = torch.zeros(1 << 25)
     pages = int(open("/proc/self/statm").read().split()[0]) * resource.getpagesize()  # noqa: SIM115, PTH123
     before = resource.getrlimit(resource.RLIMIT_AS)
     resource.setrlimit(resource.RLIMIT_AS, (pages + (200 << 20), before[1]))
     try:
-        return loops.refused("RX0603", lambda: backward(loss, relaxed))
+        return loops.refused("RX0603", loss.backward)
     finally:
         resource.setrlimit(resource.RLIMIT_AS, before)
-
-
-def backward(loss: torch.Tensor, relaxed: Any) -> None:
-    loss.backward()  # type: ignore[no-untyped-call]
-    relaxed.complete()
 
 
 @pytest.mark.slow

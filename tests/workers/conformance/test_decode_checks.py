@@ -24,7 +24,6 @@ def moved(rank: int, workers: int) -> None:
         sum(p.sum() for p in model.parameters()).backward()
         optimizer.step()
         optimizer.zero_grad()
-        relaxed.complete()
         return relaxed.stats()
 
     stats = step()
@@ -63,7 +62,6 @@ def many_rounds(rank: int, workers: int, rounds: int) -> list[torch.Tensor]:
         model[0].sum().backward()
         optimizer.step()
         optimizer.zero_grad()
-        relaxed.complete()
         if t % 100 == 0 or t == rounds - 1:
             seen.append(model[0].detach().clone())
     assert relaxed.stats()["resent_blocks"] > rounds / 20

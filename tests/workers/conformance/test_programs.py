@@ -297,7 +297,6 @@ def train(
 
     `as_shipped` compiles kernels as for users.
     """
-    import loops
     import torch
     from quick_kernels import shipped
 
@@ -315,11 +314,8 @@ def train(
         model(rank, iteration, broken).backward()
         optimizer.step()
         optimizer.zero_grad()
-        relaxed.complete()
-        with loops.holding_own_weights(model):
-            seen.append({name: p.detach().double().numpy().copy() for name, p in model.named_parameters()})
+        seen.append({name: p.detach().double().numpy().copy() for name, p in model.named_parameters()})
     state = {k: v.double().numpy() for k, v in relaxed.state_dict().items() if isinstance(v, torch.Tensor)}
-    relaxed.complete()
     stats = relaxed.stats()
     relaxed.detach()
     return seen, state, (stats["bytes_sent"] - stats["control_bytes"], stats["predicted_bytes"], stats["resent_blocks"])

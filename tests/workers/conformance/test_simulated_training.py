@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-import loops
 import numpy as np
 import pytest
 import torch
@@ -93,8 +92,7 @@ def train(rank: int, workers: int, spec: str, optimizer_name: str) -> Any:
         optimizer.step()
         schedule.step()
         optimizer.zero_grad()
-    with loops.holding_own_weights(model):
-        weights = np.concatenate([model.state_dict()[name].numpy().ravel() for name in SHAPES])
+    weights = np.concatenate([model.state_dict()[name].numpy().ravel() for name in SHAPES])
     relaxed.detach()
     return weights
 

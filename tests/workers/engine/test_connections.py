@@ -22,7 +22,6 @@ def trained(rank: int, _workers: int, spec: str) -> list[torch.Tensor]:
     relaxed = loops.plan(spec).attach(model, optimizer)
     for t in range(3):
         loops.step(model, optimizer, rank, t)
-    relaxed.complete()
     relaxed.detach()
     return loops.weights(model)
 

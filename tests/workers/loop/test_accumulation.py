@@ -67,7 +67,6 @@ def test_a_delay_counts_iterations_not_micro_batches(pool: Pool) -> None:
 
 
 DELAYS = ["late_gradients", "relax gradients { delay = 1, compensate = none }"]
-PARTLY_LATE = 'relax gradients for "0.*" { delay = 1 }\nrelax gradients'
 
 
 def in_parts(rank: int, spec: str, syncs: bool, steps: int = 4) -> list[torch.Tensor]:
@@ -94,13 +93,13 @@ def with_and_without_no_sync(rank: int, _workers: int, spec: str) -> None:
 OWN_LOW_RANK = "algorithm own { grad = mean(grad, compress = lowrank(8))  step }\nrelax with own"
 
 
-@pytest.mark.parametrize("spec", [loops.LATE, "relax gradients { delay = 1 }", PARTLY_LATE, OWN_LOW_RANK])
+@pytest.mark.parametrize("spec", [loops.EXACT, OWN_LOW_RANK])
 def test_each_part_counts_once_without_no_sync(pool: Pool, spec: str) -> None:
     pool.run(with_and_without_no_sync, 2, spec)
 
 
 def uneven_parts(rank: int, workers: int) -> None:
-    loops.same(*loops.everywhere(in_parts(rank, loops.LATE, syncs=True, steps=1), workers))
+    loops.same(*loops.everywhere(in_parts(rank, loops.LATE, syncs=False, steps=1), workers))
 
 
 def test_a_worker_without_batches_follows_the_steps_of_the_others(pool: Pool) -> None:

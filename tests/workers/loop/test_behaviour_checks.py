@@ -250,7 +250,7 @@ def resumed(rank: int, workers: int, family: str, folder: str, own_keys: tuple[s
 @each_family
 def test_a_checkpoint_with_one_replica_is_refused_if_replicas_differ(pool: Pool, family: str, tmp_path: Path) -> None:
     codes = {code for code, _ in pool.run(resumed, 2, family, str(tmp_path), ())}
-    assert codes - {""} == (set() if family in (*EXCHANGE_GRADIENTS, "diloco") else {"RX0674"})
+    assert codes - {""} == (set() if family in EXCHANGE_GRADIENTS else {"RX0674"})
 
 
 def test_a_checkpoint_with_a_key_for_each_replica(pool: Pool, tmp_path: Path) -> None:

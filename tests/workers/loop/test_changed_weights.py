@@ -1,4 +1,4 @@
-"""Changes of weights between optimizer.step() and the next forward are kept or refused, never silently undone."""
+"""Changes of the weights by the script are kept or refused, and never undone in silence."""
 
 from __future__ import annotations
 
@@ -30,23 +30,19 @@ def clamp(model: nn.Module) -> None:
             parameter.clamp_(-0.01, 0.01)
 
 
-def edited(rank: int, workers: int, spec: str, refuses: bool) -> None:
+def edited(rank: int, workers: int, spec: str) -> None:
     model = loops.mlp()
     relaxed, optimizer = attached(spec, model)
     loops.step(model, optimizer, rank, 0)
     clamp(model)
-    if refuses:
-        sentence = loops.refused("RX0619", lambda: loops.step(model, optimizer, rank, 1))
-        assert "were changed in place after this iteration's exchange had begun" in sentence
-    else:
-        loops.step(model, optimizer, rank, 1)
-        assert max(float(w.abs().max()) for w in loops.weights(model)) < 0.2
-        relaxed.detach()
+    loops.step(model, optimizer, rank, 1)
+    assert max(float(w.abs().max()) for w in loops.weights(model)) < 0.2
+    relaxed.detach()
 
 
-@pytest.mark.parametrize(("spec", "refuses"), [(BEGUN, True), (LATE, False)])
-def test_an_edit_after_the_step(pool: Pool, spec: str, refuses: bool) -> None:
-    pool.run(edited, 2, spec, refuses)
+@pytest.mark.parametrize("spec", [BEGUN, LATE])
+def test_an_edit_after_the_step(pool: Pool, spec: str) -> None:
+    pool.run(edited, 2, spec)
 
 
 def edited_before_the_step(rank: int, workers: int, spec: str, refuses: bool) -> None:
@@ -55,10 +51,9 @@ def edited_before_the_step(rank: int, workers: int, spec: str, refuses: bool) ->
     loops.backward(model, rank, 0)
     clamp(model)
     if refuses:
-        loops.refused("RX0619", optimizer.step)
+        assert "after this iteration's exchange had begun" in loops.refused("RX0619", optimizer.step)
     else:
         optimizer.step()
-        relaxed.complete()
         assert max(float(w.abs().max()) for w in loops.weights(model)) < 0.2
         relaxed.detach()
 
@@ -91,22 +86,20 @@ def trained(rank: int, spec: str, meanwhile: Callable[[Any, nn.Module], None]) -
     for t in range(4):
         loops.step(model, optimizer, rank, t)
         meanwhile(relaxed, model)
-    relaxed.complete()
     relaxed.detach()
     return loops.weights(model)
 
 
 def swapped(rank: int, workers: int, spec: str) -> None:
-    def swap(relaxed: Any, model: nn.Module) -> None:
-        with relaxed.swap():
-            own = loops.weights(model)
-            clamp(model)
-            model.eval()
-            loops.loss(model, loops.batch(rank, 9))
-            with torch.no_grad():
-                for parameter, weight in zip(model.parameters(), own, strict=True):
-                    parameter.copy_(weight)
-            model.train()
+    def swap(_relaxed: Any, model: nn.Module) -> None:
+        own = loops.weights(model)
+        clamp(model)
+        model.eval()
+        loops.loss(model, loops.batch(rank, 9))
+        with torch.no_grad():
+            for parameter, weight in zip(model.parameters(), own, strict=True):
+                parameter.copy_(weight)
+        model.train()
 
     def look(relaxed: Any, model: nn.Module) -> None:
         with relaxed.consensus(), torch.no_grad():
@@ -148,7 +141,6 @@ def loaded_first(rank: int, workers: int, spec: str) -> None:
     model.load_state_dict({key: torch.full_like(value, 5.0) for key, value in model.state_dict().items()})
     for t in range(2):
         loops.step(model, optimizer, rank, t)
-    relaxed.complete()
     for weight in loops.weights(model):
         torch.testing.assert_close(weight, torch.full_like(weight, 5.0))
     relaxed.detach()
@@ -176,7 +168,6 @@ def inherited(rank: int, workers: int, spec: str) -> None:
         relaxed = loops.plan(spec).attach(model, optimizer)
         for t in range(4):
             loops.step(model, optimizer, rank, t)
-        relaxed.complete()
         assert relaxed.stats()["iterations"] == 4
         found.append(loops.weights(model))
         relaxed.detach()
@@ -209,7 +200,6 @@ def tried_again(rank: int, workers: int, fails: bool) -> list[torch.Tensor]:
             optimizer.step()
         except RuntimeError:
             optimizer.step()
-    relaxed.complete()
     relaxed.detach()
     return loops.weights(model)
 
@@ -262,6 +252,18 @@ def laid_out_anew(rank: int, workers: int) -> None:
 
 def test_weights_with_new_strides(pool: Pool) -> None:
     pool.run(laid_out_anew, 2)
+
+
+def converted(rank: int, _workers: int) -> None:
+    model = loops.mlp()
+    _relaxed, optimizer = attached(BEGUN, model)
+    loops.step(model, optimizer, rank, 0)
+    model.double()
+    loops.refused("RX0409", lambda: model(torch.ones(6).double()))
+
+
+def test_a_converted_model_is_refused_before_a_kernel_reads_it(pool: Pool) -> None:
+    pool.run(converted, 2)
 
 
 def regrouped(rank: int, workers: int) -> None:

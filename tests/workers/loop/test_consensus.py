@@ -47,7 +47,6 @@ def averaged(rank: int, workers: int, spec: str) -> None:
         loops.step(model, optimizer, rank, t)
     model.seen += rank + 1
     model.turned += complex(rank, -rank)
-    relaxed.complete()
     own = everything(model)
     replicas = loops.everywhere(own, workers)
     with relaxed.consensus():
@@ -80,7 +79,6 @@ def differ(rank: int, workers: int) -> None:
     optimizer = loops.sgd(model)
     relaxed = loops.plan(CHOCO).attach(model, optimizer)
     loops.step(model, optimizer, rank, 0)
-    relaxed.complete()
     own = loops.weights(model)
     with relaxed.consensus():
         assert not all(torch.equal(a, b) for a, b in zip(own, loops.weights(model), strict=True))
@@ -106,7 +104,6 @@ def in_between(rank: int, workers: int, spec: str) -> None:
                     model(loops.batch(rank, 99)[0])
                     model.state_dict()
                     model.train()
-        relaxed.complete()
         results.append(loops.weights(model))
         relaxed.detach()
     loops.same(*results)
@@ -180,7 +177,6 @@ def alone(rank: int, _workers: int, spec: str) -> None:
     model.register_buffer("cache", torch.zeros(1), persistent=False)
     _, optimizer, relaxed = trained(spec, rank, 3, model)
     model.cache = torch.ones(2 + rank)
-    model.load_state_dict(model.state_dict())  # a write that changes nothing
     if rank == 0:
         with patch.object(ProcessGroups, "collective", side_effect=AssertionError), relaxed.consensus():
             model.state_dict()

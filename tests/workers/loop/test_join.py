@@ -54,7 +54,6 @@ def uneven(rank: int, workers: int, spec: str, batches: list[int], equal: bool) 
             loops.same(other, mine)
     for t in range(2):  # the loop after it is an ordinary one
         loops.step(model, optimizer, rank, 50 + t)
-    relaxed.complete()
     relaxed.detach()
     return mine
 

@@ -1,4 +1,4 @@
-"""Programs in a training loop: deferred weights, bodies without a step, accumulation, skipped steps, dropped models."""
+"""Programs in a training loop: bodies without a step, accumulation, skipped steps, dropped models."""
 
 from __future__ import annotations
 
@@ -56,43 +56,13 @@ def adapt_then_combine(rank: int, workers: int) -> None:
         for m in team:
             for p, mean in zip(m.parameters(), means, strict=True):
                 p.data.copy_(mean)
-        model.state_dict()  # state_dict() completes the weights
         loops.close(loops.weights(model), means, 1e-5)
     relaxed.detach()
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3])
-def test_weights_are_complete_when_they_are_read(pool: Pool, workers: int) -> None:
+def test_weights_are_complete_after_the_step(pool: Pool, workers: int) -> None:
     pool.run(adapt_then_combine, workers)
-
-
-def asked_by(rank: int, workers: int) -> None:
-    """A forward, state_dict(), a submodule's state_dict(), complete() and detach() each complete the iteration."""
-    finished = []
-    for ask in ("forward", "state", "part", "complete", "detach", "saved"):
-        model = loops.mlp()
-        optimizer = loops.sgd(model)
-        relaxed = loops.plan(ATC).attach(model, optimizer)
-        loops.step(model, optimizer, rank, 0)
-        {
-            "forward": lambda m=model: m(torch.zeros(1, 6)),
-            "state": model.state_dict,
-            "part": model[0].state_dict,
-            "complete": relaxed.complete,
-            "detach": relaxed.detach,
-            "saved": relaxed.state_dict,
-        }[ask]()
-        finished.append(loops.weights(model))
-        relaxed.detach()
-    for found in finished:
-        loops.same(found, finished[0])
-    everyone = loops.everywhere(finished[0], workers)
-    for other in everyone:
-        loops.same(other, everyone[0])
-
-
-def test_calls_that_complete_an_iteration(pool: Pool) -> None:
-    pool.run(asked_by, 2)
 
 
 def loaded(rank: int, workers: int, spec: str) -> None:
@@ -108,7 +78,6 @@ def loaded(rank: int, workers: int, spec: str) -> None:
             model.load_state_dict(loops.mlp(9).state_dict())
         for t in range(3):
             loops.step(model, optimizer, rank, t)
-        relaxed.complete()
         results.append(loops.weights(model))
         relaxed.detach()
     loops.same(*results)
@@ -117,19 +86,6 @@ def loaded(rank: int, workers: int, spec: str) -> None:
 @pytest.mark.parametrize("spec", [AHEAD, ATC])
 def test_weights_loaded_after_attach(pool: Pool, spec: str) -> None:
     pool.run(loaded, 2, spec)
-
-
-def around(rank: int, workers: int) -> None:
-    model = loops.mlp()
-    optimizer = loops.sgd(model)
-    relaxed = loops.plan(ATC).attach(model, optimizer)
-    loops.step(model, optimizer, rank, 0)
-    inputs, _ = loops.batch(rank, 1)
-    seen = loops.weights(model)
-    nn.functional.linear(inputs, model[0].weight, model[0].bias).sum().backward()
-    relaxed.complete()
-    loops.same(loops.weights(model), seen)
-    relaxed.detach()
 
 
 def in_parts(rank: int, workers: int) -> None:
@@ -147,7 +103,6 @@ def in_parts(rank: int, workers: int) -> None:
                 out = part(out)
             nn.functional.mse_loss(out, targets).backward()
             optimizer.step()
-        relaxed.complete()
         results.append(loops.weights(model))
         relaxed.detach()
     loops.same(*results)
@@ -155,10 +110,6 @@ def in_parts(rank: int, workers: int) -> None:
 
 def test_a_forward_in_parts(pool: Pool) -> None:
     pool.run(in_parts, 2)
-
-
-def test_a_forward_that_bypasses_the_model_reads_complete_weights(pool: Pool) -> None:
-    pool.run(around, 2)
 
 
 def accumulated(rank: int, workers: int, spec: str, with_no_sync: bool) -> None:
@@ -181,7 +132,6 @@ def accumulated(rank: int, workers: int, spec: str, with_no_sync: bool) -> None:
                 sum(loops.loss(model, loops.batch(rank, 4 * t + micro)) for micro in range(4)).backward()
             optimizer.step()
         assert relaxed.stats()["iterations"] == 3
-        relaxed.complete()
         results.append(loops.weights(model))
         relaxed.detach()
     loops.close(results[0], results[1], 1e-5)
@@ -222,7 +172,6 @@ def owning(rank: int, workers: int) -> None:
         clock.step()
         assert all(p.grad is not None for p in model.parameters()), "gradients must be restored after the step"
         wanted = [w - rates[n > 1] * g for n, (w, g) in enumerate(zip(before, grads, strict=True))]
-        relaxed.complete()
         loops.close(loops.weights(model), wanted, 1e-6)
     assert not optimizer.state, "the optimizer itself has made no update"
     everyone = loops.everywhere(loops.weights(model), workers)
@@ -286,7 +235,6 @@ def with_closure(rank: int, workers: int) -> None:
     for t in range(3):
         assert optimizer.step(lambda t=t: closure(t)).item() > 0
         loops.step(same, other, rank, t)
-    relaxed.complete(), plain.complete()
     loops.same(loops.weights(model), loops.weights(same))
     relaxed.detach(), plain.detach()
 
@@ -314,7 +262,6 @@ def skipped(rank: int, workers: int, at: int) -> None:
             loops.same(loops.weights(model), before)
         scaler.update()
     optimizer.zero_grad()
-    relaxed.complete()
     assert relaxed.stats()["iterations"] == 4
     everyone = loops.everywhere(loops.weights(model), workers)
     loops.same(everyone[0], everyone[1])  # a ring of two averages
@@ -341,7 +288,6 @@ def skipped_without_step(rank: int, workers: int, spec: str) -> None:
         scaler.step(optimizer)
         scaler.update()
         model.state_dict()
-    relaxed.complete()
     assert all(torch.isfinite(w).all() for w in loops.weights(model))
     relaxed.detach()
 
@@ -364,7 +310,6 @@ def zeros_in_one_micro_batch(rank: int, workers: int) -> None:
         (loops.loss(model, loops.batch(rank, t)) * (0.0 if rank == 1 else 1.0)).backward()
         loops.backward(model, rank, 10 + t)
         optimizer.step()
-    relaxed.complete()
     assert relaxed.stats()["iterations"] == 3
     relaxed.detach()
 
@@ -393,7 +338,6 @@ def told(rank: int, workers: int) -> None:
     relaxed = loops.plan("relax with one_bit_adam { warmup = 2 }").attach(model, optimizer, check_every=1)
     for t in range(4):
         loops.step(model, optimizer, rank, t)
-    relaxed.complete()
     stats = relaxed.stats()
     assert stats["bytes_sent"] - stats["control_bytes"] == stats["predicted_bytes"] > 0
     assert stats["iterations"] == 4 and stats["program_exchanges"] == 4
@@ -411,9 +355,8 @@ def drifting(rank: int, workers: int) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     relaxed = loops.plan(OWNING).attach(model, optimizer, check_every=1)
     loops.step(model, optimizer, rank, 0)
-    relaxed.complete()
     with torch.no_grad():
-        model[0].bias *= 1 - rank / 2  # a move toward zero is an edit, and restarts nothing
+        model[0].bias *= 1 - rank / 2
     assert "0.bias" in loops.refused("RX0605", lambda: loops.step(model, optimizer, rank, 1))
     relaxed.detach()
 
@@ -435,7 +378,6 @@ def scale_is_unseen(rank: int, workers: int) -> None:
             scaler.scale(loops.loss(model, loops.batch(rank, t))).backward()
             scaler.step(optimizer)
             scaler.update()
-        relaxed.complete()
         results.append(loops.weights(model))
         relaxed.detach()
     loops.close(*results, 1e-6)
@@ -456,8 +398,7 @@ def several_optimizers(rank: int, workers: int) -> None:
         fast.step()
         if t % 2:
             slow.step()
-    relaxed.complete()
-    counts = [programs.completed_steps for programs in relaxed._programs.per_optimizer]
+    counts = [programs.t for programs in relaxed._programs.per_optimizer]
     assert counts == [4, 2]
     everyone = loops.everywhere(loops.weights(model), workers)
     loops.same(everyone[0], everyone[1])
@@ -480,7 +421,6 @@ def layouts(rank: int, workers: int) -> None:
     model(torch.ones(2, 3, 5, 5)).backward()
     grads = loops.everywhere(loops.gradients(model), workers)
     optimizer.step()
-    relaxed.complete()
     wanted = [p - 0.01 * sum(g[n] for g in grads) / workers for n, p in enumerate(loops.weights(team[0]))]
     loops.close(loops.weights(model), wanted, 1e-5)
     relaxed.detach()
@@ -499,7 +439,6 @@ def copies(rank: int, workers: int) -> None:
     for other in (copy.deepcopy(model), pickle.loads(pickle.dumps(model))):
         other(torch.zeros(1, 6))
         other.state_dict()
-    relaxed.complete()
     gone: Any = weakref.ref(model)
     del model, optimizer, relaxed, other
     gc.collect()
@@ -521,7 +460,6 @@ def compiled(rank: int, workers: int, before: bool) -> None:
         loops.loss(running, loops.batch(rank, t)).backward()
         optimizer.step()
         loops.step(plain, other, rank, t)
-    relaxed.complete(), same.complete()
     loops.same(loops.weights(model), loops.weights(plain))
     relaxed.detach(), same.detach()
 
@@ -557,7 +495,6 @@ def reading(rank: int, workers: int) -> None:
         for m, rule in zip(alone, rules, strict=True):
             for p, mean in zip(m.parameters(), means, strict=True):
                 p.data.copy_(mean - 0.1 * 0.02 * mean - 0.1 * rule.state[p]["momentum_buffer"])
-        relaxed.complete()
         loops.close(loops.weights(model), loops.weights(alone[rank]), 1e-5)
     relaxed.detach()
 
@@ -571,13 +508,8 @@ def lacking(rank: int, workers: int) -> None:
     spec = "algorithm a { step weight = mix(weight, ring) * (1 - optimizer.momentum / 1000) }\nrelax with a"
     adam = torch.optim.Adam(model.parameters())
     assert "it has lr" in loops.refused("RX0417", lambda: loops.plan(spec).attach(model, adam))
-    relaxed = loops.plan(READING).attach(model, adam)
-
-    def until_told() -> None:
-        loops.step(model, adam, rank, 0)
-        relaxed.complete()
-
-    assert "it keeps exp_avg" in loops.refused("RX0417", until_told)
+    loops.plan(READING).attach(model, adam)
+    assert "it keeps exp_avg" in loops.refused("RX0417", lambda: loops.step(model, adam, rank, 0))
 
 
 def test_missing_state_of_the_optimizer_is_refused(pool: Pool) -> None:
@@ -592,7 +524,6 @@ def seen_by_autograd(rank: int, workers: int) -> None:
     loss = loops.loss(model, loops.batch(rank, 0))
     loss.backward(retain_graph=True)
     optimizer.step()
-    relaxed.complete()
     with pytest.raises(RuntimeError, match="modified by an inplace operation"):
         loss.backward()
     relaxed.detach()
@@ -612,15 +543,12 @@ def two_models(rank: int, workers: int) -> None:
     for t in range(3):
         for _spec, model, optimizer in together:
             loops.step(model, optimizer, rank, t)
-    for relaxed in plans:
-        relaxed.complete()
     for n, (spec, model, _optimizer) in enumerate(together):
         alone = loops.mlp(n)
         optimizer = loops.sgd(alone)
         relaxed = loops.plan(spec).attach(alone, optimizer)
         for t in range(3):
             loops.step(alone, optimizer, rank, t)
-        relaxed.complete()
         loops.same(loops.weights(alone), loops.weights(model))
         relaxed.detach()
     for relaxed in plans:
@@ -642,7 +570,6 @@ def frozen(rank: int, workers: int) -> None:
         before = model[0].weight.detach().clone()
         loops.backward(model, rank, t)
         optimizer.step()
-        relaxed.complete()
         if t == 3:
             assert torch.equal(before, model[0].weight), "a frozen weight that is equal on all workers must not change"
     assert not torch.equal(before, model[0].weight)

@@ -61,7 +61,6 @@ def average(rank: int, workers: int) -> int:
                     weight.copy_(start(rank, name, t))
         sum(weight.sum() for weight in model.values()).backward()
         optimizer.step()
-        relaxed.complete()
         for name, weight in model.items():
             wanted = mean([start(r, name, t) for r in range(workers)], start(rank, name, t))
             assert torch.equal(weight, wanted), f"{name} after iteration {t}"

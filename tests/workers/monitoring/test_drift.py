@@ -24,7 +24,6 @@ def train(rank: int, workers: int, spec: str, spoil: bool) -> list[str]:
             optimizer.step()
             optimizer.zero_grad()
             if spoil and step == 3 and rank == 1:
-                relaxed.complete()
                 model.weight.data[1, 2] += 1
     finally:
         relaxed.detach()

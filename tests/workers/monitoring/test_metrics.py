@@ -197,8 +197,7 @@ def check_errors(run: Run, values: list[torch.Tensor], errors: list[torch.Tensor
 
 
 def own_gradients(run: Run) -> Any:
-    with loops.holding_own_weights(run.model):
-        alone = loops.bare_copy(run.model)
+    alone = loops.bare_copy(run.model)
     loops.backward(alone, run.rank, run.t)
     return loops.gradients(alone)
 

@@ -128,7 +128,6 @@ def kernels_counted(rank: int, workers: int, spec: str) -> None:
     before = relaxed.stats()["kernel_seconds"]
     loops.backward(model, rank, 0)
     optimizer.step()
-    relaxed.complete()
     assert relaxed.stats()["kernel_seconds"] > before
     relaxed.detach()
 
