@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import auto
 from typing import TYPE_CHECKING
 
@@ -115,8 +114,6 @@ class OperandKind(StrEnum):
     """The kinds of values that a kernel reads or writes."""
 
     WEIGHT = auto()
-    OWN_WEIGHT = auto()
-    """The copy of a worker's own weights, while the model holds the spec's result."""
     GRAD = auto()
     STATE = auto()
     """A state of the program."""
@@ -141,24 +138,3 @@ class OperandKind(StrEnum):
     """The decoded value of the message that a fused kernel encodes."""
     OWN_CODED = auto()
     """The decoded value of the worker's own message, in a fused kernel that decodes the messages of all neighbours."""
-
-
-@dataclass(frozen=True)
-class ResultPlan:
-    """The value that the model holds between two iterations: `weight - state` if `is_lead`, and else `state`."""
-
-    state: str
-    is_lead: bool
-    copies: tuple[str, ...] = ()
-    """The states that start as the weights. They follow each change that the script makes to the result."""
-    is_reversible: bool = False
-    """Whether each iteration ends with `weight = weight - state + state`. Repeating this assignment changes no bit
-    (Knuth, The Art of Computer Programming, 4.2.2, Theorem D), so `weight - state` and `state` determine the weight."""
-
-    def needs_copy(self, dtype: str, offloads: bool = False) -> bool:
-        """Whether the own weights need a copy while the model holds the result.
-
-        16-bit weights round the result. With offload a lead is seldom shown, so the script may have edited the own
-        weights since they were rounded.
-        """
-        return not self.is_reversible or dtype not in ("f32", "f64") or (self.is_lead and offloads)

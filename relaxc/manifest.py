@@ -7,10 +7,10 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from relaxc.kinds import ControlKind, Endpoint, ExchangeKind, OperandKind, OperationKind, ResultPlan, Shape, Stage
+from relaxc.kinds import ControlKind, Endpoint, ExchangeKind, OperandKind, OperationKind, Shape, Stage
 from relaxc.protocol.message_layout import EXACT, Field, Layout
 
-FORMAT = 12
+FORMAT = 13
 """The version of the plan's folder. relaxc refuses plans of other versions."""
 
 Number = Any
@@ -49,7 +49,7 @@ class Operand(msgspec.Struct, frozen=True, order=True, omit_defaults=True):
 
 
 WEIGHT, GRAD, RESIDUAL = Operand(OperandKind.WEIGHT), Operand(OperandKind.GRAD), Operand(OperandKind.RESIDUAL)
-VALUE, OWN_WEIGHT = Operand(OperandKind.VALUE), Operand(OperandKind.OWN_WEIGHT)
+VALUE = Operand(OperandKind.VALUE)
 SQUARES = Operand(OperandKind.SQUARED_ERROR), Operand(OperandKind.SQUARED_VALUE)
 
 
@@ -226,23 +226,6 @@ class FusedKernelPlan(msgspec.Struct, frozen=True):
         return all(operand.kind == OperandKind.SAVED for operand in self.writes)
 
 
-class SwapPlan(msgspec.Struct, frozen=True):
-    """The kernels that put the spec's result into the model, and the own weights back, for parameters of one dtype.
-
-    `moved_bytes` is the memory traffic of both kernels for each element that the script doesn't edit.
-    """
-
-    show: KernelPlan
-    hide: KernelPlan
-    has_copy: bool
-    moved_bytes: int
-
-    def follows_each_step(self, offloads: bool) -> bool:
-        """Whether each step shows the result. With offload, that copies all weights in both directions, so it is done
-        only for specs whose kernels need the weights in each step anyway."""
-        return not (offloads and self.has_copy)
-
-
 class OperationPlan(msgspec.Struct, frozen=True):
     """An operation of a stage. `number` is the fused kernel that it runs, or the transfer that it starts or finishes.
 
@@ -350,8 +333,6 @@ class ProgramPlan(msgspec.Struct, frozen=True):
     settings: dict[str, str] = {}
     self_weights: dict[str, tuple[Any, int]] = {}
     async_applies: tuple[PathPlan, ...] = ()
-    swaps: tuple[SwapPlan, ...] = ()
-    """Empty unless the body has a result."""
 
     def starts_exchange(self, path: PathPlan) -> bool:
         """Return whether a path starts a synchronous exchange."""
@@ -377,7 +358,6 @@ class BodyPlan(msgspec.Struct, frozen=True):
     replication: str
     staleness: int
     min_eigenvalue: float = -1.0
-    result: ResultPlan | None = None
     replicated_states: tuple[str, ...] = ()
     only_averages_gradients: bool = False
     weight_states: tuple[str, ...] = ()
@@ -407,7 +387,6 @@ class BodyPlan(msgspec.Struct, frozen=True):
         kernels = [k for exchange in self.exchanges for k in exchange.kernels]
         if self.program is not None:
             kernels += [k for fused in self.program.fused_kernels for k in fused.kernels]
-            kernels += [k for swap in self.program.swaps for k in (swap.show, swap.hide)]
         return (*kernels, *(k.measure for k in kernels if k.measure is not None))
 
 
@@ -508,11 +487,6 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     def keeps_replicas_equal(self) -> bool:
         """Whether all workers have the same weights after each step."""
         return all(body.replication == "replicated" for body in self.bodies)
-
-    @property
-    def shows_one_model(self) -> bool:
-        """Whether the models of all workers hold the same weights between two iterations."""
-        return all(body.replication == "replicated" or body.result is not None for body in self.bodies)
 
     @property
     def only_rounds_gradients(self) -> bool:

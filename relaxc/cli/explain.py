@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from textwrap import indent
 
+from relaxc.cli.spec_commands import OWN_WEIGHTS
 from relaxc.compiler.analysis.staleness import max_rounds_in_flight, stability_limit
 from relaxc.compiler.analysis.summary import BodySummary, async_blocks_of, summarize
 from relaxc.compiler.codegen.plan import emit
@@ -50,7 +51,6 @@ REPLICAS = {
     "runs": "differ between workers, and are identical after each run of the block that averages them",
     "local": "differ between workers",
 }
-CONSENSUS = "evaluate and save inside `relaxed.consensus()`, where every worker has the average"
 
 CLIPPING = """\
 clipping: only some of the statements exchange gradients before backward() returns. The norm of all gradients then
@@ -244,11 +244,8 @@ def _replicas(summary: BodySummary) -> Iterator[str]:
         words = {"static": "identical", "replicated": "identical", "local": "different"}
         phase_blocks = (f"{name or 'afterwards'} {words[replication]}" for name, replication in summary.by_phase_block)
         yield f"    by phase: {', '.join(phase_blocks)}"
-    if (result := summary.result) is not None:
-        value = f"weight - {result.state}" if result.is_lead else result.state
-        yield f"  result: {value}, which the model holds between iterations"
-    if summary.consensus:
-        yield f"  {CONSENSUS}"
+    if summary.replication != "replicated":
+        yield f"  {OWN_WEIGHTS}"
 
 
 # --- topologies

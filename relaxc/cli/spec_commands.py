@@ -25,6 +25,8 @@ OK, WRONG_SPEC = 0, 1
 WIDE = 200
 """Columns of the list of specs if it goes to a file or another program."""
 
+OWN_WEIGHTS = "each worker evaluates and saves its own weights; `relaxed.consensus()` gives their average"
+
 T = TypeVar("T")
 
 
@@ -36,9 +38,11 @@ def check(specs: Sequence[str], settings: dict[str, str], workers: Sequence[int]
     results = [attempt(partial(check_spec, source, settings, workers)) for source in sources]
     found = [(*p.warnings, *large_block_warnings(p.program)) if p else errors for p, errors in results]
     show([diagnostic for diagnostics in found for diagnostic in diagnostics], json, color)
-    accepted = [source for source, (program, _) in zip(sources, results, strict=True) if program]
-    if not json:
-        sys.stdout.writelines(f"{source.name}: ok\n" for source in accepted)
+    accepted = [(source, program) for source, (program, _) in zip(sources, results, strict=True) if program]
+    for source, program in () if json else accepted:
+        print(f"{source.name}: ok")
+        if any(summary.replication != "replicated" for summary in program.facts):
+            print(f"  {OWN_WEIGHTS}")
     return OK if len(accepted) == len(sources) else WRONG_SPEC
 
 

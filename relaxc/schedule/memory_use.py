@@ -15,11 +15,10 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import astuple, dataclass
 
-from relaxc.kinds import OperandKind, OperationKind, ResultPlan, Shape, Stage
+from relaxc.kinds import OperandKind, OperationKind, Shape, Stage
 from relaxc.manifest import (
     GRAD,
     SCRATCH_LIMIT,
-    WEIGHT,
     FusedKernelPlan,
     Manifest,
     Operand,
@@ -153,7 +152,7 @@ def count_memory(
         for body, program in enumerate(programs):
             if program is not None and (own := [bucket for bucket in buckets if bucket.body == body]):
                 counter = _ProgramCounter(manifest, on_routes(program, workers), own, parameters, workers, rank, hosts)
-                total += counter.count(manifest.bodies[body].result if program.paths else None)
+                total += counter.count()
                 scratch = max(scratch, *(_scratch(manifest, body, members) for members in counter.members))
     return total + MemoryUse(workspace=scratch)
 
@@ -196,7 +195,7 @@ class _ProgramCounter:
         self._messages = [self._count_messages(number) for number in range(len(program.transfers))]
         """The sizes of the messages, by transfer and then by bucket."""
 
-    def count(self, result: ResultPlan | None) -> MemoryUse:
+    def count(self) -> MemoryUse:
         program = self._program
         tensors = sum(state.shape == Shape.TENSOR for state in program.states)
         total = MemoryUse(states=tensors * sum(self._tensor))
@@ -205,15 +204,8 @@ class _ProgramCounter:
         transient = max((messages.transient for each in self._messages for messages in each), default=0)
         total += MemoryUse(workspace=transient)
         waiting = [o for o, plan in temporaries_of(program).items() if plan.after >= 0 or not program.paths]
-        in_step = MemoryUse(in_flight=sum(self._in_flight(operand) for operand in waiting))
-        between = MemoryUse(in_flight=sum(self._in_flight(operand, is_between=True) for operand in waiting))
-        moments = [*(in_step + self._in_path(p) for p in program.paths), between + self._between_iterations(result)]
-        return total + max(moments, key=lambda use: use.total)
-
-    def _between_iterations(self, result: ResultPlan | None) -> MemoryUse:
-        """Count the copy of the own weights while the model holds the result."""
-        copied = (members for members in self.members if result is not None and result.needs_copy(members[0].dtype))
-        return MemoryUse(saved=sum(p.bytes for members in copied for p in members))
+        total += MemoryUse(in_flight=sum(map(self._in_flight, waiting)))
+        return total + max(map(self._in_path, program.paths), key=lambda use: use.total, default=MemoryUse())
 
     def _permanent(self, transfer: TransferPlan, parameter: Parameter) -> MemoryUse:
         """Count the residuals, states of the codec, low-rank factors and the sums of compression errors."""
@@ -263,7 +255,7 @@ class _ProgramCounter:
     def _stays_encoded(self, buffer: Operand) -> bool:
         return stays_encoded(self._program.transfers[buffer.number], self._workers)
 
-    def _in_flight(self, operand: Operand, is_between: bool = False) -> int:
+    def _in_flight(self, operand: Operand) -> int:
         """Return the bytes of a saved value, or of a transfer's exchange buffer and messages, while in flight."""
         plan = temporaries_of(self._program)[operand]
         if plan.shape != Shape.TENSOR:
@@ -277,13 +269,13 @@ class _ProgramCounter:
             pairs = zip(sizes, self._messages[operand.number], strict=True)
             buffers = plan.copies if plan.has_buffer else 0
             by_bucket = [buffers * size + messages.kept for size, messages in pairs]
-        return max(self._bytes_by_turn(by_bucket, plan.block, plan.after, is_between))
+        return max(self._bytes_by_turn(by_bucket, plan.block, plan.after))
 
-    def _bytes_by_turn(self, by_bucket: Sequence[int], block: int, after: int, is_between: bool) -> Iterator[int]:
+    def _bytes_by_turn(self, by_bucket: Sequence[int], block: int, after: int) -> Iterator[int]:
         """Yield the bytes of each set of buckets that are in flight together.
 
         All buckets form one set, unless `block` is staggered, so that they take turns. With 4 turns and a delay of 1 in
-        the block `after`, 2 successive turns are in flight during an iteration, and 1 turn between two iterations.
+        the block `after`, 2 successive turns are in flight during an iteration.
         """
         offsets = [dict(b.group).get(block) if isinstance(b.group, tuple) else None for b in self._buckets]
         turns = [offset for offset in offsets if offset is not None]
@@ -292,7 +284,7 @@ class _ProgramCounter:
             yield sum(by_bucket)
             return
         period = max(turns) + 1
-        overlap = delay if is_between else delay + 1
+        overlap = delay + 1
         for first in set(turns):
             yield sum(size for size, turn in zip(by_bucket, turns, strict=True) if (turn - first) % period < overlap)
 
@@ -354,8 +346,7 @@ def bucket_operands(bucket: ScheduledBucket) -> list[Operand]:
     """Return the operands of a bucket that need a copy in host memory."""
     if bucket.holds_gradients:
         return [GRAD]
-    operands = kernel_operands(bucket.program, range(len(bucket.program.fused_kernels)))
-    return [*operands, WEIGHT] if bucket.program.swaps and WEIGHT not in operands else operands
+    return kernel_operands(bucket.program, range(len(bucket.program.fused_kernels)))
 
 
 def early_operands(group: LockstepParameters) -> list[Operand]:

@@ -10,7 +10,7 @@ from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass
 
 from relaxc.errors import ModelError
-from relaxc.manifest import BodyPlan, Manifest, ProgramPlan, SwapPlan, TransferPlan
+from relaxc.manifest import BodyPlan, Manifest, ProgramPlan, TransferPlan
 from relaxc.protocol.parameters import Parameter, assign, elements_before
 from relaxc.schedule.buckets import Bucket, make_buckets, stagger_offsets, with_grown_buckets
 from relaxc.schedule.routes import Peers, PeerSchedule, on_routes
@@ -67,12 +67,6 @@ class ScheduledBucket:
     @property
     def elements(self) -> int:
         return sum(p.elements for p in self.members)
-
-    def swap(self, offloads: bool) -> SwapPlan | None:
-        """Return the kernels that show and hide the result, or None if the model always holds the own weights."""
-        result = self._manifest.bodies[self.body].result
-        wanted = self.dtype, result is not None and result.needs_copy(self.dtype, offloads)
-        return next((swap for swap in self.program.swaps if (swap.show.dtype, swap.has_copy) == wanted), None)
 
     def schedule(self, number: int, peers: Peers, on_demand: bool = False) -> TransferSchedule:
         """Schedule transfer `number` with these peers. With `on_demand`, a delayed result may stay encoded."""

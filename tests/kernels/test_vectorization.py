@@ -19,10 +19,8 @@ from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import Kernels, build_kernel, native_exchange
 from relaxc.compiler.codegen.kernel_ir import BlockKernel
 from relaxc.compiler.codegen.plan import program_plan
-from relaxc.compiler.codegen.swap_kernels import swap_plans
 from relaxc.compiler.ir.program import Encode, Program, expressions
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.kinds import ResultPlan
 from relaxc.planner.ranking import RECOMMENDED
 from relaxc.protocol.parameters import ITEM_BYTES
 from relaxc.protocol.routes import ROUTES, gather_kernels
@@ -109,13 +107,3 @@ def test_the_kernels_of_recommended_specs(spec: str, processor: str, tmp_path: P
         program_plan(body, kernels)
     source = emit_kernels([*kernels.by_symbol.values(), *kernels.measuring.values()])
     assert not scalar_loops(source, processor, tmp_path)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("processor", PROCESSORS)
-def test_the_kernels_that_swap_the_result(processor: str, tmp_path: Path) -> None:
-    kernels = Kernels(tuple(ITEM_BYTES))
-    for is_lead in (False, True):
-        list(swap_plans(ResultPlan("state", is_lead, () if is_lead else ("state",), is_reversible=True), kernels))
-    list(swap_plans(ResultPlan("state", is_lead=False, copies=("state", "start")), kernels))
-    assert not scalar_loops(emit_kernels(list(kernels.by_symbol.values())), processor, tmp_path)

@@ -98,10 +98,10 @@ def of_specs(dtypes: tuple[str, ...] = DTYPES) -> tuple[BlockKernel, ...]:
     kernels = Kernels(dtypes)
     for path in sorted(folder("specs").glob("*.relax")):
         typed = pipeline.to_checked(pipeline.to_spec(Source(str(path), path.read_text()), {}))
-        for body, facts in zip(pipeline.to_paths(typed.program).bodies, typed.facts, strict=True):
+        for body in pipeline.to_paths(typed.program).bodies:
             if body.gradient is not None:
                 native_exchange(body.gradient.exchange, kernels)
-            program_plan(body, kernels, facts.result)
+            program_plan(body, kernels)
     return tuple(kernels.by_symbol.values())
 
 

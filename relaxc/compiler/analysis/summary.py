@@ -15,7 +15,6 @@ from relaxc.compiler.ir.inference import LOCAL, ReplicationFacts, ValueType, inf
 from relaxc.compiler.ir.program import (
     ASYNC,
     After,
-    Apply,
     Assign,
     Body,
     Encode,
@@ -35,7 +34,7 @@ from relaxc.compiler.ir.program import (
     subexpressions,
 )
 from relaxc.compiler.syntax.diagnostics import Source, Span
-from relaxc.kinds import ExchangeKind, ResultPlan, Shape
+from relaxc.kinds import ExchangeKind, Shape
 
 NOWHERE = Span(Source("", ""), 0, 0)
 """The span of expressions that don't come from a text."""
@@ -56,19 +55,12 @@ class BodySummary:
     min_eigenvalue: float = -1.0
     """Differences between workers die out if all eigenvalues of the mixing matrix are above this, except for 1
     (stability.min_stable_eigenvalue)."""
-    result: ResultPlan | None = None
-    """The value that the model holds between two iterations, if that is not `weight`."""
     replicated_states: tuple[str, ...] = ()
     """The states that are always equal on all workers."""
     only_averages_gradients: bool = False
     """Whether the only assignment to `grad` is `grad = mean(grad, ...)`, which may be repeated on accumulated sums."""
     weight_states: tuple[str, ...] = ()
     """The states that begin as `weight`."""
-
-    @property
-    def consensus(self) -> bool:
-        """Whether replicas differ and have no result, so that evaluations belong inside `relaxed.consensus()`."""
-        return self.replication != "replicated" and self.result is None
 
 
 def summarize(body: Body) -> BodySummary:
@@ -85,7 +77,6 @@ def summarize(body: Body) -> BodySummary:
         staleness(body),
         asynchronous,
         min_eigenvalue,
-        result_plan(body),
         equal,
         _only_averages_gradients(body),
         tuple(state.name for state in body.states if state.initial == Read("weight")),
@@ -97,20 +88,6 @@ def _only_averages_gradients(body: Body) -> bool:
         case [Exchange(kind=ExchangeKind.MEAN, value=Read(name="grad"))]:
             return True
     return False
-
-
-def result_plan(body: Body) -> ResultPlan | None:
-    """Describe the body's `result = STATE` or `result = weight - STATE`. Return None for any other result, or none."""
-    copies = tuple(state.name for state in body.states if state.initial == Read("weight"))
-    match body.result and body.result.value:
-        case Read(name=state):
-            is_lead = False
-        case Apply(function="-", arguments=(Read(name="weight"), Read(name=state))):
-            is_lead = True
-        case _:
-            return None
-    rounding = Assign("weight", Apply("+", (Apply("-", (Read("weight"), Read(state))), Read(state))))
-    return ResultPlan(state, is_lead, copies, body.statements[-1:] == (rounding,) and set(copies) <= {state})
 
 
 def staleness(body: Body) -> int:

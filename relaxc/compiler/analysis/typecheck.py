@@ -1,6 +1,6 @@
 """Spec -> CheckedProgram: lower a spec, check every body, and summarize it.
 
-This module itself checks the periods of blocks, the order of gradients, `step` and weights, and the result. Workers
+This module itself checks the periods of blocks, and the order of gradients, `step` and weights. Workers
 decide before an iteration which blocks run in it. So a period must be equal on all of them, and may only depend on
 values that are known by then.
 
@@ -20,14 +20,12 @@ from relaxc.compiler.analysis.staleness import check_delays
 from relaxc.compiler.analysis.summary import (
     BodySummary,
     TypedBody,
-    result_plan,
     span_of,
     subexpressions_of,
     summarize,
     type_body,
 )
 from relaxc.compiler.ir.inference import LOCAL, phase_blocks_of, type_of
-from relaxc.compiler.ir.printer import print_expression
 from relaxc.compiler.ir.program import (
     Apply,
     Body,
@@ -41,7 +39,6 @@ from relaxc.compiler.ir.program import (
     assigns,
     flattened,
     name_of,
-    reads,
     subexpressions,
 )
 from relaxc.compiler.lowering.expressions import Codecs
@@ -161,46 +158,9 @@ def _check_settings_after_gradient(statement: Statement, gradient: Statement, re
             )
 
 
-def check_result(typed: TypedBody, report: Collector) -> None:
-    """Check the `result` of an algorithm: the value that the model holds between two iterations.
-
-    A result is a state that starts as the weights, or the weights minus a state that starts at 0. Training therefore
-    starts from the weights that the model holds at attach or after a load. Each worker computes the result without a
-    message, so the result must be equal on all workers.
-    """
-    result = typed.body.result
-    plan = result_plan(typed.body)
-    if result is None:
-        return
-    span = span_of(result)
-    text = print_expression(result.value)
-    state = next((state for state in typed.body.states if plan is not None and state.name == plan.state), None)
-    if plan is None or state is None or state.shape != Shape.TENSOR:
-        report.error(
-            "RX0324",
-            f"`{text}` can't be a result",
-            span,
-            "",
-            "write `result = STATE` or `result = weight - STATE`, with a state that is a tensor",
-        )
-        return
-    if state.initial != (Constant(0.0) if plan.is_lead else Read("weight")):
-        help_ = f"write state {state.name} = {'0' if plan.is_lead else 'weight'}"
-        report.error("RX0324", f"the result `{text}` does not start as the weights", span, "", help_)
-    replication = {**typed.replication.states, "weight": max(typed.replication.weight.values())}
-    if differing := sorted(name for name in reads(result.value) if replication[name] == LOCAL):
-        report.error(
-            "RX0325",
-            f"the result `{text}` may differ between workers",
-            span,
-            f"`{differing[0]}` is each worker's own",
-            "change a result only by means or sums that are not asynchronous, or leave it out",
-        )
-
-
 CHECKS = (
     check_order, check_periods, check_encodings, check_delays, check_asynchronous, check_mixing,
-    check_asynchronous_sums, check_pushes, check_low_rank, check_result,
+    check_asynchronous_sums, check_pushes, check_low_rank,
 )  # fmt: skip
 
 

@@ -19,7 +19,6 @@ from relaxc.compiler.spec.builtins import (
     FUNCTIONS,
     PERIODS,
     READABLE,
-    RESULT,
     ROUTE_NAMES,
     TOPOLOGIES,
     Where,
@@ -285,8 +284,6 @@ class _BodyChecker:
             case tree.Let():
                 self.expression(s.value, Where.ALGORITHM)
                 self.define(s, "let")
-            case tree.Assign() if s.name == RESULT:
-                self.result(s)
             case tree.Assign():
                 self.check_nested_delays(s.value)
                 self.expression(s.value, Where.ALGORITHM, may_delay=True)
@@ -310,12 +307,6 @@ class _BodyChecker:
         if s.value is not None:
             self.expression(s.value, Where.INITIAL)
         self.define(s, "state")
-
-    def result(self, s: tree.Assign) -> None:
-        if s is not self.definition.body[-1] or s.operator != "=":
-            help_ = "write `result = ...` once, as the last statement of the algorithm and outside of all blocks"
-            self.report.error("RX0324", "the result can't be assigned here", s.span, "", help_)
-        self.expression(s.value, Where.ALGORITHM)
 
     def define(self, s: tree.State | tree.Let, kind: str) -> None:
         span = name_span(s, kind)

@@ -14,7 +14,7 @@ from relaxc.compiler.check.algorithm_bodies import AlgorithmDefinition, Definiti
 from relaxc.compiler.check.knobs import KNOBS, NOT_IN_ALGORITHM, Clauses, Knobs
 from relaxc.compiler.check.placement import ClausePlacement, FirstError
 from relaxc.compiler.spec import library
-from relaxc.compiler.spec.builtins import PERIODS, QUANTITIES, RESULT, RESULT_WORDS, Where, arity
+from relaxc.compiler.spec.builtins import PERIODS, QUANTITIES, Where, arity
 from relaxc.compiler.spec.expression_reader import ValueReader
 from relaxc.compiler.spec.parameter_kinds import Site, expected_kinds, parameter_kinds, sites
 from relaxc.compiler.spec.params import ARITHMETIC, ParamTable, names_in, number_of, subexpressions
@@ -121,28 +121,7 @@ class StatementChecker:
         return ClausePlacement.of(item, parameters, self.definitions.names, self.first_error)
 
     def use(self, item: tree.Relax) -> Use | None:
-        """Check a statement. Any statement may have the clause `result`, which is no parameter of its algorithm."""
-        results = [clause for clause in item.clauses or () if clause.key == RESULT]
-        if not results:
-            return self._use_of_statement(item)
-        clause = results[0]
-        for again in results[1:]:
-            first = Label(clause.key_span, "first given here")
-            self.report.error("RX0102", "`result` is given twice", again.key_span, "given again", "delete one", [first])
-        with self.report.with_notes(self.params.mark_used(clause.value)):
-            word = ValueReader(self.definitions.names, {}, self.report).switch(clause.value, RESULT, RESULT_WORDS)
-        others = tuple(other for other in item.clauses or () if other.key != RESULT)
-        statement = replace(item, clauses=others)
-        use = self._use_of_statement(statement)
-        if use is None or word is None:
-            return None
-        if not any(isinstance(s, tree.Assign) and s.name == RESULT for s in use.definition.body):
-            self._warn_no_effect(clause, "this algorithm has no result")
-        title = formatter.statement(replace(self.placement(statement).statement, clauses=(*others, clause)))
-        return replace(use, title=title, has_result=word != "none")
-
-    def _use_of_statement(self, item: tree.Relax) -> Use | None:
-        """Check a statement without the clause `result`."""
+        """Check a statement."""
         before = self.report.error_count
         if item.is_bare:
             item = self.placement(item).statement

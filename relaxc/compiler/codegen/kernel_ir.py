@@ -59,9 +59,6 @@ BOOLEANS = frozenset({"lt", "le", "gt", "ge", "eq", "ne", "and", "or", "not", "f
 REDUCTIONS = frozenset({"reduce_min", "reduce_max", "reduce_nan", "reduce_sum"})
 BLOCKWISE = frozenset({"top", "dct", "idct"})
 """Operations that need all elements of a block to compute any."""
-INCREMENT = "increment"
-"""The target of a store that adds its value to an operand of the arithmetic type. Where the value is 0, the kernel
-neither reads nor writes the operand. Only kernels of one stage may have such stores."""
 
 
 @dataclass(frozen=True)
@@ -83,8 +80,8 @@ class Value:
 
 @dataclass(frozen=True)
 class Store:
-    """Write `value` in stage `stage`. `target` is field (`number` of the encoded message), operand or INCREMENT
-    (`number`), total, or failed_check, which is the result of the decode check, one byte per block."""
+    """Write `value` in stage `stage`. `target` is field (`number` of the encoded message), operand (`number`),
+    total, or failed_check, which is the result of the decode check, one byte per block."""
 
     target: str
     value: int

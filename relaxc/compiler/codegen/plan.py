@@ -18,12 +18,11 @@ from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import Kernels, buffer_exchange, native_exchange
 from relaxc.compiler.codegen.kernel_ir import OperandType, real_of
 from relaxc.compiler.codegen.program_kernels import build_fused_kernel
-from relaxc.compiler.codegen.swap_kernels import swap_plans
 from relaxc.compiler.ir.paths import STORED, FusedKernel, PathBody, Paths, Transfer, expressions
 from relaxc.compiler.ir.printer import print_program
 from relaxc.compiler.ir.program import EXACT, Apply, GradientExchange, Program, Read, State, subexpressions
 from relaxc.compiler.ir.scalars import plain
-from relaxc.kinds import Endpoint, OperandKind, OperationKind, ResultPlan, Stage
+from relaxc.kinds import Endpoint, OperandKind, OperationKind, Stage
 from relaxc.manifest import (
     FORMAT,
     WEIGHT,
@@ -56,7 +55,7 @@ REASON = "why"
 """The key of an operation's reason, which `relaxc explain` prints."""
 
 
-def program_plan(body: PathBody, kernels: Kernels, result: ResultPlan | None = None) -> ProgramPlan:
+def program_plan(body: PathBody, kernels: Kernels) -> ProgramPlan:
     """Return the manifest's entry for the paths of `body`, and add its kernels to `kernels`."""
     computed = {store.target.name for n in body.start for store in body.fused_kernels[n].stores}
     return ProgramPlan(
@@ -70,7 +69,6 @@ def program_plan(body: PathBody, kernels: Kernels, result: ResultPlan | None = N
         settings=body.settings,
         self_weights=body.self_weights,
         async_applies=body.async_applies,
-        swaps=() if result is None else tuple(swap_plans(result, kernels)),
     )
 
 
@@ -247,11 +245,10 @@ def _body(body: PathBody, facts: BodySummary, kernels: Kernels) -> BodyPlan:
         selector=body.selector,
         statement=body.text,
         gradient=None if body.gradient is None else _gradient(body.gradient, kernels),
-        program=program_plan(body, kernels, facts.result) if body.paths else None,
+        program=program_plan(body, kernels) if body.paths else None,
         replication=facts.replication,
         staleness=facts.staleness,
         min_eigenvalue=facts.min_eigenvalue,
-        result=facts.result,
         replicated_states=facts.replicated_states,
         only_averages_gradients=facts.only_averages_gradients,
         weight_states=facts.weight_states,

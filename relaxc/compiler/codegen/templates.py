@@ -22,7 +22,6 @@ from jinja2.bccache import Bucket
 from relaxc import checked_files, resources
 from relaxc.compiler.codegen.exchange_kernels import value_kernels
 from relaxc.compiler.codegen.kernel_ir import (
-    INCREMENT,
     SCALAR_TYPES,
     BlockKernel,
     LoopNest,
@@ -241,6 +240,6 @@ def _array(kernel: BlockKernel, number: int) -> Array:
     kinds = {OperandType.TENSOR: kernel.dtype, OperandType.BF16: "bf16", OperandType.F8: "f8"}
     loaded = any(v.op == "operand" and v.detail == number for s in sections(kernel) for v in s.values)
     stores = (store for section in sections(kernel) for store in section.stores)
-    stored = any(store.target in ("operand", INCREMENT) and store.number == number for store in stores)
+    stored = any(store.target == "operand" and store.number == number for store in stores)
     name = f"{re.sub(r'[^A-Za-z0-9]', '_', operand.name)}_p{number}"
     return Array(number, operand, kinds.get(operand.type, kernel.real), name, loaded, stored)

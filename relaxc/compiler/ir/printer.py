@@ -46,8 +46,7 @@ def print_program(program: Program) -> str:
 def _algorithm(body: Body, name: str) -> str:
     governs = f"# governs {print_selector(body.selector)}\n"
     states = "".join(f"  state {s.name} = {print_expression(s.initial)}\n" for s in body.states)
-    statements = body.statements if body.result is None else (*body.statements, body.result)
-    return f"{governs}algorithm {name}() {{\n{states}{_block(statements, 1)}}}\n"
+    return f"{governs}algorithm {name}() {{\n{states}{_block(body.statements, 1)}}}\n"
 
 
 def _block(statements: tuple[Statement, ...], depth: int) -> str:

@@ -365,8 +365,6 @@ class Body:
     statements: tuple[Statement, ...]
     span: Span | None = field(default=None, compare=False, repr=False)
     title: Span | None = field(default=None, compare=False, repr=False)
-    result: Assign | None = None
-    """The statement `result = ...`. It is not among `statements`, since training doesn't depend on it."""
     text: str = field(default="", compare=False, repr=False)
     """The `relax` statement on one line, as messages show it. Bare clauses have the statement that they stand for."""
 

@@ -32,12 +32,11 @@ from relaxc.compiler.ir.program import (
     State,
     Statement,
     Step,
-    assigns,
 )
 from relaxc.compiler.lowering.expressions import Codecs, DelayedValue, EncodingIds, Expressions
 from relaxc.compiler.lowering.leading_mean import simplified, with_leading_mean
 from relaxc.compiler.numerics.contraction import contraction
-from relaxc.compiler.spec.builtins import AUTO, RESULT
+from relaxc.compiler.spec.builtins import AUTO
 from relaxc.compiler.spec.expression_reader import wrong_period
 from relaxc.compiler.spec.params import name_span
 from relaxc.compiler.spec.spec import Argument, Async, CodecUse, Period, Use
@@ -208,14 +207,11 @@ def _body(use: Use, encoding_ids: EncodingIds, codecs: Codecs, report: Collector
     use = _with_automatic_numbers(use, codecs.lowered, report)
     expressions = Expressions(use, encoding_ids, codecs, report)
     states = tuple(_states(use, expressions))
-    lowered = Statements(expressions).block(use.definition.body)
-    result = next((s for s in lowered if assigns(s, RESULT)), None)
-    statements = with_leading_mean(tuple(s for s in lowered if s is not result))
+    statements = with_leading_mean(Statements(expressions).block(use.definition.body))
     selector = None if use.selector is None else lower_selector(use.selector)
     is_own = use.definition.span.source is use.span.source
     title = name_span(use.definition, "algorithm") if is_own else None
-    kept_result = result if use.has_result else None
-    return with_state_shapes(Body(selector, states, statements, use.span, title, kept_result, use.title))
+    return with_state_shapes(Body(selector, states, statements, use.span, title, use.title))
 
 
 def _with_automatic_numbers(use: Use, lowered: Callable[[CodecUse], Codec | None], report: Collector) -> Use:

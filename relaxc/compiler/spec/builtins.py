@@ -111,15 +111,11 @@ FEEDBACKS = ("auto", "none", "worker", "both", FADING)
 ROUNDINGS = ("nearest", "stochastic")
 READABLE = ("weight", "grad", "lr", "t", "workers", "rank")
 """Names that any expression of an algorithm can read."""
-RESULT = "result"
-"""The name to which an algorithm assigns the value that the model holds between two iterations."""
 TOP = "top"
 """The type of a message field that holds the largest elements of a block."""
 CHOSEN = "chosen"
 """In a codec: 1 at one random element of each block, the same one on all workers, and 0 elsewhere."""
-RESULT_WORDS = ("auto", "none")
-"""The values of the clause `result` of a `relax` statement."""
-SCOPE = (*READABLE, RESULT, "optimizer", "x", "index")
+SCOPE = (*READABLE, "optimizer", "x", "index")
 BLOCK_UNITS = ("block", "tensor", "chunk")
 """The units that can follow `per` in a codec."""
 AUTO = "auto"

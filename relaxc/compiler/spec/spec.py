@@ -111,7 +111,7 @@ class Use:
 
     `arguments` has one argument for each parameter that the body of `definition` names. A statement such as `relax
     gradients` is a use of an algorithm in specs/knobs/. `title` is the formatted statement on one line. `names` are the
-    definitions in the algorithm's file. `has_result` is False if the statement has the clause `result = none`.
+    definitions in the algorithm's file.
     """
 
     span: Span = field(compare=False, repr=False)
@@ -120,7 +120,6 @@ class Use:
     arguments: tuple[Argument, ...]
     title: str
     names: FileNames = field(compare=False, repr=False)
-    has_result: bool = True
 
 
 @dataclass(frozen=True)

@@ -91,20 +91,9 @@ class TrainingLoop:
         yield Compute(self._profile.step * self._stepped_share(), "compute", "step")
         yield from self._programs.stage(Stage.POST_STEP)
         yield from self._programs.stage(Stage.DEFERRED)
-        yield from self._swap_results()
         self._programs.commit()
         yield from self._programs.choose_paths()
         yield from self._programs.stage(Stage.START)
-
-    def _swap_results(self) -> Thread:
-        """Show the spec's result after the step, and hide it before the next pass."""
-        offloads = self._costs.offload is not None
-        swaps = [(b, swap) for b in self._schedule.program_buckets if (swap := b.swap(offloads))]
-        if all(swap.follows_each_step(offloads) for _, swap in swaps):
-            for bucket, swap in swaps:
-                yield from self._programs.copies(bucket, 4)  # each kernel fetches and stores the weights
-                seconds = 2 * self._costs.elementwise(bucket.elements, swap.moved_bytes // 2, 1)
-                yield Compute(seconds, "compute", "swap", bucket.number)
 
     def _stepped_share(self) -> float:
         """The share of the elements that the user's optimizer updates in this iteration."""

@@ -39,6 +39,15 @@ def relaxc(*arguments: object, stdin: bytes = b"", **environment: str) -> subpro
     return subprocess.run(command, input=stdin, capture_output=True, check=False, env={**os.environ, **environment})
 
 
+@pytest.mark.parametrize("command", ["check", "explain"])
+@pytest.mark.parametrize(("spec", "differ"), [("late_updates", True), ("late_gradients", False)])
+def test_a_spec_whose_weights_differ_names_consensus(
+    command: str, spec: str, differ: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main.status([command, spec]) == 0
+    assert ("its own weights; `relaxed.consensus()` gives their average" in capsys.readouterr().out) == differ
+
+
 def test_check(good: Path, bad: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main.status(["check", str(good)]) == 0
     assert capsys.readouterr() == (f"{good}: ok\n", "")

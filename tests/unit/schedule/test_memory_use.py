@@ -12,14 +12,12 @@ from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
 
 GPT2 = gpt2_parameters()
 EMBEDDING = GPT2[0].elements / sum(p.elements for p in GPT2)
-TURNS = EMBEDDING + 0.038
-"""The largest share of the elements in five successive turns of a hundred, which wait between two iterations."""
+TURNS = EMBEDDING + 0.043
+"""The largest share of the elements in six successive turns of a hundred, which are in flight in one iteration."""
 CODE = 0.5 + 2 / 32
 """The bytes of an element in 4 bits, with a scale of 2 bytes for 32 elements."""
 SAVE_A_TENSOR = {"d2", "dcd_psgd", "des_loc", "ecd_psgd", "osgp", "parallel_choco", "sgp", "zero_one_adam"}
 """Algorithms that read a tensor after it was overwritten, such as the weights from before the optimizer's step."""
-COPY_OWN_WEIGHTS = {"sparseloco", "streaming_diloco"}
-"""Algorithms with so little in flight that their peak is between two iterations, while the model holds the result."""
 WHOLE_TENSORS = {"bagua_minmax", "dgc", "terngrad", "topk"}
 """Codecs whose scratch grows with the largest tensor. `relaxc check` warns of them."""
 
@@ -46,7 +44,7 @@ def test_the_model_is_gpt2() -> None:
 def test_a_spec_needs_at_most_two_bytes_beside_its_states_and_values_in_flight(name: str, workers: int) -> None:
     _states, _in_flight, saved, workspace, _total = count(name, workers)
     assert workspace <= 2 or name in WHOLE_TENSORS
-    assert saved == pytest.approx(4 if name in SAVE_A_TENSOR | COPY_OWN_WEIGHTS else 0, abs=0.01)
+    assert saved == pytest.approx(4 if name in SAVE_A_TENSOR else 0, abs=0.01)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +57,7 @@ def test_a_spec_needs_at_most_two_bytes_beside_its_states_and_values_in_flight(n
         # Two exchanges, in each of which the results replace the contributions of all chunks but one.
         ("relax gradients { compress = 4bit, delay = 1, compensate = none, route = all }", 2, 2 + 1, 2 * 1.5 * CODE),
         ("relax updates", 2, 8, 4),
-        ("relax updates { compress = 4bit }", 4, 8 + 2 + 0.5, 0),  # the peak is between two iterations
+        ("relax updates { compress = 4bit }", 4, 8 + 2 + 0.5, 1.25 * CODE),
         ("relax with streaming_diloco", 2, 8 + 2, TURNS * 2 * CODE),  # the messages of both workers
         ("relax with streaming_diloco { compress = none }", 2, 8, TURNS * 4),
         ("relax with swarm", 8, 0, 8),  # the weights that were sent, and the result

@@ -113,7 +113,9 @@ def test_algorithms_of_statements_have_no_errors(path: str) -> None:
         "updates_late": "late = 5",
     }
     checked = spec(source.text + f"relax with {path} {{ {arguments.get(path, '')} }}")
-    assert {warning.code for warning in checked.warnings} <= {"RX0334"}
+    warnings = [warning.message for warning in checked.warnings if warning.code != "RX0334"]
+    # Only the runtime reads this anchor, to undo the start of a dropped round.
+    assert warnings == (["the state `anchor` is never read"] if path == "updates_late" else [])
     assert checked.uses[0].definition.name == path
 
 

@@ -34,7 +34,6 @@ class Known:
     replication: str = "local"
     staleness: int = 2
     min_eigenvalue: float = -1.0
-    result: None = None
     replicated_states: tuple[str, ...] = ()
     only_averages_gradients: bool = False
     weight_states: tuple[str, ...] = ()
@@ -88,7 +87,6 @@ def kernels_of(plan: manifest.Manifest) -> list[manifest.KernelPlan]:
         exchanges += [t.exchange for t in part.program.transfers] if part.program else []
         found += [k for e in exchanges for k in e.kernels]
         found += [k for f in part.program.fused_kernels for k in f.kernels] if part.program else []
-        found += [k for swap in part.program.swaps for k in (swap.show, swap.hide)] if part.program else []
     return found + [kernel.measure for kernel in found if kernel.measure]
 
 

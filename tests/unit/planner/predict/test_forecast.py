@@ -42,14 +42,6 @@ def simulate(cores: int, *threads: list[Compute | SimulatedEvent]) -> Simulator:
     return simulator
 
 
-@pytest.mark.parametrize(("spec", "moved"), [("four_bits", 0), ("late_gradients", 24), ("late_rounds", 32)])
-def test_each_step_pays_for_the_swap_of_the_result(spec: str, moved: int) -> None:
-    processor = replace(FREE, kernel=LinearCost(0.0, 1e-9))
-    found = predict(manifest_of(spec), profile_of([MILLION]), network_with(EACH), 2, processor, cores=9)
-    swap = sum(span.end - span.start for span in found.spans if span.label == "swap")
-    assert swap == pytest.approx(moved * MILLION * 1e-9)
-
-
 def test_threads_share_cores_evenly() -> None:
     long, short = Compute(3.0, "compute", "long"), Compute(1.0, "encode", "short")
     ends = {span.label: span.end for span in simulate(1, [long], [short]).spans}
