@@ -44,6 +44,7 @@ FEEDBACK = {
     "worker": "each worker adds {share}its compression error to its next message",
     "both": "each worker, and each owner of a chunk, adds {share}its compression error to its next message",
 }
+CAP = "in each block, this residual is capped at the size of the new value"
 OWN_FEEDBACK = "the algorithm handles compression errors itself"
 
 REPLICAS = {
@@ -165,8 +166,10 @@ def _exchanges(body: Body, phase_block: str) -> Iterator[str]:
     for each in sent:
         for line in describe_exchange(body, each):
             yield f"  - {line}"
-        if each.exchange.matrix_rank or (each.codec is not None and not each.codec.cast):
+        if each.exchange.matrix_rank or each.exchange.is_capped or (each.codec is not None and not each.codec.cast):
             yield f"  - {_feedback(each)}"
+        if each.exchange.is_capped:
+            yield f"  - {CAP}"
         if each.exchange.encoding_id in asynchronous:
             yield f"  - {ASYNCHRONOUS}"
         elif (frequency := _frequency(each)) is not None:

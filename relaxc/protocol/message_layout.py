@@ -123,14 +123,18 @@ class Layout:
     """With "block", a block has `block` elements. With "tensor", the whole parameter is one block, and with "chunk"
     each run is one block. A run that is one block in this way is never divided into pieces."""
 
+    @property
+    def is_dense(self) -> bool:
+        """Whether a message has a number for each element."""
+        return any(f.per_element for f in self.fields) and all(f.wire.kind != "top" for f in self.fields)
+
     def has_bf16_residuals(self, dtype: str) -> bool:
         """Whether error feedback rounds the residuals of a parameter of `dtype` to bf16.
 
         If each message has all elements, a residual is the error of one message, and bf16 changes this error by at most
         0.4 %. A sparse codec adds up an element for many rounds, and bf16 would lose the later terms.
         """
-        is_dense = any(f.per_element for f in self.fields) and all(f.wire.kind != "top" for f in self.fields)
-        return is_dense and dtype != "f64"
+        return self.is_dense and dtype != "f64"
 
     def block_of(self, elements: int) -> int:
         """The size of the blocks in a run of `elements`; at least 1."""

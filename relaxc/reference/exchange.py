@@ -19,6 +19,10 @@ owner of each chunk has a residual too. `fading(keep)` is like `both`, but each 
 Residuals are rounded to bf16, unless the codec is sparse or the parameter is f64 (`Layout.has_bf16_residuals`). A
 residual keeps its old elements where the new ones are not finite in its type.
 
+**The cap.** `capped` is like `both`, but works on each block of the codec. Let X and R be the sums of the squares of x
+and r in the block, in the order of protocol/message_layout.py. If R > X, the encoder takes v = x + r * sqrt(X / R). If
+R > X = 0, the block also keeps its old residual, which a later value caps in turn.
+
 **Low rank** (PowerSGD, Vogels et al. 2019). M_w = x_w + r_w is a matrix (protocol/low_rank.py), and Q has a few
 columns. P is the mean of M_w Q, with its columns made orthonormal; Q becomes the mean of M_w' P. The mean is P Q', and
 the residual of each worker M_w - P Q'. The next exchange starts with this Q, divided by a power of two to stay in the
@@ -36,7 +40,7 @@ import numpy as np
 
 from relaxc.compiler.ir.program import EXACT, Codec, Exchange
 from relaxc.compiler.numerics.codecs import NO_KEYS, States, decode, decode_reference, encode, round_to, update_states
-from relaxc.compiler.numerics.functions import Array
+from relaxc.compiler.numerics.functions import Array, ordered_sum
 from relaxc.kinds import ExchangeKind
 from relaxc.protocol.low_rank import factors_of, first_q
 from relaxc.protocol.message_layout import LARGEST_BF16, shares
@@ -75,6 +79,31 @@ def store_residual(residual: Array, error: Array, codec: Codec, parameter: Param
     if codec.layout.has_bf16_residuals(parameter.dtype):
         error = np.where(np.abs(error) <= LARGEST_BF16, round_to(error, "bf16"), residual)
     residual[...] = np.where(np.isfinite(error), error, residual)
+
+
+def add_residual(value: Array, residual: Array, exchange: Exchange, codec: Codec) -> tuple[Array, Array | bool]:
+    """Return the value that an encoder with error feedback encodes, and the elements that keep their old residual.
+
+    The last dimension of `value` and `residual` is one run of elements.
+    """
+    with np.errstate(all="ignore"):
+        if not exchange.is_capped:
+            return value + residual, False
+        block = codec.layout.block_of(value.shape[-1])
+        of_value, of_residual = (_squares_of_blocks(x, block) for x in (value, residual))
+        outweighs = of_residual > of_value
+        factor = np.where(outweighs, np.sqrt(of_value / of_residual), 1)
+        return value + residual * factor, outweighs & (of_value == 0)
+
+
+def _squares_of_blocks(x: Array, block: int) -> Array:
+    """For each element, the sum of the squares in its block."""
+    *rows, elements = x.shape
+    blocks = -(-elements // block)
+    squares = np.zeros((*rows, blocks * block), x.dtype)
+    squares[..., :elements] = x * x
+    sums = ordered_sum(squares.reshape(-1, block)).reshape(*rows, blocks)
+    return np.repeat(sums, block, axis=-1)[..., :elements]
 
 
 def real_type(parameter: Parameter) -> np.dtype[Any]:
@@ -206,14 +235,13 @@ class ExchangeInstance:
         if not feedback:
             return self._encode(value, worker, at.start, states)
         residual = self.residuals.owner[at] if worker == OWNER else self.residuals.worker[worker][at]
-        keeps_residual = worker != OWNER and self.has_gradient is not None and not self.has_gradient[worker]
-        with np.errstate(all="ignore"):
-            value = value if keeps_residual else value + residual
+        if worker != OWNER and self.has_gradient is not None and not self.has_gradient[worker]:
+            return self._encode(value, worker, at.start, states)
+        value, waits = add_residual(value, residual, self.exchange, self.codec)
         message = self._encode(value, worker, at.start, states)
         with np.errstate(all="ignore"):
             error = (value - message.decoded()) * self.exchange.keep
-        if not keeps_residual:
-            store_residual(residual, error, self.codec, self.parameter)
+        store_residual(residual, np.where(waits, residual, error), self.codec, self.parameter)
         return message
 
     def _encode(self, value: Array, worker: int, first: int, states: States) -> Encoded:

@@ -48,6 +48,7 @@ from relaxc.reference.exchange import (
     Encoded,
     ExchangeInstance,
     Residuals,
+    add_residual,
     encoding_keys,
     scalar_of,
     shared_keys,
@@ -204,12 +205,11 @@ class VectorizedExchange:
         if self.exchange.feedback == "none":
             return encode_all(codec, np.ascontiguousarray(value), self.keys, at.start, shared)
         residual: Rows = self.residuals.worker[:, at]  # type: ignore[call-overload]
-        with np.errstate(all="ignore"):
-            value = value + residual  # not in place: `value` may be the weights
+        value, waits = add_residual(value, residual, self.exchange, codec)
         messages = encode_all(codec, value, self.keys, at.start, shared)
         with np.errstate(all="ignore"):
             error = (value - messages.decoded()) * self.exchange.keep
-        store_residual(residual, error, codec, self.parameter)
+        store_residual(residual, np.where(waits, residual, error), codec, self.parameter)
         return messages
 
     # --- exchanges that are encoded once

@@ -56,7 +56,15 @@ def trained(monkeypatch: pytest.MonkeyPatch) -> list[Run]:
 @pytest.mark.parametrize(
     "spec",
     some_of(
-        ["compress = 2bit, feedback = fading(0.6)", "bf16", "late_signs", "late_embeddings", "random_k", "qsgd"],
+        [
+            "compress = 2bit, feedback = fading(0.6)",
+            "three_bits",
+            "bf16",
+            "late_signs",
+            "late_embeddings",
+            "random_k",
+            "qsgd",
+        ],
         "compress = 2bit, feedback = fading(0.6)",
     ),
 )

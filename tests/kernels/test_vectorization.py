@@ -66,7 +66,7 @@ def program_of(text: str) -> Program:
     return pipeline.to_checked(pipeline.to_spec(Source("spec", text), {})).program
 
 
-def exchange_kernels(written: str, dtypes: Sequence[str]) -> list[BlockKernel]:
+def exchange_kernels(written: str, dtypes: Sequence[str], is_capped: bool = False) -> list[BlockKernel]:
     """The kernels of a codec for the routes `all` and `gather`, with error feedback."""
     statements = f"let code = encode(weight, {written})\n weight += mix(code, ring) - decode(code)\n step"
     program = program_of(f"algorithm mixed() {{\n {statements}\n}}\nrelax with mixed")  # a mix takes every codec
@@ -75,11 +75,16 @@ def exchange_kernels(written: str, dtypes: Sequence[str]) -> list[BlockKernel]:
         steps = [*ROUTES["all"].mean_kernels("both"), gather_kernels("mean", "none")[-1]]
     else:
         steps, dtypes = list(gather_kernels("mix", "none", has_decode_check=True)), ["f32"]  # the type of buffers
-    return [build_kernel(f"{step.name}_{dtype}", codec, step, dtype) for step in steps for dtype in dtypes]
+    return [
+        build_kernel(f"{step.name}_{dtype}", codec, step, dtype, is_capped=is_capped)
+        for step in steps
+        for dtype in dtypes
+    ]
 
 
-def test_the_kernels_of_4bit(tmp_path: Path) -> None:
-    assert not scalar_loops(emit_kernels(exchange_kernels("4bit", ["f32"])), PROCESSORS[0], tmp_path)
+@pytest.mark.parametrize("is_capped", [False, True])
+def test_the_kernels_of_4bit(is_capped: bool, tmp_path: Path) -> None:
+    assert not scalar_loops(emit_kernels(exchange_kernels("4bit", ["f32"], is_capped)), PROCESSORS[0], tmp_path)
 
 
 def test_a_scalar_loop_is_found(tmp_path: Path) -> None:

@@ -25,6 +25,7 @@ FORM = "relax gradients {{ compress = {}, feedback = {}, route = {}, delay = {},
 FEEDBACKS = st.sampled_from(["none", "worker", "both", "auto", "fading(0.6)"])
 SPECS = st.one_of(
     st.builds(FORM, st.sampled_from(CODECS), FEEDBACKS, st.sampled_from(["all", "gather"]), st.integers(0, 2)),
+    st.builds(FORM, st.sampled_from(CODECS[:-1]), st.just("capped"), st.just("auto"), st.integers(0, 2)),
     st.builds(FORM, st.sampled_from(SELECTING), FEEDBACKS, st.sampled_from(["auto", "gather"]), st.integers(0, 2)),
 )
 REFUSALS = {"RX0340", "RX0341", "RX0342", "RX0343"}

@@ -16,8 +16,9 @@ def rule(
     owner_remembers: bool = True,
     route: str = "all",
     keep: float = 1.0,
+    cap_block: int = 0,
 ) -> Iterator[None]:
-    squeeze = Squeeze(code, owner_remembers, route, keep)
+    squeeze = Squeeze(code, owner_remembers, route, keep, cap_block)
     while True:
         step_with(team, squeeze.mean([w.gradient for w in team]))
         yield

@@ -74,7 +74,16 @@ def by_routes() -> list[BlockKernel]:
         made += [(codec, kernel, ("f32", "f64")[number % 2]) for kernel in kernels]
     kernels = [build_kernel(_symbol("route", n, codec, k.name, d), codec, k, d) for n, (codec, k, d) in enumerate(made)]
     fading = [build_kernel(f"fading_{k.name}", codecs.onebit(64), k, "f32", keep=0.6) for k in ROUTES if k.residual]
-    return kernels + fading
+    return kernels + fading + _capped()
+
+
+def _capped() -> list[BlockKernel]:
+    """The kernels of workers and owners with a cap, for short and long blocks and for a whole tensor."""
+    capped = (codecs.absmax(3, 7), codecs.minmax(4, 4096), codecs.cast("f16"), per_tensor(codecs.minmax(4)))
+    made = [(codec, ROUTES[turn], DTYPES[(n + turn) % 4]) for n, codec in enumerate(capped) for turn in range(2)]
+    return [
+        build_kernel(_symbol("capped", n, c, k.name, d), c, k, d, is_capped=True) for n, (c, k, d) in enumerate(made)
+    ]
 
 
 def _symbol(kind: str, number: int, codec: Codec | None, name: str, dtype: str) -> str:

@@ -20,13 +20,12 @@ from relaxc.compiler.codegen.kernel_ir import (
     real_of,
 )
 from relaxc.compiler.codegen.values import (
+    ErrorFeedback,
     accumulate_messages,
     decoded,
     encoded,
     error_measurement,
     failed_check,
-    load_residual,
-    store_residual,
 )
 from relaxc.compiler.ir.paths import Transfer
 from relaxc.compiler.ir.program import EXACT, Codec, Exchange
@@ -36,13 +35,15 @@ from relaxc.protocol.routes import GATHER, Kernel, kernels_of, replaced_kernels
 from relaxc.protocol.topology.topology import to_plain
 
 
-def build_kernel(symbol: str, codec: Codec, kernel: Kernel, dtype: str, keep: float = 1.0) -> BlockKernel:
+def build_kernel(
+    symbol: str, codec: Codec, kernel: Kernel, dtype: str, keep: float = 1.0, is_capped: bool = False
+) -> BlockKernel:
     """Return the kernel of one step of a route.
 
     `symbol` is the name of the generated function, `dtype` (f32, f16, bf16, f64) the type of the operand `value`.
-    A kernel with a residual stores `keep` times the compression error.
+    A kernel with a residual stores `keep` times the compression error. If `is_capped`, it caps the old residual.
     """
-    return _RouteKernelBuilder(codec, kernel, dtype, keep).build(symbol)
+    return _RouteKernelBuilder(codec, kernel, dtype, keep, is_capped).build(symbol)
 
 
 @cache
@@ -67,6 +68,7 @@ class _RouteKernelBuilder:
     kernel: Kernel
     dtype: str
     keep: float
+    is_capped: bool
     operands: Operands = field(default_factory=Operands)
     builder: Builder = field(default_factory=Builder)
     measure: tuple[tuple[TypedOperand, ...], Section] | None = None
@@ -110,20 +112,24 @@ class _RouteKernelBuilder:
             self.builder.store("failed_check", failed, per_element=False)
             return self.builder.section()
         value = self.input()
+        feedback = None
+        if self.kernel.residual:
+            feedback = ErrorFeedback(self.builder, self.operands, self.codec, self.dtype, self.keep, self.is_capped)
+            value = feedback.add_residual(value)
         if self.kernel.decodes:
             self.operands.store(self.builder, VALUE, OperandType.TENSOR, value)
             return self.builder.section()
         message = encoded(self.builder, self.codec, real_of(self.dtype), value, self.operands)
         if self.kernel.contributes and self.codec != EXACT:
             self.measure = error_measurement(self.builder, self.operands, value, message)
-        if self.kernel.residual:
-            store_residual(self.builder, self.operands, value, message, self.keep)
+        if feedback is not None:
+            feedback.store_residual(value, message)
             if self.codec.near is not None:  # the decode reference is the value that was encoded, with the residual
                 self.operands.store(self.builder, VALUE, OperandType.TENSOR, value)
         return self.builder.section()
 
     def input(self) -> int:
-        """The value that is encoded or stored: the own tensor or the received messages."""
+        """The own tensor, or the value of the received messages."""
         add = self.builder.add
         if self.kernel.reads_tensor:
             value = self.operands.load(self.builder, VALUE, OperandType.TENSOR)
@@ -133,8 +139,6 @@ class _RouteKernelBuilder:
             value = add("total")
         if self.kernel.averages:
             value = add("mul", value, add("average"))
-        if self.kernel.residual:
-            value = add("add", value, load_residual(self.builder, self.operands, self.codec, self.dtype))
         return value
 
 
@@ -193,9 +197,9 @@ def _exchange_plan(
     exchange: Exchange, coded: bool, steps: Sequence[Kernel], value_types: dict[str, str], kernels: Kernels
 ) -> ExchangePlan:
     """`value_types` gives the type of the operand `value` for each dtype of parameters."""
-    codec, topology = exchange.codec, exchange.topology
+    codec, topology, keep, is_capped = exchange.codec, exchange.topology, exchange.keep, exchange.is_capped
     plans = [
-        kernels.plan(step.name, dtype, build_kernel("", codec, step, _kernel_type(step, value_type), exchange.keep))
+        kernels.plan(step.name, dtype, build_kernel("", codec, step, _kernel_type(step, value_type), keep, is_capped))
         for step in steps
         if codec is not None
         for dtype, value_type in value_types.items()

@@ -17,12 +17,11 @@ from relaxc.compiler.codegen.kernel_ir import (
 )
 from relaxc.compiler.codegen.values import (
     Arithmetic,
+    ErrorFeedback,
     accumulate_messages,
     decoded,
     encoded,
     error_measurement,
-    load_residual,
-    store_residual,
     where_finite,
 )
 from relaxc.compiler.ir.paths import FINITE, MESSAGE_VALUES, STORED, FusedKernel, FusedStore, PathBody
@@ -241,15 +240,16 @@ class _KernelBuilder:
         if self.fused.value is None or self.transfer is None:
             raise TypeError("a kernel that reads `coded` encodes nothing")
         value = self.expressions.number(self.fused.value)
-        operands = self.scope.operands
-        if self.transfer.exchange.feedback != "none":
-            old = load_residual(self.builder, operands, self.codec, self.dtype)
-            self.corrected = value = self.builder.add("add", value, old)
+        operands, exchange = self.scope.operands, self.exchange
+        feedback = None
+        if exchange.feedback != "none":
+            feedback = ErrorFeedback(self.builder, operands, self.codec, self.dtype, exchange.keep, exchange.is_capped)
+            self.corrected = value = feedback.add_residual(value)
         message = encoded(self.builder, self.codec, real_of(self.dtype), value, operands)
         if self.codec != EXACT:
             self.measure = error_measurement(self.builder, operands, value, message)
-        if self.corrected is not None:
-            store_residual(self.builder, operands, value, message, self.exchange.keep)
+        if feedback is not None:
+            feedback.store_residual(value, message)
         return message
 
     def arrived(self) -> int:

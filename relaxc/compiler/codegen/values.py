@@ -240,23 +240,46 @@ def _message_scope(builder: Builder, codec: Codec, near: Callable[[], int]) -> A
     return scope
 
 
-def load_residual(builder: Builder, operands: Operands, codec: Codec, dtype: str) -> int:
-    type = OperandType.BF16 if codec.layout.has_bf16_residuals(dtype) else OperandType.REAL
-    return operands.load(builder, RESIDUAL, type)
+class ErrorFeedback:
+    """Adds the residual to a value before it is encoded, and stores the new residual afterwards.
 
+    reference/exchange.py defines `keep` and the cap.
+    """
 
-def store_residual(builder: Builder, operands: Operands, value: int, decoded: int, keep: float) -> None:
-    """Store `keep` times the compression error of `value`. The old residual stays where its type can't hold this."""
-    type = operands.types[RESIDUAL]
-    error = builder.add("sub", value, decoded)
-    if keep != 1:
-        error = builder.add("mul", error, builder.constant(keep))
-    old = operands.load(builder, RESIDUAL, type)
-    if type == OperandType.BF16:
-        fits = builder.add("le", builder.add("abs", error), builder.constant(LARGEST_BF16))
-    else:
-        fits = builder.add("finite", error)
-    operands.store(builder, RESIDUAL, type, builder.add("where", fits, error, old))
+    def __init__(
+        self, builder: Builder, operands: Operands, codec: Codec, dtype: str, keep: float, is_capped: bool
+    ) -> None:
+        self._builder, self._operands, self._keep, self._is_capped = builder, operands, keep, is_capped
+        is_bf16 = codec.layout.has_bf16_residuals(dtype)
+        self._type = OperandType.BF16 if is_bf16 else OperandType.REAL
+        self._largest = LARGEST_BF16 if is_bf16 else float(np.finfo(np.float64 if dtype == "f64" else np.float32).max)
+        self._old = operands.load(builder, RESIDUAL, self._type)
+        self._waits: int | None = None
+        """With a cap, a boolean for each block: the value is zero, so the residual is neither sent nor replaced."""
+
+    def add_residual(self, value: int) -> int:
+        """Return the value that is encoded."""
+        add, constant = self._builder.add, self._builder.constant
+        if not self._is_capped:
+            return add("add", value, self._old)
+        of_value, of_residual = (add("reduce_sum", add("mul", x, x)) for x in (value, self._old))
+        outweighs = add("gt", of_residual, of_value)
+        factor = add("where", outweighs, add("sqrt", add("over", of_value, of_residual)), constant(1))
+        self._builder.name(factor, "cap")
+        self._waits = add("and", outweighs, add("eq", of_value, constant(0)))
+        return add("add", value, add("mul", self._old, factor))
+
+    def store_residual(self, value: int, decoded: int) -> None:
+        """Store `keep` times the compression error of `value`. The old residual stays if its type can't hold this."""
+        add, constant = self._builder.add, self._builder.constant
+        error = add("sub", value, decoded)
+        if self._keep != 1:
+            error = add("mul", error, constant(self._keep))
+        limit = constant(self._largest)
+        if self._waits is not None:  # g++ doesn't vectorize a loop that selects by a boolean of the block
+            limit = add("where", self._waits, constant(-1), limit)
+        fits = add("le", add("abs", error), limit)
+        self._operands.store(self._builder, RESIDUAL, self._type, add("where", fits, error, self._old))
 
 
 def error_measurement(

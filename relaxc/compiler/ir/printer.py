@@ -156,12 +156,18 @@ def _exchange(e: Exchange) -> str:
     if e.matrix_rank:
         parts += [f"compress = lowrank({e.matrix_rank})", f"feedback = {e.feedback}"]
     elif e.codec is not None or e.kind not in NEIGHBOURLY:
-        feedback = "auto" if e.has_open_route and e.feedback == "both" else e.feedback  # `both` would close the route
-        feedback = feedback if e.keep == 1 else f"fading({e.keep})"
-        parts += [f"compress = {e.codec.text if e.codec else 'none'}", f"feedback = {feedback}"]
+        parts += [f"compress = {e.codec.text if e.codec else 'none'}", f"feedback = {_feedback(e)}"]
     if e.route:
         parts.append(f"route = {'auto' if e.has_open_route else e.route}")
     return f"{e.kind}({', '.join(parts)})"
+
+
+def _feedback(e: Exchange) -> str:
+    if e.is_capped:
+        return "capped"
+    if e.keep != 1:
+        return f"fading({e.keep})"
+    return "auto" if e.has_open_route and e.feedback == "both" else e.feedback  # `both` would close the route
 
 
 def print_topology(topology: Topology) -> str:

@@ -284,7 +284,8 @@ class Expressions:
         if use is not None and rank_of(use):
             return self.low_rank_exchange(e, value, knobs, use)
         codec = None if use is None else self.codecs.lowered(use)
-        feedback, keep = self.feedback(e, knobs, codec)
+        written = self.feedback(e, knobs, codec)
+        feedback = "none" if codec is None else feedback_of(written, codec)
         route = self.route(e, knobs, codec)
         if route == GATHER and feedback == "both":
             feedback = "worker"  # on this route sums are not encoded again
@@ -292,7 +293,8 @@ class Expressions:
             codec = EXACT
         exchange = Exchange(kind, value, codec, feedback, route, topology, self.encoding_ids.next(), self.span_of(e))
         is_open = route == DEFAULT_ROUTE and codec is not None and not self.needs_owners(knobs, codec)
-        return replace(exchange, has_open_route=is_open, keep=keep)
+        keep = written.keep if isinstance(written, Fading) else 1.0
+        return replace(exchange, has_open_route=is_open, keep=keep, is_capped=written is Feedback.CAPPED)
 
     def needs_owners(self, knobs: Mapping[str, tree.Expression], codec: Codec) -> bool:
         """Whether the route `all` is written, or the feedback or the codec refers to the owners of chunks."""
@@ -309,13 +311,21 @@ class Expressions:
                 help_ = f"delete it, or exchange the value itself: {e.function}(x, {name} = ...)"
                 self.report.error("RX0322", message, self.span_of(value), "", help_)
 
-    def feedback(self, e: tree.Call, knobs: Mapping[str, tree.Expression], codec: Codec | None) -> tuple[str, float]:
-        """Return which encoders have a residual, and the share of the compression error that they keep."""
+    def feedback(self, e: tree.Call, knobs: Mapping[str, tree.Expression], codec: Codec | None) -> Feedback | Fading:
+        """Return the feedback as it is written, or `none` for an exchange without a codec."""
         written: Feedback | Fading = Feedback.AUTO
         if "feedback" in knobs:
             written = self.reader.feedback(knobs["feedback"]) or Feedback.AUTO
         if codec is not None:
-            return ("both", written.keep) if isinstance(written, Fading) else (feedback_of(written, codec), 1.0)
+            if written is Feedback.CAPPED and not codec.layout.is_dense:
+                self.report.error(
+                    "RX0357",
+                    f"feedback = capped with {codec.text}, which sends only some elements",
+                    self.span_of(e),
+                    "the other elements wait in the residual, so the cap would discard most of each value",
+                    "use feedback = auto, or a codec that sends all elements, such as 4bit",
+                )
+            return written
         if "compress" not in knobs and written not in (Feedback.NONE, Feedback.AUTO):
             self.report.warn(
                 "RX0303",
@@ -324,7 +334,7 @@ class Expressions:
                 "without a codec there is no compression error",
                 "add `compress`, or delete `feedback`",
             )
-        return "none", 1.0
+        return Feedback.NONE
 
     def route(self, e: tree.Call, knobs: Mapping[str, tree.Expression], codec: Codec | None) -> str:
         """The route of a mean or sum, "" for other exchanges. A codec that sends the largest elements needs `gather`: a
@@ -361,7 +371,7 @@ class Expressions:
                 "a low-rank exchange never encodes a sum again",
                 "use worker, or none",
             )
-        if isinstance(written, Fading):
+        if isinstance(written, Fading) or written is Feedback.CAPPED:
             self.report.error(
                 "RX0382",
                 f"`lowrank` with feedback = {written}",
@@ -401,9 +411,14 @@ class Expressions:
         )
 
 
-def feedback_of(written: Feedback, codec: Codec) -> str:
-    """Resolve `feedback = auto`, which gives error feedback to biased codecs. The errors of other codecs are zero on
-    average, or too small to be worth the memory."""
+def feedback_of(written: Feedback | Fading, codec: Codec) -> str:
+    """Return which encoders have a residual: none, worker or both.
+
+    `auto` gives error feedback to biased codecs. The errors of other codecs are zero on average, or too small to be
+    worth the memory.
+    """
+    if isinstance(written, Fading) or written is Feedback.CAPPED:
+        return "both"
     if written is not Feedback.AUTO:
         return str(written)
     return "both" if codec.biased else "none"

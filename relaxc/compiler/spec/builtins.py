@@ -107,7 +107,7 @@ WRAPPERS = tuple(name for name, kind in registry.TOPOLOGIES.items() if kind.has_
 """Topologies that take another topology as their argument."""
 FADING = "fading"
 """The feedback that takes an argument: `feedback = fading(0.5)`."""
-FEEDBACKS = ("auto", "none", "worker", "both", FADING)
+FEEDBACKS = ("auto", "none", "worker", "both", "capped", FADING)
 ROUNDINGS = ("nearest", "stochastic")
 READABLE = ("weight", "grad", "lr", "t", "workers", "rank")
 """Names that any expression of an algorithm can read."""

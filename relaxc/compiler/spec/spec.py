@@ -13,12 +13,13 @@ from relaxc.protocol.topology.topology import Topology
 
 class Feedback(StrEnum):
     """Which encoders of an exchange use error feedback: none, each worker for its own value, or also the owner of a
-    sum. With `auto`, lowering chooses by the codec."""
+    sum. With `auto`, lowering chooses by the codec. `capped` has the encoders of `both`, and limits their residuals."""
 
     AUTO = "auto"
     NONE = "none"
     WORKER = "worker"
     BOTH = "both"
+    CAPPED = "capped"
 
 
 @dataclass(frozen=True)

@@ -88,10 +88,12 @@ def test_all_threads_of_a_thread_block_have_elements(written: str, tmp_path: Pat
     assert set(writers) == set(range(launch.threads))
 
 
-@pytest.mark.parametrize(("written", "keep"), [("4bit", 1.0), ("2bit", 0.6), ("mxfp4", 1.0)])
-def test_library_codecs_with_short_blocks(written: str, keep: float, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("written", "feedback"), [("4bit", {"is_capped": True}), ("2bit", {"keep": 0.6}), ("mxfp4", {})]
+)
+def test_library_codecs_with_short_blocks(written: str, feedback: dict[str, Any], tmp_path: Path) -> None:
     codec = codec_of(written)
-    kernels = [build_kernel(route.name, codec, route, "f32", keep) for route in ROUTES[:2]]  # the second also decodes
+    kernels = [build_kernel(route.name, codec, route, "f32", **feedback) for route in ROUTES[:2]]  # one also decodes
     functions, cuda = compile_for_cpu(kernels, tmp_path), emulated(kernels, tmp_path, 1)
     for kernel in kernels:
         given = drawn(kernel, cuda[kernel.symbol].launch, 0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Protocol
 
+import torch
 from references.harness.codes import Code
 from references.harness.team import Given, Team, average, step_with
 from torch import Tensor
@@ -29,28 +30,34 @@ def drawn_mean(code: Drawing, values: list[Tensor], given: Given, iteration: int
 
 class Squeeze:
     """DoubleSqueeze (Tang et al. 2019): contributions and mean are encoded, each with error feedback. Only the share
-    `keep` of each error is remembered."""
+    `keep` of each error is remembered. With `cap_block`, the remembered error of each so many elements is shortened to
+    the length of the new value."""
 
-    def __init__(self, code: Code, owner_remembers: bool = True, route: str = "all", keep: float = 1.0) -> None:
+    def __init__(
+        self, code: Code, owner_remembers: bool = True, route: str = "all", keep: float = 1.0, cap_block: int = 0
+    ) -> None:
         self.code, self.owner_remembers, self.route, self.keep = code, owner_remembers, route, keep
-        self.lost: dict[int, Tensor] = {}
-        self.lost_by_owner: Tensor | float = 0.0
+        self.cap_block = cap_block
+        self.lost: dict[int | str, Tensor] = {}
 
     def mean(self, values: list[Tensor]) -> Tensor:
         sent = [self._sent(rank, value) for rank, value in enumerate(values)]
         if self.route == "auto" and len(values) == 2:
             return average(sent)
-        wanted = average(sent) + self.lost_by_owner
-        result = self.code(wanted)
-        if self.owner_remembers:
-            self.lost_by_owner = self.keep * (wanted - result)
-        return result
+        return self._sent("owner", average(sent)) if self.owner_remembers else self.code(average(sent))
 
-    def _sent(self, rank: int, value: Tensor) -> Tensor:
-        wanted = value + self.lost.get(rank, 0.0)
+    def _sent(self, sender: int | str, value: Tensor) -> Tensor:
+        lost = self.lost.get(sender, torch.zeros_like(value))
+        allowed = self._allowed_share(lost, value) if self.cap_block else torch.ones_like(value)
+        wanted = value + allowed * lost
         sent = self.code(wanted)
-        self.lost[rank] = self.keep * (wanted - sent)
+        self.lost[sender] = torch.where(allowed == 0, lost, self.keep * (wanted - sent))
         return sent
+
+    def _allowed_share(self, lost: Tensor, value: Tensor) -> Tensor:
+        blocks = zip(lost.flatten().split(self.cap_block), value.flatten().split(self.cap_block), strict=True)
+        shares = [torch.ones_like(x) * (x.norm() / r.norm() if r.norm() > x.norm() else 1) for r, x in blocks]
+        return torch.cat(shares).reshape(value.shape)
 
 
 def coded_gradients(team: Team, code: Code, route: str = "all") -> Iterator[None]:

@@ -38,6 +38,9 @@ ARGUMENTS = {
         "double_squeeze",
         {"code": quadratic, "route": "auto", "keep": 0.6},
     ),
+    "capped signs": Variant(
+        "relax gradients { compress = 1bit, feedback = capped, route = all }", "double_squeeze", {"cap_block": 2048}
+    ),
     "slow momentum": Variant(
         "relax with slowmo { period = 5, beta = 0.8, alpha = 0.7 }", "slowmo", {"period": 5, "beta": 0.8, "alpha": 0.7}
     ),

@@ -54,6 +54,11 @@ def test_fading_feedback_is_explained() -> None:
     assert "adds 60 % of its compression error" in explained("compress = 2bit, feedback = fading(0.6)")
 
 
+def test_the_cap_is_explained() -> None:
+    assert "this residual is capped" in explained("compress = 4bit, feedback = capped")
+    assert "capped" not in explained("compress = 4bit")
+
+
 def test_replication_is_explained() -> None:
     assert "replicas: identical on all workers" in explained("relax gradients")
     local = explained("relax weights")

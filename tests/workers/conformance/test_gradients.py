@@ -69,6 +69,9 @@ VARIANTS = {
     "two bodies": 'relax gradients for "matrix" { compress = 8bit, delay = 1, compensate = none }\n'
     "relax gradients for ndim < 2 { compress = bf16 }\nrelax gradients { compress = 2bit }",
     "fading": "relax gradients { compress = 2bit, feedback = fading(0.6) }",
+    "capped cast": "relax gradients { compress = bf16, feedback = capped }",
+    "capped late": "relax gradients { compress = 1bit, feedback = capped, delay = 1, compensate = none }",
+    "capped gather": "relax gradients { compress = minmax(3, block = 7), feedback = capped, route = gather }",
     "topk fading": "relax gradients { compress = topk(3%), feedback = fading(90%) }",
 }
 
@@ -85,6 +88,8 @@ def gradient(worker: int, iteration: int, parameter: Parameter) -> np.ndarray[An
         return None
     draw = np.random.default_rng([worker, iteration, parameter.number])
     values = draw.standard_normal(parameter.elements) * 10.0 ** draw.integers(-3, 3)
+    if iteration % 2:
+        values[64:1100] = 0  # as in the unused rows of an embedding
     if iteration == NAN_AT and worker == 0 and parameter.name in ("matrix", "large") and parameter.elements:
         values[3], values[-1] = np.nan, np.inf
     return values.reshape(parameter.shape)
