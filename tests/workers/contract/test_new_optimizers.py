@@ -1,0 +1,62 @@
+"""Rule 3 of a named spec: a new optimizer restarts the plan from the average of the weights."""
+
+from __future__ import annotations
+
+import copy
+from unittest.mock import patch
+
+import loops
+import pytest
+import torch
+from cases import some_of
+from families import FAMILIES
+from pool import Pool
+
+import relaxc
+from relaxc.training.comm import deadlock
+
+SPECS = {**FAMILIES, "late_updates": "late_updates"}
+
+
+def train(model: torch.nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: int) -> None:
+    for iteration in range(steps):
+        loops.step(model, optimizer, rank, iteration)
+
+
+def replace_the_optimizer(rank: int, workers: int, spec: str) -> None:
+    model = relaxc.DistributedDataParallel(loops.mlp(), spec=SPECS[spec])
+    train(model, loops.sgd(model), rank, 7)
+    relaxed = model.relaxed
+    of_all = loops.everywhere(loops.weights(model), workers)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    model(loops.batch(rank, 0)[0])
+    loops.close(loops.weights(model), [sum(tensors) / workers for tensors in zip(*of_all, strict=True)])
+
+    fresh = relaxc.DistributedDataParallel(copy.deepcopy(model.module), spec=SPECS[spec])
+    train(model, optimizer, rank, 9)
+    assert model.relaxed is relaxed and relaxed.iterations == 16
+    if spec != "asynchronous":
+        train(fresh, torch.optim.AdamW(fresh.parameters(), lr=0.01), rank, 9)
+        loops.same(loops.weights(model), loops.weights(fresh))
+    fresh.detach()
+    model.detach()
+
+
+@pytest.mark.parametrize("spec", some_of(SPECS, "late_updates", "compressed", "asynchronous"))
+def test_a_new_optimizer_restarts_the_plan_from_the_average_of_the_weights(pool: Pool, spec: str) -> None:
+    pool.run(replace_the_optimizer, 2, spec)
+
+
+def replace_on_rank_0(rank: int, _workers: int) -> None:
+    model = relaxc.DistributedDataParallel(loops.mlp(), spec="late_updates")
+    train(model, optimizer := loops.sgd(model), rank, 7)
+    with patch.object(deadlock, "STALL", 0.2):
+        train(model, loops.sgd(model) if rank == 0 else optimizer, rank, 20)
+
+
+def test_a_new_optimizer_on_one_worker_alone_is_an_error_on_all(pool: Pool) -> None:
+    answers = pool.answers(replace_on_rank_0, 2)
+    pool.close()
+    for is_good, (_, error) in answers:
+        assert not is_good
+        assert "rank 0 has called the constructor of an optimizer or a GradScaler after 7 steps, and rank 1" in error
