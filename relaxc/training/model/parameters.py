@@ -96,16 +96,6 @@ def copy_into_weights(values: Mapping[str, torch.Tensor], parameters: ModelParam
             flat_view(weights).copy_(values[parameter.name])
 
 
-def mean_over_replica(number: float, parameters: ModelParameters) -> float:
-    """Return the mean of `number` over the ranks of this worker. Collective for these ranks."""
-    if not (groups := _groups_of(parameters)):
-        return number
-    total = torch.tensor([number], dtype=torch.float64, device=parameters.device)
-    for group in groups:
-        dist.all_reduce(total, group=group)
-    return float(total.item() / shard_of(parameters)[1])
-
-
 def gather_over_replica(value: Any, parameters: ModelParameters) -> list[Any]:
     """Return the `value` of each rank of this worker. Collective for these ranks."""
     values = [value]

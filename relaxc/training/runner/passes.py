@@ -191,16 +191,18 @@ class OptimizerGradients:
         self._programs_only_average = all(bodies[b.bucket.body].only_averages_gradients for b in program_buckets)
         self.residuals = ResidualCopies(followed, set(self.parameters), connection)
         self.last = LastPass.USED
+        self._needs_step = False
+        """Whether the last pass has delayed its gradients, or has computed something else than their mean."""
         self._delivered: list[int] = []
         """The parameters to which the last pass has given a gradient."""
 
     def pre_pass(self, exchanges: bool) -> bool:
         """Take the previous pass back when a new pass begins. Return whether programs repeat their backward stage.
 
-        Raises ExchangeError (RX0615) if the gradients are delayed, and no step has followed the previous pass.
+        Raises ExchangeError (RX0615) if the previous pass needs a step, and none has followed it.
         """
         if self.last is not LastPass.USED:
-            if self._delayed_buckets:
+            if self._needs_step:
                 raise pass_without_step()
             self._take_back()
         if not exchanges:
@@ -210,6 +212,9 @@ class OptimizerGradients:
 
     def backward_done(self) -> None:
         self.last = LastPass.DELIVERED
+        programs = None if self._programs_only_average else self._programs
+        has_changed = programs is not None and programs.backwards > 0 and not programs.only_saves_in_backward
+        self._needs_step = has_changed or bool(self._delayed_buckets)
         self._delivered = [p for p in self.parameters if self._tensors[p].grad is not None]
 
     def pre_step(self) -> None:
