@@ -20,7 +20,7 @@ from relaxc.compiler.codegen.kernel_ir import (
     real_of,
 )
 from relaxc.compiler.codegen.values import (
-    ErrorFeedback,
+    ResidualUpdate,
     accumulate_messages,
     decoded,
     encoded,
@@ -114,7 +114,7 @@ class _RouteKernelBuilder:
         value = self.input()
         feedback = None
         if self.kernel.residual:
-            feedback = ErrorFeedback(self.builder, self.operands, self.codec, self.dtype, self.keep, self.is_capped)
+            feedback = ResidualUpdate(self.builder, self.operands, self.codec, self.dtype, self.keep, self.is_capped)
             value = feedback.add_residual(value)
         if self.kernel.decodes:
             self.operands.store(self.builder, VALUE, OperandType.TENSOR, value)

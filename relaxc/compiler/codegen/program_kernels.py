@@ -17,7 +17,7 @@ from relaxc.compiler.codegen.kernel_ir import (
 )
 from relaxc.compiler.codegen.values import (
     Arithmetic,
-    ErrorFeedback,
+    ResidualUpdate,
     accumulate_messages,
     decoded,
     encoded,
@@ -243,7 +243,7 @@ class _KernelBuilder:
         operands, exchange = self.scope.operands, self.exchange
         feedback = None
         if exchange.feedback != "none":
-            feedback = ErrorFeedback(self.builder, operands, self.codec, self.dtype, exchange.keep, exchange.is_capped)
+            feedback = ResidualUpdate(self.builder, operands, self.codec, self.dtype, exchange.keep, exchange.is_capped)
             self.corrected = value = feedback.add_residual(value)
         message = encoded(self.builder, self.codec, real_of(self.dtype), value, operands)
         if self.codec != EXACT:

@@ -240,7 +240,7 @@ def _message_scope(builder: Builder, codec: Codec, near: Callable[[], int]) -> A
     return scope
 
 
-class ErrorFeedback:
+class ResidualUpdate:
     """Adds the residual to a value before it is encoded, and stores the new residual afterwards.
 
     reference/exchange.py defines `keep` and the cap.
