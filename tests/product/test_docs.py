@@ -43,6 +43,7 @@ ERRORS = (
 )  # its examples must fail; tests/unit/test_error_reference.py runs them
 WRITTEN = {path for path in (ROOT / "docs").rglob("*.md") if path.parent.name != "generated"}
 PAGES = [ROOT / "README.md", *sorted(WRITTEN - {ERRORS})]
+READ_BY_USERS = ("README.md", "docs/**/*.md", "docs/**/*.svg", "specs/**/*.*", "relaxc/**/*.py", "benchmarks/**/*.md")
 
 
 def run(command: str, folder: Path) -> subprocess.CompletedProcess[str]:
@@ -123,6 +124,20 @@ def test_readme_is_short() -> None:
     assert len(text.splitlines()) <= 120
     shown = re.sub(r"<!-- results: .*?<!-- end -->|\]\([^)]*\)", "", text, flags=re.DOTALL)
     assert not [line for line in shown.splitlines() if len(line) > 150]
+
+
+@pytest.mark.parametrize("pattern", READ_BY_USERS)
+def test_users_read_of_no_rung_ladder_or_tier(pattern: str) -> None:
+    """A run has a default, and anything else is a spec. Whole modules are searched, since they hold the messages."""
+    paths = sorted(ROOT.glob(pattern))
+    assert paths
+    found = [
+        f"{path.relative_to(ROOT)}:{number}"
+        for path in paths
+        for number, line in enumerate(path.read_text().splitlines(), 1)
+        if re.search(r"\b(rung|ladder|tier)s?\b|--up-to\b", line, re.IGNORECASE)
+    ]
+    assert not found
 
 
 def test_the_reference_names_every_codec_and_topology() -> None:
