@@ -291,12 +291,6 @@ def sharded_parameters(model: nn.Module) -> list[nn.Parameter]:
     return [parameter.sharded_param for group in groups for parameter in group.fsdp_params]
 
 
-def gathered_weights(model: nn.Module, weights: Sequence[nn.Parameter]) -> list[nn.Parameter]:
-    """Return the parameter for which autograd computes each weight's gradient. With FSDP it is the gathered weight."""
-    of_fsdp = {id(p.sharded_param): p for group in fsdp_groups(model).values() for p in group.fsdp_params}
-    return [getattr(of_fsdp.get(id(weight)), "_unsharded_param", weight) for weight in weights]
-
-
 def uses_fsdp(model: nn.Module) -> bool:
     """Whether `fully_shard` was called on a module of the model."""
     return bool(_fsdp_modules(model))
