@@ -142,7 +142,10 @@ def test_a_worker_that_ends_by_its_own_exception(processes: WorkerProcesses, ins
 def test_a_worker_that_trains_fewer_steps(processes: WorkerProcesses, then: str) -> None:
     workers = start(processes, 3, "exact", timeout=TIMEOUT, ranks={2: {"steps": 0, then: True}})
     for error in survivors(processes, workers, 2):
-        assert re.search(r"at iteration 3[^;]*; (missing: )?rank (\d, )*2", error["text"])
+        if then == "detach":
+            assert "rank 2 has left its loop after 3 steps" in error["text"]
+        else:
+            assert re.search(r"at iteration 3[^;]*; (missing: )?rank (\d, )*2", error["text"])
     workers[2].tell("go")
     processes.wait(workers)
     assert workers[2].status == 0

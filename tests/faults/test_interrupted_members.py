@@ -102,7 +102,7 @@ def test_a_member_dies_while_clipped_gradients_are_averaged(run: Run) -> None:
 
 @pytest.mark.slow
 def test_delayed_updates_keep_a_common_start_if_a_round_is_lost(run: Run) -> None:
-    """The round has set `start` to each worker's own weights. The change of members sets it back to the result."""
+    """The round has set `start` to each worker's own weights. The change of members sets it back to the anchor."""
     healthy, _ = run.begin("late updates", place="step", signal=SIGKILL, when=(6, 5))
     run.until_members(*healthy)
     first, second = run.end(*healthy, rest=3)

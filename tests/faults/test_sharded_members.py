@@ -67,8 +67,8 @@ def test_a_replica_with_a_killed_rank_is_lost_and_comes_back(run: Run, spec: str
     run.end(healthy, again)
     assert again[0].event("attached")["iteration"] > 12
     assert equal_steps([healthy, again], "rate") == 8
-    if spec != "choco":
-        assert equal_steps([healthy, again], "weights") == 8
+    if spec != "choco":  # With `updates`, the weights are equal only after a round, in each fourth step.
+        assert equal_steps([healthy, again], "weights") == (2 if spec == "updates" else 8)
     if spec not in ("choco", "updates"):
         assert equal_steps([healthy, again], "moments") == 8
     samples = [sample for worker in healthy + again for sample in worker.events("step")[-1]["samples"]]
@@ -97,7 +97,7 @@ def test_a_round_that_completes_on_some_shards(run: Run, shard: int) -> None:
     run.arm()
     run.until(lambda: last_step(second[0])["left_out"] > before)
     run.end(first, second)
-    assert equal_steps([first, second], "weights") == 8
+    assert equal_steps([first, second], "weights") == 2, "each fourth step ends a round"
 
 
 def test_a_replica_with_a_stopped_rank_is_excluded_and_joins_again(run: Run) -> None:

@@ -59,7 +59,7 @@ def train(rank: int, spec: str, device: Any, offload: bool, scaled: bool = False
 
     found = []
     for iteration in range(6):
-        repeats = spec.startswith("relax gradients") and iteration in (3, 4)
+        repeats = spec.startswith("relax gradients") and "delay" not in spec and iteration in (3, 4)
         if repeats:
             backward(iteration + 10)
         optimizer.zero_grad(set_to_none=iteration != 4)
@@ -70,7 +70,6 @@ def train(rank: int, spec: str, device: Any, offload: bool, scaled: bool = False
         backward(iteration, torch.inf if scaled and (rank, iteration) == (1, 2) else 1.0)
         scaler.step(optimizer)
         scaler.update()
-        relaxed.complete()
         found.append(as_bytes(model.values()))
         if iteration == 3 and "async" not in spec:
             relaxed.load_state_dict(relaxed.state_dict())

@@ -18,9 +18,9 @@ from torchrun import GPT2, output_of, start
 IMPORTS = {"transformers": "transformers.trainer", "accelerate": "accelerate", "lightning": "lightning", "peft": "peft"}
 
 
-@pytest.mark.parametrize("spec", some_of(["four_bits", "late_updates"], "late_updates"))
+@pytest.mark.parametrize("spec", some_of([None, "four_bits", "late_updates"], "late_updates"))
 @pytest.mark.parametrize("library", some_of(IMPORTS, "accelerate"))
-def test_a_library_trains_saves_and_resumes(library: str, spec: str, tmp_path: Path) -> None:
+def test_a_library_trains_evaluates_saves_and_resumes(library: str, spec: str | None, tmp_path: Path) -> None:
     if importlib.util.find_spec(library) is None:
         pytest.skip(f"{library} is not installed")
     train_and_resume(library, spec, tmp_path, [GPT2, IMPORTS[library]])
@@ -34,7 +34,7 @@ def test_one_worker_resumes_what_two_have_saved(tmp_path: Path) -> None:
             return output_of(start("-m", "relaxc", "run", "--spec", "late_updates", "--", *command))
 
     outputs = run(2), run(2), run(1)
-    assert "the plan resumes at iteration 20 from each rank's own state" in outputs[1]
-    assert "the plan resumes at iteration 40 from the loaded state" in outputs[2]
+    assert "step 20: the plan resumes from each rank's own state" in outputs[1]
+    assert "step 40: the plan resumes from the loaded state" in outputs[2]
     first, second, third = ([float(x) for x in re.findall(r"^loss (\S+)$", text, re.MULTILINE)] for text in outputs)
     assert first[0] > second[0] > third[0] > third[-1]

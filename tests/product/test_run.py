@@ -115,7 +115,7 @@ if __name__ == "__main__":
 def test_a_script_trains_with_other_families_and_is_advised_once(name: str, spec: str) -> None:
     output = forked(spec, SCRIPTS / f"{name}.py")
     assert losses(output)[-1] < losses(output)[0] and losses(output) != losses_of_ddp(name)
-    assert output.count("model.relaxed.consensus()") == (spec in ("dpsgd", "swarm")), output
+    assert output.count("model.relaxed.consensus()") == (spec != "late_gradients"), output
 
 
 @pytest.mark.slow

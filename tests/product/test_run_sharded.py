@@ -112,12 +112,12 @@ def test_without_a_spec_the_advice_has_the_likely_plan_and_the_memory_of_all_mod
 
 def test_only_one_shard_logs() -> None:
     log = run("--spec dpsgd", "plain", "until_metrics")["until_metrics"]["log"]
-    lines = ("attached dpsgd", FROM_FX, "the workers have different weights", "step 100: waited")
+    lines = ("attached dpsgd", FROM_FX, "each worker has its own weights", "step 100: waited")
     assert [log.count(line) for line in lines] == [1] * len(lines), log
 
 
 @pytest.mark.parametrize("spec", ["late_updates", "late_gradients", "late_embeddings"])
-def test_evaluations_and_checkpoints_see_one_model_and_a_load_is_the_truth(spec: str) -> None:
+def test_evaluations_change_nothing_and_a_checkpoint_resumes(spec: str) -> None:
     found = run(
         f"--spec {spec}",
         "plain",
@@ -131,14 +131,15 @@ def test_evaluations_and_checkpoints_see_one_model_and_a_load_is_the_truth(spec:
     )
     assert found["method"]["bits"] == found["hsdp"]["bits"]
     evaluations, checkpoint = found["evaluations"], found["checkpoint"]
-    assert len({*evaluations["with"]["bits"], *evaluations["without"]["bits"]}) == 1
-    assert all(losses == evaluations["losses"][0] for losses in evaluations["losses"])
+    models = 2 if spec == "late_updates" else 1  # With local steps, each replica has its own weights.
+    assert evaluations["with"]["bits"] == evaluations["without"]["bits"]
+    assert len(set(evaluations["with"]["bits"])) == len(set(map(tuple, evaluations["losses"]))) == models
     assert checkpoint["loaded"] == [checkpoint["saved"]] * 2
     assert checkpoint["moments"] == [True, True], "the optimizer's state comes from several replicas"
     assert checkpoint["next"][0] == pytest.approx(checkpoint["next"][1], rel=0.05)
     assert max(checkpoint["next"]) < checkpoint["saved"]
     assert all(
-        found[case]["exchanges"] == 3 and len(set(found[case]["bits"])) == 1
+        found[case]["exchanges"] == 3 and len(set(found[case]["bits"])) == models
         for case in ("chunked", "closure", "tensor_parallel")
     )
 
@@ -232,7 +233,7 @@ def test_a_penalty_on_the_sharded_weights_trains_as_with_hsdp(
 @pytest.mark.parametrize("case", ["penalty_first", "penalty_last"])
 def test_a_penalty_trains_with_local_steps(case: str) -> None:
     found = cut("--shards 2 --spec late_updates", case)
-    assert found["exchanges"] == 3 and len(set(found["bits"])) == 1
+    assert found["exchanges"] == 3 and len(set(found["bits"])) == 2, "each of the two replicas has its own weights"
 
 
 def test_files_of_another_number_of_shards_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -285,5 +286,5 @@ def test_a_code_base_sends_its_share_and_resumes_at_the_same_loss(script: str, s
     assert sent <= share * of_hsdp and whole["losses"][-1] < whole["losses"][0]
     if spec == "allreduce":
         assert resumed["bits"] == whole["bits"]
-    # With local steps the first resumed loss comes from the result, and not from each replica's own weights.
+    # With local steps all replicas resume from the weights of the first one.
     assert resumed["losses"][-4:] == pytest.approx(whole["losses"][-4:], rel=0.1 if spec == "late_updates" else 0.01)

@@ -15,18 +15,21 @@ from torchrun import ROOT, output_of, start
 
 SCRIPTS = ROOT / "tests" / "product" / "ddp_scripts"
 NOISE = 0.01
-"""The relative difference of the held-out loss that a resume from the state of rank 0 may cause."""
+"""The relative difference of the held-out loss that local steps or a resume from rank 0's state may cause."""
 
 
-def train_and_resume(library: str, spec: str, folder: Path, imports: Sequence[str] = ()) -> str:
-    """Check that the script learns under `relaxc run`, and resumes to the same loss. Return its output."""
+def train_and_resume(library: str, spec: str | None, folder: Path, imports: Sequence[str] = ()) -> str:
+    """Check that the script learns under `relaxc run`, with `spec` or without one, and resumes to the same loss.
+
+    Return its output.
+    """
     command = [sys.executable, str(SCRIPTS / "launch.py"), str(SCRIPTS / "libraries.py"), *imports]
     with chdir(folder), patch.dict(os.environ, LIBRARY=library):
-        output = output_of(start("-m", "relaxc", "run", "--spec", spec, "--", *command))
+        output = output_of(start("-m", "relaxc", "run", *(["--spec", spec] if spec else []), "--", *command))
     losses, of_rank_1 = (json.loads((folder / f"rank{rank}.json").read_text()) for rank in range(2))
-    assert losses == of_rank_1, "all workers end with one model"
+    assert losses == pytest.approx(of_rank_1, rel=NOISE if spec == "late_updates" else 0, abs=0)
     assert losses["uninterrupted"] < 0.98 * losses["untrained"], losses
     assert losses["resumed"] == pytest.approx(losses["uninterrupted"], rel=NOISE), losses
-    assert output.count("the plan resumes at iteration 15 from the loaded state") == 1, output
+    assert output.count("step 15: the plan resumes from the loaded state") == bool(spec), output
     assert "starts anew" not in output and "no effect" not in output, output
     return output

@@ -65,7 +65,7 @@ def test_ranks_that_each_save_resume_with_the_same_bits(
     for (_, expected, _), (first, weights, _) in zip(whole, resumed, strict=True):
         assert first == SAVED
         loops.same(weights, expected)
-    assert "the plan resumes at iteration 9 from each rank's own state" in resumed[0][2]
+    assert "step 9: the plan resumes from each rank's own state" in resumed[0][2]
 
 
 def test_a_step_that_a_scaler_skips_counts(pool: Pool, tmp_path: Path) -> None:
@@ -84,7 +84,7 @@ def test_any_number_of_ranks_resumes_from_the_file_of_rank_0(
     loops.close(mean_weights(resumed), mean_weights(whole), 0.2)
     if family != "asynchronous":
         assert ("starts anew" if family == "gossip" else "from the loaded state") in resumed[0][2], resumed[0][2]
-    if loops.plan(FAMILIES[family]).manifest.shows_one_model:
+    if loops.plan(FAMILIES[family]).manifest.keeps_replicas_equal:
         loops.same(resumed[0][1], resumed[-1][1])
 
 
@@ -96,7 +96,7 @@ def test_asynchronous_workers_save_alone_and_resume(pool: Pool, tmp_path: Path) 
 
 def test_the_checkpoint_of_another_spec_starts_the_plan_anew(pool: Pool, tmp_path: Path) -> None:
     pool.run(life, 2, "compressed", tmp_path)
-    (first, weights, log), (_, others, _) = pool.run(life, 2, "diloco", tmp_path)
+    (first, weights, log), (_, others, _) = pool.run(life, 2, "exact", tmp_path)
     assert (
         first == SAVED
         and "starts anew from the weights in the model, since the optimizer was saved with another" in log
@@ -137,11 +137,11 @@ def restarted(number: int, workers: int, port: int, folder: Path) -> tuple[int, 
 
 
 def test_one_file_continues_a_run_whose_members_were_all_lost(pool: Pool, tmp_path: Path) -> None:
-    (_, expected, _), _ = pool.run(life, 2, "diloco", tmp_path)
+    expected = mean_weights(pool.run(life, 2, "diloco", tmp_path))
     (*counts, weights), (*other_counts, other_weights) = pool.run(restarted, 2, free_port(), tmp_path)
     assert max(counts, other_counts) == [END - SAVED, END], "the receiver may skip iterations"
-    loops.same(weights, other_weights)
     loops.close(weights, expected, 0.05)
+    loops.close(other_weights, expected, 0.05)
 
 
 # --- scripts with the wrapper
@@ -182,7 +182,7 @@ def roll_back(_rank: int, _workers: int, family: str, parts: int) -> None:
     snapshot = script.snapshot()
     script.load(snapshot)
     wanted = script.train(SAVED, END)
-    for spike in (1, 6):  # The result of a plan with rounds has not changed after one step.
+    for spike in (1, 6):  # within a round, and over more than one round
         script.load(snapshot)
         script.train(SAVED, SAVED + spike, factor=-100)
         script.load(snapshot)
@@ -208,7 +208,7 @@ def resume_with(script: Script, spec: str, snapshot: list[Any]) -> Script:
     return resumed
 
 
-def without_a_result(_rank: int, _workers: int, spec: str) -> None:
+def with_each_model(_rank: int, _workers: int, spec: str) -> None:
     script = Script(spec)
     script.train(0, SAVED)
     snapshot, wanted = script.snapshot(), script.train(SAVED, END)
@@ -219,13 +219,13 @@ def without_a_result(_rank: int, _workers: int, spec: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("statement", ["relax updates { every = 4,", "relax with late_updates {"])
-def test_a_spec_without_its_result_resumes_with_the_same_bits(pool: Pool, statement: str) -> None:
-    pool.run(without_a_result, 2, f"{statement} result = none }}")
+@pytest.mark.parametrize("spec", ["relax updates { every = 4 }", "late_updates"])
+def test_a_rank_resumes_with_the_same_bits_from_its_own_model_or_the_model_of_rank_0(pool: Pool, spec: str) -> None:
+    pool.run(with_each_model, 2, spec)
 
 
-def after_an_evaluation(rank: int, _workers: int, spec: str, ranks: list[int]) -> str:
-    """Some `ranks` evaluate with gradients before the save. Return the log of a resume from the model of rank 0."""
+def after_an_evaluation(rank: int, _workers: int, spec: str, ranks: list[int]) -> None:
+    """Some `ranks` evaluate with gradients before the save."""
     script = Script(spec)
     script.train(0, SAVED)
     if rank in ranks:
@@ -234,13 +234,8 @@ def after_an_evaluation(rank: int, _workers: int, spec: str, ranks: list[int]) -
     script.load(snapshot)
     loops.same(script.train(SAVED, END), wanted)
     script = resume_with(script, spec, [from_rank_0(snapshot[0]), *snapshot[1:]])
-    with logged() as lines:
-        found = script.train(SAVED, END)
-    log = from_rank_0("\n".join(lines))
-    if "starts anew" not in log:
-        loops.same(found, wanted)
+    loops.same(script.train(SAVED, END), wanted)
     script.model.detach()
-    return log
 
 
 @pytest.mark.parametrize(
@@ -248,33 +243,7 @@ def after_an_evaluation(rank: int, _workers: int, spec: str, ranks: list[int]) -
     pairs(some_of(["compressed", "delayed", "local", "diloco", "streaming"], "compressed", "diloco"), [[0], [0, 1]]),
 )
 def test_a_save_after_an_evaluation_with_gradients_has_the_state(pool: Pool, family: str, ranks: list[int]) -> None:
-    log = pool.run(after_an_evaluation, 2, FAMILIES[family], ranks)[0]
-    has_result = family in ("delayed", "diloco", "streaming")
-    assert ("starts anew" in log) == (has_result and ranks == [0]), "rank 0 has saved its own weights as the model"
-
-
-def with_a_pause(rank: int, _workers: int, spec: str, first: int) -> None:
-    """The second optimizer pauses from step `first` until after the save."""
-
-    def train(script: Script, steps: range) -> list[torch.Tensor]:
-        for t in steps:
-            script.model.zero_grad()
-            loops.backward(script.model, rank, t)
-            for optimizer in script.optimizers[: 1 if first <= t < SAVED + 2 else 2]:
-                optimizer.step()
-        return loops.weights(script.model)
-
-    script = Script(spec, parts=2)
-    train(script, range(SAVED))
-    snapshot, wanted = script.snapshot(), train(script, range(SAVED, END))
-    script = resume_with(script, spec, snapshot)
-    loops.same(train(script, range(SAVED, END)), wanted)
-    script.model.detach()
-
-
-@pytest.mark.parametrize(("family", "first"), pairs(some_of(["local", "diloco", "streaming"], "diloco"), [0, 6]))
-def test_a_save_while_the_last_optimizer_pauses_has_the_state(pool: Pool, family: str, first: int) -> None:
-    pool.run(with_a_pause, 2, FAMILIES[family], first)
+    pool.run(after_an_evaluation, 2, FAMILIES[family], ranks)
 
 
 def with_own_load(_rank: int, _workers: int) -> None:
@@ -357,13 +326,12 @@ def test_the_state_is_dropped_if_the_model_holds_other_weights(pool: Pool) -> No
 
 
 def alone(rank: int, _workers: int, family: str) -> None:
-    """Rank 0 alone saves at any time, and puts its copy back."""
+    """Rank 0 alone saves after each step."""
     undisturbed, script = Script(FAMILIES[family]), Script(FAMILIES[family])
     for t in range(SAVED):
         script.train(t, t + 1)
         if rank == 0:
-            (optimizer,) = script.optimizers
-            optimizer.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+            script.snapshot()
     found = loops.weights(script.model)
     if family != "asynchronous":
         loops.same(found, undisturbed.train(0, SAVED))
@@ -372,99 +340,30 @@ def alone(rank: int, _workers: int, family: str) -> None:
 
 
 @pytest.mark.parametrize("family", some_of(FAMILIES, "delayed", "gossip", "asynchronous"))
-def test_one_rank_saves_and_puts_back_its_optimizer_alone(pool: Pool, family: str) -> None:
+def test_one_rank_saves_alone(pool: Pool, family: str) -> None:
     pool.run(alone, 2, family)
 
 
-def loads_in_each_step(rank: int, _workers: int, family: str, has_entry: bool) -> None:
-    """The script puts its optimizer back before each step, as it is or rebuilt from the keys that it knows."""
-    undisturbed, script = Script(FAMILIES[family]), Script(FAMILIES[family])
-    (optimizer,) = script.optimizers
-    with logged() as lines:
-        for t in range(END):
-            script.model.zero_grad()
-            loops.loss(script.model, loops.batch(rank, t)).backward()
-            state = optimizer.state_dict()
-            optimizer.load_state_dict(state if has_entry else {key: state[key] for key in ("state", "param_groups")})
-            optimizer.step()
-    assert script.model.relaxed.iterations == END
-    assert sum("starts anew" in line for line in lines) <= (not has_entry)
-    wanted = undisturbed.train(0, END)
-    if has_entry:
-        loops.same(loops.weights(script.model), wanted)
-    for each in (undisturbed, script):
-        each.model.detach()
-
-
-@pytest.mark.parametrize(("family", "has_entry"), pairs(SYNCHRONOUS, [True, False]))
-def test_a_load_of_the_optimizer_in_each_step_does_not_stop_the_progress(
-    pool: Pool, family: str, has_entry: bool
-) -> None:
-    pool.run(loads_in_each_step, 2, family, has_entry)
-
-
-def rank_0_resumes_after_a_probe(rank: int, workers: int) -> None:
-    script = Script(FAMILIES["compressed"])
-    script.train(0, 3)
-    snapshot = script.snapshot()
-    script.model.detach()
-    script = Script(FAMILIES["compressed"])
-    loops.backward(script.model, rank, 0)  # as a script that measures its memory does
-    if rank == 0:
-        script.load(snapshot)
-    for parameter in script.model.parameters():
-        dist.broadcast(parameter.detach(), 0)
-    moments = from_rank_0({key: snapshot[1][key] for key in ("state", "param_groups")})
-    if rank:
-        script.optimizers[0].load_state_dict(moments)
-    loops.same(*loops.everywhere(script.train(3, 6), workers))
-    script.model.detach()
-
-
-def test_rank_0_alone_resumes_and_broadcasts_after_a_pass_without_a_step(pool: Pool) -> None:
-    pool.run(rank_0_resumes_after_a_probe, 2)
-
-
-def only_rank_0_loads(rank: int, _workers: int) -> None:
-    script = Script(FAMILIES["diloco"])
-    script.train(0, SAVED)
-    snapshot = script.snapshot()
-    script.model.detach()
-    script = Script(FAMILIES["diloco"])
-    if rank == 0:
-        script.load(snapshot)
-    first, second = loops.everywhere(script.train(0, 4), 2)
-    loops.same(first, second)
-    script.model.detach()
-
-
-def test_a_run_in_which_only_rank_0_has_loaded_starts_from_its_weights(pool: Pool) -> None:
-    pool.run(only_rank_0_loads, 2)
-
-
-def rank_0_goes_back(rank: int, workers: int, family: str) -> list[str]:
+def rank_0_goes_back(rank: int, workers: int, family: str) -> None:
     script = Script(FAMILIES[family])
     script.train(0, 3)
     snapshot = script.snapshot()
     script.train(3, 5)
     if rank == 0:
-        script.load(snapshot)
-    states = (tensor for state in script.optimizers[0].state.values() for tensor in state.values())
-    for tensor in (*script.model.parameters(), *states):
-        dist.broadcast(tensor.detach(), 0)
-    with logged() as lines:
-        loops.same(*loops.everywhere(script.train(3, 6), workers))
-    assert script.model.relaxed.iterations == 8, "the count goes on, since rank 1 knows of no load"
+        script.model.load_state_dict(snapshot[0])
+    for parameter in script.model.parameters():
+        dist.broadcast(parameter.detach(), 0)
+    loops.same(*loops.everywhere(script.train(3, 6), workers))
+    assert script.model.relaxed.iterations == 8
     script.load(snapshot)
     script.train(3, 4)
     assert script.model.relaxed.iterations == 4
     script.model.detach()
-    return lines
 
 
 @pytest.mark.parametrize("family", ["exact", "compressed"])
-def test_rank_0_alone_goes_back_and_broadcasts_if_the_plan_only_rounds(pool: Pool, family: str) -> None:
-    assert pool.run(rank_0_goes_back, 2, family) == [["the plan resumes at iteration 3 from the loaded state"], []]
+def test_rank_0_alone_loads_the_model_and_broadcasts_if_the_plan_only_rounds(pool: Pool, family: str) -> None:
+    pool.run(rank_0_goes_back, 2, family)
 
 
 def incomplete(rank: int, _workers: int) -> None:
@@ -475,7 +374,7 @@ def incomplete(rank: int, _workers: int) -> None:
         return "state" in copy.deepcopy(state)["relaxc"].value
 
     assert "relaxc" not in optimizer.state_dict()
-    with patch.object(PlanRunner, "take", side_effect=AssertionError("the state is read only for a copy")):
+    with patch.object(PlanRunner, "take_kept", side_effect=AssertionError("the state is read only for a copy")):
         script.train(0, 2)
         stale = optimizer.state_dict()
     script.train(2, 3)
@@ -486,7 +385,7 @@ def incomplete(rank: int, _workers: int) -> None:
     if (child := os.fork()) == 0:
         os._exit(has_state(optimizer.state_dict()))
     assert os.waitpid(child, 0)[1] == 0
-    with patch.object(PlanRunner, "take", side_effect=RuntimeError("the device has failed")):
+    with patch.object(PlanRunner, "take_kept", side_effect=RuntimeError("the device has failed")):
         assert not has_state(optimizer.state_dict())
     assert "relaxc" not in copy.deepcopy(optimizer).state_dict()
     loops.backward(script.model, rank, 3)
@@ -516,7 +415,7 @@ def with_distributed_checkpoint(_rank: int, _workers: int, folder: Path) -> str:
 
 @pytest.mark.slow
 def test_torch_distributed_checkpoint_saves_the_entry_as_one_value(pool: Pool, tmp_path: Path) -> None:
-    assert "the plan resumes at iteration 9" in pool.run(with_distributed_checkpoint, 2, tmp_path)[0]
+    assert "step 9: the plan resumes" in pool.run(with_distributed_checkpoint, 2, tmp_path)[0]
 
 
 def with_zero(_rank: int, _workers: int) -> str:
@@ -542,4 +441,4 @@ def with_zero(_rank: int, _workers: int) -> str:
 
 @pytest.mark.slow
 def test_zero_redundancy_optimizer_carries_the_state(pool: Pool) -> None:
-    assert "the plan resumes at iteration 9" in pool.run(with_zero, 2)[0]
+    assert "step 9: the plan resumes" in pool.run(with_zero, 2)[0]

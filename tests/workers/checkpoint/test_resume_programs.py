@@ -97,7 +97,6 @@ def resumed(rank: int, workers: int, spec: str, stop: int) -> None:
     assert all(isinstance(v, (torch.Tensor, int, float)) for v in saved["relaxed"].values())
     for t in range(stop, 9):
         loops.step(model, optimizer, rank, t)
-    relaxed.complete()
     for plan_first, trained in pairs((False, True), (2, 0) if stop % 2 else (0, 2)):
         other, again = kit(spec, seed=5)
         taken_up = plan.attach(other, again)
@@ -111,7 +110,6 @@ def resumed(rank: int, workers: int, spec: str, stop: int) -> None:
             taken_up.load_state_dict(saved["relaxed"])
         for t in range(stop, 9):
             loops.step(other, again, rank, t)
-        taken_up.complete()
         loops.same(loops.weights(other), loops.weights(model))
         left, right = taken_up.state_dict(), relaxed.state_dict()
         assert left.keys() == right.keys()
@@ -135,7 +133,6 @@ def one_saves(rank: int, workers: int) -> None:
             relaxed.state_dict()
             relaxed.metrics()
             model.state_dict()
-    relaxed.complete()
     everyone = loops.everywhere(loops.weights(model), workers)
     loops.same(everyone[0], everyone[1])
     relaxed.detach()

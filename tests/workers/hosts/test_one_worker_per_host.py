@@ -215,7 +215,8 @@ def in_a_subgroup(rank: int, _workers: int) -> Any:
 
 def test_only_the_members_of_a_group_count(pool: Pool) -> None:
     _, *members = pool.run(in_a_subgroup, 4)
-    assert all(each["stats"]["workers"] == 2 and each["weights"][-1] == members[0]["weights"][-1] for each in members)
+    assert all(each["stats"]["workers"] == 2 for each in members)
+    assert len({each["weights"][7] for each in members}) == 1, "the eighth step ends a round"
 
 
 def with_different_options(rank: int, _workers: int) -> None:
@@ -426,18 +427,20 @@ def with_accidents(rank: int, _workers: int, family: str) -> tuple[list[float], 
             training.scheduler.step()
         else:
             training.step(iteration, torch.inf if (rank, iteration) == (1, 2) else 1.0)
-    result = flat(training.model)
+    own = flat(training.model)
     with training.relaxed.consensus():
         average = flat(training.model)
     training.relaxed.detach()
-    return result, average, training.scaler.get_scale()
+    return own, average, training.scaler.get_scale()
 
 
 @slow
 @pytest.mark.parametrize("family", ["streaming", "delayed"])
-def test_all_processes_see_one_model_after_an_overflow_a_skipped_step_and_a_load(pool: Pool, family: str) -> None:
+def test_a_host_has_one_model_after_an_overflow_a_skipped_step_and_a_load(pool: Pool, family: str) -> None:
     answers = pool.run(with_accidents, 4, family)
-    assert all(answer[:2] == answers[0][:2] for answer in answers) and torch.tensor(answers[0][0]).isfinite().all()
+    own, averages, _ = zip(*answers, strict=True)
+    assert own[0] == own[1] and own[2] == own[3] and (own[0] == own[2]) == (family == "delayed")
+    assert all(average == averages[0] for average in averages) and torch.tensor(averages).isfinite().all()
     assert answers[0][2] == answers[1][2] < 2**16
 
 
@@ -487,7 +490,8 @@ def resumed(
 @pytest.mark.parametrize("family", ["compressed", pytest.param("streaming", marks=slow)])
 def test_a_run_resumes_with_the_same_bits(pool: Pool, family: str, tmp_path: Path) -> None:
     whole = pool.run(resumed, 4, family, "aabb", tmp_path, 12, 5)
-    assert pool.run(resumed, 4, family, "aabb", tmp_path, 12) == whole
+    answers = pool.run(resumed, 4, family, "aabb", tmp_path, 12)
+    assert [answer[1:] for answer in answers] == [answer[1:] for answer in whole]
 
 
 @slow
@@ -496,9 +500,10 @@ def test_a_run_resumes_with_the_same_bits(pool: Pool, family: str, tmp_path: Pat
 def test_a_run_resumes_on_other_hosts(pool: Pool, family: str, before: str, after: str, tmp_path: Path) -> None:
     saved, _, _ = pool.run(resumed, len(before), family, before, tmp_path, 6, 5)[0]
     answers = pool.run(resumed, len(after), family, after, tmp_path, 12, -1, "0.pt")
-    assert all(at_start == saved and at_end == answers[0][1] for at_start, at_end, _ in answers)
+    assert all(at_start == saved for at_start, _, _ in answers)
+    assert family != "compressed" or all(at_end == answers[0][1] for _, at_end, _ in answers)
     if len(set(after)) > 1:
-        assert all(own == answers[after.index(after[rank])][2] for rank, (_, _, own) in enumerate(answers))
+        assert all(answer == answers[after.index(after[rank])] for rank, answer in enumerate(answers))
 
 
 def wrapped(rank: int, _workers: int) -> int:

@@ -20,10 +20,13 @@ from relaxc.errors import ExchangeError
 from relaxc.training.state.entries import entries
 
 
+def anchors(training: Training) -> list[torch.Tensor]:
+    return [e.view for e in entries(training.relaxed._worker.runner.connection) if "anchor" in e.key]
+
+
 def flip_bit(training: Training) -> None:
     """Change one bit of the anchor, or of the weights if the plan has no anchor."""
-    anchors = [e.view for e in entries(training.relaxed._worker.runner.connection) if "anchor" in e.key]
-    (anchors[0] if anchors else training.model[0].weight.data).view(-1).view(torch.int32)[0] ^= 1 << 12
+    next(iter(anchors(training)), training.model[0].weight.data).view(-1).view(torch.int32)[0] ^= 1 << 12
 
 
 def spoil(training: Training, fault: str) -> float:
@@ -34,8 +37,7 @@ def spoil(training: Training, fault: str) -> float:
     elif fault == "optimizer":
         training.optimizer.state[weight]["exp_avg"][0, 0] = math.nan
     elif fault == "bit":
-        with loops.holding_own_weights(training.model):
-            flip_bit(training)
+        flip_bit(training)
     return {"batch": math.nan, "huge": 1e30}.get(fault, 1.0)
 
 
@@ -72,7 +74,8 @@ def member(number: int, workers: int, port: int, family: str, faults: dict[int, 
             fault = faults.pop(min(faults)) if is_victim and faults and min(faults) <= t else ""
             training.step(t, spoil(training, fault))
             assert is_victim or all(w.isfinite().all() for w in loops.weights(training.model))
-        common = loops.weights(training.model) if loops.plan(FAMILIES[family]).manifest.shows_one_model else []
+        common = loops.weights(training.model) if loops.plan(FAMILIES[family]).manifest.keeps_replicas_equal else []
+        common += [anchor.clone() for anchor in anchors(training)]
         relaxed.detach()
     assert is_finite()
     assert not scaled or training.scaler.get_scale() == 512 or not is_victim

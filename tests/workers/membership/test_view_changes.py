@@ -295,7 +295,7 @@ def test_one_worker_skips_the_step_of_one_of_two_optimizers(pool: Pool, updates_
 def dropped_rounds(rank: int, workers: int, spec: str) -> tuple[float, float]:
     """Train on constant gradients, with changes of the view while rounds are in flight, and then without gradients.
 
-    Return the result, and the bytes for each parameter that the changes have sent.
+    Return the mean weight, and the bytes for each parameter that the changes have sent.
     """
     model = torch.nn.ParameterList(torch.zeros(50_000) for _ in range(2))
     model.forward = lambda: sum(weight.sum() for weight in model)  # type: ignore[method-assign]
@@ -334,7 +334,7 @@ UPDATES = -1.5 * (1 + 1.0625 + 6 * 1.125)
 def disturbed_step(rank: int, workers: int, disturbance: str) -> tuple[list[float], int]:
     """Train on constant gradients and then without gradients. Two steps are disturbed.
 
-    Return the result of each parameter, and the number of iterations that were left out.
+    Return the mean of each parameter, and the number of iterations that were left out.
     """
     model = torch.nn.ParameterList(torch.zeros(1000) for _ in range(2))
     model.forward = lambda: sum(weight.sum() for weight in model)  # type: ignore[method-assign]

@@ -47,9 +47,10 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, mesh: DeviceMesh, 
 
 
 def distributed_state(model: nn.Module, optimizer: torch.optim.Optimizer, mesh: DeviceMesh) -> dict[str, Any]:
-    """Return the state for torch.distributed.checkpoint. With local steps, each replica has its own optimizer."""
+    """Return the state for torch.distributed.checkpoint. With local steps, each replica has its own state."""
     weights, moments = get_state_dict(model, optimizer)
-    return {"model": weights, f"optimizer{mesh.get_local_rank('replicate')}": moments}
+    replica = mesh.get_local_rank("replicate")
+    return {f"model{replica}": weights, f"optimizer{replica}": moments}
 
 
 def save(rank: int, _workers: int, folder: Path) -> list[torch.Tensor]:
@@ -125,8 +126,8 @@ def test_the_same_layout_resumes_with_the_same_bits(pool: Pool, checkpoint: Chec
 def test_replicas_resume_from_the_files_of_the_first_one(pool: Pool, checkpoint: Checkpoint, processes: int) -> None:
     folder, expected = checkpoint
     found = pool.run(resume, processes, folder, 2)
-    loops.same(found[0], found[-1])
-    loops.close(found[0], expected[0], tolerance=0.1)
+    for weights, wanted in zip(found, expected, strict=False):
+        loops.close(weights, wanted, tolerance=0.1)
 
 
 def test_another_number_of_shards(pool: Pool, checkpoint: Checkpoint) -> None:

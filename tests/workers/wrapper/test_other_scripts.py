@@ -11,7 +11,6 @@ import torch
 import torch.distributed as dist
 from cases import pairs, some_of
 from families import FAMILIES
-from log_lines import warned
 from pool import Pool
 from pretended_hosts import on_host
 from torch.distributed.algorithms.join import Join
@@ -71,7 +70,7 @@ def second_phase(rank: int, _workers: int, family: str) -> None:
             for t in range(5):
                 loops.step(model, optimizer, rank, 5 * phase + t)
             attached.add(model.relaxed)
-        assert len(attached) == 1 and model.relaxed.iterations == model.relaxed.stats()["steps"] == 15
+        assert len(attached) == 1 and model.relaxed.iterations == 15
         model.detach()
         results.append(loops.weights(model))
     if family != "asynchronous":
@@ -79,46 +78,8 @@ def second_phase(rank: int, _workers: int, family: str) -> None:
 
 
 @pytest.mark.parametrize("family", some_of(SPECS, "late updates", "streaming"))
-def test_a_new_optimizer_with_other_groups_continues_the_plan(pool: Pool, family: str) -> None:
+def test_a_new_optimizer_may_have_other_groups(pool: Pool, family: str) -> None:
     pool.run(second_phase, 2, family)
-
-
-def with_lone_optimizer(rank: int, _workers: int, family: str, use: str) -> list[str]:
-    """Rank 0 alone keeps another optimizer from step 2 on. In step 6 all ranks replace their optimizer."""
-    results = []
-    for has_lone in (False, True):
-        bare = loops.mlp()
-        bare.head = torch.nn.Identity()  # The forward pass of the model doesn't use its parameter.
-        bare.head.factor = torch.nn.Parameter(torch.ones(1), requires_grad=False)
-        trained = list(bare.parameters())[:-1]
-        model = relaxc.DistributedDataParallel(bare, spec=loops.plan(SPECS[family]), advise=False, timeout=60)
-        optimizer = torch.optim.SGD(trained, 0.1)
-        with warned() as messages:
-            for t in range(9):
-                if t == 6:
-                    optimizer = torch.optim.SGD(trained, 0.05)
-                loops.step(model, optimizer, rank, t)
-                if has_lone and rank == 0 and t == 2:
-                    lone = torch.optim.Adam(trained if use == "never" else bare.head.requires_grad_(True).parameters())
-                if has_lone and rank == 0 and t in (2, 3) and use == "frozen head":
-                    bare.head.factor.square().sum().backward()
-                    lone.step()
-                if t == 4:
-                    bare.head.requires_grad_(False)
-        assert model.relaxed.iterations == 9
-        model.detach()
-        results.append(loops.weights(model)[:-1])
-    loops.same(*results)
-    return messages
-
-
-@pytest.mark.parametrize(
-    ("family", "use"),
-    pairs(some_of([f for f in SPECS if f != "asynchronous"], "compressed", "diloco"), ["never", "frozen head"]),
-)
-def test_an_optimizer_that_one_rank_creates_alone_changes_nothing(pool: Pool, family: str, use: str) -> None:
-    messages, others = pool.run(with_lone_optimizer, 2, family, use)
-    assert "rank 0 has changed the model's optimizers, and another worker has not" in messages[-1] and not others
 
 
 def with_loaded_optimizer(rank: int, _workers: int, family: str) -> None:
@@ -148,22 +109,23 @@ def test_a_new_optimizer_resumes_from_the_state_that_it_has_loaded(pool: Pool, f
     pool.run(with_loaded_optimizer, 2, family)
 
 
-def with_hosts(rank: int, _workers: int) -> None:
+def with_hosts(rank: int, workers: int) -> None:
     """The plan sends both gradients and updates, and each host is a worker."""
-    results = []
-    for period in (9, 3):
-        with on_host("aabb", rank):
-            model = relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan(MIXED), timeout=60)
-            for t in range(9):
-                optimizer = torch.optim.SGD(model.parameters(), 0.1) if t % period == 0 else optimizer  # noqa: F821
+    with on_host("aabb", rank):
+        model = relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan(MIXED), timeout=60)
+        for steps in (range(3), range(3, 7)):
+            optimizer = torch.optim.SGD(model.parameters(), 0.1)
+            for t in steps:
                 loops.step(model, optimizer, rank, t)
-        model.detach()
-        results.append(loops.weights(model))
-    loops.same(*results)
+    assert model.relaxed.stats()["workers"] == 2
+    model.detach()
+    first, *others = loops.everywhere(loops.weights(model), workers)
+    for weights in others:  # The rounds count from the restart, so the last step has ended a round.
+        loops.same(weights, first)
 
 
 @pytest.mark.slow
-def test_a_new_optimizer_keeps_the_connections_of_a_mixed_plan_on_two_hosts(pool: Pool) -> None:
+def test_a_new_optimizer_restarts_a_mixed_plan_on_two_hosts(pool: Pool) -> None:
     pool.run(with_hosts, 4)
 
 

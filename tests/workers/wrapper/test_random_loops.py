@@ -1,6 +1,7 @@
 """Random training loops give the wrapper the results that they give torch's DistributedDataParallel.
 
-A loop is a list of events, which is drawn from a seed. A failure prints the seed and the events.
+A loop is a list of events, which is drawn from a seed and obeys the contract of its spec. A failure prints
+the seed and the events.
 """
 
 from __future__ import annotations
@@ -26,10 +27,8 @@ from relaxc.training.model.training_objects import parameters_of
 ITERATIONS = 6
 FEATURES = 64
 """More than the passes of a loop, so that each pass has a feature of its own."""
-FROZEN = 60
-"""The feature whose weights a loop copies back. No pass has it as its own, and relaxc's sample of the weights has it."""
 IDLE_STEPS = 16
-"""Steps without gradients at the end of a loop, in which all that is late or was rounded away arrives."""
+"""Steps without gradients, in which all that is late or was rounded away arrives."""
 STEPS_UNTIL_SKIP = 10
 """With local gradients, all ranks get the NaN of one rank within this many steps."""
 DROPS = ("none", "zeros", "data")
@@ -47,7 +46,6 @@ class Loop:
     wrappers: int
     """With two wrappers, each head has its own."""
     has_hooks: bool
-    copies_back: bool
     tests_loss: bool
     """Whether a rank with local gradients also skips a step if its own loss isn't finite. It then skips alone."""
     events: list[Event]
@@ -57,62 +55,56 @@ class Loop:
         """Whether a GradScaler gets gradients that aren't finite."""
         return self.has_scaler and any(event[1:2] in {("overflow",), ("NaN on rank 1",)} for event in self.events)
 
-    @property
-    def saves_after_nan(self) -> bool:
-        """Whether a save follows the backward pass, the step and the zero_grad() of a batch with a NaN."""
-        pairs = zip(self.events, self.events[3:], strict=False)
-        return any(first == ("backward", "NaN on rank 1") and then[0] == "save_and_resume" for first, then in pairs)
 
-
-def draw_loop(seed: int) -> Loop:
+def draw_loop(seed: int, spec: str) -> Loop:
+    manifest = loops.plan(spec).manifest
+    needs_steps = not manifest.only_rounds_gradients and spec not in LOCAL  # one step after each exchange
     draw = random.Random(seed)
     loop = Loop(
         layout=draw.choice(["one group", "two optimizers"]),
         has_scaler=draw.random() < 0.3,
         wrappers=draw.choice([1, 1, 2]),
         has_hooks=draw.random() < 0.5,
-        copies_back=draw.random() < 0.25,
         tests_loss=seed % 2 == 1,
         events=[],
     )
     events = loop.events
     everyone = tuple(range(LAYOUTS[loop.layout]))
-    if loop.copies_back:  # evaluate.md: the first two writes drop the updates in flight, so they come before the loop
-        events.append(("idle", 8, True))
+    # With a GradScaler, gradients that wait for a later step would have another loss scale.
+    may_pause = manifest.only_rounds_gradients and not loop.has_scaler
     for _ in range(ITERATIONS):
-        if draw.random() < 0.25:  # a step that the script skips
+        if not needs_steps and draw.random() < 0.25:  # a step that the script skips
             events += [("backward", "sync"), ("drop", everyone, draw.choice(DROPS))]
-        events += draw_passes(draw, everyone)
+        events += draw_passes(draw, everyone, "no_sync" if needs_steps else "sync")
         events.append(("backward", "overflow" if loop.has_scaler and draw.random() < 0.3 else "sync"))
-        # Gradients that wait for a later step would have another loss scale.
-        stepping = everyone if loop.has_scaler or draw.random() < 0.5 else (draw.choice(everyone),)
+        stepping = (draw.choice(everyone),) if may_pause and draw.random() < 0.5 else everyone
         events += [("step", stepping), ("drop", stepping, draw.choice(DROPS))]
-        is_complete = stepping == everyone
-        # limits.md: a third write in so few steps would count as an edit.
-        may_load = is_complete and not loop.copies_back and sum(event[0] == "load" for event in events) < 2
-        events += draw_pause(draw, may_load)
-        # limits.md: a worker that has skipped the step alone would edit its own weights, and the others the result.
-        is_damaged = is_complete and (loop.has_scaler or not loop.copies_back) and draw.random() < 0.25
+        events += draw_pause(draw)
+        if stepping != everyone:
+            continue
+        if draw.random() < 0.15:
+            events.append(("load",))
+        is_damaged = (loop.has_scaler or not needs_steps) and draw.random() < 0.25
         if is_damaged:
-            events += [("backward", "NaN on rank 1"), ("step", everyone, False), ("drop", everyone, "none")]
-        if is_complete and draw.random() < 0.25:
+            events += [("backward", "NaN on rank 1"), ("step", everyone), ("drop", everyone, "none")]
+        if draw.random() < 0.25:
             events.append(("save_and_resume", draw.choice(["same objects", "new objects"])))
-        elif is_complete and draw.random() < 0.2:  # evaluate.md: a new optimizer would drop the loaded state
+        if is_damaged:  # The step that the other ranks skip later must have no gradient.
+            events.append(("idle", 1 if loop.has_scaler or loop.tests_loss else STEPS_UNTIL_SKIP))
+        if draw.random() < 0.1:  # New optimizers restart the plan, which drops all that has not arrived.
             layout = draw.choice(list(LAYOUTS))
-            events.append(("new_phase", layout))
+            events += [("idle", IDLE_STEPS), ("new_phase", layout)]
             everyone = tuple(range(LAYOUTS[layout]))
-        if is_damaged:  # limits.md: a dropped pass that gets a delayed NaN keeps its own gradient
-            events.append(("idle", 1 if loop.has_scaler or loop.tests_loss else STEPS_UNTIL_SKIP, loop.copies_back))
     events += [("backward", "sync"), ("step", everyone), ("drop", everyone, "none")]
     return loop
 
 
-def draw_passes(draw: random.Random, everyone: tuple[int, ...]) -> Iterator[Event]:
-    """Yield the passes before the last pass of an iteration."""
+def draw_passes(draw: random.Random, everyone: tuple[int, ...], usual: str) -> Iterator[Event]:
+    """Yield the passes before the last pass of an iteration. `usual` is the most frequent kind."""
     for _ in range(draw.choice([0, 0, 1, 2, 3])):
         if draw.random() < 0.3:
             yield ("compute_target",)
-        kind = draw.choice(["sync", "sync", "no_sync", "module", "module on rank 0"])
+        kind = draw.choice([usual, usual, "no_sync", "module", "module on rank 0"])
         if kind == "module on rank 0":
             yield from [("backward", kind), ("drop", everyone, "none")]
         elif draw.random() < 0.2:  # zero_grad() between forward and backward
@@ -123,14 +115,12 @@ def draw_passes(draw: random.Random, everyone: tuple[int, ...]) -> Iterator[Even
             yield "drop", draw.choice([everyone, everyone[:1], everyone[-1:]]), draw.choice(DROPS)
 
 
-def draw_pause(draw: random.Random, may_load: bool) -> Iterator[Event]:
+def draw_pause(draw: random.Random) -> Iterator[Event]:
     """Yield the events between two iterations."""
     if draw.random() < 0.4:
         yield "evaluate", draw.choice(["all ranks", "rank 0"])
     if draw.random() < 0.3:
-        yield "swap_average", draw.choice(["load_state_dict", "copy_", "data"])
-    if may_load and draw.random() < 0.25:
-        yield "load", draw.choice(["load_state_dict", "copy_", "data", "broadcast"])
+        yield "evaluate_average", draw.choice(["copy_", "data"])
 
 
 class Heads(nn.Module):
@@ -163,7 +153,7 @@ class Script:
         self.average = torch.zeros_like(self.weights())
         self.loaded = 0.0
         self.seen: list[torch.Tensor] = []
-        """The values that must be equal on all ranks."""
+        """The weights and the outputs that the script has seen."""
         for name, *arguments in loop.events:
             getattr(self, name)(*arguments)
 
@@ -229,11 +219,9 @@ class Script:
         x = torch.zeros(FEATURES)
         if kind == "NaN on rank 1" and self.rank == 1:
             x[0] = torch.nan
-        elif kind not in {"NaN on rank 1", "idle", "only frozen"}:
+        elif kind not in {"NaN on rank 1", "idle"}:
             x[self.passes] = 0.5 + self.rank
             self.passes += 1
-        if self.loop.copies_back and kind != "idle":
-            x[FROZEN] = 0.25
         if self.curved:
             x += torch.randn(FEATURES, generator=torch.Generator().manual_seed(2 * self.passes + self.rank)) / 8
         return x
@@ -267,8 +255,8 @@ class Script:
                 elif how == "data":  # limits.md: nothing shows that zeros were overwritten through `.data`
                     parameter.grad = None
 
-    def step(self, numbers: tuple[int, ...], is_alike: bool = True) -> None:
-        """Clip by one norm, and step if it is finite. `is_alike` is False if one rank may skip the step alone."""
+    def step(self, numbers: tuple[int, ...]) -> None:
+        """Clip by one norm, and step if it is finite."""
         optimizers = [self.optimizers[number] for number in numbers]
         for optimizer in optimizers:
             self.scaler.unscale_(optimizer)
@@ -280,49 +268,36 @@ class Script:
         self.scaler.update()
         while self.in_hooks:
             assert torch.equal(*self.in_hooks.popitem()), "a hook has seen other weights than the loop"
-        # limits.md: a step shows the result of its weights.
-        self.has_result = len(optimizers) == len(self.optimizers) and is_alike and not is_skipped
-        if self.loop.copies_back:
-            for parameter in parameters:  # The step has moved these weights toward zero.
-                parameter.data[:, FROZEN] = 1.0 if parameter is self.module.heads[0].weight else -1.0
-        if self.has_result:
-            self.average.lerp_(self.weights(), 0.5)
-            self.seen.append(self.weights())
+        self.average.lerp_(self.weights(), 0.5)
+        self.seen.append(self.weights())
 
     @torch.no_grad()
     def evaluate(self, where: str) -> None:
         if where == "all ranks":
-            output = self.model(torch.ones(FEATURES))
-            self.seen += [output] if self.has_result else []
+            self.seen.append(self.model(torch.ones(FEATURES)))
         elif self.rank == 0:
             self.module(torch.ones(FEATURES))
             self.module.state_dict()
 
-    def swap_average(self, how: str) -> None:
+    def evaluate_average(self, how: str) -> None:
         trained = self.weights()
         self._write(self.average, how)
         self.evaluate("all ranks")
         self._write(trained, how)
 
-    def load(self, how: str) -> None:
+    def load(self) -> None:
         self.loaded += 0.125
-        self._write(torch.full_like(self.average, self.loaded), how)
+        self.module.load_state_dict({n: torch.full_like(p, self.loaded) for n, p in self.module.named_parameters()})
 
     @torch.no_grad()
     def _write(self, weights: torch.Tensor, how: str) -> None:
-        values = {name: part for (name, _), part in zip(self.module.named_parameters(), weights.chunk(2), strict=True)}
-        if how == "load_state_dict" or (how == "broadcast" and self.rank == 0):
-            self.module.load_state_dict(values)
-        for name, parameter in self.module.named_parameters():
-            if how == "broadcast":
-                torch.distributed.broadcast(parameter, 0)
-            elif how != "load_state_dict":
-                (parameter.data if how == "data" else parameter).copy_(values[name])
+        for parameter, values in zip(self.module.parameters(), weights.chunk(2), strict=True):
+            (parameter.data if how == "data" else parameter).copy_(values)
 
-    def idle(self, steps: int, moves_frozen: bool = False) -> None:
+    def idle(self, steps: int) -> None:
         everyone = tuple(range(len(self.optimizers)))
         for _ in range(steps):
-            self.backward("only frozen" if moves_frozen else "idle")
+            self.backward("idle")
             self.step(everyone)
             self.drop(everyone, "none")
 
@@ -336,7 +311,7 @@ def flat(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
 
 def same_bits(rank: int, _workers: int, seeds: range) -> None:
     for seed in seeds:
-        loop = draw_loop(seed)
+        loop = draw_loop(seed, "allreduce")
         wanted, found = Script(rank, loop, None, curved=True), Script(rank, loop, "allreduce", curved=True)
         assert torch.equal(flat(found.seen), flat(wanted.seen)), (seed, loop)
         found.detach()
@@ -349,7 +324,7 @@ def test_allreduce_has_the_bits_of_ddp(pool: Pool) -> None:
 def applied_once(rank: int, workers: int, spec: str, seeds: Sequence[int]) -> None:
     for seed in seeds:
         try:
-            compare_updates(rank, workers, spec, draw_loop(seed))
+            compare_updates(rank, workers, spec, draw_loop(seed, spec))
         except Exception as error:
             error.add_note(f"The seed is {seed}.")
             raise
@@ -360,10 +335,10 @@ def compare_updates(rank: int, workers: int, spec: str, loop: Loop) -> None:
     found.idle(IDLE_STEPS)
     found.detach()
     updates, counts = found.loaded - found.weights(), wanted.loaded - wanted.weights()
-    updates[:, FROZEN] = counts[:, FROZEN] = 0
     length = updates[0, found.passes - 1]  # the last pass counts once; a spec may lengthen all updates
     assert length > 0.75 and (updates / length - counts).abs().max() < 0.25, (loop, updates / length - counts)
-    assert torch.equal(*map(flat, loops.everywhere(found.seen, workers))), loop
+    if loops.plan(spec).manifest.keeps_replicas_equal:
+        assert torch.equal(*map(flat, loops.everywhere(found.seen, workers))), loop
 
 
 ROUNDS = "relax with late_rounds { period = 2, late = 1, momentum = 0, rate = 1 }"
@@ -373,62 +348,13 @@ RECOMMENDED = ["four_bits", "late_gradients", *LOCAL]
 
 
 @pytest.mark.parametrize(("number", "spec"), list(enumerate(RECOMMENDED)))
-def test_each_gradient_is_applied_as_with_ddp_and_all_ranks_see_one_model(pool: Pool, number: int, spec: str) -> None:
+def test_each_gradient_is_applied_as_with_ddp(pool: Pool, number: int, spec: str) -> None:
     count = short_or_full(5, 100)
     pool.run(applied_once, 2, spec, range(number * count, (number + 1) * count))
 
 
 def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool: Pool) -> None:
-    """Two kinds of loops lose a gradient with such a spec, and are left out.
-
-    An overflow skips a second step (language.md), and a save after a skipped step lacks the plan's state (evaluate.md).
-    """
-    drawn = {seed: draw_loop(seed) for seed in range(short_or_full(5, 150))}
-    seeds = [seed for seed, loop in drawn.items() if not (loop.overflows or loop.saves_after_nan)]
-    pool.run(applied_once, 2, loops.partly_late("heads.0.*"), seeds)
-
-
-def step_of(*optimizers: int, drops: tuple[int, ...] = (0, 1)) -> list[Event]:
-    return [("backward", "sync"), ("step", optimizers), ("drop", drops, "none")]
-
-
-TO_ONE: Event = ("new_phase", "one group")
-REPLACEMENTS: dict[str, list[Event]] = {
-    "after a pause": [*step_of(0), *step_of(0, 1) * 3, TO_ONE],
-    "in a pause": [*step_of(0, 1) * 2, *step_of(0), TO_ONE],
-    "in a pause of the first": [*step_of(0, 1) * 2, *step_of(1), TO_ONE],
-    "between two micro-batches": [*step_of(0, 1) * 3, ("backward", "sync"), TO_ONE],
-    "before a lone pass": [*step_of(0, 1) * 3, TO_ONE, ("backward", "module on rank 0"), ("drop", (0,), "none")],
-}
-
-
-def loop_with_replacement(moment: str) -> Loop:
-    events = REPLACEMENTS[moment] + step_of(0, drops=(0,)) * 2
-    return Loop("two optimizers", False, 1, has_hooks=False, copies_back=False, tests_loss=False, events=events)
-
-
-@pytest.mark.parametrize("spec", ["late_gradients", *LOCAL])
-@pytest.mark.parametrize("moment", REPLACEMENTS)
-def test_one_optimizer_can_replace_two(pool: Pool, spec: str, moment: str) -> None:
-    pool.run(compare_updates, 2, spec, loop_with_replacement(moment))
-
-
-ALWAYS_LATE = """algorithm always_late() {
-  step
-  let change = mean(weight) - weight
-  after 1 { weight += change }
-}
-relax with always_late"""
-"""Each iteration starts a delayed round, so the rounds in flight can never be finished."""
-
-
-def counts_on(rank: int, _workers: int, spec: str) -> None:
-    script = Script(rank, loop_with_replacement("after a pause"), spec, curved=False)
-    assert {group.t for group in script.wrappers[0].relaxed._worker.runner.programs.lockstep_groups} == {6}
-    script.detach()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("spec", ["diloco", "post_local_sgd", "osgp", "swarm", ALWAYS_LATE])
-def test_other_specs_keep_their_counters_if_one_optimizer_replaces_two(pool: Pool, spec: str) -> None:
-    pool.run(counts_on, 2, spec)
+    """An overflow skips a second step with such a spec (language.md), so loops with an overflow are left out."""
+    spec = loops.partly_late("heads.0.*")
+    seeds = [seed for seed in range(short_or_full(5, 100)) if not draw_loop(seed, spec).overflows]
+    pool.run(applied_once, 2, spec, seeds)

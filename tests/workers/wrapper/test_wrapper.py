@@ -39,12 +39,14 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: 
         optimizer.zero_grad()
 
 
-def by_hand(spec: str, rank: int, steps: int) -> list[torch.Tensor]:
-    """Return the weights after `train`, with attach and no_sync()."""
+def by_hand(spec: str, rank: int, steps: int, restart: int | None = None) -> list[torch.Tensor]:
+    """Return the weights after `train`, with attach and no_sync(). The plan restarts after `restart` steps."""
     model = loops.mlp()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     relaxed = loops.plan(spec).attach(model, optimizer)
     for t in range(steps):
+        if t == restart:
+            model.load_state_dict(model.state_dict())
         for part in range(3):
             with relaxed.no_sync() if part < 2 else nullcontext():
                 loops.backward(model, rank, 3 * t + part)
@@ -57,20 +59,18 @@ def by_hand(spec: str, rank: int, steps: int) -> list[torch.Tensor]:
 # --- specs and optimizers
 
 
-def replace_the_optimizer(rank: int, _workers: int, spec: str) -> None:
+def later_optimizer(rank: int, _workers: int, spec: str) -> None:
     model = wrap(loops.mlp(seed=rank), spec)
     loops.same(loops.weights(model), loops.weights(loops.mlp(seed=0)))
-    first = torch.optim.SGD(model.parameters(), 0.1)
-    train(model, first, rank, range(4))
-    train(model, torch.optim.SGD(model.parameters(), 0.1), rank, range(4, 8))
+    train(model, torch.optim.SGD(model.parameters(), 0.1), rank, range(8))
     model.detach()
     loops.same(loops.weights(model), by_hand(spec, rank, 8))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("spec", SYNCHRONOUS)
-def test_a_later_and_then_replaced_optimizer_gives_the_bits_of_attach(pool: Pool, spec: str) -> None:
-    pool.run(replace_the_optimizer, 2, spec)
+def test_an_optimizer_that_is_newer_than_the_wrapper_gives_the_bits_of_attach(pool: Pool, spec: str) -> None:
+    pool.run(later_optimizer, 2, spec)
 
 
 def gossip(rank: int, _workers: int) -> None:
@@ -112,7 +112,7 @@ def older_optimizer_first(rank: int, _workers: int, spec: str) -> None:
         train(model, older, rank, range(4))
         train(model, newer, rank, range(4, 8))
     model.detach()
-    loops.same(loops.weights(model), by_hand(spec, rank, 8))
+    loops.same(loops.weights(model), by_hand(spec, rank, 8, restart=4))
     assert not messages
 
 
@@ -137,8 +137,8 @@ def test_attach_obeys_the_flag_of_ddp(pool: Pool, spec: str) -> None:
 
 def with_closure(rank: int, _workers: int, spec: str) -> None:
     model = wrap(loops.mlp(), spec)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
     for t in range(4):
-        optimizer = torch.optim.SGD(model.parameters(), 0.1) if t % 2 == 0 else optimizer  # noqa: F821
         optimizer.zero_grad()
         for part in range(2 * (t > 0)):
             with model.no_sync():
@@ -173,11 +173,11 @@ def with_scalers(rank: int, _workers: int, spec: str) -> None:
         optimizer.zero_grad()
     assert model.relaxed._worker.training.scaler is scaler
     model.detach()
-    loops.close(loops.weights(model), by_hand(spec, rank, 6))
+    loops.close(loops.weights(model), by_hand(spec, rank, 6, restart=4))  # the step after the new scaler's first
 
 
 @pytest.mark.parametrize("spec", ["four_bits", "late_gradients"])
-def test_residuals_follow_a_later_and_then_replaced_scaler(pool: Pool, spec: str) -> None:
+def test_the_plan_follows_a_later_and_then_replaced_scaler(pool: Pool, spec: str) -> None:
     pool.run(with_scalers, 2, spec)
 
 
@@ -433,7 +433,7 @@ def advice(rank: int, _workers: int, spec: str) -> int:
     return sum("model.relaxed.consensus()" in line for line in lines)
 
 
-@pytest.mark.parametrize(("spec", "count"), [("four_bits", 0), (LOCAL, 1), (DILOCO, 0)])
+@pytest.mark.parametrize(("spec", "count"), [("four_bits", 0), (LOCAL, 1), (DILOCO, 1)])
 def test_rank_0_says_once_that_the_workers_have_no_common_model(pool: Pool, spec: str, count: int) -> None:
     assert pool.run(advice, 2, spec) == [count, 0]
 
