@@ -98,6 +98,7 @@ RUNS = [
     Run("relax gradients { compress = 4bit, delay = 1 }"),
     Run("relax with late_updates", evaluate=True),
     Run("relax with late_rounds { period = 2, late = 1 }", evaluate=True),
+    Run("relax gradients { compress = 1bit, feedback = capped }", overflow=True),
 ]
 
 
