@@ -1,4 +1,4 @@
-"""Finds the deadlock of workers whose loops have come apart, and names the steps of both workers.
+"""Finds the deadlock of workers that are at different steps, and names the steps of both workers.
 
 For example, rank 0 stops early because of its own loss:
 
@@ -27,7 +27,6 @@ SAME_LOOP = (
     "let all workers leave the loop after the same step: all-reduce a decision that depends on a worker's own loss, "
     "weights or gradients. If the workers have different numbers of batches, put the loop into a block of join()"
 )
-SAME_CALL = "make this call on all workers, after the same step"
 SKIP_HELP = (
     "count a skipped step like any other step, and make no collective call between a skipped step and the next pass. "
     "Or let all workers skip together: all-reduce the decision, or take a spec with equal gradients, such as four_bits"
@@ -57,6 +56,8 @@ class Position(msgspec.Struct, frozen=True):
     plan_calls: int = 0
     """The calls of the plan that need all workers, such as consensus()."""
     last_plan_call: str = ""
+    place_of_call: tuple[int, LoopEvent] = (0, LoopEvent.NONE)
+    """The `place` of the last of these calls. A load may have lowered `iteration` since then."""
 
     @property
     def place(self) -> tuple[int, LoopEvent]:
@@ -92,7 +93,8 @@ class LoopWatch:
 
     def enter_call(self, name: str) -> None:
         """Record a call of the plan that all workers must make after the same step."""
-        self.position = replace(self.position, plan_calls=self.position.plan_calls + 1, last_plan_call=name)
+        old = self.position
+        self.position = replace(old, plan_calls=old.plan_calls + 1, last_plan_call=name, place_of_call=old.place)
 
     def find_deadlock(self, awaited: Iterable[int]) -> Deadlock | None:
         """Return the deadlock between this worker and one of the `awaited` ranks, if there is one."""
@@ -121,11 +123,12 @@ def _deadlock_between(rank: int, own: Position, peer: int, other: Position) -> D
 
     `rank` waits for `peer` in the plan.
     """
-    if other.plan_calls > own.plan_calls and other.place < own.place:
-        return _lone_call(peer, other, rank)
+    if other.plan_calls > own.plan_calls and other.place_of_call < own.place:
+        return _unmatched_call(peer, other, rank)
     # A forward pass alone doesn't count, since one worker may evaluate before it makes the call.
-    if own.plan_calls == other.plan_calls + 1 and other.place > max(own.place, (own.iteration, LoopEvent.FORWARD)):
-        return _lone_call(rank, own, peer)
+    iteration, event = own.place_of_call
+    if own.plan_calls == other.plan_calls + 1 and other.place > (iteration, max(event, LoopEvent.FORWARD)):
+        return _unmatched_call(rank, own, peer)
     if other.script_calls <= own.script_calls or other.place >= own.place:
         return None
     waits = (
@@ -139,12 +142,12 @@ def _deadlock_between(rank: int, own: Position, peer: int, other: Position) -> D
     return Deadlock(f"{describe_steps({peer: other.iteration}, rank, own)}. {waits}", SAME_LOOP)
 
 
-def _lone_call(caller: int, position: Position, other: int) -> Deadlock:
+def _unmatched_call(caller: int, position: Position, other: int) -> Deadlock:
     description = (
-        f"rank {caller} has called {position.last_plan_call} after {position.iteration} steps, and rank {other} has "
-        "trained on without this call"
+        f"rank {caller} has called {position.last_plan_call} after {position.place_of_call[0]} steps, and rank {other} "
+        "has trained on without this call"
     )
-    return Deadlock(description, f"{SAME_CALL}. Also {SAME_LOOP}")
+    return Deadlock(description, f"make this call on all workers, after the same step. Also {SAME_LOOP}")
 
 
 def describe_steps(stopped: Mapping[int, int], rank: int, position: Position) -> str:

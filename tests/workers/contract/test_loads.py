@@ -83,6 +83,30 @@ def test_a_load_may_follow_a_step_that_one_worker_has_left_out(pool: Pool) -> No
     pool.run(roll_back_after_a_spike, 2)
 
 
+def stall_before_and_after_a_rollback(rank: int, _workers: int) -> None:
+    """Rank 1 leaves its position of step 12 in the store. Rank 0 reads it while it waits in an earlier step."""
+    model, optimizer = trained(rank, "late_updates", steps=3)
+    saved = copy.deepcopy([model.state_dict(), optimizer.state_dict()])
+    for iteration in range(9):
+        loops.step(model, optimizer, rank, iteration)
+    watch = model.relaxed._worker.runner.connection.failures.loop
+    with patch.object(deadlock, "STALL", 0):
+        watch.find_deadlock([])
+    torch.distributed.barrier()
+    model.load_state_dict(saved[0])
+    optimizer.load_state_dict(saved[1])
+    loops.step(model, optimizer, rank, 3)
+    if rank == 0:
+        with patch.object(deadlock, "STALL", 0):
+            assert watch.find_deadlock([1]) is None
+    torch.distributed.barrier()
+    model.detach()
+
+
+def test_a_position_from_before_a_rollback_is_no_deadlock(pool: Pool) -> None:
+    pool.run(stall_before_and_after_a_rollback, 2)
+
+
 def write_on_rank_0(rank: int, _workers: int, spec: str) -> list[float]:
     """Return the change of a weight on this worker, long after rank 0 has added 1 to it."""
     model, optimizer = trained(rank, spec, steps=0)
