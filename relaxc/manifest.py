@@ -489,7 +489,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         return all(body.replication == "replicated" for body in self.bodies)
 
     @property
-    def only_rounds_gradients(self) -> bool:
+    def only_compresses_gradients(self) -> bool:
         """Whether each step gets the mean gradient of its own batches, and the plan's only state is its residuals."""
         return not any(body.program or body.staleness for body in self.bodies)
 

@@ -172,7 +172,7 @@ class Chooser(Observer[ChosenModel]):
             error=next(filter(None, (model.find_obstacle() for model in models)), ""),
             ready=self._search.ready,
             build_error=self._search.error,
-            has_loaded_plan_state=any(model.has_loaded_plan_state for model in models),
+            ranks_may_differ=any(model.ranks_may_differ for model in models),
         )
         self._reports.send(report)
         if self._policy.trial is not None:  # A plan that is too slow must be left soon.
@@ -204,7 +204,7 @@ class Chooser(Observer[ChosenModel]):
     def _read_report(self, models: Sequence[ChosenModel]) -> None:
         if (report := self._receive()) is None:
             return
-        if report.has_loaded_plan_state:
+        if report.ranks_may_differ:
             self._make_equal(models)
         if error := report.error or (report.build_error if self._policy.precision is None else ""):
             (self._log.goes_back if self._policy.precision else self._log.stays_for_good)(error)
@@ -221,7 +221,7 @@ class Chooser(Observer[ChosenModel]):
 
     def _make_equal(self, models: Sequence[ChosenModel]) -> None:
         for model in models:
-            model.has_loaded_plan_state = False
+            model.ranks_may_differ = False
             if make_equal_if_different(model):
                 self._log.makes_equal()
 

@@ -1,6 +1,6 @@
 """Detaches a chosen plan. An error on one worker doesn't end the run.
 
-All workers call `leave_plan` between the same two steps. A worker whose plan fails in it gives the plan up, which
+All workers call `leave_plan` between the same two steps. A worker whose plan fails then gives the plan up, which
 ends the waits of the other workers. Then all workers vote over the script's own process group, which no failure of a
 plan affects.
 """

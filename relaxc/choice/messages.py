@@ -54,14 +54,14 @@ class ChoiceLog:
 
     def stays_while_slow(self, times: TypicalStep) -> None:
         if not self._has_tried:  # After a trial, the log has given the true reason.
-            line = f"{times}, but fewer bits would hardly shorten it, so the run stays with {self._torch_name}"
+            line = f"{times}, but fewer bits would hardly shorten the step, so the run stays with {self._torch_name}"
             self._decide(line, stays=True, once="no gain")
 
     def stays_for_good(self, reason: str) -> None:
         self._decide(f"the run stays with {self._torch_name}, since {reason}", stays=True, once=reason)
 
     def lacks_memory(self, missing: int) -> None:
-        line = f"the run stays with {self._torch_name}, since a plan needs {format_bytes(missing)} more than is free"
+        line = f"the run stays with {self._torch_name}, since a plan lacks {format_bytes(missing)} of memory"
         self._decide(line, stays=True, once="memory")
 
     def notes_join(self) -> None:
@@ -112,7 +112,7 @@ class ChoiceLog:
 
     def makes_equal(self) -> None:
         line = (
-            "the ranks have loaded different weights or optimizer states, as a spec with local steps saves them. "
-            "Without this spec their weights would drift apart, so the run averages the weights and the states"
+            "the ranks have loaded different weights or optimizer states, probably from a run with local steps. "
+            "Without a spec their weights would drift apart, so the run averages the weights and the states"
         )
         self._say(line, logging.WARNING)

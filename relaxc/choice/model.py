@@ -49,7 +49,7 @@ class WatchedModel(ABC):
         self.overlaps = True
         """Whether an exchange begins during the backward pass. ZeRO's begins only afterwards."""
         self.torch_dtype: torch.dtype | None = None
-        """The dtype in which the script's communication hook or DeepSpeed's settings have the gradients sent."""
+        """The dtype in which the script's communication hook or DeepSpeed sends the gradients."""
         self.shards_on_host = 1
         """The processes of this replica on this host."""
         self._trains_in_train_mode = False
@@ -66,7 +66,7 @@ class WatchedModel(ABC):
 
     @property
     def torch_bytes(self) -> float:
-        """The bytes that leave this host in an exchange without a plan. The ring of each shard leaves the host once."""
+        """The bytes that leave this host in an exchange without a plan. Each shard has its own ring all-reduce."""
         replicas = self.group.size()
         size = sum(count * (self.torch_dtype or dtype).itemsize for dtype, count in self._reduced_elements.items())
         return 2 * (replicas - 1) / replicas * self.shards_on_host * size
@@ -137,7 +137,7 @@ class ChosenModel(WatchedModel):
         self.offloads = offloads
         self.precision: Candidate | None = None
         """The plan that is attached, or None while torch's own exchange runs."""
-        self.has_loaded_plan_state = False
+        self.ranks_may_differ = False
         """Whether the script has loaded a checkpoint of a run with a spec, in which the ranks may differ."""
         self.uses_join = False
         self.was_replaced = False

@@ -22,7 +22,6 @@ from relaxc.choice.model import ChosenModel, WatchedModel
 from relaxc.choice.timer import StepTimer, mark_waits_of_steps
 from relaxc.choice.times import SAMPLES, StepSample, typical_step
 from relaxc.log import logger
-from relaxc.training.runner.plan_runner import PlanRunner
 from relaxc.training.worker.guard import cause_of_failure
 from relaxc.training.worker.phase import Phase
 from relaxc.training.worker.worker import Worker
@@ -142,7 +141,6 @@ class Stopwatch:
         self._next_end = 0
         self._steps_in_sample = self._samples = 0
         self._workers: list[weakref.ref[Worker]] = []
-        self._runners = weakref.WeakSet[PlanRunner]()
         self._handles: list[Any] = []
 
     def restart(self, workers: list[Worker], stride: int, warm_up: int) -> None:
@@ -150,19 +148,13 @@ class Stopwatch:
         self.exchanges = self.steps = self._samples = 0
         self.stride, self._next_end = stride, warm_up
         self._workers = list(map(weakref.ref, workers))
-        self._follow(workers)
-
-    def _follow(self, workers: list[Worker]) -> None:
         while self._handles:
             self._handles.pop().remove()
         self.timer.restart()
-        self._runners = weakref.WeakSet(worker.runner for worker in workers)
         self._handles = [handle for worker in workers for handle in mark_waits_of_steps(self.timer, worker)]
 
     def begin_step(self) -> None:
         self.memory.after_step()
-        if any(worker.runner not in self._runners for worker in self._alive_workers()):
-            self._follow(self._alive_workers())  # The plan has restarted with other optimizers.
         if self.exchanges >= self._next_end and not (self.keeps_first_samples and self._samples > SAMPLES):
             self._next_end = (self.exchanges // self.stride + 1) * self.stride
             self.timer.end_sample(max(self._steps_in_sample, 1), self.exchanges, self._alive_workers())

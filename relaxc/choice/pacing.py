@@ -36,7 +36,7 @@ def next_report_without_steps(exchanges: int) -> int:
 def exchanges_until_read(last: StepReport, times: TypicalStep, is_searching: bool, stride: int) -> int:
     """Return the exchanges from sending a report until reading the merged report, which should have arrived by then.
 
-    `stride` is the number of exchanges in a step. A worker may be that far ahead of the others, and must not wait.
+    `stride` is the number of exchanges in a step. A worker may be that far ahead, so an earlier read would block.
     """
     on_idle_link = 2 * ROUND_TRIPS * last.latency + POLLING_SECONDS
     if is_searching and on_idle_link < NEGLIGIBLE_SHARE * times.step:

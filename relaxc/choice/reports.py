@@ -67,7 +67,7 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ready: list[str] = []
     """The plans that are built."""
     build_error: str = ""
-    has_loaded_plan_state: bool = False
+    ranks_may_differ: bool = False
     """Whether the script has loaded a checkpoint of a run with a spec since the last report."""
     checksums: dict[str, list[int]] = {}
     """In a vote, the checksums of the frozen parameters, which must be equal under each key."""
@@ -98,7 +98,7 @@ def merge(reports: Sequence[StepReport]) -> StepReport:
         error=next((report.error for report in reports if report.error), ""),
         ready=sorted(set.intersection(*(set(report.ready) for report in reports))),
         build_error=next((report.build_error for report in reports if report.build_error), ""),
-        has_loaded_plan_state=any(report.has_loaded_plan_state for report in reports),
+        ranks_may_differ=any(report.ranks_may_differ for report in reports),
         checksums={key: sorted(checksums) for key, checksums in by_key.items()},
     )
 

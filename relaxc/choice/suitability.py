@@ -40,7 +40,7 @@ def check_first_plan(plan: Plan, model: ChosenModel) -> None:
 
 
 def missing_memory(models: Sequence[ChosenModel], spare: int | None, bytes_per_element: float) -> int:
-    """Return the bytes that a plan would lack in place of the present exchange, if `spare` further bytes are free."""
+    """Return how many bytes of memory are missing if a plan replaces the present exchange. `spare` bytes are free."""
     on_device = [model for model in models if not model.offloads or model.device.type == "cpu"]
     needed = sum(bytes_per_element * model.elements.total() - _present_bytes(model) for model in on_device)
     return 0 if spare is None else max(round(needed) - spare, 0)
@@ -51,7 +51,7 @@ def _present_bytes(model: ChosenModel) -> float:
 
 
 def suits_local_steps(models: Sequence[ChosenModel], spare: int | None) -> bool:
-    """Whether this process could train with local steps, so that the log may suggest them. In doubt, it is False."""
+    """Whether this process could train with local steps, so that the log may suggest them. False if unsure."""
     try:
         find()
     except BuildError:

@@ -71,7 +71,7 @@ def _run(emulated: Hosts, command: list[str], variables: dict[str, str]) -> int:
 def _environment(emulated: Hosts, rank: int, port: int, given: dict[str, str]) -> dict[str, str]:
     """The variables for a script (env://), and the variables that torchrun reads instead of its options.
 
-    The emulated addresses replace the addresses in `given`, which a published command has for its own cluster.
+    The emulated addresses replace the addresses in `given`, since a copied command names another cluster.
     """
     return {
         "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"),  # the hosts share the cores of this machine

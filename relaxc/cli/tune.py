@@ -84,7 +84,8 @@ def _offer(faster: Prediction, ranking: Ranking) -> str:
     factor = ranking.without_spec.time_to_loss / faster.time_to_loss
     change = next(each.change for each in LOCAL_STEPS if each.spec == faster.spec)
     return (
-        f"{faster.spec} is predicted to reach a loss {factor:.1f} times as fast as that run. With this spec, {change}. "
+        f"{faster.spec} is predicted to reach a loss {factor:.1f} times as fast as a run without a spec. "
+        f"With this spec, {change}. "
         "Your training may have a lower efficiency than the median, and end with a higher loss than with DDP. If each "
         f"worker has another kind of data, name {FOR_DATA_BY_SITE} instead."
     )
@@ -125,6 +126,7 @@ def _figures(plan: Prediction, ranking: Ranking) -> list[str]:
 
 def _legend(ranking: Ranking) -> Iterator[str]:
     yield "The time to a loss and the bytes are shares of DDP's. The time is the step divided by the median efficiency."
+    yield "The arrow marks the plan that a run without a spec would probably take."
     yield "Each efficiency is the median of the tasks of relaxc's benchmark, followed by their range."
     if any(plan.is_extrapolated for plan in (*ranking.plans.values(), ranking.alone)):
         yield "An efficiency marked with ~ is extrapolated, since it was measured only with fewer workers."

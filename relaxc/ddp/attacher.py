@@ -333,7 +333,7 @@ class Attacher:
             self._plain_average.require_backward_grad_sync = exchanges
 
     def broadcast_buffers(self) -> None:
-        """Broadcast the buffers as DDP does, if the plan keeps the weights equal. Other workers have their own."""
+        """Broadcast the buffers as DDP does, if the plan keeps the weights equal."""
         worker = self.worker
         if not self.plan.manifest.keeps_replicas_equal or self._has_membership or (worker and worker.runner.join):
             return
@@ -439,10 +439,10 @@ class Attacher:
         self._group_sizes = group_sizes(*optimizers)
 
     def _end_for_restart(self, running: Worker, optimizers: Sequence[Optimizer]) -> None:
-        """Average the weights, unless all new optimizers have loaded a state of the plan, and end it. Collective."""
+        """End the running plan. First average the weights, unless all workers have loaded a saved state. Collective."""
         running.finish_skipped_step()
         resumes = gather_for_restart(running.runner, NEW_OPTIMIZER, bool(loaded_entry(self._module, optimizers)))
-        running.runner.drain(applies_arrivals=False)
+        running.runner.drain(applies_received_rounds=False)
         if not all(resumes):
             average_weights(running.runner, NEW_OPTIMIZER)
         running.close()
@@ -450,14 +450,15 @@ class Attacher:
     def _continue(self, previous: AttachedPlan, ended: Worker) -> None:
         """Let the new plan go on with the public object and the counters of the plan that has ended."""
         assert self._relaxed is not None and self._worker is not None
-        self._worker.progress = ended.progress
+        ended.metrics.carry_over(ended.runner, keeps_state=False)
+        self._worker.progress, self._worker.metrics = ended.progress, ended.metrics
         vars(previous).update(vars(self._relaxed))  # The script may hold the earlier object.
         _trained_ids_by_plan[previous] = _trained_ids_by_plan.pop(self._relaxed)
         self._module.__dict__[WRAPPER_KEY] = KeepAlive(previous)
         self._relaxed = previous
         if ended.progress.iterations and self._writes_log:
             logger.info(
-                "step %d: the plan restarts with the new optimizers",
+                "step %d: the plan restarts, since it has a new optimizer, GradScaler or option",
                 ended.progress.iterations,
             )
 
@@ -506,8 +507,8 @@ class Attacher:
     def _advise(self) -> None:
         if self._advises and self._writes_log and self.group.size() > 1 and not self.plan.manifest.keeps_replicas_equal:
             advise(
-                "with this spec each worker has its own weights and gradients. Don't let them decide how long a loop "
-                "runs. `with model.relaxed.consensus():` gives the average of the weights"
+                "with this spec each worker has its own weights and gradients, so don't end a loop on one worker's own "
+                "loss. `with model.relaxed.consensus():` gives the average of the weights"
             )
         self._advises = False
 

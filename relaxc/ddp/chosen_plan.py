@@ -42,7 +42,7 @@ class ChosenPlan:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Ignore the state of a run with a spec. If the ranks of that run had different weights, they are averaged."""
-        self._model.has_loaded_plan_state |= bool(state)
+        self._model.ranks_may_differ |= bool(state)
 
 
 class NoPlan:

@@ -7,7 +7,7 @@ interface that relaxc/choice/ uses. Its `attacher` is None while torch's own exc
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any, cast
 
@@ -224,6 +224,7 @@ class ModelWithChoice(ChosenModel):
                 refuse()
             except ModelError as error:
                 self.obstacle = error.message
+            self._note_loaded_state(find_optimizers(self.weights))
             chooser.before_join(self)
 
     def after_join(self) -> None:
@@ -250,14 +251,18 @@ class ModelWithChoice(ChosenModel):
             self._known_optimizers.add(optimizer)
             if self.attacher is None and optimizer not in find_optimizers(self.weights):
                 count_as_newest(optimizer)
-        if loaded_entry(self.module, [optimizer]) is not None:
-            forget_loads(self.module, [optimizer])  # Otherwise the optimizer would save this state again.
-            self.has_loaded_plan_state = True
+        self._note_loaded_state([optimizer])
         if closure_of(args, kwargs) is not None:
             if not self._is_in_pass:  # With manual optimization, Lightning makes its updates within the pass.
                 self.start_observer().before_pass(self, has_closure=True)
             if self.attacher is not None:
                 self.attacher.before_step(optimizer, args, kwargs)  # A new attacher has missed this step.
+
+    def _note_loaded_state(self, optimizers: Sequence[Optimizer]) -> None:
+        """Note a checkpoint of a run with a spec. With local steps, the ranks of that run had different weights."""
+        if loaded_entry(self.module, optimizers) is not None:
+            forget_loads(self.module, optimizers)  # Otherwise the optimizers would save this state again.
+            self.ranks_may_differ = True
 
     # --- for the chooser
 
@@ -303,7 +308,7 @@ class ModelWithChoice(ChosenModel):
         return partial(self._attach_plan, precision, plan)
 
     def _attach_plan(self, precision: Candidate | None, plan: Plan) -> None:
-        """Leave any other plan, and attach a plan in place of torch's exchange. If that fails, the latter goes on."""
+        """Leave any other plan, and attach `plan`. If that fails, torch's exchange goes on."""
         self._leave_plan()
         drop_gathered_weights(self.module)
         if make_equal_if_different(self) and dist.get_rank() == 0:

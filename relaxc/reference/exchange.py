@@ -237,11 +237,11 @@ class ExchangeInstance:
         residual = self.residuals.owner[at] if worker == OWNER else self.residuals.worker[worker][at]
         if worker != OWNER and self.has_gradient is not None and not self.has_gradient[worker]:
             return self._encode(value, worker, at.start, states)
-        value, waits = add_residual(value, residual, self.exchange, self.codec)
+        value, keeps_residual = add_residual(value, residual, self.exchange, self.codec)
         message = self._encode(value, worker, at.start, states)
         with np.errstate(all="ignore"):
             error = (value - message.decoded()) * self.exchange.keep
-        store_residual(residual, np.where(waits, residual, error), self.codec, self.parameter)
+        store_residual(residual, np.where(keeps_residual, residual, error), self.codec, self.parameter)
         return message
 
     def _encode(self, value: Array, worker: int, first: int, states: States) -> Encoded:

@@ -205,11 +205,11 @@ class VectorizedExchange:
         if self.exchange.feedback == "none":
             return encode_all(codec, np.ascontiguousarray(value), self.keys, at.start, shared)
         residual: Rows = self.residuals.worker[:, at]  # type: ignore[call-overload]
-        value, waits = add_residual(value, residual, self.exchange, codec)
+        value, keeps_residual = add_residual(value, residual, self.exchange, codec)
         messages = encode_all(codec, value, self.keys, at.start, shared)
         with np.errstate(all="ignore"):
             error = (value - messages.decoded()) * self.exchange.keep
-        store_residual(residual, np.where(waits, residual, error), codec, self.parameter)
+        store_residual(residual, np.where(keeps_residual, residual, error), codec, self.parameter)
         return messages
 
     # --- exchanges that are encoded once

@@ -85,8 +85,8 @@ class TransferCache:
         """By bucket and transfer, and then by peers and version."""
         self._encoded: dict[Key, tuple[BoundTransfer, int]] = {}
         """The transfers whose result stays encoded, with the iteration or round that their random numbers depend on."""
-        self._retired: dict[int, tuple[torch.Tensor, native.PersistentExchange | None, bool]] = {}
-        """By id, a retired tensor, its last job, and whether the result of this synchronous job was applied."""
+        self._retired: dict[int, tuple[torch.Tensor, native.PersistentExchange | None]] = {}
+        """By id, a retired tensor and its last job."""
         self._jobs: OrderedDict[Hashable, native.PersistentExchange] = OrderedDict()
         self._active: dict[Key, tuple[native.PersistentExchange | None, BoundTransfer]] = {}
         """For each key, the job and the transfer that were started last."""
@@ -222,26 +222,20 @@ class TransferCache:
         storage = self._storage(bucket, number, version)
         is_encoded = self.is_encoded(bucket, number, version)
         is_async = bucket.program.transfers[number].asynchronous
-        is_applied = not (in_flight or is_async)
         if not in_flight:
             self._encoded.pop(key, None)
         if not in_flight or not (is_encoded or is_async):
-            self._retire(storage.flat_tensors, storage.last_job, is_applied)
+            self._retire(storage.flat_tensors, storage.last_job)
         if not in_flight or is_encoded:
             buffers = bucket.memory.exchange_buffers[number][version : version + 1]
-            self._retire([flat.tensor for flat in buffers], self._active.get(key, (None,))[0], is_applied)
+            self._retire([flat.tensor for flat in buffers], self._active.get(key, (None,))[0])
 
-    def _retire(self, tensors: Sequence[torch.Tensor], job: native.PersistentExchange | None, is_applied: bool) -> None:
-        self._retired.update((id(t), (t, job, is_applied)) for t in tensors if t.numel() and is_allocated(t))
+    def _retire(self, tensors: Sequence[torch.Tensor], job: native.PersistentExchange | None) -> None:
+        self._retired.update((id(t), (t, job)) for t in tensors if t.numel() and is_allocated(t))
 
-    def release_retired(self, wait_for_applied: bool = False) -> None:
-        """Release the retired tensors whose jobs have ended.
-
-        A job ends shortly after its result has arrived. With `wait_for_applied`, this method waits for such jobs.
-        """
-        for key, (tensor, job, is_applied) in list(self._retired.items()):
-            if job is not None and is_applied and wait_for_applied:
-                self._engine.wait_reusable(job)
+    def release_retired(self) -> None:
+        """Release the retired tensors whose jobs have ended. A job ends shortly after its result has arrived."""
+        for key, (tensor, job) in list(self._retired.items()):
             if job is None or self._engine.is_done(job):
                 release(tensor)
                 del self._retired[key]

@@ -134,13 +134,13 @@ class PlanPrograms:
 
     # --- exchanges in flight
 
-    def quiesce(self, applies_arrivals: bool = True) -> None:
+    def quiesce(self, applies_received_rounds: bool = True) -> None:
         """Finish or drop every asynchronous exchange, and start none until `resume_async`. All workers must call it."""
         if self.async_exchanges is None:
             return
         self.complete()
         self.async_exchanges.quiesce()
-        if not applies_arrivals:
+        if not applies_received_rounds:
             return
         if any(p.reached is Reached.STARTED and p.has_work(Stage.START) for p in self.per_optimizer):
             self.transfers.discard()
@@ -193,10 +193,10 @@ def pass_without_step() -> ExchangeError:
     """Return the error for a backward pass that follows an earlier one without a step between them."""
     return ExchangeError(
         "RX0615",
-        "a second backward() before optimizer.step(). This spec changes gradients, so it needs one step after each "
-        "backward pass outside of no_sync()",
-        "put each pass that no step follows into no_sync(). To drop the gradients of a pass, call "
-        "optimizer.zero_grad() and then optimizer.step(). Or take a spec that only rounds gradients, such as four_bits",
+        "a second backward() before optimizer.step(). This spec delays gradients or doesn't only average them, so it "
+        "needs one step after each backward pass outside of no_sync()",
+        "put each pass that no step follows into no_sync(). To skip an update, call optimizer.zero_grad() and then "
+        "optimizer.step(). Or take a spec that only compresses gradients, such as four_bits",
     )
 
 

@@ -16,7 +16,7 @@ from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.comm.collectives import broadcast
 from relaxc.training.model.training_objects import TrainingObjects, parameters_of
 from relaxc.training.remedies import ONE_WORKER_PER_HOST, WORKER_PER_PROCESS
-from relaxc.training.runner.passes import LastPass, Passes
+from relaxc.training.runner.passes import Passes
 from relaxc.training.runner.replicated_gradients import ReplicatedGradients
 from relaxc.training.state.entries import replicated_values
 from relaxc.training.state.optimizer_states import broadcast_optimizer_states
@@ -109,11 +109,11 @@ class UnevenInputs:
 
         Each worker also reports which optimizers have stepped, so that workers without batches advance their delays.
         """
-        own = [event, *(owned.last is LastPass.USED for owned in self._passes.all)]
+        own = [event, *(not owned.is_unused for owned in self._passes.all)]
         answers = torch.stack(self._groups.gather_tensors(torch.tensor(own, device="cpu")))
         events, *stepped = answers.T.tolist()
         for owned, by_rank in zip(self._passes.all, stepped, strict=True):
-            if event == DONE and any(by_rank) and owned.last is not LastPass.USED:
+            if event == DONE and any(by_rank) and owned.is_unused:
                 owned.end_iteration()
         running = {n for n in events if n != DONE}
         if len(running) > 1:

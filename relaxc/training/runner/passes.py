@@ -13,7 +13,6 @@ large. The other workers then wait for its part of the step's exchanges, so `Pas
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from enum import Enum, auto
 
 import torch
 
@@ -30,16 +29,6 @@ from relaxc.training.model.training_objects import TrainingObjects, add_momentum
 STEPS_WITH_COPIES = 100
 """For this many steps after a dropped pass, each iteration begins with a copy of the residuals."""
 NO_OPTIMIZER = -1
-
-
-class LastPass(Enum):
-    """The state of the last backward pass outside no_sync(). It is USED once a step has followed."""
-
-    USED = auto()
-    DELIVERED = auto()
-    """The pass has written a mean to `.grad`, and no step has followed."""
-    TAKEN_BACK = auto()
-    """A further pass has begun, or the loop has set the gradients to None."""
 
 
 class Passes:
@@ -105,7 +94,7 @@ class Passes:
     @property
     def are_settled(self) -> bool:
         """Whether no backward pass is running, or has changed the state of the plan without a step."""
-        return current_pass() == NO_PASS and all(owned.last is LastPass.USED for owned in self.all)
+        return current_pass() == NO_PASS and not any(owned.is_unused for owned in self.all)
 
     def _are_gradients_dropped(self) -> bool:
         """Whether the loop has cleared nonzero gradients without using them. SAM uses them to change the weights."""
@@ -169,7 +158,7 @@ class Passes:
 
     def _update_watch(self) -> None:
         """Let the reducer call `pre_accumulate` only when needed, so that ordinary loops avoid this Python call."""
-        is_needed = any(owned.last is not LastPass.USED or owned.residuals.keeps_copies for owned in self.all)
+        is_needed = any(owned.is_unused or owned.residuals.keeps_copies for owned in self.all)
         self._reducer.watch(is_needed or self._unused is not None)
 
 
@@ -190,9 +179,10 @@ class OptimizerGradients:
         bodies = scheduled.manifest.bodies
         self._programs_only_average = all(bodies[b.bucket.body].only_averages_gradients for b in program_buckets)
         self.residuals = ResidualCopies(followed, set(self.parameters), connection)
-        self.last = LastPass.USED
+        self.is_unused = False
+        """Whether no step has followed the last backward pass outside of no_sync()."""
         self._needs_step = False
-        """Whether the last pass has delayed its gradients, or has computed something else than their mean."""
+        """Whether the last pass has delayed its gradients, or has computed something other than their mean."""
         self._delivered: list[int] = []
         """The parameters to which the last pass has given a gradient."""
 
@@ -201,7 +191,7 @@ class OptimizerGradients:
 
         Raises ExchangeError (RX0615) if the previous pass needs a step, and none has followed it.
         """
-        if self.last is not LastPass.USED:
+        if self.is_unused:
             if self._needs_step:
                 raise pass_without_step()
             self._take_back()
@@ -211,7 +201,7 @@ class OptimizerGradients:
         return self._programs_only_average and self._programs is not None and self._programs.undo_backward()
 
     def backward_done(self) -> None:
-        self.last = LastPass.DELIVERED
+        self.is_unused = True
         programs = None if self._programs_only_average else self._programs
         has_changed = programs is not None and programs.backwards > 0 and not programs.only_saves_in_backward
         self._needs_step = has_changed or bool(self._delayed_buckets)
@@ -220,19 +210,19 @@ class OptimizerGradients:
     def pre_step(self) -> None:
         """Take the last pass back if its gradients are None. A test for zeros would make each step wait for the GPU."""
         is_dropped = bool(self._delivered) and all(self._tensors[p].grad is None for p in self._delivered)
-        if is_dropped and self.last is not LastPass.USED:
+        if is_dropped and self.is_unused and not self._delayed_buckets:  # A delayed pass is still to be applied.
             self._take_back()
 
     def end_iteration(self) -> None:
         """Advance the delay, if a pass has preceded the step."""
-        if self.last is not LastPass.USED:
+        if self.is_unused:
             for bucket in self._delayed_buckets:
                 self._connection.reducer.advance(bucket)
-        self.last = LastPass.USED
+        self.is_unused = False
         self.residuals.end_iteration()
 
     def forget(self) -> None:
-        self.last = LastPass.USED
+        self.is_unused = False
         self.residuals.forget()
         if self._programs is not None:
             self._programs.undo_backward()
@@ -243,7 +233,6 @@ class OptimizerGradients:
         if dropped and len(dropped) == len(self._delivered):
             dropped = set(self.parameters)  # also the gradients that only other workers had
         self.residuals.undo(dropped)
-        self.last = LastPass.TAKEN_BACK
 
 
 class ResidualCopies:

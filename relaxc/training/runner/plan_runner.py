@@ -53,7 +53,7 @@ class PlanRunner:
         if state is not None:
             load_state(fit_state(state, connection), scheduled, connection)
         checked.training.drop_gathered_weights()
-        # The workers of an asynchronous plan need not stay in step, and a chosen plan must not object to a loop.
+        # The workers of an asynchronous plan need not stay in step. A chosen plan raises no error that DDP wouldn't.
         if not (scheduled.manifest.has_asynchronous_exchanges or options.is_chosen):
             connection.failures.loop.count_calls = partial(count_user_calls, options.group, of_all=True)
         self.passes = Passes(checked.training, scheduled, connection)
@@ -82,17 +82,17 @@ class PlanRunner:
         if self.programs.async_exchanges is not None:
             self.programs.async_exchanges.start()
 
-    def drain(self, applies_arrivals: bool = True) -> None:
+    def drain(self, applies_received_rounds: bool = True) -> None:
         """Wait until no exchange is in flight, unless the step is void. Collective if exchanges are asynchronous.
 
-        With `applies_arrivals`, the asynchronous rounds that have arrived change the weights.
+        With `applies_received_rounds`, the asynchronous rounds that have arrived change the weights.
         """
         if self.is_void:
             return
         with self.collective():
             self.connection.reducer.drain()
             self.programs.complete()
-            self.programs.quiesce(applies_arrivals)
+            self.programs.quiesce(applies_received_rounds)
             self.programs.drain()
             self.checks.replicas.finish()
             self.skips.drain()

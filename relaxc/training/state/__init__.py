@@ -1,1 +1,1 @@
-"""The `State` of a plan: takes it, fits it to other workers or another plan, loads it, and converts it for files."""
+"""The `State` of a plan: takes it, fits it to other workers, loads it, and converts it for files."""

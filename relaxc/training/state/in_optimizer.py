@@ -61,9 +61,6 @@ class StateDictHook:
     Several models may share the optimizer. Each has its own plan, so both dictionaries have the keys of `slot_of`.
     """
 
-    loaded_entries = 0
-    """How often any optimizer of this process has loaded an entry."""
-
     def __init__(self) -> None:
         self.loaded: dict[int, Saved] = {}
         """The entries that the script has loaded, until their plans restart from them."""
@@ -82,7 +79,6 @@ class StateDictHook:
             state_dict[KEY] = LazySavedState(lambda: {BY_SLOT: {n: e.value if e else {} for n, e in entries.items()}})
 
     def note_load(self, state_dict: Mapping[str, Any]) -> None:
-        StateDictHook.loaded_entries += KEY in state_dict
         entry = state_dict.get(KEY, {})
         saved = entry.value if isinstance(entry, LazySavedState) else entry
         if BY_SLOT in saved:

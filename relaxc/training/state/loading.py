@@ -32,7 +32,7 @@ def load_state(state: State, scheduled: ScheduledPlan, connection: Connection) -
 def reset_state(connection: Connection) -> None:
     """Drop the exchanges in flight, clear the residuals, and start all states from the weights in the model.
 
-    All workers must call it, unless the plan only rounds gradients.
+    All workers must call it, unless the plan only compresses gradients.
     """
     connection.reducer.restore(connection.reducer.iterations, [])
     connection.programs.discard_iteration()

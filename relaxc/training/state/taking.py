@@ -76,9 +76,9 @@ def _free_device(connection: Connection) -> None:
 def drop_rounds(state: State, scheduled: ScheduledPlan) -> State:
     """Return `state` without the exchanges in flight, and undo the start of their rounds.
 
-    A state that begins as the weights is reset to a state that also begins so, and is equal on all workers. Any other
-    state that the start has changed can't be restored, and sets `has_lost_a_round`. For example, in `relax updates`
-    with a delay:
+    A local state that is initialized to the weights is reset to the anchor: the replicated state with the same initial
+    value. Any other state that the start has changed can't be restored, and sets `has_lost_a_round`. For example, in
+    `relax updates` with a delay:
 
         Rank 0 has `anchor` 10, `start` 10 and `weight` 7. It sends `start - weight` = 3, and sets `start` to 7.
         Rank 1 leaves, so the round is dropped. Rank 0 resets `start` to 10.

@@ -267,18 +267,17 @@ class TorchHooks:
 
     def __init__(self) -> None:
         self._checked: CheckedModel | None = None
-        """The model and the plan for which `_handles` were registered."""
+        """The model on which `_handles` were registered."""
         self._handles: list[Any] = []
         self._slots: list[tuple[StateDictHook, int]] = []
         self._keep_alive = KeepAlive()
 
     def connect(self, worker: Worker) -> None:
-        """Set the callbacks of the reducer. The hooks on the script's objects are replaced only for another plan."""
+        """Set the callbacks of the reducer. The hooks on the script's objects outlast a change of the members."""
         checked = worker.runner.checked
         _set_reducer_callbacks(worker)
-        if checked is self._checked:
+        if self._checked is not None:
             return
-        self.remove()
         self._checked = checked
         self._keep_alive = register(worker, checked.training.model, checked.parameters.tensors)
         self._handles.extend(_register_model_hooks(worker))  # one by one, so that `remove` works after an error
@@ -415,8 +414,8 @@ def _owns_parameters(module: nn.Module) -> bool:
 def _refuse_other_optimizers(worker: Worker, step_hooks: Sequence[StepHooks]) -> Any:
     """Watch all steps, and raise RX0432 if an optimizer that was not passed to attach updates the model.
 
-    The plan's step hooks would not run for such an optimizer. A plan that only rounds gradients needs no such hooks,
-    and only refuses a step during backward() (RX0475).
+    The plan's step hooks would not run for such an optimizer. A plan that only compresses gradients needs no such
+    hooks, and only refuses a step during backward() (RX0475).
     """
 
     def refuse(worker: Worker, optimizer: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
@@ -433,7 +432,7 @@ def _refuse_other_optimizers(worker: Worker, step_hooks: Sequence[StepHooks]) ->
             runner.programs.allow_changes()
             return
         refuse_step_in_backward(optimizer)
-        if not checked.compiled.only_rounds_gradients:
+        if not checked.compiled.only_compresses_gradients:
             raise ModelError(
                 "RX0432",
                 f"{type(optimizer).__name__} updates parameters for which the plan follows another optimizer",
@@ -441,7 +440,7 @@ def _refuse_other_optimizers(worker: Worker, step_hooks: Sequence[StepHooks]) ->
             )
         runner.passes.stepped(None)
         if worker.options.is_chosen and worker.phase is Phase.TRAINING:
-            worker.end_iteration_of_other_optimizer()
+            worker.count_step_of_new_optimizer()
 
     return watch_steps(_guarded_event(refuse, worker))
 

@@ -37,11 +37,11 @@ class RunMetrics:
         """The counters of the runners that have ended."""
         self._intervals = Intervals(self.stats(first))
 
-    def carry_over(self, ended: PlanRunner) -> None:
-        """Keep the counters that begin at 0 in the next runner. The reducer keeps its iterations."""
+    def carry_over(self, ended: PlanRunner, keeps_state: bool) -> None:
+        """Keep the counters that begin at 0 in the next runner. With `keeps_state`, the reducer's count goes on."""
         stats = self.stats(ended)
         names = [*COUNTERS, "staleness"]
-        if ended.programs:
+        if ended.programs or not keeps_state:
             names.append("iterations")
         self._earlier = {name: stats[name] for name in names if name in stats}
 

@@ -23,7 +23,7 @@ def gather_for_restart(runner: PlanRunner, call: str, value: Any) -> list[Any]:
     of_replica = gather_over_replica(value, runner.checked.parameters)
     runner.connection.failures.loop.enter_call(call)
     with runner.collective(call):
-        runner.programs.quiesce(applies_arrivals=False)
+        runner.programs.quiesce(applies_received_rounds=False)
         groups = runner.connection.remaining_groups
         # These messages have their own tag. Gloo would pair a collective call with another call of a worker that
         # trains on, and abort the process.

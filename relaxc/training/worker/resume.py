@@ -143,15 +143,15 @@ def _place(scheduled: ScheduledPlan) -> list[int]:
 def restart_if_loaded(worker: Worker, follows_pass: bool = False) -> None:
     """Restart the plan if the script has loaded the model or an optimizer. A chosen plan ignores loads.
 
-    The restart is collective, unless the plan only rounds gradients and no state of it was loaded. `follows_pass` says
-    that the backward pass of this step has already run, so a saved state would come too late.
+    The restart is collective, unless the plan only compresses gradients and no state of it was loaded.
+    `follows_pass` says that the backward pass of this step has already run, so a saved state would come too late.
     """
     training = worker.training
     if worker.phase is Phase.CONSENSUS or worker.options.is_chosen:
         return
     saved = loaded_entry(training.model, training.optimizers)
-    has_weights, has_state = worker.has_loaded_weights, worker.has_loaded_state_dict
-    worker.has_loaded_weights = worker.has_loaded_state_dict = False
+    has_weights, has_state = worker.has_loaded_weights, worker.has_loaded_plan_state
+    worker.has_loaded_weights = worker.has_loaded_plan_state = False
     if saved is None and not has_weights:
         return
     forget_loads(training.model, training.optimizers)
@@ -159,7 +159,7 @@ def restart_if_loaded(worker: Worker, follows_pass: bool = False) -> None:
         advise("a member's plan doesn't restart after load_state_dict(), so load a checkpoint before attach")
     elif has_state:
         _take_progress(worker, saved or {})
-    elif not saved and worker.runner.scheduled.manifest.only_rounds_gradients:
+    elif not saved and worker.runner.scheduled.manifest.only_compresses_gradients:
         worker.restart(None)
     else:
         _restart_together(worker, saved or {}, follows_pass)
@@ -269,4 +269,4 @@ def load_state_dict(worker: Worker, values: Mapping[str, Any]) -> None:
     worker.restart(from_state_dict(without_checksums, runner.scheduled, runner.connection))
     runner.checks.replicas.was_loaded = True
     runner.checks.resumed.expect(values)
-    worker.has_loaded_state_dict = True
+    worker.has_loaded_plan_state = True

@@ -102,7 +102,7 @@ class Worker:
         """Whether the model was in train() mode in the last backward pass."""
         self.has_loaded_weights = False
         """Whether `load_state_dict` of the model has written a trained parameter since the last pass."""
-        self.has_loaded_state_dict = False
+        self.has_loaded_plan_state = False
         """Whether `AttachedPlan.load_state_dict` ran since the last pass. Its state overrides an optimizer's."""
         self._hooks: Hooks | None = hooks
         """None after the detach."""
@@ -122,7 +122,7 @@ class Worker:
     def restart(self, state: State | None, plan: ConnectedPlan | None = None) -> None:
         """Continue from `state`, or start anew from the weights in the model.
 
-        All workers must restart together, unless the plan only rounds gradients and starts anew.
+        All workers must restart together, unless the plan only compresses gradients and starts anew.
 
         Args:
             state: A result of `stop_for_other_workers`, or a saved state. Without `plan`, it must fit the running plan.
@@ -133,7 +133,7 @@ class Worker:
         else:
             with torch.inference_mode(False):  # training can't write to tensors of inference mode
                 old, self.runner = self.runner, PlanRunner(plan, self.options, state)
-                self.metrics.carry_over(old)
+                self.metrics.carry_over(old, keeps_state=True)
                 self._start()
         self.training.drop_gathered_weights()
         self._end_pass()
@@ -154,7 +154,7 @@ class Worker:
             self.finish_skipped_step()
             if self.recovery is not None:
                 self.recovery.before_detach()
-            self.runner.drain(applies_arrivals=not self.has_loaded_weights)
+            self.runner.drain(applies_received_rounds=not self.has_loaded_weights)
             if self.recovery is not None:
                 self.recovery.finish(self)
         finally:
@@ -264,7 +264,7 @@ class Worker:
         if self.recovery is None or self.phase is not Phase.BETWEEN:  # all workers must count the same iterations
             self._finish_step(number)
 
-    def end_iteration_of_other_optimizer(self) -> None:
+    def count_step_of_new_optimizer(self) -> None:
         """Count the step of an optimizer that is newer than the chosen plan, which doesn't follow it."""
         last = len(self.training.optimizers) - 1
         self.runner.attempt(self.runner.skip_step, last, self.progress.iterations)

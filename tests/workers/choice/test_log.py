@@ -70,7 +70,7 @@ def test_local_steps_are_not_suggested_where_they_may_be_refused(pool: Pool, hos
 @pytest.mark.parametrize("case", ["latency", "latency and no compiler"])
 def test_a_run_that_waits_only_for_the_latency_tries_no_plan(pool: Pool, case: str) -> None:
     lines = pool.run(lines_of_a_run, 2, "ab", 0.15, case)[0]
-    stays = ".* waits for 150 ms, but fewer bits would hardly shorten it, so the run stays with torch's DDP"
+    stays = ".* waits for 150 ms, but fewer bits would hardly shorten the step, so the run stays with torch's DDP"
     assert_lines(lines, stays, *[SUGGESTION] * (case == "latency"))
 
 

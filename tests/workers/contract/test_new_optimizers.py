@@ -27,6 +27,7 @@ def replace_the_optimizer(rank: int, workers: int, spec: str) -> None:
     model = relaxc.DistributedDataParallel(loops.mlp(), spec=SPECS[spec])
     train(model, loops.sgd(model), rank, 7)
     relaxed = model.relaxed
+    bytes_before = relaxed.stats()["bytes_sent"]
     of_all = loops.everywhere(loops.weights(model), workers)
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     model(loops.batch(rank, 0)[0])
@@ -35,6 +36,7 @@ def replace_the_optimizer(rank: int, workers: int, spec: str) -> None:
     fresh = relaxc.DistributedDataParallel(copy.deepcopy(model.module), spec=SPECS[spec])
     train(model, optimizer, rank, 9)
     assert model.relaxed is relaxed and relaxed.iterations == 16
+    assert relaxed.stats()["iterations"] == 16 and relaxed.stats()["bytes_sent"] > bytes_before
     if spec != "asynchronous":
         train(fresh, torch.optim.AdamW(fresh.parameters(), lr=0.01), rank, 9)
         loops.same(loops.weights(model), loops.weights(fresh))

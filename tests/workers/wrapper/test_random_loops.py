@@ -58,7 +58,7 @@ class Loop:
 
 def draw_loop(seed: int, spec: str) -> Loop:
     manifest = loops.plan(spec).manifest
-    needs_steps = not manifest.only_rounds_gradients and spec not in LOCAL  # one step after each exchange
+    needs_steps = not manifest.only_compresses_gradients and spec not in LOCAL  # one step after each exchange
     draw = random.Random(seed)
     loop = Loop(
         layout=draw.choice(["one group", "two optimizers"]),
@@ -71,7 +71,7 @@ def draw_loop(seed: int, spec: str) -> Loop:
     events = loop.events
     everyone = tuple(range(LAYOUTS[loop.layout]))
     # With a GradScaler, gradients that wait for a later step would have another loss scale.
-    may_pause = manifest.only_rounds_gradients and not loop.has_scaler
+    may_pause = manifest.only_compresses_gradients and not loop.has_scaler
     for _ in range(ITERATIONS):
         if not needs_steps and draw.random() < 0.25:  # a step that the script skips
             events += [("backward", "sync"), ("drop", everyone, draw.choice(DROPS))]
