@@ -73,7 +73,7 @@ BEFORE_FORWARD = "runner.loop_checks.check_forward"
     ("hosts", "name", "function", "options"),
     [
         ("ab", "four_bits", "runner.passes.Passes.backward_done", {}),
-        pytest.param("ab", "three_bits", BEFORE_FORWARD, {"is_compiled": True}, marks=SLOW),
+        pytest.param("ab", "three_bits", BEFORE_UPDATE, {"is_compiled": True}, marks=SLOW),
         pytest.param("aabb", "three_bits", BEFORE_UPDATE, {}, marks=SLOW),
         pytest.param("aabb", "four_bits", BEFORE_UPDATE, {"shards": 2}, marks=SLOW),
         pytest.param("aabb", "three_bits", BEFORE_FORWARD, {"shards": 2}, marks=SLOW),
