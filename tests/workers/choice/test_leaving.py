@@ -65,7 +65,7 @@ ATTACH_STEPS = [
     "plan.load_runtime", "setup.steps.find_interface", "comm.process_groups._meet", "comm.process_groups.connect",
     "comm.process_groups.measure_latency", "plan.check_model", "plan.prepare", "setup.consistency.transport_vote",
     "comm.collectives.bytes_of", "setup.steps.gloo_channels", "setup.steps.make_programs",
-    "worker.hooks._register_step_hooks", "execution.plan_programs.PlanPrograms.start",
+    "worker.hooks._register_step_hooks", "runner.plan_runner.PlanRunner.start",
 ]  # fmt: skip
 
 
