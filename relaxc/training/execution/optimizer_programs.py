@@ -92,6 +92,8 @@ class OptimizerPrograms:
                 group.choose_path()
             if self.overlap is not None:
                 self.overlap.begin_iteration()
+            if self.has_work(Stage.START):
+                self.versions.refuse_converted()
             self._run(Stage.START, Reached.STARTED)
             self.versions.accept()
 
@@ -101,7 +103,7 @@ class OptimizerPrograms:
             self._run(Stage.BACKWARD, Reached.BACKWARD_DONE)
 
     def pre_step(self) -> None:
-        self.versions.refuse_new_strides()
+        self.versions.refuse_converted()
         self.backward()
         for group in self.lockstep_groups:
             if self.reached is not Reached.PRE_STEP_DONE:

@@ -16,7 +16,7 @@ class WeightVersions:
     def __init__(self, parameters: Sequence[Parameter], weights: Sequence[torch.Tensor]) -> None:
         self._parameters = parameters
         self._weights = weights
-        self._strides = [weight.stride() for weight in weights]
+        self._layouts = [_layout(weight) for weight in weights]
         self._accepted: list[int] = []
         self._at_backward: list[int] = []
         """The counters at the last backward pass, or nothing if the script may change the weights now."""
@@ -56,12 +56,13 @@ class WeightVersions:
         """Let the loop change the weights before the next backward pass, as it does to clamp a GAN's critic."""
         self._at_backward = []
 
-    def refuse_new_strides(self) -> None:
-        for parameter, weight, stride in zip(self._parameters, self._weights, self._strides, strict=True):
-            if weight.stride() != stride:
+    def refuse_converted(self) -> None:
+        """Raises ModelError (RX0409) if a weight no longer suits the kernels."""
+        for parameter, weight, layout in zip(self._parameters, self._weights, self._layouts, strict=True):
+            if _layout(weight) != layout:
                 raise ModelError(
                     "RX0409",
-                    f"the memory format (strides) of parameter {parameter.name} changed in training",
+                    f"the dtype, device or memory format of parameter {parameter.name} changed in training",
                     "convert the model (memory_format, to()) before training begins",
                 )
 
@@ -71,3 +72,7 @@ class WeightVersions:
     def _first_changed(self, versions: Sequence[int]) -> str:
         changed = zip(self._parameters, self._current(), versions, strict=True)
         return next(parameter.name for parameter, now, then in changed if now != then)
+
+
+def _layout(weight: torch.Tensor) -> tuple[object, ...]:
+    return weight.dtype, weight.device, weight.stride()

@@ -244,7 +244,7 @@ def test_a_forward_may_change_weights_between_two_passes(pool: Pool) -> None:
 
 def laid_out_anew(rank: int, workers: int) -> None:
     model = nn.Sequential(nn.Conv2d(3, 8, 3), nn.Flatten())
-    _relaxed, optimizer = attached(BEGUN, model, lr=0.0)
+    _relaxed, optimizer = attached(LATE, model, lr=0.0)
     model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
     model(torch.randn(2, 3, 8, 8)).sum().backward()
     loops.refused("RX0409", optimizer.step)
