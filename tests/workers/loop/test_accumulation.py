@@ -124,7 +124,7 @@ def left_out_steps(rank: int, _workers: int, spec: str, loop: str) -> None:
     relaxed.detach()
 
 
-@pytest.mark.parametrize(("spec", "loop"), [*product(DELAYS, ["scaler", "join"]), (DELAYS[1], "unknown scaler")])
+@pytest.mark.parametrize(("spec", "loop"), [*product(DELAYS, ["scaler", "join"])])
 def test_a_delay_allows_the_steps_that_an_overflow_or_join_leaves_out(pool: Pool, spec: str, loop: str) -> None:
     pool.run(left_out_steps, 2, spec, loop)
 

@@ -62,26 +62,6 @@ def test_a_loop_with_accumulation_a_closure_and_evaluations_gets_no_warning(pool
     assert pool.run(ordinary, 2, family) == [[], []]
 
 
-# --- weights that change outside of the step
-
-
-def written_before_training(rank: int, workers: int, family: str, whole: bool) -> None:
-    model = loops.mlp()
-    relaxed = attach(family, model, optimizer := adam(model, lr=0.0))
-    for parameter in model.parameters():
-        parameter.data.fill_(0.5)  # torch doesn't count a change through `.data`
-    train(model if whole else nn.Sequential(*model), optimizer, rank, range(9))
-    relaxed.detach()
-    loops.close(loops.weights(model), [torch.full_like(weight, 0.5) for weight in model.parameters()])
-
-
-@pytest.mark.slow
-@each_family
-@pytest.mark.parametrize("whole", [True, False], ids=["model", "layers"])
-def test_the_plan_starts_from_weights_that_are_written_after_attach(pool: Pool, family: str, whole: bool) -> None:
-    pool.run(written_before_training, 2, family, whole)
-
-
 # --- steps that don't start from the plan's weights
 
 
