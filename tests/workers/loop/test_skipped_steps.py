@@ -57,12 +57,13 @@ def test_all_workers_skip_as_many_steps_as_with_ddp_and_the_log_names_the_cause(
     assert any("2 steps. With DDP they would have got them in iteration 2, in which" in line for line in log)
 
 
-SYNCHRONOUS = [spec for family, spec in FAMILIES.items() if family != "asynchronous"]
-MORE = ["late_signs", "relax with late_rounds { period = 4, late = 2 }", "dpsgd", "osgp", "demo", "late_gradients"]
+SKIPPING = [spec for family, spec in FAMILIES.items() if family not in ("asynchronous", "delayed")]
+"""An asynchronous spec shares no skips, and a delayed gradient needs a step after each pass."""
+MORE = ["late_signs", "relax with late_rounds { period = 4, late = 2 }", "dpsgd", "osgp", "demo"]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("spec", [*SYNCHRONOUS, *MORE])
+@pytest.mark.parametrize("spec", [*SKIPPING, *MORE])
 def test_each_family_skips_as_many_steps_as_ddp(pool: Pool, spec: str) -> None:
     assert [batches for batches, _ in pool.run(count_real_steps, 2, spec)] == [34, 34]
 
