@@ -91,6 +91,7 @@ class PlanRunner:
             return
         with self.collective():
             self.connection.reducer.drain()
+            self.programs.end_interrupted_steps()
             self.programs.complete()
             self.programs.quiesce(applies_received_rounds)
             self.programs.drain()

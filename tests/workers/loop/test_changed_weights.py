@@ -212,6 +212,27 @@ def test_a_step_that_is_repeated_after_an_error(pool: Pool) -> None:
     pool.run(both_ways, 2)
 
 
+def interrupted(rank: int, _workers: int, ending: str) -> None:
+    """During its step, `late_updates` has scaled the weights."""
+    model = loops.mlp()
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+    relaxed = loops.plan("late_updates").attach(model, optimizer)
+    for t in range(4):
+        loops.step(model, optimizer, rank, t)
+    before = loops.weights(model)
+    optimizer.register_step_pre_hook(lambda *_: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        loops.step(model, optimizer, rank, 4)
+    getattr(relaxed, ending)()
+    loops.close(loops.weights(model), before)
+    relaxed.detach()
+
+
+@pytest.mark.parametrize("ending", ["detach", "state_dict"])
+def test_a_step_that_fails_leaves_the_weights_of_the_step_before(pool: Pool, ending: str) -> None:
+    pool.run(interrupted, 2, ending)
+
+
 def perturbed(rank: int, workers: int) -> None:
     """Sharpness-aware minimization, with its first pass outside no_sync()."""
     model = loops.mlp()
