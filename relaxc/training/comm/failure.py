@@ -12,6 +12,7 @@ import sys
 import textwrap
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from math import inf
@@ -104,7 +105,8 @@ class FailureLog:
         self.deadlock: Deadlock | None = None
         """A deadlock that any worker has found."""
         self.poller = Poller("relaxc failure log", self._poll, ends_with=DistError)  # RX0604 reports a lost store
-        self._groups = groups
+        self._store: Any = groups.store
+        self._groups = weakref.ref(groups)  # The detector outlives a dropped plan, whose connections must close.
         self._detector = groups.detector
         self._rank = groups.detector.rank
         self._complete = self._all_complete = False
@@ -180,7 +182,7 @@ class FailureLog:
             time.sleep(pause)
 
     def _poll(self) -> float:
-        store: Any = self._groups.store
+        store = self._store
         self._unwritten += self._detector.take_verdicts()
         written = list(self._unwritten)
         if self._store_ends and not (written or self.reports or time.monotonic() - self.last_wait < IDLE_AFTER):
@@ -211,8 +213,9 @@ class FailureLog:
         logger.error("%s; %s", deadlock.description, deadlock.help)
         self.deadlock = deadlock
         self._unwritten += [deadlock, FailureReport(self._rank, deadlock.description)]
-        if self._detector.call:  # A call such as consensus() waits within Gloo, where it reads no reports.
-            self._groups.abort()
+        # A call such as consensus() waits within Gloo, where it reads no reports.
+        if self._detector.call and (groups := self._groups()) is not None:
+            groups.abort()
 
     def _read(self, records: Sequence[LogRecord]) -> None:
         """Take over the reports and verdicts. The lowest remaining rank and the lost rank itself log each verdict."""
@@ -412,7 +415,8 @@ class FailureMonitor:
             return ExchangeError("RX0603", self._log.cause)
         if self._log.deadlock:
             return ExchangeError("RX0603", self._log.deadlock.description, self._log.deadlock.help)
-        if early_end := self._diagnose_early_end():
+        has_cause = any(report.error in (NOT_FINITE, INTERRUPTED) for report in reports.values())
+        if not has_cause and (early_end := self._diagnose_early_end()):  # A script may catch its error, and finish.
             return early_end
         if not reports:
             state = "has ended" if self._log.poller.error else "does not answer"
