@@ -52,6 +52,7 @@ class WatchedModel(ABC):
         """The dtype in which the script's communication hook or DeepSpeed sends the gradients."""
         self.shards_on_host = 1
         """The processes of this replica on this host."""
+        self._replicas = 1
         self._trains_in_train_mode = False
         self._ids = frozenset(map(id, module.parameters()))
         self._waits: BackwardWaits | None = None
@@ -67,9 +68,8 @@ class WatchedModel(ABC):
     @property
     def torch_bytes(self) -> float:
         """The bytes that leave this host in an exchange without a plan. Each shard has its own ring all-reduce."""
-        replicas = self.group.size()
         size = sum(count * (self.torch_dtype or dtype).itemsize for dtype, count in self._reduced_elements.items())
-        return 2 * (replicas - 1) / replicas * self.shards_on_host * size
+        return 2 * (self._replicas - 1) / self._replicas * self.shards_on_host * size
 
     @cached_property
     def _reduced_elements(self) -> Counter[torch.dtype]:
@@ -83,6 +83,7 @@ class WatchedModel(ABC):
 
     def count_shards(self) -> None:
         """Set `shards_on_host`. Collective for the processes of a replica."""
+        self._replicas = self.group.size()  # A script may call its model after it has destroyed the group.
         self.shards_on_host = gather_over_shards(machine(), self.module, self.group).count(machine())
 
     def is_updated_by(self, optimizer: Optimizer) -> bool:
