@@ -399,9 +399,9 @@ def test_saving_never_raises_and_costs_nothing_until_a_copy_is_made(pool: Pool) 
     pool.run(incomplete, 2)
 
 
-def with_distributed_checkpoint(_rank: int, _workers: int, folder: Path) -> str:
+def with_distributed_checkpoint(_rank: int, _workers: int, family: str, folder: Path) -> str:
     """The script passes its optimizer to torch.distributed.checkpoint, which keeps the entry of one rank."""
-    script = Script(FAMILIES["streaming"])
+    script = Script(FAMILIES[family])
     objects = {"model": script.model, "optimizer": script.optimizers[0]}
     script.train(0, SAVED)
     dcp.async_save(objects, checkpoint_id=folder).result()
@@ -414,8 +414,12 @@ def with_distributed_checkpoint(_rank: int, _workers: int, folder: Path) -> str:
 
 
 @pytest.mark.slow
-def test_torch_distributed_checkpoint_saves_the_entry_as_one_value(pool: Pool, tmp_path: Path) -> None:
-    assert "step 9: the plan resumes" in pool.run(with_distributed_checkpoint, 2, tmp_path)[0]
+@pytest.mark.parametrize(("family", "event"), [("delayed", "resumes"), ("streaming", "starts anew")])
+def test_torch_distributed_checkpoint_saves_the_entry_as_one_value(
+    pool: Pool, tmp_path: Path, family: str, event: str
+) -> None:
+    """The ranks share the writing of the model, so with local steps the saved weights fit no rank's entry."""
+    assert f"step 9: the plan {event}" in pool.run(with_distributed_checkpoint, 2, family, tmp_path)[0]
 
 
 def with_zero(_rank: int, _workers: int) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from pathlib import Path
 from typing import Any
 
@@ -94,7 +95,7 @@ def resume_distributed(rank: int, _workers: int, folder: Path, shards: int) -> l
     model, optimizer = sharded.make(sharded.Setting(), mesh if shards == 2 else mesh["shard"])
     state = distributed_state(model, optimizer, mesh) | {f"relaxed{rank}": None}
     dcp.load(state, checkpoint_id=folder / "distributed")
-    weights, moments, (plan,) = state.values()
+    weights, moments, (plan,) = copy.deepcopy(state).values()  # attach overwrites the model's tensors
     relaxed = loops.plan(PLAN).attach(model, optimizer, group=mesh["replicate"])
     if shards == 2:
         relaxed.load_state_dict(plan)

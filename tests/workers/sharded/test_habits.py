@@ -73,10 +73,10 @@ def repeated_passes(rank: int, _workers: int) -> None:
                 sharded.loss(model, sharded.batch(rank, 3 * t + part)).backward()
         optimizer.step()
 
-    mesh, spec = sharded.make_mesh(), "relax with diloco { period = 2 }"
+    mesh, spec = sharded.make_mesh(), "relax gradients"
     weights = [sharded.train(sharded.Setting(step=partial(step, syncs=s), steps=4), mesh, spec) for s in (True, False)]
     loops.close(*weights, 1e-4)
 
 
-def test_a_period_counts_steps_if_passes_are_repeated_or_dropped(pool: Pool) -> None:
+def test_passes_may_be_repeated_or_dropped(pool: Pool) -> None:
     pool.run(repeated_passes, 4)

@@ -36,7 +36,7 @@ def averaging_optimizer(model: relaxc.DistributedDataParallel, rank: int) -> Non
 
 def second_optimizer_with_a_state(model: relaxc.DistributedDataParallel, rank: int) -> None:
     train(model, loops.sgd(model), rank, 2)
-    train(model, torch.optim.Adagrad(model.parameters()), rank, 4)
+    train(model, torch.optim.Adagrad(model.parameters()), rank)
 
 
 def pruning(model: relaxc.DistributedDataParallel, rank: int) -> None:

@@ -39,13 +39,13 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: 
         optimizer.zero_grad()
 
 
-def by_hand(spec: str, rank: int, steps: int, restart: int | None = None) -> list[torch.Tensor]:
-    """Return the weights after `train`, with attach and no_sync(). The plan restarts after `restart` steps."""
+def by_hand(spec: str, rank: int, steps: int, restarts: tuple[int, ...] = ()) -> list[torch.Tensor]:
+    """Return the weights after `train`, with attach and no_sync(). The plan restarts before the steps in `restarts`."""
     model = loops.mlp()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     relaxed = loops.plan(spec).attach(model, optimizer)
     for t in range(steps):
-        if t == restart:
+        if t in restarts:
             model.load_state_dict(model.state_dict())
         for part in range(3):
             with relaxed.no_sync() if part < 2 else nullcontext():
@@ -112,7 +112,7 @@ def older_optimizer_first(rank: int, _workers: int, spec: str) -> None:
         train(model, older, rank, range(4))
         train(model, newer, rank, range(4, 8))
     model.detach()
-    loops.same(loops.weights(model), by_hand(spec, rank, 8, restart=4))
+    loops.same(loops.weights(model), by_hand(spec, rank, 8, restarts=(1, 5)))  # after the first step of each
     assert not messages
 
 
@@ -173,7 +173,7 @@ def with_scalers(rank: int, _workers: int, spec: str) -> None:
         optimizer.zero_grad()
     assert model.relaxed._worker.training.scaler is scaler
     model.detach()
-    loops.close(loops.weights(model), by_hand(spec, rank, 6, restart=4))  # the step after the new scaler's first
+    loops.close(loops.weights(model), by_hand(spec, rank, 6, restarts=(4,)))  # after the new scaler's first step
 
 
 @pytest.mark.parametrize("spec", ["four_bits", "late_gradients"])
