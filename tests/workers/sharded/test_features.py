@@ -43,17 +43,17 @@ def same_replicas(model: nn.Module) -> None:
 
 def common_weights(_rank: int, _workers: int) -> None:
     model, optimizer, relaxed = attached(sharded.make_mesh(), "relax updates { every = 2 }")
-    for iteration in range(3):
-        after_round = [weight.clone() for weight in sharded.full_weights(model)]
+    for iteration in range(2):
         sharded.ordinary_step(model, optimizer, iteration, relaxed)
-    loops.same(sharded.full_weights(model), after_round)
+    same_replicas(model)
+    sharded.ordinary_step(model, optimizer, 2, relaxed)
     with relaxed.consensus():
         same_replicas(model)
     assert relaxed.metrics()["members"] == 2
     relaxed.detach()
 
 
-def test_the_model_holds_the_result_and_consensus_gives_the_average(pool: Pool) -> None:
+def test_the_replicas_are_equal_after_a_round_and_within_consensus(pool: Pool) -> None:
     pool.run(common_weights, 4)
 
 
