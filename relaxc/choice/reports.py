@@ -48,8 +48,8 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     step: int = 0
     exchanges: int = 0
     """The exchanges since the measurements were last restarted, as they are after a switch."""
-    is_within_step: bool = False
-    """In a vote on a switch, whether the loop is between two passes of a step."""
+    must_wait: bool = False
+    """In a vote on a switch, whether it must wait, as it must between two passes of a step."""
     samples: list[StepSample] = []
     machines: dict[str, int] = {}
     """The number of processes on each machine."""
@@ -87,7 +87,7 @@ def merge(reports: Sequence[StepReport]) -> StepReport:
     return StepReport(
         step=max(report.step for report in reports),
         exchanges=max(report.exchanges for report in reports),
-        is_within_step=any(report.is_within_step for report in reports),
+        must_wait=any(report.must_wait for report in reports),
         samples=merge_samples([report.samples for report in reports], latency),
         machines=dict(sum((Counter(report.machines) for report in reports), Counter())),
         latency=latency,

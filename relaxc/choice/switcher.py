@@ -38,8 +38,10 @@ class Switcher:
     def switch(self, models: Sequence[ChosenModel], begins_step: bool) -> float | None:
         """Switch the models to the policy's plan, and return the duration in seconds.
 
-        `begins_step` says whether this process is at the beginning of a step. If any process is not, nothing is
-        switched, and the result is None. A plan that fails is ruled out, and the models take the policy's next choice.
+        `begins_step` says whether this process is at the beginning of a step. If any process is not, or if a model
+        has no optimizer, nothing is switched, and the result is None.
+
+        A plan that fails is ruled out, and the models take the policy's next choice.
 
         Raises:
             WorkerLost: (RX0602) A process doesn't take part.
@@ -48,7 +50,7 @@ class Switcher:
         drops_plan = any(model.precision for model in models)
         while moving := [model for model in models if model.precision != self._policy.precision]:
             vote, switches = self._vote(moving, begins_step)
-            if vote.is_within_step:
+            if vote.must_wait:
                 return None
             refusal = vote.error or (DIFFERENT_FROZEN if vote.has_different_tensors else "")
             if failure := refusal or self._run_switches(switches):
@@ -67,12 +69,14 @@ class Switcher:
         """Prepare each model. Return the merged report of all processes, and the functions that switch the models."""
         precision, error = self._policy.precision, ""
         switches, checksums = [], {}
+        # A model whose optimizer is gone soon gets a new one, or no longer counts as trained.
+        can_switch = begins_step and (precision is None or all(model.training().optimizers for model in models))
         try:
-            switches = [model.prepare(precision, self._search.plan(precision)) for model in models if begins_step]
+            switches = [model.prepare(precision, self._search.plan(precision)) for model in models if can_switch]
             checksums = _frozen_checksums(models) if switches and precision else {}
         except Exception as failure:  # noqa: BLE001 - the present exchange still works, so the run goes on with it
             error = reason_of(failure)
-        self._reports.send(StepReport(is_within_step=not begins_step, error=error, checksums=checksums))
+        self._reports.send(StepReport(must_wait=not can_switch, error=error, checksums=checksums))
         try:
             return self._reports.receive(), switches
         except ReportError as failure:

@@ -176,7 +176,7 @@ def with_little_memory(rank: int, workers: int, frees_buckets: bool) -> None:
         model = relaxc.DistributedDataParallel(loops.mlp(), gradient_as_bucket_view=not frees_buckets)
         train(model, loops.sgd(model), link, 20)
     assert model.is_attached == frees_buckets and not count("--spec late_", link)
-    assert count("the run stays with torch's DDP, since a plan needs", link) == (not frees_buckets)
+    assert count("the run stays with torch's DDP, since a plan lacks", link) == (not frees_buckets), link.lines
 
 
 @pytest.mark.parametrize("frees_buckets", [False, pytest.param(True, marks=SLOW)])
