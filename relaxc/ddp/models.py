@@ -279,8 +279,6 @@ class ModelWithChoice(ChosenModel):
         return self._exchange.bucket_bytes
 
     def training(self) -> TrainingObjects:
-        if self.worker is not None:
-            return self.worker.training
         return TrainingObjects(self.module, tuple(find_optimizers(self.weights)), next(reversed(find_scalers()), None))
 
     def samples(self) -> list[StepSample]:

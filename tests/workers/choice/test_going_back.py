@@ -65,6 +65,7 @@ def with_failing_plan(rank: int, workers: int, hosts: str, name: str, function: 
     return link.lines
 
 
+AFTER_BACKWARD = "runner.passes.Passes.backward_done"
 BEFORE_UPDATE = "runner.loop_checks.LoopChecks.before_update"
 BEFORE_FORWARD = "runner.loop_checks.check_forward"
 
@@ -72,7 +73,7 @@ BEFORE_FORWARD = "runner.loop_checks.check_forward"
 @pytest.mark.parametrize(
     ("hosts", "name", "function", "options"),
     [
-        ("ab", "four_bits", "runner.passes.Passes.backward_done", {}),
+        ("ab", "four_bits", AFTER_BACKWARD, {}),
         pytest.param("ab", "three_bits", BEFORE_UPDATE, {"is_compiled": True}, marks=SLOW),
         pytest.param("aabb", "three_bits", BEFORE_UPDATE, {}, marks=SLOW),
         pytest.param("aabb", "four_bits", BEFORE_UPDATE, {"shards": 2}, marks=SLOW),
@@ -144,7 +145,7 @@ def with_new_optimizer(rank: int, workers: int) -> None:
         run = WrappedRun(link, "ab")
         until(lambda: run.step() == "four_bits")
         run.optimizer = loops.sgd(run.model)
-        until(lambda: run.step(BEFORE_UPDATE) == TORCH)
+        until(lambda: run.step(AFTER_BACKWARD) == TORCH)
         run.check_end(TORCH, "four_bits", TORCH)
 
 
