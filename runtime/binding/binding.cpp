@@ -369,7 +369,6 @@ void define_gradient_reducer(py::module_& module) {
              self.reducer->restore(iterations, in_flight);
            }, NoGil())
       .def("advance", [](Self& self, int bucket) { self.reducer->advance(bucket); })
-      .def("discard_due", [](Self& self, int bucket) { self.reducer->discard_due(bucket); })
       .def("results", [](Self& self, int bucket, size_t age) { return self.reducer->results(bucket, age); }, NoGil())
       .def("watch", [](Self& self, bool watches) { self.reducer->watches = watches; })
       .def("set_on_accumulate", &Self::set_on_accumulate)

@@ -6,8 +6,7 @@
 //
 // Delays. Each bucket counts rounds. A round ends when the bucket's optimizer steps, and Python then calls advance().
 // With a delay of 2, the backward pass of round 5 starts exchange 5, and writes the result of exchange 3 (the due
-// result) to .grad. A second backward pass in round 5 replaces exchange 5, and writes the result of exchange 3 again.
-// relaxc/training/runner/passes.py prepares .grad for a second pass.
+// result) to .grad. relaxc/training/runner/passes.py refuses a second backward pass in a round.
 //
 // Program buckets. The spec's program, which Python runs, may have exchanges of its own. The reducer only reports when
 // the gradients of their buckets are ready, so that Python can start these exchanges during backward().
@@ -104,9 +103,8 @@ class GradientReducer : public std::enable_shared_from_this<GradientReducer> {
   std::vector<bool> used_parameters() const { return used_parameters_; }
   void drain();  // waits until nothing is in flight
 
-  // The next three functions take the number of a bucket that has a delay.
+  // The next two functions take the number of a bucket that has a delay.
   void advance(int bucket);  // ends the bucket's round, unless no backward pass has run in the round
-  void discard_due(int bucket) { buckets_.at(bucket).exchanges.back() = {}; }
   // Waits for the exchange of `age` rounds ago, and returns the means of the parameters that any worker has used.
   Targets results(int bucket, size_t age);
 
