@@ -45,7 +45,7 @@ from relaxc.training.state.in_optimizer import loaded_entry
 from relaxc.training.worker.guard import guarded
 from relaxc.training.worker.model_calls import is_training_pass
 from relaxc.training.worker.phase import Phase, Sync
-from relaxc.training.worker.restart import average_weights, gather_for_restart
+from relaxc.training.worker.restart import gather_for_restart, prepare_new_start
 from relaxc.training.worker.resume import restart_if_loaded
 from relaxc.training.worker.worker import Worker
 
@@ -444,7 +444,7 @@ class Attacher:
         resumes = gather_for_restart(running.runner, NEW_OPTIMIZER, bool(loaded_entry(self._module, optimizers)))
         running.runner.drain(applies_received_rounds=False)
         if not all(resumes):
-            average_weights(running.runner, NEW_OPTIMIZER)
+            prepare_new_start(running, NEW_OPTIMIZER)
         running.close()
 
     def _continue(self, previous: AttachedPlan, ended: Worker) -> None:

@@ -91,3 +91,7 @@ class Progress:
     """The iterations that the run has completed. Each ends with the step of the last optimizer."""
     asked: dict[int, int] = field(default_factory=dict)
     """By period, the iteration in which `AttachedPlan.every` last returned True."""
+    restarted_at: int = 0
+    """The iterations at the last restart that has dropped the exchanges in flight."""
+    early_restarts: int = 0
+    """How many restarts in a row have come before the first delayed gradient was applied."""

@@ -6,11 +6,15 @@ from typing import Any
 
 import torch
 
+from relaxc.errors import ExchangeError
 from relaxc.training.model.parameters import gather_over_replica
 from relaxc.training.runner.plan_runner import PlanRunner
+from relaxc.training.worker.worker import Worker
 
 RESTART_TAG = 17
 """No other message of the group `control` has this tag."""
+EARLY_RESTARTS = 10
+"""A plan with delayed gradients raises an error after this many restarts in a row without an applied gradient."""
 
 
 def gather_for_restart(runner: PlanRunner, call: str, value: Any) -> list[Any]:
@@ -33,9 +37,29 @@ def gather_for_restart(runner: PlanRunner, call: str, value: Any) -> list[Any]:
         return [each for values in groups.gather(of_replica) for each in values]
 
 
-def average_weights(runner: PlanRunner, call: str) -> None:
-    """Give all workers the average of their weights, after `gather_for_restart`. Collective."""
-    runner.checked.training.drop_gathered_weights()
+def prepare_new_start(worker: Worker, call: str) -> None:
+    """Give all workers the average of their weights, after `gather_for_restart`. Collective.
+
+    Raises ExchangeError (RX0616) if the plan restarts so often that it applies no gradient.
+    """
+    _count_restart(worker, call)
+    runner = worker.runner
+    worker.training.drop_gathered_weights()
     with runner.collective(call):
         runner.programs.end_interrupted_steps()
         runner.consensus.average_weights(runner.connection.remaining_groups)
+
+
+def _count_restart(worker: Worker, call: str) -> None:
+    progress = worker.progress
+    delay = max((body.gradient.delay for body in worker.runner.scheduled.manifest.bodies if body.gradient), default=0)
+    if steps := progress.iterations - progress.restarted_at:
+        progress.early_restarts = progress.early_restarts + 1 if 0 < steps <= delay else 0
+    progress.restarted_at = progress.iterations
+    if progress.early_restarts >= EARLY_RESTARTS:
+        raise ExchangeError(
+            "RX0616",
+            f"the script has called {call} {EARLY_RESTARTS} times in a row before a delayed gradient could arrive. "
+            "Each call restarts the plan, so the model doesn't train",
+            "write to the weights with copy_() and keep the optimizer, or take a spec without a delay",
+        )

@@ -43,7 +43,7 @@ from relaxc.training.state.in_optimizer import LazySavedState, Saved, forget_loa
 from relaxc.training.state.state import State
 from relaxc.training.state.taking import own_weights
 from relaxc.training.worker.phase import Phase
-from relaxc.training.worker.restart import average_weights, gather_for_restart
+from relaxc.training.worker.restart import gather_for_restart, prepare_new_start
 from relaxc.training.worker.worker import Worker
 
 LOAD = "load_state_dict()"
@@ -183,7 +183,7 @@ def _restart_together(worker: Worker, saved: Saved, follows_pass: bool) -> None:
     if all(report.iterations >= 0 for report in reports):
         _take_progress(worker, {**saved, "iterations": max(report.iterations for report in reports)})
     if (obstacle := why_not_resumable(reports, scheduled)) or state is None:
-        average_weights(runner, LOAD)
+        prepare_new_start(worker, LOAD)
         worker.restart(None)
         event = f"the plan starts anew from the weights in the model, since {obstacle}"
     elif all(report.is_own for report in reports):

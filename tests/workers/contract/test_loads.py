@@ -107,6 +107,19 @@ def test_a_position_from_before_a_rollback_is_no_deadlock(pool: Pool) -> None:
     pool.run(stall_before_and_after_a_rollback, 2)
 
 
+def load_after_each_step(rank: int, _workers: int) -> None:
+    model, optimizer = trained(rank, "delayed")
+    with pytest.raises(relaxc.errors.ExchangeError, match=r"RX0616.* so the model doesn't train"):  # noqa: PT012
+        for iteration in range(20):
+            model.load_state_dict(model.state_dict())
+            loops.step(model, optimizer, rank, iteration)
+    model.detach()
+
+
+def test_a_delayed_spec_refuses_a_load_after_each_step(pool: Pool) -> None:
+    pool.run(load_after_each_step, 2)
+
+
 def write_on_rank_0(rank: int, _workers: int, spec: str) -> list[float]:
     """Return the change of a weight on this worker, long after rank 0 has added 1 to it."""
     model, optimizer = trained(rank, spec, steps=0)
