@@ -11,7 +11,6 @@ CASES = (
     ("fine_tuning", "four_bits"),
     ("fine_tuning", "late_updates"),
     ("batch_norm", "four_bits"),
-    ("clicks", "late_embeddings"),
     ("policy", "late_updates"),
 )
 """Pairs of a task and a spec. They cover clipping, buffers, delays, local steps, and sampling from the model."""

@@ -5,7 +5,6 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Any
 
-from benchmarks.kinds.specs import SPECS as OF_KINDS
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import ACCUMULATION, ALONE, DDP, STEPS, Run
 from relaxc.resources import folder
@@ -14,7 +13,7 @@ LATE = ("late_updates", "late_signs")
 """The recommended specs with local steps."""
 SUGGESTED = (DDP, "four_bits", *LATE)
 """The specs that run under many conditions."""
-ONLY_IN_KINDS = set(OF_KINDS) - {*SUGGESTED, "bf16", "late_embeddings", "late_gradients", "late_rounds"}
+ONLY_IN_KINDS = ("three_bits", "two_bits", "late_moments")
 """The specs of the library that only benchmarks/kinds measures."""
 
 DELAY = "relax gradients { delay = 1 }"

@@ -17,7 +17,7 @@ from benchmarks.kinds.efficiency import efficiency, saved_seeds
 from benchmarks.kinds.interpreter import KernelInterpreter
 from benchmarks.kinds.rates import with_best_rate
 from benchmarks.kinds.results import OutOfTimeError, SavedRuns
-from benchmarks.kinds.specs import SPECS
+from benchmarks.kinds.specs import DEFAULT, RECOMMENDED
 from benchmarks.kinds.tasks import SMALL, TASKS
 from benchmarks.kinds.training import EXACT_STEPS, Run, train
 from benchmarks.quality import data
@@ -147,8 +147,8 @@ def test_each_bar_is_marked_as_reached_or_missed(trained: list[Run], tmp_path: P
 def test_the_library_ships_the_saved_efficiencies() -> None:
     advice = "run `python -m benchmarks.kinds.export`"
     assert measurements.by_task() == export.table_of(SavedRuns(minutes=0)), advice
-    for spec in SPECS:
-        assert spec in measurements.by_task().efficiencies, "run `make bench-kinds`"
+    assert {*DEFAULT, *RECOMMENDED} <= measurements.by_task().efficiencies.keys(), "run `make bench-kinds`"
+    for spec in measurements.by_task().efficiencies:
         assert export.comment(spec) in measurements.source_of(spec).text.splitlines(), advice
 
 

@@ -85,6 +85,7 @@ relax with own
         ("every 4", "every staggered(4)"),
         ("4bit", "2bit"),
         ("4bit", "4bit, feedback = none"),
+        ("4bit", "4bit, feedback = capped"),
         ("4bit", "4bit, feedback = fading(0.5)"),
         ("  step\n", "  step\n  anchor = weight\n"),
         ("  step\n", "  grad = mean(grad)\n  step\n"),
