@@ -19,7 +19,7 @@ from relaxc.planner.measurements import WORKERS, measured
 from relaxc.planner.ranking import manifest_of
 from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
 
-NOT_MEASURED = "This has not been measured yet."
+NOT_MEASURED = "This has not been measured with the current specs."
 
 
 def _saved() -> SavedRuns:
