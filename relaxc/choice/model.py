@@ -24,7 +24,7 @@ from relaxc.trace.graph import tensors_in
 from relaxc.training.detection import machine
 from relaxc.training.model.callbacks import weak_call
 from relaxc.training.model.parameters import gather_over_shards
-from relaxc.training.model.sharded_parameter import fsdp_groups, local_part
+from relaxc.training.model.sharded_parameter import fsdp_policies, local_part
 from relaxc.training.model.training_objects import TrainingObjects, parameters_of
 from relaxc.training.plan import Plan
 from relaxc.training.state.state import Progress
@@ -74,9 +74,9 @@ class WatchedModel(ABC):
     @cached_property
     def _reduced_elements(self) -> Counter[torch.dtype]:
         """The elements of this process's gradients, by the dtype in which DDP or FSDP2 reduces them."""
-        groups, elements = fsdp_groups(self.module), Counter[torch.dtype]()
+        policies, elements = fsdp_policies(self.module), Counter[torch.dtype]()
         for weight in self.weights:
-            policy = groups[id(weight)].mp_policy if id(weight) in groups else None
+            policy = policies.get(id(weight))
             dtype = None if policy is None else policy.reduce_dtype or policy.param_dtype
             elements[dtype or weight.dtype] += local_part(weight).numel()
         return elements

@@ -22,7 +22,7 @@ from relaxc.ddp.wrapper import advise_unused_shards, plan_of
 from relaxc.errors import ModelError, RelaxError
 from relaxc.log import advise
 from relaxc.run_environment import SHARDS
-from relaxc.training.model.sharded_parameter import fsdp_groups, local_part, sharded_parameters
+from relaxc.training.model.sharded_parameter import fsdp_groups, fsdp_policies, local_part, sharded_parameters
 from relaxc.units import format_bytes
 
 if TYPE_CHECKING:
@@ -179,9 +179,9 @@ def _costs_of_fsdp(model: nn.Module, others: Sequence[nn.Module], ranks: int, sh
     from relaxc.training.model.parameters import read_parameters
 
     hosts = ranks // shards
-    groups = fsdp_groups(model)
-    parts = [(p, p.to_local().numel(), groups[id(p)]) for p in model.parameters() if id(p) in groups]  # type: ignore[attr-defined]
-    sent = (ranks - 1) * sum(elements * _bytes_of_fsdp(p, group) for p, elements, group in parts)
+    policies = fsdp_policies(model)
+    parts = [(p, p.to_local().numel(), policies[id(p)]) for p in model.parameters() if id(p) in policies]  # type: ignore[attr-defined]
+    sent = (ranks - 1) * sum(elements * _bytes_of_fsdp(p, policy) for p, elements, policy in parts)
     memory = sum(map(_memory_of, (model, *others)))
     larger = [replace(p, shape=(hosts * p.shape[0], *p.shape[1:])) for p in read_parameters(model).parameters]
     return ReplicaCosts(larger, sent, memory, hosts * memory)
@@ -194,8 +194,8 @@ def _memory_of(model: nn.Module) -> int:
     return sum(local_part(p).nbytes * (4 if is_trained and p.requires_grad else 1) for p in weights)
 
 
-def _bytes_of_fsdp(parameter: torch.Tensor, group: Any) -> int:
+def _bytes_of_fsdp(parameter: torch.Tensor, policy: Any) -> int:
     """Return the bytes for one element in FSDP's messages: one all-gather, and one reduce-scatter if it trains."""
-    gathered = group.mp_policy.param_dtype or parameter.dtype
-    reduced = group.mp_policy.reduce_dtype or gathered
+    gathered = policy.param_dtype or parameter.dtype
+    reduced = policy.reduce_dtype or gathered
     return int(gathered.itemsize + reduced.itemsize if parameter.requires_grad else gathered.itemsize)

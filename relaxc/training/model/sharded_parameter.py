@@ -285,6 +285,11 @@ def fsdp_groups(model: nn.Module) -> dict[int, Any]:
     return {id(p.sharded_param): group for group in groups for p in group.fsdp_params}
 
 
+def fsdp_policies(model: nn.Module) -> dict[int, Any]:
+    """Return FSDP's `MixedPrecisionPolicy` of each sharded parameter, by the id of the parameter."""
+    return {id(p.sharded_param): p.mp_policy for group in set(fsdp_groups(model).values()) for p in group.fsdp_params}
+
+
 def sharded_parameters(model: nn.Module) -> list[nn.Parameter]:
     """Return FSDP's sharded parameters, also while the model holds gathered weights in their place."""
     groups = [group for module in _fsdp_modules(model) for group in _groups_of(module)]
