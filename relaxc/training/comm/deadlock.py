@@ -78,6 +78,8 @@ class LoopWatch:
         self.position = Position()
         self.count_calls: Callable[[], int] | None = None
         """Returns the number of the script's collective calls. While it is None, no deadlock is searched for."""
+        self.deadlock: Deadlock | None = None
+        """A deadlock that any worker has found."""
         self._store = store
         self._rank = rank
         self._seen = self.position

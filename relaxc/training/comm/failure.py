@@ -102,8 +102,6 @@ class FailureLog:
         self.last_wait = 0.0
         """When this worker last waited for an exchange, in seconds of the monotonic clock."""
         self.loop = LoopWatch(groups.store, groups.detector.rank)
-        self.deadlock: Deadlock | None = None
-        """A deadlock that any worker has found."""
         self.poller = Poller("relaxc failure log", self._poll, ends_with=DistError)  # RX0604 reports a lost store
         self._store: Any = groups.store
         self._groups = weakref.ref(groups)  # The detector outlives a dropped plan, whose connections must close.
@@ -182,15 +180,14 @@ class FailureLog:
             time.sleep(pause)
 
     def _poll(self) -> float:
-        store = self._store
         self._unwritten += self._detector.take_verdicts()
         written = list(self._unwritten)
         if self._store_ends and not (written or self.reports or time.monotonic() - self.last_wait < IDLE_AFTER):
             return POLL_INTERVAL
         if written:
-            store.append("log", msgspec.json.Encoder().encode_lines(written).decode())
-        if store.check(["log"]):
-            self._read(msgspec.json.Decoder(LogRecord).decode_lines(store.get("log")))
+            self._store.append("log", msgspec.json.Encoder().encode_lines(written).decode())
+        if self._store.check(["log"]):
+            self._read(msgspec.json.Decoder(LogRecord).decode_lines(self._store.get("log")))
         del self._unwritten[: len(written)]  # only now, since `append` does not wait for the store's answer
         if not self.reports:
             if deadlock := self.loop.find_deadlock(self._detector.awaited()):
@@ -203,15 +200,15 @@ class FailureLog:
         missing = set(self._detector.others) - self.reports.keys()
         self._detector.ask_soon(missing)
         if not missing and not self._complete and self._rank in self.reports:
-            store.add("complete", 1)
+            self._store.add("complete", 1)
             self._complete = True
-        self._all_complete = self._complete and store.add("complete", 0) >= len(self.reports)
+        self._all_complete = self._complete and self._store.add("complete", 0) >= len(self.reports)
         return 0.1
 
     def _end_deadlock(self, deadlock: Deadlock) -> None:
         """Make the waits of the plan fail on all workers. A wait of the script can't raise the error, so log it too."""
         logger.error("%s; %s", deadlock.description, deadlock.help)
-        self.deadlock = deadlock
+        self.loop.deadlock = deadlock
         self._unwritten += [deadlock, FailureReport(self._rank, deadlock.description)]
         # A call such as consensus() waits within Gloo, where it reads no reports.
         if self._detector.call and (groups := self._groups()) is not None:
@@ -225,7 +222,7 @@ class FailureLog:
             if isinstance(record, Lost) and ranks[record.by] not in lost:
                 lost.setdefault(ranks[record.member], record.reason)
             elif isinstance(record, Deadlock):
-                self.deadlock = record
+                self.loop.deadlock = record
             elif isinstance(record, Finished):
                 self._finished.setdefault(record.rank, (record.steps, time.monotonic()))
                 self._store_ends |= record.ends_store and record.rank != self._rank
@@ -413,8 +410,8 @@ class FailureMonitor:
         failed = f"rank {self._rank}: the exchange failed at {_place(own)}"
         if self._log.cause:
             return ExchangeError("RX0603", self._log.cause)
-        if self._log.deadlock:
-            return ExchangeError("RX0603", self._log.deadlock.description, self._log.deadlock.help)
+        if deadlock := self.loop.deadlock:
+            return ExchangeError("RX0603", deadlock.description, deadlock.help)
         has_cause = any(report.error in (NOT_FINITE, INTERRUPTED) for report in reports.values())
         if not has_cause and (early_end := self._diagnose_early_end()):  # A script may catch its error, and finish.
             return early_end
