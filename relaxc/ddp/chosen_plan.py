@@ -23,7 +23,7 @@ class ChosenPlan:
         if name in ("record", "join", "no_sync"):
             raise ModelError(
                 "RX0457",
-                f"relaxed.{name}() needs a given plan, and this run chooses its plan",
+                f"relaxed.{name}() needs a named spec, and this run chooses its plan",
                 "give the run a spec. For join() and no_sync(), call the methods of the wrapper",
             )
         worker = self._model.worker

@@ -1,7 +1,7 @@
 """Lets `relaxc run` reach `fully_shard` and `replicate`, which change a model in place and have no wrapper.
 
 The script keeps its mesh, its DTensors and its settings. A plan takes the place of FSDP's all-reduce between the
-replicas. The call of the outermost module attaches a given plan, or lets the run choose one.
+replicas. The call of the outermost module attaches a named spec, or lets the run choose one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The two kinds of models that a wrapper or `fully_shard` trains: with a given plan, or with the run's choice.
+"""The two kinds of models that a wrapper or `fully_shard` trains: with a named spec, or with the run's choice.
 
 Both kinds have the same methods for the wrapper. `ModelWithChoice` is the only implementation of `ChosenModel`, the
 interface that relaxc/choice/ uses. Its `attacher` is None while torch's own exchange runs.

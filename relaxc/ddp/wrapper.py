@@ -47,9 +47,9 @@ class DistributedDataParallel(TorchDDP):
     Without a spec, the wrapper is torch's own DDP, and only times the steps. If they wait for the network, it tries a
     plan, and keeps the plan only if the steps become faster.
 
-    All workers get the weights of rank 0 when they wrap the model. A given spec is attached in the first forward pass
+    All workers get the weights of rank 0 when they wrap the model. A named spec is attached in the first forward pass
     that records gradients once an optimizer exists, so all workers must run this pass. The wrapper finds the optimizers
-    and the GradScaler itself. If the script replaces them, a given plan restarts from the average of the weights.
+    and the GradScaler itself. If the script replaces them, a named spec restarts from the average of the weights.
 
     The batch of this pass is traced with torch.export, and the buckets follow the FX graph. If the script needs the
     plan earlier, for example for `model.relaxed.load_state_dict()`, pass `sample=`.
@@ -68,7 +68,7 @@ class DistributedDataParallel(TorchDDP):
             buffers, if the spec keeps the weights of all workers equal and there is no membership.
 
     Raises:
-        ModelError: (RX0457) The given spec doesn't support one of the arguments.
+        ModelError: (RX0457) The named spec doesn't support one of the arguments.
 
     Example:
         >>> model = relaxc.DistributedDataParallel(torch.nn.Linear(4, 2), spec="four_bits")
@@ -189,7 +189,7 @@ class DistributedDataParallel(TorchDDP):
         """The compiled spec.
 
         Returns:
-            The given plan, or the plan that the run has chosen. While torch's own DDP runs, the plan `allreduce`.
+            The plan of the named spec, or the chosen plan. While torch's own DDP runs, the plan `allreduce`.
 
         Example:
             >>> relaxc.DistributedDataParallel(model).plan.manifest.spec
@@ -201,7 +201,7 @@ class DistributedDataParallel(TorchDDP):
     def relaxed(self) -> relaxc.AttachedPlan:
         """The attached plan, for `consensus()`, `state_dict()` and the like.
 
-        Before the first training pass this attaches a given plan, which all workers must do together. Without a spec,
+        Before the first training pass this attaches a named spec, which all workers must do together. Without a spec,
         the result follows the run's choice, and also answers while torch's own DDP runs.
 
         Returns:
@@ -252,7 +252,7 @@ class DistributedDataParallel(TorchDDP):
     def detach(self) -> None:
         """Detach the plan, so that `module` is a plain model. All workers must call it.
 
-        The next training pass through the wrapper attaches a given plan anew. Without a spec, the run goes back to
+        The next training pass through the wrapper attaches a named spec anew. Without a spec, the run goes back to
         torch's own DDP, and may choose a plan again.
 
         Example:
@@ -417,7 +417,7 @@ class DistributedDataParallel(TorchDDP):
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
         """Register a hook as DDP does.
 
-        A given spec replaces the hook. Without a spec, a plan may replace only torch's hooks that average and have no
+        A named spec replaces the hook. Without a spec, a plan may replace only torch's hooks that average and have no
         state. With any other hook, such as PowerSGD's, the run stays with torch's own DDP.
         """
         if self._runs_torch:

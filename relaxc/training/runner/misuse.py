@@ -2,7 +2,7 @@
 
 loop_checks.py calls these checks, except that `PlanRunner` itself calls `StepChecks.pre_step` and `run_once`.
 
-Some checks watch only the first steps, for habits that work with DistributedDataParallel but not with a program. An
+Some checks watch only the first steps, for loops that work with DistributedDataParallel but not with a program. An
 optimizer may take the weights from other workers, or from a copy of its own, and so undo the plan's changes. A loop may
 wait for all workers in each iteration, and so lose the gain of local steps.
 """
