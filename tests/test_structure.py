@@ -16,14 +16,14 @@ import pytest
 
 BUDGETS = {
     "codegen": 815,
-    "relaxc": 1276,
+    "relaxc": 1270,
     "relaxc/build": 1138,
-    "relaxc/choice": 2525,
-    "relaxc/cli": 2089,
+    "relaxc/choice": 1948,
+    "relaxc/cli": 2070,
     "relaxc/compiler": 11557,
-    "relaxc/ddp": 3273,
-    "relaxc/elastic": 2365,
-    "relaxc/planner": 1925,
+    "relaxc/ddp": 3093,
+    "relaxc/elastic": 2348,
+    "relaxc/planner": 1880,
     "relaxc/protocol": 1100,
     "relaxc/reference": 1580,
     "relaxc/schedule": 1650,
@@ -31,14 +31,14 @@ BUDGETS = {
     "relaxc/trace": 229,
     "relaxc/training": 749,
     "relaxc/training/asynchronous": 714,
-    "relaxc/training/comm": 1354,
-    "relaxc/training/exchange": 1109,
-    "relaxc/training/execution": 1264,
+    "relaxc/training/comm": 1326,
+    "relaxc/training/exchange": 1106,
+    "relaxc/training/execution": 919,
     "relaxc/training/model": 712,
-    "relaxc/training/runner": 2087,
-    "relaxc/training/setup": 1383,
-    "relaxc/training/state": 950,
-    "relaxc/training/worker": 1776,
+    "relaxc/training/runner": 1601,
+    "relaxc/training/setup": 1267,
+    "relaxc/training/state": 803,
+    "relaxc/training/worker": 1209,
     "runtime/binding": 689,
     "runtime/engine": 2285,
     "runtime/kernels": 786,
@@ -54,7 +54,7 @@ MAY_GROW = (
 )  # fmt: skip
 """The folders of the compiler, the kernels and the schedule."""
 
-MAX_SUM = 32620
+MAX_SUM = 30084
 """The limit on the sum of the budgets of all other folders. Lower it with the budgets, and never raise it."""
 
 ROOM = 0.05
