@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable
@@ -140,6 +141,8 @@ class ChosenModel(WatchedModel):
         """The plan that is attached, or None while torch's own exchange runs."""
         self.ranks_may_differ = False
         """Whether the script has loaded a checkpoint of a run with a spec, in which the ranks may differ."""
+        self.stepped_optimizers = weakref.WeakSet[Optimizer]()
+        """The optimizers that have updated this model."""
         self.uses_join = False
         self.was_replaced = False
         """Whether a later wrapper has trained parameters of this model."""

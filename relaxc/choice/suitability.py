@@ -61,12 +61,12 @@ def suits_local_steps(models: Sequence[ChosenModel], spare: int | None) -> bool:
 
 def _has_plain_steps(model: ChosenModel) -> bool:
     """Whether ordinary optimizers of torch update all weights. Another optimizer may communicate, or copy weights."""
-    training = model.training()
-    optimized = {id(parameter) for optimizer in training.optimizers for parameter in parameters_of(optimizer)}
+    optimizers = list(model.stepped_optimizers)  # `training()` may run the garbage collector, which takes long.
+    optimized = {id(parameter) for optimizer in optimizers for parameter in parameters_of(optimizer)}
     are_ordinary = all(
         type(each).__module__.startswith("torch.optim.") and not isinstance(each, torch.optim.LBFGS)
-        for each in training.optimizers
+        for each in optimizers
     )
     is_zero = isinstance(model.weights[0], Fragment)
-    scales_half = training.scaler is not None and any(weight.dtype == torch.float16 for weight in model.weights)
-    return are_ordinary and optimized >= set(map(id, model.weights)) and not (is_zero or scales_half or model.uses_join)
+    has_half = any(weight.dtype == torch.float16 for weight in model.weights)  # A GradScaler can't unscale them.
+    return are_ordinary and optimized >= set(map(id, model.weights)) and not (is_zero or has_half or model.uses_join)

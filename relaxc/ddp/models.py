@@ -129,7 +129,6 @@ class ModelWithChoice(ChosenModel):
         self._arguments = dict(arguments)
         self._observer: Chooser | Timekeeper | None = None
         self._is_in_pass = self._seemed_to_evaluate = False
-        self._known_optimizers = weakref.WeakSet[Optimizer]()
         weakref.finalize(self, watch_steps(weak_call(self.before_step)).remove)
 
     def start_observer(self) -> Chooser | Timekeeper:
@@ -187,7 +186,7 @@ class ModelWithChoice(ChosenModel):
 
     def _only_evaluates(self) -> bool:
         """Whether this is a model like a teacher or an average of weights, which one rank may call alone."""
-        if self._known_optimizers or (self.module.training and any(weight.requires_grad for weight in self.weights)):
+        if self.stepped_optimizers or (self.module.training and any(weight.requires_grad for weight in self.weights)):
             return False
         return not find_optimizers(self.weights)
 
@@ -245,10 +244,10 @@ class ModelWithChoice(ChosenModel):
         A step with a closure, as in Lightning, contains its forward pass, and no plan can change within a step. So the
         observer gets this pass now.
         """
-        if optimizer not in self._known_optimizers:
+        if optimizer not in self.stepped_optimizers:
             if not self.is_updated_by(optimizer):
                 return
-            self._known_optimizers.add(optimizer)
+            self.stepped_optimizers.add(optimizer)
             if self.attacher is None and optimizer not in find_optimizers(self.weights):
                 count_as_newest(optimizer)
         self._note_loaded_state([optimizer])
@@ -328,7 +327,7 @@ class ModelWithChoice(ChosenModel):
 
     def _leave_plan(self) -> None:
         if (worker := self.worker) is not None:
-            used = [optimizer for optimizer in find_optimizers(self.weights) if optimizer in self._known_optimizers]
+            used = [optimizer for optimizer in find_optimizers(self.weights) if optimizer in self.stepped_optimizers]
             leave_plan(worker, self.group, used)
         if self.attacher is not None:
             self._resume_torch()
