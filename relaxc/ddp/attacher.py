@@ -388,9 +388,8 @@ class Attacher:
         return newest_number() <= self._newest_number and group_sizes(*self._optimizers) == self._group_sizes
 
     def _has_other_scaler(self) -> bool:
-        """Whether a new scaler has served the model, in an iteration that has ended."""
-        is_used = self._new_scalers is not None and self._new_scalers.followed is not self._scaler
-        return is_used and self.worker is not None and self.worker.phase is Phase.BETWEEN
+        """Whether a new scaler has scaled a pass of the model."""
+        return self._new_scalers is not None and self._new_scalers.followed is not self._scaler
 
     def _find_optimizers(self) -> list[Optimizer]:
         given = self._arguments.get("optimizer")
@@ -440,7 +439,7 @@ class Attacher:
 
     def _end_for_restart(self, running: Worker, optimizers: Sequence[Optimizer]) -> None:
         """End the running plan. First average the weights, unless all workers have loaded a saved state. Collective."""
-        running.finish_skipped_step()
+        running.skip_open_step()
         resumes = gather_for_restart(running.runner, NEW_OPTIMIZER, bool(loaded_entry(self._module, optimizers)))
         running.runner.drain(applies_received_rounds=False)
         if not all(resumes):

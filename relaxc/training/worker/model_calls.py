@@ -116,8 +116,6 @@ def before_load(
     """Before `load_state_dict` loads a module, whose own trained parameters have the names `trained`."""
     if worker.phase is Phase.CONSENSUS or not any(prefix + name in state for name in trained):
         return
-    # Other workers may have made the step that this worker has left out, and wait for this worker's part of it.
-    if worker.runner.passes.awaits_step:
-        worker.skip_all_steps()
+    worker.skip_open_step()
     worker.has_loaded_weights = True
     worker.runner.programs.allow_changes()

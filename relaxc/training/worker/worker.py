@@ -195,7 +195,7 @@ class Worker:
         if runner.host_processes is not None:
             runner.host_processes.end_pass()
         if runner.passes.has_skipped_late:
-            self.skip_all_steps()
+            self._skip_all_steps()
         self.before_pass()  # a loop may compute its loss without a forward
         self.trains_in_train_mode = self.training.model.training
         runner.connection.failures.loop.reach(self.progress.iterations, LoopEvent.BACKWARD)
@@ -273,9 +273,14 @@ class Worker:
     def finish_skipped_step(self) -> None:
         """If the loop has dropped the gradients of a backward pass without any step, do the plan's part of the step."""
         if self.phase is Phase.TRAINING and self.runner.passes.has_skipped():
-            self.skip_all_steps()
+            self._skip_all_steps()
 
-    def skip_all_steps(self) -> None:
+    def skip_open_step(self) -> None:
+        """Before a restart, skip the step that has not followed the last pass. Other workers may have made it."""
+        if self.runner.passes.awaits_step:
+            self._skip_all_steps()
+
+    def _skip_all_steps(self) -> None:
         for number in range(len(self.training.optimizers)):
             self.skip_step(number)
 

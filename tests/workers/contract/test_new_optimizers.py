@@ -49,6 +49,26 @@ def test_a_new_optimizer_restarts_the_plan_from_the_average_of_the_weights(pool:
     pool.run(replace_the_optimizer, 2, spec)
 
 
+def overflow_with_a_new_scaler(rank: int, _workers: int, spec: str) -> None:
+    """Each epoch has a new optimizer and a new scaler, and the gradients of rank 1 overflow in its first step."""
+    model = relaxc.DistributedDataParallel(loops.mlp(), spec=SPECS[spec])
+    for _ in range(3):
+        optimizer, scaler = loops.sgd(model), torch.amp.GradScaler("cpu")
+        for iteration in range(7):
+            factor = float("inf") if (rank, iteration) == (1, 0) else 1
+            scaler.scale(factor * loops.loss(model, loops.batch(rank, iteration))).backward()
+            scaler.step(optimizer)
+            scaler.update()
+            optimizer.zero_grad()
+    assert all(weight.isfinite().all() for weight in model.parameters())
+    model.detach()
+
+
+@pytest.mark.parametrize("spec", some_of(SPECS, "late_updates"))
+def test_one_worker_may_overflow_in_the_first_step_of_a_new_scaler(pool: Pool, spec: str) -> None:
+    pool.run(overflow_with_a_new_scaler, 2, spec)
+
+
 def replace_on_rank_0(rank: int, _workers: int) -> None:
     model = relaxc.DistributedDataParallel(loops.mlp(), spec="late_updates")
     train(model, optimizer := loops.sgd(model), rank, 7)
