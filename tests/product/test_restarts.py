@@ -54,10 +54,10 @@ def test_two_hosts_go_on_from_the_checkpoint_of_the_script(hosts: Hosts, spec: s
     statuses = [process.wait(HANG) for process in [start(hosts, host, spec, tmp_path) for host in range(3)]]
     logs = [(tmp_path / f"host{host}.log").read_text() for host in range(3)]
     assert statuses == [-signal.SIGKILL, 0, 0], "\n".join(logs)
-    reports = [dict(re.findall(r"^step (\d+ with \d) workers: loss (\S+)$", log, re.MULTILINE)) for log in logs[1:]]
-    assert reports[0] == reports[1], "the hosts have the same model"
-    losses = {when: float(loss) for when, loss in reports[0].items()}
-    assert losses["0 with 3"] > losses["30 with 3"] == losses["30 with 2"] > losses["60 with 2"]
+    reports = [re.findall(r"^step (\d+ with \d) workers: loss (\S+)$", log, re.MULTILINE) for log in logs]
+    of_rank_0, *of_others = ({when: float(loss) for when, loss in report} for report in reports)
+    for losses in of_others:  # They go on from the weights that rank 0 has saved.
+        assert losses["0 with 3"] > of_rank_0["30 with 3"] == losses["30 with 2"] > losses["60 with 2"]
     assert re.search(rf"attached {spec}\S* on 2 workers", logs[1])
 
 

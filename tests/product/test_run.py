@@ -122,6 +122,8 @@ def test_a_script_trains_with_other_families_and_is_advised_once(name: str, spec
 @pytest.mark.parametrize("family", ["exact", "compressed", "delayed", "local", "diloco", "gossip", "asynchronous"])
 def test_each_family_trains_on_two_hosts_with_a_trace(family: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WORKERS", "4")
+    if family == "delayed":  # It needs a step after each pass outside of no_sync().
+        monkeypatch.setenv("NO_SYNC", "1")
     options = ["--spec", FAMILIES[family], "--worker-per", "host" if family == "exact" else "auto"]
     command = [sys.executable, SCRIPTS / "launch.py", SCRIPTS / "two_hosts.py", "torch._dynamo"]
     output = output_of(start("-m", "relaxc", "run", *options, "--", *map(str, command)))

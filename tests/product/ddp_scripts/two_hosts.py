@@ -1,4 +1,4 @@
-"""A DDP script for two hosts with two processes each. It accumulates without no_sync(), and rank 0 evaluates and saves.
+"""A DDP script for two hosts with two processes each. It accumulates gradients, and rank 0 evaluates and saves.
 
 Afterwards the first process of each host repeats the training as a worker of its own, without a trace and with the
 batches of its whole host. Each rank saves the results of both trainings.
@@ -35,6 +35,8 @@ def batch(ranks, number):
 def train(model, optimizer, ranks, report):
     for step in range(STEPS):
         for micro_batch in range(MICRO_BATCHES):
+            if "NO_SYNC" in os.environ:
+                model.require_backward_grad_sync = micro_batch == MICRO_BATCHES - 1
             (model(batch(ranks, MICRO_BATCHES * step + micro_batch)) / MICRO_BATCHES).backward()
         optimizer.step()
         optimizer.zero_grad()
