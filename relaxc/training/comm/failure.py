@@ -12,7 +12,6 @@ import sys
 import textwrap
 import threading
 import time
-import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from math import inf
@@ -35,6 +34,7 @@ from relaxc.training.comm.deadlock import (
 )
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups
 from relaxc.training.detection import Lost, Poller, Wait, own_socket
+from relaxc.training.model.callbacks import weak_call
 
 POLL_INTERVAL = 0.5
 """Seconds between two reads of the store while nothing has failed."""
@@ -94,19 +94,20 @@ class FailureLog:
     """The verdicts and reports of all workers. A thread writes and reads them, so that a worker reports while it
     computes, and a store that does not answer delays nobody."""
 
-    def __init__(self, groups: ProcessGroups) -> None:
+    def __init__(self, store: Any, detector: FailureDetector, abort: Callable[[], None]) -> None:
+        """`abort` breaks the connections of this worker."""
         self.reports: dict[int, FailureReport] = {}
         """By rank, the newest report that this worker has read."""
         self._finished: dict[int, tuple[int, float]] = {}
         """By rank, the steps after which the rank has finished, and when this worker first read that."""
         self.last_wait = 0.0
         """When this worker last waited for an exchange, in seconds of the monotonic clock."""
-        self.loop = LoopWatch(groups.store, groups.detector.rank)
+        self.loop = LoopWatch(store, detector.rank)
         self.poller = Poller("relaxc failure log", self._poll, ends_with=DistError)  # RX0604 reports a lost store
-        self._store: Any = groups.store
-        self._groups = weakref.ref(groups)  # The detector outlives a dropped plan, whose connections must close.
-        self._detector = groups.detector
-        self._rank = groups.detector.rank
+        self._store = store
+        self._abort = abort
+        self._detector = detector
+        self._rank = detector.rank
         self._complete = self._all_complete = False
         """Whether this worker knows that every rank has reported or is lost, and whether all these workers know it."""
         self._unwritten: list[LogRecord] = []
@@ -211,8 +212,8 @@ class FailureLog:
         self.loop.deadlock = deadlock
         self._unwritten += [deadlock, FailureReport(self._rank, deadlock.description)]
         # A call such as consensus() waits within Gloo, where it reads no reports.
-        if self._detector.call and (groups := self._groups()) is not None:
-            groups.abort()
+        if self._detector.call:
+            self._abort()
 
     def _read(self, records: Sequence[LogRecord]) -> None:
         """Take over the reports and verdicts. The lowest remaining rank and the lost rank itself log each verdict."""
@@ -249,7 +250,8 @@ class FailureMonitor:
         self._workers = groups.workers
         self._timeout = groups.timeout.total_seconds()
         self._detector = groups.detector
-        self._log = FailureLog(groups)
+        # The reference is weak, since the detector outlives a dropped plan, whose connections must close.
+        self._log = FailureLog(groups.store, groups.detector, weak_call(groups.abort))
         self.loop = self._log.loop
         self._failure: ExchangeError | None = None
         """Why no more exchanges can succeed. Only `on_failure`, `void_step` and `give_up` set it."""

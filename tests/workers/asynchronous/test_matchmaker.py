@@ -48,8 +48,7 @@ class Team:
         self.sockets = [silent_socket() if rank == silent else answering_socket() for rank in range(len(stores))]
         processes = [socket.process for socket in self.sockets]
         detectors = [FailureDetector(processes, rank, silence, Tracker()) for rank in range(len(stores))]
-        groups: list[Any] = [SimpleNamespace(store=s, detector=d) for s, d in zip(stores, detectors, strict=True)]
-        self.logs = list(map(FailureLog, groups))
+        self.logs = [FailureLog(store, each, lambda: None) for store, each in zip(stores, detectors, strict=True)]
         self.makers = [Matchmaker(store, detector, timeout) for store, detector in zip(stores, detectors, strict=True)]
         for part in (*self.logs, *self.makers):
             part.poller.start()
