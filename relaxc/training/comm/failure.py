@@ -33,7 +33,7 @@ from relaxc.training.comm.deadlock import (
     describe_steps,
 )
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups
-from relaxc.training.detection import Lost, Poller, Wait, own_socket
+from relaxc.training.detection import FailureDetector, Lost, Poller, Wait, own_socket
 from relaxc.training.model.callbacks import weak_call
 
 POLL_INTERVAL = 0.5
