@@ -17,7 +17,7 @@ from relaxc.planner import ranking
 ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()
 ROW = re.compile(
-    r"^\| `(?P<spec>\w+)`[^|]+\| (?P<sends>[^|]+) \| (?P<percent>[\d.]+) % \|.*\| (?P<memory>[\d.]+) \|$",
+    r"^\| `(--spec )?(?P<spec>\w+)`[^|]+\| (?P<sends>[^|]+) \| (?P<percent>[\d.]+) % \|.*\| (?P<memory>[\d.]+) \|$",
     re.MULTILINE,
 )
 RECOMMENDED = {row["spec"]: row for row in ROW.finditer(README)}

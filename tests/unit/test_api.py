@@ -17,8 +17,8 @@ def test_dir_lists_the_public_names() -> None:
 
 
 def test_a_misspelt_name_gets_a_suggestion() -> None:
-    with pytest.raises(RelaxError, match=r"RX0112.*no file 'quickstrat'") as caught:
-        relaxc.compile("quickstrat")
+    with pytest.raises(RelaxError, match=r"RX0112.*no file 'four_bist'") as caught:
+        relaxc.compile("four_bist")
     assert caught.value.help == "did you mean `four_bits`?"
 
 

@@ -25,7 +25,7 @@ kernel encode: minmax(8, 512, False), bf16 in f32, inputs none
  per block
   stage 0
     %9 = constant(255)
-    %19 = constant(3.38953e+38)
+    %18 = constant(3.38953e+38)
     %0[i] = operand(0)  # value
     %1[i] = operand(1)  # residual
     %2[i] = add(%0, %1)
@@ -46,8 +46,8 @@ kernel encode: minmax(8, 512, False), bf16 in f32, inputs none
     %15[i] = mul(%14, %10)
     %16[i] = add(%5, %15)
     %17[i] = sub(%2, %16)
-    %18[i] = abs(%17)
-    %20[i] = le(%18, %19)
+    %19[i] = abs(%17)
+    %20[i] = le(%19, %18)
     %21[i] = where(%20, %17, %1)
     field 2[i] <- %14
     operand 1[i] <- %21"""
