@@ -7,8 +7,8 @@ DEFAULT = {candidate.spec: candidate.change for candidate in PRECISIONS}
 RECOMMENDED = {
     "late_updates": "each worker steps with its own gradient, and the updates are averaged in 2 bits, every 2 steps "
     "and 1 step late",
-    "late_signs": "the same in 1 bit, every 4 steps",
-    "late_moments": "as `late_updates`, with a shared second moment, for data by site",
+    "late_signs": "the same in 1 bit, every 4 steps and 1 step late",
+    "late_moments": "as `late_updates`, also 1 step late, but with a shared second moment, for data by site",
 }
 """The specs that the guides recommend for `--spec`."""
 OTHERS = ("bf16", "two_bits", "late_embeddings", "late_gradients", "late_rounds_4", "late_rounds")
