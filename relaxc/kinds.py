@@ -65,10 +65,12 @@ class ControlKind(StrEnum):
 
 
 class ExchangeKind(StrEnum):
-    """A mean or sum is over all workers. A mix or push is over neighbours."""
+    """A mean, sum, min or max is over all workers. A mix or push is over neighbours."""
 
     MEAN = auto()
     SUM = auto()
+    MIN = auto()
+    MAX = auto()
     MIX = auto()
     PUSH = auto()
 

@@ -36,7 +36,7 @@ from relaxc.compiler.ir.program import (
 from relaxc.kinds import Shape
 from relaxc.manifest import Manifest
 from relaxc.protocol.parameters import Parameter, assign
-from relaxc.protocol.routes import NEIGHBOURLY, ROUTES, WHEN, gathers, route_for
+from relaxc.protocol.routes import EXTREMES, NEIGHBOURLY, ROUTES, WHEN, gathers, route_for
 from relaxc.protocol.topology.registry import unsupported_size
 from relaxc.protocol.topology.topology import Topology
 from relaxc.schedule.memory_use import MemoryUse, count_memory
@@ -173,6 +173,9 @@ def _sentences(body: Body, sent: Sent) -> tuple[str, ...]:
     """The sentences of an exchange, with {code} for the codec."""
     exchange = sent.exchange
     kind = sent.exchange.kind
+    if kind in EXTREMES:
+        result = f"all workers get the {kind} over the workers"
+        return (*WITH_ALL[:1], result) if sent.coded else (f"the values are sent exactly, as for a sum, and {result}",)
     is_native = exchange is native_gradient(body)
     if is_native and sent.codec is None:
         return ("each bucket is all-reduced as soon as its gradients are ready",)

@@ -14,7 +14,10 @@ from dataclasses import dataclass, replace
 from relaxc.kinds import Endpoint, ExchangeKind
 
 NEIGHBOURLY = frozenset({ExchangeKind.MIX, ExchangeKind.PUSH})
-"""Exchanges that add the weighted values of neighbours in a topology. All workers take part in a mean or a sum."""
+"""Exchanges that add the weighted values of neighbours in a topology. All workers take part in the other exchanges."""
+EXTREMES = frozenset({ExchangeKind.MIN, ExchangeKind.MAX})
+"""Exchanges that take the route of a sum, and keep the smallest or largest value where a sum adds. They always have a
+codec, if only `exact`, so the transports need no other all-reduce than the sum."""
 
 
 @dataclass(frozen=True)
@@ -23,12 +26,13 @@ class Kernel:
 
     A kernel computes
 
-        value = sum of the decoded input messages, each times its weight if `weighted`,
+        value = sum of the decoded input messages, each times its weight in a mix or push,
                 or the tensor       if there are no inputs
                 * 1/workers         if `averages`
                 + residual          if `residual`
 
-    The inputs are added in the given order. The tensor is the operand `value`: a gradient or an exchange buffer. If
+    The inputs are added in the given order; the kernels of a min or max keep the extreme instead.
+    The tensor is the operand `value`: a gradient or an exchange buffer. If
     `decodes`, the kernel writes `value` to the tensor. Otherwise it encodes `value` to the output message and, if
     `residual`, stores the compression error: residual = value - decoded(output), for finite elements.
 
@@ -45,7 +49,8 @@ class Kernel:
     decodes: bool = False
     contributes: bool = False
     """Whether it encodes the contribution of this worker. `feedback = worker` applies to this kernel."""
-    weighted: bool = False
+    kind: ExchangeKind = ExchangeKind.SUM
+    """How several inputs are combined: as in an exchange of this kind."""
     checks: bool = False
     """Whether it is a decode check. It computes no value. For each block of its input it writes a byte: 1 if the block
     must be sent again, because it can't be decoded near the value that the tensor holds."""
@@ -148,9 +153,11 @@ class Route:
         return tuple(sentence.replace(_DIVIDES, "").replace(" mean", " sum") for sentence in sentences)
 
     def kernels(self, feedback: str, kind: ExchangeKind = ExchangeKind.MEAN) -> tuple[Kernel, ...]:
-        """The kernels of a "mean" or "sum". A sum has the same kernels without the division."""
+        """The kernels of an exchange over all workers. Only those of a mean divide."""
         kernels = self.mean_kernels(feedback)
-        return kernels if kind == ExchangeKind.MEAN else tuple(replace(k, averages=False) for k in kernels)
+        if kind == ExchangeKind.MEAN:
+            return kernels
+        return tuple(replace(k, averages=False, kind=kind) if k.inputs == "many" else k for k in kernels)
 
 
 WHEN = "as soon as the gradients of a bucket are ready, each worker"
@@ -209,7 +216,7 @@ DEFAULT_ROUTE = _ALL.name
 
 
 def gather_kernels(kind: ExchangeKind, feedback: str, has_decode_check: bool = False) -> tuple[Kernel, ...]:
-    """The kernels of a "mean", "sum", "mix" or "push", including the decode check if the codec has one."""
+    """The kernels of an exchange of any kind, including the decode check if the codec has one."""
     residual = feedback in ("worker", "both")
     check = Kernel("check", "one", averages=False, residual=False, owner=False, checks=True)
     return (
@@ -222,7 +229,7 @@ def gather_kernels(kind: ExchangeKind, feedback: str, has_decode_check: bool = F
             residual=False,
             owner=False,
             decodes=True,
-            weighted=kind in NEIGHBOURLY,
+            kind=kind if kind in NEIGHBOURLY | EXTREMES else ExchangeKind.SUM,
         ),
     )
 

@@ -5,6 +5,7 @@ The definitions below are for n workers. x_w is the value of worker w.
 **Without a codec.** A sum is x_0 + x_1 + ... in rank order, and a mean is the sum times 1 / n. `mix` and `push` add
 a worker's own value and its neighbours' values, in rank order, each times its weight in the topology.
 Weights and 1 / n are rounded once to the type in which the parameter is computed.
+A min or max applies the elementwise function of this name in rank order, where a sum adds.
 
 **With a codec, encoded once.** In a mix, in the exchange of an encoded message, and in a mean on the route `gather`,
 each worker encodes its value and sends it to its receivers. Each receiver decodes all messages, including its own, and
@@ -32,7 +33,7 @@ range of numbers. If Q would be zero or not finite, the old one stays.
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -40,13 +41,13 @@ import numpy as np
 
 from relaxc.compiler.ir.program import EXACT, Codec, Exchange
 from relaxc.compiler.numerics.codecs import NO_KEYS, States, decode, decode_reference, encode, round_to, update_states
-from relaxc.compiler.numerics.functions import Array, ordered_sum
+from relaxc.compiler.numerics.functions import ALGORITHM, Array, ordered_sum
 from relaxc.kinds import ExchangeKind
 from relaxc.protocol.low_rank import factors_of, first_q
 from relaxc.protocol.message_layout import LARGEST_BF16, shares
 from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.random_numbers import ALL_RANKS, message_key, parameter_keys, shared_key
-from relaxc.protocol.routes import gathers, route_for
+from relaxc.protocol.routes import EXTREMES, gathers, route_for
 
 OWNER = -1
 """Stands for the rank of the worker that owns a chunk."""
@@ -297,8 +298,15 @@ def add(terms: Sequence[Array]) -> Array:
         return functools.reduce(np.add, terms)
 
 
+def extreme(kind: ExchangeKind, terms: Iterable[Array]) -> Array:
+    """The min or the max of `terms`, element by element."""
+    return functools.reduce(ALGORITHM[kind.value], terms)
+
+
 def _total(instance: ExchangeInstance, terms: Sequence[Array]) -> Array:
-    """The sum of `terms`, or their mean."""
+    """The sum of `terms`, or their mean, min or max."""
+    if instance.exchange.kind in EXTREMES:
+        return extreme(instance.exchange.kind, terms)
     with np.errstate(all="ignore"):
         return instance.averaged(add(terms)) if instance.exchange.kind == ExchangeKind.MEAN else add(terms)
 

@@ -33,11 +33,11 @@ from relaxc.compiler.ir.program import (
     subexpressions,
 )
 from relaxc.compiler.numerics.codecs import NO_KEYS, Blocks, Keys, round_to
-from relaxc.compiler.numerics.functions import Array, Evaluator, keep_where_nonfinite, norm
+from relaxc.compiler.numerics.functions import REDUCE, Array, Evaluator, keep_where_nonfinite
 from relaxc.kinds import ExchangeKind
 from relaxc.protocol.message_layout import shares
 from relaxc.protocol.parameters import Parameter
-from relaxc.protocol.routes import gathers, route_for
+from relaxc.protocol.routes import EXTREMES, gathers, route_for
 from relaxc.protocol.topology.mixing import self_weight
 from relaxc.protocol.topology.registry import Rows as Matrix
 from relaxc.protocol.topology.registry import rows as rows_of
@@ -50,6 +50,7 @@ from relaxc.reference.exchange import (
     Residuals,
     add_residual,
     encoding_keys,
+    extreme,
     scalar_of,
     shared_keys,
     store_residual,
@@ -166,11 +167,15 @@ class VectorizedExchange:
             return self._gather()
         assert not isinstance(self.values, EncodedBatch)
         if self.exchange.codec is None:
-            return self._repeat(self._average(summed(self.values)))
+            return self._repeat(self._total(self.values))
         return self._repeat(self._reduce_to_owners(self.values, self.exchange.codec))
 
     def _repeat(self, row: Array) -> Rows:
         return np.broadcast_to(row, (len(self.values), row.size))
+
+    def _total(self, rows: Rows) -> Array:
+        kind = self.exchange.kind
+        return extreme(kind, rows) if kind in EXTREMES else self._average(summed(rows))
 
     def _average(self, total: Array) -> Array:
         if self.exchange.kind != ExchangeKind.MEAN:
@@ -191,7 +196,7 @@ class VectorizedExchange:
 
     def _reduce_chunk(self, values: Rows, codec: Codec, at: slice) -> Array:
         sent = self._encode(values[:, at], codec, at).decoded()
-        return self._encode_result(self._average(summed(sent)), at)
+        return self._encode_result(self._total(sent), at)
 
     def _encode_result(self, total: Array, at: slice) -> Array:
         """Encode the sum as its owner does. Return the value that all workers decode."""
@@ -217,7 +222,7 @@ class VectorizedExchange:
     def _gather(self) -> Rows:
         messages = self._messages()
         if self.matrix is None:
-            return self._repeat(self._average(summed(messages.decoded())))
+            return self._repeat(self._total(messages.decoded()))
         senders, weights = neighbour_table(self.matrix)
         decoded = None if messages.codec.near is not None else messages.decoded()
         return self._average(self._mix(messages, decoded, senders, weights))
@@ -293,8 +298,8 @@ class RowEvaluator(Evaluator):
     """An Evaluator for all workers: tensors have the shape (workers, elements), parameter scalars (workers, 1)."""
 
     def array(self, e: Expression) -> Array:
-        if isinstance(e, Reduce) and e.function == "norm":
-            return self.typed(norm(np.atleast_2d(self.array(e.argument))))
+        if isinstance(e, Reduce):
+            return self.typed(REDUCE[e.function](np.atleast_2d(self.array(e.argument))))
         return super().array(e)
 
 

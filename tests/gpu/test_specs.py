@@ -8,6 +8,7 @@ import gpu
 import pytest
 import torch
 import torch.distributed as dist
+from extremes import EXTREMES
 from fixed_gradients import backward, model_of, plan_of
 from log_lines import warned
 from pool import Pool
@@ -50,8 +51,8 @@ def train(plan: Plan, uses_adam: bool, device: torch.device | str, **options: ob
     return weights.detach().cpu(), relaxed.stats()["transport"]
 
 
-def compare_with_cpu(rank: int, workers: int, name: str) -> None:
-    text, device = with_short_periods(name), gpu.use_device(rank)
+def compare_with_cpu(rank: int, workers: int, name: str, text: str | None = None) -> None:
+    text, device = text or with_short_periods(name), gpu.use_device(rank)
     plan, uses_adam = plan_of(text, SHAPES | {"unused": (3, 4)}), "optimizer." in text
     exchanges = [exchange for body in plan.manifest.bodies for exchange in body.exchanges]
     is_asynchronous = any(t.asynchronous for b in plan.manifest.bodies if b.program for t in b.program.transfers)
@@ -79,3 +80,7 @@ def compare_with_cpu(rank: int, workers: int, name: str) -> None:
 @pytest.mark.parametrize("name", NAMES)
 def test_a_spec_gives_the_bits_of_the_cpu(name: str, pool: Pool) -> None:
     pool.run(compare_with_cpu, WORKERS, name)
+
+
+def test_min_and_max_give_the_bits_of_the_cpu(pool: Pool) -> None:
+    pool.run(compare_with_cpu, 3, "extremes", EXTREMES)

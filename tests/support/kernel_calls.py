@@ -17,7 +17,7 @@ from relaxc.compiler.ir.program import Codec
 from relaxc.compiler.numerics import codecs
 from relaxc.protocol.message_layout import LARGEST_BF16
 from relaxc.protocol.random_numbers import parameter_keys
-from relaxc.protocol.routes import Kernel
+from relaxc.protocol.routes import NEIGHBOURLY, Kernel
 
 Array = NDArray[Any]
 KEY, SHARED = 0x0123456789ABCDEF, 0x0F1E2D3C4B5A6978
@@ -117,7 +117,7 @@ def expected(
         terms = [
             codecs.decode(codec, codecs.encode(codec, x, **drawn), x.size, real, held, **drawn) for x in segment.inputs
         ]  # any valid messages will do as inputs, also dithered ones
-        if kernel.weighted:
+        if kernel.kind in NEIGHBOURLY:
             terms = [term * real(weight) for term, weight in zip(terms, weights or [], strict=True)]
         if kernel.reads_tensor:
             terms.append(held)

@@ -147,7 +147,7 @@ class _RouteWorker:
             decode(codec, self.messages[key], size, real, reference, at.start, self.instance.shared)
             for key, reference in zip(run.inputs, references, strict=True)
         ]
-        if kernel.weighted:
+        if kernel.kind in NEIGHBOURLY:
             weights = dict(self.instance.row(self.rank))
             terms = [term * real(weights[maker]) for term, (maker, _) in zip(terms, run.inputs, strict=True)]
         if kernel.reads_tensor:

@@ -135,10 +135,10 @@ def _check_captured(typed: TypedBody, after: After, async_blocks: AsyncBlocks, r
             case Reduce() if any(_is_awaited(part, async_blocks) for part in outside_exchanges(e.argument)):
                 report.error(
                     "RX0351",
-                    "a norm of a result that has not arrived",
+                    f"a {e.function} of a result that has not arrived",
                     span_of(e),
                     "",
-                    "compute the norm inside of the `after async`",
+                    f"compute the {e.function} inside of the `after async`",
                 )
             case SelfWeight(topology=topology) if changes(topology):
                 report.error(

@@ -27,9 +27,9 @@ from relaxc.compiler.ir.program import (
     subexpressions,
 )
 from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic
-from relaxc.kinds import ExchangeKind, Shape
+from relaxc.kinds import Shape
 from relaxc.protocol.message_layout import LARGE_FOR_THREAD_BLOCK
-from relaxc.protocol.routes import DEFAULT_ROUTE
+from relaxc.protocol.routes import DEFAULT_ROUTE, NEIGHBOURLY
 
 NOT_BUILT = "in the language, but not in this version"
 SEND_IT = "send it by mean, sum, mix or push, or compute with the value itself"
@@ -81,14 +81,10 @@ def _check_expression(typed: TypedBody, e: Expression, message_allowed: bool, re
                 "",
                 "encode it first: let message = encode(x, 8bit)",
             )
-        case Reduce(argument=argument) if _is_scalar(typed, argument):
-            report.error(
-                "RX0323",
-                "the norm of a number",
-                span_of(e),
-                "a norm is over the elements of a tensor",
-                "use abs(x) for a number",
-            )
+        case Reduce(function=function, argument=argument) if _is_scalar(typed, argument):
+            help_ = "use abs(x) for a number" if function == "norm" else f"did you mean {function}(x, over = workers)?"
+            label = f"a {function} is over the elements of a tensor"
+            report.error("RX0323", f"the {function} of a number", span_of(e), label, help_)
 
 
 def _is_scalar(typed: TypedBody, e: Expression) -> bool:
@@ -109,7 +105,7 @@ def _check_exchange(typed: TypedBody, e: Exchange, report: Collector) -> None:
         return
     encode = typed.encode_of(e.value)
     codec = e.codec if encode is None else encode.codec
-    if e.kind in (ExchangeKind.MEAN, ExchangeKind.SUM) and codec is not None and codec.near is not None:
+    if e.kind not in NEIGHBOURLY and codec is not None and codec.near is not None:
         help_ = "use it with mix, as in `weight += mix(message, topology) - decode(message)`, or take another codec"
         report.error(
             "RX0318",
@@ -201,7 +197,7 @@ def _whole_tensor_operations(body: Body) -> Iterator[str]:
             continue
         for e in subexpressions(statement.value):
             if isinstance(e, Reduce):
-                yield "`norm`"
+                yield f"`{e.function}`"
             elif isinstance(e, Exchange | Encode) and e.codec is not None and e.codec.layout.unit != "block":
                 yield f"`{e.codec.text.partition('(')[0]}`"
 

@@ -107,7 +107,7 @@ def _cause(typed: TypedBody, every: Every, late: bool) -> str:
             return f"`optimizer.{e.name}`"
         if isinstance(e, Read) and (value.known_at_step if late else value.shape is not Shape.HOST_SCALAR):
             return f"`{e.name}`"
-    return "a norm"
+    return "a number for each parameter"
 
 
 def check_order(typed: TypedBody, report: Collector) -> None:

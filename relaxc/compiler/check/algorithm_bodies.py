@@ -17,6 +17,7 @@ from relaxc.compiler.spec.builtins import (
     CODEC_WORDS,
     FEEDBACKS,
     FUNCTIONS,
+    OVER,
     PERIODS,
     READABLE,
     ROUTE_NAMES,
@@ -226,8 +227,8 @@ ARGUMENTS_HELP = {
     "encode": "write encode(weight, 8bit)",
     "delay": "write delay(x, 2)",
     "mean": "write mean(grad)",
-    "min": "in an algorithm it compares two values, element by element: min(a, b)",
-    "max": "in an algorithm it compares two values, element by element: max(a, b)",
+    "min": "write min(a, b) for two values, min(x) for a tensor, or min(x, over = workers)",
+    "max": "write max(a, b) for two values, max(x) for a tensor, or max(x, over = workers)",
 }
 
 
@@ -449,6 +450,10 @@ class _BodyChecker:
             message = f"`{e.function}` can't be used in {where.value}"
             self.report_misplaced(message, e, MISPLACED_HELP.get(where))
             return
+        if e.function in ("min", "max") and len(e.arguments) == 1 and where is not Where.ALGORITHM:
+            message = f"`{e.function}` of one value can't be used in {where.value}"
+            self.report_misplaced(message, e, MISPLACED_HELP.get(where))
+            return
         if e.function == "delay" and not may_delay:
             help_ = "delay an assigned value: weight += delay(x, 2); or use after 2 { ... }"
             self.report_misplaced("`delay` can only be used in an assignment", e, help_)
@@ -465,6 +470,15 @@ class _BodyChecker:
         for keyword in e.keywords:
             if keyword.name in KEYWORD_KINDS:
                 self.constant(KEYWORD_KINDS[keyword.name], keyword.value)
+            elif keyword.name == OVER and OVER in FUNCTIONS[e.function].keywords:
+                self.check_over(e, keyword)
+
+    def check_over(self, e: tree.Call, over: tree.Keyword) -> None:
+        help_ = f"write {e.function}(x, over = workers)"
+        if not isinstance(over.value, tree.Name) or over.value.name != "workers":
+            self.report.error("RX0107", "`over` can only be `workers`", over.value.span, help=help_)
+        elif len(e.arguments) == 2:
+            self.report.error("RX0107", f"`{e.function}` over the workers takes one value", e.span, "2 given", help_)
 
     def has_swapped_arguments(self, e: tree.Call) -> bool:
         """Report a call such as mix(ring, weight), with the topology first."""

@@ -139,8 +139,8 @@ class _KernelView(KernelView):
                 section.prefetch(self.arrays)
         self.main = views[-1]
         self.gather = views[0] if kernel.gather else None
-        if self.gather is not None:  # saves a loop that sets the total to -0, since x + -0 is x
-            self.gather.total = f"(m == 0 ? -{self.real}(0) : total[i])"
+        if self.gather is not None:  # saves a loop that sets the total
+            self.gather.total = f"(m == 0 ? {self.first_total} : total[i])"
         self.wide = uses_wide_vectors([v.op for v in self.values])
         self.narrow = self.block in NARROW_BLOCKS
         self._array_numbers: dict[str, int] = {}

@@ -78,7 +78,7 @@ class _RouteKernelBuilder:
             self.operands.number(VALUE, OperandType.TENSOR)
         gather: Section | None = None
         if self.kernel.inputs == "many":
-            gather = accumulate_messages(self.codec, self.kernel.weighted, self.reference_of_message)
+            gather = accumulate_messages(self.codec, self.kernel.kind, self.reference_of_message)
         main = self.main()
         layout = self.codec.layout
         return BlockKernel(

@@ -156,8 +156,9 @@ class TypedOperand:
 class BlockKernel:
     """A kernel that reads no message (`inputs` is none), one, or many.
 
-    With many messages, `gather` runs for each of them and adds to `total`, which starts as -0; after that `main` reads
-    the fields of this worker's own message. Otherwise `gather` is None, and `main` reads the fields of the one message.
+    With many messages, `gather` runs for each of them and adds to `total`, or keeps the smaller or larger of the two.
+    After that `main` reads the fields of this worker's own message.
+    Otherwise `gather` is None, and `main` reads the fields of the one message.
     """
 
     symbol: str

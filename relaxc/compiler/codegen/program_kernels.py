@@ -30,7 +30,7 @@ from relaxc.compiler.ir.scalars import Scalar, literal, plain
 from relaxc.kinds import ExchangeKind, OperandKind, Shape
 from relaxc.manifest import GRAD, WEIGHT, Operand
 from relaxc.protocol.message_layout import Field
-from relaxc.protocol.routes import NEIGHBOURLY, gathers
+from relaxc.protocol.routes import gathers
 
 BLOCK = 512
 """Elements of a block in a kernel without a codec. The results don't depend on it."""
@@ -184,8 +184,7 @@ class _KernelBuilder:
         block, fields, inputs = self.messages()
         gather: Section | None = None
         if inputs == "many":
-            weighted = self.exchange.kind in NEIGHBOURLY
-            gather = accumulate_messages(self.codec, weighted, self.reference_of_message)
+            gather = accumulate_messages(self.codec, self.exchange.kind, self.reference_of_message)
         if self.transfer is None:
             text = "between exchanges"
         else:

@@ -208,6 +208,7 @@ class KernelView:
         """The operand that is the decode reference, if a message can have a reference of its own instead."""
         has_check = any(s.target == "failed_check" for s in kernel.main.stores)
         self.counts_blocks = bool(self.references) or has_check
+        self.first_total = literal(_first_total(kernel.gather), kernel.real)
         self.scalars = sorted({int(v.detail or 0) for v in self.values if v.op == "given"})
         """Numbers of the host scalars that it reads."""
         self.stores_scalar = any(a.stored and a.operand.type == OperandType.SCALAR for a in self.arrays)
@@ -233,6 +234,12 @@ def called_kernels(kernels: Iterable[BlockKernel]) -> list[BlockKernel]:
 
 def sections(kernel: BlockKernel) -> list[Section]:
     return [kernel.main] if kernel.gather is None else [kernel.gather, kernel.main]
+
+
+def _first_total(gather: Section | None) -> float:
+    """The total before the first message. Combining it with any value gives this value, also for -0."""
+    combine = "add" if gather is None else gather.values[gather.stores[-1].value].op
+    return {"add": -0.0, "least": math.inf, "greatest": -math.inf}[combine]
 
 
 def _array(kernel: BlockKernel, number: int) -> Array:

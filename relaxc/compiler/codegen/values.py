@@ -25,9 +25,10 @@ from relaxc.compiler.ir.program import (
     Transform,
     is_receivable,
 )
-from relaxc.kinds import OperandKind
+from relaxc.kinds import ExchangeKind, OperandKind
 from relaxc.manifest import RESIDUAL, SQUARES, Operand
 from relaxc.protocol.message_layout import LARGEST_BF16
+from relaxc.protocol.routes import EXTREMES, NEIGHBOURLY
 from relaxc.protocol.scalar_expressions import MAX_PRODUCT_EXPONENT
 
 INTEGRAL = frozenset({"round", "floor", "dither", "number", "sign", "logb", "level", "index", "count"})
@@ -306,12 +307,13 @@ def where_finite(builder: Builder, value: int, old: int) -> int:
     return builder.add("where", builder.add("finite", value), value, old)
 
 
-def accumulate_messages(codec: Codec, weighted: bool, near: Callable[[Builder], int]) -> Section:
-    """The section that decodes each message of several and adds it to the total, times its weight if `weighted`. `near`
-    gives the decode reference, for a codec that has one."""
+def accumulate_messages(codec: Codec, kind: ExchangeKind, near: Callable[[Builder], int]) -> Section:
+    """The section that decodes each message of several, and combines it with the total as an exchange of `kind` does.
+    `near` gives the decode reference, for a codec that has one."""
     builder = Builder()
     value = decoded(builder, codec, lambda: near(builder))
-    if weighted:
+    if kind in NEIGHBOURLY:
         value = builder.add("mul", value, builder.add("weight"))
-    builder.store("total", builder.add("add", builder.add("total"), value), per_element=True)
+    combine = PLAIN[kind.value] if kind in EXTREMES else "add"
+    builder.store("total", builder.add(combine, builder.add("total"), value), per_element=True)
     return builder.section()

@@ -33,7 +33,7 @@ from relaxc.compiler.syntax.formatter import (
     PRECEDENCE,
     operand_precedences,
 )
-from relaxc.protocol.routes import NEIGHBOURLY
+from relaxc.protocol.routes import EXTREMES, NEIGHBOURLY
 from relaxc.protocol.topology.topology import FROM_FILE, Topology, argument_text
 
 UPDATES = ("+", "-", "*", "/")
@@ -150,6 +150,8 @@ def _call(e: Expression) -> str:
 
 
 def _exchange(e: Exchange) -> str:
+    if e.kind in EXTREMES:
+        return f"{e.kind}({print_expression(e.value)}, over = workers)"
     parts = [print_expression(e.value)]
     if e.topology is not None:
         parts.append(print_topology(e.topology))

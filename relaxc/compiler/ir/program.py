@@ -65,8 +65,8 @@ class Apply:
 
 @dataclass(frozen=True)
 class Reduce:
-    """In a codec, the min, max, sum, mean or norm of a block; in an algorithm, the norm of this parameter's tensor.
-    protocol/message_layout.py defines the order of the sums."""
+    """In a codec, the min, max, sum, mean or norm of a block; in an algorithm, the min, max or norm of this
+    parameter's tensor. protocol/message_layout.py defines the order of the sums."""
 
     function: str
     argument: Expression
@@ -118,13 +118,13 @@ class Decode:
 class Exchange:
     """Communication of one value between workers.
 
-    A mean or sum has equal bits on all workers. The other kinds use the neighbours and weights of `topology`.
+    A mean, sum, min or max has equal bits on all workers. The other kinds use the neighbours and weights of `topology`.
 
     `value` is a tensor, an encoded message, or a scalar. A tensor is encoded by `codec`, unless that is None. An
     encoded message is sent as it is; `codec` is then None and `feedback` none. A scalar is not encoded.
 
-    `feedback` is none, worker or both (see Feedback in compiler/spec/spec.py). `route` is the route of a mean or sum
-    (protocol/routes.py) and "" for other kinds. `encoding_id` numbers the encodings of a program, for
+    `feedback` is none, worker or both (see Feedback in compiler/spec/spec.py). `route` is the route over all workers
+    (protocol/routes.py) and "" for a mix or push. `encoding_id` numbers the encodings of a program, for
     residuals and random numbers: each worker's own encoding has `encoding_id`, and the re-encoding of a sum by its
     owner has `encoding_id + 1`. With a `matrix_rank`, a mean or sum exchanges low-rank factors (PowerSGD,
     reference/exchange.py) and has no codec.

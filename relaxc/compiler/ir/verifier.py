@@ -124,7 +124,7 @@ def _is_message(e: Expression, types: dict[str, ValueType]) -> bool:
 
 
 def _check_exchange(e: Exchange, types: dict[str, ValueType]) -> None:
-    require(e.kind in (ExchangeKind.MEAN, ExchangeKind.SUM, *NEIGHBOURLY), f"no exchange {e.kind}")
+    require(e.kind in tuple(ExchangeKind), f"no exchange {e.kind}")
     has_topology = e.kind in NEIGHBOURLY
     require((e.topology is not None) == has_topology, f"a {e.kind} with a missing or needless topology")
     require(e.route == "" if has_topology else e.route in ROUTES, f"a {e.kind} on route {e.route!r}")
@@ -141,4 +141,6 @@ def _check_exchange(e: Exchange, types: dict[str, ValueType]) -> None:
             "a misplaced low-rank exchange",
         )
         require(e.feedback != "both", "a low-rank exchange with the feedback of an owner")
-    require(encoded or e.codec is not None or not has_topology, f"a {e.kind} without a codec")
+    require(
+        encoded or e.codec is not None or e.kind in (ExchangeKind.MEAN, ExchangeKind.SUM), f"a {e.kind} without a codec"
+    )

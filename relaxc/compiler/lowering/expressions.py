@@ -184,7 +184,7 @@ class Expressions:
                 return self.apply("neg" if operator == "-" else operator, (operand,), e)
             case tree.Binary(operator=operator, left=left, right=right):
                 return self.apply(operator, (left, right), e)
-            case tree.Call(function=function, arguments=arguments) if function in ELEMENTWISE:
+            case tree.Call(function=function, arguments=arguments) if len(arguments) == ELEMENTWISE.get(function):
                 return self.apply(function, arguments, e)
             case tree.Call():
                 return self.call(e)
@@ -239,8 +239,10 @@ class Expressions:
             case "own":
                 topology = self.reader.topology(e.arguments[0])
                 return INVALID if topology is None else SelfWeight(topology, self.span_of(e))
-            case "norm":
-                return Reduce("norm", self.expression(e.arguments[0]), self.span_of(e))
+            case "min" | "max" if e.keywords:
+                return self.extreme_of_workers(e)
+            case "min" | "max" | "norm":
+                return Reduce(e.function, self.expression(e.arguments[0]), self.span_of(e))
             case "delay":
                 return self.delay(e)
         raise AssertionError(f"not a function of algorithms: {e.function}")
@@ -276,7 +278,7 @@ class Expressions:
             if topology is None:
                 return INVALID
         knobs = {keyword.name: keyword.value for keyword in e.keywords}
-        if isinstance(value, Encode) or (isinstance(value, Read) and value.name in self.messages):
+        if self.is_message(value):
             self.check_knobs_of_encoded(e, knobs)
             route = "" if kind in NEIGHBOURLY else DEFAULT_ROUTE
             return Exchange(kind, value, None, "none", route, topology, self.encoding_ids.next(), self.span_of(e))
@@ -295,6 +297,17 @@ class Expressions:
         is_open = route == DEFAULT_ROUTE and codec is not None and not self.needs_owners(knobs, codec)
         keep = written.keep if isinstance(written, Fading) else 1.0
         return replace(exchange, has_open_route=is_open, keep=keep, is_capped=written is Feedback.CAPPED)
+
+    def extreme_of_workers(self, e: tree.Call) -> Expression:
+        """Lower `min(x, over = workers)` or `max(x, over = workers)`, which send exact values or a message."""
+        value = self.expression(e.arguments[0])
+        codec = None if self.is_message(value) else EXACT
+        kind, number = ExchangeKind(e.function), self.encoding_ids.next()
+        exchange = Exchange(kind, value, codec, "none", DEFAULT_ROUTE, None, number, self.span_of(e))
+        return replace(exchange, has_open_route=codec is not None)
+
+    def is_message(self, e: Expression) -> bool:
+        return isinstance(e, Encode) or (isinstance(e, Read) and e.name in self.messages)
 
     def needs_owners(self, knobs: Mapping[str, tree.Expression], codec: Codec) -> bool:
         """Whether the route `all` is written, or the feedback or the codec refers to the owners of chunks."""

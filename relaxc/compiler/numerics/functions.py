@@ -146,8 +146,8 @@ def norm(rows: Array) -> Array:
 
 
 REDUCE: dict[str, Callable[[Array], Array]] = {
-    "min": lambda rows: rows.min(axis=1, keepdims=True) + rows.dtype.type(0),
-    "max": lambda rows: rows.max(axis=1, keepdims=True) + rows.dtype.type(0),
+    "min": lambda rows: rows.min(axis=1, keepdims=True, initial=np.inf) + rows.dtype.type(0),
+    "max": lambda rows: rows.max(axis=1, keepdims=True, initial=-np.inf) + rows.dtype.type(0),
     "sum": ordered_sum,
     "mean": lambda rows: ordered_sum(rows) / rows.dtype.type(rows.shape[1]),
     "norm": norm,
@@ -226,8 +226,8 @@ class Evaluator:
                 return self.typed(power(self.array(base), by, self.functions["/"]))
             case Apply(function=function, arguments=arguments):
                 return self.typed(self.functions[function](*map(self.array, arguments)))
-            case Reduce(function="norm", argument=argument):
-                return self.typed(norm(np.atleast_2d(self.array(argument)))[0, 0])
+            case Reduce(function=function, argument=argument):
+                return self.typed(REDUCE[function](np.atleast_2d(self.array(argument)))[0, 0])
         raise TypeError(f"no arithmetic: {e}")
 
     def typed(self, value: Any) -> Array:

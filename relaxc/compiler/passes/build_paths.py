@@ -69,7 +69,7 @@ def reason(stage: Stage, entry: FusionGroup | OperationPlan, line: StraightLine)
     """Say in the user's words why `entry` stands in `stage`. `relaxc explain` prints this."""
     if isinstance(entry, FusionGroup):
         if entry.writes_scalars:
-            return "norms need whole parameters"
+            return "a norm, min or max needs whole parameters"
         return _COMPUTE[stage] if line.steps or stage != Stage.POST_STEP else "there is no optimizer step to wait for"
     if entry.delayed:
         return "it was started in an earlier iteration and is applied here"

@@ -11,6 +11,7 @@ becomes
 
 Generated names: `exchange.N` is the result of exchange N, `coded.C` the decoded value of the encoded message C,
 `norm.N` a norm (one number per parameter), `self_weight.N` a self weight. All other expressions are plain arithmetic.
+The passes treat the min and the max of a tensor as norms, too.
 """
 
 from __future__ import annotations

@@ -21,6 +21,9 @@ class Where(Enum):
 
 IN_ALGORITHM = frozenset({Where.ALGORITHM, Where.HEADER, Where.INITIAL})
 
+OVER = "over"
+"""The keyword that makes `min` or `max` an exchange: `max(x, over = workers)`."""
+
 
 @dataclass(frozen=True)
 class Function:
@@ -47,7 +50,9 @@ def _also_in_codec(function: Function, least: int, most: int) -> Function:
 FUNCTIONS: dict[str, Function] = {
     **dict.fromkeys(("sqrt", "abs", "sign", "exp", "log", "log2", "logb", "floor"), _elementwise(1)),
     "round": _also_in_codec(_elementwise(1), 1, 2),
-    **dict.fromkeys(("min", "max"), _also_in_codec(_elementwise(2), 1, 2)),
+    **dict.fromkeys(
+        ("min", "max"), Function({**_elementwise(2).arities, Where.ALGORITHM: (1, 2), Where.CODEC: (1, 2)}, (OVER,))
+    ),
     "mod": _elementwise(2),
     "round8": _elementwise(1, constant=False),
     "wrap": _elementwise(2, constant=False),
@@ -78,7 +83,8 @@ PERIODS = ("geometric", "staggered")
 """Functions around the number of a period: `every geometric(4)`."""
 
 REDUCTIONS = ("min", "max", "sum", "mean", "norm")
-"""Functions that, with one argument in a codec, reduce a block to one number."""
+"""Functions that, with one argument in a codec, reduce a block to one number. In an algorithm, `min`, `max` and `norm`
+reduce a tensor."""
 
 TRANSFORMS = ("dct", "idct")
 """Functions of a codec that transform a whole block. Their second argument is a constant."""

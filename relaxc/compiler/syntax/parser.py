@@ -55,6 +55,7 @@ KEYS = ("NAME", "EVERY", "PHASE", "STEP")
 """The types of the tokens that can be the key of a clause."""
 VALUE_ENDS = ("NAME", "NUMBER", "QUANTITY", "STRING", "RPAR")
 """The types of the tokens with which a value can end."""
+ASSIGNMENTS = ("=", "+=", "-=", "*=", "/=")
 NESTING = dict.fromkeys(OPENING, 1) | dict.fromkeys(CLOSING, -1)
 
 
@@ -519,7 +520,7 @@ def _unexpected(source: Source, item: ItemTokens, token: Token, accepted: set[st
     if token is item.next and (opening := _unclosed_bracket(item)):
         last = item.tokens[-1]
         return _never_closed(Span(source, opening.start, opening.end), Span(source, last.start, last.end), expected)
-    for explain in (_keyword_as_name, _nothing_to_close, _misspelt_item):
+    for explain in (_keyword_as_name, _nothing_to_close, _misspelt_item, _assigned_optimizer):
         if diagnostic := explain(item, token, accepted, span):
             return diagnostic
     return Diagnostic(
@@ -577,6 +578,18 @@ def _misspelt_item(item: ItemTokens, token: Token, accepted: set[str], span: Spa
         )
     label = Label(span, "no statement starts like this")
     return Diagnostic("RX0002", f"{_found(token)}, expected a statement", (label,), help=help_)
+
+
+def _assigned_optimizer(item: ItemTokens, token: Token, accepted: set[str], span: Span) -> Diagnostic | None:
+    """Explain `optimizer.NAME = ...`, where the grammar expects the operator of an assignment in place of the dot."""
+    before = item.before(token)
+    rest = [t.text for t in item.tokens[len(before) :][:3]]
+    if token.text != "." or not before or before[-1].text != "optimizer" or len(rest) < 3 or rest[2] not in ASSIGNMENTS:
+        return None
+    target = Span(span.source, before[-1].start, item.tokens[len(before) + 1].end)
+    label = Label(target, "a spec can only read the states and settings of the optimizer")
+    help_ = "keep the value in a `state`, and write the update in place of `step`, as the spec `des_loc` does for Adam"
+    return Diagnostic("RX0113", f"`optimizer.{truncated(rest[1])}` can't be changed", (label,), help=help_)
 
 
 def _operator_help(token: Token, accepted: set[str]) -> str | None:

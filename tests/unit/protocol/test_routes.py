@@ -19,9 +19,9 @@ def test_a_sum_is_a_mean_without_the_division(route):
 
 
 def test_kernels_of_gather():
-    kernels = {kind: gather_kernels(kind, "none")[1] for kind in ("mix", "mean", "sum")}
-    assert {kind: (k.weighted, k.averages) for kind, k in kernels.items()} == {
-        "mix": (True, False), "mean": (False, True), "sum": (False, False),
+    kernels = {kind: gather_kernels(kind, "none")[1] for kind in ("mix", "mean", "sum", "max")}
+    assert {kind: (k.kind, k.averages) for kind, k in kernels.items()} == {
+        "mix": ("mix", False), "mean": ("sum", True), "sum": ("sum", False), "max": ("max", False),
     }  # fmt: skip
     assert gather_kernels("mix", "worker")[0].residual and not gather_kernels("mix", "none")[0].residual
 

@@ -649,3 +649,22 @@ def test_feedback_of_a_mix_stores_the_compression_error() -> None:
         sent = np.stack([signs(v) for v in x + lost])
         lost = x + lost - sent
     np.testing.assert_allclose(np.stack([i.states(r, 0)["last"] for r in range(3)]), w @ sent, atol=1e-12)
+
+
+@pytest.mark.parametrize("workers", [1, 2, 3])
+@pytest.mark.parametrize(("function", "expected"), [("min", np.min), ("max", np.max)])
+def test_min_and_max_of_a_tensor_and_over_the_workers(function: str, expected: Any, workers: int) -> None:
+    grads = np.stack([drawn(0, w) + 0.1 * start() for w in range(workers)])
+    for value, wanted in {
+        f"{function}(grad)": expected(grads, axis=1, keepdims=True),
+        f"{function}(grad, over = workers)": expected(grads, axis=0),
+        f"{function}({function}(grad), over = workers)": expected(grads),
+    }.items():
+        [interpreter] = trained(algorithm(f"weight = {value}"), workers, 1)
+        found = np.stack([weights[0] for weights in interpreter.weights])
+        np.testing.assert_array_equal(found, np.broadcast_to(wanted, found.shape), value)
+
+
+def test_a_max_over_the_workers_is_nan_where_one_value_is() -> None:
+    [interpreter] = trained(algorithm("weight = max(sqrt(abs(rank - 1) - 0.5) + weight, over = workers)"), 3, 1)
+    assert np.isnan(interpreter.weights).all()

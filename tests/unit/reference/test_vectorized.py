@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 from cases import one_in
+from extremes import EXTREMES
 
 from relaxc import pipeline
 from relaxc.compiler.ir.program import Program
@@ -82,6 +83,7 @@ def test_every_spec(path: Any) -> None:
 
 
 UNEVEN = {
+    "extremes": EXTREMES,
     "own weights differ": "algorithm a() { step weight += 0.5 * (mix(weight, chain) - own(chain) * weight) } relax with a",
     "ranks": "algorithm a() { state s = 1  step  s = s + rank * t  weight += 0.001 * s } relax with a",
     "cells": "algorithm a() { state n = 0  step  n = mean(norm(grad))  weight -= 0.1 * grad / (n + 1) } relax with a",

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 from cases import all_cases, pairs, some_of, worker_counts
+from extremes import EXTREMES
 from pool import Pool
 from verified_programs import to_program
 
@@ -209,6 +210,7 @@ algorithm s { state scale = 1  step  scale = 0.5 * scale + mean(norm(weight) / (
   every 2 { weight = mix(weight, ring) * (1 - 1e-3 * sum(scale) / workers) } }
 relax with s
 """,
+    "extremes": EXTREMES,
     "own": "algorithm o { step  weight = mix(weight, ring) + own(ring) * weight * 1e-3 }\nrelax with o",
 }
 RESENDING = ("moniqua", "weights near", *(name for name in VARIANTS if name.startswith("far apart")))
@@ -391,7 +393,7 @@ def only_encoded(spec: str) -> bool:
     pairs(
         [
             *some_of(LIBRARY, "late_gradients", "late_updates", "choco", "dpsgd"),
-            *some_of(OTHERS, "diloco", "streaming_diloco", "two bodies"),
+            *some_of(OTHERS, "diloco", "streaming_diloco", "two bodies", "extremes"),
         ],
         worker_counts()[::-1],
     ),
