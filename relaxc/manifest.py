@@ -419,6 +419,8 @@ class ModelTrace(msgspec.Struct, frozen=True):
     failure: str = ""
     is_observed: bool = False
     """Whether the order comes from a backward pass of the training, and not from the FX graph."""
+    roles: dict[str, tuple[str, ...]] = {}
+    """The roles of each weight that a known operation of the FX graph uses."""
 
     def ready(self, name: str) -> float:
         """Return a key that sorts weights by when their gradients are ready.

@@ -66,10 +66,12 @@ def compile_plan(
 
         parameters = read_parameters(model, needs_data=False).parameters
     if sample is not None:
+        from relaxc.planner.predict.forecast import parameters_of
         from relaxc.planner.profile.profile import trace_of
 
         profile = _measure(model, sample)
         trace = trace_of(profile)
+        parameters = parameters_of(profile)  # with the roles of the trace
     return Compilation(build(checked, settings, name, parameters, trace=trace, targets=targets), parameters, profile)
 
 

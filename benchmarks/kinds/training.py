@@ -26,6 +26,7 @@ from relaxc.planner.measurements import DDP
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.vectorized import Rows
 from relaxc.tools.simulate.tasks import TorchOptimizer
+from relaxc.trace.module_roles import roles_of
 
 EXACT_STEPS = 4
 """On a slow link, `relaxc run` switches to a plan after about this many steps."""
@@ -93,7 +94,11 @@ def _train_worker(run: Run, model: nn.Module, plan: "relaxc.Plan") -> float:
 
 def _train_in_interpreter(run: Run, model: nn.Module) -> float:
     task, named = run.task, trained_parameters(model)
-    parameters = [Parameter(number, name, tuple(p.shape), "f32") for number, (name, p) in enumerate(named.items())]
+    roles = roles_of(model)
+    parameters = [
+        Parameter(number, name, tuple(p.shape), "f32", roles=roles[name])
+        for number, (name, p) in enumerate(named.items())
+    ]
     optimizer = TorchOptimizer(task.recipe.make_optimizer, parameters, task.rate)
     replicas = [_Replica(task.problem, copy.deepcopy(model), worker) for worker in range(WORKERS)]
 

@@ -54,6 +54,10 @@ class Layer(nn.Module):
         return _Passes.apply(self, loss, *self._parameters.values())
 
 
+class Embedding(Layer):
+    """A layer whose matrix has the role `embedding`, since its class has this name."""
+
+
 class _Passes(torch.autograd.Function):
     """The passes of a layer in training. The operator takes so much processor time that it would limit short steps."""
 
@@ -94,14 +98,14 @@ class Accelerated(nn.Module):
     """A chain of layers. With `reverse`, the layers are registered in the opposite order of their use.
 
     Args:
-        layers: For each layer, the shapes of its parameters and its number of multiplications.
+        layers: For each layer, the shapes of its parameters and its number of multiplications. An embedding has 0.
         seconds: The time of a forward and a backward pass.
     """
 
     def __init__(self, layers: Layers, seconds: float, reverse: bool = False) -> None:
         super().__init__()
         accelerator, total = Accelerator(seconds), sum(work for _, work in layers)
-        self.chain = [Layer(shapes, work / total, accelerator) for shapes, work in layers]
+        self.chain = [(Layer if work else Embedding)(shapes, work / total, accelerator) for shapes, work in layers]
         named = [(str(number), layer) for number, layer in enumerate(self.chain)]
         if layers[0][1] == 0:  # A first layer without multiplications is an embedding. Specs select it by name.
             named[0] = ("embedding", self.chain[0])

@@ -165,8 +165,8 @@ class ChosenModel(WatchedModel):
         """
         if self._waits is None or not self._waits.order:
             return None
-        in_forward = (self.parameters[key] for key in reversed(self._waits.order) if key in self.parameters)
-        return ModelTrace(in_order_of_registration({p.name: p.elements for p in in_forward}), is_observed=True)
+        in_forward = [self.parameters[key] for key in reversed(self._waits.order) if key in self.parameters]
+        return ModelTrace(in_order_of_registration(in_forward), is_observed=True)
 
     @abstractmethod
     def training(self) -> TrainingObjects:

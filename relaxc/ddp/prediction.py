@@ -31,6 +31,7 @@ from relaxc.planner.profile.profile import estimated_profile, with_shards
 from relaxc.planner.profile.script_profile import STEPS, TIMED_STEPS, ScriptProfile
 from relaxc.protocol.parameters import Parameter, plain_name
 from relaxc.run_environment import PREDICT
+from relaxc.trace.module_roles import roles_of
 from relaxc.training.model.parameters import DTYPES
 from relaxc.training.model.sharded_parameter import fsdp_groups, is_sharded, part_of
 from relaxc.training.model.training_objects import parameters_of
@@ -100,6 +101,7 @@ class _TrainedModels:
         self._on_gradient = on_gradient
         self.tensors: dict[int, torch.Tensor] = {}
         self.names: dict[int, str] = {}
+        self.roles: dict[int, tuple[str, ...]] = {}
         self.wrappers: list[DistributedDataParallel] = []
         self.fsdp_groups: dict[int, Any] = {}
 
@@ -116,6 +118,7 @@ class _TrainedModels:
         inner = {id(child) for module in modules for child in module.children()}
         for model in (m for m in modules if id(m) not in inner and not own.isdisjoint(map(id, m.parameters()))):
             self.names |= {id(tensor): plain_name(name) for name, tensor in model.named_parameters()}
+            self.roles |= dict(zip(map(id, model.parameters()), roles_of(model).values(), strict=True))
             self.fsdp_groups |= fsdp_groups(model)
         for module in modules:
             if issubclass(type(module), DistributedDataParallel) and not own.isdisjoint(map(id, module.parameters())):
@@ -244,7 +247,13 @@ def _profile_of(
     exchanged = [key for backward in passes for key in backward.exchanged]
     parameters = {
         # The number keeps the names of several models apart.
-        key: Parameter(number, f"{number}.{models.names.get(key, '')}", tuple(tensor.shape), DTYPES[tensor.dtype])
+        key: Parameter(
+            number,
+            f"{number}.{models.names.get(key, '')}",
+            tuple(tensor.shape),
+            DTYPES[tensor.dtype],
+            roles=models.roles.get(key, ()),
+        )
         for number, (key, tensor) in enumerate(_only(models.tensors, set(exchanged)).items())
     }
     sent = sum(parameters[key].bytes for key in exchanged if key in parameters)

@@ -244,7 +244,12 @@ def gpt2_parameters(layers: int = 12, width: int = 768, tokens: int = 50257, pos
     for name, widths in (*modules, ("ln_f", ())):
         shape = tuple(width * factor for factor in widths or (1,))
         shapes |= {f"{name}.weight": shape, f"{name}.bias": shape[-1:]}
-    return [Parameter(number, name, shape, "f32") for number, (name, shape) in enumerate(shapes.items())]
+    return [Parameter(n, name, shape, "f32", roles=_gpt2_roles(name)) for n, (name, shape) in enumerate(shapes.items())]
+
+
+def _gpt2_roles(name: str) -> tuple[str, ...]:
+    tables = {"wte.weight": ("embedding", "output", "tied"), "wpe.weight": ("embedding",)}
+    return tables.get(name) or tuple(role for role, part in (("bias", ".bias"), ("norm", "ln_")) if part in name)
 
 
 def bytes_per_parameter(manifest: Manifest, parameters: Sequence[Parameter], workers: int) -> tuple[float, ...]:

@@ -35,6 +35,8 @@ class Parameter:
     dtype: str
     unsharded_shape: tuple[int, ...] | None = None
     """The shape of the whole parameter if it is sharded, else None."""
+    roles: tuple[str, ...] = ()
+    """What the model uses the parameter for, such as "embedding". relaxc/trace/ finds the roles."""
 
     @property
     def elements(self) -> int:
@@ -89,6 +91,8 @@ def matches(selector: Any, parameter: Parameter) -> bool:
             return True
         case ("name", pattern):
             return fnmatchcase(parameter.name, pattern.replace("[", "[[]"))
+        case ("role", role):
+            return role in parameter.roles
         case ("not", inner):
             return not matches(inner, parameter)
         case ("and", *parts):
@@ -98,6 +102,16 @@ def matches(selector: Any, parameter: Parameter) -> bool:
         case (str(comparison), left, right) if comparison in COMPARE:
             return COMPARE[comparison](_value(left, parameter), _value(right, parameter))
     raise ValueError(f"not a selector: {selector!r}")
+
+
+def names_parts(selector: Any) -> bool:
+    """Return whether a selector tests a name or a role, and not only shapes and dtypes."""
+    match selector:
+        case ("not" | "and" | "or", *parts):
+            return any(map(names_parts, parts))
+        case ("name" | "role", _):
+            return True
+    return False
 
 
 def _value(side: Any, parameter: Parameter) -> Any:

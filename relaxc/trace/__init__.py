@@ -1,1 +1,1 @@
-"""Traces a model with torch.export, to find the order of its weights and the order of their gradients."""
+"""Traces a model with torch.export, to find the roles of its weights, and the order of weights and gradients."""

@@ -21,6 +21,8 @@ from torch.utils._pytree import tree_map
 
 from relaxc.manifest import ModelTrace, WeightUse
 from relaxc.protocol.parameters import plain_name
+from relaxc.trace.graph_roles import read_roles
+from relaxc.trace.nodes import REGIONS, module_of, name_of, operands_of
 
 HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 
@@ -28,8 +30,6 @@ OPERATIONS_PER_SECOND = 1e11
 BYTES_PER_SECOND = 1e10
 CALL_SECONDS = 1e-6
 """Assumed speeds. Only their ratios are realistic, so they give an operation's share of a pass, but not its time."""
-REGIONS = {"wrap_with_set_grad_enabled": 1, "wrap_with_autocast": 4}
-"""The operations that run an inner graph, and the index of that graph in their arguments. The graph's inputs follow."""
 
 
 class Sample(NamedTuple):
@@ -156,25 +156,28 @@ def read_graph(exported: torch.export.ExportedProgram, model: nn.Module) -> Mode
     seconds = 0.0
     for operation in _operations(exported.graph_module, weights, has_gradient=True):
         for name in operation.weights:
-            reads.setdefault(name, (seconds, _module_of(operation.node)))
+            reads.setdefault(name, (seconds, module_of(operation.node)))
             if operation.has_gradient:
                 gradients.setdefault(name, seconds)
         seconds += _seconds(operation.node)
     ready = {name: 1 - start / seconds for name, start in gradients.items()}
     uses = {name: WeightUse(ready.get(name), start / seconds, module) for name, (start, module) in reads.items()}
-    return ModelTrace(uses, seconds) if uses else ModelTrace(failure="the FX graph reads no weight of the model")
+    if not uses:
+        return ModelTrace(failure="the FX graph reads no weight of the model")
+    shapes = {plain_name(name): tensor.shape for name, tensor in model.named_parameters()}
+    return ModelTrace(uses, seconds, roles=read_roles(exported.graph_module, weights, shapes))
 
 
 def _operations(module: fx.GraphModule, weights: Mapping[fx.Node, str], has_gradient: bool) -> Iterator[_Operation]:
     """Yield the operations in order, including inner graphs. `weights` has the name of each input that is a weight."""
     in_backward = _nodes_in_backward(module.graph) if has_gradient else set()
     for node in module.graph.nodes:
-        if (position := REGIONS.get(_name(node))) is not None:
+        if (position := REGIONS.get(name_of(node))) is not None:
             inner = getattr(module, node.args[position].target)
             inputs = zip(inner.graph.find_nodes(op="placeholder"), node.args[position + 1 :], strict=True)
             yield from _operations(inner, {p: weights[a] for p, a in inputs if a in weights}, node in in_backward)
         elif node.op == "call_function":
-            yield _Operation(node, [weights[n] for n in _operands(node) if n in weights], node in in_backward)
+            yield _Operation(node, [weights[n] for n in operands_of(node) if n in weights], node in in_backward)
 
 
 def _nodes_in_backward(graph: fx.Graph) -> set[fx.Node]:
@@ -182,41 +185,23 @@ def _nodes_in_backward(graph: fx.Graph) -> set[fx.Node]:
     reached = set(graph.find_nodes(op="output"))
     passed = set()
     for node in reversed(graph.nodes):
-        is_no_grad = _name(node) == "wrap_with_set_grad_enabled" and not node.args[0]
+        is_no_grad = name_of(node) == "wrap_with_set_grad_enabled" and not node.args[0]
         value = node.meta.get("val")
         is_integer = isinstance(value, torch.Tensor) and not (value.is_floating_point() or value.is_complex())
-        if node in reached and not (is_no_grad or _name(node) == "detach" or is_integer):
+        if node in reached and not (is_no_grad or name_of(node) == "detach" or is_integer):
             passed.add(node)
-            reached.update(_operands(node))
+            reached.update(operands_of(node))
     return passed
-
-
-def _name(node: fx.Node) -> str:
-    return str(getattr(node.target, "__name__", "")).partition(".")[0]
-
-
-def _operands(node: fx.Node) -> list[fx.Node]:
-    """Return the inputs whose values the operation reads, and not only their shape or dtype."""
-    name = _name(node)
-    if name.startswith(("new_", "_assert")) or name.endswith("_like"):
-        return []
-    return node.all_input_nodes[:1] if name.endswith("_as") else node.all_input_nodes
-
-
-def _module_of(node: fx.Node) -> str:
-    """Return the innermost module around the node. A compiled module counts as a whole, without submodules."""
-    path, _ = next(reversed(node.meta.get("nn_module_stack", {}).values()), ("", ""))
-    return plain_name(f"{path}.".partition("_orig_mod.")[0]).removeprefix("model.").strip(".")
 
 
 def _seconds(node: fx.Node) -> float:
     """Estimate the time of an operation from its arithmetic or from its bytes, whichever takes longer."""
-    inputs, outputs = (list(tensors_in([n.meta.get("val") for n in nodes])) for nodes in (_operands(node), [node]))
+    inputs, outputs = (list(tensors_in([n.meta.get("val") for n in nodes])) for nodes in (operands_of(node), [node]))
     is_static = all(isinstance(tensor.numel(), int) for tensor in inputs + outputs)
-    if getattr(node.target, "is_view", False) or _name(node) == "getitem" or not (outputs and is_static):
+    if getattr(node.target, "is_view", False) or name_of(node) == "getitem" or not (outputs and is_static):
         return CALL_SECONDS
-    moved = sum(t.numel() * t.element_size() for t in outputs + (outputs if _name(node) == "embedding" else inputs))
-    operations = 2 * outputs[0].numel() * _products(_name(node), inputs)
+    moved = sum(t.numel() * t.element_size() for t in outputs + (outputs if name_of(node) == "embedding" else inputs))
+    operations = 2 * outputs[0].numel() * _products(name_of(node), inputs)
     return CALL_SECONDS + max(operations / OPERATIONS_PER_SECOND, moved / BYTES_PER_SECOND)
 
 

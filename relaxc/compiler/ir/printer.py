@@ -187,7 +187,7 @@ def print_selector(selector: object) -> str:
             return "every parameter"
         case ("name", pattern):
             return f'"{pattern}"'
-        case ("text", text):
+        case ("text" | "role", text):
             return str(text)
         case ("not", part):
             return f"not {print_selector(part)}"

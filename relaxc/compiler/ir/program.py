@@ -341,7 +341,8 @@ Statement = Let | Assign | Step | Every | PhaseBlock | After
 
 Selector = tuple[object, ...] | None
 """The test of a `for`, as nested tuples that can be stored in a plan: ("and", a, b), ("not", a), ("name", "embed.*"),
-("<", "ndim", 2), ("==", "dtype", "f32"). None matches every parameter. protocol/parameters.py evaluates it."""
+("role", "bias"), ("<", "ndim", 2), ("==", "dtype", "f32"). None matches every parameter. protocol/parameters.py
+evaluates it."""
 
 
 @dataclass(frozen=True)

@@ -289,6 +289,8 @@ def lower_selector(e: tree.Expression) -> Selector:
     match e:
         case tree.String(value=value):
             return ("name", value)
+        case tree.Name(name=role):
+            return ("role", role)
         case tree.Unary(operator="not", operand=operand):
             return ("not", lower_selector(operand))
         case tree.Binary(operator="and" | "or" as operator, left=left, right=right):

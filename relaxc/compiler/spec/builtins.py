@@ -107,6 +107,8 @@ def arguments_text(least: int, most: int) -> str:
 QUANTITIES = ("gradients", "weights", "updates", "momentum")
 FIELDS = ("name", "ndim", "numel", "dtype")
 """The properties of a parameter that a selector can test."""
+ROLES = ("embedding", "output", "norm", "bias", "tied")
+"""What a model may use a parameter for. A role is a word only in a selector, so an algorithm may use these names."""
 DTYPES = ("f16", "bf16", "f32", "f64")
 TOPOLOGIES = tuple(registry.TOPOLOGIES)
 WRAPPERS = tuple(name for name, kind in registry.TOPOLOGIES.items() if kind.has_inner)

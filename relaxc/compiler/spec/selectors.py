@@ -1,14 +1,15 @@
 """Checks the selector after `for` and normalizes it.
 
-The result combines these tests with `and`, `or` and `not`: a String, which tests the name; a comparison of Name("ndim")
-or Name("numel") with a Number; `==` or `!=` of Name("dtype") and the Name of a dtype. The field is always on the left.
+The result combines these tests with `and`, `or` and `not`: a String, which tests the name; the Name of a role; a
+comparison of Name("ndim") or Name("numel") with a Number; `==` or `!=` of Name("dtype") and the Name of a dtype. The
+field is always on the left.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from relaxc.compiler.spec.builtins import DTYPES, FIELDS
+from relaxc.compiler.spec.builtins import DTYPES, FIELDS, ROLES
 from relaxc.compiler.spec.params import ParamValues, fold
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Collector, did_you_mean, join_words
@@ -50,6 +51,8 @@ def _check_test(e: tree.Expression, report: Collector) -> tree.Expression | None
     match e:
         case tree.String():
             return e
+        case tree.Name() if e.name in ROLES:
+            return e
         case tree.Binary():
             return _comparison(e, report)
         case tree.Name() if e.name not in FIELDS:
@@ -78,16 +81,19 @@ def _is_field(e: tree.Expression) -> bool:
 
 
 def _report_unknown_name(e: tree.Name, report: Collector) -> None:
-    help_ = (
-        did_you_mean(e.name, FIELDS) or f'a selector tests name, ndim, numel and dtype; a name is quoted: "{e.name}"'
+    help_ = did_you_mean(e.name, (*ROLES, *FIELDS)) or (
+        f"the roles are {join_words(ROLES, 'and')}; the fields are {join_words(FIELDS, 'and')}; a name is quoted: "
+        f'"{e.name}"'
     )
-    report.error("RX0105", f"no field or param `{e.name}`", e.span, help=help_)
+    report.error("RX0105", f"no role, field or param `{e.name}`", e.span, help=help_)
 
 
 def _report_no_field(e: tree.Binary, report: Collector) -> None:
-    unknown = next((side for side in (e.left, e.right) if isinstance(side, tree.Name)), None)
-    if unknown:
-        _report_unknown_name(unknown, report)
+    names = [side for side in (e.left, e.right) if isinstance(side, tree.Name)]
+    if role := next((side.name for side in names if side.name in ROLES), None):
+        report.error("RX0210", f"the role `{role}` can't be compared", e.span, help=f"write `{role}` or `not {role}`")
+    elif names:
+        _report_unknown_name(names[0], report)
     else:
         help_ = f"compare {join_words(FIELDS)} with a value"
         report.error("RX0210", f"`{short_text(e)}` tests no property of a parameter", e.span, help=help_)

@@ -257,7 +257,8 @@ def _simulated_iterations(manifest: Manifest, workers: int) -> _Iterations:
 def parameters_of(profile: Profile) -> tuple[Parameter, ...]:
     """The parameters of the profiled model, in registration order, as one rank has them."""
     return tuple(
-        largest_part(n, p.name, tuple(p.shape), p.dtype, profile.shards) for n, p in enumerate(profile.parameters)
+        replace(largest_part(n, p.name, tuple(p.shape), p.dtype, profile.shards), roles=p.roles)
+        for n, p in enumerate(profile.parameters)
     )
 
 

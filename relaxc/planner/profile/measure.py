@@ -22,8 +22,9 @@ from torch.utils._pytree import tree_map_only
 
 from relaxc.errors import ModelError
 from relaxc.planner.profile.profile import Profile, in_order_of_registration, times_of
-from relaxc.protocol.parameters import plain_name
+from relaxc.protocol.parameters import Parameter, plain_name
 from relaxc.trace.graph import BYTES_PER_SECOND, Sample, as_sample, tensors_in
+from relaxc.trace.module_roles import roles_of
 from relaxc.trace.tracer import trace_model
 from relaxc.user_code import NAMED, describe, import_object
 
@@ -174,11 +175,13 @@ def profile_model(model: nn.Module, sample: Any, *, runs: int = 7) -> Profile:
         else:  # a step reads the weights and the gradients, and writes the weights
             step = 3 * sum(weight.nbytes for weight in weights.values()) / BYTES_PER_SECOND
             forward, backward = trace.seconds, 2 * trace.seconds
-    uses = trace.weights or in_order_of_registration({name: weight.numel() for name, weight in weights.items()})
-    times = tuple(
-        times_of(name, tuple(weight.shape), name_of(weight.dtype), uses.get(name), forward, backward)
-        for name, weight in weights.items()
-    )
+    roles = roles_of(model, trace)
+    parameters = [
+        Parameter(number, name, tuple(weight.shape), name_of(weight.dtype), roles=roles[name])
+        for number, (name, weight) in enumerate(weights.items())
+    ]
+    uses = trace.weights or in_order_of_registration(parameters)
+    times = tuple(times_of(p, uses.get(p.name), forward, backward) for p in parameters)
     is_compiled = "_orig_mod" in dict(model.named_children()) or model.__dict__.get("_compiled_call_impl") is not None
     return Profile(
         forward,

@@ -5,7 +5,7 @@ Predictions use its times, and a plan that is compiled for a sample orders its b
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
 
@@ -38,6 +38,7 @@ class ParameterTimes:
     """When the weight is first read, in seconds after forward begins."""
     module: str = ""
     """The dotted name of the module that reads the weight first."""
+    roles: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +72,8 @@ def trace_of(profile: Profile) -> ModelTrace:
         if p.needed is not None and not profile.trace_failure:
             ready = None if p.ready is None else round(p.ready / backward, DIGITS)
             weights[p.name] = WeightUse(ready, round(p.needed / forward, DIGITS), p.module)
-    return ModelTrace(weights, failure=profile.trace_failure)
+    roles = {p.name: p.roles for p in profile.parameters if p.name in weights}
+    return ModelTrace(weights, failure=profile.trace_failure, roles=roles)
 
 
 def with_shards(profile: Profile, shards: int) -> Profile:
@@ -97,34 +99,31 @@ def estimated_profile(
             only the last pass.
     """
     backward = BACKWARD_SHARE * seconds if backward is None else min(backward, seconds)
-    uses = (trace.weights if trace else None) or in_order_of_registration({p.name: p.elements for p in parameters})
-    times = tuple(
-        times_of(p.name, p.full_shape, p.dtype, uses.get(p.name), seconds - backward, backward) for p in parameters
-    )
+    uses = (trace.weights if trace else None) or in_order_of_registration(parameters)
+    times = tuple(times_of(p, uses.get(p.name), seconds - backward, backward) for p in parameters)
     shards = round(sum(p.full_elements for p in parameters) / max(sum(p.elements for p in parameters), 1))
     return Profile(seconds - backward, backward, 0.0, times, estimated=True, device=device, shards=max(shards, 1))
 
 
-def in_order_of_registration(elements: Mapping[str, int]) -> dict[str, WeightUse]:
+def in_order_of_registration(parameters: Sequence[Parameter]) -> dict[str, WeightUse]:
     """Assume that the weights are read one after the other, and that each element takes the same time.
 
     An embedding lookup takes no time. An output layer of the same size is assumed to end the forward pass.
     """
-    costs = [0 if "emb" in name or "wte" in name else count for name, count in elements.items()]
+    costs = [0 if "embedding" in p.roles else p.elements for p in parameters]
     *before, _ = accumulate(costs, initial=0)
-    total = max(sum(elements.values()), 1)
+    total = max(sum(p.elements for p in parameters), 1)
     shares = (start / total for start in before)
-    return {name: WeightUse(1 - share, share) for name, share in zip(elements, shares, strict=True)}
+    return {p.name: WeightUse(1 - share, share) for p, share in zip(parameters, shares, strict=True)}
 
 
-def times_of(
-    name: str, shape: tuple[int, ...], dtype: str, use: WeightUse | None, forward: float, backward: float
-) -> ParameterTimes:
+def times_of(parameter: Parameter, use: WeightUse | None, forward: float, backward: float) -> ParameterTimes:
     """Turn the shares in a trace into seconds. `use` is None for a weight that the model doesn't read."""
+    unread = ParameterTimes(parameter.name, parameter.full_shape, parameter.dtype, None, None, roles=parameter.roles)
     if use is None:
-        return ParameterTimes(name, shape, dtype, None, None)
+        return unread
     ready = None if use.ready is None else use.ready * backward
-    return ParameterTimes(name, shape, dtype, ready, use.needed * forward, use.module)
+    return replace(unread, ready=ready, needed=use.needed * forward, module=use.module)
 
 
 def describe(profile: Profile) -> Iterator[str]:

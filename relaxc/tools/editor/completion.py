@@ -141,7 +141,7 @@ class _Place:
             yield from self._in_clauses()
         else:
             yield Suggestion("not", Role.KEYWORD)
-            yield from _all(builtins.FIELDS, Role.VARIABLE)
+            yield from _all((*builtins.ROLES, *builtins.FIELDS), Role.VARIABLE)
             yield from _all(builtins.DTYPES, Role.CONSTANT)
 
     # --- statements and clusters

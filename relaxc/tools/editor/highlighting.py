@@ -84,7 +84,7 @@ def _settings() -> set[str]:
 
 
 def _variables() -> set[str]:
-    return {*builtins.SCOPE, *builtins.FIELDS, builtins.CHOSEN}
+    return {*builtins.SCOPE, *builtins.FIELDS, *builtins.ROLES, builtins.CHOSEN}
 
 
 def _constants() -> set[str]:

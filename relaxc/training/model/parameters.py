@@ -14,8 +14,9 @@ from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from relaxc.errors import ModelError
-from relaxc.manifest import Manifest
+from relaxc.manifest import Manifest, ModelTrace
 from relaxc.protocol.parameters import Parameter, plain_name
+from relaxc.trace.module_roles import roles_of
 from relaxc.training.model.sharded_parameter import Fragment, is_sharded, part_of, sharded_parameters
 from relaxc.training.model.sharded_parameter import local_part as local_part  # noqa: PLC0414 - for the other folders
 from relaxc.training.remedies import COMPOSED_KEY, USE_BARE_MODEL
@@ -136,10 +137,10 @@ def _groups_of(parameters: ModelParameters) -> list[dist.ProcessGroup]:
     return [g for g in groups if len(parameters.worker_ranks.intersection(dist.get_process_group_ranks(g))) <= 1]
 
 
-def read_parameters(model: nn.Module, needs_data: bool = True) -> ModelParameters:
+def read_parameters(model: nn.Module, needs_data: bool = True, trace: ModelTrace | None = None) -> ModelParameters:
     """Describe the parameters of a model. Raises ModelError (RX04) if no plan can serve the model.
 
-    Without `needs_data` the model may be on the meta device, as for a prediction.
+    Without `needs_data` the model may be on the meta device, as for a prediction. `trace` gives the roles.
     """
     _refuse_wrapped(model)
     named = [(plain_name(name), tensor) for name, tensor in model.named_parameters()]
@@ -155,6 +156,7 @@ def read_parameters(model: nn.Module, needs_data: bool = True) -> ModelParameter
     trained = [(name, tensor) for name, tensor in named if tensor.requires_grad]
     if not trained:
         raise ModelError("RX0402", "the model has no parameter that requires a gradient", "leave a parameter unfrozen")
+    roles = roles_of(model, trace)
     parameters = tuple(
         Parameter(
             number,
@@ -162,6 +164,7 @@ def read_parameters(model: nn.Module, needs_data: bool = True) -> ModelParameter
             tuple(local_part(tensor).shape),
             DTYPES[tensor.dtype],
             _unsharded_shape(tensor),
+            roles[name],
         )
         for number, (name, tensor) in enumerate(trained)
     )

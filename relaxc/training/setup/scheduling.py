@@ -156,7 +156,7 @@ def trace_sample(model: nn.Module, sample: Any) -> ModelTrace:
 
 
 def trace_facts(manifest: Manifest) -> tuple[str, str]:
-    """Return a hash of the orders in the trace, or else the reason why there is no trace.
+    """Return a hash of the orders and the roles in the trace, or else the reason why there is no trace.
 
     The times in the trace are left out, since they depend on the size of the batch.
     """
@@ -166,7 +166,7 @@ def trace_facts(manifest: Manifest) -> tuple[str, str]:
     names = list(trace.weights)
     reads = sorted(names, key=trace.needed)
     gradients = sorted(names, key=trace.ready)
-    return hash_of({"reads": reads, "gradients": gradients}), ""
+    return hash_of({"reads": reads, "gradients": gradients, "roles": str(sorted(trace.roles.items()))}), ""
 
 
 def compare_traces(facts: Sequence[Sequence[str]]) -> None:

@@ -17,6 +17,7 @@ from torch import nn
 
 from relaxc.build import native
 from relaxc.manifest import Manifest
+from relaxc.protocol.parameters import names_parts
 from relaxc.schedule.hosts import Obstacle, Placement
 from relaxc.schedule.mean_bytes import MeanBytes, ddp_bytes, host_mean_bytes, own_mean_bytes
 from relaxc.schedule.plan_schedule import schedule_plan, unused_bodies
@@ -131,7 +132,7 @@ def check_model(files: KernelFiles, training: TrainingObjects, options: AttachOp
     """
     drop_gathered_weights(training.model)  # else an evaluation before attach hides the sharded parameters
     ranks = dist.get_process_group_ranks(options.group) if any(map(is_sharded, training.model.parameters())) else ()
-    parameters = replace(read_parameters(training.model), worker_ranks=frozenset(ranks))
+    parameters = replace(read_parameters(training.model, trace=options.trace), worker_ranks=frozenset(ranks))
     refuse_attached(parameters.tensors)
     compiled = msgspec.structs.replace(files.manifest, trace=options.trace)
     check_sharding(compiled, training.model, parameters)
@@ -149,8 +150,8 @@ def prepare(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> 
     rank, workers = (hosts.number, hosts.count) if obstacle is None else (hosts.rank, len(hosts.by_rank))
     manifest, parameters = checked.compiled, checked.parameters
     schedule, optimizer_groups = schedule_model(manifest, parameters, checked.training.optimizers, workers, rank)
-    # Warn only about selectors with a name, which may be misspelled. It is normal for a shape to match no parameter.
-    unused = [body for body in unused_bodies(manifest, schedule.bodies) if '"' in body.statement]
+    # It is normal for a shape to match no parameter, and the user can't change a plan that the run has chosen.
+    unused = [b for b in unused_bodies(manifest, schedule.bodies) if names_parts(b.selector) and not options.is_chosen]
     warnings = (
         *(f"`{body.statement}` governs no parameter of this model" for body in unused),
         *mixing_warnings(manifest, workers),

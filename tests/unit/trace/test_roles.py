@@ -1,0 +1,126 @@
+"""The roles of parameters, from the FX graph and from the classes of the modules."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+
+from relaxc.planner.traffic import gpt2_parameters
+from relaxc.trace.graph import Sample, as_sample
+from relaxc.trace.module_roles import roles_of
+from relaxc.trace.tracer import trace_model
+from tests.support.role_models import ARCHITECTURES, TOKENS, Architecture
+
+ROLES = ("embedding", "output", "norm", "bias", "tied")
+OF_LIBRARY = [name for name, each in ARCHITECTURES.items() if each.class_name]
+
+
+def expected(architecture: Architecture, model: nn.Module) -> dict[str, tuple[str, ...]]:
+    names = {role: architecture.names(role, model) for role in sorted(ROLES)}
+    return {name: tuple(role for role in names if name in names[role]) for name, _ in model.named_parameters()}
+
+
+@pytest.mark.parametrize("name", [*(pytest.param(n, marks=pytest.mark.slow) for n in OF_LIBRARY), "without modules"])
+def test_the_graph_alone_gives_the_roles_of(name: str) -> None:
+    architecture = ARCHITECTURES[name]
+    model = architecture.model()
+    trace = trace_model(model, lambda: as_sample(architecture.batch))
+    assert not trace.failure
+    assert trace.roles == roles_of(model, trace) == expected(architecture, model)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", OF_LIBRARY)
+def test_without_a_trace_the_classes_give_the_roles_of(name: str) -> None:
+    model = ARCHITECTURES[name].model()
+    assert roles_of(model) == expected(ARCHITECTURES[name], model)
+
+
+def test_without_a_trace_a_model_without_modules_has_no_roles() -> None:
+    assert set(roles_of(ARCHITECTURES["without modules"].model()).values()) == {()}
+
+
+@pytest.mark.slow
+def test_the_default_model_of_explain_has_the_roles_of_gpt2() -> None:
+    roles = roles_of(ARCHITECTURES["gpt2"].model())
+    assert {f"transformer.{p.name}": p.roles for p in gpt2_parameters(layers=2)} == roles
+
+
+class Calls(nn.Module):
+    """Has the matrices m and n, the vectors v and w, and the scalar s. `forward` gets the module and the input."""
+
+    def __init__(self, forward: Callable[[Any, torch.Tensor], Any]) -> None:
+        super().__init__()
+        self.call = forward
+        for name, shape in {"m": (16, 16), "n": (16, 16), "v": (16,), "w": (16,), "s": ()}.items():
+            self.register_parameter(name, nn.Parameter(torch.ones(shape)))
+
+    def forward(self, x: torch.Tensor) -> Any:
+        return self.call(self, x)
+
+
+def in_autocast(p: Any, x: torch.Tensor) -> torch.Tensor:
+    transposed = p.n.T
+    with torch.autocast("cpu"):
+        hidden = functional.linear(x, p.m, p.v) @ transposed
+    return hidden.float().softmax(-1)
+
+
+def added_in_place(p: Any, x: torch.Tensor) -> torch.Tensor:
+    hidden: torch.Tensor = x @ p.m
+    hidden += p.v
+    return hidden
+
+
+USES: dict[str, tuple[Callable[[Any, torch.Tensor], Any], dict[str, str]]] = {
+    "rows by index": (lambda p, x: p.m[TOKENS] @ p.n, {"m": "embedding", "n": "output"}),
+    "a bag": (lambda p, x: functional.embedding_bag(TOKENS, p.m), {"m": "embedding"}),
+    "einsum": (lambda p, x: torch.einsum("bi,ij->bj", x @ p.m, p.n), {"n": "output"}),
+    "two heads": (lambda p, x: (x @ p.m, x @ p.n), {"m": "output", "n": "output"}),
+    "a temperature": (lambda p, x: (x @ p.m) * p.s.exp(), {"m": "output"}),
+    "no head": (lambda p, x: functional.rms_norm(x + x @ p.m, (16,), p.v), {"v": "norm"}),
+    "a norm by hand": (
+        lambda p, x: p.v * (x - x.mean(-1, keepdim=True)) / (x.std(-1, keepdim=True) + 1e-6) + p.w,
+        {"v": "norm", "w": "bias norm"},
+    ),
+    "a root as a power": (lambda p, x: x * x.square().mean().pow(-0.5) * p.v, {"v": "norm"}),
+    "a scale without a norm": (lambda p, x: (x * p.v) @ p.m + p.w, {"m": "output", "w": "bias"}),
+    "a group norm without a scale": (lambda p, x: functional.group_norm(x, 2, None, p.v), {"v": "bias norm"}),
+    "a layer that runs twice": (lambda p, x: (x @ p.m @ p.m) @ p.n, {"n": "output"}),
+    "a merged adapter": (lambda p, x: x @ (p.m + p.n @ p.n), {"m": "output", "n": "output"}),
+    "autocast": (in_autocast, {"v": "bias", "n": "output"}),
+    "a sum in place": (added_in_place, {"m": "output", "v": "bias"}),
+}
+
+
+@pytest.mark.parametrize("use", USES)
+def test_the_operations_decide(use: str) -> None:
+    forward, roles = USES[use]
+    model = Calls(forward)
+    trace = trace_model(model, lambda: Sample((torch.ones(2, 16),)))
+    assert not trace.failure
+    assert {name: " ".join(found) for name, found in roles_of(model, trace).items() if found} == roles
+
+
+class Misleading(nn.Module):
+    """The head is registered first, and an nn.Embedding is only multiplied. The graph doesn't know the LSTM's biases."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.head, self.embedding = nn.Linear(4, 2, bias=False), nn.Embedding(4, 4)
+        self.lstm, self.first = nn.LSTM(4, 4), nn.Linear(4, 4, bias=False)
+
+    def forward(self, x: torch.Tensor) -> Any:
+        return self.head(self.lstm(self.first(x) @ self.embedding.weight)[0])
+
+
+def test_the_graph_comes_before_the_classes_which_decide_for_unknown_operations() -> None:
+    model = Misleading()
+    roles = roles_of(model, trace_model(model, lambda: Sample((torch.ones(2, 4),))))
+    found = {name: found for name, found in roles.items() if found}
+    assert found == {"head.weight": ("output",), "lstm.bias_ih_l0": ("bias",), "lstm.bias_hh_l0": ("bias",)}
