@@ -300,7 +300,7 @@ def add(terms: Sequence[Array]) -> Array:
 
 def extreme(kind: ExchangeKind, terms: Iterable[Array]) -> Array:
     """The min or the max of `terms`, element by element."""
-    return functools.reduce(ALGORITHM[kind.value], terms)
+    return functools.reduce(ALGORITHM[str(kind)], terms)
 
 
 def _total(instance: ExchangeInstance, terms: Sequence[Array]) -> Array:

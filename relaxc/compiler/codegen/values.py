@@ -314,6 +314,6 @@ def accumulate_messages(codec: Codec, kind: ExchangeKind, near: Callable[[Builde
     value = decoded(builder, codec, lambda: near(builder))
     if kind in NEIGHBOURLY:
         value = builder.add("mul", value, builder.add("weight"))
-    combine = PLAIN[kind.value] if kind in EXTREMES else "add"
+    combine = PLAIN[str(kind)] if kind in EXTREMES else "add"
     builder.store("total", builder.add(combine, builder.add("total"), value), per_element=True)
     return builder.section()
