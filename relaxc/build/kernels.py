@@ -52,7 +52,7 @@ def build_kernels(source: str) -> Path:
     compiler = find()
     runtime = resources.folder("runtime")
     flags = [*KERNEL_FLAGS, *compiler.extra_kernel_flags]
-    key = cache.key_of([source, *headers(runtime), *flags, compiler.version, str(compiler.cpu)])
+    key = cache.key_of([_code(source), *headers(runtime), *flags, compiler.version, str(compiler.cpu)])
 
     def build(folder: Path) -> None:
         (folder / SOURCE).write_text(source)
@@ -60,6 +60,11 @@ def build_kernels(source: str) -> Path:
         compile_file(compiler, arguments, folder, cache.log_path(folder, key))
 
     return cache.get_or_build(LIBRARY_KIND, key, build, what="these kernels", report=on_stderr) / LIBRARY
+
+
+def _code(source: str) -> str:
+    """The source without its lines of comment, so that specs with equal kernels share one build."""
+    return re.sub(r"(?m)^//.*\n", "", source)
 
 
 def only_for_dtypes(source: str, plan: Manifest, dtypes: Collection[str]) -> str:
@@ -88,7 +93,7 @@ def build_cubin(source: str, architecture: str, major: int | None = None) -> Pat
     RX0504 and RX0505 from the cache.
     """
     compiler = nvrtc.find(major, architecture)
-    key = cache.key_of([source, *headers(resources.folder("runtime")), *FLAGS, architecture, str(compiler), PTX])
+    key = cache.key_of([_code(source), *headers(resources.folder("runtime")), *FLAGS, architecture, str(compiler), PTX])
 
     def build(folder: Path) -> None:
         compiled = compile_for(compiler, source, architecture, cache.log_path(folder, key))

@@ -60,7 +60,10 @@ def emit_cuda(kernels: Sequence[BlockKernel]) -> tuple[str, tuple[LaunchPlan, ..
     """Return one CUDA source with an extern "C" __global__ function for each kernel (relaxrt/cuda/abi.h), and how each
     is launched. The source includes only relaxrt/."""
     views = [_KernelView(kernel) for kernel in kernels]
-    called = {each.symbol: each for view in views for each in view.called}
+    called: dict[str, _KernelView] = {}
+    for each in (each for view in views for each in view.called):
+        first = called.setdefault(each.symbol, each)
+        first.kernel = first.kernel.with_statements(each.kernel.statements)
     return template("kernels.cu.j2").render(kernels=[*called.values(), *views]), tuple(view.launch for view in views)
 
 

@@ -28,6 +28,7 @@ from relaxc.compiler.codegen.values import (
     failed_check,
 )
 from relaxc.compiler.ir.paths import Transfer
+from relaxc.compiler.ir.printer import print_expression
 from relaxc.compiler.ir.program import EXACT, Codec, Exchange
 from relaxc.manifest import VALUE, CodecPlan, ExchangePlan, KernelPlan
 from relaxc.protocol.message_layout import CodecFormat, Field, Layout
@@ -165,14 +166,15 @@ def _add(
     kernels: dict[str, BlockKernel], name: str, dtype: str, kernel: BlockKernel, measure: KernelPlan | None = None
 ) -> KernelPlan:
     symbol = f"relaxc_{kernel.digest}_{name}_{kernel.dtype}"
-    kernels.setdefault(symbol, replace(kernel, symbol=symbol))
+    kernels[symbol] = kernels.get(symbol, replace(kernel, symbol=symbol)).with_statements(kernel.statements)
     return KernelPlan(symbol, name, dtype, tuple(o.operand for o in kernel.operands), measure)
 
 
 def native_exchange(exchange: Exchange, kernels: Kernels) -> ExchangePlan:
     """Plan the exchange of gradients, which are in the dtypes of the parameters."""
     steps = _steps(exchange, coded=False)
-    return _exchange_plan(exchange, False, steps, {dtype: dtype for dtype in kernels.dtypes}, kernels)
+    statement = f"grad = {print_expression(exchange)}"
+    return _exchange_plan(exchange, False, steps, {dtype: dtype for dtype in kernels.dtypes}, kernels, statement)
 
 
 def buffer_exchange(transfer: Transfer, kernels: Kernels) -> ExchangePlan:
@@ -180,7 +182,8 @@ def buffer_exchange(transfer: Transfer, kernels: Kernels) -> ExchangePlan:
     exchange = transfer.exchange
     in_fused_kernels = replaced_kernels(transfer.sends_from, transfer.receives_into)
     steps = tuple(step for step in _steps(exchange, transfer.pre_encoded) if step.name not in in_fused_kernels)
-    return _exchange_plan(exchange, transfer.pre_encoded, steps, {d: real_of(d) for d in kernels.dtypes}, kernels)
+    value_types = {dtype: real_of(dtype) for dtype in kernels.dtypes}
+    return _exchange_plan(exchange, transfer.pre_encoded, steps, value_types, kernels, transfer.statement)
 
 
 def _steps(exchange: Exchange, coded: bool) -> tuple[Kernel, ...]:
@@ -194,16 +197,22 @@ def _steps(exchange: Exchange, coded: bool) -> tuple[Kernel, ...]:
 
 
 def _exchange_plan(
-    exchange: Exchange, coded: bool, steps: Sequence[Kernel], value_types: dict[str, str], kernels: Kernels
+    exchange: Exchange,
+    coded: bool,
+    steps: Sequence[Kernel],
+    value_types: dict[str, str],
+    kernels: Kernels,
+    statement: str,
 ) -> ExchangePlan:
     """`value_types` gives the type of the operand `value` for each dtype of parameters."""
     codec, topology, keep, is_capped = exchange.codec, exchange.topology, exchange.keep, exchange.is_capped
-    plans = [
-        kernels.plan(step.name, dtype, build_kernel("", codec, step, _kernel_type(step, value_type), keep, is_capped))
+    built = [
+        (step.name, dtype, build_kernel("", codec, step, _kernel_type(step, value_type), keep, is_capped))
         for step in steps
         if codec is not None
         for dtype, value_type in value_types.items()
     ]
+    plans = [kernels.plan(name, dtype, kernel.with_statements([statement])) for name, dtype, kernel in built]
     return ExchangePlan(
         exchange.kind,
         exchange.encoding_id,

@@ -48,7 +48,7 @@ from __future__ import annotations
 import hashlib
 import math
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum, auto
 
@@ -176,10 +176,16 @@ class BlockKernel:
     main: Section
     measure: tuple[tuple[TypedOperand, ...], Section] | None = None
     """The operands and the section of a second kernel, which measures the compression error of the message."""
+    statements: tuple[str, ...] = ()
+    """The texts of the spec's statements that it computes wholly or in part, for its comment."""
 
     @property
     def real(self) -> str:
         return real_of(self.dtype)
+
+    def with_statements(self, statements: Iterable[str]) -> BlockKernel:
+        """This kernel with further statements. One kernel serves all statements that compute the same."""
+        return replace(self, statements=tuple(dict.fromkeys((*self.statements, *statements))))
 
     @property
     def digest(self) -> str:

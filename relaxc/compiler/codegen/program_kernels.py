@@ -192,7 +192,7 @@ class _KernelBuilder:
         kernel = BlockKernel(
             symbol, text, self.dtype, block, fields, self.scope.operands.all, inputs, gather, main, self.measure
         )
-        return FusedKernelCode(kernel, tuple(self.scope.scalars))
+        return FusedKernelCode(kernel.with_statements(self.fused.statements), tuple(self.scope.scalars))
 
     @property
     def exchange(self) -> Exchange:

@@ -39,6 +39,7 @@ from relaxc.version import __version__
 C_TYPES = {"f32": "float", "f64": "double", "f16": "uint16_t", "bf16": "uint16_t", "f8": "uint8_t"}
 CALLS = frozenset({*PLAIN.values(), "divide", "power", "power_of_two", "finite", "guard"})
 """Operations that are written as calls of relaxrt/arithmetic.h, unless a template has an operator for them."""
+NOT_IN_COMMENTS = r"[^ -~]|[\\?]"
 
 
 @cache
@@ -58,6 +59,7 @@ def _environment() -> jinja2.Environment:
         keep_trailing_newline=True,
     )
     environment.filters["literal"] = literal
+    environment.filters["comment"] = comment
     environment.globals["calls"] = CALLS
     return environment
 
@@ -191,7 +193,7 @@ class KernelView:
         """`is_called` tells that other kernels call this one."""
         self.is_called = is_called
         self.symbol = kernel.symbol
-        self.text = kernel.text
+        self.kernel = kernel
         self.dtype = kernel.dtype
         self.inputs = kernel.inputs
         self.block = kernel.block
@@ -225,11 +227,25 @@ class KernelView:
         return f"{item.field.name}_{direction}{item.number}"
 
 
+def comment(kernel: BlockKernel) -> str:
+    """The comment above a kernel: its name, and a line for each statement of the spec that it computes.
+
+    The text comes from a spec. A line end in it would end the comment, and a backslash or a trigraph would extend the
+    comment to the next line. So only harmless characters are kept.
+    """
+    head = f"{kernel.symbol}: {kernel.text}, {kernel.dtype} tensors, inputs: {kernel.inputs}"
+    lines = [head, *(f"  {statement}" for statement in kernel.statements)]
+    return "\n".join(f"// {re.sub(NOT_IN_COMMENTS, '_', line)}" for line in lines)
+
+
 def called_kernels(kernels: Iterable[BlockKernel]) -> list[BlockKernel]:
-    """The kernels that `kernels` call, for the values of `top` fields."""
-    codecs = {(f.wire.values, k.real): None for k in kernels for f in k.fields if isinstance(f.wire.values, Codec)}
-    called = [kernel for codec, real in codecs for kernel in value_kernels(codec, real).values()]
-    return list({kernel.symbol: kernel for kernel in called}.values())
+    """The kernels that `kernels` call, for the values of `top` fields. Each has the statements of its callers."""
+    called: dict[str, BlockKernel] = {}
+    for caller in kernels:
+        for codec in (f.wire.values for f in caller.fields if isinstance(f.wire.values, Codec)):
+            for kernel in value_kernels(codec, caller.real).values():
+                called[kernel.symbol] = called.get(kernel.symbol, kernel).with_statements(caller.statements)
+    return list(called.values())
 
 
 def sections(kernel: BlockKernel) -> list[Section]:

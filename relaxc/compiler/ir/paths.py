@@ -45,6 +45,8 @@ class Transfer(TransferOf[Exchange], frozen=True):
     """
 
     pre_encoded: bool = False
+    statement: str = ""
+    """The text of the statement that has the exchange, for the comments of its kernels."""
 
 
 @dataclass(frozen=True)
@@ -73,6 +75,8 @@ class FusedKernel:
     delayed_operands: tuple[Operand, ...] = ()
     writes_scalars: bool = False
     near: Expression | None = None
+    statements: tuple[str, ...] = field(default=(), compare=False)
+    """The texts of the statements that it computes wholly or in part, for its comment."""
 
 
 @dataclass(frozen=True)

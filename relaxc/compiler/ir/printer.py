@@ -21,6 +21,7 @@ from relaxc.compiler.ir.program import (
     Reduce,
     SelfWeight,
     SharedRandomMask,
+    State,
     Statement,
     Step,
     StochasticRound,
@@ -45,8 +46,14 @@ def print_program(program: Program) -> str:
 
 def _algorithm(body: Body, name: str) -> str:
     governs = f"# governs {print_selector(body.selector)}\n"
-    states = "".join(f"  state {s.name} = {print_expression(s.initial)}\n" for s in body.states)
+    states = "".join(f"  {print_statement(s)}\n" for s in body.states)
     return f"{governs}algorithm {name}() {{\n{states}{_block(body.statements, 1)}}}\n"
+
+
+def print_statement(statement: State | Statement) -> str:
+    if isinstance(statement, State):
+        return f"state {statement.name} = {print_expression(statement.initial)}"
+    return _statement(statement, 0)
 
 
 def _block(statements: tuple[Statement, ...], depth: int) -> str:

@@ -275,6 +275,8 @@ class Assign:
     name: str
     value: Expression
     span: Span | None = field(default=None, compare=False, repr=False)
+    text: str = field(default="", compare=False, repr=False)
+    """In normal form: the text of the statement before its exchanges were taken out."""
 
 
 @dataclass(frozen=True)

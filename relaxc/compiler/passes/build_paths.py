@@ -237,6 +237,7 @@ def _transfer(use: ExchangeUse) -> Transfer:
         after=use.after,
         shape=use.shape,
         asynchronous=use.asynchronous,
+        statement=use.statement,
     )
 
 
@@ -249,6 +250,8 @@ class _BodyBuilder:
     scalar_names: ScalarNames = field(default_factory=ScalarNames)
     kernels: dict[FusedKernel, int] = field(default_factory=dict)
     """Each kernel with its number."""
+    statements: dict[FusedKernel, dict[str, None]] = field(default_factory=dict)
+    """The statements of each kernel in all paths, since different statements can give equal kernels."""
     reusable: dict[Shape, list[int]] = field(default_factory=lambda: {shape: [] for shape in Shape})
     """Numbers of the saved values that are read in the iteration that saves them, by shape. All paths use these."""
     settings: dict[str, str] = field(default_factory=dict)
@@ -271,7 +274,7 @@ class _BodyBuilder:
             control=control_of(normal, body.span),
             transfers=self.transfers,
             saved_values=tuple(self.saved),
-            fused_kernels=tuple(self.kernels),
+            fused_kernels=tuple(replace(k, statements=tuple(self.statements[k])) for k in self.kernels),
             start=start,
             paths=paths,
             text=body.text,
@@ -281,6 +284,7 @@ class _BodyBuilder:
         )
 
     def kernel_number(self, kernel: FusedKernel) -> int:
+        self.statements.setdefault(kernel, {}).update(dict.fromkeys(kernel.statements))
         return self.kernels.setdefault(kernel, len(self.kernels))
 
     def path(self, predicate_values: tuple[bool, ...]) -> PathPlan:

@@ -29,6 +29,7 @@ from relaxc.compiler.ir.paths import (
     FusedStore,
     Transfer,
 )
+from relaxc.compiler.ir.printer import print_statement
 from relaxc.compiler.ir.program import (
     Apply,
     Expression,
@@ -294,7 +295,26 @@ class _KernelWriter:
             tuple(sorted(self.delayed)),
             group.writes_scalars,
             near,
+            tuple(dict.fromkeys(self.statements())),
         )
+
+    def statements(self) -> Iterator[str]:
+        """Yield the texts of the statements whose messages the kernel decodes, computes or sends, in this order."""
+        line, group = self.line, self.group
+        if group.decodes is not None:
+            yield line.statements[result_name(group.decodes)]
+        yield from (line.statements[v] for v in line.order if v in self.uses and self.definition(v) is not None)
+        if group.message is not None:
+            yield line.statements[decoded_name(group.message)]
+        elif group.encodes is not None:
+            yield line.statements[result_name(group.encodes)]
+        for target, _ in group.stores:
+            if target.kind == OperandKind.BUFFER:
+                yield line.statements[result_name(target.number)]
+            elif target.kind == OperandKind.SAVED:
+                yield line.saving[target.number]
+        copied = (value for value in group.saves if self.definition(value) is None and value in line.readers)
+        yield from (f"keeps an operand for: {line.readers[value]}" for value in copied)
 
     def definition(self, value: str) -> Expression | None:
         return None if value in self.operands else self.line.definition(value)
@@ -405,7 +425,8 @@ def _initial_state_kernel(states: list[State]) -> FusedKernel:
             lets.append(Let(f"{state.name}@1", value))
             value = Read(f"{state.name}@1")
         stores.append(FusedStore(Operand.state(state.name), value))
-    return FusedKernel(tuple(lets), tuple(stores), writes_scalars=states[0].shape == Shape.PARAMETER_SCALAR)
+    is_scalar, texts = states[0].shape == Shape.PARAMETER_SCALAR, tuple(map(print_statement, states))
+    return FusedKernel(tuple(lets), tuple(stores), writes_scalars=is_scalar, statements=texts)
 
 
 def _with_versions(e: Expression, lets: frozenset[str]) -> Expression:

@@ -24,6 +24,7 @@ from typing import Any
 
 from relaxc.compiler.analysis.summary import async_blocks_of
 from relaxc.compiler.ir.inference import BUILT_IN_TYPES
+from relaxc.compiler.ir.printer import print_statement
 from relaxc.compiler.ir.program import (
     After,
     Apply,
@@ -164,6 +165,7 @@ class ExchangeUse:
     """Whether the iteration that starts the exchange also reads the result."""
     shape: Shape = Shape.TENSOR
     asynchronous: bool = False
+    statement: str = ""
 
     @property
     def delayed(self) -> bool:
@@ -191,6 +193,8 @@ class NormalForm:
     """The shape of each name. Encoded messages have no shape."""
     lets: dict[str, Expression] = field(default_factory=dict)
     saved: list[SavedValuePlan] = field(default_factory=list)
+    statements: dict[str, str] = field(default_factory=dict)
+    """For each name, the text of the statement that defines it."""
 
     def shape(self, e: Expression) -> Shape:
         match e:
@@ -267,6 +271,8 @@ class _Normalizer:
         self.last_gradient = gradients[-1] if gradients else None
         self.items: list[Item] = []
         self.generated: Counter[str] = Counter()
+        self.text = ""
+        """The text of the current let or assignment."""
 
     def run(self) -> NormalForm:
         self.normal.items = self.block(self.statements, _Scope(-1, 1.0, set(), 0))
@@ -284,6 +290,8 @@ class _Normalizer:
     # --- statements
 
     def statement(self, s: Statement, scope: _Scope) -> None:
+        if isinstance(s, Let | Assign):
+            self.text = print_statement(s)
         match s:
             case Let(name=name, value=Encode() as value):
                 self.encode(name, value, scope)
@@ -292,7 +300,7 @@ class _Normalizer:
             case Let():
                 self.let(s, scope)
             case Assign():
-                self.items.append(replace(s, value=self.flatten(s.value, scope)))
+                self.items.append(replace(s, value=self.flatten(s.value, scope), text=self.text))
                 if s is self.last_gradient:
                     self.items.append(BackwardBoundary())
             case Step():
@@ -319,6 +327,7 @@ class _Normalizer:
 
     def bind(self, name: str, shape: Shape, scope: _Scope) -> None:
         self.normal.shapes[name] = shape
+        self.normal.statements[name] = self.text
         self.depths[name] = scope.depth
         scope.defined.add(name)
 
@@ -480,7 +489,8 @@ class _Normalizer:
             value = self.flatten(e.value, scope)
             shape = Shape.TENSOR if self.normal.shape(value) == Shape.TENSOR else Shape.PARAMETER_SCALAR
         number = len(self.normal.exchanges)
-        self.normal.exchanges.append(ExchangeUse(e, message, block, shape=shape, asynchronous=async_block is not None))
+        use = ExchangeUse(e, message, block, shape=shape, asynchronous=async_block is not None, statement=self.text)
+        self.normal.exchanges.append(use)
         self.items.append(ExchangeStep(number, value, message))
         self.normal.results[result_name(number)] = number
         self.bind(result_name(number), shape, scope)

@@ -56,6 +56,7 @@ from relaxc.compiler.passes.normalize import (
     NormStep,
     all_items,
     closure,
+    decoded_name,
     result_name,
     spec_error,
 )
@@ -286,6 +287,12 @@ class StraightLine:
     """Host scalars that are saved for an `after` block, as (block, name in the block, value)."""
     steps: bool = False
     """Whether the user's optimizer steps."""
+    statements: dict[str, str] = field(default_factory=dict)
+    """For each value that the line computes or receives, the text of its statement."""
+    saving: dict[int, str] = field(default_factory=dict)
+    """For each value that is saved for an `after`, by its number, the text of the statement that defines it."""
+    readers: dict[str, str] = field(default_factory=dict)
+    """For each value, the text of the last statement that reads it."""
 
     def values(self, e: Expression) -> frozenset[str]:
         """The tensors and parameter scalars that `e` reads."""
@@ -340,7 +347,7 @@ class Specializer:
         self.predicate_values = predicate_values
         self.names = names
         shapes: dict[str, Shape] = {n: s for n, s in normal.shapes.items() if s != Shape.HOST_SCALAR}
-        self.line = StraightLine(shapes=shapes, decoded=normal.decoded)
+        self.line = StraightLine(shapes=shapes, decoded=normal.decoded, statements=dict(normal.statements))
         self.line.inputs[Origin.INITIAL] = {str(operand): operand for operand in normal.assignable}
         self.line.inputs[Origin.RESULT] = {name: Operand.buffer(number) for name, number in normal.results.items()}
         self.current = {name: name for name in normal.shapes}
@@ -348,6 +355,8 @@ class Specializer:
         self.versions: dict[str, int] = {}
         self.has_gradient = True
         """Whether the user's optimizer has a gradient to step with."""
+        self.text = ""
+        """The text of the current statement."""
 
     def run(self) -> StraightLine:
         self.block(self.normal.items)
@@ -380,9 +389,11 @@ class Specializer:
                 line.events.append(BackwardReturned())
                 self.bind("grad", "grad@after_backward", Origin.AFTER_BACKWARD, GRAD)
             case NormStep(name=name, value=value):
+                self.text = self.normal.statements[name]
                 line.norms[name] = self.convert(value)
                 line.order.append(name)
             case EncodeStep(name=name, value=value):
+                self.text = self.normal.statements[decoded_name(name)]
                 line.spans[name] = item.span
                 line.messages[name] = self.value(self.version(name, "value"), value)
             case ExchangeStep(number=number) if not self.starts(number):
@@ -391,6 +402,7 @@ class Specializer:
                 line.events.append(StartExchange(number, line.messages[message], message))
             case ExchangeStep(number=number, value=value) if value is not None:
                 name = result_name(number)
+                self.text = self.normal.statements[name]
                 sent = self.value(self.version(name, "value"), value, self.normal.shapes[name])
                 line.events.append(StartExchange(number, sent, None))
             case BlockStep():
@@ -416,6 +428,7 @@ class Specializer:
         self.line.shapes[value] = self.normal.shapes[name]
 
     def let(self, name: str, value_name: str, e: Expression) -> None:
+        self.text = self.normal.statements[name]
         if self.normal.shapes[name] == Shape.HOST_SCALAR:
             self.line.numbers[value_name] = self.renamed(e)
         else:
@@ -424,6 +437,7 @@ class Specializer:
 
     def define(self, name: str, e: Expression, shape: Shape) -> None:
         self.line.defined[name] = e
+        self.line.statements[name] = self.text
         self.line.order.append(name)
         self.line.shapes[name] = shape
 
@@ -436,8 +450,8 @@ class Specializer:
         return name
 
     def assign(self, item: Assign) -> None:
-        name = item.name
-        old = Read(self.current[item.name])
+        name, self.text = item.name, item.text
+        old = self.read(self.current[item.name])
         self.has_gradient = self.has_gradient or name == "grad"
         self.versions[name] = self.versions.get(name, 0) + 1
         new = self.version(name, self.versions[name])
@@ -480,7 +494,7 @@ class Specializer:
         """
         has_boundary = self.run_delayed_content(block)
         if lacks_gradient:
-            self.assign(Assign("grad", Constant(0.0)))
+            self.assign(Assign("grad", Constant(0.0), text="grad = 0  # until a delayed gradient is applied"))
             self.has_gradient = False
         if has_boundary:
             self.item(BackwardBoundary())
@@ -513,6 +527,7 @@ class Specializer:
             self.line.captures.append((number, f"late.{name}", Read(self.current[name])))
         for name, saved in block.captured.saved:
             self.line.events.append(SaveForLater(saved, self.current[name]))
+            self.line.saving[saved] = self.normal.statements[name]
 
     def run_after(self, block: BlockStep) -> None:
         """Run the content of an `after`. Captured names mean the values of the iteration that started it."""
@@ -541,10 +556,14 @@ class Specializer:
             return self.scalar(e)
         match e:
             case Read(name=name):
-                return Read(self.current[name])
+                return self.read(self.current[name])
             case Optimizer(name=name):
-                return Read(self.optimizer_state(name))
+                return self.read(self.optimizer_state(name))
         return map_children(e, self.convert)
+
+    def read(self, value: str) -> Read:
+        self.line.readers[value] = self.text
+        return Read(value)
 
     def optimizer_state(self, name: str) -> str:
         """The value of a tensor in the user's optimizer, which changes when the optimizer steps."""

@@ -24,6 +24,10 @@ def test_builds_and_loads(root: Path) -> None:
     assert kernels.build_kernels(SOURCE + "\n") != library
 
 
+def test_sources_that_differ_in_comments_share_a_build(root: Path) -> None:
+    assert kernels.build_kernels(f"//   a = 1\n{SOURCE}") == kernels.build_kernels(f"//   b = 1\n{SOURCE}")
+
+
 @pytest.mark.parametrize(("version", "gets_it"), [("gcc 12.2.0", True), ("clang 14.0.6", False)])
 def test_only_gcc_gets_its_own_flag(root: Path, monkeypatch: pytest.MonkeyPatch, version: str, gets_it: bool) -> None:
     """`make test-versions` builds with a real clang, which refuses the flag."""
