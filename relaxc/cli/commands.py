@@ -370,8 +370,8 @@ GROUPS = {
     "predict": {
         "explain": Command(
             "explain_command:explain", _explain, "Show a spec's program and cost, or explain an error code.",
-            "It prints the program, and each worker's messages. With a model, a sample of its input and a network, it "
-            "also predicts an iteration.",
+            "It prints the program, and each worker's messages. With a model, it shows the roles of the parameters. "
+            "With a model, a sample of its input and a network, it also predicts an iteration.",
         ),
         "tune": Command(
             "tune:tune", _tune, "Predict the best spec for machines that you don't have yet.",

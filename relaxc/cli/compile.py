@@ -71,10 +71,9 @@ def _unused_statements(built: Path, parameters: Sequence[Parameter]) -> list[str
     """The statements whose selector matches no parameter of the model."""
     if not parameters:
         return []
-    from relaxc.schedule.plan_schedule import govern, unused_bodies
+    from relaxc.schedule.plan_schedule import unused_statements
 
-    manifest = decode((built / MANIFEST).read_bytes())
-    return [body.statement for body in unused_bodies(manifest, govern(manifest, parameters))]
+    return unused_statements(decode((built / MANIFEST).read_bytes()), parameters)
 
 
 def _targets(target: str | None, arch: str | None) -> Targets | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from textwrap import indent
 
@@ -15,6 +15,7 @@ from relaxc.compiler.ir.paths import PathBody, Paths
 from relaxc.compiler.ir.printer import print_program, print_selector, print_topology
 from relaxc.compiler.ir.program import Body, Program, State, exchanges
 from relaxc.compiler.passes.build_paths import BY_BUCKET, describe_overlap
+from relaxc.compiler.spec.builtins import ROLES
 from relaxc.compiler.spec.spec import Spec
 from relaxc.kinds import ExchangeKind, OperationKind, Shape, Stage
 from relaxc.manifest import Manifest
@@ -29,7 +30,7 @@ from relaxc.planner.traffic import (
     gpt2_parameters,
     schedule_statement,
 )
-from relaxc.protocol.parameters import Parameter
+from relaxc.protocol.parameters import Parameter, assign
 from relaxc.protocol.routes import NEIGHBOURLY
 from relaxc.protocol.topology import mixing
 from relaxc.protocol.topology.mixing import LARGEST_GRAPH, connected, smallest_eigenvalue, spectral_gap
@@ -37,6 +38,7 @@ from relaxc.protocol.topology.registry import base_period, period, unsupported_s
 from relaxc.protocol.topology.topology import Topology
 from relaxc.schedule.mean_bytes import bytes_by_local_size, ddp_bytes, mean_bytes
 from relaxc.schedule.plan_schedule import Schedule
+from relaxc.schedule.transport import LONG_DELAY, NCCL_SUITS, nccl_drawback, nccl_obstacle
 from relaxc.units import format_bytes
 
 FEEDBACK = {
@@ -71,6 +73,9 @@ EFFICIENCY = (
 )
 
 ASYNCHRONOUS = "each worker starts it when its previous one has been applied, and trains on until the result arrives"
+
+LISTED = 3
+"""The most parameters that a row of the table of roles names."""
 
 WHEN = {
     Stage.START: "before the forward pass",
@@ -126,6 +131,46 @@ def explain_efficiency(spec: Spec) -> str:
     if efficiency is None:
         return "\nefficiency: not measured for these settings\n"
     return f"\nefficiency: {efficiency} with {measurements.WORKERS} workers\n  {EFFICIENCY}\n"
+
+
+def explain_transport(manifest: Manifest) -> str:
+    """The transport on GPUs and its reason, and each cluster on which the transport is another."""
+    usual = describe_transport(manifest, hosts=2)
+    others = {
+        "on one host": describe_transport(manifest, hosts=1),
+        "with a sharded model": describe_transport(manifest, hosts=2, is_sharded=True),
+    }
+    lines = [f"transport between GPUs: {usual}"]
+    lines += [f"  {where}: {other}" for where, other in others.items() if other[:4] != usual[:4]]
+    if any("NCCL," in line for line in lines):
+        lines.append(f"  on CPUs, with offload, with a membership, or above {1e3 * LONG_DELAY:g} ms of latency: Gloo")
+    return "\n" + "\n".join(lines) + "\n"
+
+
+def describe_transport(manifest: Manifest, hosts: int, delay: float = 0.0, is_sharded: bool = False) -> str:
+    """The transport that `attach` takes for GPUs whose process group has NCCL, with the reason."""
+    reason = nccl_obstacle(manifest, is_sharded) or nccl_drawback(manifest, hosts, delay)
+    return f"Gloo, since {reason}" if reason else f"NCCL, since {NCCL_SUITS}"
+
+
+def explain_roles(manifest: Manifest, parameters: Sequence[Parameter], source: str) -> str:
+    """The parameters that have each role, and the parameters that each statement governs."""
+    groups = {role: [p for p in parameters if role in p.roles] for role in ROLES}
+    bodies = assign([body.selector for body in manifest.bodies], parameters)
+    statements = {
+        f"statement {number + 1}": [p for p, body in zip(parameters, bodies, strict=True) if body == number]
+        for number in range(len(manifest.bodies))
+    }
+    total = max(sum(p.full_elements for p in parameters), 1)
+
+    def rows(members: Mapping[str, Sequence[Parameter]]) -> Iterator[str]:
+        for label, each in members.items():
+            names = ", ".join(p.name for p in each[:LISTED]) + (", ..." if len(each) > LISTED else "")
+            share = 100 * sum(p.full_elements for p in each) / total
+            yield f"    {label:<12}   {len(each):>10}   {share:>6.1f} %   {names}".rstrip()
+
+    header = f"    {'':<12}   parameters   elements"
+    return "\n".join([f"\nroles {source}:", header, *rows(groups), *rows(statements)]) + "\n"
 
 
 def _statement(

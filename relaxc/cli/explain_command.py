@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from relaxc.errors import UsageError
 
 if TYPE_CHECKING:
     from relaxc.compiler.analysis.typecheck import CheckedProgram
     from relaxc.protocol.parameters import Parameter
+
+
+class _Model(NamedTuple):
+    parameters: Sequence[Parameter]
+    trace_failure: str
 
 
 def explain(
@@ -36,11 +42,11 @@ def explain(
     source = spec_commands.read_spec(spec)
     program = spec_commands.check_spec(source, settings)
     counts = [predict.count_replicas(count, shards) for count in workers] or pipeline.counts_of(program.spec)
-    if all(option is None for option in (model, sample, network, html, trace)):
+    if all(option is None for option in (network, html, trace)) and (model is not None or sample is None):
         # The program is shown even if it can't run with one of these numbers.
         counted, errors = spec_commands.attempt(lambda: pipeline.with_worker_counts(program, counts))
         spec_commands.show(errors if counted is None else counted.warnings)
-        _print_program(program, counts, None)
+        _print_program(program, counts, None if model is None else _read_model(model, sample))
         return 0
     if model is None or sample is None or network is None or not counts:
         raise UsageError('a prediction takes --model, --sample, --network "1Gbps, 200us" and --workers')
@@ -55,7 +61,7 @@ def explain(
     clusters = [predict.replicas_on(link, count * shards, shards) for count in counts]
     spec_commands.show(pipeline.with_worker_counts(program, counts).warnings)
     profile = predict.profile_of(model, sample, shards)
-    _print_program(program, counts, parameters_of(profile))
+    _print_program(program, counts, _Model(parameters_of(profile), profile.trace_failure))
     for replicas, between_replicas in clusters:
         target = Target(profile, between_replicas, replicas)
         report.explain_iteration(spec_commands.name_of(source), program, target, html, trace)
@@ -64,11 +70,38 @@ def explain(
     return 0
 
 
-def _print_program(program: CheckedProgram, counts: list[int], parameters: Sequence[Parameter] | None) -> None:
+def _read_model(option: str, sample: str | None) -> _Model:
+    """Load the model of --model, and trace it if there is a sample. Raises ModelError (RX04)."""
+    from relaxc.cli.predict import load_model
+    from relaxc.manifest import ModelTrace
+    from relaxc.planner.profile.measure import parse_sample
+    from relaxc.training.model.parameters import read_parameters
+    from relaxc.training.setup.scheduling import trace_sample
+
+    model = load_model(option)
+    trace = ModelTrace(failure="there is no --sample") if sample is None else trace_sample(model, parse_sample(sample))
+    return _Model(read_parameters(model, needs_data=False, trace=trace).parameters, trace.failure)
+
+
+def _print_program(program: CheckedProgram, counts: list[int], model: _Model | None) -> None:
     from relaxc import pipeline
-    from relaxc.cli.explain import explain, explain_efficiency, explain_memory
+    from relaxc.cli.explain import explain, explain_efficiency, explain_memory, explain_roles, explain_transport
+    from relaxc.compiler.codegen.plan import emit
+    from relaxc.planner.traffic import gpt2_parameters
+    from relaxc.protocol.parameters import names_parts
+    from relaxc.schedule.plan_schedule import unused_statements
 
     paths = pipeline.to_paths(program.program)
+    manifest = emit(program.program, paths, program.facts, "", parameters=()).manifest
     print(explain(program.program, paths, program.facts, counts or [2, 4, 8], counts), end="")
+    if model is not None:
+        source = f"the classes of the modules, since {model.trace_failure}" if model.trace_failure else "the FX graph"
+        print(explain_roles(manifest, model.parameters, f"in this model, from {source}"), end="")
+        for statement in unused_statements(manifest, model.parameters):
+            sys.stderr.write(f"warning: `{statement}` governs no parameter of the model\n")
+    elif any(names_parts(body.selector) for body in manifest.bodies):
+        print(explain_roles(manifest, gpt2_parameters(), "in GPT-2 (--model shows your own model)"), end="")
+    print(explain_transport(manifest), end="")
     print(explain_efficiency(program.spec), end="")
+    parameters = None if model is None else model.parameters
     print(explain_memory(program.program, paths, program.facts, counts or [2, 4, 8], parameters), end="")

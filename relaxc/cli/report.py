@@ -10,11 +10,14 @@ from rich.table import Table
 
 from relaxc import pipeline
 from relaxc.cli import predict as prediction
+from relaxc.cli.explain import describe_transport
+from relaxc.manifest import Manifest
 from relaxc.planner import measurements
 from relaxc.planner.network_text import describe_network
 from relaxc.planner.predict.forecast import Forecast
 from relaxc.planner.ranking import Target, predict_plan, rank
 from relaxc.planner.report import bucket_rows, chart, schedule_reasons, summary
+from relaxc.schedule.transport import OFFLOADED
 
 if TYPE_CHECKING:
     from relaxc.compiler.analysis.typecheck import CheckedProgram
@@ -60,10 +63,19 @@ def explain_iteration(
         table.add_row(*row)
     out.print(f"\npredicted: {setting}", table, sep="\n")
     out.print(chart(timeline), end="")
+    print(f"  transport between GPUs on this network: {_transport(manifest, target)}")
     if html is not None:
         print(f"{html}: written")
     if trace is not None:
         print(f"{trace}: open it in Perfetto (ui.perfetto.dev) or chrome://tracing")
+
+
+def _transport(manifest: Manifest, target: Target) -> str:
+    network = target.network
+    if network.offload is not None:
+        return f"Gloo, since {OFFLOADED}"
+    hosts = target.workers // network.per_machine
+    return describe_transport(manifest, hosts, network.link.fixed if hosts > 1 else 0.0, target.profile.shards > 1)
 
 
 def _setting(target: Target, planned_workers: int) -> str:

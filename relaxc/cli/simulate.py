@@ -118,7 +118,7 @@ def _curves(
         source = program.spec.source
         name = " ".join(source.text.split()) if source.name == pipeline.TEXT else spec_commands.name_of(source)
         task = load_task(options.task, workers, 0)
-        for message in _optimizer_warnings(program, task):
+        for message in (*_selector_warnings(program, task), *_optimizer_warnings(program, task)):
             sys.stderr.write(f"warning: {name}: {message}\n")
         runs = tuple(_train(options, program, name, workers, seed) for seed in range(options.seeds))
         given = options.computation
@@ -130,6 +130,16 @@ def _curves(
             seconds = Forecast(manifest, profile, workers, network.per_machine).seconds(network)
         curves.append(Curve(name, runs, seconds))
     return curves
+
+
+def _selector_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
+    """Warn as `attach` does of a statement for a role or a name that no weight of the task has."""
+    from relaxc.protocol.parameters import assign, names_parts
+
+    bodies = program.program.bodies
+    used = set(assign([body.selector for body in bodies], task.parameters))
+    unused = (body for number, body in enumerate(bodies) if number not in used and names_parts(body.selector))
+    return [f"`{body.text}` governs no weight of the task" for body in unused]
 
 
 def _optimizer_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:

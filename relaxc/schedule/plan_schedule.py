@@ -214,3 +214,9 @@ def unused_bodies(manifest: Manifest, bodies: Sequence[int]) -> list[BodyPlan]:
     """The bodies that govern no parameter of the model."""
     used = set(bodies)
     return [body for number, body in enumerate(manifest.bodies) if number not in used]
+
+
+def unused_statements(manifest: Manifest, parameters: Sequence[Parameter]) -> list[str]:
+    """The statements that govern none of the parameters. Parameters that no statement governs are ignored."""
+    bodies = assign([body.selector for body in manifest.bodies], parameters)
+    return [body.statement for body in unused_bodies(manifest, [body for body in bodies if body is not None])]

@@ -14,8 +14,8 @@ from log_lines import warned
 from pool import Pool
 
 from relaxc.resources import folder
+from relaxc.schedule.transport import nccl_obstacle
 from relaxc.training.plan import Plan
-from relaxc.training.setup.consistency import plan_obstacle
 
 NAMES = sorted(path.stem for path in folder("specs").glob("*.relax"))
 SHAPES = {"weight": (33, 37), "bias": (33,), "head": (5, 33), "scale": ()}
@@ -59,7 +59,7 @@ def compare_with_cpu(rank: int, workers: int, name: str, text: str | None = None
     has_all_reduce = any(exchange.codec is None and exchange.kind == "mean" for exchange in exchanges)
     uses_arithmetic_of_torch = uses_adam or name == "powersgd"  # a real card rounds it differently
     ways = [{"transport": "gloo"}, {"offload": True}]
-    if not plan_obstacle(plan.manifest) and torch.cuda.device_count() >= workers:
+    if not nccl_obstacle(plan.manifest) and torch.cuda.device_count() >= workers:
         ways.append({"transport": "nccl"})
     wanted, _ = train(plan, uses_adam, "cpu")
     for options in ways:

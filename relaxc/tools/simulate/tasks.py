@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -158,6 +158,7 @@ class Task(Protocol):
     - `optimizer(parameters)` returns a torch optimizer for a dictionary of parameters by name (default: AdamW).
     - `schedule(iteration, iterations)` returns the factor of the learning rate (default: warm-up and cosine decay).
     - `clip` is the largest norm of a worker's gradients, or None for no clipping (default: 1).
+    - `roles` has the roles of weights by their names, for selectors: `{"table": ("embedding",)}` (default: none).
     - `computation` is the seconds of an iteration without exchange.
     - `gradients(iteration, weights)` is `gradient` for all workers at once. Its arrays have a first dimension for the
       workers, which makes simulations with a thousand workers fast.
@@ -264,7 +265,11 @@ def load_task(option: str, workers: int, seed: int) -> LoadedTask:
     if not isinstance(named, Mapping) or not named:
         raise ModelError("RX0452", f"{option} has no weights", "return a dictionary of numpy arrays by name")
     arrays = {str(key): np.asarray(value) for key, value in named.items()}
-    parameters = tuple(_parameter(n, key, array, option) for n, (key, array) in enumerate(arrays.items()))
+    roles = getattr(task, "roles", {})
+    parameters = tuple(
+        replace(_parameter(n, key, array, option), roles=tuple(roles.get(key, ())))
+        for n, (key, array) in enumerate(arrays.items())
+    )
     return LoadedTask(task, option, parameters, tuple(array.ravel() for array in arrays.values()))
 
 

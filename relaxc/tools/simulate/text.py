@@ -13,6 +13,7 @@ from torch import Tensor
 
 from relaxc.compiler.numerics.functions import Array
 from relaxc.tools.simulate.transformer import CharTransformer, Size
+from relaxc.trace.module_roles import roles_of
 
 SIZE = Size(context=32, width=48, layers=2)
 BATCH = 8
@@ -77,6 +78,7 @@ class Text:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
             self._model = CharTransformer(SIZE)
+        self.roles = roles_of(self._model)
         self._train, held_out = _texts()
         self._held_out = held_out_batch(held_out, SIZE.context, HELD_OUT)
 

@@ -20,6 +20,7 @@ from torch._C._distributed_c10d import PrefixStore, Store  # not exported to typ
 from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.schedule.plan_schedule import Schedule
+from relaxc.schedule.transport import NCCL_SUITS
 from relaxc.training.comm.failure import first_line
 from relaxc.training.comm.group_addresses import environment
 from relaxc.training.comm.process_groups import BACKEND_TIMEOUT_FACTOR, Channels, ProcessGroups
@@ -86,7 +87,7 @@ def choose_transport(votes: Sequence[Vote]) -> TransportChoice:
         return TransportChoice("nccl", 'attach got transport="nccl"')
     if reason := obstacle or _first([vote.drawback for vote in votes]):
         return TransportChoice("gloo", reason)
-    return TransportChoice("nccl", "the process group has it and the link has a low latency")
+    return TransportChoice("nccl", NCCL_SUITS)
 
 
 def _first(reasons: Sequence[str]) -> str:

@@ -20,9 +20,9 @@ import torch.distributed as dist
 from relaxc import version
 from relaxc.errors import ExchangeError, WorkerLost
 from relaxc.kinds import ActionKind
-from relaxc.manifest import Manifest
 from relaxc.schedule.routes import DEFAULT_BANDWIDTH, window_bytes
 from relaxc.schedule.transfers import Piece
+from relaxc.schedule.transport import LONG_DELAY, OFFLOADED, nccl_drawback, nccl_obstacle
 from relaxc.training.attach_results import CheckedModel, ScheduledPlan
 from relaxc.training.comm.collectives import checksum, tensors_of
 from relaxc.training.comm.failure import reason_of
@@ -37,9 +37,6 @@ from relaxc.training.state.in_optimizer import forget_loads, loaded_entry
 PART = "their part of a parameter"
 LOW_RANK_DEVICE = "the device of low-rank exchanges"
 
-LONG_DELAY = 0.001
-"""The one-way delay in seconds above which Gloo is preferred. NCCL sends one group of messages after the other, so each
-phase of each piece waits for the delay. Above this limit, the waits take longer than sending the bytes."""
 DELAY_REPETITIONS = 10
 """How often a long delay is measured again. The shortest result counts, since a busy machine sometimes answers late."""
 
@@ -235,21 +232,17 @@ def transport_vote(
     checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups
 ) -> Vote:
     """Return this worker's vote. This is not a collective call."""
-    obstacle = _worker_obstacle(checked, options) or plan_obstacle(scheduled.manifest)
+    obstacle = _worker_obstacle(checked, options) or nccl_obstacle(scheduled.manifest, checked.parameters.sharded)
     if obstacle or options.transport != "auto":
         return Vote(options.transport, obstacle)
     if not _has_nccl(options.group, checked.parameters.device):
         return Vote("auto", drawback="the process group has no NCCL")
-    if scheduled.hosts.count > 1 and any(body.staleness for body in scheduled.manifest.bodies):
-        # NCCL's kernels run until their bytes have arrived, and torch.cuda.synchronize() waits for all kernels.
-        return Vote("auto", drawback="torch.cuda.synchronize() would wait for the plan's delayed exchanges over NCCL")
-    delay = _shortest_delay(groups)
-    return Vote("auto", drawback=f"the link has a latency of {1e3 * delay:.0f} ms" if delay > LONG_DELAY else "")
+    return Vote("auto", drawback=nccl_drawback(scheduled.manifest, scheduled.hosts.count, _shortest_delay(groups)))
 
 
 def prefers_nccl_within_host(checked: CheckedModel, options: AttachOptions) -> bool:
     """Return this process's vote for the mean within its host, which depends neither on the plan nor on the link."""
-    if options.transport == "gloo" or _worker_obstacle(checked, options):
+    if options.transport == "gloo" or checked.parameters.sharded or _worker_obstacle(checked, options):
         return False
     return options.transport == "nccl" or _has_nccl(options.group, checked.parameters.device)
 
@@ -260,24 +253,8 @@ def _worker_obstacle(checked: CheckedModel, options: AttachOptions) -> str:
     if options.is_fault_tolerant:  # each change of members connects anew, and NCCL can't abort that safely
         return FAULT_TOLERANT
     if checked.offloads:
-        return "the plan is offloaded to the host"
-    if checked.parameters.sharded:  # FSDP's own collectives run in other groups of workers, in an order of its choice
-        return "the model is sharded"
+        return OFFLOADED
     return "" if dist.is_nccl_available() else "torch was built without NCCL"
-
-
-def plan_obstacle(manifest: Manifest) -> str:
-    """Return why the workers can't launch the messages of this plan in one order, or "" if they can."""
-    if not manifest.exchanges:
-        return "the plan exchanges nothing"
-    if manifest.has_asynchronous_exchanges:
-        return "the plan has asynchronous exchanges"
-    if any(exchange.codec is not None and exchange.codec.has_decode_check for exchange in manifest.exchanges):
-        return "the codec has a guard"  # the messages depend on the result of the decode check
-    if manifest.exchanges_gradients and any(path.overlaps for program in manifest.programs for path in program.paths):
-        # Their launches would interleave in the order in which gradients become ready, which may differ by worker.
-        return "the gradient exchange and a program both send during backward()"
-    return ""
 
 
 def _has_nccl(group: dist.ProcessGroup | None, device: torch.device) -> bool:

@@ -195,3 +195,26 @@ def test_traffic_of_a_hierarchical_mix() -> None:
 )
 def test_overlap_is_explained(statements: str, text: str) -> None:
     assert text in explained(f"algorithm a() {{ state m = 0  {statements} }}\nrelax with a")
+
+
+@pytest.mark.parametrize(
+    ("spec", "lines"),
+    [
+        ("dpsgd", ["NCCL, since the process group has it", "  with a sharded model: Gloo, since the model is sharded"]),
+        ("late_updates", ["Gloo, since torch.cuda.synchronize() would wait", "  on one host: NCCL, since"]),
+        ("swarm", ["Gloo, since the plan has asynchronous exchanges", ""]),
+    ],
+)
+def test_the_transport_is_named_with_its_reason(
+    spec: str, lines: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert status(["explain", spec]) == 0
+    first, second, *_ = capsys.readouterr().out.partition("\ntransport between GPUs: ")[2].splitlines()
+    assert first.startswith(lines[0]) and second.startswith(lines[1]) and bool(second) == bool(lines[1])
+
+
+def test_without_a_model_the_roles_are_shown_for_gpt2(capsys: pytest.CaptureFixture[str]) -> None:
+    assert status(["explain", "relax gradients for embedding and not tied\nrelax gradients { compress = 8bit }"]) == 0
+    shown = " ".join(capsys.readouterr().out.split())
+    assert "governs parameters that match embedding and not tied" in shown and "roles in GPT-2" in shown
+    assert "embedding 2 31.6 % wte.weight, wpe.weight" in shown and "statement 1 1 0.6 % wpe.weight" in shown

@@ -24,6 +24,14 @@ def model():
 def on_meta():
     return model().to("meta")
 
+class Functional(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.table = nn.Parameter(nn.Linear(4, 10).weight)
+
+    def forward(self, ids):
+        return self.table[ids] @ self.table.T
+
 def leaves():
     raise SystemExit(0)
 
@@ -72,7 +80,7 @@ def test_explain_of_a_spec_alone_predicts_nothing(folder: Path, capsys: pytest.C
     ("arguments", "said"),
     [
         (["explain", "s.relax", "--model", "toy_to_predict:model", *NETWORK], "takes --model, --sample"),
-        (["explain", "s.relax", *ON, "--workers", "2"], "--network"),
+        (["explain", "s.relax", *ON[2:], "--workers", "2"], "--network"),
         (["explain", "s.relax", *ON, *NETWORK], "and --workers"),
         (["explain", "s.relax", *HTML], "takes --model, --sample"),
         (["explain", "s.relax", *ON, *NETWORK, *HTML, "--workers", "2", "--workers", "4"], "give --workers only once"),
@@ -157,6 +165,44 @@ def test_a_report_is_a_page_and_a_trace(folder: Path, capsys: pytest.CaptureFixt
 def test_the_page_has_the_efficiency_of_the_spec(folder: Path, workers: str, words: str) -> None:
     assert status("explain", "s.relax", *ON, *HTML, *NETWORK, "--workers", workers) == 0
     assert words in (folder / "report.html").read_text()
+
+
+@pytest.mark.parametrize("more", [[], [*NETWORK, "--workers", "2"]])
+def test_explain_shows_the_roles_of_the_graph(
+    folder: Path, capsys: pytest.CaptureFixture[str], more: list[str]
+) -> None:
+    (folder / "s.relax").write_text("relax gradients for norm\nrelax gradients for tied\nrelax gradients for bias\n")
+    assert status("explain", "s.relax", "--model", "toy_to_predict:Functional", "--sample", "i64[8]", *more) == 0
+    out, err = capsys.readouterr()
+    rows = "embedding 1 100.0 % table output 1 100.0 % table norm 0 0.0 % bias 0 0.0 % tied 1 100.0 % table"
+    assert f"from the FX graph: parameters elements {rows}" in " ".join(out.split())
+    assert "`relax gradients for norm` governs no parameter" in err and "for tied` governs no" not in err
+
+
+def test_without_a_sample_explain_takes_the_roles_from_the_classes(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert status("explain", "s.relax", *ON[:2]) == 0
+    out = " ".join(capsys.readouterr().out.split())
+    assert "from the classes of the modules, since there is no --sample" in out and "% 0.bias, 2.bias tied" in out
+
+
+def test_compile_takes_the_roles_from_its_sample(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (folder / "s.relax").write_text("relax gradients for embedding\n")
+    arguments = ("compile", "s.relax", "--model", "toy_to_predict:Functional", "-o", "plan")
+    assert status(*arguments) == 1 and "RX0401" in capsys.readouterr().err
+    assert status(*arguments, "--sample", "i64[8]") == 0
+
+
+@pytest.mark.parametrize(
+    ("network", "transport"),
+    [("1Gbps, 100us", "NCCL, since"), ("1Gbps, 25ms", "Gloo, since the link has a latency of 25 ms")],
+)
+def test_a_prediction_names_the_transport_on_its_network(
+    folder: Path, capsys: pytest.CaptureFixture[str], network: str, transport: str
+) -> None:
+    assert status("explain", "s.relax", *ON, "--network", network, "--workers", "2") == 0
+    assert f"transport between GPUs on this network: {transport}" in capsys.readouterr().out
 
 
 def test_compile_refuses_a_plan_that_attach_would_refuse(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -6,8 +6,8 @@ import pytest
 
 import relaxc
 from relaxc.errors import ExchangeError
+from relaxc.schedule.transport import nccl_obstacle
 from relaxc.training.comm.transport import Vote, check_transport, choose_transport
-from relaxc.training.setup.consistency import plan_obstacle
 
 AUTO, NCCL, GLOO = Vote("auto"), Vote("nccl"), Vote("gloo")
 FAR, OFFLOADED = Vote("auto", drawback="the link is long"), Vote("auto", "the plan is offloaded")
@@ -54,4 +54,4 @@ def test_the_argument_is_checked_before_a_worker_joins() -> None:
     ],
 )
 def test_plans_without_one_order_of_launches_avoid_nccl(spec: str, obstacle: str) -> None:
-    assert plan_obstacle(relaxc.compile(spec).manifest) == obstacle
+    assert nccl_obstacle(relaxc.compile(spec).manifest) == obstacle

@@ -31,6 +31,11 @@ def test_the_text_task_has_other_batches_for_each_worker_and_iteration() -> None
     assert np.array_equal(first, again) and not any(np.allclose(first, other) for other in others)
 
 
+def test_the_weights_of_the_text_task_have_roles() -> None:
+    embeddings = [p.name for p in load_task("text", 2, 0).parameters if "embedding" in p.roles]
+    assert embeddings == ["embed.weight", "position.weight"]
+
+
 def test_a_task_trains_with_adamw_a_schedule_and_clipping_by_default() -> None:
     task = load_task("text", 2, 0)
     matrix = next(p for p in task.parameters if len(p.shape) == 2)
@@ -147,3 +152,9 @@ def test_invalid_training_settings(module: str) -> None:
 def test_invalid_task_names() -> None:
     with pytest.raises(UsageError, match="text, quadratic"):
         load_task("txt", 2, 0)
+
+
+def test_a_role_that_no_weight_has_gets_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    spec = "relax gradients for embedding\nrelax gradients"
+    assert main.status(["simulate", spec, "--task", "quadratic", "--workers", "2", "--iterations", "2"]) == 0
+    assert "`relax gradients for embedding` governs no weight of the task" in capsys.readouterr().err
