@@ -42,7 +42,7 @@ BUDGETS = {
     "runtime/binding": 689,
     "runtime/engine": 2195,
     "runtime/kernels": 786,
-    "runtime/relaxrt": 1598,
+    "runtime/relaxrt": 2200,
     "runtime/transport": 563,
 }
 """The most code lines that each folder may have. A budget includes the subfolders, except in SPLIT_FOLDERS."""

@@ -14,6 +14,9 @@ b = floor(log2(n / k)) bits of each position. Then comes a string of k + ((n - 1
 (position >> b) + j is 1 for position number j. Both strings begin with the lowest bit of a byte, and end with a whole
 byte.
 
+A field `fitted(bits)` has a header, and `bits` bits for each element, rounded up to a multiple of 8 bytes. Within these
+bytes, the elements have codes of variable length, which compiler/numerics/fitted.py defines.
+
 To add the elements of a block, element i goes to lane i % LANES. Each lane adds its elements in order, starting from 0.
 Then the lanes are added in halves: lane l += lane l + 16, + 8, + 4, + 2, + 1. A mean divides this sum by the number of
 elements, and a norm is the square root of the sum of squares. min and max are NaN if any element is NaN.
@@ -24,6 +27,7 @@ workers. So buckets and pieces never change a result.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
@@ -35,6 +39,9 @@ LARGEST_BLOCK = 1 << 20
 LARGE_FOR_THREAD_BLOCK = 1 << 18
 """One thread block of a GPU works on a block. In a larger block, each of its 512 threads has over 512 elements."""
 
+LARGEST_FITTED_BLOCK = 4096
+"""The most elements of a block with a `fitted` field. Such a block fits into the shared memory of a GPU."""
+FITTED_HEADER_BYTES = 8
 
 CHUNK_BORDER = 512
 """With a codec `per chunk`, the range of each rank begins at a multiple of this number of elements."""
@@ -54,19 +61,27 @@ class WireType:
     """The type of a field in a message."""
 
     kind: str
-    """f32, f16, bf16, real, uint, int or top. `real` is the type of the arithmetic: f32, or f64 for f64 tensors."""
+    """f32, f16, bf16, real, uint, int, top or fitted. `real` is the type of the arithmetic: f32 or f64."""
     bits: int = 0
     """1 to 8 for uint and int."""
     part: float = 0.0
     """For top: the share of the elements that it keeps. A value of 1 or more is the number of these elements."""
     values: CodecFormat | None = field(default=None, repr=False)
     """For top: the codec of the values; None for the type of the arithmetic."""
+    rate: float = 0.0
+    """For fitted: the bits for each element, on average."""
 
     def __repr__(self) -> str:
-        # The names of kernels contain a hash of this text, so `part` and `values` appear only if they are used.
+        # The names of kernels contain a hash of this text, so the last three attributes appear only if they are used.
         part = f", part={self.part!r}" if self.part else ""
         part += f", values={self.values!r}" if self.values else ""
+        part += f", rate={self.rate!r}" if self.rate else ""
         return f"WireType(kind={self.kind!r}, bits={self.bits!r}{part})"
+
+    @property
+    def is_blockwise(self) -> bool:
+        """Whether the field can be encoded and decoded only for a whole block at once."""
+        return self.kind in ("top", "fitted")
 
     def kept(self, items: int) -> int:
         """How many of `items` elements a top keeps."""
@@ -78,6 +93,8 @@ class WireType:
             count = self.kept(items)
             values = count * real_bytes if self.values is None else self.values.layout.bytes_of(count, real_bytes)
             return sum(position_bytes(count, items)) + values
+        if self.kind == "fitted":
+            return FITTED_HEADER_BYTES + 8 * math.ceil(self.rate * items / 64)
         if self.bits:
             return sum(-(-items * part // 8) for part in parts(self.bits))
         return items * (real_bytes if self.kind == "real" else FLOAT_BYTES[self.kind])

@@ -18,7 +18,7 @@ namespace {
 
 FieldBytes make_field(const py::dict& field) {
   FieldBytes made{field["per_element"].cast<bool>(), field["bytes"].cast<int64_t>(), field["bits"].cast<int>(),
-                  field["part"].cast<double>(), {}, field["values_block"].cast<int64_t>()};
+                  field["part"].cast<double>(), field["rate"].cast<double>(), {}, field["values_block"].cast<int64_t>()};
   for (py::handle value : field["values"]) made.values.push_back(make_field(value.cast<py::dict>()));
   return made;
 }

@@ -10,6 +10,7 @@
 #include <type_traits>
 
 #include "relaxrt/cuda/abi.h"
+#include "relaxrt/fitted_bytes.h"
 #include "relaxrt/top_k_bytes.h"
 
 namespace relaxc {
@@ -139,6 +140,7 @@ const LaunchPlan& launch_plan_of(const std::map<std::string, LaunchPlan>& launch
 }  // namespace
 
 int64_t FieldBytes::of(int64_t items) const {
+  if (rate > 0) return relaxrt::fitted_bytes(rate, items);
   if (part > 0) {
     const int64_t kept = relaxrt::top_k_count(part, items);
     return relaxrt::position_bytes(kept, items) +

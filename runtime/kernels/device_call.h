@@ -19,6 +19,7 @@ struct FieldBytes {
   int64_t bytes;                   // the size of an item, unless the field is packed
   int bits;                        // the size of an item in a packed field, else 0
   double part;                     // the share (below 1) or the number of the items that a top-k field keeps, else 0
+  double rate;                     // the bits for each item of a fitted field, else 0
   std::vector<FieldBytes> values;  // the fields of the codec that encodes the kept items, if there is such a codec
   int64_t values_block;            // the block size of that codec; 0 if all kept items form one block
 

@@ -67,6 +67,7 @@ MORE = [
     codecs.minmax(6),
     codecs.minmax(7),
     codecs.absmax(7, 33),
+    *itertools.starmap(codecs.fitted, ((1, 512), (1.5, 4096), (2.5, 100), (4, 1000), (8, 7))),
 ]
 Case = tuple[Codec, Kernel, str]
 CASES: list[Case] = [

@@ -154,9 +154,9 @@ def _message(
 def _field(field: Field, n: int, real: Any, holds: str | None, rng: np.random.Generator) -> bytes:
     """Random bytes for levels. Numbers are of the kind `holds`; by default some are NaN or infinite."""
     kind = field.wire.kind
-    if kind == "top":
+    if field.wire.is_blockwise:
         layout = Layout(0, (field,), "tensor")
-        codec = Codec("top", layout, (SendField(0, "kept", Read("x")),), Read("kept"), dithers=False)
+        codec = Codec(kind, layout, (SendField(0, "kept", Read("x")),), Read("kept"), dithers=False)
         return encode(codec, rng.standard_normal(n).astype(real))
     if field.wire.bits:
         return rng.bytes(field.wire.bytes_of(n, real().itemsize))

@@ -192,6 +192,11 @@ def topk(part: float = 0.01, block: int | None = None, values: Codec | None = No
     return Codec(text, layout, (SendField(0, "kept", X),), Read("kept"), values is not None and values.dithers)
 
 
+def fitted(bits: float = 3.0, block: int = 4096) -> Codec:
+    layout = Layout(block, (Field("value", WireType("fitted", rate=float(bits)), True),))
+    return Codec(f"fitted({bits}, {block})", layout, (SendField(0, "value", X),), Read("value"), False)
+
+
 def randomk(block: int = 100) -> Codec:
     chosen = apply("where", SharedRandomMask(), X, 0)
     layout = Layout(block, (Field("value", WireType("real"), False),))

@@ -12,6 +12,7 @@ from relaxc.compiler.spec.builtins import (
     BLOCK_UNITS,
     BUILT_IN,
     CHOSEN,
+    FITTED,
     FUNCTIONS,
     REDUCTIONS,
     ROUNDINGS,
@@ -208,15 +209,17 @@ class _CodecChecker:
 
     def field_type(self, wire: tree.Wire) -> None:
         if wire.values is not None and wire.name != TOP:
-            help_ = f"write {wire.name}(8)" if wire.name in INTEGER_TYPES else f"write {wire.name}"
+            help_ = f"write {wire.name}(8)" if wire.name in (*INTEGER_TYPES, FITTED) else f"write {wire.name}"
             self.report.error("RX0232", f"{wire.name} takes no codec", wire.values.span, help=help_)
         if wire.name in INTEGER_TYPES:
             self.integer_type(wire)
         elif wire.name == TOP:
             self.top_type(wire)
+        elif wire.name == FITTED:
+            self.fitted_type(wire)
         elif wire.name not in NUMBER_TYPES:
-            types = "use f32, f16, bf16, real, uint(n), int(n) or top(part)"
-            help_ = did_you_mean(wire.name, (*NUMBER_TYPES, *INTEGER_TYPES, TOP)) or types
+            types = "use f32, f16, bf16, real, uint(n), int(n), top(part) or fitted(bits)"
+            help_ = did_you_mean(wire.name, (*NUMBER_TYPES, *INTEGER_TYPES, TOP, FITTED)) or types
             self.report.error("RX0232", f"a field can't have the type `{truncated(wire.name)}`", wire.span, help=help_)
         elif wire.width is not None:
             self.report.error("RX0232", f"the width of {wire.name} is fixed", wire.span, help=f"write {wire.name}")
@@ -244,6 +247,15 @@ class _CodecChecker:
         if not self.has_per:
             self.has_per = True  # report this once
             self.report.error("RX0230", "`top` needs a block to choose from", wire.span, help="begin with per tensor")
+
+    def fitted_type(self, wire: tree.Wire) -> None:
+        if wire.width is None:
+            self.report.error("RX0232", "`fitted` needs the bits for each element", wire.span, help="write fitted(3)")
+        else:
+            self.constant(wire.width)
+        if not self.has_per:
+            self.has_per = True  # report this once
+            self.report.error("RX0230", "`fitted` needs a block", wire.span, help="begin with per block(4096)")
 
     # --- expressions
 

@@ -122,8 +122,8 @@ def _is_convertible(array: Array) -> bool:
 
 
 class _KernelView(KernelView):
-    """Fields of bytes and floats are read and written in the message itself. Fields of less than 8 bits, of f16 and of
-    the largest elements go through scratch, and are packed, unpacked or converted for the whole block. So are operands
+    """Fields of bytes and floats are read and written in the message itself. Fields of less than 8 bits, of f16, of
+    `top` and of `fitted` go through scratch, and are packed, unpacked or converted for the whole block. So are operands
     of f16."""
 
     near = "near[i]"
@@ -158,7 +158,7 @@ class _KernelView(KernelView):
 
     def is_in_message(self, item: Item) -> bool:
         """Whether the elements of a field are read and written in the message itself."""
-        return item.field.per_element and not (item.packed or item.kind == "f16" or item.is_top)
+        return item.field.per_element and not (item.packed or item.kind == "f16" or item.is_blockwise)
 
     def is_converted(self, array: Array) -> bool:
         """Whether the kernel works on a copy of the operand in the arithmetic type."""

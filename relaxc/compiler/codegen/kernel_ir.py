@@ -30,6 +30,7 @@ for f64 parameters, else f32):
     dither                     floor(a + u), u uniform in [0, 1)
     chosen                     a boolean: the shared random mask selects this element of its block
     top                        a where it is among the largest elements, as field `detail` holds them, else 0
+    fitted                     a as a receiver decodes it from field `detail`
     dct idct                   a of the whole block, transformed as a matrix with rows of `detail`
     level                      a without fraction, clamped to the range of field `detail`, 0 for NaN
     narrow, stored             a rounded to the float type of field `detail`; to the type of the parameter
@@ -57,7 +58,9 @@ from relaxc.protocol.message_layout import Field
 
 BOOLEANS = frozenset({"lt", "le", "gt", "ge", "eq", "ne", "and", "or", "not", "finite", "chosen", "reduce_nan"})
 REDUCTIONS = frozenset({"reduce_min", "reduce_max", "reduce_nan", "reduce_sum"})
-BLOCKWISE = frozenset({"top", "dct", "idct"})
+BLOCKWISE_FIELDS = frozenset({"top", "fitted"})
+"""Operations that write a field for the whole block."""
+BLOCKWISE = BLOCKWISE_FIELDS | {"dct", "idct"}
 """Operations that need all elements of a block to compute any."""
 
 
@@ -354,7 +357,7 @@ class LoopNest:
 
 def is_blockwise(section: Section, store: Store) -> bool:
     """Whether an operation on the whole block writes the field, so that no loop does."""
-    return store.target == "field" and section.values[store.value].op == "top"
+    return store.target == "field" and section.values[store.value].op in BLOCKWISE_FIELDS
 
 
 def needed(section: Section, outputs: list[int], stage: int, scratch: frozenset[int] = frozenset()) -> list[int]:

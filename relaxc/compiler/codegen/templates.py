@@ -122,6 +122,10 @@ class Item:
         return self.kind == "top"
 
     @property
+    def is_blockwise(self) -> bool:
+        return self.field.wire.is_blockwise
+
+    @property
     def values(self) -> Codec | None:
         """The codec for the values of the largest elements."""
         codec = self.field.wire.values

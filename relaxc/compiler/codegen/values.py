@@ -179,8 +179,8 @@ def encoded(builder: Builder, codec: Codec, real: str, value: int, operands: Ope
 def _store_field(builder: Builder, codec: Codec, real: str, step: SendField, value: int) -> int:
     """Store `value` to its field. Return the value that the receiver reads there."""
     field = codec.layout.fields[step.field]
-    if field.wire.bits or field.wire.kind == "top":
-        received = builder.add("level" if field.wire.bits else "top", value, detail=step.field)
+    if field.wire.bits or field.wire.is_blockwise:
+        received = builder.add("level" if field.wire.bits else field.wire.kind, value, detail=step.field)
         builder.store("field", received, field.per_element, step.field)
         return received
     builder.store("field", value, field.per_element, step.field)  # the store rounds to the float type of the field

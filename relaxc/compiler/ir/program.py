@@ -217,7 +217,7 @@ class Codec(CodecFormat):
     @property
     def cast(self) -> bool:
         """Whether the codec only converts elements to another float type. It then has no bias to correct."""
-        return all(f.per_element and not f.wire.bits and f.wire.kind != "top" for f in self.layout.fields)
+        return all(f.per_element and not f.wire.bits and not f.wire.is_blockwise for f in self.layout.fields)
 
     @property
     def selects(self) -> bool:

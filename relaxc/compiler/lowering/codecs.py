@@ -32,7 +32,7 @@ from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Label, Span, SpecError
 from relaxc.protocol import scalar_expressions
 from relaxc.protocol.dct import LARGEST_SIDE
-from relaxc.protocol.message_layout import LARGEST_BLOCK, Field, Layout, WireType
+from relaxc.protocol.message_layout import LARGEST_BLOCK, LARGEST_FITTED_BLOCK, Field, Layout, WireType
 
 DEFAULT_BLOCK = 512
 """The block size of a codec without `per`. It decides how the work is divided, and doesn't change the message."""
@@ -298,6 +298,8 @@ class _CodecLowering(CodecExpressions):
         per_element = self.per_element_names[send.name]
         if wire.kind == "top" and not per_element:
             raise Mistake("RX0236", send.span, "the largest of one number", "top takes a value of each element")
+        if wire.kind == "fitted" and not per_element:
+            raise Mistake("RX0232", send.span, "`fitted` of one number", "it takes a value of each element")
         self.fields.append(Field(send.name, wire, per_element))
 
     def lower_receive(self, statement: tree.ReceiveValue) -> None:
@@ -373,6 +375,8 @@ class _CodecLowering(CodecExpressions):
     def wire(self, name: str, wire: tree.Wire) -> WireType:
         if wire.name == "top":
             return WireType(wire.name, part=self.part(wire), values=self.values(name, wire.values))
+        if wire.name == "fitted":
+            return WireType(wire.name, rate=self.rate(wire))
         return WireType(wire.name, 0 if wire.width is None else self.bits(wire, wire.width))
 
     def values(self, field: str, codec: tree.Expression | None) -> Codec | None:
@@ -397,6 +401,17 @@ class _CodecLowering(CodecExpressions):
             help = self.note_of_arguments() or "keep fewer elements than a block has"
             raise Mistake("RX0236", wire.width.span, f"{part:g} of the {self.block} elements of a block", help)
         return part
+
+    def rate(self, wire: tree.Wire) -> float:
+        """The argument of `fitted`: the bits for each element."""
+        assert wire.width is not None
+        rate = self.constant(wire.width)
+        if not 1 <= rate <= 8:
+            raise Mistake("RX0232", wire.span, f"fitted of {rate:g} bits", "a field has 1 to 8 bits")
+        if self.unit != "block" or self.block > LARGEST_FITTED_BLOCK:
+            message = f"`fitted` needs blocks of at most {LARGEST_FITTED_BLOCK} elements"
+            raise Mistake("RX0232", wire.span, message, f"use blocks of {LARGEST_FITTED_BLOCK} elements")
+        return rate
 
     def bits(self, wire: tree.Wire, width: tree.Expression) -> int:
         bits = self.constant(width)

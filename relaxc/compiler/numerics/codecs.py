@@ -6,6 +6,7 @@ functions, with x / 0 = 0. Fields are written in this way:
 - uint and int: truncated toward zero, clamped to the range of the field, 0 for NaN;
 - top: the elements of largest magnitude of a block, the others are 0; NaN counts as largest, and ties go to the
   lowest index;
+- fitted: as fitted.py defines it;
 - floats: rounded to nearest even; each NaN is written as the same quiet NaN, without sign and payload.
 
 The fields of a message are converted to bytes and back as protocol/message_layout.py defines. Arrays of values and of
@@ -35,6 +36,7 @@ from relaxc.compiler.ir.program import (
     Transform,
     is_receivable,
 )
+from relaxc.compiler.numerics.fitted import decode_block, encode_block
 from relaxc.compiler.numerics.functions import CODEC, REDUCE, Array, keep_where_nonfinite, power
 from relaxc.protocol.dct import coefficients, matrices
 from relaxc.protocol.message_layout import WireType, low_bits, parts, position_bytes
@@ -81,6 +83,8 @@ def _to_clamped_int(value: Array, wire: WireType) -> Array:
 
 def field_to_bytes(value: Array, wire: WireType) -> Array:
     """Return the bytes of a field of the type `wire` that holds `value`."""
+    if wire.kind == "fitted":
+        return np.stack([encode_block(row, wire.bytes_of(len(row), value.itemsize)) for row in value])
     if wire.bits:
         return _pack(_to_clamped_int(value, wire) & (2**wire.bits - 1), wire.bits)
     received = np.where(np.isnan(value), value.dtype.type(np.nan), as_received(value, wire))
@@ -92,6 +96,8 @@ def field_to_bytes(value: Array, wire: WireType) -> Array:
 
 def field_from_bytes(message: Array, wire: WireType, items: int, real: np.dtype[Any]) -> Array:
     """Decode a field into an array of shape (blocks, items)."""
+    if wire.kind == "fitted":
+        return np.stack([decode_block(row, items) for row in message]).astype(real)
     if wire.bits:
         levels = _unpack(message, wire.bits, items)
         if wire.kind == "int":
@@ -386,7 +392,7 @@ class Blocks:
                 field = self.codec.layout.fields[step.field]
                 value = self.broadcast(value, field.per_element)
                 fields.append(self.to_bytes(value, field.wire))
-                if field.wire.kind == "top":
+                if field.wire.is_blockwise:
                     value = self.from_bytes(fields[-1], field.wire, self.shape[1])
                 else:
                     value = as_received(value, field.wire)

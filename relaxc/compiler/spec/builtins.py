@@ -121,6 +121,8 @@ READABLE = ("weight", "grad", "lr", "t", "workers", "rank")
 """Names that any expression of an algorithm can read."""
 TOP = "top"
 """The type of a message field that holds the largest elements of a block."""
+FITTED = "fitted"
+"""The type of a message field that holds codes of variable length in a fixed number of bytes."""
 CHOSEN = "chosen"
 """In a codec: 1 at one random element of each block, the same one on all workers, and 0 elsewhere."""
 SCOPE = (*READABLE, "optimizer", "x", "index")

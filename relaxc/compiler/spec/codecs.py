@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from relaxc.compiler.spec import library
-from relaxc.compiler.spec.builtins import AUTO, CHOSEN, ROUNDINGS, TOP, TOPOLOGIES, TRANSFORMS
+from relaxc.compiler.spec.builtins import AUTO, CHOSEN, FITTED, ROUNDINGS, TOP, TOPOLOGIES, TRANSFORMS
 from relaxc.compiler.spec.params import fold, int_if_whole, number_of, subexpressions, value_of
 from relaxc.compiler.spec.spec import CodecUse, FileNames, Value
 from relaxc.compiler.syntax import formatter, tree
@@ -176,10 +176,10 @@ def _read(
 
 
 def _unfit_for_values(s: tree.CodecStatement) -> bool:
-    """Whether codecs with this statement choose elements, transform squares or need a value of the receiver."""
+    """Whether this statement chooses elements, fits codes, transforms squares or needs a value of the receiver."""
     if isinstance(s, tree.ReceiveValue) and s.near is not None:
         return True
-    if isinstance(s, tree.SendField) and s.wire.name == TOP:
+    if isinstance(s, tree.SendField) and s.wire.name in (TOP, FITTED):
         return True
     parts = subexpressions(s.value) if isinstance(s, tree.Let | tree.SendField) else ()
     return any(
@@ -245,7 +245,7 @@ def _default(
 
 
 def codec_parameter_kinds(definition: tree.Codec) -> dict[str, str]:
-    """The kind of each parameter, by its use in the body: width, part, codec, block, rounding, rank or number."""
+    """The kind of each parameter, by its use in the body: `codec`, or a key of `READERS`."""
     if definition is LOWRANK_DEFINITION:
         return {RANK: "rank"}
     kinds = {p.name: "number" for p in definition.parameters}
@@ -261,7 +261,7 @@ def _expressions_with_a_kind(s: tree.CodecStatement) -> Iterator[tuple[str, tree
         case tree.Per():
             yield "block", s.size
         case tree.SendField():
-            yield "part" if s.wire.name == TOP else "width", s.wire.width
+            yield {TOP: "part", FITTED: "rate"}.get(s.wire.name, "width"), s.wire.width
             yield "codec", s.wire.values
             yield from _roundings(s.value)
         case tree.Let() | tree.ReceiveValue() | tree.Guard() | tree.Assign():
@@ -287,6 +287,16 @@ def _width(codec_name: str, e: tree.Expression, report: Collector) -> Value | No
         )
     else:
         report.error("RX0201", f"`{short_text(e)}` is not a width", e.span, help="write it as 8 or 8bit")
+    return None
+
+
+def _rate(codec_name: str, e: tree.Expression, report: Collector) -> Value | None:
+    """The bits that `fitted` has for each element. They need not be a whole number."""
+    is_bits = isinstance(e, tree.Number) or (isinstance(e, tree.Quantity) and e.unit == "bit")
+    if is_bits and (value := number_of(e)) is not None and 1 <= value <= MAX_FIELD_BITS:
+        return int_if_whole(value)
+    help_ = f"use a number from 1 to {MAX_FIELD_BITS}, such as 3 or 2.5"
+    report.error("RX0201", f"`{codec_name}` can't use {short_text(e)} as its bits", e.span, help=help_)
     return None
 
 
@@ -346,6 +356,7 @@ def _rank(codec_name: str, e: tree.Expression, report: Collector) -> Value | Non
 
 READERS: dict[str, Callable[[str, tree.Expression, Collector], Value | None]] = {
     "width": _width,
+    "rate": _rate,
     "part": _part,
     "block": _block,
     "rounding": _rounding,

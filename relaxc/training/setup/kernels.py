@@ -139,6 +139,7 @@ def _field(field: Field, real_bytes: int) -> dict[str, Any]:
         "bytes": 0 if field.wire.bits else FLOAT_BYTES.get(field.wire.kind, real_bytes),
         "bits": field.wire.bits,
         "part": field.wire.part,
+        "rate": field.wire.rate,
         "values": [_field(f, real_bytes) for f in values.layout.fields] if values else [],
         "values_block": values.layout.block if values else 0,
     }

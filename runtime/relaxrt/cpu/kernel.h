@@ -4,6 +4,7 @@
 #include "relaxrt/arithmetic.h"
 #include "relaxrt/convert.h"
 #include "relaxrt/cpu/dct.h"
+#include "relaxrt/cpu/fitted.h"
 #include "relaxrt/cpu/float16.h"
 #include "relaxrt/cpu/pack.h"
 #include "relaxrt/cpu/prefetch.h"

@@ -1,0 +1,243 @@
+"""The definition of the field `fitted(bits)`: codes of variable length in a block of a fixed number of bytes.
+
+**Keys.** The *key* of an element is the exponent and the first 6 bits of the fraction of its magnitude in f32, as an
+integer. So 64 keys make an octave. The encoder sees only the keys and the signs.
+
+**Classes.** The encoder chooses a key as the *threshold* of a block. Elements below it have the class 0, and decode to
+0. The classes 1 to 4 follow, and are each one *step* wide. The threshold is 0.6 steps, since 0 is the cheapest class.
+Each further class is an octave, and its elements have 2 to 5 *extra bits* for their place in it. So a large element
+costs a few more bits, and its neighbours keep their precision.
+
+**The search.** A bisection finds a small threshold with which the block fits. It needs only a histogram of the keys.
+
+**The message.** `Header` lists its first 8 bytes. Then these strings of bits follow each other, lowest bit first:
+
+1. The positions of the elements that are sent, or of the others if these are fewer (`_positions_to_bits`).
+2. For each element that is sent, whether it is negative.
+3. For each class c from 1 to below the largest class, and each element of at least this class: whether it is above c.
+4. The extra bits of each element.
+
+Zeros fill the rest. If an element isn't finite, the threshold is infinite, and all elements decode to NaN.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+
+from relaxc.compiler.numerics.functions import Array
+from relaxc.protocol.message_layout import FITTED_HEADER_BYTES
+
+F32 = np.float32
+
+KEY_SHIFT = 17
+OCTAVE_BITS = 6
+OCTAVE = 1 << OCTAVE_BITS
+INFINITE_KEY = 255 * OCTAVE
+LARGEST_KEY = 250 * OCTAVE
+"""The key of 2^123. Larger magnitudes count as this one, so that no class begins at infinity."""
+SMALLEST_THRESHOLD = 2 * OCTAVE
+"""The key of 2^-125. With a smaller threshold, the arithmetic would need subnormal numbers."""
+BINS = 24 * OCTAVE
+"""The keys of the histogram. So the smallest threshold is about 2^-24 times the largest magnitude."""
+
+FIRST_OCTAVE = 5
+"""The first class that is an octave."""
+STARTS = np.array([1, 1.6 / 0.6, 2.6 / 0.6, 3.6 / 0.6, 4.6 / 0.6], F32)
+"""The magnitudes at which the classes 1 to 5 begin, in thresholds."""
+USUAL_VALUES = np.array([3.05 / 0.6, 4.05 / 0.6], F32)
+"""The values of the classes 3 and 4, in thresholds. They lie below the middle, as most elements of a class do."""
+MEAN_UNITS = 1024
+"""The classes 1 and 2 decode to the means of their elements. The unit of a mean is the threshold's power of two,
+divided by this number."""
+
+
+class Header(NamedTuple):
+    """The numbers at the start of a message. `HEADER_WIDTHS` has their bits."""
+
+    threshold: int
+    sent: int = 0
+    """The number of elements above class 0."""
+    largest_class: int = 0
+    mean1: int = 0
+    mean2: int = 0
+
+
+HEADER_WIDTHS = np.array([14, 13, 5, 16, 16])
+
+
+def encode_block(values: Array, size: int) -> Array:
+    """Return the `size` bytes of the block `values`."""
+    values = values.astype(F32)
+    if not np.isfinite(values).all():
+        return _message(Header(INFINITE_KEY), [], size)
+    unraised = np.minimum(_key_of(np.abs(values)), LARGEST_KEY)
+    keys, highest = unraised + _raise(np.arange(len(values))), int(unraised.max()) + 1
+    threshold = _search(np.sort(keys), highest, 8 * (size - FITTED_HEADER_BYTES))
+    starts = _starts(threshold, highest)
+    is_sent = keys >= threshold
+    keys = keys[is_sent]
+    classes = np.searchsorted(starts, keys, side="right")
+    widths = _extra_bits(classes)
+    strings = [
+        _positions_to_bits(is_sent),
+        values[is_sent] < 0,
+        *(classes[classes >= c] > c for c in range(1, len(starts))),
+        _to_bits((keys - starts[classes - 1]) >> (OCTAVE_BITS - widths), widths),
+    ]
+    means = [_mean(keys[classes == c], threshold) for c in (1, 2)]
+    return _message(Header(threshold, len(keys), len(starts), *means), strings, size)
+
+
+def decode_block(message: Array, elements: int) -> Array:
+    """Return the `elements` values of a block as f32. This is the inverse of `encode_block`, apart from rounding."""
+    reader = _Reader(message)
+    header = Header(*reader.numbers(HEADER_WIDTHS).tolist())
+    if header.threshold >= INFINITE_KEY:
+        return np.full(elements, np.nan, F32)
+    positions = _read_positions(reader, header.sent, elements)
+    is_negative = reader.bits(header.sent)
+    classes = np.ones(header.sent, np.int64)
+    for c in range(1, header.largest_class):
+        classes[classes == c] += reader.bits(int((classes == c).sum()))
+    magnitudes = _magnitudes(header, classes, reader.numbers(_extra_bits(classes)), positions)
+    values = np.zeros(elements, F32)
+    values[positions] = np.where(is_negative, -magnitudes, magnitudes)
+    return values
+
+
+# --- keys and classes
+
+
+def _key_of(magnitudes: Array) -> Array:
+    return np.asarray(magnitudes.view(np.int32) >> KEY_SHIFT, np.int64)
+
+
+def _magnitude_of(key: int) -> np.float32:
+    return np.int32(key << KEY_SHIFT).view(F32)
+
+
+def _raise(positions: Array) -> Array:
+    """Return the number that is added to the key of each element. Without it, no threshold could divide many equal
+    magnitudes that don't all fit, and none of them would ever be sent."""
+    return positions % 2
+
+
+def _starts(threshold: int, highest: int) -> Array:
+    """Return the first key of each class from 1 on that begins at `highest` or below."""
+    steps = _key_of(STARTS * _magnitude_of(threshold))
+    starts = np.concatenate([steps, np.arange(steps[-1] + OCTAVE, highest + 1, OCTAVE)])
+    return np.asarray(starts[starts <= highest])
+
+
+def _extra_bits(classes: Array) -> Array:
+    return np.where(classes < FIRST_OCTAVE, 0, np.minimum(classes - FIRST_OCTAVE + 2, 5))
+
+
+def _mean(keys: Array, threshold: int) -> int:
+    """Return the mean magnitude of `keys`. The sum is of integers, so its order doesn't matter."""
+    magnitudes = (OCTAVE + keys % OCTAVE) << (keys // OCTAVE - threshold // OCTAVE)
+    return int(magnitudes.sum()) * (MEAN_UNITS // OCTAVE) // max(len(keys), 1)
+
+
+def _magnitudes(header: Header, classes: Array, extra: Array, positions: Array) -> Array:
+    """Return the magnitudes of the elements that are sent. An element in an octave gets the middle of its keys."""
+    threshold = _magnitude_of(header.threshold)
+    means = np.array([header.mean1, header.mean2], F32) / MEAN_UNITS * _magnitude_of(header.threshold & -OCTAVE)
+    of_steps = np.concatenate([means, USUAL_VALUES * threshold])[np.minimum(classes, FIRST_OCTAVE - 1) - 1]
+    starts = _key_of(STARTS * threshold)[-1] + (classes - FIRST_OCTAVE) * OCTAVE - _raise(positions)
+    middles = (2 * extra + 1) << (KEY_SHIFT + OCTAVE_BITS - 1 - _extra_bits(classes))
+    return np.asarray(
+        np.where(classes < FIRST_OCTAVE, of_steps, ((starts << KEY_SHIFT) + middles).astype(np.int32).view(F32))
+    )
+
+
+# --- the search
+
+
+def _search(ordered_keys: Array, highest: int, room: int) -> int:
+    """Return a threshold with which the strings have at most `room` bits. No key is above `highest`."""
+    smallest = max(highest - BINS + 2, SMALLEST_THRESHOLD)
+    threshold = max(highest + 1, smallest)  # no element is sent
+    for bit in reversed(range(BINS.bit_length())):
+        smaller = threshold - (1 << bit)
+        if smaller >= smallest and _size(ordered_keys, _starts(smaller, highest)) <= room:
+            threshold = smaller
+    return threshold
+
+
+def _size(ordered_keys: Array, starts: Array) -> int:
+    """Return the bits of the strings, if the classes begin at `starts`."""
+    elements, classes = len(ordered_keys), np.arange(1, len(starts) + 1)
+    from_class = elements - np.searchsorted(ordered_keys, starts)
+    sent = int(from_class[0])
+    positions, _ = _position_code(min(sent, elements - sent), elements)
+    extra = from_class @ (_extra_bits(classes) - _extra_bits(classes - 1))
+    return int(positions + sent + from_class[:-1].sum() + extra)
+
+
+# --- strings of bits
+
+
+def _position_code(count: int, elements: int) -> tuple[int, int]:
+    """Return the size of the shortest code for `count` positions among `elements`, and its number of low bits."""
+    if count == 0:
+        return 0, 0
+    return min((count * (low + 1) + ((elements - count) >> low), low) for low in range(elements.bit_length()))
+
+
+def _positions_to_bits(is_sent: Array) -> Array:
+    """Return the code of Elias and Fano for the number of unlisted elements before each listed element.
+
+    First comes bit 0 of each number, then bit 1, and so on for all low bits. Then comes a string in which bit
+    (number >> low bits) + j is 1 for number j. Without low bits, this string has a bit for each element of the block.
+    """
+    positions = np.flatnonzero(is_sent if 2 * is_sent.sum() <= len(is_sent) else ~is_sent)
+    ranks = np.arange(len(positions))
+    numbers = positions - ranks
+    size, low = _position_code(len(positions), len(is_sent))
+    high = np.zeros(size - low * len(positions), bool)
+    high[(numbers >> low) + ranks] = True
+    return np.concatenate([*(numbers >> bit & 1 == 1 for bit in range(low)), high])
+
+
+def _read_positions(reader: _Reader, sent: int, elements: int) -> Array:
+    """Return the positions of the elements that are sent."""
+    count = min(sent, elements - sent)
+    ranks = np.arange(count)
+    size, low = _position_code(count, elements)
+    lower = sum(reader.bits(count).astype(np.int64) << bit for bit in range(low))
+    upper = np.flatnonzero(reader.bits(size - low * count)) - ranks
+    is_listed = np.zeros(elements, bool)
+    is_listed[(upper << low) + lower + ranks] = True
+    return np.flatnonzero(is_listed if count == sent else ~is_listed)
+
+
+def _to_bits(numbers: Array, widths: Array) -> Array:
+    """Return the lowest `widths` bits of each number, one number after the other."""
+    numbers, widths, shifts = numbers[widths > 0, None], widths[widths > 0, None], np.arange(widths.max(initial=0))
+    return np.asarray((numbers >> shifts & 1)[shifts < widths] == 1)
+
+
+def _message(header: Header, strings: list[Array], size: int) -> Array:
+    bits = np.concatenate([_to_bits(np.array(header), HEADER_WIDTHS), *strings])
+    return np.packbits(np.concatenate([bits, np.zeros(8 * size - len(bits), bool)]), bitorder="little")
+
+
+class _Reader:
+    """Reads the strings of a message, one after the other."""
+
+    def __init__(self, message: Array) -> None:
+        self._rest = np.unpackbits(message, bitorder="little")
+
+    def bits(self, count: int) -> Array:
+        bits, self._rest = self._rest[:count], self._rest[count:]
+        return bits
+
+    def numbers(self, widths: Array) -> Array:
+        """Return a number for each width. This is the inverse of `_to_bits`."""
+        shifts = np.arange(widths.max(initial=0))
+        bits = np.zeros((len(widths), len(shifts)), np.int64)
+        bits[shifts < widths[:, None]] = self.bits(int(widths.sum()))
+        return np.asarray(bits @ (1 << shifts))

@@ -1,0 +1,250 @@
+// Encodes and decodes a fitted field, which relaxc/compiler/numerics/fitted.py defines.
+//
+// The strings are written and read with masks of 64 elements. Only the extra bits need a loop over single elements.
+#pragma once
+#include "relaxrt/cpu/masks.h"
+#include "relaxrt/fitted.h"
+
+namespace relaxrt::fitted {
+
+constexpr int32_t MAX_MASKS = MAX_ELEMENTS / MASK_BITS;
+
+// The elements of a block. The bytes after the last element are 0, up to the end of its mask.
+struct elements {
+  alignas(64) uint8_t classes[MAX_ELEMENTS];
+  alignas(64) uint8_t is_negative[MAX_ELEMENTS];
+  int32_t n, masks;
+
+  explicit elements(int32_t count) : n(count), masks((count + MASK_BITS - 1) / MASK_BITS) {
+    __builtin_memset(classes, 0, uint64_t(masks) * MASK_BITS);
+    __builtin_memset(is_negative, 0, uint64_t(masks) * MASK_BITS);
+  }
+  uint64_t all(int32_t m) const { return first_bits(n - m * MASK_BITS); }
+  uint64_t above(int32_t m, int32_t c) const { return mask_above(classes + m * MASK_BITS, c); }
+};
+
+// A string of `room` bits, which are 0 at first. No position leads outside of it, so damaged messages need no other check.
+struct bit_string {
+  uint64_t words[MAX_BITS / 64 + 2];
+  uint32_t room;
+
+  explicit bit_string(int32_t bits) : room(uint32_t(bits)) { __builtin_memset(words, 0, room / 64 * 8 + 16); }
+  void put(uint32_t at, uint64_t bits) {
+    at = at_most(at, room);
+    words[at / 64] |= bits << at % 64;
+    words[at / 64 + 1] |= bits >> 1 >> (63 - at % 64);
+  }
+  // The 64 bits from `at` on.
+  uint64_t get(uint32_t at) const {
+    at = at_most(at, room);
+    return words[at / 64] >> at % 64 | words[at / 64 + 1] << 1 << (63 - at % 64);
+  }
+};
+
+// Writes the values of all elements, except those in octaves.
+template <class Real>
+RELAXRT_INLINE void write_values(const elements& e, const scale s, Real* __restrict out) {
+  const int32_t n = e.n;
+#pragma omp simd
+  for (int32_t i = 0; i < n; ++i) {
+    const int32_t sign = int32_t(uint32_t(e.is_negative[i]) << 31);
+    out[i] = Real(from_bits(bits_of(magnitude_of_class(e.classes[i], s)) | sign));
+  }
+}
+
+// Calls visit(i, c) for each element i whose class c is an octave.
+template <class Visit>
+RELAXRT_INLINE void for_each_in_octaves(const elements& e, Visit visit) {
+  for (int32_t m = 0; m < e.masks; ++m)
+    for (uint64_t mask = e.above(m, FIRST_OCTAVE - 1); mask; mask &= mask - 1) {
+      const int32_t i = m * MASK_BITS + first_one(mask);
+      visit(i, int32_t(e.classes[i]));
+    }
+}
+
+RELAXRT_INLINE float with_sign(float magnitude, uint8_t is_negative) {
+  return from_bits(bits_of(magnitude) | int32_t(uint32_t(is_negative) << 31));
+}
+
+// --- the code of the positions
+//
+// The code without low bits is a mask of the listed elements. Each further low bit halves the zeros of the string: every second
+// zero is dropped, and each one gets a low bit that tells whether the number of zeros before it was odd.
+
+// The bits of the string of ones and zeros, after `halvings`.
+RELAXRT_INLINE int32_t length_after(const position_code& code, int32_t n, int32_t halvings) {
+  return code.listed + ((n - code.listed) >> halvings);
+}
+
+// Halves the zeros of `string`, and writes the low bits to `out` from `at` on.
+RELAXRT_INLINE void halve_zeros(uint64_t* string, int32_t length, bit_string& out, uint32_t at) {
+  bit_string halved(length);
+  uint64_t is_odd = 0;
+  for (uint32_t m = 0, end = 0; m * MASK_BITS < uint32_t(length); ++m) {
+    const uint64_t ones = string[m];
+    is_odd = ~ones ^ is_odd >> 63;
+    for (int32_t shift = 1; shift < MASK_BITS; shift *= 2) is_odd ^= is_odd << shift;
+    out.put(at, extract_bits(is_odd, ones));
+    halved.put(end, extract_bits(ones, ones | ~is_odd));
+    at += uint32_t(count_ones(ones)), end += uint32_t(count_ones(ones | ~is_odd));
+  }
+  for (int32_t m = 0; m * MASK_BITS < length; ++m) string[m] = halved.words[m];
+}
+
+// The inverse of `halve_zeros`. `length` is the length of the result. Each bit of `string` becomes a zero and itself, and then
+// the zeros that are too many are dropped.
+RELAXRT_INLINE void double_zeros(uint64_t* string, int32_t halved_length, int32_t length, const bit_string& in, uint32_t at) {
+  constexpr uint64_t FIRSTS = 0x5555555555555555u, SECONDS = ~FIRSTS;
+  bit_string doubled(length);
+  uint64_t is_odd = 0;
+  for (uint32_t half = 0, end = 0; 32 * half < uint32_t(halved_length); ++half) {
+    const uint64_t ones = uint32_t(string[half / 2] >> half % 2 * 32), was_odd = is_odd >> 31;
+    is_odd = deposit_bits(in.get(at), ones);
+    const uint64_t kept = deposit_bits((~ones | is_odd) & ~(is_odd << 1 | was_odd), FIRSTS) | SECONDS;
+    doubled.put(end, extract_bits(deposit_bits(ones, SECONDS), kept));
+    at += uint32_t(count_ones(ones)), end += uint32_t(count_ones(kept));
+  }
+  for (int32_t m = 0; m * MASK_BITS < length; ++m) string[m] = doubled.words[m];
+}
+
+RELAXRT_INLINE void write_positions(const elements& e, const position_code& code, bit_string& out) {
+  uint64_t string[MAX_MASKS];
+  for (int32_t m = 0; m < e.masks; ++m) string[m] = code.lists_sent ? e.above(m, 0) : e.all(m) & ~e.above(m, 0);
+  for (int32_t low = 0; low < code.low_bits; ++low) halve_zeros(string, length_after(code, e.n, low), out, uint32_t(low * code.listed));
+  const int32_t high = code.low_bits * code.listed;
+  for (int32_t m = 0; high + m * MASK_BITS < code.bits; ++m) out.put(uint32_t(high + m * MASK_BITS), string[m]);
+}
+
+// Sets the masks of the elements that are sent. They are 0 before.
+RELAXRT_INLINE void read_positions(const bit_string& in, const position_code& code, const elements& e, uint64_t* sent) {
+  const int32_t high = code.low_bits * code.listed;
+  for (int32_t at = high; at < code.bits; at += MASK_BITS) sent[(at - high) / MASK_BITS] = in.get(uint32_t(at)) & first_bits(code.bits - at);
+  for (int32_t low = code.low_bits - 1; low >= 0; --low)
+    double_zeros(sent, length_after(code, e.n, low + 1), length_after(code, e.n, low), in, uint32_t(low * code.listed));
+  for (int32_t m = 0; m < e.masks; ++m) sent[m] = (code.lists_sent ? sent[m] : ~sent[m]) & e.all(m);
+}
+
+// --- encoding
+
+// Sets the keys and the signs. Returns the largest key, before it is limited and raised.
+template <class Real>
+RELAXRT_INLINE int32_t read_values(const Real* __restrict v, int16_t* __restrict keys, elements& e) {
+  const int16_t n = int16_t(e.n);
+  int16_t largest = 0;
+  for (int16_t i = 0; i < n; ++i) {
+    const uint16_t high_half = uint16_t(uint32_t(bits_of(float(v[i]))) >> 16);
+    const int16_t key = int16_t((high_half & 0x7FFF) >> (KEY_SHIFT - 16));
+    largest = at_least(key, largest);
+    keys[i] = raised(key, i);
+    e.is_negative[i] = uint8_t(high_half >> 15);
+  }
+  return largest;
+}
+
+RELAXRT_SHARED header find_header(const int16_t* keys, int32_t n, int32_t largest, int32_t room) {
+  if (largest >= INFINITE_KEY) return {INFINITE_KEY, 0, 0, 0, 0};
+  const int16_t highest = int16_t(raised(largest, 1));
+  alignas(64) uint16_t bins[MAX_ELEMENTS];
+  for (int32_t i = 0; i < n; ++i) bins[i] = uint16_t(bin_of(keys[i], highest));
+  uint16_t from_bin[BINS] = {};
+#pragma GCC unroll 8
+  for (int32_t i = 0; i < n; ++i) ++from_bin[bins[i]];
+  uint16_t count = 0;
+#pragma GCC unroll 8
+  for (int32_t b = BINS - 1; b >= 0; --b) from_bin[b] = count += from_bin[b];
+  return search(histogram<uint16_t>{from_bin, n, highest}, room);
+}
+
+// Sets the classes. An element that isn't sent loses its sign.
+RELAXRT_INLINE void classify(const int16_t* __restrict keys, int32_t threshold, elements& e) {
+  const class_starts<int16_t> starts = starts_of<int16_t>(threshold);
+  const int32_t n = e.n;
+  for (int32_t i = 0; i < n; ++i) {
+    const uint8_t c = uint8_t(class_of(keys[i], starts));
+    e.classes[i] = c;
+    e.is_negative[i] = at_most(e.is_negative[i], c);
+  }
+}
+
+// Writes for each element above class c whether its byte is above `limit`. Returns the end of the string.
+RELAXRT_INLINE uint32_t write_flags(const elements& e, int32_t c, const uint8_t* bytes, int32_t limit, uint32_t at, bit_string& out) {
+  for (int32_t m = 0, masks = e.masks; m < masks; ++m)
+    if (const uint64_t members = e.above(m, c)) {
+      out.put(at, extract_bits(mask_above(bytes + m * MASK_BITS, limit), members));
+      at += uint32_t(count_ones(members));
+    }
+  return at;
+}
+
+// Writes the strings of the positions, the signs and the classes. Returns their end.
+RELAXRT_SHARED uint32_t write_classes(const elements& e, const header& h, bit_string& out) {
+  const position_code code = position_code_of(h.sent, e.n);
+  write_positions(e, code, out);
+  uint32_t at = write_flags(e, 0, e.is_negative, 0, uint32_t(code.bits), out);
+  for (int32_t c = 1; c < h.largest_class; ++c) at = write_flags(e, c - 1, e.classes, c, at, out);
+  return at;
+}
+
+// Writes the message of n elements to `out`, which has `bytes` bytes. Writes the decoded values to `decoded`, unless it is null.
+template <class Real>
+RELAXRT_SHARED void encode(const Real* v, int32_t n, int64_t bytes, uint8_t* out, Real* decoded) {
+  alignas(64) int16_t keys[MAX_ELEMENTS];
+  elements e(n);
+  bit_string strings(8 * int32_t(bytes - FITTED_HEADER_BYTES));
+  const header h = find_header(keys, n, read_values(v, keys, e), int32_t(strings.room));
+  const scale s = scale_of(h);
+  classify(keys, at_most(h.threshold, LARGEST_KEY + 2), e);
+  uint32_t at = write_classes(e, h, strings);
+  if (decoded) write_values(e, s, decoded);
+  for_each_in_octaves(e, [&](int32_t i, int32_t c) {
+    const int32_t extra = extra_of(keys[i], c, s.first_octave);
+    strings.put(at, uint64_t(extra));
+    at += uint32_t(extra_bits(c));
+    if (decoded) decoded[i] = Real(with_sign(magnitude_in_octave(c, extra, i, s), e.is_negative[i]));
+  });
+  *reinterpret_cast<eight_bytes*>(out) = header_word(h);
+  __builtin_memcpy(out + FITTED_HEADER_BYTES, strings.words, strings.room / 8);
+}
+
+// --- decoding
+
+// Reads the strings of the positions, the signs and the classes. Returns their end.
+RELAXRT_SHARED uint32_t read_classes(const bit_string& in, const header& h, elements& e) {
+  const position_code code = position_code_of(h.sent, e.n);
+  const int32_t masks = e.masks;
+  uint64_t members[MAX_MASKS] = {};
+  read_positions(in, code, e, members);
+  uint32_t at = uint32_t(code.bits);
+  const auto read_flags = [&](int32_t m) {
+    const uint64_t flags = deposit_bits(in.get(at), members[m]);
+    at += uint32_t(count_ones(members[m]));
+    return flags;
+  };
+  for (int32_t m = 0; m < masks; ++m) {
+    increment_masked(e.classes + m * MASK_BITS, members[m]);
+    increment_masked(e.is_negative + m * MASK_BITS, read_flags(m));
+  }
+  for (int32_t c = 1; c < h.largest_class; ++c)
+    for (int32_t m = 0; m < masks; ++m)
+      if (members[m]) increment_masked(e.classes + m * MASK_BITS, members[m] = read_flags(m));
+  return at;
+}
+
+// Decodes the n elements of the message `in`, which has `bytes` bytes of any content.
+template <class Real>
+RELAXRT_SHARED void decode(const uint8_t* in, int32_t n, int64_t bytes, Real* out) {
+  const header h = read_header(load_eight_bytes(in), n);
+  const scale s = scale_of(h);
+  elements e(n);
+  bit_string strings(8 * int32_t(bytes - FITTED_HEADER_BYTES));
+  __builtin_memcpy(strings.words, in + FITTED_HEADER_BYTES, strings.room / 8);
+  uint32_t at = read_classes(strings, h, e);
+  write_values(e, s, out);
+  for_each_in_octaves(e, [&](int32_t i, int32_t c) {
+    const int32_t extra = int32_t(strings.get(at) & ((1u << extra_bits(c)) - 1));
+    at += uint32_t(extra_bits(c));
+    out[i] = Real(with_sign(magnitude_in_octave(c, extra, i, s), e.is_negative[i]));
+  });
+}
+
+}  // namespace relaxrt::fitted

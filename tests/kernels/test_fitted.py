@@ -1,0 +1,161 @@
+"""The field `fitted`: its properties, its kernels for CPUs against its definition, and its decoder against damage."""
+
+from __future__ import annotations
+
+import ctypes
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import manual_codecs as codecs
+import numpy as np
+import pytest
+from cases import short_or_full
+from kernel_calls import Array, Part, call
+from kernel_cases import ROUTES
+from kernel_inputs import compile_for_cpu, same
+from waiting import HANG
+
+from relaxc.build.compiler import find
+from relaxc.build.kernels import build_kernels
+from relaxc.compiler.codegen.cpu import emit_kernels
+from relaxc.compiler.codegen.exchange_kernels import build_kernel
+from relaxc.compiler.numerics.codecs import decode, encode
+from relaxc.resources import folder
+
+BLOCK = 4096
+RATES = (1.5, 3, 8)
+
+
+def rounded(x: Array, bits: float) -> Array:
+    return decode(codecs.fitted(bits), encode(codecs.fitted(bits), x), x.size, x.dtype)
+
+
+def relative_error(x: Array, decoded: Array) -> float:
+    return float(np.square(decoded - x, dtype=float).sum() / np.square(x, dtype=float).sum())
+
+
+def normal(seed: int = 0, n: int = BLOCK) -> Array:
+    return np.random.default_rng(seed).standard_normal(n).astype(np.float32)
+
+
+@pytest.mark.parametrize(("bits", "elements", "size"), [(3, 4096, 1544), (2.5, 4096, 1288), (1.5, 1, 16), (3, 22, 24)])
+def test_the_size_of_a_block_is_fixed(bits: float, elements: int, size: int) -> None:
+    for x in (normal(n=elements), np.zeros(elements, np.float32), np.exp(9 * normal(n=elements))):
+        assert len(encode(codecs.fitted(bits), x)) == size
+
+
+@pytest.mark.parametrize(("bits", "limit"), [(1.5, 0.3), (2.5, 0.07), (3, 0.03), (4, 0.011)])
+@pytest.mark.parametrize("scale", [1e-30, 1, 1e30])
+def test_the_error_of_normal_values_is_small_at_any_scale(bits: float, limit: float, scale: float) -> None:
+    x = normal() * np.float32(scale)
+    assert relative_error(x, rounded(x, bits)) < limit
+
+
+@pytest.mark.parametrize("factor", [100, 1e5])
+def test_large_columns_are_not_clipped_and_leave_the_others_their_precision(factor: float) -> None:
+    is_large = np.arange(BLOCK) % 32 == 0
+    x = np.where(is_large, np.float32(factor), np.float32(1)) * normal()
+    decoded = rounded(x, 3)
+    assert relative_error(x[is_large], decoded[is_large]) < 1e-3
+    assert relative_error(x[~is_large], decoded[~is_large]) < 0.1
+
+
+@pytest.mark.parametrize("bits", RATES)
+@pytest.mark.parametrize("share", [0.001, 0.5, 1])
+def test_zeros_stay_exact(bits: float, share: float) -> None:
+    is_zero = np.random.default_rng(1).random(BLOCK) < share
+    assert not rounded(np.where(is_zero, np.float32(0), normal()), bits)[is_zero].any()
+
+
+@pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
+def test_only_the_block_with_a_non_finite_value_decodes_to_nan(bad: float) -> None:
+    x = normal(n=2 * BLOCK)
+    x[5] = bad
+    decoded = rounded(x, 3)
+    assert np.isnan(decoded[:BLOCK]).all() and np.isfinite(decoded[BLOCK:]).all()
+
+
+def test_the_largest_numbers_decode_to_finite_values() -> None:
+    assert np.isfinite(rounded(np.sign(normal()) * np.finfo(np.float32).max, 3)).all()
+
+
+def test_equal_magnitudes_that_do_not_all_fit_are_sent_in_part() -> None:
+    x = (np.arange(BLOCK) % 3 > 0).astype(np.float32)
+    assert relative_error(x, rounded(x, 1.5)) < 0.6
+
+
+def samples() -> Iterator[Array]:
+    """Blocks with each code of the positions, with few and many classes, and at both ends of the range of f32."""
+    rng = np.random.default_rng(0)
+    for n in (1, 2, 63, 64, 65, 1000, BLOCK - 1, BLOCK):
+        for zeros in (0, 0.002, 0.1, 0.5, 0.8, 0.98, 0.999):
+            for spread in (0, 1, 6):
+                x = rng.uniform(1, 2, n) * rng.choice([-1, 1], n) * np.exp(spread * rng.standard_normal(n))
+                scale = rng.choice([1, 1, 1e-37, 3e38 / np.abs(x).max()])
+                yield (x * scale * (rng.random(n) >= zeros)).astype(np.float32)
+
+
+def _kernels() -> list[Any]:
+    routes = {"encode": ROUTES[3], "decode": ROUTES[2]}
+    return [
+        build_kernel(f"{name}_{number}", codecs.fitted(bits), route, "f32")
+        for number, bits in enumerate(RATES)
+        for name, route in routes.items()
+    ]
+
+
+@pytest.mark.parametrize("instructions", ["native", "portable"])
+def test_the_kernels_equal_the_definition(instructions: str, tmp_path: Path) -> None:
+    if instructions == "native":
+        functions: Any = ctypes.CDLL(str(build_kernels(emit_kernels(_kernels()))))
+    else:
+        functions = compile_for_cpu(_kernels(), tmp_path)
+    for number, bits in enumerate(RATES):
+        for x in samples():
+            wanted, decoded = encode(codecs.fitted(bits), x), np.empty_like(x)
+            message = call(functions[f"encode_{number}"], [Part([x], x.size, 0, 0)], [], len(wanted), 1, None, [], None)
+            call(functions[f"decode_{number}"], [Part([decoded], x.size, 0, 0)], [wanted], None, 1, None, [], None)
+            assert message == wanted
+            assert same(decoded, decode(codecs.fitted(bits), wanted, x.size, np.float32))
+
+
+FUZZER = """
+#include <cstdlib>
+
+#include "relaxrt/cpu/fitted.h"
+
+// Each array has its exact size, so that the sanitizer sees an access that misses it by one byte.
+int main(int, char** arguments) {
+  for (int round = atoi(arguments[1]); round > 0; --round) {
+    const int32_t n = rand() % 2 ? 4096 : 1 + rand() % (rand() % 2 ? 130 : 4096);
+    const int64_t bytes = relaxrt::fitted_bytes(1 + rand() % 15 / 2.0, n);
+    float* const values = new float[n];
+    uint8_t* const message = new uint8_t[bytes];
+    const int zeros = rand() % 101, octaves = 1 + rand() % (rand() % 2 ? 4 : 256), lowest = rand() % (257 - octaves);
+    for (int32_t i = 0; i < n; ++i)
+      values[i] = rand() % 100 < zeros ? 0 : relaxrt::from_bits((lowest + rand() % octaves) << 23 | rand() % (1 << 23));
+    relaxrt::fitted::encode<float>(values, n, bytes, message, nullptr);
+    const int damage = rand() % 4, from = damage == 3 ? 8 : 0;
+    if (damage == 0) message[rand() % 8] = uint8_t(rand());
+    if (damage == 1) message[rand() % bytes] ^= uint8_t(1 << rand() % 8);
+    const int kind = rand() % 3;
+    for (int64_t b = from; b < bytes && damage >= 2; ++b) message[b] = uint8_t(kind == 0 || b < 8 ? rand() : kind == 1 ? 0 : 255);
+    relaxrt::fitted::decode(message, n, bytes, values);
+    delete[] values;
+    delete[] message;
+  }
+}
+"""
+SANITIZE = ["-O1", "-fsanitize=address,undefined,bounds-strict", "-fno-sanitize-recover=all"]
+
+
+@pytest.mark.parametrize("flags", [["-march=native"], pytest.param([], marks=pytest.mark.slow)], ids=str)
+def test_no_damaged_message_leads_the_decoder_out_of_its_block(flags: list[str], tmp_path: Path) -> None:
+    (tmp_path / "main.cpp").write_text(FUZZER)
+    command = [*find().command, "-std=c++17", *SANITIZE, *flags, f"-I{folder('runtime')}", "main.cpp", "-o", "main"]
+    subprocess.run(command, cwd=tmp_path, check=True, timeout=HANG)
+    rounds = str(short_or_full(3000, 30000))
+    ran = subprocess.run([tmp_path / "main", rounds], capture_output=True, text=True, timeout=HANG, check=False)
+    assert ran.returncode == 0, ran.stderr
