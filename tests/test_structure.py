@@ -20,7 +20,7 @@ BUDGETS = {
     "relaxc/build": 1138,
     "relaxc/choice": 1948,
     "relaxc/cli": 2070,
-    "relaxc/compiler": 11557,
+    "relaxc/compiler": 12240,
     "relaxc/ddp": 3093,
     "relaxc/elastic": 2268,
     "relaxc/planner": 1880,

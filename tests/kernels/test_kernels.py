@@ -18,6 +18,7 @@ from cases import one_in
 from fused_kernel_cases import WEIGHTS, modulo, per_tensor
 from kernel_calls import Array, Part, Segment, call, expected, measured, real_of, to_bits
 from kernel_inputs import compile_for_cpu
+from table_codec import table_codec
 from verified_programs import to_program
 
 from relaxc import pipeline, resources
@@ -127,6 +128,7 @@ CASES += [
 ]
 CASES = [
     *one_in(13, CASES),
+    (table_codec(), KEPT, "f32"),
     *((codec, KEPT, DTYPES[n % 4]) for n, codec in enumerate(LIBRARY)),
     *one_in(3, [(c, GATHER if c.selects else KERNELS[2], DTYPES[(n + 1) % 4]) for n, c in enumerate(LIBRARY)]),
 ]

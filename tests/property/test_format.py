@@ -97,7 +97,7 @@ def blocks(s: st.SearchStrategy[tree.Statement]) -> st.SearchStrategy[tree.State
 
 
 statements = st.recursive(simple, blocks, max_leaves=4)
-wires = st.builds(tree.Wire, st.just(NOWHERE), names, st.none() | expressions)
+wires = st.builds(tree.Wire, st.just(NOWHERE), names, st.lists(expressions, max_size=4).map(tuple))
 codec_statements = (
     st.builds(tree.Per, st.just(NOWHERE), names, st.none() | expressions)
     | st.builds(tree.Let, st.just(NOWHERE), names, expressions)

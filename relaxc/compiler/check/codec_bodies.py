@@ -15,7 +15,9 @@ from relaxc.compiler.spec.builtins import (
     FITTED,
     FUNCTIONS,
     REDUCTIONS,
+    ROUNDING,
     ROUNDINGS,
+    TABLE,
     TOP,
     Where,
     arguments_text,
@@ -208,9 +210,10 @@ class _CodecChecker:
     # --- types of fields
 
     def field_type(self, wire: tree.Wire) -> None:
-        if wire.values is not None and wire.name != TOP:
-            help_ = f"write {wire.name}(8)" if wire.name in (*INTEGER_TYPES, FITTED) else f"write {wire.name}"
-            self.report.error("RX0232", f"{wire.name} takes no codec", wire.values.span, help=help_)
+        if wire.name == TABLE:
+            self.table_type(wire)
+            return
+        self.check_no_further_argument(wire)
         if wire.name in INTEGER_TYPES:
             self.integer_type(wire)
         elif wire.name == TOP:
@@ -218,11 +221,31 @@ class _CodecChecker:
         elif wire.name == FITTED:
             self.fitted_type(wire)
         elif wire.name not in NUMBER_TYPES:
-            types = "use f32, f16, bf16, real, uint(n), int(n), top(part) or fitted(bits)"
-            help_ = did_you_mean(wire.name, (*NUMBER_TYPES, *INTEGER_TYPES, TOP, FITTED)) or types
+            types = "use f32, f16, bf16, real, uint(n), int(n), table(levels), top(part) or fitted(bits)"
+            help_ = did_you_mean(wire.name, (*NUMBER_TYPES, *INTEGER_TYPES, TABLE, TOP, FITTED)) or types
             self.report.error("RX0232", f"a field can't have the type `{truncated(wire.name)}`", wire.span, help=help_)
         elif wire.width is not None:
             self.report.error("RX0232", f"the width of {wire.name} is fixed", wire.span, help=f"write {wire.name}")
+
+    def check_no_further_argument(self, wire: tree.Wire) -> None:
+        further = (*wire.arguments[2 if wire.name == TOP else 1 :], *wire.keywords)
+        if further and wire.name in (*NUMBER_TYPES, *INTEGER_TYPES, TOP, FITTED):
+            example = "(1%, 4bit)" if wire.name == TOP else "" if wire.name in NUMBER_TYPES else "(8)"
+            message = f"{wire.name} does not take this argument"
+            self.report.error("RX0232", message, further[0].span, help=f"write {wire.name}{example}")
+
+    def table_type(self, wire: tree.Wire) -> None:
+        if not 2 <= len(wire.arguments) <= 2**MAX_FIELD_BITS:
+            message, label = f"a table has 2 to {2**MAX_FIELD_BITS} levels", f"{len(wire.arguments)} given"
+            self.report.error("RX0232", message, wire.span, label, "write table(-1, -0.3, 0.3, 1)")
+        for level in wire.arguments:
+            self.constant(level)
+        for position, keyword in enumerate(wire.keywords):
+            if position or keyword.name != ROUNDING:
+                help_ = "write the levels, and then at most rounding = stochastic"
+                self.report.error("RX0232", "table does not take this argument", keyword.span, help=help_)
+            elif not (isinstance(keyword.value, tree.Name) and keyword.value.name in ROUNDINGS):
+                self.constant(keyword.value)
 
     def integer_type(self, wire: tree.Wire) -> None:
         if wire.width is None:

@@ -26,7 +26,8 @@ from relaxc.compiler.ir.program import (
     Transform,
     reads,
 )
-from relaxc.compiler.spec.builtins import AUTO, CHOSEN, REDUCTIONS, TRANSFORMS
+from relaxc.compiler.lowering import tables
+from relaxc.compiler.spec.builtins import AUTO, CHOSEN, REDUCTIONS, TABLE, TRANSFORMS
 from relaxc.compiler.spec.spec import CodecUse
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Label, Span, SpecError
@@ -149,11 +150,15 @@ class CodecExpressions:
         return Transform(e.function, value, int(side))
 
     def round(self, value: tree.Expression, mode: tree.Expression) -> Expression:
+        is_stochastic = self.is_stochastic(mode)
+        lowered = self.expression(value)
+        return self.dither(lowered) if is_stochastic else fold("round", (lowered,))
+
+    def is_stochastic(self, mode: tree.Expression) -> bool:
         rounding = self.arguments.get(mode.name, mode.name) if isinstance(mode, tree.Name) else None
         if rounding not in ("nearest", "stochastic"):
             raise Mistake("RX0232", mode.span, "not a rounding", "use nearest or stochastic")
-        lowered = self.expression(value)
-        return self.dither(lowered) if rounding == "stochastic" else fold("round", (lowered,))
+        return rounding == "stochastic"
 
     def dither(self, argument: Expression) -> Expression:
         self.dithers = True
@@ -257,6 +262,8 @@ class _CodecLowering(CodecExpressions):
                 self.lower_per(statement)
             case tree.Let():
                 self.lower_let(statement)
+            case tree.SendField() if statement.wire.name == TABLE:
+                self.lower_table(statement)
             case tree.SendField():
                 self.lower_send(statement)
             case tree.ReceiveValue():
@@ -301,6 +308,40 @@ class _CodecLowering(CodecExpressions):
         if wire.kind == "fitted" and not per_element:
             raise Mistake("RX0232", send.span, "`fitted` of one number", "it takes a value of each element")
         self.fields.append(Field(send.name, wire, per_element))
+
+    def lower_table(self, send: tree.SendField) -> None:
+        """Send the index of a level. The name of the field then means this level."""
+        levels = self.levels(send.wire)
+        value = self.add_let(f"{send.name}.value", self.expression(send.value))
+        if any(self.is_stochastic(keyword.value) for keyword in send.wire.keywords):
+            self.dithers = True
+            lower = self.add_let(f"{send.name}.lower", tables.lower_index(value, levels))
+            index = tables.drawn_index(value, lower, levels)
+        else:
+            index = tables.nearest_index(value, levels)
+        self.bind(send.name, index, is_receivable=True)
+        self.constants.pop(send.name, None)
+        self.steps.append(SendField(len(self.fields), send.name, index))
+        wire = WireType("uint", tables.index_bits(levels))
+        self.fields.append(Field(send.name, wire, self.per_element_names[send.name]))
+        self.steps.append(CodecLet(send.name, tables.entry(Read(send.name), levels)))
+
+    def add_let(self, name: str, value: Expression) -> Read:
+        self.bind(name, value, is_receivable=False)
+        self.steps.append(CodecLet(name, value))
+        return Read(name)
+
+    def levels(self, wire: tree.Wire) -> list[float]:
+        levels: list[float] = []
+        for argument in wire.arguments:
+            level = self.constant(argument)
+            if not math.isfinite(level):
+                raise Mistake("RX0232", argument.span, "a level that is not finite", self.note_of_arguments())
+            if levels and level <= levels[-1]:
+                help = "write each level once, from the lowest to the highest"
+                raise Mistake("RX0232", argument.span, f"the level {level:g} follows {levels[-1]:g}", help)
+            levels.append(level)
+        return levels
 
     def lower_receive(self, statement: tree.ReceiveValue) -> None:
         if statement.near is not None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from relaxc.compiler.spec import library
-from relaxc.compiler.spec.builtins import AUTO, CHOSEN, FITTED, ROUNDINGS, TOP, TOPOLOGIES, TRANSFORMS
+from relaxc.compiler.spec.builtins import AUTO, CHOSEN, FITTED, ROUNDINGS, TABLE, TOP, TOPOLOGIES, TRANSFORMS
 from relaxc.compiler.spec.params import fold, int_if_whole, number_of, subexpressions, value_of
 from relaxc.compiler.spec.spec import CodecUse, FileNames, Value
 from relaxc.compiler.syntax import formatter, tree
@@ -260,6 +260,9 @@ def _expressions_with_a_kind(s: tree.CodecStatement) -> Iterator[tuple[str, tree
     match s:
         case tree.Per():
             yield "block", s.size
+        case tree.SendField() if s.wire.name == TABLE:
+            yield from (("rounding", keyword.value) for keyword in s.wire.keywords)
+            yield from _roundings(s.value)
         case tree.SendField():
             yield {TOP: "part", FITTED: "rate"}.get(s.wire.name, "width"), s.wire.width
             yield "codec", s.wire.values

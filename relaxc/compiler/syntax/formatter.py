@@ -89,7 +89,7 @@ def operand_precedences(operator: str) -> tuple[int, int]:
     return precedence + 1 if operator in COMPARISONS else precedence, precedence + 1
 
 
-def _arguments(call: tree.Call) -> Iterator[str]:
+def _arguments(call: tree.Call | tree.Wire) -> Iterator[str]:
     yield from map(expression, call.arguments)
     for keyword in call.keywords:
         yield f"{keyword.name} = {expression(keyword.value)}"
@@ -152,7 +152,7 @@ def _item(item: tree.Item, comments: Comments) -> list[Row]:
         case tree.Algorithm():
             return _definition(item, "algorithm", _statements(1, item.body, comments))
         case tree.Codec():
-            return _definition(item, "codec", [_row(1, s, _codec_statement(s)) for s in item.body])
+            return _definition(item, "codec", [row for s in item.body for row in _codec_rows(s)])
 
 
 def _row(level: int, node: tree.Node, text: str) -> Row:
@@ -262,6 +262,21 @@ def _block(level: int, s: Block, header: str, last: tree.Expression | None, comm
     return _braced(level, s, header, end, _statements(level + 1, s.body, comments))
 
 
+def _codec_rows(s: tree.CodecStatement) -> list[Row]:
+    """One row, or for a long table of levels as many rows as the levels fill."""
+    text = _codec_statement(s)
+    if not isinstance(s, tree.SendField) or len(s.wire.arguments) <= 2 or len(INDENT + text) <= WIDTH:
+        return [_row(1, s, text)]
+    rows: list[Row] = []
+    for node, argument in zip((*s.wire.arguments, *s.wire.keywords), _arguments(s.wire), strict=True):
+        if rows and len(f"{2 * INDENT}{rows[-1].text} {argument},") <= WIDTH:
+            rows[-1] = Row(2, f"{rows[-1].text} {argument},", rows[-1].start, node.span.end)
+        else:
+            rows.append(_row(2, node, f"{argument},"))
+    opening = Row(1, f"send {s.name}: {s.wire.name}(", s.span.start, s.wire.span.start)
+    return [opening, *rows, Row(1, f") = {expression(s.value)}", s.wire.span.end - 1, s.span.end)]
+
+
 def _codec_statement(s: tree.CodecStatement) -> str:
     match s:
         case tree.Per():
@@ -269,7 +284,7 @@ def _codec_statement(s: tree.CodecStatement) -> str:
         case tree.Let() | tree.State() | tree.Assign():
             return _simple(s)
         case tree.SendField():
-            arguments = ", ".join(expression(e) for e in (s.wire.width, s.wire.values) if e is not None)
+            arguments = ", ".join(_arguments(s.wire))
             wire = f"{s.wire.name}({arguments})" if arguments else s.wire.name
             return f"send {s.name}: {wire} = {expression(s.value)}"
         case tree.ReceiveValue():

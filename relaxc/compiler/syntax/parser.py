@@ -186,7 +186,8 @@ class TreeBuilder:
         return syntax.Per(self.span(node), node.children[1].text, self.last_child(node))
 
     def wire(self, node: Concrete) -> syntax.Wire:
-        return syntax.Wire(self.span(node), node.children[0].text, *(self.built_children(node) or [None]))
+        call = self.call(node)
+        return syntax.Wire(call.span, call.function, call.arguments, call.keywords)
 
     def send(self, node: Concrete) -> syntax.SendField:
         wire, value = self.built_children(node)

@@ -149,11 +149,20 @@ class Per(Node):
 
 @dataclass(frozen=True)
 class Wire(Node):
-    """The type of a sent field: `f32`, `uint(width)` or `top(width, values)`."""
+    """The type of a sent field: `f32`, `uint(width)`, `top(width, values)` or `table(level, level, ...)`."""
 
     name: str
-    width: Expression | None
-    values: Expression | None = None
+    arguments: tuple[Expression, ...] = ()
+    keywords: tuple[Keyword, ...] = ()
+
+    @property
+    def width(self) -> Expression | None:
+        return self.arguments[0] if self.arguments else None
+
+    @property
+    def values(self) -> Expression | None:
+        """The codec for the values of a `top` field."""
+        return self.arguments[1] if self.name == "top" and len(self.arguments) > 1 else None
 
 
 @dataclass(frozen=True)

@@ -53,7 +53,7 @@ WORDS_OF_KINDS: dict[str, Sequence[str]] = {
 WORDS_AFTER: dict[str, Sequence[str]] = {
     "relax": builtins.QUANTITIES,
     "per": builtins.BLOCK_UNITS,
-    ":": (*NUMBER_TYPES, *INTEGER_TYPES, builtins.TOP, builtins.FITTED),
+    ":": (*NUMBER_TYPES, *INTEGER_TYPES, builtins.TABLE, builtins.TOP, builtins.FITTED),
     ".": sorted(OPTIMIZER_SETTINGS | OPTIMIZER_TENSORS),
     **dict.fromkeys(("param", "algorithm", "codec", "state", "let", "send", "phase", "near"), ()),  # a new name follows
 }

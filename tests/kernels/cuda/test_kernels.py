@@ -16,6 +16,7 @@ from kernel_calls import Part
 from kernel_cases import ROUTES, by_routes, by_specs, fused_kernels
 from kernel_inputs import KernelInputs, compile_for_cpu, drawn, every, run_emulated, run_on_cpu, same
 from launch_sizes import message_bytes
+from table_codec import table_codec
 from verified_programs import to_program
 
 from relaxc import pipeline
@@ -89,10 +90,11 @@ def test_all_threads_of_a_thread_block_have_elements(written: str, tmp_path: Pat
 
 
 @pytest.mark.parametrize(
-    ("written", "feedback"), [("4bit", {"is_capped": True}), ("2bit", {"keep": 0.6}), ("mxfp4", {})]
+    ("written", "feedback"),
+    [("4bit", {"is_capped": True}), ("2bit", {"keep": 0.6}), ("mxfp4", {}), ("nf4", {}), ("", {})],
 )
 def test_library_codecs_with_short_blocks(written: str, feedback: dict[str, Any], tmp_path: Path) -> None:
-    codec = codec_of(written)
+    codec = codec_of(written) if written else table_codec()
     kernels = [build_kernel(route.name, codec, route, "f32", **feedback) for route in ROUTES[:2]]  # one also decodes
     functions, cuda = compile_for_cpu(kernels, tmp_path), emulated(kernels, tmp_path, 1)
     for kernel in kernels:
