@@ -174,10 +174,7 @@ class TransferPlan(TransferOf[ExchangePlan], frozen=True):
 
     @property
     def delay(self) -> int:
-        """How many more rounds of this transfer may start before the result of a round is applied.
-
-        The gradient exchange runs in each iteration, so its delay is in iterations.
-        """
+        """How many more rounds of this transfer may start before the result of a round is applied."""
         return self.copies - 1
 
     @property
@@ -369,12 +366,15 @@ class BodyPlan(msgspec.Struct, frozen=True):
             return True
         if self.program is None or self.replication != "replicated":
             return False
-        return all(path.steps and path.stage(Stage.BACKWARD) for path in self.program.paths)
+        steps = [path.steps for path in self.program.paths]
+        # Until a delayed gradient has arrived, `.grad` is zero and the optimizer doesn't step.
+        uses_optimizer = any(steps) if self.staleness > 0 else all(steps)
+        return uses_optimizer and all(path.stage(Stage.BACKWARD) for path in self.program.paths)
 
     @property
     def compensates_delay(self) -> bool:
         """Whether this is `relax gradients` with a program that compensates for its delay."""
-        return self.statement.startswith("relax gradients") and self.staleness > 0 and self.program is not None
+        return self.statement.startswith("relax gradients") and self.program is not None and self.program.writes_weights
 
     @property
     def exchanges(self) -> tuple[ExchangePlan, ...]:

@@ -61,8 +61,8 @@ clipping: only some of the statements exchange gradients before backward() retur
   average these again if clipping has made them different."""
 
 UNLIKE_RELAX_GRADIENTS = """\
-unlike `relax gradients`, this program converts 16-bit gradients to f32, also for messages without a codec,
-    reads a missing gradient as zeros, and needs no_sync() to accumulate gradients"""
+unlike `grad = mean(grad)`, this program converts 16-bit gradients to f32, also for messages without a codec,
+    and needs no_sync() to accumulate gradients"""
 
 ONE_QUEUE = """\
 overlap: the exchanges of several statements that start during backward are sent one after the other, so the first
@@ -188,7 +188,7 @@ def _statement(
     yield from _schedule(paths)
     yield from _overlap(paths)
     yield from _states(body.states)
-    yield f"  staleness: {describe_staleness(body, summary)}"
+    yield f"  staleness: {describe_staleness(summary)}"
     yield from _replicas(summary)
     yield from _topologies(body, analyzed)
     yield from _costs(manifest, body, number, workers)
@@ -255,8 +255,7 @@ def _overlap(paths: PathBody) -> Iterator[str]:
     """Describe the computation that each exchange overlaps with, or why it can't overlap."""
     lines: dict[str, None] = {}
     if paths.gradient is not None:
-        later = ", and with the iterations until its result is applied" if paths.gradient.delay else ""
-        lines[f"the gradient exchange {BY_BUCKET}{later}"] = None
+        lines[f"the gradient exchange {BY_BUCKET}"] = None
     for path in paths.paths:
         for number in path.numbers_of(OperationKind.START):
             lines[f"{_name(paths, number)} {describe_overlap(paths, path, number)}"] = None

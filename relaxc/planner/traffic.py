@@ -140,12 +140,6 @@ def near_codecs(body: Body, topology: Topology) -> tuple[Codec, ...]:
     return tuple(dict.fromkeys(codecs))
 
 
-def native_gradient(body: Body) -> Exchange | None:
-    """The gradient exchange with which the body begins, or None."""
-    gradient, _ = split_gradient_exchange(body.statements)
-    return None if gradient is None else gradient.exchange
-
-
 def roundings(sent: Sent, workers: int) -> int:
     """How often a value is encoded between a worker's contribution and the result."""
     if sent.exchange.matrix_rank:
@@ -176,7 +170,7 @@ def _sentences(body: Body, sent: Sent) -> tuple[str, ...]:
     if kind in EXTREMES:
         result = f"all workers get the {kind} over the workers"
         return (*WITH_ALL[:1], result) if sent.coded else (f"the values are sent exactly, as for a sum, and {result}",)
-    is_native = exchange is native_gradient(body)
+    is_native = exchange is split_gradient_exchange(body.statements)[0]
     if is_native and sent.codec is None:
         return ("each bucket is all-reduced as soon as its gradients are ready",)
     has_no_route = is_with_neighbours(sent) or sent.coded or sent.is_scalar or exchange.matrix_rank
@@ -202,7 +196,7 @@ def _sentences_without_route(sent: Sent) -> tuple[str, ...]:
     return WITH_ALL
 
 
-def describe_staleness(body: Body, summary: BodySummary) -> str:
+def describe_staleness(summary: BodySummary) -> str:
     """Describe how many iterations pass between the start of an exchange and the use of its result."""
     delay = summary.staleness
     if delay == ASYNC:
@@ -212,9 +206,6 @@ def describe_staleness(body: Body, summary: BodySummary) -> str:
     if delay == 0:
         return "0, results are applied in the iteration in which the exchange starts"
     iterations = "iteration" if delay == 1 else "iterations"
-    if native_gradient(body) is not None:
-        first = "the first iteration has" if delay == 1 else f"the first {delay} iterations have"
-        return f"{delay}, gradients are applied {delay} {iterations} late; {first} none"
     return f"{delay}, results are applied {delay} {iterations} after the exchange starts"
 
 

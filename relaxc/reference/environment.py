@@ -50,13 +50,12 @@ class OptimizerModel(Protocol):
 class DelayedLets:
     """The lets of an `after` block that waits to be applied in iteration `due`.
 
-    `round` and `has_gradient` belong to the iteration in which the exchange started.
+    `round` belongs to the iteration in which the exchange started.
     """
 
     due: int
     lets: dict[str, Values]
     round: int
-    has_gradient: tuple[bool, ...]
 
 
 @dataclass

@@ -35,8 +35,8 @@ from it in the last bits.
 
 **Gradients that are missing.** A parameter may have no gradient on some workers. Most expressions read zeros for it.
 The exchange at the start of a program that runs during backward (compiler/analysis/summary.py) differs from this: a
-worker without a gradient sends zeros and keeps its residual for the next iteration. If no worker has a gradient, or if
-the exchange has a delay and nothing has arrived yet, then there is no gradient, and `step` does nothing.
+worker without a gradient sends zeros and keeps its residual for the next iteration. If no worker has a gradient, then
+there is no gradient, and `step` does nothing.
 """
 
 from __future__ import annotations
@@ -58,7 +58,6 @@ from relaxc.compiler.ir.program import (
     Every,
     Exchange,
     Expression,
-    GradientExchange,
     Let,
     Optimizer,
     PhaseBlock,
@@ -232,25 +231,17 @@ class Interpreter:
             yield
         yield from self._run(statements, replace(scope, last_gradient=last))
 
-    def _exchange_gradient(self, gradient: GradientExchange, scope: Scope) -> None:
-        """Run the gradient exchange: `grad` becomes the mean of `gradient.delay` iterations ago."""
-        exchange = gradient.exchange
+    def _exchange_gradient(self, exchange: Exchange, scope: Scope) -> None:
+        """Run the gradient exchange: `grad` becomes the mean."""
         mean = self._exchange(exchange, list(scope.grad), scope, scope.has_gradient)
         if exchange.codec is not None and exchange.feedback == "both" and not any(scope.has_gradient):
             # No worker will apply this mean. It contains the owners' residual, so it is added to that residual again.
             owner = self.residuals[exchange.encoding_id, scope.parameter.number].owner
             store_residual(owner, owner + scope.stored(mean[0]), exchange.codec, scope.parameter)
-        arrived = self._delay_gradient(mean, gradient.delay, scope)
-        exists = arrived is not None and any(arrived.has_gradient)
+        exists = any(scope.has_gradient)
         for w in range(self.workers):
             scope.has_gradient[w] = exists
-            scope.grad[w] = scope.stored(arrived.lets["grad"][w] if arrived is not None and exists else 0.0)
-
-    def _delay_gradient(self, mean: Values, delay: int, scope: Scope) -> DelayedLets | None:
-        """Queue this iteration's mean. Return the mean of `delay` iterations ago, or None if there is none yet."""
-        queue = scope.store.queues.setdefault(-1, deque())
-        queue.append(DelayedLets(self.iteration + delay, {"grad": mean}, scope.round, tuple(scope.has_gradient)))
-        return queue.popleft() if queue[0].due <= self.iteration else None
+            scope.grad[w] = scope.stored(mean[w] if exists else 0.0)
 
     # --- statements
 
@@ -338,7 +329,7 @@ class Interpreter:
         """
         due = self.iteration + after.delay
         queue = scope.store.queues.setdefault(after.block, deque())
-        queue.append(DelayedLets(due, dict(scope.lets), scope.round, tuple(scope.has_gradient)))
+        queue.append(DelayedLets(due, dict(scope.lets), scope.round))
         applied = yield from self._apply_due(after, scope)
         if not applied and any(assigns(s, "grad") for s in flattened(after.body)):
             scope.has_gradient[:] = [False] * self.workers

@@ -22,7 +22,6 @@ from relaxc.compiler.ir.program import (
     Encode,
     Exchange,
     Expression,
-    GradientExchange,
     Optimizer,
     Program,
     Read,
@@ -348,11 +347,8 @@ class VectorizedInterpreter(Interpreter):
 
     # --- the gradient exchange that runs during backward
 
-    def _exchange_gradient(self, gradient: GradientExchange, scope: Scope) -> None:
-        mean = self._exchange(gradient.exchange, np.array(scope.grad), scope)
-        arrived = self._delay_gradient(mean, gradient.delay, scope)
-        scope.has_gradient[:] = [arrived is not None] * self.workers
-        scope.grad[:] = 0 if arrived is None else self._stored(arrived.lets["grad"], scope)
+    def _exchange_gradient(self, exchange: Exchange, scope: Scope) -> None:
+        self._assign("grad", self._exchange(exchange, np.array(scope.grad), scope), scope)
 
     # --- statements
 

@@ -67,8 +67,6 @@ def outlives_iteration(program: ProgramPlan, operand: Operand) -> bool:
     The temporaries of asynchronous exchanges don't count, since a checkpoint completes these exchanges first.
     """
     plan = temporaries_of(program)[operand]
-    if isinstance(plan, TransferPlan) and plan.is_gradient_exchange:
-        return plan.delay > 0
     return plan.after >= 0 and not any(c.block == plan.after and c.delay == ASYNC for c in program.control)
 
 

@@ -138,7 +138,7 @@ def schedule_plan(
         rank: The worker whose messages are scheduled.
         groups: A key for each parameter. Parameters with different keys share no bucket of a program. By default the
             keys are the staggered offsets.
-        optimizers: The optimizer of each parameter. A delayed bucket has one optimizer, whose steps the delay counts.
+        optimizers: The optimizer of each parameter. The schedule doesn't depend on it.
 
     Raises:
         ModelError: RX0401, if no statement governs a parameter.
@@ -160,7 +160,7 @@ def schedule_plan(
             next_tags.update(zip(jobs, (transfer.next_tag for transfer in result.first_round), strict=True))
             yield result
 
-    gradient_buckets, program_buckets = plan_buckets(manifest, parameters, bodies, workers, groups, optimizers)
+    gradient_buckets, program_buckets = plan_buckets(manifest, parameters, bodies, workers, groups)
     of_gradients = tuple(scheduled(gradient_buckets, gradient_programs(manifest), 0))
     flags = None
     if of_gradients:
@@ -176,19 +176,14 @@ def plan_buckets(
     bodies: Sequence[int],
     workers: int,
     groups: Sequence[Hashable] | None = None,
-    optimizers: Sequence[int] | None = None,
 ) -> tuple[tuple[Bucket, ...], tuple[Bucket, ...]]:
     """Return the buckets of gradients and the buckets of programs. The arguments are as for `schedule_plan`."""
     plans = [body.program for body in manifest.bodies]
     if groups is None:
         before, total = elements_before(parameters)
         groups = [stagger_offsets(plans[body], before[n], total, workers) for n, body in enumerate(bodies)]
-    delays = [body.gradient.delay if body.gradient else 0 for body in manifest.bodies]
-    owners = [optimizers[n] if optimizers and delays[body] else None for n, body in enumerate(bodies)]
-    of_gradients = make_buckets(manifest, gradient_programs(manifest), parameters, bodies, owners)
-    # A step waits for the buckets without a delay, so they must not queue behind a delayed bucket.
-    by_delay = tuple(sorted(of_gradients, key=lambda bucket: delays[bucket.body]))
-    return by_delay, make_buckets(manifest, plans, parameters, bodies, groups)
+    of_gradients = make_buckets(manifest, gradient_programs(manifest), parameters, bodies, [None] * len(bodies))
+    return of_gradients, make_buckets(manifest, plans, parameters, bodies, groups)
 
 
 def gradient_programs(manifest: Manifest) -> list[ProgramPlan | None]:

@@ -28,7 +28,6 @@ from relaxc.protocol.message_layout import Layout
 from relaxc.protocol.parameters import ITEM_BYTES, Parameter
 from relaxc.protocol.routes import (
     DEFAULT_ROUTE,
-    GATHER,
     RESEND_TAG,
     Kernel,
     Message,
@@ -512,11 +511,7 @@ def stays_encoded(transfer: TransferPlan, workers: int) -> bool:
     codec = transfer.exchange.codec
     if codec is None or codec.has_decode_reference or codec.states:
         return False
-    if transfer.is_gradient_exchange:
-        waits = transfer.delay > 0 and exchange.route in (DEFAULT_ROUTE, GATHER)
-    else:
-        waits = transfer.after >= 0 and transfer.sends_from == Endpoint.MESSAGE
-    if not waits:
+    if transfer.after < 0 or transfer.sends_from != Endpoint.MESSAGE:
         return False
     messages = max_peers(exchange, workers) + 1 if is_gathered(exchange) else 1
     return messages * codec.layout.bytes_of(SAMPLE_ELEMENTS, 4) < 4 * SAMPLE_ELEMENTS

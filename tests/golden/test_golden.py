@@ -52,7 +52,7 @@ def kernels_text(paths: Paths) -> str:
     for body in paths.bodies:
         kernels = Kernels(("f32",))
         if body.gradient is not None:
-            native_exchange(body.gradient.exchange, kernels)
+            native_exchange(body.gradient, kernels)
         parts += [str(kernel) for kernel in kernels.by_symbol.values()]
         parts += fused_kernels_text(body)
     return "\n\n".join(parts) + "\n" if parts else "nothing is computed\n"

@@ -108,7 +108,7 @@ def test_the_kernels_of_recommended_specs(spec: str, processor: str, tmp_path: P
     kernels = Kernels(tuple(ITEM_BYTES))
     for body in pipeline.to_paths(program_of((folder("specs") / f"{spec}.relax").read_text())).bodies:
         if body.gradient is not None:
-            native_exchange(body.gradient.exchange, kernels)
+            native_exchange(body.gradient, kernels)
         program_plan(body, kernels)
     source = emit_kernels([*kernels.by_symbol.values(), *kernels.measuring.values()])
     assert not scalar_loops(source, processor, tmp_path)

@@ -109,7 +109,7 @@ def of_specs(dtypes: tuple[str, ...] = DTYPES) -> tuple[BlockKernel, ...]:
         typed = pipeline.to_checked(pipeline.to_spec(Source(str(path), path.read_text()), {}))
         for body in pipeline.to_paths(typed.program).bodies:
             if body.gradient is not None:
-                native_exchange(body.gradient.exchange, kernels)
+                native_exchange(body.gradient, kernels)
             program_plan(body, kernels)
     return tuple(kernels.by_symbol.values())
 

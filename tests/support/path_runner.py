@@ -25,14 +25,11 @@ from relaxc.compiler.ir.paths import (
 )
 from relaxc.compiler.ir.program import (
     ASYNC,
-    After,
     Apply,
     Assign,
     Body,
     Exchange,
     Expression,
-    GradientExchange,
-    Let,
     Optimizer,
     Program,
     Read,
@@ -197,12 +194,8 @@ class PathRunner:
 _NO_BODY = PathBody(None, None, (), (), (), (), (), (), ())
 
 
-def _native(gradient: GradientExchange | None) -> tuple[Any, ...]:
-    if gradient is None:
-        return ()
-    if gradient.delay:
-        return Let("mean", gradient.exchange), After(1, gradient.delay, (Assign("grad", Read("mean")),))
-    return (Assign("grad", gradient.exchange),)
+def _native(gradient: Exchange | None) -> tuple[Any, ...]:
+    return () if gradient is None else (Assign("grad", gradient),)
 
 
 @dataclass

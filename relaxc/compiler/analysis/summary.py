@@ -21,16 +21,13 @@ from relaxc.compiler.ir.program import (
     Every,
     Exchange,
     Expression,
-    GradientExchange,
     Let,
     PhaseBlock,
     Read,
     Statement,
     assigns,
     children,
-    expressions,
     flattened,
-    reads,
     subexpressions,
 )
 from relaxc.compiler.syntax.diagnostics import Source, Span
@@ -127,30 +124,16 @@ def _staleness(statements: tuple[Statement, ...], lets: Collection[str]) -> int:
     return largest
 
 
-def split_gradient_exchange(
-    statements: tuple[Statement, ...],
-) -> tuple[GradientExchange | None, tuple[Statement, ...]]:
-    """Separate a leading exchange of gradients from the other statements. The runtime carries it out while backward
-    runs, bucket by bucket.
+def split_gradient_exchange(statements: tuple[Statement, ...]) -> tuple[Exchange | None, tuple[Statement, ...]]:
+    """Separate the gradient exchange, a leading `grad = mean(grad, ...)`, from the other statements.
 
-    It has the form `grad = mean(grad, ...)`, or `let a = mean(grad, ...)  after k { grad = a }`. Lowering gives this
-    form to all bodies with the same meaning (lowering/leading_mean.py). Low-rank exchanges are not separated, since
-    they are two exchanges, one after the other.
+    The gradient exchange runs in place and in the dtype of the gradient, bucket by bucket during the backward pass.
+    Lowering gives this form to all bodies with the same meaning (lowering/leading_mean.py). A low-rank mean is not
+    separated, since it is two exchanges, one after the other.
     """
     match statements:
         case (Assign(name="grad", value=value), *rest) if is_mean_of_gradient(value):
-            return GradientExchange(value, 0), tuple(rest)
-        case (
-            Let(name=let, value=value),
-            After(delay=delay, body=(Assign(name="grad", value=Read(name=read)),)),
-            *rest,
-        ) if (
-            delay != ASYNC
-            and read == let
-            and is_mean_of_gradient(value)
-            and all(let not in reads(e) for e in expressions(tuple(rest)))
-        ):
-            return GradientExchange(value, delay), tuple(rest)
+            return value, tuple(rest)
     return None, statements
 
 

@@ -20,7 +20,7 @@ from relaxc.compiler.codegen.kernel_ir import OperandType, real_of
 from relaxc.compiler.codegen.program_kernels import build_fused_kernel
 from relaxc.compiler.ir.paths import STORED, FusedKernel, PathBody, Paths, Transfer, expressions
 from relaxc.compiler.ir.printer import print_program
-from relaxc.compiler.ir.program import EXACT, Apply, GradientExchange, Program, Read, State, subexpressions
+from relaxc.compiler.ir.program import EXACT, Apply, Exchange, Program, Read, State, subexpressions
 from relaxc.compiler.ir.scalars import plain
 from relaxc.kinds import Endpoint, OperandKind, OperationKind, Stage
 from relaxc.manifest import (
@@ -255,9 +255,7 @@ def _body(body: PathBody, facts: BodySummary, kernels: Kernels) -> BodyPlan:
     )
 
 
-def _gradient(gradient: GradientExchange, kernels: Kernels) -> TransferPlan:
-    """Plan the gradient exchange. Encoded gradients need no exchange buffer unless they are delayed."""
-    exchange = native_exchange(gradient.exchange, kernels)
-    delay = gradient.delay
-    has_buffer = exchange.codec is None or delay > 0
-    return TransferPlan(exchange, Endpoint.GRAD, Endpoint.GRAD, block=0, copies=delay + 1, has_buffer=has_buffer)
+def _gradient(gradient: Exchange, kernels: Kernels) -> TransferPlan:
+    """Plan the gradient exchange. Encoded gradients need no exchange buffer."""
+    exchange = native_exchange(gradient, kernels)
+    return TransferPlan(exchange, Endpoint.GRAD, Endpoint.GRAD, block=0, copies=1, has_buffer=exchange.codec is None)

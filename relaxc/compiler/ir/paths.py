@@ -23,7 +23,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from relaxc.compiler.ir.program import Exchange, Expression, GradientExchange, Let, Selector, State
+from relaxc.compiler.ir.program import Exchange, Expression, Let, Selector, State
 from relaxc.kinds import OperandKind, Shape
 from relaxc.manifest import GRAD, WEIGHT, ControlPlan, Operand, PathPlan, SavedValuePlan, TransferOf
 
@@ -90,7 +90,8 @@ class PathBody:
     """
 
     selector: Selector
-    gradient: GradientExchange | None
+    gradient: Exchange | None
+    """The gradient exchange, which is in no path (analysis/summary.py)."""
     states: tuple[State, ...]
     control: tuple[ControlPlan, ...]
     transfers: tuple[Transfer, ...]

@@ -348,16 +348,6 @@ evaluates it."""
 
 
 @dataclass(frozen=True)
-class GradientExchange:
-    """The first exchange of a body that begins with `grad = mean(grad, ...)`, or with its delayed form. It is not part
-    of the paths: the runtime exchanges each bucket of gradients as soon as backward has computed it.
-    """
-
-    exchange: Exchange
-    delay: int
-
-
-@dataclass(frozen=True)
 class Body:
     """The program of the parameters that `selector` matches and no earlier body does. Names of lets are unique in a
     body.

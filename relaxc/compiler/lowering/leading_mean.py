@@ -1,7 +1,7 @@
 """Rewrite a body that replaces the gradient by its mean, so that it begins with `grad = mean(grad)`.
 
-Only that statement and its delayed form are the gradient exchange (compiler/analysis/summary.py), which keeps the dtype
-of the parameter and handles missing gradients. So all other ways to write the mean are rewritten:
+Only that statement is the gradient exchange (compiler/analysis/summary.py), which keeps the dtype of the parameter.
+So all other ways to write the mean are rewritten:
 
     count += 1                      grad = mean(grad)
     let raw = grad          ->      count = count + 1
@@ -18,7 +18,6 @@ from typing import TypeGuard
 
 from relaxc.compiler.analysis.summary import is_mean_of_gradient
 from relaxc.compiler.ir.program import (
-    After,
     Apply,
     Assign,
     Constant,
@@ -30,7 +29,6 @@ from relaxc.compiler.ir.program import (
     Statement,
     Step,
     assigns,
-    exchanges,
     expressions,
     flattened,
     reads,
@@ -59,20 +57,15 @@ def with_leading_mean(statements: tuple[Statement, ...]) -> tuple[Statement, ...
     before = [s for s in flat[:position] if not _updates(s)]
     update = flat[position]
     after = flat[position + 1 :]
-    lets = _simplified_lets(before, {})
+    lets = _simplified_lets(before)
     mean = _assigned_value(update, lets)
     if mean is None or not is_mean_of_gradient(mean):
         return statements
     names = [name for name, value in lets.items() if value == mean]
     others = _without_unused_lets([s for s in before if not (isinstance(s, Let) and s.name in names)], after)
     copies = [Let(name, GRAD, update.span) for name in names if name in _names_read((*others, *after))]
-    if "grad" in _names_read(others) or (copies and isinstance(update, After)):
+    if "grad" in _names_read(others):
         return statements
-    if isinstance(update, After):
-        # The let may be a sum, which becomes the mean only within the block.
-        name = next(n for n, value in lets.items() if value in (mean, replace(mean, kind=ExchangeKind.SUM)))
-        assignment = Assign("grad", Read(name, update.span), update.body[-1].span)
-        return (Let(name, mean, mean.span), replace(update, body=(assignment,)), *others, *after)
     # The loop may clip `.grad` after the last assignment to it. A let must keep the unclipped mean, so `grad = grad`
     # follows the lets, and marks where backward() returns.
     if copies and not any(assigns(s, "grad") for s in flattened(after)):
@@ -112,8 +105,8 @@ def _simplified_call(function: str, arguments: Sequence[Expression]) -> Expressi
     return None
 
 
-def _simplified_lets(statements: Sequence[Statement], outer: Lets) -> Lets:
-    lets = dict(outer)
+def _simplified_lets(statements: Sequence[Statement]) -> Lets:
+    lets: dict[str, Expression] = {}
     for statement in statements:
         if isinstance(statement, Let):
             lets[statement.name] = simplified(statement.value, lets)
@@ -121,19 +114,13 @@ def _simplified_lets(statements: Sequence[Statement], outer: Lets) -> Lets:
 
 
 def _assigned_value(statement: Statement, lets: Lets) -> Expression | None:
-    """The value that a statement assigns to `grad`, now or after a fixed delay. None if it does anything else."""
-    match statement:
-        case Assign(name="grad", value=value):
-            return simplified(value, lets)
-        case After(body=(*inner, Assign(name="grad", value=value)), asynchronous=False):
-            only_copies = all(isinstance(s, Let) for s in inner) and not any(exchanges(statement.body))
-            return simplified(value, _simplified_lets(inner, lets)) if only_copies else None
-    return None
+    """The value that a statement assigns to `grad`. None if it does anything else."""
+    return simplified(statement.value, lets) if assigns(statement, "grad") else None
 
 
 def _keeps_gradient(statement: Statement, earlier: Sequence[Statement]) -> bool:
     """Whether a statement assigns `grad` to itself, as `grad *= scale` does with a scale of 1."""
-    return isinstance(statement, Assign) and _assigned_value(statement, _simplified_lets(earlier, {})) == GRAD
+    return _assigned_value(statement, _simplified_lets(earlier)) == GRAD
 
 
 def _always_runs(statement: Statement) -> TypeGuard[PhaseBlock]:

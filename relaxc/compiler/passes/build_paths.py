@@ -141,7 +141,8 @@ def describe_overlap(body: PathBody, path: PathPlan, number: int) -> str:
     obstacle = _obstacle(body, path, number)
     started, finished = (_stage_of(path, kind, number) for kind in (OperationKind.START, OperationKind.FINISH))
     if finished is None or transfer.asynchronous:
-        return "overlaps with the iterations until its result is applied"
+        later = "the iterations until its result is applied"
+        return f"overlaps with {later}" if obstacle else f"{BY_BUCKET}, and with {later}"
     if started == Stage.START and finished != Stage.START:
         return "overlaps with the forward and the backward pass"
     if obstacle:

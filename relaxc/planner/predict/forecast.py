@@ -6,7 +6,6 @@ to do the same at the same time, so messages from others are sent when this work
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import cache, lru_cache
@@ -24,7 +23,6 @@ from relaxc.planner.predict.machine import (
     Links,
     Processor,
     Queue,
-    QueuedPiece,
     Simulator,
     Thread,
     Work,
@@ -71,8 +69,6 @@ class TrainingLoop:
         self._queue = queue
         self._schedule = schedule
         self._programs = programs
-        self._in_flight: deque[Work] = deque()
-        """The gradient exchanges of the last iterations."""
         self.starts: list[float] = []
 
     def run(self, iterations: int) -> Thread:
@@ -102,18 +98,18 @@ class TrainingLoop:
         return 1 - skipped / total
 
     def _backward(self) -> Thread:
-        """Send each bucket when its gradients are ready, and the flags of used parameters at the end."""
-        buckets, flags = self._schedule.gradient_buckets, self._schedule.used_parameters
-        if flags is None:
+        """Send each bucket when its gradients are ready, and wait for the means."""
+        buckets = self._schedule.gradient_buckets
+        if not buckets:
             yield from self._send_when_ready([])
             return
         by_bucket = (queued_pieces(b.number, b.program.transfers[0].exchange, b.first_round[0]) for b in buckets)
-        work = Work([*chain.from_iterable(by_bucket), QueuedPiece(flags.bucket, flags, None)])
+        work = Work(list(chain.from_iterable(by_bucket)))
         self._queue.push(work)
         yield from self._send_when_ready([(b, self._send(b, work)) for b in buckets])
-        self._simulator.set(work.ready[flags.bucket])
-        self._in_flight.append(work)
-        yield from self._complete(buckets, flags.bucket)
+        yield from work.completed.values()
+        for bucket in buckets:
+            yield from self._programs.copies(bucket, 1)
 
     def _send_when_ready(self, of_gradients: Sequence[tuple[ScheduledBucket, Thread]]) -> Thread:
         """Run the backward pass, and the work for each bucket at its time. Buckets of programs keep their order.
@@ -137,31 +133,14 @@ class TrainingLoop:
 
     def _send(self, bucket: ScheduledBucket, work: Work) -> Thread:
         if bucket.program.transfers[0].has_buffer:
-            yield self._copy(bucket, "collect")
+            yield self._collect(bucket)
         if bucket.number in work.ready:
             self._simulator.set(work.ready[bucket.number])
 
-    def _complete(self, buckets: Sequence[ScheduledBucket], flags: int) -> Thread:
-        """Wait for the exchanges that are due, and for the flags of the used parameters, as GradientReducer does."""
-        delays = [bucket.program.transfers[0].delay for bucket in buckets]
-        for bucket, delay in zip(buckets, delays, strict=True):
-            if len(self._in_flight) <= delay:
-                continue
-            work = self._in_flight[-1 - delay]
-            has_unused = any(self._profile.parameters[p].ready is None for p in bucket.parameters)
-            needs_flags = delay or has_unused or not delays[-1]  # The flags arrive after the last bucket.
-            awaited = (bucket.number, flags) if needs_flags else (bucket.number,)
-            yield from (work.completed[number] for number in awaited if number in work.completed)
-            if delay:
-                yield self._copy(bucket, "apply")
-            yield from self._programs.copies(bucket, 1)
-        while len(self._in_flight) > max(delays):
-            self._in_flight.popleft()
-
-    def _copy(self, bucket: ScheduledBucket, label: str) -> Compute:
+    def _collect(self, bucket: ScheduledBucket) -> Compute:
         """A copy between the gradients of a bucket and its exchange buffer."""
         seconds = self._costs.elementwise(sum(p.bytes for p in bucket.members), 2, 1)
-        return Compute(seconds, "compute", label, bucket.number)
+        return Compute(seconds, "compute", "collect", bucket.number)
 
 
 class Simulation(NamedTuple):
@@ -246,8 +225,7 @@ class _Iterations(NamedTuple):
 def _simulated_iterations(manifest: Manifest, workers: int) -> _Iterations:
     """How many iterations a prediction simulates. The counted iterations include each exchange of a period."""
     all_periods = [period for program in manifest.programs for period in periods(program, workers)]
-    delays = [body.gradient.delay for body in manifest.bodies if body.gradient is not None]
-    delays += [max(control.delay, 0) for program in manifest.programs for control in program.control]
+    delays = [max(control.delay, 0) for program in manifest.programs for control in program.control]
     period = min(max(all_periods, default=1), MAX_PERIOD)
     # the first exchange of a period does not wait for an earlier one, so a whole period belongs to the warm-up
     first_period = period if period > 1 else 0

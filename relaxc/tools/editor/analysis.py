@@ -114,7 +114,7 @@ def _lines(checked: CheckedProgram, number: int) -> Iterator[str]:
         yield f"- **Not possible:** {why}"
     else:
         yield from _figures(checked, number, workers)
-    yield f"- **Staleness:** {describe_staleness(body, checked.facts[number])}"
+    yield f"- **Staleness:** {describe_staleness(checked.facts[number])}"
     yield ""
     if workers < declared:
         yield f"The cluster has {declared} workers. `relaxc explain` has the figures for up to {LARGEST_GRAPH}."

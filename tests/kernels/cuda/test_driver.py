@@ -147,7 +147,7 @@ def launches() -> list[Any]:
             if body.gradient is not None:
                 from relaxc.compiler.codegen.exchange_kernels import native_exchange
 
-                native_exchange(body.gradient.exchange, kernels)
+                native_exchange(body.gradient, kernels)
             if body.paths:
                 program_plan(body, kernels)
         found += emit_cuda(tuple(kernels.by_symbol.values()))[1]

@@ -71,7 +71,7 @@ def test_replication_is_explained() -> None:
 
 
 def test_staleness_is_explained() -> None:
-    assert "staleness: 2, gradients are applied 2 iterations late; the first 2 iterations have none" in explained(
+    assert "staleness: 2, results are applied 2 iterations after the exchange starts" in explained(
         "relax gradients { delay = 2 }"
     )
     assert "staleness: 3, results are applied 3 iterations after" in explained("relax weights { every = 4, delay = 3 }")
@@ -190,7 +190,7 @@ def test_traffic_of_a_hierarchical_mix() -> None:
         ("step  weight = mean(weight)", "can't overlap with the backward pass: it follows the optimizer's step\n"),
         ("grad = mean(grad)  grad = mix(grad, ring)  step", "it follows the gradient exchange"),
         ("grad = sum(mix(grad, ring))  step", "(exchange 2) can't overlap with the backward pass: it follows another"),
-        ("grad = 2 * mean(grad)  step", "unlike `relax gradients`, this program converts 16-bit gradients to f32"),
+        ("grad = 2 * mean(grad)  step", "unlike `grad = mean(grad)`, this program converts 16-bit gradients to f32"),
     ],
 )
 def test_overlap_is_explained(statements: str, text: str) -> None:

@@ -63,7 +63,7 @@ def test_each_recommended_spec_is_measured() -> None:
 def test_the_plans_of_a_run_without_a_spec_change_only_the_precision_of_gradients(spec: str) -> None:
     """Each step gets the mean of its own batch's gradients, and no program can write to a weight."""
     for body in manifest_of(spec).bodies:
-        assert body.gradient is not None and body.gradient.delay == body.staleness == 0
+        assert body.gradient is not None and body.staleness == 0
         assert body.gradient.exchange.topology is None and body.replication == "replicated" and body.program is None
 
 

@@ -11,7 +11,6 @@ from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.planner.traffic import (
     describe_exchange,
     first_iteration,
-    native_gradient,
     roundings,
     schedule_statement,
     sent_in,
@@ -50,7 +49,7 @@ def test_a_delayed_encoded_gradient() -> None:
     body = body_of(text)
     (sent,) = sent_in(body, "")
     assert per_iteration(text, "", 4).size == about(1.5 * CODE) and per_iteration(text, "", 1).size == 0
-    assert roundings(sent, 4) == 2 and sent.exchange is native_gradient(body)
+    assert roundings(sent, 4) == 2
 
 
 @pytest.mark.parametrize(

@@ -146,8 +146,8 @@ def bagua_s_codec() -> Codec:
     text = (folder("specs") / "bagua_minmax.relax").read_text()
     (body,) = to_program(pipeline.to_spec(Source("bagua_minmax", text), {})).bodies
     gradient, _ = split_gradient_exchange(body.statements)
-    assert gradient is not None and gradient.exchange.codec is not None
-    return gradient.exchange.codec
+    assert gradient is not None and gradient.codec is not None
+    return gradient.codec
 
 
 @pytest.mark.parametrize(

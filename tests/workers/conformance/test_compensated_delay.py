@@ -37,7 +37,7 @@ def reference(workers: int, delay: int, iterations: int, overflow: int) -> list[
         before = loops.weights(model)
         if t >= delay and t - delay != overflow:
             for parameter, mean in zip(model.parameters(), means[t - delay], strict=True):
-                parameter.grad = None if mean is None else mean.float()
+                parameter.grad = torch.zeros_like(parameter) if mean is None else mean.float()
             nn.utils.clip_grad_norm_(model.parameters(), CLIP)
             optimizer.step()
         for parameter, old, total in zip(model.parameters(), before, trained, strict=True):
@@ -116,8 +116,6 @@ def one_step_ahead(rank: int, workers: int) -> None:
     if rank == 0:
         torch.distributed.barrier()
     loops.step(model, optimizer, rank, 1)
-    stats = relaxed.stats()
-    assert stats["exchanges"] > 0 and stats["program_exchanges"] == 0, "gradients must be sent during backward"
     relaxed.detach()
 
 
@@ -168,7 +166,7 @@ def test_the_prediction_survives_a_change_of_the_members(pool: Pool) -> None:
     pool.run(with_new_views, 2)
 
 
-def refusals(rank: int, workers: int) -> list[str]:
+def refusals(rank: int, workers: int) -> None:
     from torch.distributed.optim import ZeroRedundancyOptimizer
 
     model = loops.mlp()
@@ -177,23 +175,20 @@ def refusals(rank: int, workers: int) -> list[str]:
         "RX0419": ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1),
         "RX0614": torch.optim.LBFGS(model.parameters()),
     }
-    messages = []
     for code, optimizer in optimizers.items():
-        messages.append(loops.refused(code, lambda optimizer=optimizer: loops.plan(SPEC).attach(model, optimizer)))
-        loops.plan("relax gradients { delay = 1, compensate = none }").attach(model, optimizer).detach()
-    return messages
+        loops.refused(code, lambda optimizer=optimizer: loops.plan(SPEC).attach(model, optimizer))
 
 
-def test_refusals_name_the_plain_delay(pool: Pool) -> None:
-    for messages in pool.run(refusals, 2):
-        assert all("compensate = none" in message for message in messages)
+def test_optimizers_that_cannot_run_a_program_are_refused(pool: Pool) -> None:
+    pool.run(refusals, 2)
 
 
-def test_a_program_for_a_low_rank_codec_is_no_compensated_delay() -> None:
+def test_a_low_rank_codec_or_a_plain_delay_is_no_compensated_delay() -> None:
     def compensated(spec: str) -> list[bool]:
         return [body.compensates_delay for body in manifest_of(read_spec(spec), {}, spec).bodies]
 
     assert compensated("powersgd") == [False, False] and compensated(SPEC) == [True]
+    assert compensated("delayed_sgd") == [False]
 
 
 def momentum_warnings(rank: int, workers: int) -> dict[str, list[str]]:

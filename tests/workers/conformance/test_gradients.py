@@ -173,7 +173,7 @@ def test_gradients_are_those_of_the_interpreter(pool: Pool, name: str, workers: 
 def gradients_of(interpreter: Interpreter) -> list[Exchange]:
     """The exchange of the gradient of each body."""
     found = [split_gradient_exchange(body.statements)[0] for body in interpreter.program.bodies]
-    return [gradient.exchange for gradient in found if gradient is not None]
+    return [gradient for gradient in found if gradient is not None]
 
 
 def same_gradient(found: Any, wanted: Any, exact: bool, where: str) -> None:

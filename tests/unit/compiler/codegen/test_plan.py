@@ -18,7 +18,7 @@ from relaxc.compiler.ir.paths import (
     PathBody,
     Paths,
 )
-from relaxc.compiler.ir.program import Exchange, GradientExchange, Optimizer, Program, Read, State
+from relaxc.compiler.ir.program import Exchange, Optimizer, Program, Read, State
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.manifest import ControlPlan, OperationPlan, PathPlan, SavedValuePlan
 from relaxc.protocol.parameters import Parameter
@@ -92,12 +92,10 @@ def kernels_of(plan: manifest.Manifest) -> list[manifest.KernelPlan]:
 
 def test_gradient_kernels_work_in_the_dtype_of_the_parameter():
     exchange = Exchange("mean", G, codecs.minmax(8), "both", "all", None, 0)
-    made = replace(
-        body(FusedKernel((), ())), fused_kernels=(), gradient=GradientExchange(exchange, 3), text="relax gradients"
-    )
+    made = replace(body(FusedKernel((), ())), fused_kernels=(), gradient=exchange, text="relax gradients")
     plan = emitted(made).manifest.bodies[0]
     assert plan.gradient is not None and plan.program is None
-    assert (plan.statement, plan.gradient.delay, plan.replication, plan.staleness) == ("relax gradients", 3, "local", 2)
+    assert (plan.statement, plan.replication, plan.staleness) == ("relax gradients", "local", 2)
     kernels = plan.gradient.exchange.kernels
     assert {(k.kernel, k.dtype) for k in kernels} == {
         (name, dtype) for name in ("contribute", "combine", "spread") for dtype in ("f32", "f16", "bf16", "f64")

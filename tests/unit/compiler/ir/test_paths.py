@@ -40,12 +40,16 @@ def algorithm(statements: str, states: str = "") -> str:
 # --- native gradients
 
 
-@pytest.mark.parametrize(("delay", "clauses"), [(0, "delay = 0"), (2, "delay = 2, compensate = none")])
-def test_the_mean_of_gradients_is_native_and_leaves_no_paths(delay: int, clauses: str) -> None:
-    made = body(f"relax gradients {{ compress = 8bit, {clauses} }}")
-    assert made.gradient is not None
-    assert (made.gradient.delay, made.gradient.exchange.kind) == (delay, "mean")
+def test_the_mean_of_gradients_is_native_and_leaves_no_paths() -> None:
+    made = body("relax gradients { compress = 8bit }")
+    assert made.gradient is not None and made.gradient.kind == "mean"
     assert (made.paths, made.fused_kernels, made.transfers) == ((), (), ())
+
+
+def test_a_delayed_mean_of_gradients_starts_during_backward_and_steps_once_it_has_arrived() -> None:
+    made = body("relax gradients { compress = 8bit, delay = 2, compensate = none }")
+    assert made.gradient is None and sorted(path.steps for path in made.paths) == [False, True]
+    assert all(any(operation.is_early for operation in path.stage("backward")) for path in made.paths)
 
 
 def test_statements_after_a_native_mean_become_paths() -> None:

@@ -43,16 +43,6 @@ def test_each_spelling_of_the_mean_is_the_gradient_exchange(spelling: str) -> No
     assert printed(f"{spelling}  step") == printed("grad = mean(grad)  step")
 
 
-def test_each_spelling_of_the_delayed_mean_is_the_gradient_exchange() -> None:
-    spelled = "let raw = grad  let a = mean(raw)  s += 1  let b = a  after 2 { let c = b  grad = c }  step"
-    assert printed(spelled) == printed("let a = mean(grad)  after 2 { grad = a }  s += 1  step")
-
-
-def test_a_sum_that_is_divided_after_the_delay_is_the_delayed_mean() -> None:
-    spelled = "let a = sum(grad)  after 1 { grad = a * (1 / workers) }  step"
-    assert printed(spelled) == printed("let a = mean(grad)  after 1 { grad = a }  step")
-
-
 def test_statements_that_need_no_gradient_move_behind_the_mean() -> None:
     others = "let m = mix(weight, ring)  every 2 { s += m }"
     assert printed(f"{others}  grad = mean(grad)  step") == printed(f"grad = mean(grad)  {others}  step")
@@ -72,7 +62,7 @@ def test_a_mean_that_is_read_again_keeps_its_value_from_before_clipping(spelling
         "let raw = grad  grad = mean(grad)  s += raw",
         "s += grad  grad = mean(grad)",
         "let g = mean(grad)  every 2 { grad = g }",
-        "let g = mean(grad)  after 1 { grad = g }  s += g",
+        "let g = mean(grad)  after 1 { grad = g }",
         "let raw = grad  after 1 { grad = mean(raw) }",
         "phase first for 5 { grad = mean(grad) }",
         "grad = where(t < 5, mean(grad), grad)",

@@ -86,10 +86,6 @@ def test_gradient_exchanges_have_the_form_that_the_runtime_expects() -> None:
     exchange = at_once.statements[0].value  # type: ignore[union-attr]
     assert at_once.statements == (Assign("grad", exchange), Step())
     assert isinstance(exchange, Exchange) and exchange.value == Read("grad") and exchange.route == "all"
-    (late,) = program("relax gradients { delay = 2, compensate = none }").bodies
-    let, after, step = late.statements
-    assert isinstance(let, Let) and isinstance(let.value, Exchange)
-    assert after == After(1, 2, (Assign("grad", Read(let.name)),)) and step == Step()
 
 
 def test_selectors_become_plain_data() -> None:

@@ -87,20 +87,12 @@ def test_a_bucket_is_sent_when_it_is_ready() -> None:
     assert found.bound == "link"
 
 
-@pytest.mark.parametrize("ready", [[2.0, 0.5], [1.9, 2.0]])
-def test_a_step_waits_only_for_the_buckets_without_a_delay(ready: list[float]) -> None:
+def test_a_step_waits_only_for_the_buckets_without_a_delay() -> None:
     """The first parameter needs 0.8 s on the link, and has a delay. The second parameter needs 0.2 s."""
     spec = f"relax gradients for numel > {MILLION} {{ compress = bf16, delay = 1, compensate = none }}\n"
     manifest = replace_buckets(manifest_of(spec + "relax gradients { compress = bf16 }"), MILLION)
-    found = predict(manifest, profile_of([4 * MILLION, MILLION], ready=ready), network_with(EACH), 2)
-    assert found.iteration == near(3.0 + (0.2 if ready[1] == 2.0 else 0.0))
-
-
-def test_an_unused_parameter_without_a_delay_waits_for_the_flags_behind_the_delayed_buckets() -> None:
-    spec = f"relax gradients for numel > {MILLION} {{ compress = bf16, delay = 1, compensate = none }}\n"
-    manifest = replace_buckets(manifest_of(spec + "relax gradients { compress = bf16 }"), MILLION)
-    found = predict(manifest, profile_of([4 * MILLION, MILLION], ready=[2.0, None]), network_with(EACH), 2)
-    assert found.iteration > 3.0 + 0.2 + 0.3
+    found = predict(manifest, profile_of([4 * MILLION, MILLION], ready=[2.0, 0.5]), network_with(EACH), 2)
+    assert found.iteration == near(3.0)
 
 
 def replace_buckets(manifest, size):
@@ -142,7 +134,7 @@ def test_the_simulator_sends_the_bytes_of_the_schedule() -> None:
     forecast = Forecast(manifest_of("four_bits"), profile_of([MILLION, 100], ready=[2.0, 2.0]), 4)
     found = forecast.over(network_with(EACH), FREE)
     messages = sum(int(s.label.split()[0]) for s in found.spans if s.label.endswith("sent"))
-    assert messages == sum(piece.sent for piece in forecast.schedule.pieces)
+    assert messages == sum(piece.sent for bucket in forecast.schedule.buckets for piece in bucket.first_round[0].pieces)
 
 
 @pytest.mark.parametrize(("each", "longer"), [(1e-7, 3.0), (1e-6, 8.0)])
@@ -272,7 +264,7 @@ def test_the_prediction_does_not_depend_on_memory_addresses(monkeypatch: pytest.
 def test_two_all_reduces_wait_for_their_round_trips_together() -> None:
     manifest, network = replace_buckets(manifest_of("relax gradients"), 4), network_with(0.0, 0.25)
     exposed = [predict(manifest, profile_of([10] * n, ready=[2.0] * n), network, 2).exposed for n in (1, 2, 3)]
-    assert exposed == [near(1.25), near(1.25), near(2.25)], "the flags of used parameters follow with one delay"
+    assert exposed == [near(1.0), near(1.0), near(2.0)]
 
 
 def test_the_latencies_of_pipelined_pieces_overlap() -> None:
