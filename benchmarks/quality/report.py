@@ -14,6 +14,7 @@ from benchmarks.support import plots
 from benchmarks.support.results import Results
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
+from relaxc.pipeline import read_spec, to_spec
 from relaxc.planner import measurements
 from relaxc.planner.measurements import ALONE, DDP, Measurement, Table, shipped
 
@@ -133,6 +134,22 @@ def efficiency_of_run(name: str) -> float | None:
     return efficiency.efficiency(run, outcomes) if run in outcomes else None
 
 
+def clauses() -> str:
+    """Return the table of bare clauses: the statement of each line, and the efficiency if it has been measured."""
+    from benchmarks.quality import results, suite
+    from benchmarks.quality.efficiency import efficiency as efficiency_in
+
+    runs = {line: suite.Run(line) for line in suite.clause_lines(suite.MEASURED_CODEC)}
+    outcomes = results.saved([*suite.scale_of(suite.Run(DDP)), *runs.values()])
+    figures = {line: f"{efficiency_in(run, outcomes):.2f}" for line, run in runs.items() if run in outcomes}
+    rows = [
+        (f"`{line}`", f"`{to_spec(read_spec(line), {}).uses[0].title}`", figures.get(line, ""))
+        for codec in ("8bit", "4bit", "none")
+        for line in suite.clause_lines(codec)
+    ]
+    return table(["clauses", "stand for", "efficiency"], [("one worker alone", "", efficiency(ALONE)), *rows])
+
+
 def hosts() -> str:
     if (value := efficiency_of_run("ON_HOSTS")) is None:
         return "This has not been measured yet."
@@ -250,6 +267,7 @@ TEXTS = {
     "library": library,
     "scale": scale,
     "progress": lambda: progress().strip() or "All planned runs are measured.",
+    "clauses": clauses,
     "hosts": hosts,
     "rates": rates,
     "outer_momentum": outer_momentum,

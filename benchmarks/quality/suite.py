@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import product
 from operator import attrgetter
 from typing import Any
 
@@ -24,6 +25,16 @@ STATEMENTS = ("relax gradients { compress = 8bit }", FOUR_BITS, DELAY, UPDATES, 
 """Short forms that run on all tasks, because the documents compare them."""
 SHORT_FORMS = ("relax weights", UPDATES, RING)
 """With their defaults, `relax gradients` is DDP, and so is `relax momentum` during its warm-up of 1000 steps."""
+
+TOPOLOGIES = ("ring", "random_pairs", "shift_one", "one_peer_exponential")
+MEASURED_CODEC = "8bit"
+
+
+def clause_lines(codec: str) -> list[str]:
+    """Return the bare clauses with a codec, for each topology and each delay in the table of the language."""
+    topologies = ("", *(f"topology={name}, " for name in TOPOLOGIES))
+    return [f"compress={codec}, {topology}delay={delay}" for topology, delay in product(topologies, (0, 2, "async"))]
+
 
 LONG = 4 * STEPS
 SEEDS = (1, 2)
@@ -113,5 +124,5 @@ def comparisons() -> list[Run]:
 
 def all_runs() -> list[Run]:
     """All runs in the order in which they are trained. Each comparison follows its scale."""
-    runs = (*comparisons(), ON_HOSTS, TOO_FAST, LATE_OUTER_STEP)
+    runs = (*comparisons(), ON_HOSTS, TOO_FAST, LATE_OUTER_STEP, *map(Run, clause_lines(MEASURED_CODEC)))
     return list(dict.fromkeys(each for run in runs for each in (*scale_of(run), run)))

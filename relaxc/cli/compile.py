@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from relaxc import plan_builder
+from relaxc import pipeline, plan_builder
 from relaxc.build.kernels import CUDA_SOURCE, LOG, Targets, build_cubin, resources_in, targets_of
 from relaxc.build.plan_directory import MANIFEST
 from relaxc.cli import spec_commands
@@ -46,6 +46,7 @@ def compile(
     folder = output or Path("build") / spec_commands.name_of(source)
     plan_builder.deliver(built, folder, carry_runtime)
     print(f"{folder}: compiled {source.name}")
+    spec_commands.print_completed_statements(pipeline.to_spec(source, settings))
     for statement in _unused_statements(built, parameters or ()):
         sys.stderr.write(f"warning: `{statement}` governs no parameter of the model\n")
     if profile is not None:

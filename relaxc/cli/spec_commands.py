@@ -17,6 +17,7 @@ from relaxc.errors import RelaxError, UsageError, more_about
 
 if TYPE_CHECKING:
     from relaxc.compiler.analysis.typecheck import CheckedProgram
+    from relaxc.compiler.spec.spec import Spec
     from relaxc.compiler.syntax.diagnostics import Diagnostic, Source
 
 STDIN = "-"
@@ -41,6 +42,7 @@ def check(specs: Sequence[str], settings: dict[str, str], workers: Sequence[int]
     accepted = [(source, program) for source, (program, _) in zip(sources, results, strict=True) if program]
     for source, program in () if json else accepted:
         print(f"{source.name}: ok")
+        print_completed_statements(program.spec)
         if any(summary.replication != "replicated" for summary in program.facts):
             print(f"  {OWN_WEIGHTS}")
     return OK if len(accepted) == len(sources) else WRONG_SPEC
@@ -76,6 +78,13 @@ def read_spec(spec: str) -> Source:
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
         raise UsageError(f"can't read {spec!r}: {reason.lower()}") from error
+
+
+def print_completed_statements(spec: Spec) -> None:
+    """Print the statement that bare clauses stand for, and each statement in which the compiler has chosen a value."""
+    for use in (use for use in spec.uses if use.is_completed):
+        line, _ = spec.source.position(use.span.start)
+        print(f"  {'the clauses stand' if len(spec.uses) == 1 else f'line {line} stands'} for `{use.title}`")
 
 
 def name_of(source: Source) -> str:

@@ -82,5 +82,19 @@ def test_a_spec_gives_the_bits_of_the_cpu(name: str, pool: Pool) -> None:
     pool.run(compare_with_cpu, WORKERS, name)
 
 
+@pytest.mark.parametrize(
+    "line",
+    [
+        "compress=8bit, delay=2",
+        "compress=8bit, every=2, delay=async",
+        "compress=8bit, topology=ring, delay=2",
+        "compress=4bit, topology=one_peer_exponential, delay=2",
+        "compress=8bit, topology=random_pairs, every=2, delay=async",
+    ],
+)
+def test_bare_clauses_give_the_bits_of_the_cpu(line: str, pool: Pool) -> None:
+    pool.run(compare_with_cpu, WORKERS, line, line)
+
+
 def test_min_and_max_give_the_bits_of_the_cpu(pool: Pool) -> None:
     pool.run(compare_with_cpu, 3, "extremes", EXTREMES)

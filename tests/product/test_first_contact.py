@@ -150,8 +150,8 @@ def test_a_path_with_a_space_is_a_path(tmp_path: Path) -> None:
 
 def test_an_error_of_a_spec_says_where_and_what_to_do() -> None:
     with pytest.raises(relaxc.errors.RelaxError) as caught:
-        relaxc.compile("relax gradients { compress = 3bit }\n")
-    assert "1:30" in str(caught.value) and "use 1bit, 2bit, 4bit or 8bit" in str(caught.value)
+        relaxc.compile("relax gradients { compress = 5bit }\n")
+    assert "1:30" in str(caught.value) and "use 1bit, 2bit, 3bit, 4bit or 8bit" in str(caught.value)
 
 
 def test_many_names_in_one_selector_do_not_count_as_nesting(tmp_path: Path) -> None:

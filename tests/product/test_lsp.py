@@ -117,7 +117,7 @@ def test_an_error_appears_with_its_help_and_goes_away(editor: Editor) -> None:
         types.DiagnosticSeverity.Error,
         (1, 29, 1, 33),
     )
-    assert error.message.startswith("no 7bit codec\n") and "\nhelp: use 1bit, 2bit, 4bit or 8bit" in error.message
+    assert error.message.startswith("no 7bit codec\n") and "\nhelp: use 1bit, 2bit, 3bit, 4bit or 8bit" in error.message
     assert editor.change("relax gradients { compress = 8bit }") == []
     (warning,) = editor.change("relax gradients for ndim < 2")
     assert (warning.code, warning.severity) == ("RX0304", types.DiagnosticSeverity.Warning)

@@ -101,4 +101,4 @@ def test_the_settings_of_late_rounds_share_their_kernels() -> None:
         checked = pipeline.to_checked(spec)
         return emit(checked.program, pipeline.to_paths(checked.program), checked.facts, "", None).kernels
 
-    assert kernels("late = 4") == kernels("late = 16") == kernels("late = 8, period = 32")
+    assert kernels("late = 4") == kernels("late = 12") == kernels("late = 8, period = 32")

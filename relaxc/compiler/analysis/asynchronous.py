@@ -125,7 +125,7 @@ def _check_captured(typed: TypedBody, after: After, async_blocks: AsyncBlocks, r
         if async_blocks.block_of(let.name) == after.block and let.name not in above:
             report.error(
                 "RX0350",
-                f"`{let.name}` is in another block than the `after async` that reads it",
+                f"{typed.body.mention(let.name)} is in another block than the `after async` that reads it",
                 span_of(let),
                 "its exchange starts only if the previous one is applied",
                 MOVE_LET,
@@ -151,7 +151,7 @@ def _check_captured(typed: TypedBody, after: After, async_blocks: AsyncBlocks, r
     for name in sorted(_overwritten_after_send(typed, after, siblings, async_blocks)):
         report.warn(
             "RX0355",
-            f"`{name}` changes even if no exchange starts",
+            f"{typed.body.mention(name)} changes even if no exchange starts",
             span_of(after),
             "its old value is then never sent",
             "change it in the `after async`, by the amount that was sent: base += moved",
@@ -222,7 +222,7 @@ def _check_other_reads(typed: TypedBody, async_blocks: AsyncBlocks, report: Coll
                 reported.add(name)
                 report.error(
                     "RX0350",
-                    f"`{name}` is only available inside of its `after async` block",
+                    f"{typed.body.mention(name)} is only available inside of its `after async` block",
                     span_of(statement),
                     "in other iterations it has no value",
                     MOVE_LET,

@@ -121,7 +121,7 @@ def _check_each_sent_once(typed: TypedBody, report: Collector) -> None:
     decoded = {e.message.name for e in typed.expressions() if isinstance(e, Decode) and isinstance(e.message, Read)}
     for name, let in typed.lets.items():
         if isinstance(let.value, Encode):
-            _check_is_sent(let, let.value.codec, sent[name] > 0, name in decoded, report)
+            _check_is_sent(typed.body, let, let.value.codec, sent[name] > 0, name in decoded, report)
     seen: Counter[str] = Counter()
     for e in typed.exchanges():
         if isinstance(e.value, Read) and typed.is_message(e.value):
@@ -130,23 +130,25 @@ def _check_each_sent_once(typed: TypedBody, report: Collector) -> None:
             if seen[name] == 2:
                 report.error(
                     "RX0190",
-                    f"sending the message `{name}` twice is not built yet",
+                    f"sending the message {typed.body.mention(name)} twice is not built yet",
                     span_of(e),
                     NOT_BUILT,
                     "encode the value again for the second exchange",
                 )
 
 
-def _check_is_sent(let: Let, codec: Codec, sent: bool, decoded: bool, report: Collector) -> None:
+def _check_is_sent(body: Body, let: Let, codec: Codec, sent: bool, decoded: bool, report: Collector) -> None:
+    name = body.mention(let.name)
     if not sent:
-        report.error("RX0319", f"the encoded message `{let.name}` is never sent", span_of(let), "", SEND_IT)
+        report.error("RX0319", f"the encoded message {name} is never sent", span_of(let), "", SEND_IT)
     elif not decoded and codec.biased:
+        in_own_algorithm = f"keep the error in a state: error = wanted - decode({name.strip('`')})"
         report.warn(
             "RX0331",
             f"the compression error of {codec.text} is never corrected",
             span_of(let),
             "a biased codec without error feedback",
-            f"keep the error in a state: error = wanted - decode({let.name})",
+            "use a codec that rounds at random, such as qsgd(8)" if body.title is None else in_own_algorithm,
         )
 
 

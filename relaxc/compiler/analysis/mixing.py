@@ -76,7 +76,7 @@ def _check_sum_of_mixes(typed: TypedBody, statement: Assign, report: Collector) 
             continue
         report.error(
             "RX0314",
-            f"`{state}` adds up {PLURAL[mix.kind]} over {mix.topology}, which changes",
+            f"{typed.body.mention(state)} adds up {PLURAL[mix.kind]} over {mix.topology}, which changes",
             span_of(statement),
             f"the sum of {PLURAL[mix.kind]} over different neighbours has no meaning",
             "use a topology that never changes, such as ring, torus or exponential",
@@ -192,7 +192,7 @@ def check_asynchronous_sums(typed: TypedBody, report: Collector) -> None:
             if isinstance(statement, Assign) and statement.name in states and adds_up_messages(typed, statement):
                 report.error(
                     "RX0374",
-                    f"`{statement.name}` needs every message, and asynchronous ones may be dropped",
+                    f"{typed.body.mention(statement.name)} needs every message, and asynchronous ones may be dropped",
                     span_of(statement),
                     "one lost message makes it wrong for ever",
                     "send the weights themselves, with a codec such as modulo(8), or use a delay that is a number",

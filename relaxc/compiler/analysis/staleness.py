@@ -274,11 +274,11 @@ def _check_repeated_correction(typed: TypedBody, block: DelayedBlock, report: Co
         elif _is_weight(let.value) and any(_topology_of_mixed_weight(typed, other) is not None for other in lets):
             continue  # the old weights, to which the mix is compared
         else:
-            names = " and ".join(f"`{name}`" for name in sorted(changed))
-            verb, them = ("is", "it") if len(changed) == 1 else ("are", "them")
+            names = list(dict.fromkeys(map(typed.body.mention, sorted(changed))))
+            verb, them = ("is", "it") if len(names) == 1 else ("are", "them")
             report.warn(
                 "RX0330",
-                f"{names} {verb} sent before earlier delayed updates to {them} have been applied",
+                f"{' and '.join(names)} {verb} sent before earlier delayed updates to {them} have been applied",
                 span_of(after),
                 "the same difference is corrected more than once",
                 f"{_exchange_less_often(after.delay)}, or send the progress since the last one",

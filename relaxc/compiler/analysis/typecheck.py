@@ -106,7 +106,7 @@ def _cause(typed: TypedBody, every: Every, late: bool) -> str:
         if late and isinstance(e, Optimizer):
             return f"`optimizer.{e.name}`"
         if isinstance(e, Read) and (value.known_at_step if late else value.shape is not Shape.HOST_SCALAR):
-            return f"`{e.name}`"
+            return typed.body.mention(e.name)
     return "a number for each parameter"
 
 
@@ -209,9 +209,7 @@ def check_body(body: Body, report: Collector) -> TypedBody:
 
 def _origin(use: Use) -> tuple[str, ...]:
     """A note that names the file of the algorithm, if it isn't the user's own."""
-    if use.definition.span.source is use.span.source:
-        return ()
-    return (f"in {use.definition.span.source.name}",)
+    return (f"in {use.definition.span.source.name}",) if use.is_from_library else ()
 
 
 def _without_repetitions(diagnostics: Iterable[Diagnostic]) -> list[Diagnostic]:

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from relaxc.compiler.spec.codecs import decodes_near
+from relaxc.compiler.check.weights import WeightClauses
 from relaxc.compiler.spec.expression_reader import ValueReader
 from relaxc.compiler.spec.spec import Async, FileNames
 from relaxc.compiler.syntax import tree
@@ -64,6 +64,8 @@ class Knobs:
     ranges: Mapping[str, Interval] = field(default_factory=dict)
     switches: Mapping[str, Switch] = field(default_factory=dict)
     """Knobs that only choose the algorithm, and set none of its parameters."""
+    implied_clauses: Callable[[Clauses, FileNames], Clauses] = lambda clauses, names: {}
+    """Returns the clauses that the compiler adds to the written ones, or that give a written value its exact form."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -78,18 +80,6 @@ def _gradients(clauses: Clauses, names: FileNames) -> str:
 
 def _without_delay(clauses: Clauses, names: FileNames) -> str | None:
     return "there is no delay to compensate for" if _delay(clauses, names) == 0 else None
-
-
-def _weights(clauses: Clauses, names: FileNames) -> str:
-    """Choose the algorithm of `relax weights`. A direct mix of compressed weights would keep the compression error for
-    ever. So with a codec, workers send their changes, unless the codec decodes near the receiver's own value."""
-    clause = clauses.get("compress")
-    if clause is None or _is_none(clause, names):
-        return f"weights{_delay_suffix(clauses, names)}"
-    codec = ValueReader(names, {}, Collector()).codec(clause.value)
-    if codec is None or not decodes_near(codec):
-        return "weights_compressed"
-    return "weights_near_async" if isinstance(_delay(clauses, names), Async) else "weights_near"
 
 
 def _is_none(clause: tree.Clause | None, names: FileNames) -> bool:
@@ -129,9 +119,10 @@ KNOBS = {
     ),
     "weights": Knobs(
         {"topology": "topology", "every": "period", "delay": "late", "compress": "compress", "gamma": "gamma"},
-        _weights,
+        lambda clauses, names: WeightClauses(clauses, names).algorithm(),
         {"route": "weights are sent to the neighbours in `topology`",
          "feedback": "the algorithm corrects the compression error itself"},
+        implied_clauses=lambda clauses, names: WeightClauses(clauses, names).implied(),
     ),
     "updates": Knobs(
         {"every": "period", "compress": "compress", "rate": "rate", "momentum": "momentum", "ramp": "ramp",
@@ -151,5 +142,5 @@ KNOBS = {
     ),
 }  # fmt: skip
 
-NOT_IN_ALGORITHM = {"gamma": "only a compressed mix of weights uses gamma"}
+NOT_IN_ALGORITHM = {"gamma": "only workers that send compressed changes of their weights use gamma"}
 """Why a knob has no effect if the chosen algorithm lacks its parameter."""

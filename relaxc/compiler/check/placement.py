@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 from relaxc.compiler.check.knobs import KNOBS
+from relaxc.compiler.check.weights import Refusal, WeightClauses
 from relaxc.compiler.spec import params
 from relaxc.compiler.spec.builtins import ROUTE_NAMES, TOPOLOGIES
 from relaxc.compiler.spec.codecs import LOWRANK_DEFINITION, decodes_near
@@ -33,17 +34,20 @@ FirstError = Callable[[tree.Relax], Diagnostic | None]
 
 
 class OfferedLine(NamedTuple):
-    """A statement whose clauses fit it, its text, and the keys of the user's clauses that it doesn't have."""
+    """A statement whose clauses fit it, its text, and the keys of the user's clauses that it lacks or changes."""
 
     statement: tree.Relax
     text: str
     left_out: tuple[str, ...]
+    changed: tuple[str, ...]
 
     def describe(self, first_error: FirstError) -> str:
-        """Return the text, with remarks on the missing clauses and on an error that remains."""
+        """Return the text, with remarks on missing and changed clauses, and on an error that remains."""
         remarks = []
         if self.left_out:
             remarks.append("without " + join_words([f"`{key}`" for key in self.left_out], "and"))
+        if self.changed:
+            remarks.append("with another value for " + join_words([f"`{key}`" for key in self.changed], "and"))
         if error := first_error(self.statement):
             remarks.append(f"this line has a further problem, {error.code}: {error.message}")
         return f"`{self.text}` ({'; '.join(remarks)})" if remarks else f"`{self.text}`"
@@ -90,7 +94,7 @@ class ClausePlacement:
         """
         meant = [self._with_intended_key(clause) for clause in self.clauses]
         lacked = [clause.key for clause in meant if clause.key not in self.keys]
-        return "topology" in lacked, len(lacked), sum(self._refused_value(clause) is not None for clause in meant)
+        return "topology" in lacked, len(lacked), sum(self._refusal(clause) is not None for clause in meant)
 
     def _with_intended_key(self, clause: tree.Clause) -> tree.Clause:
         """Return the clause with the key that the user probably means."""
@@ -120,24 +124,29 @@ class ClausePlacement:
         return "write " + " or ".join(offer.describe(self.first_error) for offer in offers)
 
     def offer(self) -> OfferedLine:
-        """Return the statement with only the clauses that fit it.
+        """Return the statement with only the clauses that fit it. A refused value gets its substitute.
 
         Clauses that describe a cluster go into a `cluster` before the statement.
         """
         own: dict[str, tree.Clause] = {}
         of_cluster: dict[str, tree.Clause] = {}
-        left_out = []
+        left_out, changed = [], []
         for clause in self.clauses:
             meant = self._with_intended_key(clause)
-            if meant.key in self.keys and self._refused_value(meant) is None:
+            refusal = self._refusal(meant) if meant.key in self.keys else None
+            if meant.key in self.keys and refusal is None:
                 own[meant.key] = meant
+            elif refusal is not None and refusal.substitute is not None:
+                own[meant.key] = replace(meant, value=refusal.substitute)
+                changed.append(meant.key)
             elif meant.key in params.KEYS:
                 of_cluster[meant.key] = meant
             else:
                 left_out.append(clause.key)
         statement = replace(self.statement, clauses=tuple(own.values()) or None)
         cluster = f"{formatter.cluster(tuple(of_cluster.values()))} " if of_cluster else ""
-        return OfferedLine(statement, cluster + formatter.statement(statement), tuple(dict.fromkeys(left_out)))
+        text = cluster + formatter.statement(statement)
+        return OfferedLine(statement, text, tuple(dict.fromkeys(left_out)), tuple(dict.fromkeys(changed)))
 
     # --- errors
 
@@ -145,7 +154,8 @@ class ClausePlacement:
         """Return the error for a clause that doesn't fit the statement, or None if it fits."""
         if clause.key not in self.keys:
             return self._unknown_key(clause)
-        error = self._route_or_topology(clause) or self._refused_value(clause)
+        refusal = self._refusal(clause)
+        error = self._route_or_topology(clause) or (None if refusal is None else refusal.error)
         return None if error is None else replace(error, help=self.advice)
 
     def _unknown_key(self, clause: tree.Clause) -> Diagnostic:
@@ -181,38 +191,46 @@ class ClausePlacement:
             return _error("RX0206", f"no route `{text}`", span, "this is a topology, for mixing weights")
         return _error("RX0212", f"no topology `{text}`", span, "this is a route, for a mean over all workers")
 
-    def _refused_value(self, clause: tree.Clause) -> Diagnostic | None:
-        """Return the error for a codec or a delay that only other statements take."""
-        if self.statement.quantity is None:
+    def _refusal(self, clause: tree.Clause) -> Refusal | None:
+        """Refuse a value that only other statements take, or that doesn't work with the other clauses."""
+        quantity, span = self.statement.quantity, clause.value.span
+        if quantity is None:
             return None
         if clause.key == "compress" and (codec := self._reader().codec(clause.value)):
-            return self._refused_codec(codec, clause.value.span)
-        if clause.key == "delay" and isinstance(self._reader().delay(clause.value), Async):
-            return self._refused_async(clause.value.span)
+            return self._refused_codec(clause, codec)
+        if clause.key == "every" and quantity == "weights":
+            return self._weight_clauses(clause).refused_period()
+        if clause.key == "delay" and quantity == "gradients" and isinstance(self._reader().delay(clause.value), Async):
+            reason = "the gradients of the iterations in between would be lost"
+            return Refusal(_error("RX0352", "gradients can't be exchanged asynchronously", span, reason))
         return None
 
-    def _refused_codec(self, codec: CodecUse, span: Span) -> Diagnostic | None:
-        is_mix = self.statement.quantity == "weights"
+    def _refused_codec(self, clause: tree.Clause, codec: CodecUse) -> Refusal | None:
+        is_mix, span = self.statement.quantity == "weights", clause.value.span
         if is_mix and codec.definition is LOWRANK_DEFINITION:
             reason = "it works in a mean or a sum of a tensor, whose two factors are summed separately"
-            return _error("RX0380", "`lowrank` can't encode a mix of weights", span, reason)
-        if not is_mix and decodes_near(codec):
+            return Refusal(_error("RX0380", "`lowrank` can't encode a mix of weights", span, reason))
+        if is_mix:
+            return self._weight_clauses(clause).refused_codec()
+        if decodes_near(codec):
             reason = f"{codec.name} decodes near the receiver's own value"
-            return _error("RX0318", "a mean of messages that each receiver decodes differently", span, reason)
+            return Refusal(_error("RX0318", "a mean of messages that each receiver decodes differently", span, reason))
+        if codec.definition is LOWRANK_DEFINITION and self._has_delay:
+            reason = "it is two exchanges, and the second one needs the result of the first"
+            error = _error("RX0381", "`lowrank` can't be combined with a delay", span, reason)
+            return Refusal(error, tree.Quantity(span, 4.0, "bit"))
         return None
 
-    def _refused_async(self, span: Span) -> Diagnostic | None:
-        if self.statement.quantity == "gradients":
-            reason = "the gradients of the iterations in between would be lost"
-            return _error("RX0352", "gradients can't be exchanged asynchronously", span, reason)
-        codecs = (
-            self._reader().codec(c.value) for c in map(self._with_intended_key, self.clauses) if c.key == "compress"
-        )
-        if self.statement.quantity == "weights" and any(codec and not decodes_near(codec) for codec in codecs):
-            reason = "each change builds on all earlier ones, so they must arrive in order"
-            error = _error("RX0203", "weights with this codec can't be exchanged asynchronously", span, reason)
-            return replace(error, notes=("`compress = modulo(8bit)` or a delay in iterations would work",))
-        return None
+    @property
+    def _has_delay(self) -> bool:
+        meant = map(self._with_intended_key, self.clauses)
+        return "delay" in self.keys and any(c.key == "delay" and self._reader().delay(c.value) for c in meant)
+
+    def _weight_clauses(self, clause: tree.Clause) -> WeightClauses:
+        """Return the clauses of a `relax weights`. If a key is given twice, `clause` counts."""
+        parameters = KNOBS["weights"].parameters
+        meant = (*map(self._with_intended_key, self.clauses), clause)
+        return WeightClauses({parameters[c.key]: c for c in meant if c.key in parameters}, self.names)
 
     def _reader(self) -> ValueReader:
         """Return a reader that reports no errors. The arguments of the statement are checked later."""

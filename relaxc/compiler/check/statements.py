@@ -30,7 +30,8 @@ def check_values(use: Use, report: Collector) -> None:
     by_name = {argument.name: argument for argument in use.arguments}
     for site in sites(use.definition.body):
         arguments = [by_name[name] for name in dict.fromkeys(names_in(site.value)) if name in by_name]
-        notes = tuple(f"`{a.name}` is {_text(a)} in `{truncated(use.title)}`" for a in arguments)
+        written = (a for a in arguments if a.span.source is use.span.source or not use.is_from_library)
+        notes = tuple(f"`{a.name}` is {_text(a)} in `{truncated(use.title)}`" for a in written)
         site_report = Collector(notes=notes)
         _check_site(site, ValueReader(use.names, by_name, site_report))
         for error in site_report.errors:
@@ -123,13 +124,32 @@ class StatementChecker:
     def use(self, item: tree.Relax) -> Use | None:
         """Check a statement."""
         before = self.report.error_count
-        if item.is_bare:
+        is_bare = item.is_bare
+        if is_bare:
             item = self.placement(item).statement
         selector = None if item.selector is None else self._selector(item.selector)
         for clause in item.clauses or ():
             self.params.mark_used(clause.value)
         use = self._relax_with(item, selector) if item.algorithm is not None else self._relax_quantity(item, selector)
-        return use if self.report.error_count == before else None
+        if use is None or self.report.error_count > before:
+            return None
+        return self._with_complete_title(use, item) if is_bare or self._implied_clauses(item) else use
+
+    def _implied_clauses(self, item: tree.Relax) -> Clauses:
+        """The clauses that the compiler adds to a statement without errors, or puts in the place of written ones."""
+        if (knobs := KNOBS.get(item.quantity or "")) is None:
+            return {}
+        return knobs.implied_clauses({knobs.parameters[c.key]: c for c in item.clauses or ()}, self.definitions.names)
+
+    def _with_complete_title(self, use: Use, item: tree.Relax) -> Use:
+        """Put all that the compiler has chosen into the title: the statement, the form of the codec and the period."""
+        clauses = {c.key: c for c in (*(item.clauses or ()), *self._implied_clauses(item).values())}
+        period = next((a.value for a in use.arguments if isinstance(a.value, Period)), None)
+        if period is not None and number_of(period.value) != 1:
+            clauses.setdefault("every", tree.Clause(item.span, "every", item.span, period.value))
+        return replace(
+            use, title=formatter.statement(replace(item, clauses=tuple(clauses.values()))), is_completed=True
+        )
 
     def _selector(self, e: tree.Expression) -> tree.Expression | None:
         with self.report.with_notes(self.params.mark_used(e)):
@@ -186,7 +206,10 @@ class StatementChecker:
         name = knobs.choose_algorithm(clauses, self.definitions.names)
         (definition,) = [i for i in library.knobs(name).items if isinstance(i, tree.Algorithm)]
         clauses = self._without_missing_parameters(clauses, definition)
-        use = self._use(item, selector, AlgorithmDefinition(definition, FileNames({}, {})), clauses)
+        implied = knobs.implied_clauses(clauses, self.definitions.names)
+        written = {parameter: clause for parameter, clause in clauses.items() if parameter not in implied}
+        algorithm = AlgorithmDefinition(_with_defaults(definition, implied), FileNames({}, {}))
+        use = self._use(item, selector, algorithm, written)
         if use is not None:
             self._warn_idle_feedback(use, clauses.get("feedback"))
             self._check_ranges(use, knobs)
@@ -273,6 +296,14 @@ class StatementChecker:
         if self.report.error_count > before or (value is None and kind != "codec"):
             return None
         return Argument(parameter.name, "number" if kind == "length" else kind, value, e.span)
+
+
+def _with_defaults(definition: tree.Algorithm, implied: Clauses) -> tree.Algorithm:
+    """Make implied clauses the defaults of an algorithm. A default never names a codec of the user's file."""
+    if not implied:
+        return definition
+    parameters = (replace(p, default=implied[p.name].value) if p.name in implied else p for p in definition.parameters)
+    return replace(definition, parameters=tuple(parameters))
 
 
 def _has_all_arguments(use: Use) -> bool:

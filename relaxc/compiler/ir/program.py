@@ -6,7 +6,7 @@ text of a spec has its span.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TypeGuard
 
@@ -362,6 +362,13 @@ class Body:
     title: Span | None = field(default=None, compare=False, repr=False)
     text: str = field(default="", compare=False, repr=False)
     """The `relax` statement on one line, as messages show it. Bare clauses have the statement that they stand for."""
+    mentions: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
+    """The words by which messages refer to each state and let. Lowering renames and adds lets, and the user has not
+    written the names in an algorithm of the library."""
+
+    def mention(self, name: str) -> str:
+        """Return the words for a name of the program in a message, such as "`anchor`" or "a state of the algorithm"."""
+        return self.mentions.get(name, f"`{name}`")
 
     @property
     def locations(self) -> tuple[Span, ...]:

@@ -29,6 +29,7 @@ from relaxc.compiler.spec.parameter_kinds import KEYWORD_KINDS
 from relaxc.compiler.spec.spec import Async, CodecUse, Fading, Feedback, Use
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Collector, Span, SpecError, did_you_mean
+from relaxc.compiler.syntax.formatter import short_text
 from relaxc.kinds import ExchangeKind
 from relaxc.protocol.routes import DEFAULT_ROUTE, GATHER, NEIGHBOURLY
 from relaxc.protocol.scalar_expressions import evaluate
@@ -160,16 +161,23 @@ class Expressions:
         self.delayed: list[DelayedValue] = []
         """Delayed values of the current statement."""
         self.arguments = {argument.name: argument.span for argument in use.arguments}
-        self.is_from_library = use.definition.span.source is not use.span.source
+        self.mentions: dict[str, str] = {}
+        """See `Body.mentions`."""
 
     def span_of(self, node: tree.Node) -> Span:
         """The span for an error in `node`. If the algorithm is from the library, the span is in the user's text: a
         clause that sets a name in `node`, or else the whole statement."""
-        if not self.is_from_library:
+        if not self.use.is_from_library:
             return node.span
         clauses = (self.arguments.get(name) for name in names_in(node))
         own = (span for span in clauses if span is not None and span.source is self.use.span.source)
         return next(own, self.use.span.first_line)
+
+    def bind(self, written: str, noun: str) -> str:
+        """Add a state or a let to the scope, and return its name in the program. `noun` is "state" or "value"."""
+        name = self.names.bind(written)
+        self.mentions[name] = f"a {noun} of the algorithm" if self.use.is_from_library else f"`{written}`"
+        return name
 
     def expression(self, e: tree.Expression) -> Expression:
         match e:
@@ -253,6 +261,7 @@ class Expressions:
         if not delay:
             return value
         name = self.names.unique("fresh")
+        self.mentions[name] = "the delayed value" if self.use.is_from_library else f"`{short_text(e)}`"
         self.delayed.append(DelayedValue(name, value, delay, self.span_of(e)))
         return Read(name, self.span_of(e))
 

@@ -96,7 +96,7 @@ class Statements:
 
     def let(self, s: tree.Let) -> Statement:
         value = self.expressions.expression(s.value)
-        name = self.expressions.names.bind(s.name)
+        name = self.expressions.bind(s.name, "value")
         if isinstance(value, Encode):
             self.expressions.messages.add(name)
         if isinstance(constant := simplified(value, self.expressions.constants), Constant):
@@ -209,9 +209,8 @@ def _body(use: Use, encoding_ids: EncodingIds, codecs: Codecs, report: Collector
     states = tuple(_states(use, expressions))
     statements = with_leading_mean(Statements(expressions).block(use.definition.body))
     selector = None if use.selector is None else lower_selector(use.selector)
-    is_own = use.definition.span.source is use.span.source
-    title = name_span(use.definition, "algorithm") if is_own else None
-    return with_state_shapes(Body(selector, states, statements, use.span, title, use.title))
+    title = None if use.is_from_library else name_span(use.definition, "algorithm")
+    return with_state_shapes(Body(selector, states, statements, use.span, title, use.title, expressions.mentions))
 
 
 def _with_automatic_numbers(use: Use, lowered: Callable[[CodecUse], Codec | None], report: Collector) -> Use:
@@ -243,6 +242,8 @@ def _gamma(use: Use, gamma: Argument, lowered: Callable[[CodecUse], Codec | None
         return EXACT_GAMMA
     kept = contraction(codec)
     if not kept:
+        if gamma.span.source is not use.span.source:
+            message = "weights can't move towards their neighbours with this codec"
         label = f"the compression error of {codec.text} can be larger than the value"
         if kept is None:
             label = f"the compression error of {codec.text} does not depend on the value"
@@ -251,7 +252,7 @@ def _gamma(use: Use, gamma: Argument, lowered: Callable[[CodecUse], Codec | None
             message,
             _span(use, codecs[0], gamma),
             label,
-            WRITE_A_NUMBER if kept is None else USE_ANOTHER_CODEC,
+            f"write `{gamma.name} = 0.4`, or another number" if kept is None else USE_ANOTHER_CODEC,
         )
         return EXACT_GAMMA
     return kept * (COARSE_GAMMA_SHARE + kept * (EXACT_GAMMA - COARSE_GAMMA_SHARE))
@@ -272,7 +273,7 @@ def _states(use: Use, expressions: Expressions) -> Iterator[State]:
     shapes."""
     for statement in use.definition.body:
         if isinstance(statement, tree.State):
-            name = expressions.names.bind(statement.name)
+            name = expressions.bind(statement.name, "state")
             initial = Constant(0.0) if statement.value is None else expressions.expression(statement.value)
             yield State(name, initial, Shape.TENSOR, expressions.span_of(statement))
 

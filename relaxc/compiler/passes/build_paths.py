@@ -272,7 +272,7 @@ class _BodyBuilder:
             selector=body.selector,
             gradient=None,
             states=body.states,
-            control=control_of(normal, body.span),
+            control=control_of(normal, body),
             transfers=self.transfers,
             saved_values=tuple(self.saved),
             fused_kernels=tuple(replace(k, statements=tuple(self.statements[k])) for k in self.kernels),

@@ -34,6 +34,7 @@ from relaxc.compiler.ir.program import (
     After,
     Apply,
     Assign,
+    Body,
     Constant,
     Expression,
     Let,
@@ -70,7 +71,7 @@ MAX_PATHS = 64
 LARGEST = sys.float_info.max
 
 
-def control_of(normal: NormalForm, span: Span | None) -> tuple[ControlPlan, ...]:
+def control_of(normal: NormalForm, body: Body) -> tuple[ControlPlan, ...]:
     """Return the predicates of a body in text order, together with the host scalars that they read.
 
     Raises SpecError (RX0342) where a predicate depends on a scalar that an `after` took from an earlier iteration.
@@ -83,7 +84,9 @@ def control_of(normal: NormalForm, span: Span | None) -> tuple[ControlPlan, ...]
     needed = closure((n for step in steps if step.kind == ControlKind.EVERY for n in names(step.value)), operands)
     captured = {n for item in all_items(normal.items) if isinstance(item, BlockStep) for n in item.captured.numbers}
     if unavailable := sorted(captured & needed):
-        raise spec_error("RX0342", f"whether a block runs depends on `{unavailable[0]}` of an earlier iteration", span)
+        name = unavailable[0]
+        value = body.mention(name) if name.isidentifier() else "a value"  # the passes make names with a dot
+        raise spec_error("RX0342", f"whether a block runs depends on {value} of an earlier iteration", body.span)
     return tuple(s for s in steps if s.kind != ControlKind.SET or s.name in needed)
 
 

@@ -24,10 +24,11 @@ Argument = Value | CodecUse
 CODECS_BY_WIDTH: dict[float, tuple[str, tuple[tuple[str, Value], ...]]] = {
     1: ("onebit", (("block", 2048),)),
     2: ("two_means", (("block", 64),)),
+    3: ("quadratic", (("bits", 3), ("block", 32))),
     4: ("quadratic", (("bits", 4), ("block", 32))),
     8: ("minmax", (("bits", 8), ("block", 512))),
 }
-"""The codecs that 1bit, 2bit, 4bit and 8bit stand for."""
+"""The codecs that 1bit, 2bit, 3bit, 4bit and 8bit stand for."""
 
 MAX_FIELD_BITS = 8
 """The largest width of an integer field of a message."""
@@ -73,7 +74,7 @@ def with_defaults(definition: tree.Codec, names: FileNames, report: Collector) -
 def _by_width(e: tree.Quantity, report: Collector) -> CodecUse | None:
     if e.value not in CODECS_BY_WIDTH:
         text = formatter.expression(e)
-        advice = "use 1bit, 2bit, 4bit or 8bit; minmax(n) for other widths up to 8; bf16 or fp16 for 16 bits"
+        advice = "use 1bit, 2bit, 3bit, 4bit or 8bit; minmax(n) for other widths up to 8; bf16 or fp16 for 16 bits"
         report.error("RX0201", f"no {text} codec", e.span, "no shorthand has this width", advice)
         return None
     name, arguments = CODECS_BY_WIDTH[e.value]
@@ -115,7 +116,7 @@ def _by_name(
 def _codec_help(name: str, defined: Mapping[str, tree.Codec]) -> str:
     known = sorted({*library.codecs(), *defined, "none", LOWRANK})
     widths = [f"{bits}bit" for bits in CODECS_BY_WIDTH if name == f"bit{bits}"]  # otherwise 8bit could be suggested
-    return did_you_mean(name, known + widths) or f"codecs are 8bit, 4bit, 2bit, 1bit, {join_words(known, 'and')}"
+    return did_you_mean(name, known + widths) or f"codecs are 8bit, 4bit, 3bit, 2bit, 1bit, {join_words(known, 'and')}"
 
 
 def _arguments(

@@ -121,6 +121,13 @@ class Use:
     arguments: tuple[Argument, ...]
     title: str
     names: FileNames = field(compare=False, repr=False)
+    is_completed: bool = field(default=False, compare=False, repr=False)
+    """Whether `title` says more than the user's text: the statement of bare clauses, or a clause that is implied."""
+
+    @property
+    def is_from_library(self) -> bool:
+        """Whether the algorithm is defined in another file than the statement."""
+        return self.definition.span.source is not self.span.source
 
 
 @dataclass(frozen=True)

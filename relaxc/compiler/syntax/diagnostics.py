@@ -9,7 +9,7 @@ error[RX0201]: no 7bit codec
   |
 3 |   compress = 7bit
   |              ^^^^ no codec has this width
-  = help: use 1bit, 2bit, 4bit or 8bit
+  = help: use 1bit, 2bit, 3bit, 4bit or 8bit
 """
 
 from __future__ import annotations

@@ -104,8 +104,8 @@ def test_settings(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "p.relax"
     path.write_text("param width = 4bit\nrelax gradients { compress = width }\n")
     assert main.status(["check", str(path), "--set", "width=2bit"]) == 0
-    assert main.status(["check", str(path), "--set", "width=3bit"]) == 1
-    assert "`width` is 3bit, set by --set" in capsys.readouterr().err
+    assert main.status(["check", str(path), "--set", "width=5bit"]) == 1
+    assert "`width` is 5bit, set by --set" in capsys.readouterr().err
     assert main.status(["check", str(path), "--set", "wdth=2bit"]) == 1
     said = capsys.readouterr().err
     assert "error[RX0109]: the spec has no param `wdth`" in said and "did you mean `width`?" in said

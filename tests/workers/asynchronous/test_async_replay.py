@@ -31,6 +31,9 @@ SPECS = {
     "pairs, bounded": "relax weights { topology = random_pairs, delay = async(max = 2) }",
     "rising momentum": "relax updates { every = 2, compress = 8bit, delay = async, ramp = 2 }",
     "ring, every 3": "relax weights { topology = ring, every = 3, delay = async }",
+    "a width, pairs": "compress=8bit, topology=random_pairs, every=4, delay=async",
+    "a width, ring": "compress=4bit, topology=ring, delay=async",
+    "a width, one way": "compress=8bit, topology=one_peer_exponential, delay=async",
     "codes": f"""algorithm coded() {{
       step
       {CODED}

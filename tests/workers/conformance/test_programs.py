@@ -148,6 +148,9 @@ relax with lg
     "weights near": "relax weights { compress = modulo(8bit) }",
     "far apart": "relax weights { compress = modulo(4bit, unit = 0.02, block = 64), topology = exponential }",
     "far apart and late": "relax weights { compress = modulo(8bit), topology = random_pairs, every = 3, delay = 2 }",
+    "far apart, by a width": "compress=8bit, topology=one_peer_exponential",
+    "far apart, by a width and late": "compress=4bit, topology=shift_one, delay=2",
+    "cast weights": "compress=bf16, topology=random_pairs",
     "far apart and two late": """
 algorithm two { step  let code = encode(weight, modulo(8bit))  let mine = decode(code)  let m = mix(code, ring)
   after 2 { weight += (m - mine) / 8 } }

@@ -1,20 +1,31 @@
-"""A file with the bare clauses of the README trains on real workers."""
+"""Files with bare clauses train on real workers: one line for each kind of mix."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 import loops
+import pytest
 import torch
+from cases import some_of
 from pool import Pool
 from torch import nn
 
 import relaxc
 
 WORKERS, STEPS = 4, 60
+RING = "compress=8bit, topology=ring, delay=2"
+MIXES = (
+    RING,
+    "topology=shift_one, delay=2",
+    "compress=4bit, topology=one_peer_exponential",
+    "compress=8bit, topology=random_pairs, delay=2",
+    "compress=8bit, topology=random_pairs, every=2, delay=async(max = 1)",
+)
+"""The limit of the asynchronous line makes the result independent of the speed of the machine."""
 
 
-def train_on_a_ring(rank: int, workers: int, path: str) -> tuple[float, float, float]:
+def train(rank: int, workers: int, path: str) -> tuple[float, float, float]:
     """Return the loss before training, and afterwards with the own and with the average weights.
 
     Each worker sees only one of the inputs, and the loss is over all inputs. So a worker can't lower the loss much
@@ -37,9 +48,10 @@ def train_on_a_ring(rank: int, workers: int, path: str) -> tuple[float, float, f
     return before, own, common
 
 
-def test_a_file_of_bare_clauses_trains(pool: Pool, tmp_path: Path) -> None:
-    path = tmp_path / "ring.relax"
-    path.write_text("compress=8bit, topology=ring, delay=2\n")
-    before, own, common = zip(*pool.run(train_on_a_ring, WORKERS, str(path)), strict=True)
-    assert len(set(own)) == WORKERS and len(set(common)) == 1
+@pytest.mark.parametrize("line", some_of(MIXES, RING))
+def test_a_file_of_bare_clauses_trains(line: str, pool: Pool, tmp_path: Path) -> None:
+    path = tmp_path / "line.relax"
+    path.write_text(f"{line}\n")
+    before, own, common = zip(*pool.run(train, WORKERS, str(path)), strict=True)
+    assert len(set(own)) > 1 and len(set(common)) == 1
     assert max(*own, *common) < 0.02 * before[0]

@@ -210,7 +210,7 @@ def _turned(statement: object) -> object:
 
 
 def test_sums_of_asynchronous_messages_are_an_error() -> None:
-    assert asynchronous("relax weights { compress = 4bit, every = 3, delay = 2 }") == ["RX0374", "RX0374"]
+    assert asynchronous("relax weights { compress = 4bit, every = 3, delay = 2 }") == ["RX0374"]
     assert asynchronous("relax weights { every = 3, delay = 2 }") == []
     assert asynchronous("relax weights { compress = modulo(8), every = 3, delay = 2 }") == []
     assert asynchronous("relax updates { compress = 4bit, every = 8, delay = 2 }") == []

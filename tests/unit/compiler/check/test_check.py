@@ -123,7 +123,7 @@ def test_settings_change_params_and_those_that_depend_on_them() -> None:
     ("settings", "code", "place"),
     [
         ({"wdth": "4bit"}, "RX0109", "wdth"),
-        ({"width": "3bit"}, "RX0201", "width"),
+        ({"width": "5bit"}, "RX0201", "width"),
         ({"width": "("}, "RX0004", "("),
         ({"width": ""}, "RX0002", ""),
         ({"width": "4bit 4bit"}, "RX0002", "4bit"),

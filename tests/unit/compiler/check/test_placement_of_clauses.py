@@ -14,6 +14,7 @@ from relaxc.compiler.syntax.formatter import format
 from relaxc.compiler.syntax.parser import parse
 
 RING = "relax weights { compress = 8bit, topology = ring, delay = 2 }"
+COMPLETE_RING = "relax weights { compress = 8bit, topology = ring, delay = 2, every = 3 }"
 CLAUSES = (
     "compress = 4bit", "compress = modulo(8bit)", "compress = lowrank(2)", "feedback = worker", "delay = 2",
     "delay = async", "compensate = none", "route = gather", "route = torus", "topology = ring", "topology = all",
@@ -44,16 +45,16 @@ def offers(text: str) -> list[str]:
 @pytest.mark.parametrize(
     ("text", "statement"),
     [
-        ("compress=8bit, topology=ring, delay=2", RING),
-        ("compress=8bit,topology=ring,delay=2", RING),
-        ("# gossip\ncompress = 8bit  # a quarter of the bytes\ntopology = ring;\n\ndelay = 2,\n", RING),
-        ("cluster { workers = 4 }\ncompress=8bit topology=ring delay=2", RING),
+        ("compress=8bit, topology=ring, delay=2", COMPLETE_RING),
+        ("compress=8bit,topology=ring,delay=2", COMPLETE_RING),
+        ("# gossip\ncompress = 8bit  # a quarter of the bytes\ntopology = ring;\n\ndelay = 2,\n", COMPLETE_RING),
+        ("cluster { workers = 4 }\ncompress=8bit topology=ring delay=2", COMPLETE_RING),
         ("param width = 4bit\ncompress = width", "relax gradients { compress = width }"),
         ("compress = width\nparam width = 4bit", "relax gradients { compress = width }"),
         ("compress=8bit", "relax gradients { compress = 8bit }"),
         ("delay=1", "relax gradients { delay = 1 }"),
         ("every=8", "relax updates { every = 8 }"),
-        ("delay=async", "relax updates { delay = async }"),
+        ("delay=async", "relax updates { delay = async, every = 16 }"),
         ("topology=ring", "relax weights { topology = ring }"),
         ("every=8, topology=ring", "relax weights { every = 8, topology = ring }"),
         ("compress=modulo(8bit)", "relax weights { compress = modulo(8bit) }"),
@@ -107,7 +108,7 @@ def test_the_formatter_keeps_clauses_bare(text: str, formatted: str) -> None:
         ("relax with diloco { every=4 }", "relax with diloco { period = 4 }"),
         ("workers=4, every=8", "cluster { workers = 4 } relax updates { every = 8 }"),
         ("cluster { workers=4, every=8 } relax updates", "cluster { workers = 4 } relax updates { every = 8 }"),
-        ("compress=8bit, topology=ring, delay=async", "relax updates { compress = 8bit, delay = async }"),
+        ("relax gradients { compress=8bit, delay=async }", "relax updates { compress = 8bit, delay = async }"),
     ],
 )
 def test_the_first_offer_keeps_the_misplaced_clause(text: str, first_offer: str) -> None:
@@ -121,7 +122,6 @@ def test_the_first_offer_keeps_the_misplaced_clause(text: str, first_offer: str)
     [
         ("relax with late_updates { delay=2 }", "RX0373"),
         ("param n = 2\nrelax with late_updates { delay=n }", "RX0373"),
-        ("late=1, compress=lowrank(2)", "RX0381"),
         ("relax compress=9bit", "RX0201"),
     ],
 )

@@ -52,7 +52,7 @@ EXPANSIONS = {
     "  after 2 {\n    grad = fresh\n  }\n  step\n",
     "relax weights": "  step\n  weight += mix(weight, ring, compress = exact, feedback = none) - weight\n",
     "relax weights { topology = torus, every = 4 }": "  step\n  every 4 {\n    weight += mix(weight, torus, compress = exact, feedback = none) - weight\n  }\n",
-    "relax weights { topology = lazy(ring), every = 2, delay = 3 }": "  step\n  every 4 {\n    let fresh = mix(weight, lazy(ring), compress = exact, feedback = none) - weight\n"
+    "relax weights { topology = lazy(ring), delay = 3 }": "  step\n  every 4 {\n    let fresh = mix(weight, lazy(ring), compress = exact, feedback = none) - weight\n"
     "    after 3 {\n      weight += fresh\n    }\n  }\n",
     "relax weights { compress = 8bit }": f"  state seen = 0\n  state around = 0\n  step\n  let change = encode(weight - seen, {MINMAX})\n"
     "  let heard = mix(change, ring)\n  seen += decode(change)\n  around += heard\n"

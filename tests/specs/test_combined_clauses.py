@@ -1,0 +1,162 @@
+"""`compress`, `topology` and `delay` combine freely: each line compiles, and trains in the interpreter."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from itertools import product
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+from relaxc import pipeline
+from relaxc.cli import main
+from relaxc.compiler.analysis.typecheck import CheckedProgram
+from relaxc.compiler.numerics.functions import Array
+from relaxc.compiler.syntax.diagnostics import Diagnostic, SpecError
+from relaxc.protocol.parameters import Parameter
+from relaxc.tools.simulate.tasks import LoadedTask
+from relaxc.tools.simulate.training import train
+
+WORKERS, SIZE = 4, 32
+MODULO = "compress = modulo(8bit, unit = auto)"
+TOPOLOGIES = ("", *(f"topology={name}, " for name in ("ring", "random_pairs", "shift_one", "one_peer_exponential")))
+LINES = [
+    f"compress={codec}, {topology}delay={delay}"
+    for codec, topology, delay in product(("none", "8bit", "4bit"), TOPOLOGIES, (0, 2, "async"))
+]
+
+
+class DividedTask:
+    """Each worker has gradients for only a quarter of the weights, so the loss falls far only with an exchange."""
+
+    clip = None
+    minimum = np.linspace(-1, 1, SIZE, dtype=np.float32)
+
+    def optimizer(self, parameters: Mapping[str, torch.nn.Parameter]) -> torch.optim.Optimizer:
+        return torch.optim.SGD(parameters.values(), lr=0.3)
+
+    def schedule(self, iteration: int, iterations: int) -> float:
+        return 1.0
+
+    def weights(self) -> Mapping[str, Array]:
+        return {"x": np.zeros(SIZE, np.float32)}
+
+    def gradient(self, worker: int, iteration: int, weights: Mapping[str, Array]) -> Mapping[str, Array]:
+        return {"x": (weights["x"] - self.minimum) * (np.arange(SIZE) % WORKERS == worker)}
+
+    def loss(self, weights: Mapping[str, Array]) -> float:
+        return float(np.mean((weights["x"] - self.minimum) ** 2))
+
+
+def compiled(text: str) -> CheckedProgram:
+    return pipeline.to_accepted(pipeline.to_spec(pipeline.read_spec(text), {}), [WORKERS])
+
+
+def error_of(text: str) -> Diagnostic:
+    with pytest.raises(SpecError) as caught:
+        compiled(text)
+    (error,) = caught.value.diagnostics
+    return error
+
+
+def remaining_loss(checked: CheckedProgram, iterations: int) -> float:
+    """Return the last loss as a share of the first."""
+    task = DividedTask()
+    loaded = LoadedTask(task, "divided", (Parameter(0, "x", (SIZE,), "f32"),), (task.weights()["x"],))
+    first, *_, last = train(checked.program, loaded, WORKERS, iterations, seed=0)
+    return last.loss / first.loss
+
+
+@pytest.mark.parametrize("line", LINES)
+def test_a_line_compiles_and_trains(line: str) -> None:
+    checked = compiled(line)
+    (use,) = checked.spec.uses
+    assert not checked.warnings
+    assert pipeline.to_manifest(checked, "line").bodies
+    assert compiled(use.title).program == checked.program, "the printed statement must mean the same"
+    assert remaining_loss(checked, 160 if use.title.startswith("relax updates") else 50) < 0.1
+
+
+def test_the_task_needs_an_exchange() -> None:
+    assert remaining_loss(compiled("topology=ring, every=1000"), 160) > 0.5
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "compress=8bit, topology=random_pairs, every=4, delay=async",
+        "compress=8bit, topology=ready_pairs(complete), every=geometric(4), delay=async",
+        "compress=8bit, topology=ring, every=geometric(2)",
+        "compress=bf16, topology=random_pairs",
+        "compress=fp16, topology=ring, delay=async",
+        "compress=3bit, topology=ring",
+        "compress=3bit",
+    ],
+)
+def test_further_lines_train(line: str) -> None:
+    assert remaining_loss(compiled(line), 100) < 0.1
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "offer"),
+    [
+        ("compress=1bit, topology=random_pairs", "RX0314", "weights { compress = 4bit, topology = random_pairs }"),
+        ("compress=minmax(8), topology=shift_one", "RX0314", "weights { compress = 4bit, topology = shift_one }"),
+        ("relax weights { compress=3bit, delay=async }", "RX0374", "weights { compress = 4bit, delay = async }"),
+        ("compress=lowrank(2), delay=1", "RX0381", "gradients { compress = 4bit, delay = 1 }"),
+        ("topology=ring, delay=2, every=1", "RX0373", "weights { topology = ring, delay = 2, every = 3 }"),
+        ("relax weights { compress=8bit, delay=2, every=2 }", "RX0373", "weights { compress = 8bit, delay = 2, every = 3 }"),
+        ("relax weights { delay=1, every=geometric(9) }", "RX0373", "weights { delay = 1, every = 2 }"),
+    ],
+)  # fmt: skip
+def test_a_line_without_a_meaning_gets_one_line_that_compiles(line: str, code: str, offer: str) -> None:
+    error = error_of(line)
+    assert error.code == code
+    assert re.findall(r"`relax ([^`]*)`", str(error.help)) == [offer]
+    compiled(f"relax {offer}")
+
+
+@pytest.mark.parametrize(
+    ("line", "same"),
+    [
+        ("compress=3bit", "compress=quadratic(3, block = 32)"),
+        ("param w = 4bit  compress=w, topology=shift_one", "compress=modulo(4, unit = auto), topology=shift_one"),
+        (
+            "codec modulo() { send v: f32 = x  receive = v }  compress=8bit, topology=shift_one",
+            "compress=modulo(8, unit = auto), topology=shift_one",
+        ),
+    ],
+)
+def test_a_width_stands_for_a_codec_of_the_library(line: str, same: str) -> None:
+    assert compiled(line).program == compiled(same).program
+
+
+def test_late_rounds_keeps_a_written_period_and_warns_of_it() -> None:
+    assert "RX0330" in [warning.code for warning in compiled("relax with late_rounds { period = 4 }").warnings]
+
+
+@pytest.mark.parametrize(
+    ("text", "printed"),
+    [
+        ("compress=8bit", ["the clauses stand for `relax gradients { compress = 8bit }`"]),
+        ("delay=async", ["the clauses stand for `relax updates { delay = async, every = 16 }`"]),
+        (
+            "relax gradients for ndim < 2\nrelax weights { compress=8bit, topology=shift_one, delay=2 }",
+            [f"line 2 stands for `relax weights {{ {MODULO}, topology = shift_one, delay = 2, every = 3 }}`"],
+        ),
+        ("relax weights { delay = 2, every = 4 }", []),
+    ],
+)
+def test_check_prints_what_the_compiler_has_chosen(
+    text: str, printed: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main.status(["check", text]) == 0
+    assert [line.strip() for line in capsys.readouterr().out.splitlines() if " for `" in line] == printed
+
+
+def test_compile_prints_the_statement_of_bare_clauses(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.status(["compile", "compress=8bit", "-o", str(tmp_path / "plan")]) == 0
+    assert "the clauses stand for `relax gradients { compress = 8bit }`" in capsys.readouterr().out
