@@ -30,8 +30,8 @@ def compile(
 
     Args:
         spec: The name of a spec of the library such as "bytegrad", the path of a file, the text of a spec such as
-            "compress=8bit, delay=1", or the folder of a plan. A plan is loaded as it is, unless `settings`, `sample` or
-            `target` is given: then its spec is compiled again.
+            "compress=8bit, delay=1", or the path of a plan's folder. Of such a folder only `spec.relax` is read, and
+            compiled again; `load` uses its binaries. A bare name always means the library, so write "./plan".
         model: The model to compile for. The plan then has kernels for this model's dtypes, and fits no other model.
             It may be on the meta device.
         sample: An input of the model: a tensor, a tuple of positional arguments, or a mapping of named arguments.
@@ -53,11 +53,8 @@ def compile(
         >>> plan = relaxc.compile("relax gradients { compress = 8bit }")
         >>> relaxed = plan.attach(model, optimizer)
     """
-    from relaxc.build.plan_directory import is_plan
     from relaxc.build.runtime_library import import_torch
 
-    if is_plan(spec) and not settings and sample is None and target is None:
-        return load(spec)
     import_torch()
     from relaxc import pipeline, plan_builder
     from relaxc.build.cache import on_stderr
@@ -78,6 +75,8 @@ def compile(
 
 def load(folder: str | Path) -> Plan:
     """Load a compiled plan. This works without the compiler's dependencies.
+
+    The workers will run the folder's binaries. If you don't trust the folder, read its `spec.relax` and `compile` it.
 
     Args:
         folder: The folder that `relaxc compile -o FOLDER` wrote.

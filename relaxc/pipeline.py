@@ -24,7 +24,7 @@ from relaxc.compiler.spec.spec import Spec
 from relaxc.compiler.syntax.diagnostics import Source, SpecError, did_you_mean
 from relaxc.compiler.syntax.parser import parse
 from relaxc.errors import RelaxError
-from relaxc.resources import PLAN_SPEC, folder
+from relaxc.resources import PLAN_SPEC, folder, is_bare_name
 
 if TYPE_CHECKING:
     from relaxc.compiler.ir.paths import Paths
@@ -39,29 +39,35 @@ def read_spec(spec: str | Path) -> Source:
     """Find the text of a spec. All commands and functions that take a spec call this function.
 
     Args:
-        spec: In the order in which they are tried: a file, the folder of a plan, the name of a spec of the library, or
-            the text of a spec. A string is text if it has a space, a line end or a brace, or starts with a clause such
-            as `delay=2`. A string that ends in `.relax` is never text.
+        spec: A bare name always means a spec of the library. Anything else is tried as a file, the folder of a plan,
+            and the text of a spec, in this order. A string is text if it has a space, a line end or a brace, or starts
+            with a clause such as `delay=2`. A string that ends in `.relax` is never text.
 
     Raises:
-        RelaxError: RX0112 for a name that is neither a file nor in the library.
+        RelaxError: RX0112 for a bare name that is not in the library.
         OSError: A file can't be read.
         ValueError: A path has a null character.
     """
-    name, path = str(spec), Path(spec)
+    if is_bare_name(spec):
+        return _read_from_library(str(spec))
+    path = Path(spec)
     # The functions of os.path raise no error for a text that is too long for a path, unlike the methods of Path.
     if os.path.exists(path) and not os.path.isdir(path):  # noqa: PTH110, PTH112
         return Source.read(path)
     if os.path.isfile(path / PLAN_SPEC):  # noqa: PTH113
         return Source.read(path / PLAN_SPEC)
-    if name in library.specs():
-        return Source.read(folder("specs") / f"{name}.relax")
-    if name.isidentifier():
-        message = f"there is no file {name!r}, and the library has no spec of that name"
-        raise RelaxError("RX0112", message, did_you_mean(name, library.specs()) or "`relaxc specs` lists the library")
     if isinstance(spec, str) and re.search(r"[ \n{]|^\w+=", spec) and not spec.endswith(".relax"):
         return Source(TEXT, spec)
     return Source.read(path)  # raises the error that describes the problem with the path
+
+
+def _read_from_library(name: str) -> Source:
+    if name in library.specs():
+        return Source.read(folder("specs") / f"{name}.relax")
+    help_ = did_you_mean(name, library.specs()) or "`relaxc specs` lists the library"
+    if os.path.exists(name):  # noqa: PTH110 - Path raises an error for a long name
+        help_ = f"write ./{name} for the file or folder of this name"
+    raise RelaxError("RX0112", f"the library has no spec {name!r}", help_)
 
 
 def to_spec(source: Source, settings: Mapping[str, str]) -> Spec:

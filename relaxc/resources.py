@@ -23,6 +23,19 @@ class MissingResource(UsageError):
     """A folder of relaxc is missing, so the installation is damaged."""
 
 
+def is_bare_name(spec: str | Path) -> bool:
+    """Whether `spec` is a name such as "four_bits". It means a spec of the library, and never a file or a folder.
+
+    Otherwise a folder of this name in the working directory could make the workers load its binaries.
+    """
+    return isinstance(spec, str) and spec.isidentifier()
+
+
+def is_plan(spec: str | Path) -> bool:
+    """Whether `spec` is the path of a plan's folder. `spec` may be any text, even if too long for a path."""
+    return not is_bare_name(spec) and os.path.isfile(Path(spec, PLAN_LISTING))  # noqa: PTH113
+
+
 def folder(name: str) -> Path:
     """The path of the folder `name`, one of FOLDERS. Raises MissingResource if it does not exist."""
     candidates = (PACKAGE / "_share" / name, PACKAGE.parent / name)

@@ -25,11 +25,6 @@ from relaxc.version import __version__
 MANIFEST = "manifest.json"
 
 
-def is_plan(folder: str | Path) -> bool:
-    """Whether `folder` is the folder of a plan. `folder` may be any text, even if too long for a path."""
-    return os.path.isfile(Path(folder, LISTING))  # noqa: PTH113
-
-
 def write_plan(folder: Path, files: Mapping[str, bytes | Path]) -> None:
     """Write a plan to `folder`, in place of an older plan.
 

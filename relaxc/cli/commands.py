@@ -18,7 +18,7 @@ from relaxc.errors import UsageError
 from relaxc.units import MAX_WORKERS
 from relaxc.version import __version__
 
-SPEC_HELP = "a name from `relaxc specs`, a file, the folder of a plan, the text of a spec, or - for standard input"
+SPEC_HELP = "a name from `relaxc specs`, a path to a file or plan, the text of a spec, or - for standard input"
 
 ASSIGNMENT = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
 
@@ -216,7 +216,8 @@ def _store(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--port", type=integer(0, 65535), default=29500, metavar="N", help="the port of the store (default: 29500)"
     )
-    parser.add_argument("--bind", metavar="ADDRESS", help="listen only on this address of the host (default: on all)")
+    help_ = "the address to listen on: one of this host, or 0.0.0.0 or :: for all (default: 127.0.0.1)"
+    parser.add_argument("--bind", metavar="ADDRESS", help=help_)
 
 
 def _demo(parser: ArgumentParser) -> None:
@@ -341,9 +342,9 @@ GROUPS = {
         "store": Command(
             "store:store", _store, "Hold the store of runs whose workers come and go.",
             "Start it on a machine that outlives the workers, and give its address to `relaxc.membership`. It is a "
-            "TCPStore of torch.distributed, as torchrun starts one on the host of --rdzv-endpoint. It has no password: "
-            "open the port to the workers only, or --bind it to a private network. On the next port it answers "
-            "`relaxc doctor --store`. It ends with Ctrl-C.",
+            "TCPStore of torch.distributed, as torchrun starts one on the host of --rdzv-endpoint. It has no password, "
+            "so other hosts reach it only with --bind: give an address in a private network. On the next port it "
+            "answers `relaxc doctor --store`. It ends with Ctrl-C.",
         ),
         "demo": Command(
             "hosts:demo", _demo, "Train an unchanged script with and without `relaxc run`.",

@@ -30,10 +30,10 @@ TUNNEL = 'join all hosts with WireGuard or Tailscale, as the guide "Train over t
 
 
 def listen(host: str, port: int) -> socket.socket:
-    """Return a socket that listens on `host`, or on all addresses if it is empty. Raises OSError."""
-    if not host and socket.has_dualstack_ipv6():
+    """Return a socket that listens on `host`, which is all addresses if it is "::". Raises OSError."""
+    if host == "::" and socket.has_dualstack_ipv6():
         return socket.create_server(("", port), family=socket.AF_INET6, backlog=socket.SOMAXCONN, dualstack_ipv6=True)
-    family, _, _, _, address = socket.getaddrinfo(host or "0.0.0.0", port, type=socket.SOCK_STREAM)[0]
+    family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     return socket.create_server(address, family=family, backlog=socket.SOMAXCONN)
 
 

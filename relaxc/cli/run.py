@@ -14,10 +14,10 @@ from pathlib import Path
 from relaxc import plan_builder
 from relaxc.build import cache
 from relaxc.build.cache import on_stderr
-from relaxc.build.plan_directory import is_plan, read_plan
+from relaxc.build.plan_directory import read_plan
 from relaxc.cli import spec_commands
 from relaxc.errors import UsageError
-from relaxc.resources import PACKAGE, PLAN_SPEC
+from relaxc.resources import PACKAGE, PLAN_SPEC, is_plan
 from relaxc.run_environment import ATTACH, LOG_LEVEL, MARKER, REPORT, SHARDS, SOURCE, SPEC
 from relaxc.supervisor import exit_status, passing_signals, supervised
 

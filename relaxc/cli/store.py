@@ -8,25 +8,30 @@ import sys
 from relaxc.cli import reachability
 from relaxc.errors import UsageError
 
+LOOPBACK = "127.0.0.1"
+ALL_ADDRESSES = ("0.0.0.0", "::")
+
 
 def store(port: int, bind: str | None = None) -> int:
-    """Serve a TCPStore until the process is interrupted, on the address `bind` or else on all addresses.
+    """Serve a TCPStore until the process is interrupted, on the address `bind` or else on loopback.
 
     Raises UsageError if the port is taken, or the address is not one of this host.
     """
     from relaxc.elastic.store import serve
 
-    host = (bind or "").strip("[]")
+    host = (bind or "").strip("[]") or LOOPBACK
     try:
-        server = serve(port, reachability.listen(host, port) if host else None)
+        server = serve(port, reachability.listen(host, port))
     except (OSError, RuntimeError) as error:
-        raise UsageError(f"no store on port {port} of {bind or 'this host'}: {str(error).splitlines()[0]}") from error
+        raise UsageError(f"no store on port {port} of {host}: {str(error).splitlines()[0]}") from error
     try:
         reachability.serve(host, server.port)
     except (OSError, OverflowError) as error:
         sys.stderr.write(f"`relaxc doctor --store` gets no answer on port {server.port + 1}: {error}\n")
-    address = f"{bind or 'ADDRESS'}:{server.port}"
-    where = address if bind else f"port {server.port} of all addresses"
-    print(f"The store listens on {where}. Workers use relaxc.membership('{address}').", flush=True)
+    is_open = host in ALL_ADDRESSES
+    address = f"{'ADDRESS' if is_open else bind or host}:{server.port}"
+    where = f"port {server.port} of all addresses" if is_open else address
+    advice = "" if bind else " For workers on other hosts, start it with --bind ADDRESS."
+    print(f"The store listens on {where}. Workers use relaxc.membership('{address}').{advice}", flush=True)
     signal.pause()
     return 0

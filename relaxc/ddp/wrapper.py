@@ -30,6 +30,7 @@ from relaxc.ddp import optimizers  # noqa: F401 - its import starts to note opti
 from relaxc.ddp.arguments import ignored_names, sort_arguments, torch_arguments
 from relaxc.ddp.torch_join import EndOfJoin, finish_join_with_ddp, refuse_join_options
 from relaxc.errors import ModelError
+from relaxc.resources import is_plan
 from relaxc.run_environment import ATTACH, SHARDS, SOURCE, SPEC, lacks_plan, note_attached
 
 if TYPE_CHECKING:
@@ -59,8 +60,9 @@ class DistributedDataParallel(TorchDDP):
     Args:
         module: The model.
         *args: The positional arguments of DDP.
-        spec: A plan, or an argument for `relaxc.compile`, such as the name of a spec. Default: the spec of `relaxc
-            run`. Without any spec, the run chooses among plans that only round the gradients.
+        spec: A plan, the path of a plan's folder, which is loaded unless there are `settings`, or an argument for
+            `relaxc.compile`, such as the name of a spec. Default: the spec of `relaxc run`.
+            Without any spec, the run chooses among plans that only round the gradients.
         settings: Values for the params of the spec.
         advise: Warn once if the workers have different weights.
         **kwargs: The keyword arguments of DDP and of `Plan.attach`. DDP's arguments about buckets and unused parameters
@@ -504,4 +506,4 @@ def plan_of(spec: str | Path | relaxc.Plan | None, settings: Mapping[str, Any] |
         if settings:
             raise ModelError("RX0457", "settings can't change a compiled plan", "pass them to relaxc.compile")
         return spec
-    return relaxc.compile(spec, settings=settings)
+    return relaxc.load(spec) if is_plan(spec) and not settings else relaxc.compile(spec, settings=settings)

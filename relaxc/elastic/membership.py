@@ -386,7 +386,7 @@ class Membership:
                 raise ExchangeError(
                     "RX0604",
                     f"the store of the membership has not answered for {self.limits.timeout:g} s ({store.error})",
-                    "start `relaxc store`, or the torchrun that holds the store, at its address",
+                    "start `relaxc store --bind ADDRESS`, or the torchrun that holds the store, at its address",
                 )
             time.sleep(pause)
 

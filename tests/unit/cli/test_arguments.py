@@ -17,6 +17,8 @@ from relaxc import pipeline
 from relaxc.cli.commands import COMMANDS, GROUPS, make_parser
 from relaxc.cli.main import status
 from relaxc.cli.run import STARTUP
+from relaxc.ddp.wrapper import plan_of
+from relaxc.run_environment import SPEC
 
 TEXT = "relax gradients { delay = 1 }"
 MODEL = ["--model", "m", "--sample", "s", "--workers", "4"]
@@ -110,10 +112,22 @@ def test_every_form_of_a_spec_works_everywhere(spec: str) -> None:
     use_everywhere(spec)
 
 
-def test_compile_loads_a_plan_unless_it_is_asked_to_change_it() -> None:
+def test_only_load_and_the_wrapper_and_run_use_the_binaries_of_a_folder() -> None:
     assert status(["compile", "param n = 1\nrelax gradients { delay = n }", "-o", "plan"]) == 0
-    assert relaxc.compile("plan").folder == Path("plan")
-    assert relaxc.compile("plan", settings={"n": 2}).manifest.bodies[0].staleness == 2
+    folder = Path("plan").resolve()
+    assert relaxc.load("plan").folder.resolve() == plan_of("./plan", None).folder.resolve() == folder
+    assert status(["run", "--spec", "./plan", "--", "sh", "-c", f'test "${SPEC}" = "{folder}"']) == 0
+    assert relaxc.compile("./plan").folder.resolve() != folder
+    assert relaxc.compile("./plan", settings={"n": 2}).manifest.bodies[0].staleness == 2
+    (folder / "spec.relax").write_text("relax gradients { delay = 2 }")
+    assert relaxc.compile(folder).manifest.bodies[0].staleness == 2
+
+
+def test_a_plan_in_the_working_directory_does_not_hide_the_library() -> None:
+    assert status(["compile", TEXT, "-o", "allreduce"]) == 0
+    for plan in (relaxc.compile("allreduce"), plan_of("allreduce", None)):
+        assert plan.manifest.bodies[0].staleness == 0
+    assert status(["run", "--spec", "allreduce", "--", "sh", "-c", f'! grep -q delay "${SPEC}/spec.relax"']) == 0
 
 
 @pytest.mark.parametrize(

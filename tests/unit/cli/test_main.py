@@ -140,19 +140,20 @@ def test_an_unreadable_file_gives_a_one_line_error(
 def test_specs_of_the_library_go_by_their_names(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A file of the same name has priority. `format --write` accepts only files."""
+    """A file of the same name needs a path. `format --write` accepts only files."""
     monkeypatch.chdir(tmp_path)
     assert main.status(["check", "bytegrad"]) == 0
     assert capsys.readouterr().out.endswith("specs/bytegrad.relax: ok\n")
     (tmp_path / "bytegrad").write_text(BAD)
-    assert main.status(["check", "bytegrad"]) == 1
+    assert main.status(["check", "bytegrad"]) == 0
+    assert main.status(["check", "./bytegrad"]) == 1
     for name, said in (
         ("byte_grad", "did you mean `bytegrad`?"),
         ("nothing_alike", "`relaxc specs` lists the library"),
     ):
         with pytest.raises(spec_commands.UsageError) as caught:
             spec_commands.read_spec(name)
-        assert str(caught.value) == f"there is no file '{name}', and the library has no spec of that name: {said}"
+        assert str(caught.value) == f"the library has no spec '{name}': {said}"
     assert main.status(["format", "--write", "choco"]) == 2
     assert "--write changes files, and 'choco' is not a file" in capsys.readouterr().err
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import select
 import socket
 from collections.abc import Iterator
@@ -29,6 +30,23 @@ def test_a_bound_store_listens_on_no_other_address() -> None:
     socket.create_connection(("127.0.0.2", store.port)).close()
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.3", store.port))
+
+
+@pytest.mark.parametrize(("options", "is_open"), [([], False), (["--bind", ""], False), (["--bind", "0.0.0.0"], True)])
+def test_the_command_listens_on_loopback_unless_it_has_an_address(
+    options: list[str], is_open: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    reached = []
+
+    def connect() -> None:
+        [port] = re.findall(r":(\d+)'", capsys.readouterr().out)
+        for host in ("127.0.0.1", "127.0.0.3"):
+            with socket.socket() as client:
+                reached.append(client.connect_ex((host, int(port))) == 0)
+
+    monkeypatch.setattr("signal.pause", connect)
+    assert status(["store", "--port", "0", *options]) == 0
+    assert reached == [True, is_open]
 
 
 def test_an_address_of_another_host_is_refused(capsys: pytest.CaptureFixture[str]) -> None:

@@ -34,6 +34,12 @@ SPECS = {
     "a width, pairs": "compress=8bit, topology=random_pairs, every=4, delay=async",
     "a width, ring": "compress=4bit, topology=ring, delay=async",
     "a width, one way": "compress=8bit, topology=one_peer_exponential, delay=async",
+    "extremes": """algorithm extremes() {
+      step
+      let moved = (min(weight, over = workers) + max(weight, over = workers)) / 2 - weight
+      after async { weight += moved }
+    }
+    relax with extremes""",
     "codes": f"""algorithm coded() {{
       step
       {CODED}

@@ -234,7 +234,7 @@ def test_a_cluster_sets_the_workers(tmp_path: Path, capsys: pytest.CaptureFixtur
         (("--workers", 4, "-o", "/absent/a.json"), 2, "there is no folder"),
         (("--workers", 4, "--network", "0Gbps"), 1, "RX0440"),
         (("--workers", 4, "--computation", -1), 2, "seconds from 0 up"),
-        (("--workers", 4, "--against", "nothing"), 2, "there is no file 'nothing'"),
+        (("--workers", 4, "--against", "nothing"), 2, "the library has no spec 'nothing'"),
     ],
 )
 def test_invalid_arguments_are_refused(
