@@ -39,7 +39,7 @@ def variables(body: tuple[tree.Statement, ...]) -> Iterator[str]:
         yield from variables(nested_statements(statement))
 
 
-@pytest.mark.parametrize("name", filter(library.is_algorithm, library.specs()))
+@pytest.mark.parametrize("name", [name for name in library.specs() if library.is_algorithm(name)])
 def test_the_variables_of_the_library_are_not_named(name: str) -> None:
     file = library.spec(name)
     assert file is not None
