@@ -68,7 +68,7 @@ class WireType:
     """For top: the share of the elements that it keeps. A value of 1 or more is the number of these elements."""
     values: CodecFormat | None = field(default=None, repr=False)
     """For top: the codec of the values; None for the type of the arithmetic."""
-    rate: float = 0.0
+    rate: float = field(default=0.0, repr=False)
     """For fitted: the bits for each element, on average."""
 
     def __repr__(self) -> str:
