@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 from relaxc.version import __version__
 
 if TYPE_CHECKING:
+    from relaxc.adapters.ddp.wrapper import DistributedDataParallel
     from relaxc.api import compile, load
-    from relaxc.ddp.wrapper import DistributedDataParallel
     from relaxc.elastic.membership import Membership, membership
     from relaxc.elastic.sampler import ElasticBatchSampler
     from relaxc.training.plan import Plan
@@ -33,7 +33,7 @@ __all__ = [
 _MODULES = {
     "compile": "api",
     "load": "api",
-    "DistributedDataParallel": "ddp.wrapper",
+    "DistributedDataParallel": "adapters.ddp.wrapper",
     "ElasticBatchSampler": "elastic.sampler",
     "Membership": "elastic.membership",
     "Plan": "training.plan",

@@ -21,7 +21,7 @@ BUDGETS = {
     "relaxc/choice": 1948,
     "relaxc/cli": 2070,
     "relaxc/compiler": 12240,
-    "relaxc/ddp": 3093,
+    "relaxc/adapters": 4000,
     "relaxc/elastic": 2268,
     "relaxc/planner": 1880,
     "relaxc/protocol": 1100,
@@ -29,18 +29,17 @@ BUDGETS = {
     "relaxc/schedule": 1650,
     "relaxc/tools": 2165,
     "relaxc/trace": 399,
-    "relaxc/training": 749,
+    "relaxc/training": 900,
     "relaxc/training/asynchronous": 714,
     "relaxc/training/comm": 1326,
-    "relaxc/training/exchange": 1106,
+    "relaxc/training/exchange": 1200,
     "relaxc/training/execution": 919,
     "relaxc/training/model": 712,
-    "relaxc/training/runner": 1601,
     "relaxc/training/setup": 1267,
     "relaxc/training/state": 803,
-    "relaxc/training/worker": 1209,
+    "relaxc/training/worker": 2100,
     "runtime/binding": 689,
-    "runtime/engine": 2195,
+    "runtime/engine": 1300,
     "runtime/kernels": 786,
     "runtime/relaxrt": 2200,
     "runtime/transport": 563,
@@ -67,7 +66,7 @@ HOMES_OF_SHARDS = ("model/", "setup/", "state/sharding.py")
 """The rest of the core works on flat local tensors, and need not know that they are shards."""
 
 STATE_WRITERS = {"load_state", "reset_state"}
-"""The functions that replace the state of a plan. Only `PlanRunner` calls them, for `Worker.restart`."""
+"""The functions that replace the state of a plan. Only `Worker` calls them."""
 
 # The table below lists the exceptions to a rule. Delete entries and lower numbers, but don't add or raise any.
 
@@ -85,7 +84,7 @@ MAY_HAVE_MORE_ATTRIBUTES = {
 
 ROOT = Path(__file__).resolve().parent.parent
 TRAINING = ROOT / "relaxc" / "training"
-LAYERS = [ROOT / "relaxc" / name for name in ("choice", "ddp", "elastic")]
+LAYERS = [ROOT / "relaxc" / name for name in ("choice", "adapters", "elastic")]
 
 PYTHON_SUFFIXES = {".py", ".pyi"}
 OTHER_SUFFIXES = {".cpp", ".h", ".cu", ".cuh", ".j2", ".html", ".css", ".js"}
@@ -227,10 +226,10 @@ def classes_with_many_attributes() -> dict[str, int]:
 
 
 def private_reads_of_layers() -> list[str]:
-    """Return each use of a private attribute of a worker or a runner, or of the worker behind an `AttachedPlan`."""
+    """Return each use of a private attribute of a worker, or of the worker behind an `AttachedPlan`."""
     nodes = (node for folder in LAYERS for tree in syntax_trees(folder).values() for node in ast.walk(tree))
     texts = (ast.unparse(node) for node in nodes if isinstance(node, ast.Attribute))
-    return [text for text in texts if re.search(r"(worker|runner|relaxed)\._[a-z]\w*$", text)]
+    return [text for text in texts if re.search(r"(worker|relaxed)\._[a-z]\w*$", text)]
 
 
 def files_that_write_the_state() -> set[str]:
@@ -258,14 +257,8 @@ def test_the_layers_use_only_the_public_names_of_a_worker() -> None:
     assert not private_reads_of_layers()
 
 
-def test_the_membership_does_not_use_the_runner_of_a_worker() -> None:
-    assert not [
-        file for file, tree in syntax_trees(ROOT / "relaxc" / "elastic").items() if "runner" in identifiers(tree)
-    ]
-
-
-def test_only_the_runner_replaces_the_state_of_a_plan() -> None:
-    assert files_that_write_the_state() == {"state/loading.py", "runner/plan_runner.py"}
+def test_only_the_worker_replaces_the_state_of_a_plan() -> None:
+    assert files_that_write_the_state() == {"state/loading.py", "worker/worker.py"}
 
 
 def print_tables() -> None:

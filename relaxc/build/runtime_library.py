@@ -218,7 +218,7 @@ class Sources:
         return cls(resources.folder("runtime"))
 
     def top_folder(self, file: Path) -> str:
-        """Return "engine" for engine/engine.cpp, and also for engine/reducer/host_mean.cpp."""
+        """Return "engine" for engine/engine.cpp."""
         return file.parent.relative_to(self.folder).as_posix().partition("/")[0]
 
     def digest_of(self, files: Sequence[Path]) -> str:

@@ -32,7 +32,7 @@ class GivenPlanObserver(Observer[WatchedModel]):
         """Start the measurements anew if the model has a new worker."""
         worker = model.worker
         if worker is not None and (self._worker is None or self._worker() is not worker):
-            scheduled = worker.runner.scheduled
+            scheduled = worker.scheduled
             self.watch.restart([worker], span_of(scheduled.manifest, scheduled.schedule.workers), warm_up=0)
             if self._worker is None:
                 name = scheduled.manifest.spec.removesuffix(".relax")

@@ -1,4 +1,4 @@
-"""The interface of a model whose steps are timed, and whose plan the run may choose. relaxc/ddp/ implements it."""
+"""The interface of a model whose steps are timed, and whose plan the run may choose. relaxc/adapters/ implements it."""
 
 from __future__ import annotations
 

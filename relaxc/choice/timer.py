@@ -130,7 +130,7 @@ class StepTimer:
 
 def _engine_seconds(workers: Sequence[Worker]) -> tuple[float, float]:
     """Return the seconds that the host has waited for the plans so far, and the seconds of exchanges in flight."""
-    connections = [worker.runner.connection for worker in workers]
+    connections = [worker.connection for worker in workers]
     counters = [engine.counters() for each in connections for engine in (each.gradient_engine, each.programs.engine)]
     return sum(each["exposed_seconds"] for each in counters), sum(each["exchange_seconds"] for each in counters)
 
@@ -189,7 +189,7 @@ class BackwardWaits:
 def mark_waits_of_steps(timer: StepTimer, worker: Worker) -> list[Any]:
     """Mark the wait of a plan with a delay or local steps, which follows the optimizer's update. Return the handles."""
     handles = []
-    for optimizer in worker.training.optimizers if worker.runner.programs else ():
+    for optimizer in worker.training.optimizers if worker.programs else ():
         handles.append(optimizer.register_step_post_hook(weak_call(timer.begin_wait)))
         optimizer._optimizer_step_post_hooks.move_to_end(handles[-1].id, last=False)  # type: ignore[attr-defined]  # noqa: SLF001
         handles.append(optimizer.register_step_post_hook(weak_call(timer.end_wait)))

@@ -21,7 +21,7 @@ from relaxc.resources import PACKAGE, PLAN_SPEC, is_plan
 from relaxc.run_environment import ATTACH, LOG_LEVEL, MARKER, REPORT, SHARDS, SOURCE, SPEC
 from relaxc.supervisor import exit_status, passing_signals, supervised
 
-STARTUP = PACKAGE / "ddp" / "startup"
+STARTUP = PACKAGE / "adapters" / "startup"
 """The folder with the sitecustomize.py that replaces torch's class."""
 
 NOTHING_ATTACHED = (

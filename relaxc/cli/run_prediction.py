@@ -1,6 +1,6 @@
 """`relaxc run --predict`: measures a few steps of a script on this machine, and predicts them on several machines.
 
-relaxc/ddp/prediction.py measures the steps in the processes of the command.
+relaxc/adapters/prediction.py measures the steps in the processes of the command.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from relaxc.log import logger
 from relaxc.manifest import ProgramPlan
 from relaxc.training.attach_results import CheckedModel, Connection
 from relaxc.training.model.parameters import is_plain, local_part
-from relaxc.training.runner.replica_checks import LARGEST_NORM, REMEDY, FiniteValues
+from relaxc.training.worker.replica_checks import LARGEST_NORM, REMEDY, FiniteValues
 
 MAX_FAULTS = 100
 FAULTS_PER_HANDOVER = 25
@@ -36,7 +36,7 @@ class GradientGuard:
 
     def connect(self, connection: Connection, name: str) -> None:
         """Use the engines of a new view. `name` is this worker's name in the log."""
-        self._reducer = connection.reducer
+        self._gradients = connection.gradients
         self._programs = connection.programs
         self._name = name
         self._sends_at_start = any(_sends_at_start(group.program) for group in self._programs.lockstep_groups)
@@ -44,10 +44,10 @@ class GradientGuard:
 
     @property
     def _scaler_skips(self) -> bool:
-        return self._scaler is not None and self._scaler.is_enabled() and self._reducer.scale >= 1
+        return self._scaler is not None and self._scaler.is_enabled() and self._gradients.scale >= 1
 
     def check_gradient(self, parameter: torch.Tensor) -> None:
-        """Replace `.grad` by zeros if it isn't finite, without waiting for the GPU. Runs before the reducer's hook."""
+        """Replace `.grad` by zeros if it isn't finite, without waiting for the GPU. Runs before the plan gets it."""
         if parameter.grad is None or not is_plain(gradient := local_part(parameter.grad).detach()):
             return
         is_bounded = _is_bounded(gradient)

@@ -7,12 +7,9 @@ restarts the worker. An iteration ends with the step of the last optimizer that 
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from socket import gethostname
 from typing import Any
-
-import torch
 
 from relaxc.elastic.guard import GradientGuard
 from relaxc.elastic.handover import CarriedState, replicated_checksum
@@ -22,9 +19,8 @@ from relaxc.elastic.next_view import JoinedView, join_next_view, join_run
 from relaxc.elastic.protocol import MemberProgress
 from relaxc.errors import ExchangeError
 from relaxc.training.attach_results import CheckedModel
-from relaxc.training.model.callbacks import after_backward, weak_call
+from relaxc.training.model.callbacks import weak_call
 from relaxc.training.setup.checks import AttachOptions
-from relaxc.training.worker.hooks import TorchHooks
 from relaxc.training.worker.worker import Worker
 
 MAX_STEPS_PER_ITERATION = 100
@@ -38,7 +34,7 @@ def attach_member(checked: CheckedModel, options: AttachOptions, membership: Mem
     kind = ShardedElastic if membership.replica.is_sharded else Elastic
     layer = kind(membership, progress, view)
     try:
-        return Worker(view.plan, options, TorchHooks(), progress, view.state, layer)
+        return Worker(view.plan, options, progress, view.state, layer)
     except BaseException:
         layer.remove_hooks()
         raise
@@ -56,11 +52,9 @@ class Elastic:
         """The optimizers that have made a step in this iteration."""
         self._earlier_settings: dict[str, Any] | None = None
         """The settings that the next iteration restores, so that a scheduler doesn't count a left-out iteration."""
-        self._handles = self._hook_gradients(weak_call(self._guard.check_gradient))
+        check = weak_call(self._guard.check_gradient)
+        self._handles = [p.register_post_accumulate_grad_hook(check) for p in self._checked.parameters.tensors]  # type: ignore[no-untyped-call]
         self._enter(view)
-
-    def _hook_gradients(self, hook: Callable[[torch.Tensor], None]) -> list[Any]:
-        return [p.register_post_accumulate_grad_hook(hook) for p in self._checked.parameters.tensors]  # type: ignore[no-untyped-call]
 
     def _enter(self, view: JoinedView) -> None:
         self._plan = view.plan
@@ -114,9 +108,7 @@ class Elastic:
     def agree(self, worker: Worker) -> None:
         """Do nothing, since this member is one process."""
 
-    def before_step(self, worker: Worker, has_closure: bool) -> None:
-        if has_closure:
-            worker.between_steps()  # The forward pass is still to come, and the view must not change within the step.
+    def before_step(self, worker: Worker) -> None:
         self._void_if_not_finite(worker, has_stepped=False)
 
     def after_update(self, worker: Worker) -> None:
@@ -127,7 +119,7 @@ class Elastic:
     def _void_if_not_finite(self, worker: Worker, has_stepped: bool) -> None:
         """End the view before this worker sends values that aren't finite. The next handover replaces them."""
         if not worker.is_void and not self._guard.is_healthy(has_stepped):
-            worker.void_step("values aren't finite")
+            worker.connection.failures.void_step("values aren't finite")
 
     def after_step(self, worker: Worker, number: int) -> None:
         self.agree(worker)
@@ -171,46 +163,18 @@ class ShardedElastic(Elastic):
     A shard that decided alone would wait in a change of the members while the others wait for it in FSDP.
     """
 
-    def __init__(self, membership: Membership, progress: MemberProgress, view: JoinedView) -> None:
-        super().__init__(membership, progress, view)
-        self._handles += self._hook_gradients(after_backward(weak_call(self._end_backward)))
-
     def _enter(self, view: JoinedView) -> None:
         super()._enter(view)
         self._changes_view = False
 
-    def agree(self, worker: Worker | None = None) -> None:
+    def agree(self, worker: Worker) -> None:
         """Share the end of the view, and decide whether the next iteration begins with a change of the members."""
         failures = self._plan.connection.failures
         self._changes_view = self._membership.replica.any(failures.is_void or self._membership.change_requested)
         if self._changes_view:
             failures.share_void_step()
-        if failures.is_void:
-            self._plan.connection.reducer.enabled = False
 
     def _must_change_view(self, worker: Worker) -> bool:
         if self._changes_view:
             worker.training.drop_gathered_weights()  # a handover may replace the weights
         return self._changes_view
-
-    def _end_backward(self) -> None:
-        """Give all shards gradients for the same parameters, over which `clip_grad_norm_` makes collective calls.
-
-        A complete exchange brings gradients for the parameters that only other replicas have used. Unlike
-        `Worker.after_backward`, this hook also runs in a left-out iteration.
-        """
-        self.agree()
-        if not self._plan.connection.failures.is_void:
-            return
-        for source in self._plan.connection.sources:
-            if source.grad is None:
-                source.grad = torch.zeros_like(source.local)
-
-    def before_step(self, worker: Worker, has_closure: bool) -> None:
-        if has_closure:
-            raise ExchangeError(
-                "RX0742",
-                "optimizer.step() has a closure, and the members of the run are sharded replicas",
-                "call backward() first, and then step() without a closure",
-            )
-        super().before_step(worker, has_closure)

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import threading
+import weakref
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import cached_property
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from zlib import crc32
 
 import torch
@@ -17,8 +21,9 @@ from relaxc.schedule.plan_schedule import Schedule
 from relaxc.training.comm.failure import FailureMonitor
 from relaxc.training.comm.process_groups import ProcessGroups
 from relaxc.training.comm.transport import TransportChoice
+from relaxc.training.exchange.gradients import GradientBuckets
+from relaxc.training.exchange.host_mean import HostMean
 from relaxc.training.exchange.kernel_calls import BoundBucket
-from relaxc.training.exchange.transfers import TransferCache
 from relaxc.training.execution.plan_programs import PlanPrograms
 from relaxc.training.model.parameters import ModelParameters
 from relaxc.training.model.training_objects import OptimizerGroup, TrainingObjects
@@ -114,8 +119,7 @@ class ScheduledPlan:
 class HostConnection:
     """Connects the processes of a host that is one worker."""
 
-    engine: native.Engine
-    """Averages the gradients within the host."""
+    mean: HostMean
     groups: ProcessGroups
     leaders: ProcessGroups | None
     """Connects the leaders of all hosts for messages of Python. None on a follower, and if no value is local."""
@@ -127,26 +131,24 @@ class HostConnection:
         return [self.groups] if self.leaders is None else [self.groups, self.leaders]
 
 
-@dataclass(frozen=True)
+@dataclass(eq=False)
 class Connection:
     """The result of `connect`: the objects that exchange values with one set of connected workers."""
 
     groups: ProcessGroups
     failures: FailureMonitor
     sources: tuple[native.GradientSource, ...]
-    """The access to the gradient of each parameter."""
+    """The weights of each parameter, and its gradient while the plan may use it."""
     buckets: tuple[BoundBucket, ...]
     """The buckets of gradients and the buckets of programs, with their memory."""
-    gradient_engine: native.Engine
-    """The engine of the gradient exchange. Programs have their own engines, so they never queue behind it."""
-    gradient_transfers: TransferCache
-    reducer: native.GradientReducer
-    """Triggers the gradient exchange and reports the end of each backward()."""
+    gradients: GradientBuckets
+    """The gradient exchange. It has its own queue, so it never waits behind a delayed exchange of a program."""
     programs: PlanPrograms
     """Empty if no parameter has a program."""
     transport: TransportChoice
     host: HostConnection | None = None
     """None if each process is a worker."""
+    _finalizer: weakref.finalize[..., Connection] | None = None
 
     @property
     def all_groups(self) -> list[ProcessGroups]:
@@ -158,9 +160,58 @@ class Connection:
         exchanges = self.programs.async_exchanges
         return self.groups if exchanges is None else exchanges.groups
 
+    def collective(self, name: str = "", reraise: bool = False) -> AbstractContextManager[None]:
+        """Run a block that needs other workers. See FailureMonitor.collective."""
+        return self.failures.collective(name, lambda: self.gradients.passes, reraise)
+
+    def attempt(self, call: Callable[..., None], *arguments: Any) -> None:
+        """Call `call(*arguments)`, unless the step is void. With a membership, a lost worker makes the step void."""
+        if not self.failures.is_fault_tolerant:
+            call(*arguments)
+        elif not self.failures.is_void:
+            with self.failures.collective():
+                call(*arguments)
+
+    # --- the threads
+
+    def start(self) -> None:
+        """Start the remaining threads. All threads stop at the latest when this object is freed."""
+        engines = [*([self.host.mean.engine] if self.host else []), self.gradients.engine]
+        queues = [*engines, *filter(None, [self.programs.async_exchanges]), self.programs.engine]
+        self._finalizer = weakref.finalize(self, _stop, queues, self.failures)
+        self.failures.start()
+        if self.programs.async_exchanges is not None:
+            self.programs.async_exchanges.start()
+
+    @property
+    def is_stopped(self) -> bool:
+        return self._finalizer is None or not self._finalizer.alive
+
+    def stop(self) -> None:
+        """End the threads."""
+        if self._finalizer is not None:
+            self._finalizer()
+
+    def close(self) -> None:
+        """End the threads, and close the connections."""
+        self.stop()
+        if self.failures.is_fault_tolerant:
+            self.groups.abort()  # `lazy_gloo` says why
+        for groups in self.all_groups:
+            groups.close()
+
+
+def _stop(queues: Sequence[Any], failures: FailureMonitor) -> None:
+    if not threading.main_thread().is_alive():  # A script for DDP never calls detach().
+        for engine in (queue for queue in queues if isinstance(queue, native.Engine)):
+            failures.deliver_at_exit(engine.drain)
+    for queue in queues:
+        queue.stop()
+    failures.stop()
+
 
 class ConnectedPlan(NamedTuple):
-    """The results of all three steps. A `PlanRunner` starts from them."""
+    """The results of all three steps. A `Worker` starts from them."""
 
     checked: CheckedModel
     scheduled: ScheduledPlan

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,37 +12,18 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from relaxc.adapters.loop.hooks import attach_to_model
 from relaxc.build.plan_directory import MANIFEST, read_plan, usable_library
-from relaxc.build.runtime_library import carried_runtime, load_runtime
-from relaxc.elastic.layer import attach_member
+from relaxc.build.runtime_library import carried_runtime
 from relaxc.elastic.membership import Membership
-from relaxc.elastic.next_view import check_member
-from relaxc.errors import ExchangeError, RelaxError
-from relaxc.log import advise, logger
 from relaxc.manifest import Manifest, decode
-from relaxc.training.attach_results import CheckedModel, ConnectedPlan
-from relaxc.training.comm.failure import reason_of
-from relaxc.training.comm.transport import check_transport
-from relaxc.training.model.parameters import gather_over_shards, is_first_process, plain_parts
-from relaxc.training.model.training_objects import TrainingObjects
-from relaxc.training.runner.plan_runner import PlanRunner
 from relaxc.training.session import AttachedPlan
-from relaxc.training.setup.checks import AttachOptions, bits_per_second, check_arguments, process_group
-from relaxc.training.setup.consistency import AttachFailedError, LowRankDeviceError, failing_together
-from relaxc.training.setup.hosts import hosts_of
-from relaxc.training.setup.kernels import KernelFiles, has_kernels
-from relaxc.training.setup.scheduling import TracesDifferError, trace_sample
-from relaxc.training.setup.steps import check_model, connect, join_workers, prepare, summary
-from relaxc.training.state.state import Progress
-from relaxc.training.worker.hooks import TorchHooks
-from relaxc.training.worker.worker import Worker
+from relaxc.training.setup.checks import training_objects
+from relaxc.training.setup.kernels import has_kernels
+from relaxc.training.start import log_attach, start_worker
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
-
-OFFLOADS_FOR_LOW_RANK = (
-    "this worker goes on with offload=True, since another worker computes `lowrank` on a CPU, which rounds differently"
-)
 
 
 @dataclass(frozen=True)
@@ -51,15 +31,13 @@ class Plan:
     """A plan that `relaxc.compile` or `relaxc.load` returned.
 
     `library` is the file with its compiled kernels for a CPU, and `runtime` is a binary of the C++ runtime that the
-    plan carries. Both may be None. `folder` has the plan's files. `is_chosen` is True for a plan that a run without a
-    spec has chosen.
+    plan carries. Both may be None. `folder` has the plan's files.
     """
 
     manifest: Manifest
     library: Path | None
     runtime: Path | None = None
     folder: Path | None = None
-    is_chosen: bool = False
 
     def attach(
         self,
@@ -72,7 +50,6 @@ class Plan:
         check_every: int = 100,
         membership: Membership | None = None,
         state: Sequence[Any] = (),
-        gradient_as_bucket_view: bool = False,
         transport: str = "auto",
         offload: bool = False,
         sample: Any = None,
@@ -101,9 +78,6 @@ class Plan:
             membership: The result of `relaxc.membership()`, for a run that goes on when workers fail.
             state: With a membership, the objects with `state_dict()` and `load_state_dict()` that are the same on all
                 workers, such as a learning-rate scheduler.
-            gradient_as_bucket_view: Let `.grad` be a view of its bucket, as in DistributedDataParallel. This saves
-                memory and avoids a copy. It applies to gradients without a codec or a delay, and requires
-                `zero_grad(set_to_none=True)`. Hooks must not read `.grad` during backward().
             transport: How exchanges travel. "nccl" sends from GPU to GPU, and "gloo" through the memory of the host.
                 "auto" takes NCCL if the process group has it, the plan can use it, and the link has a low latency. If
                 the run has several hosts and the plan has a delay, "auto" takes Gloo.
@@ -136,116 +110,21 @@ class Plan:
             ...     loss_fn(model(x), y).backward()
             ...     optimizer.step()
         """
-        optimizers = check_arguments(model, optimizer, scaler, check_every)
-        training = TrainingObjects(model, optimizers, scaler, tuple(state))
-        workers = process_group(group) if membership is None else membership.replica.own_group
-        rate = self.manifest.bandwidth if bandwidth is None else bits_per_second(bandwidth)
-        options = AttachOptions(
-            group=workers,
+        worker = start_worker(
+            self,
+            training_objects(model, optimizer, scaler, state),
+            group=group,
+            membership=membership,
+            sample=sample,
+            bandwidth=bandwidth,
             timeout=timeout,
             check_every=check_every,
-            is_fault_tolerant=membership is not None,
-            gradient_as_bucket_view=gradient_as_bucket_view,
             transport=transport,
             offload=offload,
             worker_per=worker_per,
-            bandwidth=rate,
-            is_chosen=self.is_chosen,
         )
-        check_transport(transport, options.is_fault_tolerant)
-        if group is not None and membership is not None:
-            raise ExchangeError(
-                "RX0607", "attach got a group and a membership, which makes its own groups", "leave out one of the two"
-            )
-        early_error = None
-        try:
-            load_runtime(self.runtime)  # before any collective call: a build takes long
-            options = replace(options, trace=self.manifest.trace if sample is None else trace_sample(model, sample))
-        except Exception as error:  # noqa: BLE001 - it is raised once the other workers can be told
-            early_error = error
-        if membership is None:
-            with _undone_after_error(model, workers) as undo:
-                worker = self._join_group(early_error, training, options, undo)
-        else:
-            check_member(membership, model)
-            worker = attach_member(self._check_model(early_error, training, options), options, membership)
-        _log_attach(worker.runner, self.is_chosen)
-        return AttachedPlan(worker)
-
-    def _check_model(
-        self, early_error: Exception | None, training: TrainingObjects, options: AttachOptions
-    ) -> CheckedModel:
-        if early_error is not None:
-            raise early_error
-        return check_model(KernelFiles(self.manifest, self.folder, self.library), training, options)
-
-    def _join_group(
-        self, early_error: Exception | None, training: TrainingObjects, options: AttachOptions, undo: ExitStack
-    ) -> Worker:
-        """Run the three steps of attach and start the plan, together with all workers of the user's process group."""
-        groups = join_workers(self.manifest, options.group, options.timeout, has_runtime=early_error is None)
-        undo.callback(groups.close)
-        undo.callback(groups.detector.stop)
-
-        def run_steps(options: AttachOptions) -> Worker:
-            checked = self._check_model(early_error, training, options)
-            scheduled = prepare(checked, options, hosts_of(groups))
-            for buffer in (part for each in training.model.buffers() for part in plain_parts(each)):
-                undo.callback(buffer.copy_, buffer.to("cpu", copy=True))  # `connect` gives it the values of rank 0
-            try:
-                plan = ConnectedPlan(checked, scheduled, connect(checked, scheduled, options, groups))
-            except TracesDifferError as error:  # on all workers
-                return run_steps(replace(options, trace=error.trace))
-            except LowRankDeviceError:  # on all workers
-                warning = checked.kernels.warning if checked.device.type == "cpu" else OFFLOADS_FOR_LOW_RANK
-                if warning:
-                    advise(f"rank {groups.rank}: {warning}")
-                return run_steps(replace(options, offload=True))
-            worker = Worker(plan, options, TorchHooks(), Progress())
-            undo.callback(worker.close)
-            return worker
-
-        try:
-            with failing_together(groups):
-                return run_steps(options)
-        except AttachFailedError as error:
-            if isinstance(error.__cause__, RelaxError):  # This worker's own error says more.
-                raise error.__cause__ from None
-            raise
-
-
-@contextmanager
-def _undone_after_error(model: nn.Module, group: dist.ProcessGroup | None) -> Iterator[ExitStack]:
-    """If the block fails on any shard of this replica, raise a RelaxError on all, and call the stack's callbacks."""
-    with ExitStack() as undo:
-        failure = None
-        try:
-            yield undo
-        except RelaxError as error:
-            failure = error
-        except Exception as error:  # noqa: BLE001 - it is raised below
-            failure = AttachFailedError("RX0601", f"the plan could not be attached: {reason_of(error)}")
-            failure.__cause__ = error
-        of_shards = gather_over_shards(failure and failure.message, model, group)
-        if failure is not None:
-            raise failure
-        if message := next(filter(None, of_shards), ""):
-            raise AttachFailedError("RX0601", f"on another shard, {message}")
-        undo.pop_all()
-
-
-def _log_attach(runner: PlanRunner, is_chosen: bool) -> None:
-    rank = runner.connection.groups.rank
-    writes_log = is_first_process(rank, runner.checked.parameters)
-    if writes_log:
-        for message in (*runner.checked.warnings, *runner.scheduled.warnings):
-            advise(message)
-    if runner.checked.kernels.warning:
-        advise(f"rank {rank}: {runner.checked.kernels.warning}")
-    if writes_log and not is_chosen:  # The choice logs its own switch.
-        logger.info(summary(runner.scheduled, runner.connection.transport))
-        if runner.scheduled.manifest.trace is not None:
-            logger.info("%s", runner.scheduled.manifest.trace)
+        log_attach(worker)
+        return attach_to_model(worker)
 
 
 def load(folder: str | Path) -> Plan:

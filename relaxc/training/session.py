@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -27,16 +27,17 @@ class AttachedPlan:
     The plan stays attached as long as the model exists, also if nobody holds this object.
     """
 
-    def __init__(self, worker: Worker) -> None:
+    def __init__(self, worker: Worker, no_sync: Callable[[], AbstractContextManager[None]] = nullcontext) -> None:
         self._worker = worker
+        self._no_sync = no_sync
 
     @property
     def _programs(self) -> PlanPrograms:
-        return self._worker.runner.programs
+        return self._worker.programs
 
     @property
     def _failures(self) -> FailureMonitor:
-        return self._worker.runner.connection.failures
+        return self._worker.connection.failures
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -50,7 +51,7 @@ class AttachedPlan:
             >>> loss_fn(model(x), y).backward()
             >>> optimizer.step()
         """
-        with self._worker.sync.blocked():
+        with self._no_sync():
             yield
 
     @contextmanager
@@ -68,36 +69,13 @@ class AttachedPlan:
         weights and buffers, after a warning.
 
         Raises:
-            ExchangeError: (RX0664) The block has changed weights that differ between workers. (RX0617) An exchange is
-                needed within `join()`.
+            ExchangeError: (RX0664) The block has changed weights that differ between workers.
 
         Example:
             >>> with relaxed.consensus(), torch.no_grad():
             ...     losses = [loss_fn(model(x), y) for x, y in batches]
         """
         with blocks.consensus(self._worker):
-            yield
-
-    @contextmanager
-    def join(self) -> Iterator[None]:
-        """Let workers have different numbers of batches in the loop within the block.
-
-        A worker that has run out of batches takes part in the exchanges of the others, without gradients and without
-        steps, until all have run out. Then the parameters that the plan keeps equal on all workers are copied from a
-        worker that trained to the end, with their optimizer states. Schedulers are not copied. `iterations` then
-        counts on from the longest loop.
-
-        All workers must call it, even a worker without a batch. Each iteration costs an extra message of a few bytes.
-
-        Raises:
-            ExchangeError: (RX0617) The run has a membership.
-
-        Example:
-            >>> with relaxed.join():
-            ...     for _ in range(2 + dist.get_rank()):
-            ...         train_step()
-        """
-        with blocks.join(self._worker):
             yield
 
     @property
@@ -141,8 +119,8 @@ class AttachedPlan:
             return False
         if self._worker.options.is_fault_tolerant:
             # If a worker is lost, the all-gather fails, and all workers try again after the next iteration.
-            with self._worker.runner.collective():
-                self._worker.runner.connection.groups.gather_tensors(torch.zeros(1, device="cpu"))
+            with self._worker.connection.collective():
+                self._worker.connection.groups.gather_tensors(torch.zeros(1, device="cpu"))
             self._failures.share_void_step()
             if self._failures.is_void:
                 return False
@@ -219,7 +197,7 @@ class AttachedPlan:
             >>> metrics["iterations"], metrics["members"]
             (1, 2)
         """
-        return self._worker.metrics.of_interval(self._worker.runner, reader)
+        return self._worker.metrics.of_interval(reader, self._worker.checks.replicas.drift)
 
     def stats(self) -> dict[str, Any]:
         """Return counters since attach. Bytes and seconds are this worker's.
@@ -229,7 +207,7 @@ class AttachedPlan:
         - `steps`: steps of the last optimizer. `ddp_bytes`: the bytes that DDP would have sent for these steps.
         - `exchanges`: exchanges of gradients. `program_exchanges`: exchanges of programs.
         - `bytes_sent`: all messages to other workers. `control_bytes` of them are not exchanges of the plan: they
-          belong to attach, `consensus()`, checks, `join()` and handovers of state.
+          belong to attach, `consensus()`, checks and handovers of state.
         - `host_bytes`: on several hosts, the bytes that have left this host, from all its processes.
         - `predicted_bytes`: the plan's prediction for its exchanges. `predicted_bytes_per_iteration` is the
           prediction for one gradient exchange.
@@ -251,8 +229,7 @@ class AttachedPlan:
             >>> relaxed.stats()["iterations"]
             1
         """
-        runner = self._worker.runner
-        return {**self._worker.metrics.stats(runner), "transport": runner.connection.transport.name}
+        return {**self._worker.metrics.stats(), "transport": self._worker.connection.transport.name}
 
     @contextmanager
     def record(self, path: str | Path) -> Iterator[None]:
@@ -275,11 +252,11 @@ class AttachedPlan:
         exchanges = self._programs.async_exchanges
         if exchanges is None:
             raise ExchangeError("RX0626", "the plan has no asynchronous exchanges, so there is nothing to record")
-        if self._worker.runner.is_stopped:
+        if self._worker.connection.is_stopped:
             raise ExchangeError("RX0626", "the plan has been detached", "record before detach()")
         if exchanges.event_log is not None:
             raise ExchangeError("RX0626", "the exchanges are recorded already", "end that record() first")
-        with closing(EventLog(Path(path), self._worker.runner.scheduled.schedule.rank)) as log:
+        with closing(EventLog(Path(path), self._worker.scheduled.schedule.rank)) as log:
             exchanges.record(log)
             try:
                 yield

@@ -1,4 +1,4 @@
-// The Python module: the parts of an exchange schedule, the engine that runs it, and the gradient reducer.
+// The Python module: the parts of an exchange schedule, and the engine that runs it.
 #include <torch/csrc/utils/pybind.h>
 #include <pybind11/functional.h>
 #include <pybind11/stl.h>
@@ -13,13 +13,9 @@
 #include <vector>
 
 #include "binding/binding.h"
-#include "binding/offloaded_source.h"
 #include "binding/python.h"
-#include "binding/sharded_source.h"
 #include "engine/engine.h"
 #include "engine/exchange_queue.h"
-#include "engine/reducer/autograd_source.h"
-#include "engine/reducer/gradient_reducer.h"
 #include "kernels/device_call.h"
 #include "kernels/library.h"
 #include "transport/channel.h"
@@ -39,27 +35,20 @@ Value look_up(const std::map<std::string, Value>& values, const std::string& nam
 Operand::Source source_of(const std::string& name) {
   using Source = Operand::Source;
   static const std::map<std::string, Source> sources{
-      {"buffer", Source::buffer}, {"weight", Source::weight},     {"gradient", Source::gradient},
-      {"value", Source::value},   {"residual", Source::residual}};
+      {"buffer", Source::buffer}, {"weight", Source::weight}, {"gradient", Source::gradient}};
   return look_up(sources, name, "operand source");
 }
 
-bool is_of_parameter(Operand::Source source) {
-  return source == Operand::Source::weight || source == Operand::Source::gradient;
-}
-
-Operand make_operand(const std::string& name, const std::optional<at::Tensor>& tensor, int64_t first) {
+Operand make_operand(const std::string& name, const at::Tensor& tensor, int64_t first) {
   const Operand::Source source = source_of(name);
-  if (is_of_parameter(source)) throw std::invalid_argument("an operand " + name + " needs a GradientSource");
-  if (source != Operand::Source::value && !tensor)
-    throw std::invalid_argument("an operand " + name + " needs a tensor");
-  return {source, tensor.value_or(at::Tensor()), first};
+  if (source != Operand::Source::buffer) throw std::invalid_argument("an operand " + name + " needs a GradientSource");
+  return {source, tensor, first};
 }
 
 Operand make_parameter_operand(const std::string& name, std::shared_ptr<GradientSource> parameter, bool written) {
   const Operand::Source source = source_of(name);
-  if (!is_of_parameter(source)) throw std::invalid_argument("an operand " + name + " has no GradientSource");
-  const size_t bytes = parameter->local().nbytes();
+  if (source == Operand::Source::buffer) throw std::invalid_argument("an operand " + name + " has no GradientSource");
+  const size_t bytes = parameter->local.nbytes();
   return {source, {}, 0, written, std::move(parameter), bytes};
 }
 
@@ -101,8 +90,7 @@ using Calls = std::vector<std::shared_ptr<Call>>;
 using Weights = std::optional<std::vector<double>>;
 
 void run_calls(const Calls& calls, uint64_t iteration, std::vector<double> scalars, Weights weights) {
-  const Arguments arguments{iteration, std::move(scalars), std::move(weights).value_or(std::vector<double>()),
-                            nullptr, {}};
+  const Arguments arguments{iteration, std::move(scalars), std::move(weights).value_or(std::vector<double>()), {}};
   for (const auto& call : calls) call->run(arguments);
 }
 
@@ -180,95 +168,6 @@ class PyEngine {
   std::shared_ptr<ExchangeQueue> queue_;
 };
 
-class PyGradientReducer {
- public:
-  PyGradientReducer(const PyEngine& engine, const std::vector<std::shared_ptr<PersistentExchange>>& exchanges) {
-    GradientReducer::Schedules schedules;
-    for (const auto& exchange : exchanges) schedules.push_back(exchange->schedule);
-    reducer = std::make_shared<GradientReducer>(engine.queue(), std::move(schedules), engine.worker());
-  }
-
-  ~PyGradientReducer() { reducer->detach(); }
-
-  void add_bucket(const std::vector<int>& parameters, bool encoded, int delay, const std::vector<at::Tensor>& flat,
-                  const std::vector<std::tuple<at::Tensor, at::Tensor, int64_t>>& residuals,
-                  const std::vector<Calls>& encodes, const std::vector<Calls>& decodes) {
-    std::vector<Residual> views;
-    for (const auto& [worker, owner, owner_first] : residuals) views.push_back({worker, owner, owner_first});
-    auto kernels = encodes.empty() ? nullptr : std::make_shared<EncodedBucket>(EncodedBucket{encodes, decodes});
-    reducer->add_bucket(Bucket{parameters, encoded, delay, flat, std::move(kernels)}, views);
-  }
-
-  void set_host_mean(const PyEngine& engine, std::vector<std::shared_ptr<GradientSource>> sources,
-                     const std::vector<std::pair<std::vector<int>, double>>& factors) {
-    std::vector<HostMean::Bucket> buckets;
-    for (const auto& [parameters, factor] : factors) buckets.push_back({parameters, factor});
-    reducer->host_mean =
-        std::make_unique<HostMean>(*engine.engine, engine.queue()->device(), std::move(sources), std::move(buckets));
-  }
-
-  void set_host_callbacks(const py::function& may_overlap, const py::function& before_sending) {
-    reducer->host_mean->may_overlap = [may_overlap] {
-      bool overlaps = false;
-      with_gil([&] { overlaps = py::bool_(may_overlap()); });
-      return overlaps;
-    };
-    reducer->host_mean->before_sending = [before_sending] { with_gil([&] { before_sending(); }); };
-  }
-
-  // `callbacks` is a ReducerCallbacks (relaxc/build/native.pyi).
-  void start(const py::object& callbacks) {
-    py::function raise_error = callbacks.attr("raise_error"), on_exception = callbacks.attr("on_backward_exception");
-    reducer->raise_error = [raise_error](const std::string& code, const std::string& message, const std::string& help) {
-      with_gil([&] { raise_error(code, message, help); });
-    };
-    reducer->on_backward_exception = [on_exception](uint64_t iteration) { with_gil([&] { on_exception(iteration); }); };
-    reducer->callbacks = failure_callbacks(callbacks);
-    reducer->attach();
-  }
-
-  void set_on_accumulate(const py::function& call) {
-    reducer->on_accumulate = [call](int parameter) { with_gil([&] { call(parameter); }); };
-  }
-
-  void set_on_error(const py::function& call) {
-    reducer->on_error = [call](const std::exception_ptr& error) {
-      bool goes_on = false;
-      with_gil([&] {
-        torch::translate_exception_to_python(error);
-        const py::error_already_set translated;
-        goes_on = call(translated.value()).cast<bool>();
-      });
-      return goes_on;
-    };
-  }
-
-  void set_on_backward(const std::optional<py::function>& call) {
-    reducer->on_backward = nullptr;
-    if (call) reducer->on_backward = [call = *call] { with_gil([&] { call(); }); };
-  }
-
-  void set_on_program_buckets(const std::optional<py::function>& call) {
-    reducer->on_program_buckets = nullptr;
-    if (!call) return;
-    reducer->on_program_buckets = [call = *call](size_t ready) {
-      bool sent = false;
-      with_gil([&] { sent = py::bool_(call(ready)); });
-      return sent;
-    };
-  }
-
-  void set_loss_scale(const py::function& loss_scale) {
-    reducer->loss_scale = [loss_scale] {
-      double scale = 1;
-      with_gil([&] { scale = loss_scale().cast<double>(); });
-      return scale;
-    };
-  }
-
-  std::shared_ptr<GradientReducer> reducer;
-};
-
 void define_channel(py::module_& module) {
   py::class_<Channel>(module, "Channel")
       .def(py::init([](Group group, Group device_group, double timeout,
@@ -284,30 +183,26 @@ void define_channel(py::module_& module) {
 
 void define_sources(py::module_& module) {
   py::class_<GradientSource, std::shared_ptr<GradientSource>>(module, "GradientSource")
-      .def_property_readonly("parameter", &GradientSource::parameter)
-      .def_property_readonly("local", &GradientSource::local)
+      .def(py::init([](at::Tensor parameter, at::Tensor local, int64_t offset) {
+             return GradientSource{std::move(parameter), std::move(local), offset};
+           }),
+           py::arg("parameter"), py::arg("local"), py::arg("offset") = 0)
+      .def_readonly("parameter", &GradientSource::parameter)
+      .def_readonly("local", &GradientSource::local)
+      .def_readonly("offset", &GradientSource::offset)
       .def_property(
           "grad",
           [](const GradientSource& source) {
-            at::Tensor grad = source.grad();
-            return grad.defined() ? std::optional(std::move(grad)) : std::nullopt;
+            return source.grad.defined() ? std::optional(source.grad) : std::nullopt;
           },
           [](GradientSource& source, std::optional<at::Tensor> grad) {
-            source.set_grad(std::move(grad).value_or(at::Tensor()));
-          })
-      .def_property_readonly("shape", [](const GradientSource& source) { return source.shape().vec(); })
-      .def_property_readonly("offset", &GradientSource::offset);
-  py::class_<AutogradSource, GradientSource, std::shared_ptr<AutogradSource>>(module, "AutogradSource")
-      .def(py::init<at::Tensor, bool>(), py::arg("parameter"), py::arg("grad_as_bucket_view") = false);
-  py::class_<ShardedSource, GradientSource, std::shared_ptr<ShardedSource>>(module, "ShardedSource")
-      .def(py::init<py::object>());
-  py::class_<OffloadedSource, GradientSource, std::shared_ptr<OffloadedSource>>(module, "OffloadedSource")
-      .def(py::init<std::shared_ptr<GradientSource>, at::Tensor, py::object>());
+            source.grad = std::move(grad).value_or(at::Tensor());
+          });
 }
 
 void define_schedule(py::module_& module) {
   py::class_<Operand>(module, "Operand")
-      .def(py::init(&make_operand), py::arg("source"), py::arg("tensor") = py::none(), py::arg("first") = 0)
+      .def(py::init(&make_operand), py::arg("source"), py::arg("tensor"), py::arg("first") = 0)
       .def(py::init(&make_parameter_operand), py::arg("source"), py::arg("parameter"), py::arg("written") = false);
   py::class_<Segment>(module, "Segment")
       .def(py::init([](int parameter, int64_t first, int64_t elements, std::vector<Operand> operands, int64_t offset) {
@@ -335,56 +230,15 @@ void define_schedule(py::module_& module) {
            py::arg("references") = nullptr, py::arg("inputs") = std::vector<int>());
   py::class_<Piece>(module, "Piece")
       .def(py::init([](int bucket, std::vector<at::Tensor> buffers, std::vector<Phase> phases,
-                       std::vector<at::Tensor> sums, bool zero_copy, const std::optional<at::Tensor>& transient,
+                       const std::optional<at::Tensor>& sum, bool zero_copy, const std::optional<at::Tensor>& transient,
                        decltype(Piece::staging) staging, uint64_t bytes) {
-             return Piece{bucket, std::move(buffers), std::move(phases), std::move(sums), zero_copy,
+             return Piece{bucket, std::move(buffers), std::move(phases), sum.value_or(at::Tensor()), zero_copy,
                           transient.value_or(at::Tensor()), std::move(staging), bytes};
            }),
            py::arg("bucket"), py::arg("buffers") = std::vector<at::Tensor>(), py::arg("phases") = std::vector<Phase>(),
-           py::arg("sums") = std::vector<at::Tensor>(), py::arg("zero_copy") = false, py::arg("transient") = py::none(),
+           py::arg("sum") = py::none(), py::arg("zero_copy") = false, py::arg("transient") = py::none(),
            py::arg("staging") = decltype(Piece::staging)(), py::arg("bytes") = 0);
   py::class_<PersistentExchange, std::shared_ptr<PersistentExchange>>(module, "PersistentExchange");
-}
-
-void define_gradient_reducer(py::module_& module) {
-  using Self = PyGradientReducer;
-  using InFlight = std::vector<at::Tensor>;
-  using NoGil = py::call_guard<py::gil_scoped_release>;
-  py::class_<Self>(module, "GradientReducer")
-      .def(py::init<const PyEngine&, const std::vector<std::shared_ptr<PersistentExchange>>&>(), py::arg("engine"),
-           py::arg("exchanges"), py::keep_alive<1, 2>())
-      .def("add_parameter", [](Self& self, std::shared_ptr<GradientSource> source,
-                               const std::string& name) { self.reducer->add_parameter(std::move(source), name); })
-      .def("add_bucket", &Self::add_bucket)
-      .def("add_program_bucket",
-           [](Self& self, const std::vector<int>& parameters) { self.reducer->add_program_bucket(parameters); })
-      .def("set_host_mean", &Self::set_host_mean, py::keep_alive<1, 2>())
-      .def("set_host_callbacks", &Self::set_host_callbacks)
-      .def("start", &Self::start)
-      .def("stop", [](Self& self) { self.reducer->detach(); })
-      .def("drain", [](Self& self) { self.reducer->drain(); }, NoGil())
-      .def("in_flight", [](Self& self) { return self.reducer->in_flight(); }, NoGil())
-      .def("restore",
-           [](Self& self, uint64_t iterations, const InFlight& in_flight) {
-             self.reducer->restore(iterations, in_flight);
-           }, NoGil())
-      .def("advance", [](Self& self, int bucket) { self.reducer->advance(bucket); })
-      .def("results", [](Self& self, int bucket, size_t age) { return self.reducer->results(bucket, age); }, NoGil())
-      .def("watch", [](Self& self, bool watches) { self.reducer->watches = watches; })
-      .def("set_on_accumulate", &Self::set_on_accumulate)
-      .def("set_loss_scale", &Self::set_loss_scale)
-      .def("set_on_error", &Self::set_on_error)
-      .def("give_up", [](Self& self) { self.reducer->is_given_up = true; })
-      .def("set_on_backward", &Self::set_on_backward)
-      .def("set_on_program_buckets", &Self::set_on_program_buckets)
-      .def("first_lost_hook", [](const Self& self) { return self.reducer->first_lost_hook(); })
-      .def("pending_parameters", [](const Self& self) { return self.reducer->pending_parameters(); })
-      .def("used_parameters", [](const Self& self) { return self.reducer->used_parameters(); })
-      .def_property_readonly("scale", [](const Self& self) { return self.reducer->scale(); })
-      .def_property_readonly("iterations", [](const Self& self) { return self.reducer->iterations(); })
-      .def_property(
-          "enabled", [](const Self& self) { return self.reducer->enabled; },
-          [](Self& self, bool enabled) { self.reducer->enabled = enabled; });
 }
 
 void define_engine(py::module_& module) {
@@ -445,7 +299,6 @@ PYBIND11_MODULE(relaxc_runtime, module) {
   define_devices(module);
   define_liveness_server(module);
   define_engine(module);
-  define_gradient_reducer(module);
 }
 
 }  // namespace relaxc

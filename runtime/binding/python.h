@@ -43,7 +43,7 @@ inline void drop_reference(pybind11::object& object) {
 }
 
 // Wraps a Python object with the methods on_wait(seconds, peer) and on_failure(iteration, bucket, peer, what). Its
-// attributes is_void and has_failed are optional.
+// attribute has_failed is optional.
 inline FailureCallbacks failure_callbacks(const pybind11::object& callbacks) {
   pybind11::function on_wait = callbacks.attr("on_wait"), on_failure = callbacks.attr("on_failure");
   return {[on_wait](double seconds, int peer) {
@@ -55,7 +55,7 @@ inline FailureCallbacks failure_callbacks(const pybind11::object& callbacks) {
           [on_failure](const Failure& failure) {
             with_gil([&] { on_failure(failure.iteration, failure.bucket, failure.peer, failure.what); });
           },
-          flag_of(callbacks, "is_void"), flag_of(callbacks, "has_failed")};
+          flag_of(callbacks, "has_failed")};
 }
 
 }  // namespace relaxc

@@ -1,5 +1,4 @@
-// Starts exchanges on an ExchangeQueue, and waits for them. Python uses an engine for the exchanges of the spec's
-// program. The gradient exchange has a second engine, whose queue the GradientReducer uses directly.
+// Starts exchanges on an ExchangeQueue, and waits for them. All exchanges of a plan run on such engines.
 #pragma once
 #include <cstdint>
 #include <memory>

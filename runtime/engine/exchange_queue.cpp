@@ -134,20 +134,6 @@ void ExchangeQueue::mark_ready(Work& work, int bucket) {
   if (wake) work_available_.notify_one();
 }
 
-bool ExchangeQueue::cancel(const std::shared_ptr<Work>& work) {
-  std::unique_lock<std::mutex> lock(mutex_);
-  auto position = std::find(queued_.begin(), queued_.end(), work);
-  if (position != queued_.end()) {
-    queued_.erase(position);
-    return true;
-  }
-  if (current_ != work || current_sent_) return false;
-  work->cancelled = true;
-  work_available_.notify_all();
-  completed_.wait(lock, [&] { return current_ != work; });  // brief, since the thread is not waiting for a peer
-  return true;
-}
-
 void ExchangeQueue::abort(const std::shared_ptr<Work>& work) {
   {
     std::lock_guard<std::mutex> lock(mutex_);
@@ -278,7 +264,7 @@ void ExchangeQueue::run_queue() {
       work = queued_.front();
       queued_.pop_front();
       current_ = work;
-      current_sent_ = current_launched_ = false;
+      current_launched_ = false;
     }
     try {
       at::ThreadLocalStateGuard guard(work->thread_state);
@@ -308,7 +294,7 @@ void ExchangeQueue::finish(const std::shared_ptr<Work>& work) {
     if (failure_)
       stopping_ = true;
     else
-      work->finished = !work->cancelled && !work->failure;
+      work->finished = !work->failure;
   }
   completed_.notify_all();
 }
@@ -355,7 +341,7 @@ void ExchangeQueue::run_work(Work& work) {
     release_messages(state, depth);
     if (--unfinished[bucket] > 0) return;
     if (zero_copy[bucket]) wait_sends(state, bucket);
-    if (work.completes_early(bucket)) mark_complete(work, bucket);
+    mark_complete(work, bucket);
   };
   auto advance = [&](size_t piece) {
     run_phase(state, piece);
@@ -374,7 +360,7 @@ void ExchangeQueue::run_work(Work& work) {
   try {
     while (started < pieces.size() || !in_flight.empty()) {
       if (starts_next()) {
-        if (!wait_ready(work, pieces[started].bucket)) return;  // cancelled
+        wait_ready(work, pieces[started].bucket);
         if (started == 0) ++counters.exchanges;  // now, so that a caller who sees the result also sees the count
         advance(started++);
         if (!start_time) start_time = Clock::now();  // not earlier, since the first piece may have waited for the GPU
@@ -383,7 +369,6 @@ void ExchangeQueue::run_work(Work& work) {
         advance(in_flight.extract(in_flight.begin()).value().piece);
       }
     }
-    work.on_complete();
     for (size_t bucket = 0; bucket < work.complete.size(); ++bucket) mark_complete(work, static_cast<int>(bucket));
     wait_sends(state);
     release_messages(state, 0);
@@ -398,20 +383,16 @@ bool ExchangeQueue::is_ready(const Work& work, int bucket) const {
   return work.ready[bucket] != 0;
 }
 
-// Returns false if the work was cancelled.
-bool ExchangeQueue::wait_ready(Work& work, int bucket) {
+void ExchangeQueue::wait_ready(Work& work, int bucket) {
   std::unique_lock<std::mutex> lock(mutex_);
   awaited_bucket_ = bucket;
   if (is_ordered_ && !work.ready[bucket]) completed_.notify_all();  // for wait_launched()
-  work_available_.wait(lock, [&] { return stopping_ || work.cancelled || work.ready[bucket]; });
+  work_available_.wait(lock, [&] { return stopping_ || work.ready[bucket]; });
   awaited_bucket_ = -1;
   if (stopping_) throw std::runtime_error("stopped");
-  if (work.cancelled) return false;
-  current_sent_ = true;
   const StreamEvent event = work.ready_events[bucket];
   lock.unlock();
   stream_wait(device_, event);
-  return true;
 }
 
 void ExchangeQueue::run_phase(WorkState& state, size_t index) {
@@ -429,7 +410,6 @@ void ExchangeQueue::run_phase(WorkState& state, size_t index) {
         allocate_messages(state, index);
       else
         post_receives_ahead(state, index);
-      state.work.on_start(piece);
     }
     const bool allocates = state.on_host[index].defined() && piece.transient.defined();
     if (allocates) allocate_memory(piece.transient);

@@ -39,8 +39,6 @@ class ExchangeQueue {
   void push(std::shared_ptr<Work> work);    // throws std::runtime_error after stop() or a failure
   void mark_ready(Work& work, int bucket);  // allows the thread to send the bucket
   bool is_ready(const Work& work, int bucket) const;
-  // Cancels the work that was pushed last. Returns false if one of its buckets has been sent.
-  bool cancel(const std::shared_ptr<Work>& work);
   // Makes the work fail, whatever it waits for. Only for a queue that tolerates failures.
   void abort(const std::shared_ptr<Work>& work);
 
@@ -96,7 +94,7 @@ class ExchangeQueue {
   size_t depth_of(const std::vector<Piece>& pieces) const;
   void run_work(Work& work);
   void run_phase(WorkState& state, size_t piece);
-  bool wait_ready(Work& work, int bucket);
+  void wait_ready(Work& work, int bucket);
   void mark_launched();
   void mark_complete(Work& work, int bucket);
   void wait_for_stream() noexcept;
@@ -156,7 +154,6 @@ class ExchangeQueue {
   mutable std::condition_variable completed_;  // other threads wait here
   std::deque<std::shared_ptr<Work>> queued_;
   std::shared_ptr<Work> current_;
-  bool current_sent_ = false;            // a bucket of `current_` has been sent
   bool current_launched_ = false;        // `current_` has no more messages to start on the device
   int awaited_bucket_ = -1;              // the thread waits until this bucket is ready
   Request* awaited_request_ = nullptr;

@@ -50,7 +50,7 @@ struct Piece {
   int bucket = 0;
   std::vector<at::Tensor> buffers;  // each holds a message, or several adjacent messages
   std::vector<Phase> phases;        // empty for an all-reduce
-  std::vector<at::Tensor> sums;     // the uncompressed values to sum; round r uses sums[r % sums.size()]
+  at::Tensor sum = {};              // the uncompressed values to sum, if the piece has no codec
   bool zero_copy = false;           // a message is a view of a weight, so the bucket must wait for its sends
   at::Tensor transient = {};        // memory for buffers that exists only while the piece runs (piece_memory.cpp)
   // Gloo sends a GPU's messages from a copy on the host. `staging` has the offset and the size of each buffer in that

@@ -15,9 +15,6 @@ struct FailureCallbacks {
   std::function<void(double, int)> on_wait;
   // Called after an exchange failed. Throws.
   std::function<void(const Failure&)> on_failure;
-  // Returns whether a lost worker has made the step void. If so, the reducer drops the exception of on_wait or
-  // on_failure, and skips the iteration.
-  std::function<bool()> is_void;
   // Returns whether an exchange has failed or the step is void. If not, an exception of on_wait came from a signal.
   std::function<bool()> has_failed;
 

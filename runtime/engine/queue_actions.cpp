@@ -114,7 +114,7 @@ void ExchangeQueue::resend_blocks(WorkState& state, size_t index, const Action& 
 
 void ExchangeQueue::run_kernel(WorkState& state, const Call& call, std::vector<double> weights,
                                std::vector<const void*> references) {
-  run_timed([&] { call.run({state.work.iteration, {}, std::move(weights), &state.work, std::move(references)}); });
+  run_timed([&] { call.run({state.work.iteration, {}, std::move(weights), std::move(references)}); });
 }
 
 // Combines the action's tag with the low 10 bits of Work::tag, which is usually the iteration. If rank 0 is in

@@ -12,7 +12,7 @@ namespace relaxc {
 void ExchangeQueue::send(WorkState& state, size_t index, const at::Tensor& message, const Action& action) {
   const int bucket = state.pieces()[index].bucket;
   state.sends_of[index].push_back(state.sends.size());
-  if (state.pieces()[index].sums.empty()) counters.bytes_sent += message.nbytes();
+  if (!state.sum(index).defined()) counters.bytes_sent += message.nbytes();
   state.sends.push_back({transport_->send(message, action.peer, tag_of(state, action)), bucket, action.peer});
 }
 

@@ -6,7 +6,6 @@
 #include <cstdint>
 #include <memory>
 #include <optional>
-#include <stdexcept>
 #include <string>
 #include <utility>
 #include <vector>
@@ -23,7 +22,7 @@ struct Failure {
   std::string what;
 };
 
-class Work : public OperandResolver {
+class Work {
  public:
   Work(std::shared_ptr<const ExchangeSchedule> schedule, uint64_t iteration)
       : schedule(std::move(schedule)),
@@ -50,19 +49,8 @@ class Work : public OperandResolver {
   StreamEvent finished_event;
   std::vector<uint64_t> complete_launches;  // for each bucket, Transport::launches() when it became complete
   uint64_t finished_launches = 0;
-  bool cancelled = false;           // by ExchangeQueue::cancel(), before anything was sent
   bool aborted = false;             // by ExchangeQueue::abort(), at any time
   std::optional<Failure> failure;   // set only if the queue tolerates failures
-
-  // Called by the exchange thread.
-  virtual uint64_t round(int /*bucket*/) const { return iteration; }  // selects one of the bucket's sets of buffers
-  char* value_address(const Segment&) const override {
-    throw std::invalid_argument("only an exchange of gradients has this operand");
-  }
-  bool is_unused(int /*parameter*/) const override { return false; }
-  virtual void on_start(const Piece&) {}
-  virtual void on_complete() {}  // called when all pieces have run
-  virtual bool completes_early(int /*bucket*/) const { return true; }  // if false, only after on_complete()
 };
 
 }  // namespace relaxc

@@ -24,9 +24,7 @@ struct ExchangeQueue::WorkState {
         sends_of(pieces().size()) {}
 
   const std::vector<Piece>& pieces() const { return work.schedule->pieces; }
-  const at::Tensor& sum(size_t piece) const {
-    return pieces()[piece].sums[work.round(pieces()[piece].bucket) % pieces()[piece].sums.size()];
-  }
+  const at::Tensor& sum(size_t piece) const { return pieces()[piece].sum; }
   at::Tensor message(size_t piece, int buffer) const;  // the buffer, or its copy on the host if there is one
 
   Work& work;

@@ -15,7 +15,7 @@
 namespace relaxc {
 namespace {
 
-// Zeros that a kernel reads in place of a missing gradient (with the parameter's number) or of a residual (with -1).
+// Zeros that a kernel reads in place of a missing gradient, with the parameter's number.
 using Zeros = std::vector<std::pair<int, at::Tensor>>;
 
 // Marks a tensor as changed, so that autograd raises its error if a backward pass still needs the old values.
@@ -24,7 +24,7 @@ void bump_version(const at::Tensor& tensor) {
 }
 
 char* weight_address(const Operand& operand, const Segment& segment) {
-  const at::Tensor& weight = operand.parameter->local();
+  const at::Tensor& weight = operand.parameter->local;
   if (weight.nbytes() != operand.bytes || !weight.is_non_overlapping_and_dense())
     throw std::runtime_error("the data of a parameter was replaced by a tensor of another size, dtype or memory order");
   if (operand.written) bump_version(weight);
@@ -33,37 +33,29 @@ char* weight_address(const Operand& operand, const Segment& segment) {
 
 char* zeros_address(const Operand& operand, const Segment& segment, Zeros& zeros) {
   if (zeros.empty() || zeros.back().first != segment.parameter)
-    zeros.emplace_back(segment.parameter, at::zeros_like(operand.parameter->local()).detach());
+    zeros.emplace_back(segment.parameter, at::zeros_like(operand.parameter->local).detach());
   return address_of(zeros.back().second, segment.first);
 }
 
 char* gradient_address(const Operand& operand, const Segment& segment, Zeros& zeros) {
   GradientSource& source = *operand.parameter;
-  const at::Tensor& weight = source.local();
-  at::Tensor grad = source.grad();
+  const at::Tensor& weight = source.local;
+  at::Tensor& grad = source.grad;
   if (!grad.defined() && !operand.written) return zeros_address(operand, segment, zeros);
-  if (!grad.defined()) source.set_grad(grad = at::zeros_like(weight).detach());
+  if (!grad.defined()) grad = at::zeros_like(weight).detach();
   // After backward(create_graph=True) the gradient belongs to the user's graph, so a kernel must not overwrite it.
   if (grad.requires_grad() || !same_layout(grad, weight) || grad.nbytes() != operand.bytes)
-    source.set_grad(grad = at::empty_like(weight).detach().copy_(grad.detach()));
+    grad = at::empty_like(weight).detach().copy_(grad.detach());
   if (operand.written) bump_version(grad);
   return address_of(grad, segment.first);
 }
 
-char* operand_address(const Operand& operand, const Segment& segment, const Arguments& arguments, Zeros& zeros) {
-  const OperandResolver* resolver = arguments.resolver;
+char* operand_address(const Operand& operand, const Segment& segment, Zeros& zeros) {
   switch (operand.source) {
     case Operand::Source::weight:
       return weight_address(operand, segment);
     case Operand::Source::gradient:
       return gradient_address(operand, segment, zeros);
-    case Operand::Source::value:
-      if (resolver == nullptr) throw std::invalid_argument("only an exchange can run a kernel with this operand");
-      return resolver->value_address(segment);
-    case Operand::Source::residual:
-      if (resolver != nullptr && resolver->is_unused(segment.parameter))
-        return address_of(zeros.emplace_back(-1, at::zeros({segment.elements}, operand.tensor.options())).second, 0);
-      [[fallthrough]];
     default:
       return address_of(operand.tensor, operand.first);
   }
@@ -102,7 +94,7 @@ void Call::view_weights() const {
   const Segment& segment = segments.at(0);
   const Operand& operand = segment.operands.at(0);
   weight_address(operand, segment);  // throws if the data was replaced
-  const at::Tensor& weight = operand.parameter->local();
+  const at::Tensor& weight = operand.parameter->local;
   const auto element_bytes = static_cast<int64_t>(weight.element_size());
   at::Tensor message = output;
   at::NoGradGuard no_grad;
@@ -133,7 +125,7 @@ void Call::run(const Arguments& arguments) const {
   operands.reserve(segments.empty() ? 0 : segments.size() * segments.front().operands.size());
   for (const Segment& segment : segments)
     for (const Operand& operand : segment.operands)
-      operands.push_back(operand_address(operand, segment, arguments, zeros));
+      operands.push_back(operand_address(operand, segment, zeros));
   std::vector<relaxrt_segment> bound_segments;
   bound_segments.reserve(segments.size());
   void* const* next = operands.data();

@@ -22,8 +22,6 @@ struct Operand {
     buffer,    // element `first` of `tensor`
     weight,    // the weights of `parameter`
     gradient,  // the gradient of `parameter`; zeros if there is none
-    value,     // the gradient that the reducer has handed to the running exchange: .grad, or a copy of it
-    residual,  // like `buffer`, but temporary zeros if the parameter is unused, so that its residual doesn't change
   };
   Source source = Source::buffer;
   at::Tensor tensor;
@@ -39,7 +37,7 @@ struct Segment {
   int64_t first = 0;
   int64_t elements = 0;
   std::vector<Operand> operands;  // in the order of the plan
-  int64_t offset = 0;             // GradientSource::offset(); random numbers depend on the position in the parameter
+  int64_t offset = 0;             // GradientSource::offset; random numbers depend on the position in the parameter
 };
 
 struct Worker {
@@ -48,19 +46,10 @@ struct Worker {
   uint64_t seed = 0;
 };
 
-// Gives a kernel the gradients of the running exchange.
-class OperandResolver {
- public:
-  virtual ~OperandResolver() = default;
-  virtual char* value_address(const Segment& segment) const = 0;
-  virtual bool is_unused(int parameter) const = 0;  // whether this worker has no gradient for the parameter
-};
-
 struct Arguments {
   uint64_t iteration = 0;
   std::vector<double> scalars;  // host scalars, in the order of the plan
   std::vector<double> weights;  // one for each input; empty if the inputs are only summed
-  OperandResolver* resolver = nullptr;
   std::vector<const void*> references;  // the addresses of DecodeReferences::values; empty if no input has any
 };
 

@@ -25,11 +25,11 @@ from torch.distributed.fsdp._fully_shard import _fully_shard
 from waiting import drain, until, while_waiting
 
 import relaxc
+from relaxc.adapters.fsdp.composable import reach_fully_shard
 from relaxc.choice import chooser, search
 from relaxc.choice.builds import PlanBuild
 from relaxc.choice.memory import MemoryMeter
 from relaxc.choice.times import StepSample, merge_samples
-from relaxc.ddp.composable import reach_fully_shard
 from relaxc.training.comm import transport
 from relaxc.training.model.sharded_parameter import local_part
 
@@ -184,7 +184,7 @@ def exchange_behind_the_gpu(rank: int, _workers: int) -> tuple[float, float]:
     device = gpu.use_device(rank)
     training = Training(loops.mlp().to(device), device)
     relaxed = loops.plan(gpu.FAMILIES["delayed"]).attach(training.model, training.optimizer)
-    connection = relaxed._worker.runner.connection
+    connection = relaxed._worker.connection
     training.launch(4)
     drain(connection)
     before = relaxed.stats()["exchange_seconds"]

@@ -37,10 +37,10 @@ def count(rank: int, _workers: int, spec: str) -> tuple[float, float]:
     with gpu.settings(skip_kernels=1), patch("relaxc.training.setup.kernels._self_test"):
         relaxed = scaled.attach(model, optimizer, transport="gloo")
         two_steps()
-        drain(relaxed._worker.runner.connection)
+        drain(relaxed._worker.connection)
         with gpu.counting() as counts:
             two_steps()
-            drain(relaxed._worker.runner.connection)
+            drain(relaxed._worker.connection)
         relaxed.detach()
     return counts.launches / 2, counts.host_waits / 2
 

@@ -17,7 +17,7 @@ def skipped_steps(rank: int, _workers: int, offload: bool) -> list[int]:
     skipped = []
     for t in range(12):
         loss = loops.loss(model, data) * (torch.nan if (rank, t) == (1, 2) else 1)
-        relaxed._worker.runner.programs.drain()  # The waits of the thread that sends the last step would count too.
+        relaxed._worker.programs.drain()  # The waits of the thread that sends the last step would count too.
         with gpu.counting() as counts:
             loss.backward()
         assert t < 2 or counts.host_waits == 0

@@ -209,7 +209,7 @@ def launches_after_backward(rank: int, _workers: int) -> int:
         time.sleep(0.3 * (rank == 2))
         step(model, optimizer, iteration)
         with gpu.counting() as counts:
-            drain(relaxed._worker.runner.connection)
+            drain(relaxed._worker.connection)
         launches += counts.nccl_launches
     relaxed.detach()
     return launches

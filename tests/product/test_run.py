@@ -181,7 +181,10 @@ def test_the_wrapper_gets_the_options_of_attach(
     options = ["--transport", "gloo", "--offload", "--worker-per", "process"]
     assert status(["run", "--spec", "allreduce", *options, "--", "printenv", "RELAXC_RUN_ATTACH"]) == 0
     monkeypatch.setenv("RELAXC_RUN_ATTACH", capfd.readouterr().out)
-    with patch("relaxc.ddp.wrapper.sort_arguments", side_effect=StopIteration) as sort, pytest.raises(StopIteration):
+    with (
+        patch("relaxc.adapters.ddp.wrapper.sort_arguments", side_effect=StopIteration) as sort,
+        pytest.raises(StopIteration),
+    ):
         relaxc.DistributedDataParallel(torch.nn.Linear(1, 1), timeout=5)
     assert sort.call_args.args[-1] == {
         "transport": "gloo",
@@ -200,7 +203,7 @@ def test_signals_reach_the_command_and_its_status_is_returned() -> None:
 
 
 NOT_REACHED = """
-import relaxc.ddp.wrapper
+import relaxc.adapters.ddp.wrapper
 import torch, torch.distributed as dist
 from torch.distributed.fsdp import FullyShardedDataParallel
 

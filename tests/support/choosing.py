@@ -68,7 +68,7 @@ def with_two_replicas(module: nn.Module) -> tuple[nn.Module, Any]:
 
 def reach(module: nn.Module) -> Callable[..., Any]:
     """Return a function that calls a model of `fully_shard` as `relaxc run` does, without a change of torch."""
-    from relaxc.ddp import composable
+    from relaxc.adapters import composable
 
     composable._outermost[module] = composable._prepare_sharded
     return lambda *inputs: composable._call_method(module, module, *inputs)

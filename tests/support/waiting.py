@@ -37,17 +37,17 @@ def repeat_until_all(action: Callable[[], object], condition: Callable[[], objec
 
 def while_waiting(relaxed: Any, action: Callable[[], object]) -> None:
     """Call `action` repeatedly whenever the training loop of the attached plan waits for an exchange."""
-    failures = relaxed._worker.runner.connection.failures
+    failures = relaxed._worker.connection.failures
     check = failures.raise_if_failed
     failures.raise_if_failed = lambda: (action(), check())
 
 
 def time_out(relaxed: Any) -> None:
     """Close the connections of the attached plan now, as Gloo does at its timeout."""
-    relaxed._worker.runner.connection.groups.abort()
+    relaxed._worker.connection.groups.abort()
 
 
 def drain(connection: Any) -> None:
     """Wait until no synchronous exchange of an attached plan's connection is in flight."""
-    connection.reducer.drain()
+    connection.gradients.engine.drain()
     connection.programs.drain()

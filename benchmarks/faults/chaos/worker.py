@@ -162,7 +162,7 @@ class Worker:
         """Return the weights, or a state of the spec. They are read directly, so that reading changes no timing."""
         if name == "weights":
             return [_local(parameter) for parameter in self._model.parameters()]
-        connection = self._relaxed._worker.runner.connection  # noqa: SLF001 - state_dict() would wait for exchanges
+        connection = self._relaxed._worker.connection  # noqa: SLF001 - state_dict() would wait for exchanges
         return [entry.unscaled() for entry in entries(connection) if entry.key.startswith(f"state/{name}/")]
 
     def _observe(self) -> Row:

@@ -21,7 +21,7 @@ import msgspec
 import torch.distributed as dist
 from torch.distributed import DistError
 
-from relaxc.errors import ExchangeError, ModelError, RelaxError, WorkerLost
+from relaxc.errors import ExchangeError, RelaxError, WorkerLost
 from relaxc.log import logger
 from relaxc.training.comm.deadlock import (
     SAME_LOOP,
@@ -74,8 +74,6 @@ class FailureReport(msgspec.Struct, frozen=True, tag=True):
     """Whether the worker took no part in an exchange at that time."""
     call: str = ""
     """The collective function that the worker's user had called, such as consensus()."""
-    gives_up: bool = False
-    """Whether the worker goes on without the plan. `error` then is the cause."""
 
 
 class Finished(msgspec.Struct, frozen=True, tag=True):
@@ -152,11 +150,6 @@ class FailureLog:
     def flush(self) -> None:
         self._wait_until(lambda: not self._unwritten, REPORT_TIMEOUT, pause=0.001)
 
-    @property
-    def cause(self) -> str:
-        """Why any worker has given up the plan, or an empty string."""
-        return next((report.error for report in self.reports.values() if report.gives_up), "")
-
     def gather(self, report: FailureReport) -> Mapping[int, FailureReport]:
         """Write this worker's report, and return the reports of all workers by rank, or none if the store is lost.
 
@@ -165,10 +158,8 @@ class FailureLog:
         if len(self._detector.processes) == 1:
             return {self._rank: report}
         self.publish(report)
-        self._wait_until(lambda: bool(self.cause) or (self._complete and not self._unwritten), REPORT_TIMEOUT)
+        self._wait_until(lambda: self._complete and not self._unwritten, REPORT_TIMEOUT)
         reports = self.reports
-        if self.cause:
-            return reports
         for rank in set(self._detector.others) - reports.keys():  # a worker that was only stopped reads this later
             self._detector.declare_lost(rank, f"it has sent no report within {REPORT_TIMEOUT:g} s")
         self._wait_until(lambda: self._all_complete, READ_TIMEOUT)
@@ -196,8 +187,6 @@ class FailureLog:
             return POLL_INTERVAL
         if self._rank not in self.reports and not self._unwritten:
             self.publish(FailureReport(self._rank, OTHER_FAILED, idle=time.monotonic() - self.last_wait > IDLE_AFTER))
-        if self.cause:
-            return POLL_INTERVAL
         missing = set(self._detector.others) - self.reports.keys()
         self._detector.ask_soon(missing)
         if not missing and not self._complete and self._rank in self.reports:
@@ -254,11 +243,7 @@ class FailureMonitor:
         self._log = FailureLog(groups.store, groups.detector, weak_call(groups.abort))
         self.loop = self._log.loop
         self._failure: ExchangeError | None = None
-        """Why no more exchanges can succeed. Only `on_failure`, `void_step` and `give_up` set it."""
-        self.cause = ""
-        """Why this worker has given up the plan, or an empty string."""
-        self.is_behind = False
-        """Whether the plan has failed within join(), after other workers had made steps without this worker."""
+        """Why no more exchanges can succeed. Only `on_failure`, `void_step` and `report_interrupted` set it."""
         self._wait: Wait | None = None
         """The last wait in the C++ runtime."""
         self._wait_seen = 0.0
@@ -338,23 +323,6 @@ class FailureMonitor:
             logger.debug("rank %d makes its step void: %s", self._rank, reason)
             self._failure = WorkerLost("RX0603", reason)
 
-    def give_up(self, error: Exception | str) -> None:
-        """Tell all workers that the exchanges end because of `error`, or of a cause that another worker has reported.
-
-        Raises the error of a failed exchange if a worker is lost, or an exception has interrupted its backward().
-        """
-        if self._failure is None and isinstance(error, WorkerLost | CollectiveError):
-            self._failure = self._diagnose(FailureReport(self._rank, reason_of(error)))
-        if self._failure is not None and not self._log.cause and not isinstance(error, str):
-            reports = self._log.reports.values()
-            if len(reports) < self._workers or any(report.error == INTERRUPTED for report in reports):
-                raise self._failure
-        own = error if isinstance(error, str) else f"the plan has failed on rank {dist.get_rank()}: {reason_of(error)}"
-        self.cause = self._log.cause or own
-        self._failure = ExchangeError("RX0603", self.cause)
-        self._log.publish(FailureReport(self._rank, self.cause, gives_up=True))
-        self._log.flush()  # The other workers must find the cause when their connections break.
-
     def share_void_step(self) -> None:
         """Make the step void on all processes of this worker if it is void on one. All of them call it."""
 
@@ -374,6 +342,11 @@ class FailureMonitor:
 
     def _current_wait(self) -> Wait | None:
         return self._wait if time.monotonic() - self._wait_seen < IDLE_AFTER else None
+
+    def raise_if_ended(self) -> None:
+        """Raises the error that has ended the exchanges of this worker, if there is one."""
+        if self._failure is not None:
+            raise self._failure
 
     def raise_if_failed(self) -> None:
         """Called many times during any wait. Raises an error if the exchange of another worker has failed."""
@@ -395,23 +368,24 @@ class FailureMonitor:
             self._failure = self._diagnose(FailureReport(self._rank, error, iteration, bucket, peer))
         raise self._failure
 
-    def on_backward_exception(self, iteration: int) -> None:
-        """Called when an exception in the user's code interrupted backward(), so that this exchange can't complete."""
-        self._log.publish(FailureReport(self._rank, INTERRUPTED, iteration))
+    def report_interrupted(self, iteration: int) -> None:
+        """Tell all workers that an exception has ended a backward pass, so that its exchange can't complete."""
+        if self._failure is None:
+            self._log.publish(FailureReport(self._rank, INTERRUPTED, iteration))
+            self._failure = ExchangeError(
+                "RX0612",
+                "an exception ended backward after some gradients had been sent, so this worker is no longer in the "
+                "same state as the others",
+                "restart the run from a checkpoint",
+            )
 
     def report_not_finite(self, iteration: int) -> None:
         """Tell the other workers that this worker ends because its weights aren't finite."""
         self._log.publish(FailureReport(self._rank, NOT_FINITE, iteration))
 
-    def raise_error(self, code: str, message: str, help: str) -> NoReturn:
-        """Raises the error for a mistake of the user that the C++ runtime has noticed."""
-        raise (ModelError if code.startswith("RX04") else ExchangeError)(code, message, help)
-
     def _diagnose(self, own: FailureReport) -> ExchangeError:
         reports = self._log.gather(own)
         failed = f"rank {self._rank}: the exchange failed at {_place(own)}"
-        if self._log.cause:
-            return ExchangeError("RX0603", self._log.cause)
         if deadlock := self.loop.deadlock:
             return ExchangeError("RX0603", deadlock.description, deadlock.help)
         has_cause = any(report.error in (NOT_FINITE, INTERRUPTED) for report in reports.values())

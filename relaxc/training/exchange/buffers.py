@@ -159,7 +159,7 @@ class BucketMemory:
 def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketMemory:
     """Allocate the memory of a bucket. All values are zero, except the states of codecs.
 
-    On a device the temporaries have no memory yet, except for buffers that the reducer copies gradients to.
+    On a device the temporaries have no memory yet, except for the buffer of an all-reduce of gradients.
     """
     program = bucket.program
     members = bucket.members
@@ -188,8 +188,7 @@ def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketM
 
     def temporary(shape: Shape, dtype: torch.dtype = real) -> FlatBuffer:
         flat = of_shape(shape, dtype)
-        always_needed = bucket.holds_gradients and not encoded
-        if is_on_demand and not (flat.is_scalar or always_needed):
+        if is_on_demand and not (flat.is_scalar or bucket.holds_gradients):
             release(flat.tensor)
         return flat
 

@@ -3,7 +3,7 @@
 A call has a segment for each range of elements of a parameter, with an operand for each tensor that the kernel uses.
 
 The kernels of a route encode, add and decode messages. The exchange thread runs these kernels between messages. For a
-value that stays encoded, the training thread runs the kernels that encode and decode it.
+result that stays encoded, the training thread runs the kernels that decode it.
 """
 
 from __future__ import annotations
@@ -307,14 +307,13 @@ def route_kernel_call(
     def bind(operand: Operand, range: Range) -> native.Operand:
         if operand.kind == OperandKind.CODEC:
             return bucket.codec_state_operand(operand.name, number, range)
-        if operand == RESIDUAL and kernel.owner:
-            return bucket.buffer_operand(residual.owner, range.parameter, range.first)
         if operand == RESIDUAL:
-            position = residual.worker.position(range.parameter, range.first)
-            return native.Operand("residual", residual.worker.tensor, position)
+            return bucket.buffer_operand(
+                residual.owner if kernel.owner else residual.worker, range.parameter, range.first
+            )
         assert operand == VALUE, f"a route's kernel has no operand {operand}"
-        if bucket.bucket.holds_gradients:  # the reducer provides its address in each iteration
-            return native.Operand("value")
+        if bucket.bucket.holds_gradients:
+            return native.Operand("gradient", bucket.kernel_sources[range.parameter], written=kernel.decodes)
         return bucket.buffer_operand(bucket.memory.exchange_buffers[number][version], range.parameter, range.first)
 
     segments = bucket.segments(plan, action.ranges, bind)
@@ -325,19 +324,8 @@ def route_kernel_call(
     return call
 
 
-def encode_call(bucket: BoundBucket, number: int, call: MessageCall, messages: Messages) -> native.Call:
-    """Return the call that encodes one piece of a gradient that stays encoded."""
-    exchange = bucket.program.transfers[number].exchange
-    kernels = kernels_of(exchange.kind, exchange.route, exchange.feedback, exchange.encoded)
-    action = Action(ActionKind.RUN, next(k for k in kernels if k.contributes), call.ranges, buffer=call.buffers[0])
-    return route_kernel_call(bucket, number, 0, action, messages[call.piece])
-
-
 def decode_call(bucket: BoundBucket, number: int, version: int, call: MessageCall, messages: Messages) -> native.Call:
-    """Return the call that decodes one piece of a result that stays encoded.
-
-    The call writes to the exchange buffer, or to the gradients for a gradient exchange.
-    """
+    """Return the call that decodes one piece of a result that stays encoded, and writes it to the exchange buffer."""
     exchange = bucket.program.transfers[number].exchange
     kernels = kernels_of(exchange.kind, exchange.route, exchange.feedback, exchange.encoded)
     action = Action(ActionKind.RUN, next(k for k in kernels if k.decodes), call.ranges, call.buffers)

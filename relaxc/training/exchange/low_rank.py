@@ -139,7 +139,7 @@ class LowRank:
         self._matrices = tuple(_matrices(bucket, number, exchange.rank))
         self.p = _flat_tensor([m.p for m in self._matrices])
         self.q = _flat_tensor([m.q for m in self._matrices])
-        self.second_job = bucket.engine.make_exchange([sum_piece(bucket.number, schedule, [self.q], position=1)])
+        self.second_job = bucket.engine.make_exchange([sum_piece(bucket.number, schedule, self.q, position=1)])
         """The C++ runtime's job that all-reduces Q."""
         self.same_job: Sequence[tuple[int, LowRank]] = ()
         """The buckets whose P was all-reduced in the same job, with their numbers. Their second passes run one after

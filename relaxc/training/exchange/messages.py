@@ -102,22 +102,17 @@ def runtime_piece(
     phases = [[_action(a, None if a.kernel is None else call(a), references) for a in phase] for phase in piece.phases]
     starts = list(accumulate(map(aligned, piece.areas), initial=0))
     staging = [(starts[area] + at, size) for (area, at), size in zip(piece.places, piece.buffers, strict=True)]
-    return native.Piece(piece.bucket, buffers, phases, [], zero_copy, transient, staging, piece.size)
+    return native.Piece(piece.bucket, buffers, phases, None, zero_copy, transient, staging, piece.size)
 
 
-def piece_without_kernels(piece: Piece, sums: Sequence[torch.Tensor] = ()) -> native.Piece:
-    """Make the runtime's Piece of a piece without kernels: the flags of used parameters, or a direct sum of `sums`."""
-    allocate = torch.empty if sums else torch.zeros  # NCCL never writes the buffers of a sum, so they take no memory
-    memory = allocate(piece.areas[Area.HOST], dtype=torch.uint8, device=HOST)
-    phases = [[_action(action) for action in phase] for phase in piece.phases]
-    return native.Piece(piece.bucket, buffers_of(piece, {Area.HOST: memory}), phases, sums, bytes=piece.size)
-
-
-def sum_piece(bucket: int, schedule: TransferSchedule, sums: Sequence[torch.Tensor], position: int = 0) -> native.Piece:
+def sum_piece(bucket: int, schedule: TransferSchedule, values: torch.Tensor, position: int = 0) -> native.Piece:
     """Make the runtime's Piece of an uncompressed sum. The second sum of a low-rank exchange has the position 1."""
     if not schedule.pieces:
-        return native.Piece(bucket, sums=sums)
-    return piece_without_kernels(schedule.pieces[position], sums)
+        return native.Piece(bucket, sum=values)
+    piece = schedule.pieces[position]
+    memory = torch.empty(piece.areas[Area.HOST], dtype=torch.uint8, device=HOST)  # NCCL never touches these pages.
+    phases = [[_action(action) for action in phase] for phase in piece.phases]
+    return native.Piece(piece.bucket, buffers_of(piece, {Area.HOST: memory}), phases, values, bytes=piece.size)
 
 
 def _action(

@@ -16,6 +16,7 @@ from relaxc.kinds import OperandKind
 from relaxc.manifest import GRAD, WEIGHT, Operand
 from relaxc.schedule.memory_use import bucket_operands
 from relaxc.schedule.plan_schedule import ScheduledBucket
+from relaxc.training.model.parameters import views_like
 from relaxc.training.model.training_objects import optimizer_state
 
 
@@ -56,23 +57,20 @@ class HostCopy:
 
 
 class HostGradient:
-    """Copies the gradient of `source`. The C++ runtime's OffloadedSource calls these methods, too."""
+    """Copies the gradient of `source`."""
 
     def __init__(self, source: native.GradientSource, copy: HostCopy, stream: torch.Stream) -> None:
         self._source = source
         self._copy = copy
         self._stream = stream
 
-    def fetch(self, in_backward: bool = True) -> torch.Tensor | None:
+    def fetch(self, in_backward: bool) -> torch.Tensor | None:
         """Start to copy the gradient to the host, and return the destination. Return None if there is no gradient."""
         gradient = self._source.grad
-        if gradient is None or gradient.layout != torch.strided or gradient.dtype != self._copy.tensor.dtype:
-            return gradient  # the reducer refuses such a gradient
+        if gradient is None:
+            return None
         self._copy.fetch(gradient, self._stream if in_backward else None)
         return self._copy.tensor
-
-    def has_arrived(self, wait: bool) -> bool:
-        return self._copy.is_idle(wait)
 
     def store(self, value: torch.Tensor) -> None:
         """Start to copy `value`, a tensor on the host, to the gradient."""
@@ -108,7 +106,7 @@ class OffloadedBucket:
         """The host copies, by operand and then by parameter."""
         self._gradients = {p: HostGradient(on_device[p], copy, stream) for p, copy in self.copies.get(GRAD, {}).items()}
         self.sources = {
-            p: native.OffloadedSource(source, self._host_weight(p), self._gradients.get(p))
+            p: native.GradientSource(source.parameter, self._host_weight(p), source.offset)
             for p, source in on_device.items()
         }
 
@@ -152,7 +150,5 @@ def _pinned_like(weights: Sequence[torch.Tensor]) -> list[HostCopy]:
 
     They share one allocation, since torch rounds each pinned allocation up to a power of two.
     """
-    sizes = [weight.numel() for weight in weights]
-    flat = torch.empty(sum(sizes), dtype=weights[0].dtype, device="cpu", pin_memory=True)
-    parts = zip(torch.split(flat, sizes), weights, strict=True)
-    return [HostCopy(part.as_strided(w.shape, w.stride()).detach(), w.device) for part, w in parts]
+    flat = torch.empty(sum(map(torch.numel, weights)), dtype=weights[0].dtype, device="cpu", pin_memory=True)
+    return [HostCopy(view.detach(), w.device) for view, w in zip(views_like(flat, weights), weights, strict=True)]

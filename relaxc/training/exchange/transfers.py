@@ -1,12 +1,7 @@
-"""Binds transfers to memory, and hands the transfers of gradients to the C++ reducer.
-
-The messages and the C++ runtime's jobs are made when first used, and then reused. The reducer starts its transfers
-while backward() runs.
-"""
+"""Binds transfers to memory. The messages and the C++ runtime's jobs are made when first used, and then reused."""
 
 from __future__ import annotations
 
-import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -16,10 +11,9 @@ import torch
 
 from relaxc.build import native
 from relaxc.manifest import Operand
-from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.hosts import Placement, flags_of_process, schedule_of_process
-from relaxc.schedule.routes import ALL_RANKS, Peers
-from relaxc.schedule.transfers import Area, MessageCall, Piece, TransferSchedule, zero_copy_pieces
+from relaxc.schedule.hosts import Placement, schedule_of_process
+from relaxc.schedule.routes import Peers
+from relaxc.schedule.transfers import Area, MessageCall, TransferSchedule, zero_copy_pieces
 from relaxc.training.exchange.buffers import allocate, is_allocated, release
 from relaxc.training.exchange.kernel_calls import (
     BoundBucket,
@@ -27,7 +21,6 @@ from relaxc.training.exchange.kernel_calls import (
     ChunkCalls,
     chunk_calls,
     decode_call,
-    encode_call,
     fused_call,
     route_kernel_call,
     zero_copy_send,
@@ -37,7 +30,6 @@ from relaxc.training.exchange.messages import (
     MessageStorage,
     aliased_messages,
     buffers_of,
-    piece_without_kernels,
     runtime_piece,
     sum_piece,
 )
@@ -311,12 +303,10 @@ class TransferCache:
         shared = self._storage(bucket, number, version)
         if exchange.rank:
             low_rank = LowRank(bucket, number, schedule)
-            piece = sum_piece(bucket.number, schedule, [low_rank.p])
+            piece = sum_piece(bucket.number, schedule, low_rank.p)
             return BoundTransfer(schedule, peers, (piece,), shared, low_rank=low_rank)
-        # The reducer has one job for all iterations, which takes the versions of the buffer in turn.
-        versions = [flat.tensor for flat in bucket.memory.exchange_buffers[number]]
-        sums = versions if bucket.bucket.holds_gradients else [versions[version]]
-        return BoundTransfer(schedule, peers, (sum_piece(bucket.number, schedule, sums),), shared)
+        buffer = bucket.memory.exchange_buffers[number][version].tensor
+        return BoundTransfer(schedule, peers, (sum_piece(bucket.number, schedule, buffer),), shared)
 
     def _bind_messages(
         self, bucket: BoundBucket, number: int, peers: Peers, version: int, schedule: TransferSchedule
@@ -364,45 +354,3 @@ class TransferCache:
                 self._engine.wait_reusable(self._jobs.popitem(last=False)[1])
         self._jobs.move_to_end(key)
         return self._jobs[key]
-
-
-def make_reducer(
-    engine: native.Engine,
-    transfers: TransferCache,
-    buckets: Sequence[BoundBucket],
-    used_parameters: Piece | None,
-    parameters: Sequence[Parameter],
-    sources: Sequence[native.GradientSource],
-) -> native.GradientReducer:
-    """Make the runtime's GradientReducer, which runs the transfers of `buckets` on `engine` as one job.
-
-    The reducer hooks into all `parameters`, also if they are in no bucket: programs need the end of backward(), too.
-    """
-    bound = [[transfers.bound_transfer(b, 0, ALL_RANKS, v) for v in range(_message_versions(b))] for b in buckets]
-    flags = None if used_parameters is None else flags_of_process(used_parameters, transfers.hosts)
-    last = [] if flags is None else [piece_without_kernels(flags)]
-    jobs = [
-        engine.make_exchange([*(piece for versions in bound for piece in versions[t % len(versions)].pieces), *last])
-        for t in range(math.lcm(*map(len, bound)))
-    ]
-    reducer = native.GradientReducer(engine, jobs)
-    exchanged = {p: source for bucket in buckets for p, source in bucket.kernel_sources.items()}
-    for parameter, source in zip(parameters, sources, strict=True):
-        reducer.add_parameter(exchanged.get(parameter.number, source), parameter.name)
-    for bucket, versions in zip(buckets, bound, strict=True):
-        (transfer,) = bucket.program.transfers
-        buffers, kept = bucket.memory.exchange_buffers[0], bucket.memory.residuals[0]
-        numbers = list(bucket.bucket.parameters)
-        is_encoded = transfer.exchange.codec is not None
-        residuals = [(kept.worker.view(p), kept.owner.view(p), kept.owner.owned_from[p]) for p in numbers]
-        by_reducer = versions if 0 in bucket.memory.encoded else []
-        encodes = [[encode_call(bucket, 0, call, t.messages) for call in t.schedule.encodes] for t in by_reducer]
-        decodes = [[decode_call(bucket, 0, 0, call, t.messages) for call in t.schedule.decodes] for t in by_reducer]
-        flat = [buffer.tensor for buffer in buffers]
-        reducer.add_bucket(numbers, is_encoded, transfer.delay, flat, residuals, encodes, decodes)
-    return reducer
-
-
-def _message_versions(bucket: BoundBucket) -> int:
-    """Return the number of sets of messages. If results stay encoded, each exchange in flight needs its own set."""
-    return bucket.program.transfers[0].copies if 0 in bucket.memory.encoded else 1

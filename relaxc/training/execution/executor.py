@@ -288,13 +288,12 @@ class BackwardOverlap:
         self._unread = deque(order)
         self._unsent = deque()
 
-    def send(self, last: float = math.inf, scale: float = 1.0) -> bool:
-        """Send the buckets up to number `last`, and return whether there were any.
+    def send(self, last: float = math.inf, scale: float = 1.0) -> None:
+        """Send the buckets up to number `last`.
 
         The gradients are first divided by the loss scale `scale`. With offload, a bucket that has not reached the host
         is left to a later call. Only a call without `last` waits for the copies.
         """
-        sent = False
         while self._unread and self._unread[0][1].number <= last:
             group, bucket = self._unread.popleft()
             multiply_gradients(bucket.sources.values(), 1 / scale)
@@ -302,10 +301,8 @@ class BackwardOverlap:
                 bucket.offloaded.fetch(early_operands(group), in_backward=True)
             self._unsent.append((group, bucket))
             self._send_arrived(wait=False)
-            sent = True
         if self._unsent:
             self._send_arrived(wait=last == math.inf)
-        return sent
 
     def _send_arrived(self, wait: bool) -> None:
         while self._unsent:

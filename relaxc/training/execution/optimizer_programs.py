@@ -37,7 +37,11 @@ class OptimizerPrograms:
     `backwards` counts the backward passes since the last step. `overlap` is None if no exchange starts during a pass.
     """
 
-    def __init__(self, lockstep_groups: Sequence[LockstepGroup], executor: Executor) -> None:
+    def __init__(
+        self, lockstep_groups: Sequence[LockstepGroup], executor: Executor, only_averages_gradients: bool
+    ) -> None:
+        self.only_averages_gradients = only_averages_gradients
+        """Whether the backward stage only replaces gradients by their means, so that a loop may accumulate them."""
         self.lockstep_groups = tuple(lockstep_groups)
         self.executor = executor
         early = [group for group in lockstep_groups if any(path.overlaps for path in group.program.paths)]
@@ -180,14 +184,12 @@ class OptimizerPrograms:
                 group.path = path
                 self.reached = Reached.BACKWARD_DONE
 
-    def undo_backward(self) -> bool:
-        """Let the next backward pass run the backward stage again. Return False if that stage can't be repeated."""
-        if self.reached is not Reached.BACKWARD_DONE or not all(map(_can_repeat_backward, self.lockstep_groups)):
-            return False
-        self.reached = Reached.STARTED
-        if self.overlap is not None:
-            self.overlap.begin_iteration()
-        return True
+    def undo_backward(self) -> None:
+        """Let the next backward pass run the backward stage again, if that stage can be repeated."""
+        if self.reached is Reached.BACKWARD_DONE and all(map(_can_repeat_backward, self.lockstep_groups)):
+            self.reached = Reached.STARTED
+            if self.overlap is not None:
+                self.overlap.begin_iteration()
 
     def apply_arrived(self) -> None:
         """Apply the completed asynchronous rounds between two iterations. A started iteration starts again."""

@@ -75,24 +75,25 @@ class PlanPrograms:
     # --- events of the training loop, in their order
 
     @torch.no_grad()
-    def pre_forward(self, whole: bool) -> None:
-        """Start the next iteration before a training pass. `whole` is True for a forward of the whole model."""
+    def start(self) -> None:
+        """Start the next iteration, unless it has started."""
         self.transfers.release_retired()
         for programs in self.per_optimizer:
-            if whole and not programs.versions.changed_since_backward:
-                programs.versions.allow_changes()  # a forward may change weights, as max_norm of an Embedding does
             programs.start()
+
+    def begin_backward(self) -> None:
+        """Let the programs that only average gradients run their backward stage again, if no step has followed it."""
+        for programs in self.per_optimizer:
+            if programs.only_averages_gradients:
+                programs.undo_backward()
 
     @torch.no_grad()
-    def buckets_ready(self, count: int, scale: float) -> bool:
-        """Send the first `count` of `early_buckets`, whose gradients have the loss scale `scale`.
-
-        Return whether any bucket was sent.
-        """
+    def buckets_ready(self, count: int, scale: float) -> None:
+        """Send the first `count` of `early_buckets`, whose gradients have the loss scale `scale`."""
         for programs in self._overlapping:
             programs.start()
-        overlap = self._overlapping[-1].overlap
-        return overlap is not None and overlap.send(self.early_buckets[count - 1].number, scale)
+        if (overlap := self._overlapping[-1].overlap) is not None:
+            overlap.send(self.early_buckets[count - 1].number, scale)
 
     def backward_done(self, used: Sequence[bool], scale: float = 1.0) -> None:
         """End a backward pass with the loss scale `scale`. `used[p]` says whether parameter p had a gradient."""
@@ -128,11 +129,23 @@ class PlanPrograms:
         for programs in self.per_optimizer:
             programs.versions.accept()
 
+    def allow_changes_in_forward(self) -> None:
+        """Let a forward pass change the weights, as max_norm of an Embedding does. Earlier changes still count."""
+        for programs in self.per_optimizer:
+            if not programs.versions.changed_since_backward:
+                programs.versions.allow_changes()
+
     def allow_changes(self) -> None:
         for programs in self.per_optimizer:
             programs.versions.allow_changes()
 
     # --- exchanges in flight
+
+    def release_temporaries(self) -> None:
+        """Release the memory of the temporaries that were loaded, and belong to no exchange in flight."""
+        for programs in self.per_optimizer:
+            for group in programs.lockstep_groups:
+                programs.executor.temporaries.between_iterations(group)
 
     def quiesce(self, applies_received_rounds: bool = True) -> None:
         """Finish or drop every asynchronous exchange, and start none until `resume_async`. All workers must call it."""

@@ -32,6 +32,11 @@ def current_pass() -> int:
     return torch._C._current_graph_task_id()  # noqa: SLF001 - there is no public name
 
 
+def is_capturing() -> bool:
+    """Whether a CUDA graph is being captured. A build of torch without CUDA can't be asked about its stream."""
+    return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
+
+
 def queue(callback: Callable[[], None]) -> None:
     """Call `callback` at the end of the running backward pass."""
     torch.autograd.Variable._execution_engine.queue_callback(callback)  # noqa: SLF001 - as FSDP does

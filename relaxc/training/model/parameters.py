@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import zip_longest
 from typing import Any
 
@@ -17,7 +17,13 @@ from relaxc.errors import ModelError
 from relaxc.manifest import Manifest, ModelTrace
 from relaxc.protocol.parameters import Parameter, plain_name
 from relaxc.trace.module_roles import roles_of
-from relaxc.training.model.sharded_parameter import Fragment, is_sharded, part_of, sharded_parameters
+from relaxc.training.model.sharded_parameter import (
+    Fragment,
+    drop_gathered_weights,
+    is_sharded,
+    part_of,
+    sharded_parameters,
+)
 from relaxc.training.model.sharded_parameter import local_part as local_part  # noqa: PLC0414 - for the other folders
 from relaxc.training.remedies import COMPOSED_KEY, USE_BARE_MODEL
 
@@ -25,6 +31,9 @@ DTYPES = {torch.float32: "f32", torch.float16: "f16", torch.bfloat16: "bf16", to
 WRAPPERS = ("torch.nn.parallel.", "torch.distributed.fsdp", "torch.distributed._composable")
 """The modules of torch whose classes exchange gradients themselves."""
 KEY = "_relaxc_keep_alive"
+
+Gradients = list[tuple[torch.Tensor, torch.Tensor]]
+"""Parameters, each with the gradient of this process's part."""
 
 _attached: WeakIdKeyDictionary = WeakIdKeyDictionary()
 """A weak reference to the plan of each parameter. Parameters are compared by identity: `==` compares their elements."""
@@ -90,6 +99,12 @@ def flat_view(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.data.as_strided((tensor.numel(),), (1,))
 
 
+def views_like(flat: torch.Tensor, weights: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Divide a flat tensor into consecutive views that have the shapes and the strides of dense `weights`."""
+    parts = torch.split(flat, [weight.numel() for weight in weights])
+    return [part.as_strided(weight.shape, weight.stride()) for part, weight in zip(parts, weights, strict=True)]
+
+
 def copy_into_weights(values: Mapping[str, torch.Tensor], parameters: ModelParameters) -> None:
     """Copy flat values into the parameters that have their names."""
     for parameter, weights in zip(parameters.parameters, parameters.local, strict=True):
@@ -137,39 +152,58 @@ def _groups_of(parameters: ModelParameters) -> list[dist.ProcessGroup]:
     return [g for g in groups if len(parameters.worker_ranks.intersection(dist.get_process_group_ranks(g))) <= 1]
 
 
-def read_parameters(model: nn.Module, needs_data: bool = True, trace: ModelTrace | None = None) -> ModelParameters:
+def read_trained(
+    model: nn.Module,
+    group: dist.ProcessGroup | None,
+    trace: ModelTrace | None = None,
+    trained: Sequence[nn.Parameter] | None = None,
+) -> ModelParameters:
+    """Like `read_parameters`, for a model that the workers of `group` train."""
+    drop_gathered_weights(model)  # else an evaluation before attach hides the sharded parameters
+    is_split = any(map(is_sharded, model.parameters()))
+    ranks = dist.get_process_group_ranks(group or dist.group.WORLD) if is_split else ()
+    return replace(read_parameters(model, trace=trace, trained=trained), worker_ranks=frozenset(ranks))
+
+
+def read_parameters(
+    model: nn.Module,
+    needs_data: bool = True,
+    trace: ModelTrace | None = None,
+    trained: Sequence[nn.Parameter] | None = None,
+) -> ModelParameters:
     """Describe the parameters of a model. Raises ModelError (RX04) if no plan can serve the model.
 
-    Without `needs_data` the model may be on the meta device, as for a prediction. `trace` gives the roles.
+    Without `needs_data` the model may be on the meta device, as for a prediction. `trace` gives the roles. The
+    `trained` parameters are by default the parameters that require gradients.
     """
     _refuse_wrapped(model)
     named = [(plain_name(name), tensor) for name, tensor in model.named_parameters()]
+    ids = set(map(id, (tensor for _, tensor in named if tensor.requires_grad) if trained is None else trained))
     for name, tensor in named:
         _refuse_storage(name, local_part(tensor), needs_data)
-        if tensor.requires_grad:
+        if id(tensor) in ids:
             _refuse_layout(name, local_part(tensor))
     for name, buffer in model.named_buffers():
         if is_plain(buffer) and not dense(buffer):
             raise ModelError("RX0408", f"buffer {name} overlaps itself or has gaps in memory", "make it contiguous()")
     _refuse_several_devices([(name, local_part(tensor)) for name, tensor in named])
     _refuse_sparse_modules(model)
-    trained = [(name, tensor) for name, tensor in named if tensor.requires_grad]
-    if not trained:
+    if not ids:
         raise ModelError("RX0402", "the model has no parameter that requires a gradient", "leave a parameter unfrozen")
-    roles = roles_of(model, trace)
+    frozen = tuple((name, tensor) for name, tensor in named if id(tensor) not in ids)
+    tensors = {name: tensor for name, tensor in named if id(tensor) in ids}
+    return replace(describe_parameters(tensors, roles_of(model, trace)), frozen=frozen)
+
+
+def describe_parameters(trained: Mapping[str, nn.Parameter], roles: Mapping[str, Any]) -> ModelParameters:
+    """Describe tensors, which need not belong to a model. Both arguments are by name."""
     parameters = tuple(
         Parameter(
-            number,
-            name,
-            tuple(local_part(tensor).shape),
-            DTYPES[tensor.dtype],
-            _unsharded_shape(tensor),
-            roles[name],
+            number, name, tuple(local_part(tensor).shape), DTYPES[tensor.dtype], _unsharded_shape(tensor), roles[name]
         )
-        for number, (name, tensor) in enumerate(trained)
+        for number, (name, tensor) in enumerate(trained.items())
     )
-    frozen = tuple((name, tensor) for name, tensor in named if not tensor.requires_grad)
-    return ModelParameters(parameters, tuple(tensor for _, tensor in trained), frozen)
+    return ModelParameters(parameters, tuple(trained.values()), ())
 
 
 def _unsharded_shape(tensor: torch.Tensor) -> tuple[int, ...] | None:
@@ -290,11 +324,6 @@ def attached_workers() -> list[Any]:
     """Return the `Worker` of each plan that is attached in this process."""
     workers = (reference() for reference in _attached.values())  # type: ignore[no-untyped-call]
     return [worker for worker in dict.fromkeys(workers) if worker is not None]
-
-
-def worker_of(model: nn.Module) -> Any:
-    """Return the `Worker` that has just been attached to the trained parameters of `model`."""
-    return _attached[next(parameter for parameter in model.parameters() if parameter.requires_grad)]()
 
 
 def refuse_attached(parameters: Sequence[nn.Parameter]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -29,14 +29,16 @@ NUMBER = int | float | torch.Tensor
 
 @dataclass(frozen=True)
 class TrainingObjects:
-    """A model, and the objects that update it."""
+    """A model, and the objects that update it. A plan that only averages given tensors has none of them."""
 
-    model: nn.Module
-    optimizers: tuple[torch.optim.Optimizer, ...]
+    model: nn.Module = field(default_factory=nn.Module)
+    optimizers: tuple[torch.optim.Optimizer, ...] = ()
     scaler: Any = None
     """The GradScaler, or None."""
     shared: tuple[Any, ...] = ()
     """With a membership, the objects that are the same on all workers, such as a learning-rate scheduler."""
+    trained: Sequence[nn.Parameter] | None = None
+    """The parameters that the plan serves. None stands for all parameters that require gradients."""
 
     @property
     def has_loss_scale(self) -> bool:

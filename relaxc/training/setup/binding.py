@@ -9,6 +9,8 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore  # torch.distributed doesn't export them to type checkers
 
 from relaxc.build import native
+from relaxc.kinds import Stage
+from relaxc.manifest import Manifest
 from relaxc.schedule.hosts import Placement
 from relaxc.schedule.plan_schedule import ScheduledBucket
 from relaxc.training.asynchronous.async_exchange import AsyncExchange
@@ -106,7 +108,10 @@ def make_programs(
         all_groups.append(lockstep)
         lockstep_groups.setdefault(group.optimizer, []).append(lockstep)
     exchanges = _make_async_exchanges(checked, all_groups, groups, failures, transfers, window)
-    by_number = {n: OptimizerPrograms(lockstep_groups[n], executor) for n in sorted(lockstep_groups)}
+    by_number = {
+        number: OptimizerPrograms(of_optimizer, executor, _only_average(of_optimizer, manifest))
+        for number, of_optimizer in sorted(lockstep_groups.items())
+    }
     programs = PlanPrograms(engine, transfers, by_number, exchanges)
     if exchanges is not None:
         for exchange in exchanges.exchanges:
@@ -116,6 +121,11 @@ def make_programs(
     with torch.no_grad():
         executor.initialize_states(programs.lockstep_groups)
     return programs
+
+
+def _only_average(groups: Sequence[LockstepGroup], manifest: Manifest) -> bool:
+    in_backward = (group for group in groups if any(path.stage(Stage.BACKWARD) for path in group.program.paths))
+    return all(manifest.bodies[group.buckets[0].bucket.body].only_averages_gradients for group in in_backward)
 
 
 def _make_async_exchanges(

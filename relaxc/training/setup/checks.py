@@ -26,7 +26,7 @@ from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.training.comm.collectives import checksums
 from relaxc.training.model.parameters import ModelParameters, is_plain, plain_parts
 from relaxc.training.model.sharded_parameter import fsdp_groups, has_replicas, is_sharded, part_of, uses_fsdp
-from relaxc.training.model.training_objects import inner_optimizers, optimizer_settings, parameters_of
+from relaxc.training.model.training_objects import TrainingObjects, inner_optimizers, optimizer_settings, parameters_of
 from relaxc.training.remedies import or_plain_delay
 
 PASS_REPLICAS = 'give all calls of fully_shard the same replicas, and with attach pass group=mesh["replicate"]'
@@ -40,33 +40,33 @@ SAMPLE = 1024
 class AttachOptions:
     """The arguments of `plan.attach` that say how the workers train together."""
 
-    group: dist.ProcessGroup | None
+    group: dist.ProcessGroup | None = None
     """The user's process group, whose members exchange gradients and weights. None stands for all processes."""
-    timeout: timedelta | float | None
+    timeout: timedelta | float | None = None
     """The user's limit for waits, in seconds."""
-    check_every: int
-    is_fault_tolerant: bool
+    check_every: int = 100
+    is_fault_tolerant: bool = False
     """Whether workers may come and go. Otherwise the run ends when a worker fails."""
-    gradient_as_bucket_view: bool
-    transport: str
+    transport: str = "auto"
     """One of "auto", "nccl" or "gloo"."""
-    offload: bool
+    offload: bool = False
     """Whether the user has asked for offload. `CheckedModel.offloads` says whether this worker offloads."""
     worker_per: str = "auto"
     """One of "auto", "host" or "process"."""
     bandwidth: float | None = None
     """The bits per second of the link, if the user or the plan gives them."""
     trace: ModelTrace | None = None
-    is_chosen: bool = False
-    """Whether the run has chosen the plan. Such a plan saves no state, and ignores a loaded state."""
 
     def __post_init__(self) -> None:
+        if type(self.check_every) is not int or self.check_every < 0:
+            message = f"check_every = {self.check_every!r}"
+            raise ExchangeError("RX0607", message, "give a number of iterations, or 0 for never")
         if self.worker_per not in ("auto", "host", "process"):
             raise ExchangeError("RX0607", f"worker_per = {self.worker_per!r}", 'give "auto", "host" or "process"')
 
 
-def check_arguments(model: Any, optimizer: Any, scaler: Any, check_every: Any) -> tuple[torch.optim.Optimizer, ...]:
-    """Return the optimizers. Raises ExchangeError (RX0607) for an argument of the wrong type."""
+def training_objects(model: Any, optimizer: Any, scaler: Any = None, state: Sequence[Any] = ()) -> TrainingObjects:
+    """Check the arguments of attach. Raises ExchangeError (RX0607) for an argument of the wrong type."""
     is_single = isinstance(optimizer, torch.optim.Optimizer)
     optimizers = tuple(optimizer) if isinstance(optimizer, Iterable) and not is_single else (optimizer,)
     if not isinstance(model, nn.Module):
@@ -76,9 +76,7 @@ def check_arguments(model: Any, optimizer: Any, scaler: Any, check_every: Any) -
     optimizers = tuple(map(_unwrapped, optimizers))
     if scaler is not None and not all(hasattr(scaler, name) for name in ("get_scale", "is_enabled", "step", "update")):
         raise ExchangeError("RX0607", "the scaler is not a GradScaler", "pass the GradScaler in use, or leave it out")
-    if not isinstance(check_every, int) or check_every < 0:
-        raise ExchangeError("RX0607", f"check_every = {check_every!r}", "give a number of iterations, or 0 for never")
-    return optimizers
+    return TrainingObjects(model, optimizers, scaler, tuple(state))
 
 
 def bits_per_second(bandwidth: str | float) -> float:

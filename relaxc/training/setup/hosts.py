@@ -22,6 +22,7 @@ from relaxc.training.comm.process_groups import (
     withdraw,
 )
 from relaxc.training.comm.transport import nccl_channels
+from relaxc.training.exchange.host_mean import HostBucket, HostMean
 from relaxc.training.remedies import WORKER_PER_PROCESS
 from relaxc.training.setup.binding import make_engine
 from relaxc.training.setup.checks import AttachOptions
@@ -73,6 +74,7 @@ def connect_host(
     options: AttachOptions,
     groups: ProcessGroups,
     failures: FailureMonitor,
+    sources: Sequence[native.GradientSource],
 ) -> HostConnection:
     """Connect the processes of this host. Their engine may use NCCL even if Gloo connects the hosts."""
     hosts = scheduled.hosts
@@ -91,23 +93,19 @@ def connect_host(
         withdraw(of_host)
         withdraw(of_leaders)
         raise
-    return HostConnection(make_engine(checked, local, failures, channels.gradients), local, leaders)
+    engine = make_engine(checked, local, failures, channels.gradients)
+    return HostConnection(HostMean(engine, checked.device, sources, _weighted_buckets(scheduled)), local, leaders)
 
 
-def add_host_mean(
-    reducer: native.GradientReducer,
-    engine: native.Engine,
-    scheduled: ScheduledPlan,
-    sources: Sequence[native.GradientSource],
-) -> None:
-    """Let the reducer average each gradient within the host, on the `engine` of `connect_host`.
+def _weighted_buckets(scheduled: ScheduledPlan) -> list[HostBucket]:
+    """Return the buckets of the host mean with their factors.
 
     If the hosts then average the gradients, each host is weighted by its size, so that all processes count equally.
     With hosts of 1 and 3 processes, each process adds 2/4 of its gradient, and the mean of the 2 hosts halves that.
     """
     hosts = scheduled.hosts
     factors = 1 / len(hosts.local), hosts.count / len(hosts.by_rank)
-    reducer.set_host_mean(engine, sources, [(b.parameters, factors[b.body]) for b in host_buckets(scheduled)])
+    return [HostBucket(bucket.parameters, factors[bucket.body]) for bucket in host_buckets(scheduled)]
 
 
 def host_buckets(scheduled: ScheduledPlan) -> Sequence[Bucket]:

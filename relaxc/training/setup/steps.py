@@ -13,7 +13,6 @@ from datetime import timedelta
 import msgspec
 import torch
 import torch.distributed as dist
-from torch import nn
 
 from relaxc.build import native
 from relaxc.manifest import Manifest
@@ -37,15 +36,16 @@ from relaxc.training.comm.process_groups import (
 )
 from relaxc.training.comm.transport import TransportChoice, nccl_channels
 from relaxc.training.detection import own_socket
-from relaxc.training.exchange.transfers import TransferCache, make_reducer
-from relaxc.training.model.parameters import ModelParameters, read_parameters, refuse_attached, refuse_other_model
-from relaxc.training.model.sharded_parameter import ShardedParameter, drop_gathered_weights, fsdp_groups, is_sharded
+from relaxc.training.exchange.gradients import GradientBuckets
+from relaxc.training.exchange.transfers import TransferCache
+from relaxc.training.model.parameters import ModelParameters, read_trained, refuse_attached, refuse_other_model
+from relaxc.training.model.sharded_parameter import first_element, local_part
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.remedies import WORKER_PER_PROCESS
 from relaxc.training.setup.binding import bind_bucket, make_engine, make_programs
 from relaxc.training.setup.checks import AttachOptions, check_optimizers, check_sharding
 from relaxc.training.setup.consistency import compare_workers, confirm_success
-from relaxc.training.setup.hosts import add_host_mean, connect_host, worker_hosts_obstacle
+from relaxc.training.setup.hosts import connect_host, worker_hosts_obstacle
 from relaxc.training.setup.kernels import KernelFiles, large_block_warnings, load_kernels
 from relaxc.training.setup.memory_check import check_host_memory, check_memory
 from relaxc.training.setup.scheduling import mixing_warnings, schedule_model
@@ -125,17 +125,18 @@ def _size(sent: MeanBytes) -> str:
     return f"at most {size}" if sent.is_limit else size
 
 
-def check_model(files: KernelFiles, training: TrainingObjects, options: AttachOptions) -> CheckedModel:
-    """Read the parameters of the model, and load the kernels for its device.
+def check_model(
+    files: KernelFiles, training: TrainingObjects, options: AttachOptions, parameters: ModelParameters | None = None
+) -> CheckedModel:
+    """Read the parameters of the model, unless they are given, and load the kernels for its device.
 
     Raises ModelError or BuildError if the plan can't serve the model.
     """
-    drop_gathered_weights(training.model)  # else an evaluation before attach hides the sharded parameters
-    ranks = dist.get_process_group_ranks(options.group) if any(map(is_sharded, training.model.parameters())) else ()
-    parameters = replace(read_parameters(training.model, trace=options.trace), worker_ranks=frozenset(ranks))
+    if parameters is None:
+        parameters = read_trained(training.model, options.group, options.trace, training.trained)
+        check_sharding(files.manifest, training.model, parameters)
     refuse_attached(parameters.tensors)
     compiled = msgspec.structs.replace(files.manifest, trace=options.trace)
-    check_sharding(compiled, training.model, parameters)
     refuse_other_model(compiled, parameters)
     warnings = (*compiled.cautions, *check_optimizers(compiled, parameters, training.optimizers))
     return CheckedModel(compiled, training, parameters, load_kernels(files, parameters, options.offload), warnings)
@@ -151,7 +152,8 @@ def prepare(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> 
     manifest, parameters = checked.compiled, checked.parameters
     schedule, optimizer_groups = schedule_model(manifest, parameters, checked.training.optimizers, workers, rank)
     # It is normal for a shape to match no parameter, and the user can't change a plan that the run has chosen.
-    unused = [b for b in unused_bodies(manifest, schedule.bodies) if names_parts(b.selector) and not options.is_chosen]
+    is_named = bool(checked.training.optimizers)
+    unused = [body for body in unused_bodies(manifest, schedule.bodies) if is_named and names_parts(body.selector)]
     warnings = (
         *(f"`{body.statement}` governs no parameter of this model" for body in unused),
         *mixing_warnings(manifest, workers),
@@ -198,28 +200,14 @@ def make_connection(
         channels = nccl_channels(scheduled.schedule, groups, parameters.device)
     else:
         channels = gloo_channels(groups, window)
-    sources = _sources(checked.training.model, parameters, options.gradient_as_bucket_view)
+    sources = tuple(native.GradientSource(p, local_part(p), first_element(p)) for p in parameters.tensors)
     schedule, worker_hosts = scheduled.schedule, scheduled.worker_hosts
     if worker_hosts is not None:
         confirm_success(groups)  # A process that has failed above would not arrive in `connect_host`.
-    host = None if worker_hosts is None else connect_host(checked, scheduled, options, groups, failures)
+    host = None if worker_hosts is None else connect_host(checked, scheduled, options, groups, failures, sources)
     engine = make_engine(checked, groups, failures, channels.gradients, hosts=worker_hosts)
     buckets = [bind_bucket(checked, bucket, sources, engine) for bucket in schedule.gradient_buckets]
-    transfers = TransferCache(engine, worker_hosts)
-    reducer = make_reducer(engine, transfers, buckets, schedule.used_parameters, parameters.parameters, sources)
-    if host is not None:
-        add_host_mean(reducer, host.engine, scheduled, sources)
+    gradients = GradientBuckets(engine, TransferCache(engine, worker_hosts), tuple(buckets))
     programs = make_programs(checked, scheduled, sources, groups, failures, channels.programs, window)
     buckets += [bucket for group in programs.lockstep_groups for bucket in group.buckets]
-    return Connection(groups, failures, sources, tuple(buckets), engine, transfers, reducer, programs, transport, host)
-
-
-def _sources(model: nn.Module, parameters: ModelParameters, as_bucket_view: bool) -> tuple[native.GradientSource, ...]:
-    """Return the objects through which the C++ runtime reads and writes each parameter."""
-    groups = fsdp_groups(model)
-    return tuple(
-        native.ShardedSource(ShardedParameter(p, groups.get(id(p)), parameters.worker_ranks))
-        if is_sharded(p)
-        else native.AutogradSource(p, as_bucket_view)
-        for p in parameters.tensors
-    )
+    return Connection(groups, failures, sources, tuple(buckets), gradients, programs, transport, host)

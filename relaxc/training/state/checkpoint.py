@@ -1,7 +1,7 @@
 """Converts between a `State` and the dictionary of `relaxed.state_dict()`, which other workers can load too.
 
 The dictionary is flat. It has the keys of the state, each with the end `/rankR`, and the keys `workers`, `iterations`,
-`delayed`, `hosts` and `format`. If another number of workers loads it, each worker gets the replicated values,
+`hosts` and `format`. If another number of workers loads it, each worker gets the replicated values,
 and the mean of each local value. `SavedState.worker_residual` explains the residuals.
 """
 
@@ -176,7 +176,7 @@ def from_state_dict(state_dict: Mapping[str, Any], scheduled: ScheduledPlan, con
     """
     if INCOMPLETE in state_dict:
         raise ExchangeError("RX0606", "this state was saved while the members of a run changed", USE_OPTIMIZER)
-    numbers = [state_dict.get(key) for key in ("workers", "iterations", "delayed")]
+    numbers = [state_dict.get(key) for key in ("workers", "iterations")]
     if state_dict.get("format") != FORMAT or not all(isinstance(n, int) for n in numbers) or state_dict["workers"] < 1:
         raise ExchangeError("RX0606", "this is not the state of a plan", STATE_DICT)
     local = _converter(scheduled, connection).to_local(state_dict)
@@ -203,7 +203,6 @@ def _with_rank(state: State, scheduled: ScheduledPlan) -> dict[str, Any]:
         "format": FORMAT,
         "workers": len(scheduled.hosts.by_rank),
         "iterations": state.passes,
-        "delayed": len(state.below("delayed/")),
     }
     if scheduled.worker_hosts is not None:
         common[HOSTS] = torch.tensor(scheduled.worker_hosts.by_rank, device="cpu")
@@ -216,9 +215,6 @@ def _read(saved: SavedState, scheduled: ScheduledPlan, connection: Connection) -
     values: dict[str, Any] = {entry.key: _value(saved, entry, scheduled) for entry in own if entry.elements}
     for group in connection.programs.lockstep_groups:
         values |= saved_scalars(saved, group, scheduled)
-    for back in range(saved.state["delayed"]):
-        key = f"delayed/{back}/scales"
-        values[key] = saved.of_any_rank(key, len(connection.sources))
     return State.of(scheduled, values, saved.state["iterations"])
 
 

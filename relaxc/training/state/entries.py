@@ -100,7 +100,7 @@ class Entry:
     def view(self) -> torch.Tensor:
         """The memory to write the entry to: flat, in the memory order of the parameter. It may have no elements.
 
-        A temporary gets memory if it has none, so call `release_unused` after the last write.
+        A temporary gets memory if it has none, so call `PlanPrograms.release_temporaries` after the last write.
         """
         buffers.allocate(self.buffer.flat.tensor)
         return self.buffer.flat.view(self.parameter.number)
@@ -130,27 +130,11 @@ def entries(connection: Connection) -> Iterator[Entry]:
                 continue
             read: Callable[[int], torch.Tensor]
             read = buffer.flat.view if buffer.temporary is None else partial(_read, connection, bound, buffer.temporary)
-            scale = connection.reducer.scale if bucket.holds_gradients and buffer.kind in RESIDUAL_KINDS else 1.0
+            scale = connection.gradients.scale if bucket.holds_gradients and buffer.kind in RESIDUAL_KINDS else 1.0
             yield from (Entry(buffer, bucket, parameter, scale, read) for parameter in bucket.members)
 
 
-def release_unused(connection: Connection) -> None:
-    """Release the memory of the temporaries that were loaded and belong to no exchange in flight."""
-    for bound in connection.buckets:
-        if not (bound.bucket.holds_gradients and 0 in bound.memory.encoded):
-            continue
-        for buffer in bound.memory.named():
-            if buffer.temporary is not None and not _is_in_flight(connection, bound, buffer.temporary):
-                buffers.release(buffer.flat.tensor)
-    for programs in connection.programs.per_optimizer:
-        for group in programs.lockstep_groups:
-            programs.executor.temporaries.between_iterations(group)
-
-
 def _is_in_flight(connection: Connection, bucket: BoundBucket, temporary: Version) -> bool:
-    if bucket.bucket.holds_gradients:
-        transfer, end = bucket.program.transfers[0], connection.reducer.iterations
-        return temporary[1] in (t % transfer.copies for t in range(max(end - transfer.delay, 0), end))
     groups = ((programs, group) for programs in connection.programs.per_optimizer for group in programs.lockstep_groups)
     return next(temporary in p.in_flight(group) for p, group in groups if any(b is bucket for b in group.buckets))
 
@@ -160,10 +144,6 @@ def _read(connection: Connection, bucket: BoundBucket, temporary: Version, param
     (operand, version), flat = temporary, bucket.memory.of(*temporary)
     if not _is_in_flight(connection, bucket, temporary):
         return flat.tensor.new_zeros(flat.numels[parameter])
-    if bucket.bucket.holds_gradients:  # a checkpoint numbers the copies by passes, but the reducer by steps
-        age = (connection.reducer.iterations - version) % bucket.program.transfers[0].copies
-        result, elements = connection.reducer.results(bucket.number, age).get(parameter), flat.numels[parameter]
-        return flat.tensor.new_zeros(elements) if result is None else result.as_strided((elements,), (1,))
     if operand.kind == OperandKind.SAVED or operand.number not in bucket.memory.encoded:
         return flat.view(parameter)
     was_allocated = buffers.is_allocated(flat.tensor)

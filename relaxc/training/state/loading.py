@@ -1,4 +1,4 @@
-"""Replaces the state of a plan: by a `State`, or by the state with which the plan begins. `PlanRunner` calls this."""
+"""Replaces the state of a plan: by a `State`, or by the state with which the plan begins. `Worker` calls this."""
 
 from __future__ import annotations
 
@@ -19,8 +19,7 @@ def load_state(state: State, scheduled: ScheduledPlan, connection: Connection) -
     """
     programs = connection.programs
     values = state.values
-    scales = state.below("delayed/")
-    connection.reducer.restore(state.passes, [scales[f"{back}/scales"] for back in range(len(scales))])
+    connection.gradients.passes = state.passes
     copy_into_weights(state.below(WEIGHT), scheduled.parameters)
     for entry in entries(connection):
         if (value := values.get(entry.key)) is not None and value.numel() == entry.elements:
@@ -30,12 +29,7 @@ def load_state(state: State, scheduled: ScheduledPlan, connection: Connection) -
 
 @torch.no_grad()
 def reset_state(connection: Connection) -> None:
-    """Drop the exchanges in flight, clear the residuals, and start all states from the weights in the model.
-
-    All workers must call it, unless the plan only compresses gradients.
-    """
-    connection.reducer.restore(connection.reducer.iterations, [])
-    connection.programs.discard_iteration()
+    """Clear the residuals, and start all states from the weights in the model. No exchange may be in flight."""
     for entry in entries(connection):
         if entry.is_residual or entry.buffer.kind == "state":
             entry.view.zero_()

@@ -3,7 +3,6 @@
 Residuals are stored without the loss scale. A key has one of the forms in entries.py, or one of these forms:
 
     control/NAME/KEY        a host scalar or counter of the lockstep group whose first parameter is NAME
-    delayed/B/scales        each parameter's loss scale in delayed exchange B (0 is the newest), or 0 without a mean
     weight/NAME             the weights, if they differ between the workers
 
 The host scalars and counters belong to the last complete iteration. An iteration that has started, but not stepped, is
@@ -22,7 +21,6 @@ from relaxc.training.state.entries import Key
 
 CONTROL = "control/"
 WEIGHT = "weight/"
-COUNTER_KINDS = frozenset({"control", "delayed"})
 
 
 @dataclass(frozen=True)
@@ -70,7 +68,7 @@ class State:
 
     def updated(self, values: Mapping[str, Any]) -> State:
         """Return the state with other values for some keys. A new key is private, unless it is a counter."""
-        shared = {key: v for key, v in values.items() if key in self.shared or Key(key).kind in COUNTER_KINDS}
+        shared = {key: v for key, v in values.items() if key in self.shared or Key(key).kind == "control"}
         private = {key: value for key, value in values.items() if key not in shared}
         return replace(self, shared={**self.shared, **shared}, private={**self.private, **private})
 
@@ -80,7 +78,7 @@ def _is_shared(key: Key, bodies: Mapping[str, BodyPlan]) -> bool:
         return key.stem.split("/")[1] in bodies[key.parameter].replicated_states
     if key.kind == "buffer":
         return all(exchange.topology is None for exchange in bodies[key.parameter].exchanges)
-    return key.kind in COUNTER_KINDS
+    return key.kind == "control"
 
 
 @dataclass

@@ -29,13 +29,12 @@ def take_kept(scheduled: ScheduledPlan, connection: Connection) -> State:
     The copy is in host memory, since a device may have no room for a second set of states.
     """
     programs = connection.programs
-    connection.reducer.drain()
+    connection.gradients.engine.drain()
     programs.end_interrupted_steps()
     programs.complete()
     programs.drain()
     values: dict[str, Any] = {entry.key: entry.host_copy() for entry in entries(connection) if entry.elements}
-    values |= {f"delayed/{back}/scales": scales for back, scales in enumerate(connection.reducer.in_flight())}
-    return State.of(scheduled, values | running_counters(programs), connection.reducer.iterations)
+    return State.of(scheduled, values | running_counters(programs), connection.gradients.passes)
 
 
 def own_weights(scheduled: ScheduledPlan) -> dict[str, torch.Tensor]:
@@ -56,20 +55,20 @@ def take_dropped(scheduled: ScheduledPlan, connection: Connection) -> State:
         _free_device(connection)
     kept = [entry for entry in entries(connection) if entry.buffer.kind not in IN_FLIGHT]
     values = {entry.key: entry.unscaled() for entry in kept} | stopped_counters(connection.programs)
-    state = State.of(scheduled, values, connection.reducer.iterations)
+    state = State.of(scheduled, values, connection.gradients.passes)
     owned_from = {entry.key: entry.first for entry in kept if entry.buffer.kind == "owner"}
     return drop_rounds(replace(state, owned_from=owned_from), scheduled)
 
 
 def _free_device(connection: Connection) -> None:
     """Make room for the buffers of the next connection, since a device may be too small for both."""
-    connection.gradient_transfers.release_messages()
+    connection.gradients.transfers.release_messages()
     connection.programs.transfers.release_messages()
     for bucket in connection.buckets:
         for buffer in bucket.memory.named():
             if buffer.temporary is None:
                 buffers.move_to_host(buffer.flat.tensor)
-            elif not bucket.bucket.holds_gradients or bucket.program.transfers[0].delay:  # else `.grad` may be a view
+            else:
                 buffers.release(buffer.flat.tensor)
 
 
@@ -103,7 +102,7 @@ def drop_rounds(state: State, scheduled: ScheduledPlan) -> State:
 def _is_in_flight(key: Key) -> bool:
     if key.kind == "control":
         return QUEUE in key.stem or CAPTURED in key.stem
-    return key.kind in IN_FLIGHT or key.kind == "delayed"
+    return key.kind in IN_FLIGHT
 
 
 def states_changed_at_start(program: ProgramPlan) -> set[str]:

@@ -1,1 +1,1 @@
-"""Follows the training loop of the script: `Worker`, and the hooks that call it."""
+"""Runs a plan on the tensors of one worker: `Worker`, and its parts. Begin with worker.py."""

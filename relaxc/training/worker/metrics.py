@@ -8,10 +8,9 @@ from collections.abc import Mapping, Sequence
 
 from relaxc.log import logger
 from relaxc.schedule.mean_bytes import ddp_bytes
-from relaxc.training.attach_results import Connection, ScheduledPlan
+from relaxc.training.attach_results import ConnectedPlan, Connection, ScheduledPlan
 from relaxc.training.exchange.kernel_calls import BoundBucket
 from relaxc.training.model.parameters import is_first_process
-from relaxc.training.runner.plan_runner import PlanRunner
 
 COUNTERS = (
     "bytes_sent", "exchange_seconds", "kernel_seconds", "exposed_seconds", "exchanges", "resent_blocks",
@@ -30,30 +29,33 @@ Totals = Mapping[str, float]
 
 
 class RunMetrics:
-    """Adds up the counters of all runners of one worker, and writes the lines of the log about them."""
+    """Adds up the counters of all connections of one worker, and writes the lines of the log about them."""
 
-    def __init__(self, first: PlanRunner) -> None:
+    def __init__(self, plan: ConnectedPlan) -> None:
+        self._plan = plan
+        self._steps = 0
+        """The iterations that the present connection has completed."""
         self._earlier: dict[str, float | int] = {}
-        """The counters of the runners that have ended."""
-        self._intervals = Intervals(self.stats(first))
+        """The counters of the connections that have ended."""
+        self._intervals = Intervals(self.stats())
 
-    def carry_over(self, ended: PlanRunner, keeps_state: bool) -> None:
-        """Keep the counters that begin at 0 in the next runner. With `keeps_state`, the reducer's count goes on."""
-        stats = self.stats(ended)
+    def continue_with(self, plan: ConnectedPlan, keeps_state: bool) -> None:
+        """Keep the counters that begin at 0 in the connection of `plan`. With `keeps_state`, the passes count on."""
+        stats = self.stats()
         names = [*COUNTERS, "staleness"]
-        if ended.programs or not keeps_state:
+        if self._plan.connection.programs or not keeps_state:
             names.append("iterations")
         self._earlier = {name: stats[name] for name in names if name in stats}
+        self._plan, self._steps = plan, 0
 
-    def stats(self, runner: PlanRunner) -> dict[str, float | int]:
-        """Return the counters of all runners so far."""
-        scheduled = runner.scheduled
-        connection = runner.connection
+    def stats(self) -> dict[str, float | int]:
+        """Return the counters of all connections so far."""
+        _, scheduled, connection = self._plan
         control = connection.groups.traffic
-        stats = stats_of(scheduled, connection, runner.steps)
+        stats = stats_of(scheduled, connection, self._steps)
         stats["control_bytes"] = control.bytes_sent
         stats["control_seconds"] = control.exposed_seconds
-        stats["ddp_bytes"] = runner.steps * ddp_bytes(scheduled.parameters.parameters, connection.groups.workers)
+        stats["ddp_bytes"] = self._steps * ddp_bytes(scheduled.parameters.parameters, connection.groups.workers)
         if scheduled.hosts.count > 1 or "host_bytes" in self._earlier:
             stats["host_bytes"] = host_bytes(stats, scheduled, connection)
         stats["bytes_sent"] += control.bytes_sent
@@ -61,17 +63,19 @@ class RunMetrics:
         totals = {name: value + self._earlier.get(name, 0) for name, value in stats.items()}
         return totals | {"staleness": max(stats["staleness"], self._earlier.get("staleness", 0))}
 
-    def of_interval(self, runner: PlanRunner, reader: str) -> Metrics:
+    def of_interval(self, reader: str, drift: float | None) -> Metrics:
         """See AttachedPlan.metrics."""
-        totals = self.stats(runner)
+        totals = self.stats()
         grown = self._intervals.advance(reader, totals)
         members = int(totals["workers"] - totals.get("lost_workers", 0))
-        return metrics_of(grown, members, runner.checks.replicas.drift, runner.scheduled, runner.connection)
+        return metrics_of(grown, members, drift, self._plan.scheduled, self._plan.connection)
 
-    def log_if_due(self, runner: PlanRunner, iterations: int) -> None:
+    def end_iteration(self, iterations: int, drift: float | None) -> None:
+        """Count an iteration, and write a line to the log if it is due. The run has now completed `iterations`."""
+        self._steps += 1
         if iterations % LOG_INTERVAL == 0:
-            metrics = self.of_interval(runner, LOG_READER)  # on all workers, since another one may become rank 0
-            if is_first_process(runner.connection.groups.rank, runner.checked.parameters):
+            metrics = self.of_interval(LOG_READER, drift)  # on all workers, since another one may become rank 0
+            if is_first_process(self._plan.connection.groups.rank, self._plan.checked.parameters):
                 logger.info("%s", log_line(iterations, metrics))
 
 
@@ -90,13 +94,13 @@ def stats_of(scheduled: ScheduledPlan, connection: Connection, steps: int) -> di
     schedule, programs = scheduled.schedule, connection.programs
     asynchronous = programs.async_exchanges
     exchanges = () if asynchronous is None else asynchronous.exchanges
-    engines = [connection.gradient_engine, programs.engine, *(e.engine for e in exchanges)]
+    engines = [connection.gradients.engine, programs.engine, *(e.engine for e in exchanges)]
     counters = [engine.counters() for engine in engines]
     gradient_exchanges = counters[0]["exchanges"]
     stats = {key: sum(each[key] for each in counters) for key in counters[0]} | {
         "exchanges": gradient_exchanges,
         "steps": steps,
-        "iterations": steps if programs else connection.reducer.iterations,
+        "iterations": steps if programs else connection.gradients.passes,
         "staleness": max((body.staleness for body in scheduled.manifest.bodies), default=0),
         "predicted_bytes_per_iteration": schedule.sent_bytes,
         "predicted_bytes": schedule.sent_bytes * gradient_exchanges,
@@ -104,7 +108,7 @@ def stats_of(scheduled: ScheduledPlan, connection: Connection, steps: int) -> di
         "workers": schedule.workers,
     }
     if (host := connection.host) is not None:
-        for counted in (host.engine.counters(), *(vars(groups.traffic) for groups in host.all_groups)):
+        for counted in (host.mean.engine.counters(), *(vars(groups.traffic) for groups in host.all_groups)):
             stats |= {key: stats[key] + counted[key] for key in ("bytes_sent", "exposed_seconds")}
     if programs:
         stats["program_exchanges"] = sum(each["exchanges"] for each in counters[1:])

@@ -8,7 +8,6 @@ import torch
 
 from relaxc.errors import ExchangeError
 from relaxc.training.model.parameters import gather_over_replica
-from relaxc.training.runner.plan_runner import PlanRunner
 from relaxc.training.worker.worker import Worker
 
 RESTART_TAG = 17
@@ -17,18 +16,18 @@ EARLY_RESTARTS = 10
 """A plan with delayed gradients raises an error after this many restarts in a row without an applied gradient."""
 
 
-def gather_for_restart(runner: PlanRunner, call: str, value: Any) -> list[Any]:
+def gather_for_restart(worker: Worker, call: str, value: Any) -> list[Any]:
     """Wait until all workers are about to restart, and return the `value` of each process. Collective.
 
     `call` names the cause of the restart in errors. No asynchronous round starts until the plan has restarted.
 
     Raises ExchangeError (RX0603) if another worker trains on instead.
     """
-    of_replica = gather_over_replica(value, runner.checked.parameters)
-    runner.connection.failures.loop.enter_call(call)
-    with runner.collective(call):
-        runner.programs.quiesce(applies_received_rounds=False)
-        groups = runner.connection.remaining_groups
+    of_replica = gather_over_replica(value, worker.checked.parameters)
+    worker.connection.failures.loop.enter_call(call)
+    with worker.connection.collective(call):
+        worker.programs.quiesce(applies_received_rounds=False)
+        groups = worker.connection.remaining_groups
         # These messages have their own tag. Gloo would pair a collective call with another call of a worker that
         # trains on, and abort the process.
         messages = groups.start_gather(torch.zeros(groups.workers, 1, device="cpu"), RESTART_TAG)
@@ -43,16 +42,17 @@ def prepare_new_start(worker: Worker, call: str) -> None:
     Raises ExchangeError (RX0616) if the plan restarts so often that it applies no gradient.
     """
     _count_restart(worker, call)
-    runner = worker.runner
     worker.training.drop_gathered_weights()
-    with runner.collective(call):
-        runner.programs.end_interrupted_steps()
-        runner.consensus.average_weights(runner.connection.remaining_groups)
+    with worker.connection.collective(call):
+        worker.programs.end_interrupted_steps()
+        worker.consensus.average_weights(worker.connection.remaining_groups)
 
 
 def _count_restart(worker: Worker, call: str) -> None:
     progress = worker.progress
-    delay = max((body.gradient.delay for body in worker.runner.scheduled.manifest.bodies if body.gradient), default=0)
+    delay = max(
+        (body.staleness for body in worker.scheduled.manifest.bodies if body.has_replicated_gradient), default=0
+    )
     if steps := progress.iterations - progress.restarted_at:
         progress.early_restarts = progress.early_restarts + 1 if 0 < steps <= delay else 0
     progress.restarted_at = progress.iterations

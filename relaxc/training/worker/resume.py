@@ -27,8 +27,6 @@ from relaxc.training.attach_results import ScheduledPlan
 from relaxc.training.comm.collectives import checksum
 from relaxc.training.execution.optimizer_programs import Reached
 from relaxc.training.model.parameters import is_first_process
-from relaxc.training.runner.plan_runner import PlanRunner
-from relaxc.training.runner.replica_checks import CHECKSUM
 from relaxc.training.state.checkpoint import (
     FORMAT,
     INCOMPLETE,
@@ -41,10 +39,10 @@ from relaxc.training.state.counters import with_prefix
 from relaxc.training.state.fitting import depends_on_neighbours, without_residuals
 from relaxc.training.state.in_optimizer import LazySavedState, Saved, forget_loads, loaded_entry, state_of_entry
 from relaxc.training.state.state import State
-from relaxc.training.state.taking import own_weights
-from relaxc.training.worker.phase import Phase
+from relaxc.training.state.taking import own_weights, take_kept
+from relaxc.training.worker.replica_checks import CHECKSUM
 from relaxc.training.worker.restart import gather_for_restart, prepare_new_start
-from relaxc.training.worker.worker import Worker
+from relaxc.training.worker.worker import Phase, Worker
 
 LOAD = "load_state_dict()"
 
@@ -78,7 +76,7 @@ def make_entry(worker: Worker, with_state: bool) -> LazySavedState | None:
 
     def read() -> Saved:
         # Another thread would race with the next step, and a forked process lacks the threads that exchange.
-        is_safe = worker.runner.connection.groups.traffic.is_in_training_thread()
+        is_safe = worker.connection.groups.traffic.is_in_training_thread()
         return head | _read_state(worker) if with_state and is_safe and _entry_without_state(worker) == head else head
 
     return LazySavedState(read) if head["iterations"] else None
@@ -87,7 +85,7 @@ def make_entry(worker: Worker, with_state: bool) -> LazySavedState | None:
 def _entry_without_state(worker: Worker) -> dict[str, Any]:
     progress = worker.progress
     return {
-        "plan": worker.runner.scheduled.manifest.hash,
+        "plan": worker.scheduled.manifest.hash,
         "iterations": progress.iterations,
         "asked": dict(progress.asked),
     }
@@ -95,13 +93,12 @@ def _entry_without_state(worker: Worker) -> dict[str, Any]:
 
 def _read_state(worker: Worker) -> dict[str, Any]:
     """Return the state, or nothing if the plan has no complete state now. It neither sends nor raises."""
-    runner = worker.runner
-    is_usable = not (runner.is_stopped or runner.connection.failures.has_failed or worker.has_loaded_weights)
+    is_usable = not (worker.connection.is_stopped or worker.connection.failures.has_failed or worker.loads.weights)
     if not (is_usable and _is_between_steps(worker)):
         return {}
     try:
-        with runner.collective("optimizer.state_dict()"):
-            return _entry_of(runner.take_kept(), runner)
+        with worker.connection.collective("optimizer.state_dict()"):
+            return _entry_of(take_kept(worker.scheduled, worker.connection), worker)
     except (RelaxError, RuntimeError) as error:  # A script may save because a worker or a device has failed.
         logger.warning("the optimizer is saved without the plan's state: %s", error)
     return {}
@@ -111,18 +108,18 @@ def _is_between_steps(worker: Worker) -> bool:
     """Whether the plan has a complete state. An open iteration has one until it sends anything or reaches a step."""
     if worker.options.is_fault_tolerant or worker.phase not in (Phase.OPEN, Phase.TRAINING):
         return worker.phase is Phase.BETWEEN
-    for programs in worker.runner.programs.per_optimizer:
+    for programs in worker.programs.per_optimizer:
         has_begun = programs.reached is Reached.STARTED and not programs.has_work(Stage.START)
         awaits_step = worker.phase is Phase.TRAINING and programs.backwards
         if awaits_step or not (has_begun or programs.reached is Reached.IDLE):
             return False
-    return worker.runner.passes.are_settled
+    return not (worker.backward.is_open or worker.passes.has_changed_state)
 
 
-def _entry_of(state: State, runner: PlanRunner) -> dict[str, Any]:
-    scheduled = runner.scheduled
+def _entry_of(state: State, worker: Worker) -> dict[str, Any]:
+    scheduled = worker.scheduled
     state = state.updated(own_weights(scheduled))
-    for group in runner.programs.lockstep_groups:
+    for group in worker.programs.lockstep_groups:
         # The workers are in different asynchronous rounds, and must agree on the number of the next one.
         state = state.updated(with_prefix(group, {f"runs/{block}": 0.0 for block in group.async_exchanges}))
     return {
@@ -141,17 +138,17 @@ def _place(scheduled: ScheduledPlan) -> list[int]:
 
 
 def restart_if_loaded(worker: Worker, follows_pass: bool = False) -> None:
-    """Restart the plan if the script has loaded the model or an optimizer. A chosen plan ignores loads.
+    """Restart the plan if the script has loaded the model or an optimizer.
 
     The restart is collective, unless the plan only compresses gradients and no state of it was loaded.
     `follows_pass` says that the backward pass of this step has already run, so a saved state would come too late.
     """
     training = worker.training
-    if worker.phase is Phase.CONSENSUS or worker.options.is_chosen:
+    if worker.phase is Phase.CONSENSUS:
         return
     saved = loaded_entry(training.model, training.optimizers)
-    has_weights, has_state = worker.has_loaded_weights, worker.has_loaded_plan_state
-    worker.has_loaded_weights = worker.has_loaded_plan_state = False
+    has_weights, has_state = worker.loads.weights, worker.loads.plan_state
+    worker.loads.weights = worker.loads.plan_state = False
     if saved is None and not has_weights:
         return
     forget_loads(training.model, training.optimizers)
@@ -159,7 +156,7 @@ def restart_if_loaded(worker: Worker, follows_pass: bool = False) -> None:
         advise("a member's plan doesn't restart after load_state_dict(), so load a checkpoint before attach")
     elif has_state:
         _take_progress(worker, saved or {})
-    elif not saved and worker.runner.scheduled.manifest.only_compresses_gradients:
+    elif not saved and worker.scheduled.manifest.only_compresses_gradients:
         worker.restart(None)
     else:
         _restart_together(worker, saved or {}, follows_pass)
@@ -173,13 +170,12 @@ def _take_progress(worker: Worker, saved: Saved) -> None:
 
 def _restart_together(worker: Worker, saved: Saved, follows_pass: bool) -> None:
     """Continue from the entries that the workers have loaded, or else start anew. `saved` is empty without an entry."""
-    runner = worker.runner
-    scheduled = runner.scheduled
-    state, problem = _check_entry(saved, runner, follows_pass)
+    scheduled = worker.scheduled
+    state, problem = _check_entry(saved, worker, follows_pass)
     is_own = saved.get("place") == _place(scheduled)
     checksums = saved.get("checksum", 0), int(checksum(scheduled.parameters.local))
     own = LoadReport(problem, saved.get("iterations", -1), is_own, *checksums)
-    reports = [LoadReport(*report) for report in gather_for_restart(runner, LOAD, own)]
+    reports = [LoadReport(*report) for report in gather_for_restart(worker, LOAD, own)]
     if all(report.iterations >= 0 for report in reports):
         _take_progress(worker, {**saved, "iterations": max(report.iterations for report in reports)})
     if (obstacle := why_not_resumable(reports, scheduled)) or state is None:
@@ -190,16 +186,16 @@ def _restart_together(worker: Worker, saved: Saved, follows_pass: bool) -> None:
         worker.restart(state)
         event = "the plan resumes from each rank's own state"
     else:
-        worker.restart(without_residuals(state, runner.connection))
+        worker.restart(without_residuals(state, worker.connection))
         event = "the plan resumes from the loaded state, without its compression errors"
-    runner.checks.replicas.was_loaded = True
+    worker.checks.replicas.was_loaded = True
     if worker.progress.iterations and is_first_process(scheduled.hosts.rank, scheduled.parameters):
         logger.info("step %d: %s", worker.progress.iterations, event)
 
 
-def _check_entry(saved: Saved, runner: PlanRunner, follows_pass: bool) -> tuple[State | None, str]:
+def _check_entry(saved: Saved, worker: Worker, follows_pass: bool) -> tuple[State | None, str]:
     """Return the state in an entry, or the reason why it doesn't fit. Nothing changes yet."""
-    scheduled = runner.scheduled
+    scheduled = worker.scheduled
     if not saved:
         return None, "the script has called load_state_dict() without a state of the plan"
     if saved["plan"] != scheduled.manifest.hash:
@@ -212,9 +208,9 @@ def _check_entry(saved: Saved, runner: PlanRunner, follows_pass: bool) -> tuple[
         return None, "the state belongs to another shard or version of relaxc"
     state = state_of_entry(saved)
     if saved["place"] != _place(scheduled):
-        state = without_residuals(state, runner.connection)
+        state = without_residuals(state, worker.connection)
     try:
-        return fit_saved(state, scheduled, runner.connection), ""
+        return fit_saved(state, scheduled, worker.connection), ""
     except ExchangeError as error:
         return None, error.message
 
@@ -241,19 +237,18 @@ def why_not_resumable(reports: Sequence[LoadReport], scheduled: ScheduledPlan) -
 
 def state_dict(worker: Worker) -> dict[str, Any]:
     """See AttachedPlan.state_dict."""
-    runner = worker.runner
-    if not runner.is_void:
-        with runner.collective():
+    if not worker.is_void:
+        with worker.connection.collective():
             worker.finish_skipped_step()
             restart_if_loaded(worker)
-            runner.programs.quiesce()
-            state = runner.take_kept()
-            if runner.programs.async_exchanges is not None:
+            worker.programs.quiesce()
+            state = take_kept(worker.scheduled, worker.connection)
+            if worker.programs.async_exchanges is not None:
                 # A worker that continued now could complete a round that a slower worker would still save as applied.
-                runner.programs.async_exchanges.barrier()
-                runner.programs.resume_async()
-            values = to_state_dict(state, runner.scheduled, runner.connection)
-            return values | runner.checks.resumed.checksums()
+                worker.programs.async_exchanges.barrier()
+                worker.programs.resume_async()
+            values = to_state_dict(state, worker.scheduled, worker.connection)
+            return values | worker.checks.resumed.checksums()
     logger.warning("the members of the run are changing, so this state_dict() can't be loaded")
     return {INCOMPLETE: 1}
 
@@ -264,9 +259,8 @@ def load_state_dict(worker: Worker, values: Mapping[str, Any]) -> None:
     if worker.options.is_fault_tolerant and worker.progress.iterations:
         message = "with a membership, load_state_dict() can't be called after the run has begun to train"
         raise ExchangeError("RX0606", message, USE_OPTIMIZER)
-    runner = worker.runner
     without_checksums = {key: value for key, value in values.items() if not key.startswith(CHECKSUM)}
-    worker.restart(from_state_dict(without_checksums, runner.scheduled, runner.connection))
-    runner.checks.replicas.was_loaded = True
-    runner.checks.resumed.expect(values)
-    worker.has_loaded_plan_state = True
+    worker.restart(from_state_dict(without_checksums, worker.scheduled, worker.connection))
+    worker.checks.replicas.was_loaded = True
+    worker.checks.resumed.expect(values)
+    worker.loads.plan_state = True

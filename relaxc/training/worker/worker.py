@@ -1,7 +1,11 @@
-"""One model's part in a run: the events of its training loop, and the restart of its plan.
+"""Binds a plan to the tensors of one worker. relaxc/adapters/ turns the calls of a script into the calls of a `Worker`.
 
-A `Worker` knows where the loop is, and lasts from attach to detach. Its `PlanRunner` does the plan's part of each
-event, and lasts as long as the other workers stay the same. Each change ends with `restart`:
+    worker.ready(parameter, gradient)    sends each bucket that is now complete
+    worker.finish()                      the gradients now hold their means
+    worker.before_step(optimizer)        only for a plan that does more than round gradients
+    worker.after_step(optimizer)
+
+A `Worker` lasts from attach to detach. Each change of its state ends with `restart`:
 
     the script has loaded other weights   restart(None)
     the script has loaded a checkpoint    restart(saved)
@@ -12,36 +16,64 @@ The membership decides on the last change. A `Worker` knows the membership only 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any, Protocol
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from functools import partial
+from typing import Protocol
 
 import torch
 
 from relaxc.errors import ExchangeError
-from relaxc.training.attach_results import ConnectedPlan
+from relaxc.training.attach_results import CheckedModel, ConnectedPlan, Connection, ScheduledPlan
+from relaxc.training.comm.collectives import count_user_calls
 from relaxc.training.comm.deadlock import LoopEvent
-from relaxc.training.runner.misuse import Closure
-from relaxc.training.runner.plan_runner import PlanRunner
+from relaxc.training.detection import own_socket
+from relaxc.training.execution.plan_programs import PlanPrograms
+from relaxc.training.model.parameters import Gradients
+from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.setup.checks import AttachOptions
+from relaxc.training.state.fitting import fit_state
+from relaxc.training.state.loading import load_state, reset_state
 from relaxc.training.state.state import Progress, State
+from relaxc.training.state.taking import take_dropped
+from relaxc.training.worker.backward import BackwardPass
+from relaxc.training.worker.consensus import Consensus
+from relaxc.training.worker.loop_checks import LoopChecks
 from relaxc.training.worker.metrics import RunMetrics
-from relaxc.training.worker.phase import LOOP_PHASES, Phase, SyncSwitch
+from relaxc.training.worker.passes import Passes
+from relaxc.training.worker.replicated_gradients import ReplicatedGradients
+from relaxc.training.worker.shared_skips import SharedSkips
 
 
-class Hooks(Protocol):
-    """Turns the calls of the script into the events of a worker. hooks.py has the implementation."""
+class Phase(Enum):
+    """Where the training loop is. An ordinary loop goes through BETWEEN and TRAINING."""
 
-    def connect(self, worker: Worker) -> None:
-        """Register the hooks that the worker's runner needs. Called before each runner starts."""
+    BETWEEN = auto()
+    """The last optimizer has stepped, and no training pass has followed. Only now may the workers change."""
+    OPEN = auto()
+    """Within an iteration, but before its next training pass: for example, after the first of two optimizers."""
+    TRAINING = auto()
+    """A training pass has begun, and no step has followed."""
+    CONSENSUS = auto()
+    """Within consensus(), which has replaced the weights."""
 
-    def remove(self) -> None: ...
+
+@dataclass
+class Loads:
+    """The calls of `load_state_dict` since the last training pass."""
+
+    weights: bool = False
+    """Whether the model has loaded a trained parameter."""
+    plan_state: bool = False
+    """Whether `AttachedPlan.load_state_dict` has run. Its state overrides the state in an optimizer."""
 
 
 class Recovery(Protocol):
     """A layer that lets the run go on when another worker is lost.
 
-    With such a layer, a lost worker makes the current step *void* instead of raising an error: its remaining events do
+    With such a layer, a lost worker makes the current step *void* instead of raising an error: its remaining calls do
     nothing, and the optimizer gets no gradients. The layer then restarts the plan with other workers.
     """
 
@@ -49,9 +81,9 @@ class Recovery(Protocol):
         """Before an iteration's first training pass. The layer may restart the plan only here and in `finish`."""
 
     def agree(self, worker: Worker) -> None:
-        """Make the step void on all processes of this worker, or on none. Called before a forward and an update."""
+        """Make the step void on all processes of this worker, or on none."""
 
-    def before_step(self, worker: Worker, has_closure: bool) -> None:
+    def before_step(self, worker: Worker) -> None:
         """Before the plan's part of a step that is made or skipped."""
 
     def after_update(self, worker: Worker) -> None:
@@ -71,135 +103,182 @@ class Recovery(Protocol):
 
 
 class Worker:
-    """Follows the training loop of one model. In an ordinary iteration, the hooks call these events:
+    """A plan that is bound to the parameters of one process, and connected with the other workers.
 
-    1. `before_pass`: before a forward that records gradients.
-    2. `after_backward`: at the end of backward(), when the exchanged gradients are in `.grad`.
-    3. `before_step` and `after_step`: around optimizer.step(). `skip_step` replaces both if the step is skipped.
+    A plan that only compresses gradients needs no optimizer. Without one, `finish` ends each iteration.
     """
 
     def __init__(
         self,
         plan: ConnectedPlan,
         options: AttachOptions,
-        hooks: Hooks,
         progress: Progress,
         state: State | None = None,
         recovery: Recovery | None = None,
     ) -> None:
-        """Start `plan` from `state`, or else from the weights in the model."""
-        self.training = plan.checked.training
+        """Start `plan` from `state`, or else from the weights."""
         self.options = options
         self.progress = progress
         self.recovery = recovery
-        self.on_give_up: Callable[[str], None] | None = None
-        """If it is set, an error in a hook only ends the plan (guard.py), and this function gets the cause."""
-        self.runner = PlanRunner(plan, options, state)
-        self.metrics = RunMetrics(self.runner)
         self.phase = Phase.BETWEEN
-        self.sync = SyncSwitch(plan.connection.reducer)
-        self.trains_in_train_mode = False
-        """Whether the model was in train() mode in the last backward pass."""
-        self.has_loaded_weights = False
-        """Whether `load_state_dict` of the model has written a trained parameter since the last pass."""
-        self.has_loaded_plan_state = False
-        """Whether `AttachedPlan.load_state_dict` ran since the last pass. Its state overrides an optimizer's."""
-        self._hooks: Hooks | None = hooks
-        """None after the detach."""
-        try:
-            self._start()
-        except BaseException:
-            self.runner.stop()
-            hooks.remove()
-            raise
+        self.loads = Loads()
+        self.on_close = ExitStack()
+        """The functions that `close` calls. The adapters remove their hooks with them."""
+        self._start(plan, state)
+        self.metrics = RunMetrics(plan)
+        if recovery is not None:
+            self.on_close.callback(recovery.close)
 
-    # --- the state
+    def _start(self, plan: ConnectedPlan, state: State | None) -> None:
+        """Make the objects that last as long as the other workers stay the same, and start the threads."""
+        checked, scheduled, connection = self.plan = plan
+        training = checked.training
+        with torch.no_grad():
+            for programs in connection.programs.per_optimizer:
+                programs.initialize()  # the weights may have changed since `connect`
+        if state is not None:
+            load_state(fit_state(state, connection), scheduled, connection)
+        training.drop_gathered_weights()
+        if training.optimizers and not scheduled.manifest.has_asynchronous_exchanges:  # The loops must stay in step.
+            connection.failures.loop.count_calls = partial(count_user_calls, self.options.group, of_all=True)
+        self.backward = BackwardPass(plan, self.options)
+        self.passes = Passes(plan)
+        self.checks = LoopChecks(plan, self.options)
+        self.consensus = Consensus(training.model, scheduled, connection.host)
+        self._skips = SharedSkips(len(training.optimizers), scheduled, connection)
+        self._replicated = ReplicatedGradients(training, scheduled, connection)
+        connection.start()
 
-    def stop_for_other_workers(self) -> State:
-        """Give up the exchanges in flight, and return the state for a `restart` with other workers."""
-        return self.runner.take_dropped()
+    @property
+    def checked(self) -> CheckedModel:
+        return self.plan.checked
 
-    def restart(self, state: State | None, plan: ConnectedPlan | None = None) -> None:
-        """Continue from `state`, or start anew from the weights in the model.
+    @property
+    def scheduled(self) -> ScheduledPlan:
+        return self.plan.scheduled
 
-        All workers must restart together, unless the plan only compresses gradients and starts anew.
+    @property
+    def connection(self) -> Connection:
+        return self.plan.connection
 
-        Args:
-            state: A result of `stop_for_other_workers`, or a saved state. Without `plan`, it must fit the running plan.
-            plan: The same plan, connected with other workers. Without it, the runner keeps its buffers.
+    @property
+    def training(self) -> TrainingObjects:
+        return self.plan.checked.training
+
+    @property
+    def programs(self) -> PlanPrograms:
+        return self.plan.connection.programs
+
+    # --- the four calls
+
+    @torch.no_grad()
+    def ready(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
+        """Take the gradient of a parameter, and send each bucket that is now complete.
+
+        `gradient` has the shape of this process's part of `parameter`. It belongs to the plan until `finish` returns.
         """
-        if plan is None:
-            self.runner.replace_state(state)
-        else:
-            with torch.inference_mode(False):  # training can't write to tensors of inference mode
-                old, self.runner = self.runner, PlanRunner(plan, self.options, state)
-                self.metrics.carry_over(old, keeps_state=True)
-                self._start()
-        self.training.drop_gathered_weights()
-        self._end_pass()
+        connection = self.connection
+        if not self.backward.is_open:
+            connection.attempt(self.backward.open)
+        connection.attempt(self.backward.add, parameter, gradient)
 
-    def _start(self) -> None:
-        assert self._hooks is not None
-        self.sync.connect(self.runner.connection.reducer)
-        self._hooks.connect(self)
-        self.runner.start()
+    @torch.no_grad()
+    def finish(self) -> Gradients:
+        """End a backward pass. Each gradient that the plan exchanges in this pass then holds its mean.
 
-    def detach(self) -> None:
-        """See AttachedPlan.detach."""
-        if self._hooks is None:
-            return
-        try:
-            if self.runner.is_stopped or self.runner.connection.failures.cause:  # a restart or the plan has failed
-                return
-            self.finish_skipped_step()
-            if self.recovery is not None:
-                self.recovery.before_detach()
-            self.runner.drain(applies_received_rounds=not self.has_loaded_weights)
-            if self.recovery is not None:
-                self.recovery.finish(self)
-        finally:
-            self.close()
+        Returns:
+            The results that are not in the tensors of `ready`, such as the mean for a parameter without a gradient.
 
-    def close(self) -> None:
-        """End the threads and remove the hooks, without waiting for other workers. The weights stay as they are."""
-        if self._hooks is None:
-            return
-        self.runner.close()
-        self._hooks.remove()
-        self._hooks = None
+        Raises:
+            WorkerLost: (RX0603, RX0604) An exchange has failed, and the run has no membership.
+        """
+        if not self.backward.is_open:
+            self.connection.attempt(self.backward.open)
+        self.connection.attempt(self._finish_pass)
         if self.recovery is not None:
-            self.recovery.close()
+            self.recovery.agree(self)
+        if self.is_void:
+            return self._void_gradients()
+        created = self.backward.close()
+        if not self.training.optimizers:
+            self._end_iteration()
+        return created
+
+    def before_step(self, number: int, has_gradients: bool = True) -> None:
+        """Run the plan's part before the update of optimizer `number`.
+
+        `has_gradients` is False if the step itself runs the backward pass. That requires `not needs_gradients(number)`.
+        """
+        if self.phase is Phase.CONSENSUS:
+            raise ExchangeError(
+                "RX0617",
+                "optimizer.step() within relaxed.consensus(), which restores the weights at its end",
+                "train outside of it",
+            )
+        if self.recovery is not None:
+            self.recovery.before_step(self)
+        self.connection.attempt(self._before_update, number, has_gradients)
+        if self.recovery is not None:
+            self.recovery.agree(self)
+        self.checks.before_update(number)
+        programs = self.programs.for_optimizer(number)
+        updated_by_programs = () if programs is None or self.is_void else programs.updated_by_programs
+        self.passes.hide(number, self.connection.sources if self.is_void else updated_by_programs)
+
+    def after_step(self, number: int) -> None:
+        """Run the plan's part after the update of optimizer `number`. The weights are then complete."""
+        self.passes.unhide(number)
+        if self.recovery is not None:
+            self.recovery.after_update(self)
+        self._end_pass()
+        self.connection.attempt(self._after_update, number)
+        self._end_step(number)
 
     # --- passes
 
-    def between_steps(self) -> None:
-        """Let the recovery restart the plan, if a training pass is about to begin an iteration."""
-        if self.recovery is None:
-            return
-        self.finish_skipped_step()
-        if self.phase is Phase.BETWEEN and torch.is_grad_enabled():
-            self.recovery.between_steps(self)
-            self.phase = Phase.OPEN
+    def begin(self) -> None:
+        """Start the iteration now, so that an exchange of the weights overlaps with the computation of the gradients.
 
-    def before_pass(self) -> None:
-        """Enter the phase TRAINING."""
+        Without this call, the first gradient starts the iteration.
+        """
+        self._enter_training()
+        if self.phase is not Phase.CONSENSUS:
+            self.programs.start()
+
+    def _enter_training(self) -> None:
         if self.phase is Phase.BETWEEN or self.phase is Phase.OPEN:
             self.phase = Phase.TRAINING
-            self.runner.connection.failures.loop.reach(self.progress.iterations, LoopEvent.FORWARD)
-            self.runner.checks.before_first_pass()
+            self.connection.failures.loop.reach(self.progress.iterations, LoopEvent.FORWARD)
+            self.checks.before_first_pass()
 
-    def after_backward(self) -> None:
-        """At the end of each backward pass outside no_sync(), unless the step is void."""
-        runner = self.runner
-        self.sync.after_backward()
-        if runner.host_processes is not None:
-            runner.host_processes.end_pass()
-        if runner.passes.has_skipped_late:
+    def _finish_pass(self) -> None:
+        gradients, programs = self.connection.gradients, self.programs
+        self.backward.exchange()
+        if self.passes.has_skipped_late():
             self._skip_all_steps()
-        self.before_pass()  # a loop may compute its loss without a forward
-        self.trains_in_train_mode = self.training.model.training
-        runner.connection.failures.loop.reach(self.progress.iterations, LoopEvent.BACKWARD)
-        runner.after_backward(is_shadow=self.phase is Phase.SHADOWING, expects_step=self.phase is Phase.TRAINING)
+        self._enter_training()
+        self.connection.failures.loop.reach(self.progress.iterations, LoopEvent.BACKWARD)
+        if programs:
+            programs.backward_done(self.backward.used(), gradients.scale)
+        if self.training.scaler is not None:
+            self._replicated.share_overflows(programs.waits_in_step)
+        if not self.training.has_loss_scale:  # A GradScaler must lower its scale at once.
+            self._skips.after_backward(self.passes.awaits_step)
+        if self.phase is Phase.TRAINING:
+            self.passes.after_backward(bool(gradients.buckets) or programs.has_backward_stage)
+
+    def _void_gradients(self) -> Gradients:
+        """End a void pass with zeros, also for the parameters without a gradient, on which the shards may differ."""
+        for source in self.connection.sources:
+            source.grad = torch.zeros_like(source.local) if source.grad is None else source.grad.zero_()
+        return self.backward.close()
+
+    def abandon_pass(self) -> None:
+        """Forget a pass that an exception has ended. If it has sent a bucket, all later exchanges raise RX0612."""
+        if self.backward.has_sent:
+            self.connection.failures.report_interrupted(self.connection.gradients.passes)
+        else:
+            self.backward.close()
 
     def _end_pass(self) -> None:
         """Let the next training pass count as the first one since a step."""
@@ -208,109 +287,88 @@ class Worker:
 
     # --- steps
 
-    def before_step(self, number: int, closure: Closure | None) -> Closure | None:
-        """Before the update of optimizer `number`. Return the closure that the step must call instead of `closure`."""
-        if self.phase is Phase.CONSENSUS:
-            raise ExchangeError(
-                "RX0617",
-                "optimizer.step() within relaxed.consensus(), which restores the weights at its end",
-                "train outside of it",
-            )
-        if self.recovery is not None:
-            self.recovery.before_step(self, closure is not None)
-        runner = self.runner
-        has_run: Closure | None = runner.attempt(runner.begin_step, number, closure)
-        runner.connection.failures.loop.reach(self.progress.iterations, LoopEvent.STEP)
-        runs_later = closure is not None and has_run is None
-        if not runs_later:
-            runner.attempt(runner.before_update, number)
-        if self.recovery is not None:
-            self.recovery.agree(self)
-        runner.checks.before_update(number)
-        if closure is not None and runs_later:
-            return self._with_update_after(number, closure)
-        runner.hide_gradients(number)
-        return has_run
+    def needs_gradients(self, number: int) -> bool:
+        """Whether the plan must see the gradients before the update of optimizer `number` begins."""
+        return self.programs.for_optimizer(number) is not None or self._replicated.active or self.recovery is not None
 
-    def _with_update_after(self, number: int, closure: Closure) -> Closure:
-        """Wrap a closure that calls backward() inside the step, so that the plan's part follows each call."""
+    @torch.no_grad()
+    def _before_update(self, number: int, has_gradients: bool) -> None:
+        self.checks.steps[number].pre_step(has_gradients)
+        self.passes.expect_no_step()
+        programs = self.programs.for_optimizer(number)
+        if programs is not None and self.backward.host_processes is not None:
+            self.backward.host_processes.pre_step()
+        self.connection.failures.loop.reach(self.progress.iterations, LoopEvent.STEP)
+        if programs is not None or self._replicated.active:
+            with self.passes.lending_gradients():
+                self._replicated.pre_step(number)
+                if programs is not None:
+                    programs.pre_step()
 
-        def run() -> Any:
-            self.runner.passes.unhide(number)
-            loss = closure()
-            self.runner.attempt(self.runner.before_update, number)
-            self.runner.hide_gradients(number)
-            self.runner.passes.stepped(number)  # the optimizer uses the gradients of each call
-            return loss
-
-        return run
-
-    def after_step(self, number: int) -> None:
-        """After the update of optimizer `number`."""
-        self.runner.passes.unhide(number)
-        if self.recovery is not None:
-            self.recovery.after_update(self)
-        self._end_pass()
-        self.runner.attempt(self.runner.after_update, number, self.progress.iterations)
-        self._finish_step(number)
+    @torch.no_grad()
+    def _after_update(self, number: int) -> None:
+        self.consensus.last = None  # frees the average, which the step has made useless
+        self.programs.allow_changes()
+        self.checks.after_update(number)
+        if (programs := self.programs.for_optimizer(number)) is not None:
+            self._skips.end_step(number, self.progress.iterations, is_skipped=False)
+            with self.passes.lending_gradients():
+                programs.post_step()
+        self.checks.end_step(number)
 
     def skip_step(self, number: int) -> None:
-        """Called instead of `before_step` and `after_step` if a GradScaler or the loop skips the step."""
+        """Replaces `before_step` and `after_step` if a GradScaler or the loop skips the step."""
         if self.recovery is not None:
-            self.recovery.before_step(self, has_closure=False)
+            self.recovery.before_step(self)
         self._end_pass()
-        self.runner.connection.failures.loop.skip(self.progress.iterations)
-        self.runner.attempt(self.runner.skip_step, number, self.progress.iterations)
+        self.connection.failures.loop.skip(self.progress.iterations)
+        self.connection.attempt(self._skip_update, number)
         if self.recovery is None or self.phase is not Phase.BETWEEN:  # all workers must count the same iterations
-            self._finish_step(number)
+            self._end_step(number)
 
-    def count_step_of_new_optimizer(self) -> None:
-        """Count the step of an optimizer that is newer than the chosen plan, which doesn't follow it."""
-        last = len(self.training.optimizers) - 1
-        self.runner.attempt(self.runner.skip_step, last, self.progress.iterations)
-        self._finish_step(last)
+    @torch.no_grad()
+    def _skip_update(self, number: int) -> None:
+        """Run the programs of a skipped step, because the other workers wait for them."""
+        self.checks.before_programs_end(number)
+        if (programs := self.programs.for_optimizer(number)) is not None and programs.backwards:
+            self._replicated.pre_step(number)
+            self._skips.end_step(number, self.progress.iterations, is_skipped=True)
+            programs.skip()
+        self.checks.end_step(number)
 
     def finish_skipped_step(self) -> None:
         """If the loop has dropped the gradients of a backward pass without any step, do the plan's part of the step."""
-        if self.phase is Phase.TRAINING and self.runner.passes.has_skipped():
+        if self.phase is Phase.TRAINING and not self.backward.is_open and self.passes.has_skipped():
             self._skip_all_steps()
 
     def skip_open_step(self) -> None:
         """Before a restart, skip the step that has not followed the last pass. Other workers may have made it."""
-        if self.runner.passes.awaits_step:
+        if self.passes.awaits_step:
             self._skip_all_steps()
 
     def _skip_all_steps(self) -> None:
         for number in range(len(self.training.optimizers)):
             self.skip_step(number)
 
-    def _finish_step(self, number: int) -> None:
-        """End the iteration after the step of the last optimizer. A void iteration doesn't count."""
-        runner = self.runner
+    def _end_step(self, number: int) -> None:
         if self.recovery is not None:
             self.recovery.after_step(self, number)
-        runner.passes.expect_no_step()
-        if number < len(self.training.optimizers) - 1:
-            return
-        if self.phase in LOOP_PHASES:
+        self.passes.expect_no_step()
+        if number == len(self.training.optimizers) - 1:
+            self._end_iteration()
+
+    def _end_iteration(self) -> None:
+        """Count an iteration, unless it is void."""
+        if self.phase is not Phase.CONSENSUS:
             self.phase = Phase.BETWEEN
-        if runner.is_void:
-            runner.programs.end_interrupted_steps()
-        else:
-            self.progress.iterations += 1
-            runner.connection.failures.loop.reach(self.progress.iterations, LoopEvent.NONE)
-            runner.count_iteration()
-            self.metrics.log_if_due(runner, self.progress.iterations)
-
-    @property
-    def is_void(self) -> bool:
-        """Whether this worker has given up its exchanges with the present workers, until the next restart."""
-        return self.runner.is_void
-
-    def void_step(self, reason: str) -> None:
-        """Give up all exchanges with the present workers. Only a `Recovery` may call it, since it must restart."""
-        self.runner.connection.failures.void_step(reason)
-        self.runner.connection.reducer.enabled = False  # backward() goes on without exchanges
+        if self.is_void:
+            self.programs.end_interrupted_steps()
+            return
+        self.progress.iterations += 1
+        own_socket().record_event(self.progress.iterations)
+        self.connection.failures.loop.reach(self.progress.iterations, LoopEvent.NONE)
+        self.checks.end_iteration()
+        self.metrics.end_iteration(self.progress.iterations, self.checks.replicas.drift)
 
     @contextmanager
     def within(self, phase: Phase) -> Iterator[None]:
@@ -321,3 +379,102 @@ class Worker:
             yield
         finally:
             self.phase = before
+
+    # --- other workers
+
+    @property
+    def is_void(self) -> bool:
+        """Whether this worker has given up its exchanges with the present workers, until the next restart."""
+        return self.connection.failures.is_void
+
+    def between_steps(self) -> None:
+        """Let the recovery restart the plan, if a training pass is about to begin an iteration."""
+        if self.recovery is None:
+            return
+        self.finish_skipped_step()
+        if self.phase is Phase.BETWEEN and torch.is_grad_enabled():
+            self.recovery.between_steps(self)
+            self.phase = Phase.OPEN
+
+    def stop_for_other_workers(self) -> State:
+        """Give up the exchanges in flight, and return the state for a `restart` with other workers."""
+        connection = self.connection
+        connection.attempt(connection.gradients.engine.drain)  # Another worker may still wait for a message.
+        connection.groups.abort()
+        connection.stop()
+        connection.failures.void_step("the workers change")  # the calls do nothing from now on
+        state = replace(take_dropped(self.scheduled, connection), is_outvoted=self.checks.replicas.is_outvoted)
+        connection.groups.close()
+        for source in connection.sources:
+            source.parameter.grad = None
+        return state
+
+    # --- the state, and the end
+
+    def restart(self, state: State | None, plan: ConnectedPlan | None = None) -> None:
+        """Drop the exchanges in flight, and continue from `state`, or start anew from the weights.
+
+        All workers must restart together, unless the plan only compresses gradients and starts anew.
+
+        Args:
+            state: A result of `stop_for_other_workers`, or a saved state. Without `plan`, it must fit the running plan.
+            plan: The same plan, connected with other workers. Without it, the worker keeps its buffers.
+        """
+        if plan is None:
+            self._replace_state(state)
+        else:
+            with torch.inference_mode(False):  # training can't write to tensors of inference mode
+                self._start(plan, state)
+            self.metrics.continue_with(plan, keeps_state=True)
+        self.training.drop_gathered_weights()
+        self._end_pass()
+
+    def _replace_state(self, state: State | None) -> None:
+        self.connection.gradients.engine.drain()
+        self.programs.discard_iteration()
+        if state is None:
+            reset_state(self.connection)
+        else:
+            load_state(state, self.scheduled, self.connection)
+            self.checks.state_loaded()
+        self.programs.release_temporaries()
+        self.programs.resume_async()
+        self.passes.expect_no_step()
+        self._skips.forget()
+
+    def drain(self, applies_received_rounds: bool = True) -> None:
+        """Wait until no exchange is in flight, unless the step is void. Collective if exchanges are asynchronous.
+
+        With `applies_received_rounds`, the asynchronous rounds that have arrived change the weights.
+        """
+        if self.is_void:
+            return
+        with self.connection.collective():
+            if self.backward.is_open:  # An exception has ended the pass.
+                self.connection.failures.raise_if_ended()
+            self.connection.gradients.engine.drain()
+            self.programs.end_interrupted_steps()
+            self.programs.complete()
+            self.programs.quiesce(applies_received_rounds)
+            self.programs.drain()
+            self.checks.replicas.finish()
+            self._skips.drain()
+
+    def detach(self) -> None:
+        """See AttachedPlan.detach."""
+        try:
+            if self.connection.is_stopped:  # The worker is closed, or its restart has failed.
+                return
+            self.finish_skipped_step()
+            if self.recovery is not None:
+                self.recovery.before_detach()
+            self.drain(applies_received_rounds=not self.loads.weights)
+            if self.recovery is not None:
+                self.recovery.finish(self)
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        """End the threads and remove the hooks, without waiting for other workers. The weights stay as they are."""
+        with self.on_close:
+            self.connection.close()

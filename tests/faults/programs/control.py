@@ -71,7 +71,7 @@ def set_collective_timeout(seconds):
 
 def set_timeout(relaxed, seconds):
     """Shorten the `timeout` of attach. Gloo can't change it for single messages, so end these waits as Gloo would."""
-    connection = relaxed._worker.runner.connection
+    connection = relaxed._worker.connection
     gloo = connection.groups.gradients._get_backend(torch.device("cpu"))
     assert gloo.options._timeout.total_seconds() == connection.groups.detector.silent == NEVER
     set_collective_timeout(seconds)
@@ -91,7 +91,7 @@ def wait_until_all_are_ready(job, relaxed):
 
     Without an earlier answer, a refused connection would not show that a process has ended.
     """
-    detector = relaxed._worker.runner.connection.groups.detector
+    detector = relaxed._worker.connection.groups.detector
 
     def knows_all():
         unknown = [rank for rank in detector.others if detector.tracker[detector.processes[rank]].answer is None]

@@ -27,7 +27,7 @@ PLACES = {
     "handover": "relaxc.elastic.handover.broadcast_object",
     "every": "relaxc.training.session.AttachedPlan.every",
     "consensus": "relaxc.training.worker.blocks.consensus",
-    "clipping": "relaxc.training.runner.replicated_gradients.average",
+    "clipping": "relaxc.training.worker.replicated_gradients.average",
     "detach": "relaxc.training.session.AttachedPlan.detach",
 }
 """The functions before which a worker can send itself a signal."""
@@ -148,8 +148,6 @@ def member(job, log):
         if job.get("pauses_for_leave"):
             pause_for_leave(membership, log)
         time.sleep(0.02)
-    states = [
-        e.unscaled()[:5].tolist() for e in entries(relaxed._worker.runner.connection) if e.key.startswith("state/")
-    ]
+    states = [e.unscaled()[:5].tolist() for e in entries(relaxed._worker.connection) if e.key.startswith("state/")]
     relaxed.detach()
     log("detached", weights=[p.flatten()[:5].tolist() for p in model.parameters()], states=states)

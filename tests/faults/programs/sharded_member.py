@@ -92,7 +92,7 @@ def shard(job, log):
         soon = relaxed.iterations // 4 * 4 + 12
         last = control.last_iteration(job, soon)
         if fault and control.is_armed(job) and relaxed.iterations >= control.agreed(job, "fault", soon):
-            FAULTS[fault](relaxed._worker.runner.connection)
+            FAULTS[fault](relaxed._worker.connection)
             fault = None
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 0.5)

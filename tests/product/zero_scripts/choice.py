@@ -5,9 +5,8 @@ With the word "fails", the link stays slow, and the plan fails on one rank.
 
 import engines
 import torch.distributed as dist
-from simulated_link import simulated_link
-
 from relaxc.training.worker.guard import give_up
+from simulated_link import simulated_link
 
 
 def choose(stage, words):

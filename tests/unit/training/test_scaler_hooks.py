@@ -8,8 +8,8 @@ import pickle
 import pytest
 import torch
 
+from relaxc.adapters.loop.hooks import ScalerHooks, has_fused_unscaling
 from relaxc.errors import ExchangeError
-from relaxc.training.worker.hooks import ScalerHooks, has_fused_unscaling
 
 
 class Loop:

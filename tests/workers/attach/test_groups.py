@@ -169,7 +169,7 @@ def timeout_of_the_group(_rank: int, workers: int) -> float:
     model = loops.mlp()
     relaxed = loops.plan(loops.EXACT).attach(model, loops.sgd(model), group=group)
     relaxed.detach()
-    return relaxed._worker.runner.connection.groups.timeout.total_seconds()
+    return relaxed._worker.connection.groups.timeout.total_seconds()
 
 
 def test_attach_waits_as_long_as_the_users_group(pool: Pool) -> None:

@@ -26,8 +26,8 @@ def residuals_of(spec: str, rank: int) -> dict[str, torch.Tensor]:
     model = loops.mlp(width=200)
     relaxed = loops.attach(spec, model)
     loops.backward(model, rank, 0)
-    drain(relaxed._worker.runner.connection)
-    found = {e.key: e.unscaled().clone() for e in entries(relaxed._worker.runner.connection) if e.is_residual}
+    drain(relaxed._worker.connection)
+    found = {e.key: e.unscaled().clone() for e in entries(relaxed._worker.connection) if e.is_residual}
     relaxed.detach()
     return found
 
@@ -74,7 +74,7 @@ def norms_with_scale(rank: int, scale: float) -> dict[str, float]:
     scaler = torch.amp.GradScaler("cpu", init_scale=scale)
     relaxed = loops.attach(GRADIENTS, model, scaler=scaler)
     scaler.scale(model(loops.batch(rank, 0)[0]).square().mean()).backward()
-    connection = relaxed._worker.runner.connection
+    connection = relaxed._worker.connection
     drain(connection)
     norms = {entry.key: entry.unscaled().norm().item() for entry in entries(connection) if entry.is_residual}
     relaxed.detach()

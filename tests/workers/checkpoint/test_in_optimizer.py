@@ -23,11 +23,11 @@ from families import FAMILIES, Training, join
 from log_lines import logged
 from pool import Pool
 from ports import free_port
+from relaxc.training.worker.plan_runner import PlanRunner
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_optimizer_state_dict
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
 import relaxc
-from relaxc.training.runner.plan_runner import PlanRunner
 
 SAVED, END = 9, 14
 """The save comes between two rounds, while the delayed results of some plans are in flight."""

@@ -10,9 +10,9 @@ import pytest
 import torch
 import torch.distributed as dist
 from pool import Pool
+from relaxc.choice.equalize import make_equal
 from torch import nn
 
-from relaxc.choice.equalize import make_equal
 from relaxc.training.model.sharded_parameter import local_part
 
 
@@ -35,7 +35,7 @@ def averaged(rank: int, workers: int) -> None:
     scaler = torch.amp.GradScaler("cpu", init_scale=2.0 ** (4 + rank))
     scaler.scale(torch.ones(1))
     before = loops.everywhere(values(model, optimizer), workers)
-    with patch("relaxc.choice.replicas.ELEMENTS_PER_MESSAGE", 100):
+    with patch("relaxc.training.comm.replicas.ELEMENTS_PER_MESSAGE", 100):
         make_equal(model, [optimizer], scaler, None)
     found = values(model, optimizer)
     loops.same(found, loops.everywhere(found, workers)[0])

@@ -16,14 +16,14 @@ import torch.distributed as dist
 from chosen_plans import Run
 from log_lines import warned
 from pool import Pool
+from relaxc.choice.fallback import Fallback
+from relaxc.choice.leaving import leave_plan
+from relaxc.training.worker.guard import cause_of_failure
 from torch.utils.checkpoint import checkpoint
 from waiting import until
 
-from relaxc.choice.fallback import Fallback
-from relaxc.choice.leaving import leave_plan
 from relaxc.errors import WorkerLost
 from relaxc.training.model.parameters import worker_of
-from relaxc.training.worker.guard import cause_of_failure
 
 SLOW = pytest.mark.slow
 FAILS_AT = 3
@@ -116,7 +116,7 @@ def sets_gradients(run: Run) -> None:
 def loses_connections(run: Run) -> None:
     """Only the plan's connections break. All workers are alive."""
     if run.is_last and run.steps == FAILS_AT:
-        worker_of(run.model).runner.connection.groups.abort()
+        worker_of(run.model).connection.groups.abort()
     run.train(1)
 
 

@@ -18,7 +18,7 @@ from simulated_link import BOTH_PLANS, TORCH, Link, simulated_link
 from waiting import until
 
 import relaxc
-from relaxc.ddp import composable
+from relaxc.adapters import composable
 
 SLOW = pytest.mark.slow
 SLOW_LINK = 1.0

@@ -13,9 +13,9 @@ import pytest
 import torch
 from chosen_plans import Run
 from pool import Pool
+from relaxc.choice.leaving import leave_plan
 from waiting import until
 
-from relaxc.choice.leaving import leave_plan
 from relaxc.errors import RelaxError
 
 SLOW = pytest.mark.slow

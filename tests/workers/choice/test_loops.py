@@ -16,13 +16,13 @@ import torch.distributed as dist
 from choosing import FAST_LINK, SLOW, SLOW_LINK, assert_equal_on_all_ranks, count, in_order, plan_of, plans_of, train
 from pool import Pool
 from pretended_hosts import on_host
+from relaxc.training.worker.guard import give_up
 from simulated_link import simulated_link
 from torch import nn
 from torch.distributed.algorithms.join import Join
 
 import relaxc
 from relaxc.choice.given_plan import span_of
-from relaxc.training.worker.guard import give_up
 
 STEPS = 20
 """Within these steps a run on a slow link has tried and kept its first plan."""
@@ -226,7 +226,7 @@ def with_error_in_join(rank: int, workers: int, function: str, failing: int, fir
         train(model, optimizer, link, STEPS)
         with model.join():  # The ranks now have counted different numbers of steps.
             assert set(train(model, optimizer, link, 5 - rank)) == {"four_bits"}
-        error = patch(f"relaxc.training.runner.{function}", side_effect=MemoryError("no room"))
+        error = patch(f"relaxc.training.worker.{function}", side_effect=MemoryError("no room"))
         with ExitStack() as stack, model.join():
             for step in range(2 + 4 * rank):
                 if (rank, step) == (failing, first_error):

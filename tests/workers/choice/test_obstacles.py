@@ -106,7 +106,7 @@ def with_mixed_precision(rank: int, workers: int) -> list[str]:
         config = nn.parallel.distributed._MixedPrecision(*[torch.float32] * 3)
         model = relaxc.DistributedDataParallel(loops.mlp(), mixed_precision=config)
         assert model.mixed_precision is config
-        with patch.dict("relaxc.ddp.wrapper._TORCH", forward=lambda *_: None):
+        with patch.dict("relaxc.adapters.ddp.wrapper._TORCH", forward=lambda *_: None):
             model(torch.ones(6))
     return link.lines
 

@@ -159,7 +159,7 @@ def with_warm_up(rank: int, workers: int, earlier_steps: int) -> None:
         optimizer = loops.sgd(model)
         train(model, optimizer, link, earlier_steps)
         assert model.is_attached == bool(earlier_steps)
-        with patch("relaxc.ddp.models._is_on_side_stream", return_value=True):
+        with patch("relaxc.adapters.models._is_on_side_stream", return_value=True):
             assert set(train(model, optimizer, link, STEPS)[2:]) == {"allreduce"}
             with capturing():
                 loops.backward(model, rank, 0)

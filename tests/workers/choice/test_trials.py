@@ -226,7 +226,7 @@ def with_observed_order(rank: int, workers: int) -> list[str]:
         while not model.is_attached:
             model(torch.ones(64)).sum().backward()
             optimizer.step()
-    trace = model._watched.worker.runner.scheduled.manifest.trace
+    trace = model._watched.worker.scheduled.manifest.trace
     model.detach()
     return sorted(trace.weights, key=trace.ready)
 

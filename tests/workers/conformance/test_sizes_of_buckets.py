@@ -45,7 +45,7 @@ def trained(rank: int, workers: int, spec: str, size: int) -> tuple[list[list[fl
         net(torch.randn(8, 40, generator=generator)).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-    count = len({bucket.parameters for bucket in relaxed._worker.runner.scheduled.schedule.buckets})
+    count = len({bucket.parameters for bucket in relaxed._worker.scheduled.schedule.buckets})
     relaxed.detach()
     return [p.detach().flatten().tolist() for p in net.parameters()], count
 

@@ -89,7 +89,7 @@ def stall_before_and_after_a_rollback(rank: int, _workers: int) -> None:
     saved = copy.deepcopy([model.state_dict(), optimizer.state_dict()])
     for iteration in range(9):
         loops.step(model, optimizer, rank, iteration)
-    watch = model.relaxed._worker.runner.connection.failures.loop
+    watch = model.relaxed._worker.connection.failures.loop
     with patch.object(deadlock, "STALL", 0):
         watch.find_deadlock([])
     torch.distributed.barrier()

@@ -108,7 +108,7 @@ def buffers_in_use(rank: int, workers: int) -> list[int]:
     counts = []
     for t in range(6):
         step(model, optimizer, rank, t)
-        connection = relaxed._worker.runner.connection
+        connection = relaxed._worker.connection
         drain(connection)
         connection.programs.transfers.release_retired()
         counts.append(sum(buffers.is_allocated(b.memory.exchange_buffers[0][0].tensor) for b in connection.buckets))

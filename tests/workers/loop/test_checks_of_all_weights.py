@@ -12,7 +12,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from weight_checks import Weights, costs_of_checks
 
 from relaxc.training.model.training_objects import TrainingObjects
-from relaxc.training.runner.replica_checks import FiniteValues
+from relaxc.training.worker.replica_checks import FiniteValues
 
 
 class Operators(TorchDispatchMode):

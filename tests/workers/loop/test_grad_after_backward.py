@@ -148,7 +148,7 @@ def own_memory(rank: int, workers: int) -> None:
     loops.backward(model, rank, 2)
     assert [p.grad.data_ptr() for p in model.parameters()] == [g.data_ptr() for g in own]
     assert where
-    assert not [n for b in relaxed._worker.runner.connection.buckets for n in b.memory.named() if n.kind == "buffer"]
+    assert not [n for b in relaxed._worker.connection.buckets for n in b.memory.named() if n.kind == "buffer"]
     relaxed.detach()
 
 

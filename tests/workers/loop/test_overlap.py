@@ -72,7 +72,7 @@ def starts_in_backward(rank: int, _workers: int, name: str) -> None:
 
         if name == "one_bit_adam" and t >= 2:  # after its warm-up, the exchange waits for the step
             loss(model, rank, t).backward()
-            drain(relaxed._worker.runner.connection)
+            drain(relaxed._worker.connection)
             assert relaxed.stats()["program_exchanges"] == before
         else:
             loss(model, rank, t, "", wait_for_exchange).backward()
@@ -158,10 +158,10 @@ def lone_consensus(rank: int, _workers: int) -> None:
     scaler.step(optimizer)
     scaler.update()
     if rank == 0:
-        threading.Timer(1, relaxed._worker.runner.connection.groups.abort).start()  # in place of the timeout
+        threading.Timer(1, relaxed._worker.connection.groups.abort).start()  # in place of the timeout
     call = relaxed.consensus().__enter__ if rank == 0 else backward
     assert "rank 0 called consensus()" in loops.refused("RX0603", call)
-    relaxed._worker.runner.stop()
+    relaxed._worker.stop()
 
 
 def test_consensus_on_one_worker_is_not_paired_with_the_collective_call_of_a_step(pool: Pool) -> None:

@@ -20,7 +20,7 @@ def trained(rank: int, workers: int, family: str, restarts: bool) -> list[torch.
     for t in range(STEPS):
         loops.step(model, optimizer, rank, t)
         if restarts:
-            state = relaxed._worker.runner.take_kept()
+            state = relaxed._worker.take_kept()
             shared = [torch.as_tensor(value) for _, value in sorted(state.shared.items())]
             for other in loops.everywhere(shared, workers):
                 loops.same(other, shared)

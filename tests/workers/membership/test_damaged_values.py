@@ -21,7 +21,7 @@ from relaxc.training.state.entries import entries
 
 
 def anchors(training: Training) -> list[torch.Tensor]:
-    return [e.view for e in entries(training.relaxed._worker.runner.connection) if "anchor" in e.key]
+    return [e.view for e in entries(training.relaxed._worker.connection) if "anchor" in e.key]
 
 
 def flip_bit(training: Training) -> None:

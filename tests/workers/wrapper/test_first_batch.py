@@ -62,7 +62,7 @@ def train(model: Any, optimizer: torch.optim.Optimizer, rank: int, steps: range 
 
 
 def bucket_order(model: Any) -> str:
-    return "".join(p.name[0] for b in model.relaxed._worker.runner.scheduled.schedule.buckets for p in b.members)
+    return "".join(p.name[0] for b in model.relaxed._worker.scheduled.schedule.buckets for p in b.members)
 
 
 def sent_within_backward(rank: int, _workers: int, limit: float) -> bool:
@@ -152,7 +152,7 @@ def resumed(rank: int, _workers: int, spec: str) -> None:
     model.relaxed.load_state_dict(saved[1])
     optimizer.load_state_dict(saved[2])
     train(model, optimizer, rank, range(3, 6))
-    buckets = [[b.parameters for b in m.relaxed._worker.runner.scheduled.schedule.buckets] for m in (whole, model)]
+    buckets = [[b.parameters for b in m.relaxed._worker.scheduled.schedule.buckets] for m in (whole, model)]
     assert buckets[0] != buckets[1]
     whole.detach()
     model.detach()

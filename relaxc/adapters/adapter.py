@@ -1,0 +1,51 @@
+"""The part that the three adapters share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+import torch
+
+from relaxc.training.model.parameters import Gradients
+
+
+class Averager(Protocol):
+    """Replaces gradients by their means. A `Worker` does so, and describes both calls."""
+
+    def ready(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None: ...
+
+    def finish(self) -> Gradients: ...
+
+
+class ExchangeWatcher(Protocol):
+    """Times the exchanges of an adapter. All processes of a model get the same sequence of calls."""
+
+    def before_wait(self) -> None:
+        """All gradients are computed, and the adapter begins to wait for their means."""
+
+    def after_exchange(self) -> None:
+        """The means have arrived. Only now may the watcher assign another `worker`."""
+
+
+class Adapter:
+    """Hands the gradients of one model to `worker`. While `worker` is None, torch's own all-reduce averages them."""
+
+    def __init__(self) -> None:
+        self.worker: Averager | None = None
+        self.watcher: ExchangeWatcher | None = None
+        self.exchanges = True
+        """Whether the next backward pass exchanges its gradients."""
+
+    @property
+    def is_exchanging(self) -> bool:
+        """Whether a backward pass would exchange now."""
+        return self.exchanges
+
+    def end_exchange(self, wait: Callable[[], object]) -> None:
+        """Call `wait`, which returns when the gradients hold their means, and tell the watcher."""
+        if self.watcher is not None:
+            self.watcher.before_wait()
+        wait()
+        if self.watcher is not None:
+            self.watcher.after_exchange()

@@ -1,0 +1,1 @@
+"""Runs a plan below torch's DistributedDataParallel, as its communication hook."""

@@ -1,0 +1,45 @@
+"""Sorts the arguments of `relaxc.DistributedDataParallel`, and finds the features of DDP that no plan can serve."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import relaxc
+from relaxc.errors import ModelError
+
+
+def sort_arguments(
+    ddp_init: Callable[..., None], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the arguments for `ddp_init`, the constructor of torch's class, and the arguments for `Plan.attach`.
+
+    Raises:
+        TypeError: Neither function has an argument of this name.
+        ModelError: (RX0457) The arguments name several groups.
+    """
+    from relaxc.training.setup.checks import process_group
+
+    names = inspect.signature(relaxc.Plan.attach).parameters.keys() - {"self", "model"}
+    of_attach = {name: value for name, value in kwargs.items() if name in names}
+    bound = inspect.signature(ddp_init).bind(None, None, *args, **{k: v for k, v in kwargs.items() if k not in names})
+    of_torch = dict(list(bound.arguments.items())[2:])
+    if (group := of_attach.pop("group", None)) is not None:
+        if of_torch.get("process_group") is not None or of_torch.get("device_mesh") is not None:
+            message = "the wrapper got more than one of process_group, device_mesh and group"
+            raise ModelError("RX0457", message, "pass one")
+        of_torch["process_group"] = process_group(group)
+    return of_torch, of_attach
+
+
+def obstacle_of(of_torch: Mapping[str, Any]) -> ModelError | None:
+    """Return the error for an argument with which DDP's communication hook doesn't get all gradients, or None."""
+    remedies = {
+        "mixed_precision": "use torch.autocast, and the spec `bf16` for gradients in 16 bits",
+        "delay_all_reduce_named_params": "leave it out",
+        "skip_all_reduce_unused_params": "leave it out",
+        "require_manual_backward_finalization": "leave it out",
+    }
+    name = next((name for name in remedies if of_torch.get(name)), None)
+    return None if name is None else ModelError("RX0457", f"no plan can serve DDP's argument {name}", remedies[name])

@@ -1,0 +1,100 @@
+"""The communication hook through which a plan gets the buckets of torch's DistributedDataParallel."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import GradBucket  # not exported to type checkers
+from torch.futures import Future
+
+from relaxc.adapters.adapter import Adapter
+from relaxc.training.model.callbacks import NO_PASS, current_pass
+from relaxc.training.model.parameters import Gradients
+
+
+class DdpHook(Adapter):
+    """The only communication hook of a wrapper, whose gradients the processes of `group` average.
+
+    DDP calls the hook for each bucket in order, and reads no result before the last call has returned. So the last call
+    waits for all means. Within join(), a process without a batch makes the same calls with zeros.
+    """
+
+    def __init__(self, wrapper: Any, group: dist.ProcessGroup) -> None:
+        super().__init__()
+        self.group = group
+        self.parameters: list[torch.nn.Parameter] = [p for p in wrapper.module.parameters() if p.requires_grad]
+        """The parameters that DDP trains."""
+        self.script_hook: tuple[object, Callable[..., Future[torch.Tensor]]] | None = None
+        """The state and the hook that the script has registered. They serve while there is no `worker`."""
+        self.fills_unused = False
+        """Whether `.grad` gets its mean also if this process has not used the parameter. DDP would leave it alone, if
+        its reducer has no other process (wrapper.py)."""
+        self._wrapper: Any = weakref.proxy(wrapper)
+        self._factor = 1.0
+        self._in_flight: list[dist.Work | Future[torch.Tensor]] = []
+        self._gradients: Gradients = []
+        # The garbage collector can't see the reducer's reference, so a strong one could keep the model alive.
+        dist._register_comm_hook(wrapper.reducer, weakref.proxy(self), DdpHook._run)  # type: ignore[attr-defined]  # noqa: SLF001
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        return self._wrapper.no_sync()  # type: ignore[no-any-return]
+
+    def _run(self, bucket: GradBucket) -> Future[torch.Tensor]:
+        result = Future[torch.Tensor]()
+        result.set_result(bucket.buffer())
+        if self.worker is None and self.script_hook is not None:
+            state, hook = self.script_hook
+            result = hook(state, bucket)
+            self._in_flight.append(result)
+        else:
+            self._send(bucket)
+        if bucket.is_last():
+            self.exchanges = False  # until the next forward pass
+            self.end_exchange(self._wait)
+        return result
+
+    def _send(self, bucket: GradBucket) -> None:
+        buffer = bucket.buffer().detach()
+        if bucket.index() == 0:
+            self._factor = self._factor_of_join(buffer.device)
+        if self.worker is None:
+            buffer.mul_(self._factor / self.group.size())  # DDP rounds in this way if it has no hook.
+            self._in_flight.append(dist.all_reduce(buffer, group=self.group, async_op=True))
+            return
+        if self._factor != 1:
+            buffer.mul_(self._factor)
+        for parameter, flat in zip(bucket.parameters(), bucket.gradients(), strict=True):
+            gradient = flat.detach().as_strided(parameter.shape, parameter.stride())
+            self._gradients.append((parameter, gradient))
+            self.worker.ready(parameter, gradient)
+
+    def _factor_of_join(self, device: torch.device) -> float:
+        """Return the factor for `join(divide_by_initial_world_size=False)`, which DDP doesn't apply with a hook."""
+        if getattr(self._wrapper, "_divide_by_initial_world_size", True):  # The first join() sets it.
+            return 1.0
+        with_batch = torch.tensor([float(current_pass() != NO_PASS)], device=device)
+        dist.all_reduce(with_batch, group=self.group)
+        return self.group.size() / with_batch.item()
+
+    def _wait(self) -> None:
+        in_flight, gradients, self._in_flight, self._gradients = self._in_flight, self._gradients, [], []
+        for work in in_flight:
+            work.wait()
+        if self.worker is not None:
+            self.worker.finish()
+        if self.fills_unused and (self._wrapper.find_unused_parameters or self._wrapper.static_graph):
+            _write_gradients(gradients)
+
+
+@torch.no_grad()
+def _write_gradients(gradients: Gradients) -> None:
+    for parameter, mean in gradients:
+        if parameter.grad is not None:
+            parameter.grad.copy_(mean)
+        elif parameter.requires_grad:
+            parameter.grad = mean.clone()

@@ -1,0 +1,168 @@
+"""Constructs torch's DistributedDataParallel, and gives it a hook with a named spec or with the run's choice."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Protocol
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from relaxc.adapters.all_reduce import AllReduce
+from relaxc.adapters.chosen import ChosenDdpModel
+from relaxc.adapters.ddp.arguments import obstacle_of
+from relaxc.adapters.ddp.hook import DdpHook
+from relaxc.adapters.ddp.weights import ignored_names, take_model
+from relaxc.adapters.loop.attacher import Attacher
+from relaxc.adapters.loop.model_calls import ModuleHook, outside_of_graph
+from relaxc.errors import ExchangeError, ModelError
+from relaxc.log import advise
+from relaxc.training.model.sharded_parameter import uses_fsdp
+from relaxc.training.plan import Plan
+from relaxc.training.session import AttachedPlan
+
+
+class WrappedModel(Protocol):
+    """The object behind the methods that `relaxc.DistributedDataParallel` adds to torch's class."""
+
+    hook: DdpHook | None
+    """None if no plan can train the model. The wrapper is then torch's DDP without any change."""
+
+    @property
+    def plan(self) -> Plan: ...
+
+    @property
+    def relaxed(self) -> AttachedPlan: ...
+
+    @property
+    def is_attached(self) -> bool: ...
+
+    def attach(self, arguments: Mapping[str, Any]) -> AttachedPlan: ...
+
+    def detach(self) -> None: ...
+
+    def note_script_hook(self, hook: Callable[..., Any]) -> None: ...
+
+
+def wrap(
+    wrapper: Any,
+    construct: Callable[..., None],
+    module: nn.Module,
+    of_torch: dict[str, Any],
+    plan: Plan | None,
+    of_attach: dict[str, Any],
+    advises: bool,
+) -> WrappedModel:
+    """Call torch's constructor `construct` for `wrapper`, and register the hook. Collective."""
+    membership = of_attach.get("membership")
+    obstacle = obstacle_of(of_torch) or _obstacle_of_module(module)
+    if plan is None and membership is not None:
+        remedy = 'give one, such as spec="four_bits"; `relaxc tune` names the best spec for a network'
+        raise ModelError("RX0457", "a run with a membership can't choose its plan, and the wrapper has no spec", remedy)
+    if obstacle is not None:
+        if plan is not None:
+            raise obstacle
+        construct(wrapper, module, **of_torch)
+        return ChosenDdpModel(wrapper, None, of_attach, obstacle.message)
+    group = _group_of(of_torch) if membership is None else membership.replica.own_group
+    is_alone = plan is not None and (membership is not None or not plan.manifest.only_compresses_gradients)
+    own = {"process_group": _group_of_this_process(), "device_mesh": None} if is_alone else {}
+    # relaxc's own broadcast leaves out the tensors that are equal already, which saves minutes on a slow link.
+    construct(wrapper, module, **of_torch | own | {"init_sync": False})
+    wrapper.process_group = group
+    syncs_buffers = of_torch.get("broadcast_buffers") is not False
+    take_model(module, group if of_torch.get("init_sync", True) and membership is None else None, syncs_buffers)
+    if getattr(wrapper, "_use_python_reducer", False):
+        obstacle = ModelError("RX0457", "torch.compile compiles DDP's exchange", 'set optimize_ddp to "ddp_optimizer"')
+        if plan is not None:
+            raise obstacle
+        return ChosenDdpModel(wrapper, None, of_attach, obstacle.message)
+    hook = DdpHook(wrapper, group)
+    if plan is None:
+        return ChosenDdpModel(wrapper, hook, of_attach, "")
+    if membership is not None or not plan.manifest.keeps_replicas_equal:
+        wrapper.broadcast_buffers = False
+    return NamedDdpModel(wrapper, hook, plan, of_attach if membership else of_attach | {"group": group}, advises)
+
+
+def _obstacle_of_module(module: nn.Module) -> ModelError | None:
+    if uses_fsdp(module):
+        return ModelError("RX0457", "the wrapper's model is sharded by fully_shard", "use `relaxc run` or plan.attach")
+    if ignored := ignored_names(module) & dict(module.named_parameters()).keys():
+        message = f"DDP is told to ignore parameter {min(ignored)}, but a plan serves all parameters of its model"
+        return ModelError("RX0457", message, "wrap only the modules whose parameters all workers share")
+    return None
+
+
+def _group_of(of_torch: Mapping[str, Any]) -> dist.ProcessGroup:
+    if not dist.is_initialized():
+        raise ExchangeError(
+            "RX0600",
+            "torch.distributed is not initialized",
+            "start the script with torchrun, and call init_process_group before you wrap the model, unless "
+            "Trainer, accelerate or Lightning does so",
+        )
+    mesh = of_torch.get("device_mesh")
+    return of_torch.get("process_group") or (dist.group.WORLD if mesh is None else mesh.get_group(0))  # type: ignore[return-value]
+
+
+def _group_of_this_process() -> Any:
+    """Return a group for the reducer of a spec whose workers don't wait for each other in each step.
+
+    With find_unused_parameters, the reducer itself all-reduces in each pass, and so would wait for the slowest worker.
+    """
+    return dist.new_group([dist.get_rank()], backend="gloo", use_local_synchronization=True)
+
+
+class NamedDdpModel:
+    """A wrapper with a named spec. A hook on the wrapper attaches the plan before the first training pass."""
+
+    def __init__(self, wrapper: Any, hook: DdpHook, plan: Plan, arguments: Mapping[str, Any], advises: bool) -> None:
+        self.hook: DdpHook | None = hook
+        self.plan = plan
+        self.attacher = Attacher(wrapper.module, plan, arguments, advises, hook)
+        self._before_attach = AllReduce(hook.parameters, hook.group)
+        self._waits_in_each_pass = plan.manifest.only_compresses_gradients and arguments.get("membership") is None
+        wrapper.register_forward_pre_hook(ModuleHook(outside_of_graph, self._before_forward), with_kwargs=True)
+
+    @property
+    def relaxed(self) -> AttachedPlan:
+        return self.attacher.relaxed or self.attach({})
+
+    @property
+    def is_attached(self) -> bool:
+        return self.attacher.worker is not None
+
+    def attach(self, arguments: Mapping[str, Any]) -> AttachedPlan:
+        return self.attacher.attach(arguments)
+
+    def detach(self) -> None:
+        self.attacher.detach()
+
+    def note_script_hook(self, hook: Callable[..., Any]) -> None:
+        advise(f"relaxc's spec replaces the communication hook {getattr(hook, '__name__', hook)}")
+
+    def _before_forward(self, wrapper: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        assert self.hook is not None
+        if torch.is_grad_enabled():
+            self.hook.exchanges = wrapper.require_backward_grad_sync
+            self.attacher.before_training_pass(args, kwargs)
+        if (attachment := self.attacher.attachment) is None:
+            self.hook.worker, self.hook.fills_unused = self._before_attach, not self._waits_in_each_pass
+            return
+        worker = attachment.calls.worker
+        changes_gradients = worker.connection.host or any(b.has_replicated_gradient for b in self.plan.manifest.bodies)
+        self.hook.fills_unused = bool(changes_gradients) and not self._waits_in_each_pass
+        if wrapper._join_config.enable:  # noqa: SLF001
+            self._refuse_join()
+            worker.checks.replicas.stop()  # A process without batches makes no steps, and its optimizer falls behind.
+        attachment.calls.before_model()
+
+    def _refuse_join(self) -> None:
+        if not self._waits_in_each_pass:
+            raise ModelError(
+                "RX0457",
+                "join() needs a spec that only compresses gradients, and a run without a membership",
+                "give all workers the same number of batches, as DistributedSampler does, or take four_bits",
+            )

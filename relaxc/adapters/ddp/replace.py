@@ -1,0 +1,80 @@
+"""Gives torch's class the methods of `relaxc.DistributedDataParallel`, in a process that `relaxc run` has started."""
+
+from __future__ import annotations
+
+import os
+import traceback
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore  # not exported to type checkers
+from torch._compile import _disable_dynamo
+from torch.distributed.rendezvous import rendezvous
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
+
+from relaxc.adapters.ddp.wrapper import DistributedDataParallel
+from relaxc.adapters.fsdp import flat_mesh
+from relaxc.adapters.loop.optimizers import skip_search_for_older_objects
+from relaxc.errors import ExchangeError
+from relaxc.log import advise
+from relaxc.run_environment import MARKER
+from relaxc.training.model.training_objects import parameters_of
+
+LIBRARIES = {"deepspeed": "DeepSpeed", "megatron": "Megatron"}
+"""The packages that exchange gradients themselves and call the optimizer's step, with their names."""
+START_WAIT = timedelta(minutes=1)
+"""How long init_process_group waits for the addresses of the other workers, which send none without `relaxc run`."""
+
+
+def replace_ddp(_torch: object) -> None:
+    """Overwrite the methods of torch's class. Called as soon as torch is imported."""
+    # Binding the name to a subclass instead would change the meaning of `super(DistributedDataParallel, self)`.
+    for name, value in vars(DistributedDataParallel).items():
+        if name not in ("__module__", "__dict__", "__weakref__"):
+            setattr(torch.nn.parallel.DistributedDataParallel, name, value)
+    dist.distributed_c10d.rendezvous = _rendezvous  # type: ignore[attr-defined]
+    skip_search_for_older_objects()
+    register_optimizer_step_post_hook(_check_effect)  # A step with a closure may attach the plan.
+
+
+def _rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
+    """Reach the store for init_process_group, and choose the network interface for the script's own Gloo groups."""
+    from relaxc.training.comm.process_groups import START, Rendezvous, find_interface, wait_for_start
+
+    for store, rank, workers in rendezvous(*args, **kwargs):
+        start = Rendezvous(PrefixStore("relaxc/start", store), rank, workers)
+        with suppress(ExchangeError):
+            find_interface(start, START_WAIT, START)
+        with suppress(ExchangeError):  # A worker may only be slow, so the script's own timeout decides.
+            wait_for_start(start, START_WAIT)
+        yield store, rank, workers
+
+
+@_disable_dynamo
+def _check_effect(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
+    """Warn of a step without the plan. `relaxc run` itself can warn only when the command ends, perhaps after days."""
+    if MARKER not in os.environ or not dist.is_initialized() or dist.get_rank() != 0 or flat_mesh.has_advised:
+        return
+    # torch makes a step with a learning rate of 0 to create the optimizer's state for a checkpoint.
+    if any(group.get("lr", 1) for group in optimizer.param_groups):
+        advise(
+            f"`relaxc run` has no effect so far: {_other_exchange(optimizer)}. The guide "
+            '"Migrate from other libraries" shows the smallest change'
+        )
+
+
+def _other_exchange(optimizer: Optimizer) -> str:
+    """Name the code that exchanges the gradients. Imports are no evidence: Trainer imports all installed libraries."""
+    for frame, _ in traceback.walk_stack(None):
+        if name := LIBRARIES.get(frame.f_globals.get("__name__", "").partition(".")[0]):
+            return f"the script trains with {name}"
+    if any(hasattr(p, "_is_flat_param") or hasattr(p, "_fsdp_flattened") for p in parameters_of(optimizer)):
+        return "the script trains with the old FullyShardedDataParallel"
+    return (
+        "no forward pass has used a plan, either through DistributedDataParallel or through the outermost module of "
+        "fully_shard. The script probably exchanges its gradients by hand"
+    )

@@ -1,0 +1,1 @@
+"""Lets a plan take the place of FSDP2's all-reduce between the replicas."""

@@ -1,0 +1,157 @@
+"""Hands gradients to a plan from the hooks of the parameters: for FSDP2, and for a loop that calls `Plan.attach`."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+from torch.autograd.graph import get_gradient_edge
+
+from relaxc.adapters.adapter import Adapter
+from relaxc.adapters.fsdp.reductions import complete_sum, hook_sharded
+from relaxc.errors import ModelError
+from relaxc.training.model.callbacks import queue_last, unfrozen, weak_call
+from relaxc.training.model.parameters import ModelParameters
+from relaxc.training.model.sharded_parameter import (
+    fsdp_groups,
+    has_replicas,
+    is_sharded,
+    local_gradient,
+    set_local_gradient,
+)
+
+
+class ParameterHooks(Adapter):
+    """Calls `ready` when a gradient is complete, and `finish` at the end of the backward pass.
+
+    A parameter without a gradient gets its mean too, since another worker may have used it. The exception is a
+    parameter that is frozen, or that FSDP would have all-reduced, since FSDP needs the same gradients on all ranks.
+    """
+
+    def __init__(self, model: nn.Module, parameters: ModelParameters) -> None:
+        super().__init__()
+        self.on_interrupted: Callable[[], None] = lambda: None
+        """Called if an exception has ended a backward pass."""
+        self._parameters = parameters
+        self._is_blocked = False
+        self._ready: set[int] | None = None
+        """The numbers of the gradients that the running pass has completed. None between two passes."""
+        self._handles: list[Any] = []
+        self._accumulators: list[Any] = []
+        """Autograd keeps the node that accumulates a gradient, and its hooks, only as long as somebody holds it."""
+        groups = fsdp_groups(model)
+        self._of_fsdp = {id(p) for p in parameters.tensors if has_replicas(groups.get(id(p)), parameters.worker_ranks)}
+        with unfrozen(parameters.tensors):
+            for number, parameter in enumerate(parameters.tensors):
+                self._hook(parameter, partial(weak_call(self._add), number), groups.get(id(parameter)))
+
+    def _hook(self, parameter: nn.Parameter, on_ready: Callable[[], None], fsdp_group: Any) -> None:
+        if is_sharded(parameter):
+            replaces_all_reduce = weak_call(self._has_worker) if id(parameter) in self._of_fsdp else None
+            self._handles += hook_sharded(parameter, fsdp_group, on_ready, replaces_all_reduce)
+            return
+        # As in DDP, the hook of this node runs after all hooks that the script has put on the parameter.
+        self._accumulators.append(get_gradient_edge(parameter).node)
+        hook = partial(_call_if_defined, on_ready)
+        self._handles.append(self._accumulators[-1].register_hook(hook))
+
+    def _has_worker(self) -> bool:
+        return self.worker is not None
+
+    def remove(self) -> None:
+        self._accumulators = []
+        while self._handles:
+            self._handles.pop().remove()
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Let no backward pass of the block exchange, whatever `exchanges` says."""
+        before, self._is_blocked = self._is_blocked, True
+        try:
+            yield
+        finally:
+            self._is_blocked = before
+
+    @property
+    def is_exchanging(self) -> bool:
+        return self.exchanges and not self._is_blocked
+
+    def _add(self, number: int) -> None:
+        if not self.is_exchanging:
+            return
+        if self._ready is None:
+            self._ready = set()
+            _EndOfPass(self._end_pass, self._forget_pass).queue()
+        self._ready.add(number)
+        if self.worker is not None:
+            self._hand_over(number)
+
+    def _hand_over(self, number: int) -> None:
+        assert self.worker is not None
+        parameter = self._parameters.tensors[number]
+        complete_sum(parameter)
+        if (gradient := local_gradient(parameter)) is None:
+            raise ModelError(
+                "RX0475",
+                f"the gradient of parameter {self._parameters.parameters[number].name} is None before it is exchanged: "
+                "a hook of backward() has used it up, as an optimizer that steps in a hook does",
+                "call optimizer.step() after backward(), with one optimizer for all layers",
+            )
+        self.worker.ready(parameter, gradient)
+
+    def _end_pass(self) -> None:
+        ready, self._ready = self._ready or set(), None
+        self.end_exchange(partial(self._finish, ready))
+
+    def _finish(self, ready: set[int]) -> None:
+        if self.worker is None:
+            return
+        for number, parameter in enumerate(self._parameters.tensors):
+            if number not in ready and parameter.requires_grad and parameter.grad is not None:
+                self._hand_over(number)  # the gradient of an earlier micro-batch
+        for tensor, mean in self.worker.finish():
+            if tensor.requires_grad and (tensor.grad is not None or id(tensor) not in self._of_fsdp):
+                set_local_gradient(tensor, mean)
+
+    def _forget_pass(self) -> None:
+        self._ready = None
+        self.on_interrupted()
+
+
+def _call_if_defined(call: Callable[[], None], _outputs: Any, gradients: tuple[torch.Tensor | None, ...]) -> None:
+    if gradients[0] is not None:  # A custom function may return None for a parameter, which then counts as unused.
+        call()
+
+
+class _EndOfPass:
+    """Calls `on_end` at the end of the running backward pass, or else `on_error`.
+
+    After an exception, autograd frees its callbacks without running them, and with them this object.
+    """
+
+    def __init__(self, on_end: Callable[[], None], on_error: Callable[[], None]) -> None:
+        self._on_end = on_end
+        self._on_error = weakref.finalize(self, on_error)
+        self._on_error.atexit = False
+
+    def queue(self) -> None:
+        queue_last(self._end)  # after FSDP's own last callback
+
+    def _end(self) -> None:
+        node: Any = torch._C._current_autograd_node()  # noqa: SLF001 - there is no public name
+        if node is None:
+            self._on_error.detach()
+            self._on_end()
+            return
+
+        # Reentrant activation checkpointing has run this pass within a node of an outer pass, whose end counts.
+        def after_node(*_: Any) -> None:
+            handle.remove()
+            self.queue()
+
+        handle = node.register_hook(after_node)

@@ -1,0 +1,129 @@
+"""Averages the gradients of a ZeRO partition over the replicas, before ZeRO checks, clips and applies them."""
+
+from __future__ import annotations
+
+import json
+import os
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from relaxc.adapters.adapter import Adapter
+from relaxc.adapters.all_reduce import AllReduce
+from relaxc.adapters.chosen import choose_for_zero
+from relaxc.adapters.cut.equal_replicas import is_compared
+from relaxc.adapters.ddp.wrapper import plan_of
+from relaxc.adapters.zero import internals
+from relaxc.adapters.zero.partitions import Stage1And2Partition, Stage3Partition, recompute_norms
+from relaxc.adapters.zero.refusals import refuse_spec
+from relaxc.adapters.zero.replicas import Groups, make_peers
+from relaxc.errors import ExchangeError
+from relaxc.manifest import ModelTrace
+from relaxc.protocol.parameters import plain_name
+from relaxc.run_environment import ATTACH, note_attached
+from relaxc.trace.module_roles import roles_of
+from relaxc.training.comm.replicas import Replicas
+from relaxc.training.model.parameters import describe_parameters
+from relaxc.training.model.sharded_parameter import Fragment
+from relaxc.training.model.training_objects import TrainingObjects
+from relaxc.training.plan import Plan
+from relaxc.training.session import AttachedPlan
+from relaxc.training.start import log_attach, start_worker
+
+NO_TRACE = ModelTrace(failure="ZeRO has computed all gradients when the exchange begins")
+
+_exchanges: weakref.WeakSet[ZeroExchange] = weakref.WeakSet()
+
+
+def exchange_gradients_of(parameters: Sequence[nn.Parameter]) -> None:
+    """Exchange any new gradients of the engine that trains these parameters, before its step. Collective."""
+    for exchange in _exchanges:
+        if parameters and parameters[0] in exchange.fragments:
+            exchange.run()
+
+
+class ZeroExchange(Adapter):
+    """Averages the gradients of one engine over the replicas, at the beginning of each step of its ZeRO optimizer.
+
+    The hooks on the ZeRO optimizer keep this object alive.
+    """
+
+    def __init__(self, engine: Any, groups: Groups) -> None:
+        super().__init__()
+        zero = engine.optimizer
+        self._partition = Stage3Partition(zero) if engine.zero_optimization_stage() == 3 else Stage1And2Partition(zero)
+        # Offloaded gradients are in host memory, which NCCL can't send.
+        self.group = make_peers(groups.replica.size(), "gloo") if self._partition.is_offloaded else groups.peers
+        weights = self._partition.weights()
+        names = {p: name for name, p in engine.module.named_parameters() if p in weights}
+        self.fragments = {p: Fragment.of(weights[p], getattr(p, "ds_shape", p.shape), groups.replica) for p in names}
+        by_name = {plain_name(names[p]): part for p, part in self.fragments.items()}
+        self.parameters = describe_parameters(by_name, roles_of(engine.module, None))
+        self._all_reduce = AllReduce(self.parameters.tensors, self.group, engine.communication_data_type)
+        self._steps = 0
+        self._has_new_gradients = False
+        arguments = json.loads(os.environ.get(ATTACH, "{}"))
+        if (plan := plan_of(None, None)) is None:
+            engine.relaxed = choose_for_zero(self, engine.communication_data_type, arguments)
+        else:
+            engine.relaxed = self._start(plan, arguments)
+        for name in internals.ADD_GRADIENTS:
+            internals.wrap(zero, name, self._add_gradients)
+        internals.wrap(zero, "step", self._step)
+        _exchanges.add(self)
+
+    def _start(self, plan: Plan, arguments: Mapping[str, Any]) -> AttachedPlan:
+        """Bind the plan of `--spec` to the fragments."""
+        refuse_spec(plan.manifest)
+        worker = start_worker(plan, TrainingObjects(), self.parameters, group=self.group, sample=NO_TRACE, **arguments)
+        worker.backward.loss_scale = lambda: self._partition.zero.loss_scale
+        worker.on_close.callback(setattr, self, "worker", None)
+        self.worker = worker
+        log_attach(worker)
+        note_attached(plan.folder)
+        return AttachedPlan(worker)
+
+    def _add_gradients(self, add: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        add(*args, **kwargs)
+        self._has_new_gradients = True
+
+    def _step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self._steps += 1
+        if is_compared(self._steps):
+            self._compare_replicas()
+        self.run()
+        return step(*args, **kwargs)
+
+    @torch.no_grad()
+    def run(self) -> None:
+        """Replace the gradients of the partition by their mean over the replicas, unless that has been done."""
+        if not self._has_new_gradients:
+            return
+        self._has_new_gradients = False
+        gradients = self._partition.gradients()
+        averager = self.worker or self._all_reduce
+        flats = {}
+        for parameter, fragment in reversed(self.fragments.items()):  # the order of the plan's buckets
+            gradient = gradients.get(parameter)
+            flats[parameter] = torch.zeros_like(fragment) if gradient is None else gradient.flatten().to(fragment)
+            averager.ready(fragment, flats[parameter].detach())
+        self.end_exchange(averager.finish)
+        for parameter, gradient in gradients.items():
+            gradient.detach().copy_(flats[parameter].view_as(gradient))  # no copy if they share their memory
+        recompute_norms(self._partition, gradients)
+
+    def _compare_replicas(self) -> None:
+        """Raise ExchangeError (RX0605) if the replicas have different weights. Collective.
+
+        Without replicas only one rank updates each weight, so a script may give each rank its own seed or settings.
+        """
+        if not Replicas(self.group, self.parameters.device).are_equal(self.parameters.tensors):
+            raise ExchangeError(
+                "RX0605",
+                f"the replicas of ZeRO have different weights before step {self._steps}",
+                "with --shards, several ranks update each weight. Give all ranks the same settings, and the same "
+                "seed if the optimizer draws random numbers",
+            )

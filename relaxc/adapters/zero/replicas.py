@@ -1,0 +1,73 @@
+"""Divides the ranks into replicas, and keeps the weights of the replicas equal while a script loads or edits them."""
+
+from __future__ import annotations
+
+import os
+from functools import cache
+from typing import Any, NamedTuple
+
+import torch.distributed as dist
+
+from relaxc.adapters.fsdp.flat_mesh import count_shards
+from relaxc.run_environment import SHARDS
+
+
+class Groups(NamedTuple):
+    """A rank's process groups. With 2 hosts of 2 ranks, rank 3 has the `replica` [2, 3] and the `peers` [1, 3]."""
+
+    replica: dist.ProcessGroup
+    """The ranks over which ZeRO partitions the model."""
+    peers: dist.ProcessGroup
+    """The ranks that have this rank's partition, one in each replica."""
+
+
+def own_groups() -> Groups | None:
+    """Return this rank's groups, or None if `--shards` leaves only one replica. The first call is collective."""
+    import deepspeed
+
+    if not deepspeed.comm.is_initialized():
+        deepspeed.init_distributed()
+    return _make_groups(dist.group.WORLD)
+
+
+@cache
+def _make_groups(world: dist.ProcessGroup) -> Groups | None:
+    import deepspeed
+
+    deepspeed.get_accelerator().set_device(int(os.environ["LOCAL_RANK"]))  # `zero.Init` does so only later
+    ranks, shards = world.size(), count_shards(world, os.environ[SHARDS])
+    if shards == ranks:
+        return None
+    return Groups(dist.new_subgroups(shards)[0], make_peers(shards))  # type: ignore[no-untyped-call]
+
+
+def make_peers(shards: int, backend: str | None = None) -> Any:
+    """Return a new group of the ranks that have this rank's partition. Collective."""
+    peers = [list(range(first, dist.get_world_size(), shards)) for first in range(shards)]
+    return dist.new_subgroups_by_enumeration(peers, backend=backend)[0]  # type: ignore[no-untyped-call]
+
+
+class WorldBroadcasts:
+    """Replaces `deepspeed.comm` in the module that partitions the parameters of ZeRO 3.
+
+    That module broadcasts a parameter within its group after `zero.Init`, `Module.apply` and `GatheredParameters`. The
+    script has written the parameter on only one of all ranks, as `from_pretrained` does, so all replicas must get it.
+    This class therefore turns each broadcast within a replica into a broadcast to all ranks.
+    """
+
+    def __init__(self, comm: Any) -> None:
+        self._comm = comm
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._comm, name)
+
+    def get_global_rank(self, group: dist.ProcessGroup, rank: int) -> Any:
+        return rank if _is_replica(group) else self._comm.get_global_rank(group, rank)
+
+    def broadcast(self, tensor: Any, src: int, group: dist.ProcessGroup | None = None, **options: Any) -> Any:
+        return self._comm.broadcast(tensor, src, None if _is_replica(group) else group, **options)
+
+
+def _is_replica(group: dist.ProcessGroup | None) -> bool:
+    groups = _make_groups(dist.group.WORLD)
+    return groups is not None and group is groups.replica

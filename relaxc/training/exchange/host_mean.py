@@ -1,0 +1,77 @@
+"""Averages the gradients over the processes of a host, before the plan sees them (see relaxc/schedule/hosts.py).
+
+A process starts the all-reduce of a bucket, then waits for the bucket before it, and writes the means of that bucket:
+
+    start 0;  start 1, wait for 0;  start 2, wait for 1;  wait for 2
+
+This order doesn't depend on timing, so all processes launch their messages in the same order, as NCCL requires. At most
+two buckets have memory at a time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+
+from relaxc.build import native
+from relaxc.training.model.parameters import views_like
+
+
+class HostBucket(NamedTuple):
+    """The numbers of parameters of one dtype, and the factor for their gradients, such as 1/4 for 4 processes."""
+
+    parameters: Sequence[int]
+    factor: float
+
+
+class HostMean:
+    """Runs the all-reduces on `engine`, which connects the processes of the host. Its buffers are on `device`."""
+
+    def __init__(
+        self,
+        engine: native.Engine,
+        device: torch.device,
+        sources: Sequence[native.GradientSource],
+        buckets: Sequence[HostBucket],
+    ) -> None:
+        self.engine = engine
+        self.buckets = buckets
+        self.started = 0
+        """The buckets that this pass has started."""
+        self._device = device
+        self._sources = sources
+        self._in_flight: tuple[HostBucket, native.PersistentExchange, list[torch.Tensor]] | None = None
+
+    def send(self, count: int, iteration: int) -> list[int]:
+        """Start the first `count` buckets, and return the parameters whose gradients have got their means."""
+        averaged: list[int] = []
+        for bucket in self.buckets[self.started : count]:
+            weights = [self._sources[p].local for p in bucket.parameters]
+            flat = torch.empty(sum(map(torch.numel, weights)), dtype=weights[0].dtype, device=self._device)
+            views = views_like(flat, weights)
+            torch._foreach_copy_(views, self._gradients(bucket))
+            job = self.engine.make_exchange([native.Piece(0, sum=flat.mul_(bucket.factor))])  # A sum could overflow.
+            self.engine.start(job, iteration)
+            self.started += 1
+            averaged += self._complete()
+            self._in_flight = bucket, job, views
+        return averaged
+
+    def finish(self, iteration: int) -> None:
+        """Start the remaining buckets, and wait until all gradients hold their means."""
+        self.send(len(self.buckets), iteration)
+        self._complete()
+        self.started = 0
+
+    def _complete(self) -> Sequence[int]:
+        if self._in_flight is None:
+            return ()
+        (bucket, job, views), self._in_flight = self._in_flight, None
+        self.engine.wait(job)
+        torch._foreach_copy_(self._gradients(bucket), views)
+        return bucket.parameters
+
+    def _gradients(self, bucket: HostBucket) -> list[torch.Tensor]:
+        return [gradient for p in bucket.parameters if (gradient := self._sources[p].grad) is not None]

@@ -1,0 +1,182 @@
+"""Takes the gradients of a backward pass, and sends each bucket as soon as it has all its gradients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+import torch
+
+from relaxc.errors import ExchangeError, ModelError
+from relaxc.training.attach_results import ConnectedPlan
+from relaxc.training.model.parameters import Gradients
+from relaxc.training.setup.checks import AttachOptions
+from relaxc.training.worker.host_processes import HostProcesses
+
+
+class Countdown:
+    """Counts the gradients that each bucket still lacks. `buckets` has the numbers of each bucket's parameters.
+
+    If bucket 1 is complete before bucket 0, it counts only together with bucket 0. So all workers send their buckets in
+    the same order, no matter when their gradients become ready.
+    """
+
+    def __init__(self, buckets: Iterable[Iterable[int]]) -> None:
+        members = [list(bucket) for bucket in buckets]
+        self.bucket_of = {parameter: number for number, bucket in enumerate(members) for parameter in bucket}
+        self._sizes = list(map(len, members))
+        self.reset()
+
+    def reset(self) -> None:
+        self.complete = 0
+        """How many of the first buckets have all their gradients."""
+        self._lacking = [*self._sizes, 1]
+
+    def add(self, parameter: int) -> bool:
+        """Count a gradient, and return whether `complete` has grown."""
+        if (bucket := self.bucket_of.get(parameter)) is None:
+            return False
+        self._lacking[bucket] -= 1
+        before = self.complete
+        while not self._lacking[self.complete]:
+            self.complete += 1
+        return self.complete > before
+
+    def has_completed(self, parameter: int) -> bool:
+        return self.bucket_of.get(parameter, self.complete) < self.complete
+
+
+class BackwardPass:
+    """Lends the gradients of a pass to the sources of a connection, from `add` until `close`.
+
+    A gradient first gets its mean within the host, if the host is one worker. It then goes to the gradient exchange, or
+    to a program whose first exchange overlaps with the pass.
+    """
+
+    def __init__(self, plan: ConnectedPlan, options: AttachOptions) -> None:
+        checked, scheduled, connection = plan
+        scaler, host = checked.training.scaler, connection.host
+        self.loss_scale: Callable[[], float] = (lambda: 1.0) if scaler is None else scaler.get_scale
+        """Returns the factor by which the loop has multiplied the loss of the pass that begins."""
+        self.host_processes = None if host is None else HostProcesses(options, scheduled, connection)
+        self._connection = connection
+        self._parameters = checked.parameters
+        self._numbers = {id(tensor): number for number, tensor in enumerate(checked.parameters.tensors)}
+        self._dtypes = [weight.dtype for weight in checked.parameters.local]
+        self._of_host = Countdown([] if host is None else [bucket.parameters for bucket in host.mean.buckets])
+        self._of_gradients = Countdown(bucket.sources for bucket in connection.gradients.buckets)
+        self._of_programs = Countdown(bucket.sources for bucket in connection.programs.early_buckets)
+        self._given: dict[int, torch.Tensor] = {}
+        """The gradients of this pass, by the numbers of their parameters."""
+        self._host_overlaps = False
+        self.is_open = False
+
+    def open(self) -> None:
+        """Begin a pass."""
+        self.is_open = True
+        self._connection.gradients.set_scale(self.loss_scale())
+        self._connection.programs.begin_backward()
+        self._host_overlaps = self.host_processes is not None and self.host_processes.begin_pass()
+
+    def add(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
+        """Take a gradient, and send the buckets that are now complete."""
+        self._connection.failures.raise_if_ended()
+        number = self._numbers[id(parameter)]
+        is_second = number in self._given
+        if is_second and any(countdown.has_completed(number) for countdown in self._countdowns):
+            raise self._second_gradient(number)
+        self._given[number] = gradient
+        self._connection.sources[number].grad = self._for_kernels(number, gradient)
+        if is_second:
+            return
+        if (host := self._connection.host) is None:
+            self._send([number])
+        elif self._host_overlaps and self._of_host.add(number):
+            self._before_host_mean()
+            self._send(host.mean.send(self._of_host.complete, self._connection.gradients.passes))
+
+    def _for_kernels(self, number: int, gradient: torch.Tensor) -> torch.Tensor:
+        """Return the gradient, or a copy that kernels can overwrite. Raises ModelError (RX0406, RX0409)."""
+        weight = self._connection.sources[number].local
+        if gradient.layout != torch.strided:
+            message = f"parameter {self._name(number)} has a sparse gradient"
+            raise ModelError("RX0406", message, "use sparse=False in its embedding")
+        if gradient.dtype != self._dtypes[number]:
+            raise ModelError(
+                "RX0409",
+                f"the gradient of parameter {self._name(number)} has another dtype than the parameter had when "
+                "training began",
+                "convert the model (double(), half(), to()) before training begins, and leave grad_dtype alone",
+            )
+        # After backward(create_graph=True) the gradient belongs to the user's graph, so it must not change.
+        if gradient.requires_grad or not _has_layout_of(weight, gradient):
+            return torch.empty_like(weight).copy_(gradient)
+        return gradient
+
+    def _send(self, numbers: Sequence[int]) -> None:
+        gradients, programs = self._connection.gradients, self._connection.programs
+        for number in numbers:
+            if self._of_gradients.add(number):
+                gradients.send(self._of_gradients.complete)
+            if self._of_programs.add(number):
+                programs.buckets_ready(self._of_programs.complete, gradients.scale)
+
+    def _before_host_mean(self) -> None:
+        assert self.host_processes is not None and self._connection.host is not None
+        if not self._connection.host.mean.started:
+            self.host_processes.before_sending()
+
+    def exchange(self) -> None:
+        """Send the remaining buckets, and wait for their means. A missing gradient counts as zeros."""
+        connection = self._connection
+        for number in (self._of_host.bucket_of or self._of_gradients.bucket_of).keys() - self._given.keys():
+            connection.sources[number].grad = torch.zeros_like(connection.sources[number].local)
+        if connection.host is not None and self.host_processes is not None:
+            self._before_host_mean()
+            connection.host.mean.finish(connection.gradients.passes)
+            self.host_processes.end_pass()
+        connection.gradients.finish()
+
+    def used(self) -> list[bool]:
+        """Return for each parameter whether it takes part in this pass. The processes of a host must agree on that."""
+        if self._connection.host is not None:
+            return [tensor.requires_grad for tensor in self._parameters.tensors]
+        return [number in self._given for number in range(len(self._dtypes))]
+
+    @property
+    def has_sent(self) -> bool:
+        """Whether other processes may have got a part of this pass."""
+        return any(countdown.complete for countdown in self._countdowns)
+
+    @property
+    def _countdowns(self) -> tuple[Countdown, ...]:
+        return self._of_host, self._of_gradients, self._of_programs
+
+    def close(self) -> Gradients:
+        """End the pass, and return the gradients that the plan has created, or has written to a copy."""
+        created: Gradients = []
+        for number, source in enumerate(self._connection.sources):
+            if (gradient := source.grad) is not None and gradient is not self._given.get(number):
+                created.append((source.parameter, gradient))
+            source.grad = None
+        for countdown in self._countdowns:
+            countdown.reset()
+        self._given = {}
+        self.is_open = False
+        return created
+
+    def _name(self, number: int) -> str:
+        return self._parameters.parameters[number].name
+
+    def _second_gradient(self, number: int) -> ExchangeError:
+        return ExchangeError(
+            "RX0611",
+            f"parameter {self._name(number)} received two gradients in one backward. Reentrant activation "
+            "checkpointing does this to a module that is used twice",
+            "checkpoint with use_reentrant=False",
+        )
+
+
+def _has_layout_of(weight: torch.Tensor, gradient: torch.Tensor) -> bool:
+    """Whether both tensors have the same order in memory. The stride of a dimension of size 1 doesn't count."""
+    own, wanted = gradient.stride(), weight.stride()
+    return own == wanted or all(size == 1 or a == b for size, a, b in zip(weight.shape, own, wanted, strict=True))
