@@ -107,6 +107,10 @@ RELAXRT_INLINE float magnitude_in_octave(int32_t c, int32_t extra, int32_t i, co
   return from_bits(int32_t(start + (uint32_t(2 * extra + 1) << (KEY_SHIFT + OCTAVE_BITS - 1 - extra_bits(c)))));
 }
 
+RELAXRT_INLINE float with_sign(float magnitude, uint32_t is_negative) {
+  return from_bits(bits_of(magnitude) | int32_t(is_negative << 31));
+}
+
 // --- the positions of the elements that are sent
 
 struct position_code {

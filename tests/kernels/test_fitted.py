@@ -1,4 +1,4 @@
-"""The field `fitted`: its properties, its kernels for CPUs against its definition, and its decoder against damage."""
+"""The field `fitted`: its properties, its kernels against its definition, and its decoder against damage."""
 
 from __future__ import annotations
 
@@ -12,14 +12,16 @@ import manual_codecs as codecs
 import numpy as np
 import pytest
 from cases import short_or_full
+from cuda_emulation import EMULATION, SHUFFLED, LaunchConfig, emulated
 from kernel_calls import Array, Part, call
-from kernel_cases import ROUTES
-from kernel_inputs import compile_for_cpu, same
+from kernel_cases import ROUTES, fitted_kernels
+from kernel_inputs import KernelInputs, compile_for_cpu, drawn, run_emulated, run_on_cpu, same
 from waiting import HANG
 
 from relaxc.build.compiler import find
 from relaxc.build.kernels import build_kernels
 from relaxc.compiler.codegen.cpu import emit_kernels
+from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.numerics.codecs import decode, encode
 from relaxc.resources import folder
@@ -121,41 +123,61 @@ def test_the_kernels_equal_the_definition(instructions: str, tmp_path: Path) -> 
             assert same(decoded, decode(codecs.fitted(bits), wanted, x.size, np.float32))
 
 
-FUZZER = """
-#include <cstdlib>
+ANY_ORDER = LaunchConfig(2, SHUFFLED, 1, 7)
 
-#include "relaxrt/cpu/fitted.h"
 
-// Each array has its exact size, so that the sanitizer sees an access that misses it by one byte.
-int main(int, char** arguments) {
-  for (int round = atoi(arguments[1]); round > 0; --round) {
-    const int32_t n = rand() % 2 ? 4096 : 1 + rand() % (rand() % 2 ? 130 : 4096);
-    const int64_t bytes = relaxrt::fitted_bytes(1 + rand() % 15 / 2.0, n);
-    float* const values = new float[n];
-    uint8_t* const message = new uint8_t[bytes];
-    const int zeros = rand() % 101, octaves = 1 + rand() % (rand() % 2 ? 4 : 256), lowest = rand() % (257 - octaves);
-    for (int32_t i = 0; i < n; ++i)
-      values[i] = rand() % 100 < zeros ? 0 : relaxrt::from_bits((lowest + rand() % octaves) << 23 | rand() % (1 << 23));
-    relaxrt::fitted::encode<float>(values, n, bytes, message, nullptr);
-    const int damage = rand() % 4, from = damage == 3 ? 8 : 0;
-    if (damage == 0) message[rand() % 8] = uint8_t(rand());
-    if (damage == 1) message[rand() % bytes] ^= uint8_t(1 << rand() % 8);
-    const int kind = rand() % 3;
-    for (int64_t b = from; b < bytes && damage >= 2; ++b) message[b] = uint8_t(kind == 0 || b < 8 ? rand() : kind == 1 ? 0 : 255);
-    relaxrt::fitted::decode(message, n, bytes, values);
-    delete[] values;
-    delete[] message;
-  }
-}
-"""
+def test_cuda_kernels_equal_the_definition(tmp_path: Path) -> None:
+    cuda = emulated(_kernels(), tmp_path, 1)
+    for number, bits in enumerate(RATES):
+        for x in list(samples())[number :: short_or_full(11, 3)]:
+            wanted, parts = encode(codecs.fitted(bits), x), [Part([x], x.size, 0, 0)]
+            sent = run_emulated(
+                cuda[f"encode_{number}"], KernelInputs(parts, [], len(wanted), None, [], None), ANY_ORDER
+            )
+            read = run_emulated(
+                cuda[f"decode_{number}"], KernelInputs(parts, [wanted], None, None, [], None), ANY_ORDER
+            )
+            assert sent[0] == wanted
+            assert same(read[1][0], decode(codecs.fitted(bits), wanted, x.size, np.float32))
+
+
+def test_cuda_kernels_with_capped_feedback_equal_the_kernels_for_cpus(tmp_path: Path) -> None:
+    kernels = fitted_kernels()[: short_or_full(2, 100)]
+    functions, cuda = compile_for_cpu(kernels, tmp_path), emulated(kernels, tmp_path, 1)
+    for number, kernel in enumerate(kernels):
+        given = drawn(kernel, cuda[kernel.symbol].launch, number)
+        message, memory = run_on_cpu(functions[kernel.symbol], given)
+        made, held = run_emulated(cuda[kernel.symbol], given, ANY_ORDER)
+        assert made == message, kernel.symbol
+        assert all(map(same, held, memory)), kernel.symbol
+
+
+@pytest.mark.parametrize("dtype", ["f32", "f16", "bf16"])
+def test_cuda_kernels_with_capped_feedback_read_each_operand_once_and_keep_all_else_on_the_chip(dtype: str) -> None:
+    for route in ROUTES[:3]:
+        kernel = build_kernel("k", codecs.fitted(4), route, dtype, is_capped=True)
+        source, (launch,) = emit_cuda([kernel])
+        assert launch.scratch_per_element == 0
+        assert source.count("load_elements") == route.reads_tensor + route.residual
+        assert source.count("fitted::decode") == (route.inputs != "none")
+
+
 SANITIZE = ["-O1", "-fsanitize=address,undefined,bounds-strict", "-fno-sanitize-recover=all"]
+ON_EMULATED_GPU = ["-DON_GPU", "--param=asan-stack=0", "-fno-strict-aliasing", "-include", str(EMULATION)]
+"""The emulator switches stacks, which the sanitizer can't follow."""
 
 
-@pytest.mark.parametrize("flags", [["-march=native"], pytest.param([], marks=pytest.mark.slow)], ids=str)
-def test_no_damaged_message_leads_the_decoder_out_of_its_block(flags: list[str], tmp_path: Path) -> None:
-    (tmp_path / "main.cpp").write_text(FUZZER)
-    command = [*find().command, "-std=c++17", *SANITIZE, *flags, f"-I{folder('runtime')}", "main.cpp", "-o", "main"]
-    subprocess.run(command, cwd=tmp_path, check=True, timeout=HANG)
-    rounds = str(short_or_full(3000, 30000))
-    ran = subprocess.run([tmp_path / "main", rounds], capture_output=True, text=True, timeout=HANG, check=False)
+@pytest.mark.parametrize(
+    ("flags", "rounds"),
+    [
+        pytest.param(["-march=native"], short_or_full(3000, 30000), id="native"),
+        pytest.param([], 30000, id="portable", marks=pytest.mark.slow),
+        pytest.param(ON_EMULATED_GPU, 50, id="cuda", marks=pytest.mark.slow),
+    ],
+)
+def test_no_damaged_message_leads_a_decoder_out_of_its_block(flags: list[str], rounds: int, tmp_path: Path) -> None:
+    source, fuzzer = Path(__file__).with_name("fuzz_fitted.cpp"), tmp_path / "fuzzer"
+    command = [*find().command, "-std=c++17", *SANITIZE, *flags, f"-I{folder('runtime')}", source, "-o", fuzzer]
+    subprocess.run(command, check=True, timeout=HANG)
+    ran = subprocess.run([fuzzer, str(rounds)], capture_output=True, text=True, timeout=HANG, check=False)
     assert ran.returncode == 0, ran.stderr

@@ -74,7 +74,7 @@ def by_routes() -> list[BlockKernel]:
         made += [(codec, kernel, ("f32", "f64")[number % 2]) for kernel in kernels]
     kernels = [build_kernel(_symbol("route", n, codec, k.name, d), codec, k, d) for n, (codec, k, d) in enumerate(made)]
     fading = [build_kernel(f"fading_{k.name}", codecs.onebit(64), k, "f32", keep=0.6) for k in ROUTES if k.residual]
-    return kernels + fading + _capped()
+    return kernels + fading + _capped() + fitted_kernels()
 
 
 def _capped() -> list[BlockKernel]:
@@ -83,6 +83,19 @@ def _capped() -> list[BlockKernel]:
     made = [(codec, ROUTES[turn], DTYPES[(n + turn) % 4]) for n, codec in enumerate(capped) for turn in range(2)]
     return [
         build_kernel(_symbol("capped", n, c, k.name, d), c, k, d, is_capped=True) for n, (c, k, d) in enumerate(made)
+    ]
+
+
+def fitted_kernels() -> list[BlockKernel]:
+    """The kernels of the default's plans in f32, and then other blocks, types and routes."""
+    made = [(codecs.fitted(3), route, "f32") for route in ROUTES[:3]]
+    others = (codecs.fitted(1.5), codecs.fitted(8), codecs.fitted(2.5, 2040), codecs.fitted(4, 100))
+    made += [
+        (codec, ROUTES[(n + k) % 4], DTYPES[(1 + n + 2 * k) % 4]) for n, codec in enumerate(others) for k in (0, 1)
+    ]
+    made.append((codecs.fitted(2), MIX, "f32"))
+    return [
+        build_kernel(_symbol("fitted", n, c, k.name, d), c, k, d, is_capped=True) for n, (c, k, d) in enumerate(made)
     ]
 
 

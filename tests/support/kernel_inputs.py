@@ -157,7 +157,7 @@ def _field(field: Field, n: int, real: Any, holds: str | None, rng: np.random.Ge
     if field.wire.is_blockwise:
         layout = Layout(0, (field,), "tensor")
         codec = Codec(kind, layout, (SendField(0, "kept", Read("x")),), Read("kept"), dithers=False)
-        return encode(codec, rng.standard_normal(n).astype(real))
+        return encode(codec, values((kind == "fitted" and holds) or "plain", n, real, rng))
     if field.wire.bits:
         return rng.bytes(field.wire.bytes_of(n, real().itemsize))
     numbers = values(holds or ("normal", *SPECIAL)[int(rng.integers(5))], n, real, rng)

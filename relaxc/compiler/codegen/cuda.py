@@ -12,7 +12,7 @@ decoded as a whole, the kernel adds up one message after the other in scratch in
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from relaxc.compiler.codegen.exchange_kernels import plain_field
@@ -22,11 +22,13 @@ from relaxc.compiler.codegen.kernel_ir import (
     BlockKernel,
     Costs,
     Loop,
+    OperandType,
     Section,
     Store,
     Value,
     choose_scratch,
 )
+from relaxc.compiler.codegen.shared_arrays import GATHERING, RECEIVING, ScratchArray, last_use, share_memory, written_at
 from relaxc.compiler.codegen.templates import Array, Item, KernelView, SectionView, called_kernels, template
 from relaxc.manifest import SCRATCH_ROUNDED, LaunchPlan
 
@@ -50,8 +52,11 @@ SMALL_TOP_BLOCK = 1024
 """Up to this block size, the largest elements are selected with 256 bins instead of 2048."""
 TOP_FIXED_NUMBERS = 2 * 32 + 2
 """Numbers of 4 bytes that selecting the largest elements needs beside its bins (relaxrt/cuda/top_k.h)."""
+FITTED_SHARED_BYTES = 4 * (24 * 64 + 8 + 5)
+"""The size of `shared_memory` in relaxrt/cuda/fitted.h."""
 
-
+KEPT_BF16 = "relaxrt::kept_bf16"
+"""The type in which scratch holds an operand of bf16, such as a residual."""
 VALUE_ROOM = "value_room"
 """The scratch array for the values of a `top` field."""
 
@@ -75,7 +80,7 @@ def scratch(section: Section, total_in_registers: bool = False) -> frozenset[int
 
 def sums_in_registers(kernel: BlockKernel) -> bool:
     """Whether the kernel reads many messages, and each element of their sum can be decoded on its own."""
-    if kernel.gather is None or any(f.wire.kind == "top" for f in kernel.fields):
+    if kernel.gather is None or any(f.wire.is_blockwise for f in kernel.fields):
         return False
     return kernel.gather.stages == 1 and not any(v.op in REDUCTIONS | BLOCKWISE for v in kernel.gather.values)
 
@@ -97,10 +102,11 @@ def threads_per_group(kernel: BlockKernel) -> int:
 class _SectionView(SectionView):
     total = "total_here[j]"
 
-    def __init__(self, section: Section, scratch: frozenset[int], items: list[Item], prefix: str) -> None:
+    def __init__(self, section: Section, scratch: frozenset[int], kernel: KernelView, prefix: str) -> None:
         """`prefix` begins the names of its arrays, so that the two sections use different names."""
-        super().__init__(section, scratch, items)
+        super().__init__(section, scratch, kernel.items)
         self.prefix = prefix
+        self._kernel = kernel
         self.scalar_operand_stores = [s for s in section.stores if s.target == "operand" and not s.per_element]
         """Stores of operands with one number. They come last, because slower threads may still read the old value."""
 
@@ -108,8 +114,24 @@ class _SectionView(SectionView):
         """The scratch array of a value."""
         return f"{self.prefix}{self.names[value]}_kept"
 
-    def type_of(self, value: int, real: str) -> str:
-        return "bool" if self.values[value].boolean else real
+    def type_of(self, number: int) -> str:
+        """The type of the scratch array of a value."""
+        value, real = self.values[number], self._kernel.real
+        is_bf16 = value.op == "operand" and self._kernel.arrays[int(value.detail or 0)].operand.type == OperandType.BF16
+        is_read_as_real = any(v.op in BLOCKWISE and number in v.arguments for v in self.values)
+        if is_bf16 and real == "float" and not is_read_as_real:
+            return KEPT_BF16
+        return "bool" if value.boolean else real
+
+    def scratch_arrays(self) -> Iterator[ScratchArray]:
+        """The arrays of its values, and of the received fields that are decoded as a whole."""
+        for n in self.scratch:
+            yield ScratchArray(self.type_of(n), self.array(n), written_at(self.nest, n), last_use(self.nest, [n]))
+        for item in self.received:
+            if item.is_blockwise:
+                reads = [n for n, v in enumerate(self.values) if v.op == "field" and v.detail == item.number]
+                name = self.prefix + self._kernel.name(item, "in")
+                yield ScratchArray(self._kernel.real, name, RECEIVING, last_use(self.nest, reads))
 
     def scalar_message_stores(self, stage: int) -> list[Store]:
         return [s for s in self.scalar_stores(stage) if s.target != "operand"]
@@ -140,7 +162,7 @@ class _SectionView(SectionView):
 
 
 class _KernelView(KernelView):
-    """Fields are read from the message where they are needed, except for the largest elements, which are spread into
+    """Fields are read from the message where they are needed, except for `top` and `fitted`, which are decoded into
     scratch. Fields of less than 8 bits are collected in scratch and packed at the end. All other fields are written
     directly."""
 
@@ -154,13 +176,15 @@ class _KernelView(KernelView):
         self.top_bits = 8 if kernel.block is not None and kernel.block <= SMALL_TOP_BLOCK else 11
         """The bits by which the largest elements are sorted in one pass (relaxrt/cuda/top_k.h)."""
         self.sums_in_registers = sums_in_registers(kernel)
-        self.main = _SectionView(kernel.main, scratch(kernel.main, self.sums_in_registers), self.items, "")
+        self.main = _SectionView(kernel.main, scratch(kernel.main, self.sums_in_registers), self, "")
         self.gather: _SectionView | None = None
         if kernel.gather is not None:
-            self.gather = _SectionView(kernel.gather, scratch(kernel.gather), self.items, "each_")
+            self.gather = _SectionView(kernel.gather, scratch(kernel.gather), self, "each_")
         self.sections = [s for s in (self.gather, self.main) if s]
-        self.scratch = self._scratch()
+        self.scratch = share_memory(self._scratch_arrays())
+        """Groups of scratch arrays. The arrays of a group have the same memory."""
         self.has_top = self.has("top")
+        self.has_fitted = any(item.kind == "fitted" for item in self.items)
         self.synchronizes = bool(
             self.scratch or any(s.all_reductions or s.scalar_operand_stores for s in self.sections)
         )
@@ -191,9 +215,9 @@ class _KernelView(KernelView):
     def _groups_of(self, threads: int) -> tuple[int, int]:
         """Return the number of groups in a thread block, and the threads of each group, which are at least `threads`.
 
-        Selections, transforms and scratch in global memory need a whole thread block of whole warps.
+        Selections, fitted codes, transforms and scratch in global memory need a whole thread block of whole warps.
         """
-        if threads <= WARP and not (self.transform_sides or any(item.is_top for item in self.items)):
+        if threads <= WARP and not (self.transform_sides or any(item.is_blockwise for item in self.items)):
             arrays = len(self.scratch) + sum(len(s.all_reductions) for s in self.sections)
             group_bytes = arrays * self._in_whole_runs * self.real_bytes  # an upper bound
             for together in (GROUPED_THREADS, WARP):
@@ -206,27 +230,29 @@ class _KernelView(KernelView):
         """The elements of a codec block, rounded up to whole runs."""
         return -(-(self.block or 0) // self.run) * self.run
 
-    def _scratch(self) -> list[tuple[str, str]]:
-        """Types and names of the scratch arrays, each with an element for each element of the block."""
-        arrays = [(s.type_of(n, self.real), s.array(n)) for s in self.sections for n in s.scratch]
-        arrays += [(self.real, s.prefix + self.name(i, "in")) for s in self.sections for i in s.received if i.is_top]
-        arrays += [("uint8_t", self.name(item, "out")) for item in self.packed_fields]
+    def _scratch_arrays(self) -> list[ScratchArray]:
+        arrays = list(self.main.scratch_arrays())
+        arrays += [ScratchArray("uint8_t", self.name(item, "out")) for item in self.packed_fields]
+        if self.gather:
+            arrays += [array._replace(first=GATHERING, last=GATHERING) for array in self.gather.scratch_arrays()]
         if self.gather and not self.sums_in_registers:
-            arrays.append((self.real, "total"))
+            totals = [n for n, v in enumerate(self.main.values) if v.op == "total"]
+            arrays.append(ScratchArray(self.real, "total", GATHERING, last_use(self.main.nest, totals)))
         if any(item.values for item in self.items):
-            arrays.append((self.real, VALUE_ROOM))
+            arrays.append(ScratchArray(self.real, VALUE_ROOM))
         if any(s.has_transform for s in self.sections):
-            arrays.append((self.real, "block_room"))
+            arrays.append(ScratchArray(self.real, "block_room"))
         return arrays
 
     def _shared_bytes(self) -> int:
         """The shared memory that the kernel needs if its scratch is there."""
-        sizes = {"uint8_t": 1, "bool": 1}
+        sizes = {"uint8_t": 1, "bool": 1, KEPT_BF16: 2}
         fixed = (2**self.top_bits + TOP_FIXED_NUMBERS) * 4 if self.has_top else 0
+        fixed += FITTED_SHARED_BYTES if self.has_fitted else 0
         fixed += (8 * max(self.transform_sides) + 4) * self.real_bytes if self.transform_sides else 0
         reductions = sum(len(s.all_reductions) for view in (self, *self.called) for s in view.sections)
         fixed += reductions * self.warps * self.real_bytes
-        arrays = sum(sizes.get(t, self.real_bytes) * self.scratch_elements(name) for t, name in self.scratch)
+        arrays = sum(sizes.get(a.type, self.real_bytes) * self.scratch_elements(a.name) for a, *_ in self.scratch)
         return self.groups * (fixed + arrays)
 
     def value_kernel(self, item: Item, step: str) -> str:
@@ -238,7 +264,7 @@ class _KernelView(KernelView):
 
     def scratch_array(self, number: int) -> str:
         """The declaration of a scratch array in global memory."""
-        type, name = self.scratch[number]
+        type, name = self.scratch[number][0].type, self.scratch[number][0].name
         return f"{type}* const {name} = relaxrt::scratch_array<{type}, {self.real}>(call, {number}, n);"
 
     def scratch_elements(self, name: str) -> int:

@@ -102,6 +102,12 @@ class Section:
     def stages(self) -> int:
         return 1 + max((store.stage for store in self.stores), default=0)
 
+    def summand(self, number: int) -> int:
+        """The argument of the sum `number`, or for a sum of squares the value that is squared."""
+        argument = self.values[number].arguments[0]
+        value = self.values[argument]
+        return value.arguments[0] if value.op == "mul" and len(set(value.arguments)) == 1 else argument
+
     @property
     def structure(self) -> str:
         """A text that is equal for sections that differ only in names."""
@@ -385,13 +391,13 @@ class Costs:
 
 
 def choose_scratch(section: Section, costs: Costs, sums: bool = False) -> frozenset[int]:
-    """Return the values that are kept in scratch. With `sums`, these include the arguments of all sums."""
+    """Return the values that are kept in scratch. With `sums`, these include the summands of all sums."""
     scratch: set[int] = set()
     for number, value in enumerate(section.values):
         if value.op in BLOCKWISE:
             scratch |= {number, *value.arguments}
-        elif sums and value.op == "reduce_sum":
-            scratch |= {a for a in value.arguments if section.values[a].per_element}
+        elif sums and value.op == "reduce_sum" and section.values[section.summand(number)].per_element:
+            scratch.add(section.summand(number))
     candidates = [n for stage in range(section.stages) for n in _shared_in(section, stage)]
     candidates += [n for stage in range(1, section.stages) for n in _carried_into(section, stage)]
     for number in candidates:

@@ -148,9 +148,8 @@ def _magnitudes(header: Header, classes: Array, extra: Array, positions: Array) 
     of_steps = np.concatenate([means, USUAL_VALUES * threshold])[np.minimum(classes, FIRST_OCTAVE - 1) - 1]
     starts = _key_of(STARTS * threshold)[-1] + (classes - FIRST_OCTAVE) * OCTAVE - _raise(positions)
     middles = (2 * extra + 1) << (KEY_SHIFT + OCTAVE_BITS - 1 - _extra_bits(classes))
-    return np.asarray(
-        np.where(classes < FIRST_OCTAVE, of_steps, ((starts << KEY_SHIFT) + middles).astype(np.int32).view(F32))
-    )
+    in_octaves: Array = ((starts << KEY_SHIFT) + middles).astype(np.int32).view(F32)
+    return np.asarray(np.where(classes < FIRST_OCTAVE, of_steps, in_octaves))
 
 
 # --- the search

@@ -46,10 +46,7 @@ template <class Real>
 RELAXRT_INLINE void write_values(const elements& e, const scale s, Real* __restrict out) {
   const int32_t n = e.n;
 #pragma omp simd
-  for (int32_t i = 0; i < n; ++i) {
-    const int32_t sign = int32_t(uint32_t(e.is_negative[i]) << 31);
-    out[i] = Real(from_bits(bits_of(magnitude_of_class(e.classes[i], s)) | sign));
-  }
+  for (int32_t i = 0; i < n; ++i) out[i] = Real(with_sign(magnitude_of_class(e.classes[i], s), e.is_negative[i]));
 }
 
 // Calls visit(i, c) for each element i whose class c is an octave.
@@ -60,10 +57,6 @@ RELAXRT_INLINE void for_each_in_octaves(const elements& e, Visit visit) {
       const int32_t i = m * MASK_BITS + first_one(mask);
       visit(i, int32_t(e.classes[i]));
     }
-}
-
-RELAXRT_INLINE float with_sign(float magnitude, uint8_t is_negative) {
-  return from_bits(bits_of(magnitude) | int32_t(uint32_t(is_negative) << 31));
 }
 
 // --- the code of the positions

@@ -1,9 +1,15 @@
 // Loads and stores of neighbouring elements by one thread, with as few accesses as their address allows.
 #pragma once
-#include "relaxrt/inline.h"
-#include "relaxrt/integers.h"
+#include "relaxrt/bits.h"
 
 namespace relaxrt {
+
+// An f32 that was read from a bf16, in half of the scratch memory.
+struct kept_bf16 {
+  uint16_t bits;
+  __device__ __forceinline__ void operator=(float v) { bits = uint16_t(bits_of(v) >> 16); }
+  __device__ __forceinline__ operator float() const { return from_bits(int32_t(uint32_t(bits) << 16)); }
+};
 
 struct alignas(8) two_words {
   uint32_t words[2];

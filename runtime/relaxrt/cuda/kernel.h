@@ -3,6 +3,7 @@
 #include "relaxrt/convert.h"
 #include "relaxrt/cuda/abi.h"
 #include "relaxrt/cuda/dct.h"
+#include "relaxrt/cuda/fitted.h"
 #include "relaxrt/cuda/pack.h"
 #include "relaxrt/cuda/reduce.h"
 #include "relaxrt/cuda/segment.h"

@@ -60,6 +60,17 @@ RELAXRT_INLINE bool block_any(const int32_t* parts) {
   return any != 0;
 }
 
+// The sum of v over the lanes before this one.
+RELAXRT_INLINE int32_t sum_before(int32_t v) {
+  int32_t sum = v;
+#pragma unroll
+  for (int32_t step = 1; step < LANES; step *= 2) {
+    const int32_t other = __shfl_up_sync(WHOLE_WARP, sum, step);
+    if (lane() >= step) sum += other;
+  }
+  return sum - v;
+}
+
 template <class Real>
 RELAXRT_INLINE Real element_of(Real* elements, int32_t i) {
   return elements[i];
@@ -69,9 +80,11 @@ RELAXRT_INLINE Real element_of(Real equal_elements, int32_t) {
   return equal_elements;
 }
 
+constexpr bool OF_SQUARES = true;
+
 // Stores the sum of n elements, which are an array or one number for all. The order of a sum is fixed, so that all processors
 // get the same result. The threads of a group in one warp compute it alone, and share its LANES partial sums.
-template <int THREADS, class Elements, class Real>
+template <int THREADS, bool SQUARES = false, class Elements, class Real>
 RELAXRT_INLINE void store_sum(Elements elements, int32_t n, Real* sum) {
   constexpr int32_t WIDTH = GROUP_LANES<THREADS>, EACH = LANES / WIDTH;
   Real own[EACH] = {};
@@ -79,7 +92,10 @@ RELAXRT_INLINE void store_sum(Elements elements, int32_t n, Real* sum) {
   for (int32_t i = lane() % WIDTH; i < n; i += LANES)
 #pragma unroll
     for (int32_t k = 0; k < EACH; ++k)
-      if (i + k * WIDTH < n) own[k] += element_of(elements, i + k * WIDTH);
+      if (i + k * WIDTH < n) {
+        const Real element = element_of(elements, i + k * WIDTH);
+        own[k] += SQUARES ? element * element : element;
+      }
 #pragma unroll
   for (int32_t half = EACH / 2; half > 0; half /= 2)
 #pragma unroll

@@ -20,17 +20,6 @@ struct top_k_shared {
   int32_t bin, left;
 };
 
-// The sum of v over the lanes before this one.
-RELAXRT_INLINE int32_t sum_before(int32_t v) {
-  int32_t sum = v;
-#pragma unroll
-  for (int32_t step = 1; step < LANES; step *= 2) {
-    const int32_t other = __shfl_up_sync(WHOLE_WARP, sum, step);
-    if (lane() >= step) sum += other;
-  }
-  return sum - v;
-}
-
 // Finds the bin with the `left`-th largest item, and its rank within the bin. Called by one warp.
 template <int DIGIT>
 RELAXRT_INLINE void find_bin(top_k_shared<DIGIT>& shared, int32_t left) {

@@ -254,6 +254,11 @@ static Item atomicAdd(Item* at, Item item) {
   return emulation::atomic(at, [=](Item before) { return Item(before + item); });
 }
 
+template <class Item>
+static Item atomicOr(Item* at, Item item) {
+  return emulation::atomic(at, [=](Item before) { return Item(before | item); });
+}
+
 // Runs a kernel. `order`: 0 forward, 1 backward, 2 shuffled by `seed`. Returns 0, or 1 with what was wrong in `message`.
 extern "C" int relaxrt_emulate(void (*kernel)(relaxrt_cuda_call), unsigned grid, unsigned threads,
                                                      const relaxrt_cuda_call* call, int order, unsigned seed, char* message,

@@ -9,7 +9,7 @@ from pathlib import Path
 import nvcc
 import pytest
 from cuda_launcher import of_a_library
-from kernel_cases import by_routes, fused_kernels, of_specs
+from kernel_cases import by_routes, fitted_kernels, fused_kernels, of_specs
 from waiting import HANG
 
 from relaxc.compiler.codegen.cuda import emit_cuda
@@ -18,7 +18,8 @@ from relaxc.resources import folder
 pytestmark = pytest.mark.slow
 
 FLAGS = ("-arch=sm_80", "--fmad=false", "-std=c++17", "-Xptxas", "-v", "-diag-suppress", "177")
-SAMPLE = [*by_routes()[::12], *fused_kernels()[::12], *of_specs()[::48]]
+SOME = [*by_routes()[::12], *fused_kernels()[::12], *of_specs()[::48], *fitted_kernels()[:5]]
+SAMPLE = list({kernel.symbol: kernel for kernel in SOME}.values())
 
 
 @pytest.fixture(scope="module")
