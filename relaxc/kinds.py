@@ -83,7 +83,7 @@ class Endpoint(StrEnum):
     BUFFER = auto()
     """The value is in the exchange buffer, and the kernels of the route encode or decode it."""
     GRAD = auto()
-    """The gradient exchange works on `.grad`, in the dtype of the parameter. The reducer starts it during backward."""
+    """The gradient exchange works on `.grad`, in the dtype of the parameter."""
 
 
 class ActionKind(StrEnum):

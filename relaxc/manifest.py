@@ -172,16 +172,6 @@ class TransferPlan(TransferOf[ExchangePlan], frozen=True):
     def is_gradient_exchange(self) -> bool:
         return self.sends_from == Endpoint.GRAD
 
-    @property
-    def delay(self) -> int:
-        """How many more rounds of this transfer may start before the result of a round is applied."""
-        return self.copies - 1
-
-    @property
-    def is_remembered(self) -> bool:
-        """Whether later rounds depend on the value that one round sends, even if the user drops the result."""
-        return self.delay > 0 or self.exchange.feedback != "none"
-
 
 class FusedKernelPlan(msgspec.Struct, frozen=True):
     """A fused kernel of a program, with one generated function for each dtype.

@@ -25,12 +25,10 @@ class KernelInterpreter(VectorizedInterpreter):
         self._means: dict[tuple[int, int], _EncodedMean] = {}
         super().__init__(*arguments)
 
-    def _exchange(
-        self, exchange: Exchange, values: Values, scope: Scope, has_gradient: Sequence[bool] | None = None
-    ) -> Values:
+    def _exchange(self, exchange: Exchange, values: Values, scope: Scope) -> Values:
         is_tensor = isinstance(values, np.ndarray) and values.shape[1] == scope.parameter.elements
         if not (is_tensor and _has_kernels(exchange, self.workers)):
-            return super()._exchange(exchange, values, scope, has_gradient)
+            return super()._exchange(exchange, values, scope)
         key = exchange.encoding_id, scope.parameter.number
         if key not in self._means:
             self._means[key] = _EncodedMean(exchange, *values.shape)

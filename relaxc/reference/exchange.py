@@ -150,8 +150,7 @@ class Encoded:
 class ExchangeInstance:
     """An exchange of one parameter in one iteration.
 
-    `values` are tensors or encoded messages, one for each worker. `rows` are the weights of a mix or push. Worker w
-    without a gradient (`has_gradient[w]` is false) sends zeros and keeps its residual.
+    `values` are tensors or encoded messages, one for each worker. `rows` are the weights of a mix or push.
     """
 
     exchange: Exchange
@@ -161,7 +160,6 @@ class ExchangeInstance:
     seed: int
     iteration: int
     rows: Sequence[Row] | None = None
-    has_gradient: Sequence[bool] | None = None
 
     def __post_init__(self) -> None:
         route = route_for(self.exchange.route, self.exchange.has_open_route, self.workers)
@@ -236,8 +234,6 @@ class ExchangeInstance:
         if not feedback:
             return self._encode(value, worker, at.start, states)
         residual = self.residuals.owner[at] if worker == OWNER else self.residuals.worker[worker][at]
-        if worker != OWNER and self.has_gradient is not None and not self.has_gradient[worker]:
-            return self._encode(value, worker, at.start, states)
         value, keeps_residual = add_residual(value, residual, self.exchange, self.codec)
         message = self._encode(value, worker, at.start, states)
         with np.errstate(all="ignore"):

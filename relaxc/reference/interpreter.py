@@ -33,10 +33,8 @@ definitions, also of compression and error feedback). All exchanges in one run o
 which selects the neighbours of a topology that changes. A plain mean adds in rank order; a real all-reduce may differ
 from it in the last bits.
 
-**Gradients that are missing.** A parameter may have no gradient on some workers. Most expressions read zeros for it.
-The exchange at the start of a program that runs during backward (compiler/analysis/summary.py) differs from this: a
-worker without a gradient sends zeros and keeps its residual for the next iteration. If no worker has a gradient, then
-there is no gradient, and `step` does nothing.
+**Gradients that are missing.** A parameter may have no gradient on some workers. Expressions read zeros for it, and
+an assignment to `grad` gives the worker a gradient.
 """
 
 from __future__ import annotations
@@ -48,7 +46,6 @@ from typing import Any
 
 import numpy as np
 
-from relaxc.compiler.analysis.summary import split_gradient_exchange
 from relaxc.compiler.ir.program import (
     After,
     Assign,
@@ -101,7 +98,6 @@ from relaxc.reference.exchange import (
     run_exchange,
     scalar_of,
     shared_keys,
-    store_residual,
 )
 
 Run = Iterator[None]
@@ -223,25 +219,11 @@ class Interpreter:
         return scopes
 
     def _run_parameter(self, scope: Scope) -> Run:
-        gradient, statements = split_gradient_exchange(scope.body.statements)
-        if gradient is not None:
-            self._exchange_gradient(gradient, scope)
+        statements = scope.body.statements
         last = last_gradient_assignment(statements)
         if last is None:
             yield
         yield from self._run(statements, replace(scope, last_gradient=last))
-
-    def _exchange_gradient(self, exchange: Exchange, scope: Scope) -> None:
-        """Run the gradient exchange: `grad` becomes the mean."""
-        mean = self._exchange(exchange, list(scope.grad), scope, scope.has_gradient)
-        if exchange.codec is not None and exchange.feedback == "both" and not any(scope.has_gradient):
-            # No worker will apply this mean. It contains the owners' residual, so it is added to that residual again.
-            owner = self.residuals[exchange.encoding_id, scope.parameter.number].owner
-            store_residual(owner, owner + scope.stored(mean[0]), exchange.codec, scope.parameter)
-        exists = any(scope.has_gradient)
-        for w in range(self.workers):
-            scope.has_gradient[w] = exists
-            scope.grad[w] = scope.stored(mean[w] if exists else 0.0)
 
     # --- statements
 
@@ -410,26 +392,20 @@ class Interpreter:
     def _decode(self, messages: Values) -> Values:
         return [None if message is None else message.decoded() for message in messages]
 
-    def _exchange(
-        self, exchange: Exchange, values: Values, scope: Scope, has_gradient: Sequence[bool] | None = None
-    ) -> Values:
+    def _exchange(self, exchange: Exchange, values: Values, scope: Scope) -> Values:
         """Run a synchronous exchange. `values` are tensors, encoded messages, or a number for each worker."""
         if scope.members != self.everyone:
             raise ValueError("workers that run at different speeds have no synchronous exchange")
         if not isinstance(values[0], Encoded) and np.ndim(values[0]) == 0:
             scope = replace(scope, parameter=scalar_of(scope.parameter))
-            return [np.asarray(v[0]) for v in self._exchange_tensors(exchange, values, scope, None)]
-        return self._exchange_tensors(exchange, values, scope, has_gradient)
+            return [np.asarray(v[0]) for v in self._exchange_tensors(exchange, values, scope)]
+        return self._exchange_tensors(exchange, values, scope)
 
-    def _exchange_tensors(
-        self, exchange: Exchange, values: Values, scope: Scope, has_gradient: Sequence[bool] | None
-    ) -> Values:
+    def _exchange_tensors(self, exchange: Exchange, values: Values, scope: Scope) -> Values:
         operands = [v if isinstance(v, Encoded) else scope.tensor(v) for v in values]
         residuals = self.residuals_of(exchange.encoding_id, scope.parameter)
         rows = None if exchange.topology is None else self._mixing_matrix(exchange.topology, scope.round)
-        instance = ExchangeInstance(
-            exchange, operands, residuals, scope.parameter, self.seed, self.iteration, rows, has_gradient
-        )
+        instance = ExchangeInstance(exchange, operands, residuals, scope.parameter, self.seed, self.iteration, rows)
         return list(self._run_exchange(instance))
 
     def residuals_of(self, encoding_id: int, parameter: Parameter) -> Residuals:

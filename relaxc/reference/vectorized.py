@@ -345,11 +345,6 @@ class VectorizedInterpreter(Interpreter):
         scope.has_gradient.extend([has_gradient] * self.workers)
         return Scope(parameter, body, store, rows, scope.has_gradient, {}, self.iteration, self.everyone)
 
-    # --- the gradient exchange that runs during backward
-
-    def _exchange_gradient(self, exchange: Exchange, scope: Scope) -> None:
-        self._assign("grad", self._exchange(exchange, np.array(scope.grad), scope), scope)
-
     # --- statements
 
     def _assign(self, name: str, values: Values, scope: Scope) -> None:
@@ -494,9 +489,7 @@ class VectorizedInterpreter(Interpreter):
             self.residuals[key] = Residuals(np.stack(zeros.worker), zeros.owner, zeros.states)  # type: ignore[arg-type]
         return self.residuals[key]
 
-    def _exchange(
-        self, exchange: Exchange, values: Values, scope: Scope, has_gradient: Sequence[bool] | None = None
-    ) -> Values:
+    def _exchange(self, exchange: Exchange, values: Values, scope: Scope) -> Values:
         coded = isinstance(values, EncodedBatch) or isinstance(values[0], Encoded)
         scalar = not coded and self._stacked(values, scope).shape[1] != scope.parameter.elements
         parameter = scalar_of(scope.parameter) if scalar else scope.parameter

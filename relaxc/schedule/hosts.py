@@ -116,14 +116,6 @@ def schedule_of_process(schedule: TransferSchedule, hosts: Placement | None) -> 
     return replace(schedule, pieces=tuple(pieces), encodes=tuple(encodes))
 
 
-def flags_of_process(flags: Piece, hosts: Placement | None) -> Piece:
-    """Return the part of this process in the exchange of the flags that say which parameters were used."""
-    if hosts is None:
-        return flags
-    others = [host for host in range(hosts.count) if host != hosts.number]
-    return (_lead if hosts.rank == hosts.local[0] else _follow)(flags, others, hosts)
-
-
 def _lead(piece: Piece, results: Sequence[int], hosts: Placement) -> Piece:
     """Return a leader's piece: it exchanges with the leaders, forwards the buffers `results`, and then decodes them."""
     *phases, last = [[replace(a, peer=hosts.leaders[a.peer]) if a.peer >= 0 else a for a in p] for p in piece.phases]

@@ -73,7 +73,7 @@ def _per_iteration(
     schedule: Schedule, iteration: float, bytes_of: Callable[[ScheduledBucket, int], float]
 ) -> MeanBytes:
     """Add up the transfers of all buckets. `bytes_of` takes a bucket and the number of a transfer."""
-    total = 0.0 if schedule.used_parameters is None else schedule.used_parameters.sent
+    total = 0.0
     is_limit = False
     for bucket in schedule.buckets:
         shares = _block_shares(bucket.program, schedule.workers, iteration)

@@ -1,7 +1,7 @@
 """The schedule of a plan for a model, a number of workers and one rank: all buckets, and their transfers.
 
 `attach` and the predictor both use this schedule. Buckets are numbered in one sequence: the buckets of gradients, then
-the flags that say which parameters had a gradient, then the buckets of programs.
+the buckets of programs.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from relaxc.schedule.transfers import (
     TransferSchedule,
     schedule_transfer,
     stays_encoded,
-    used_parameters_piece,
     with_encoded_result,
 )
 
@@ -98,9 +97,7 @@ class Schedule:
     bodies: tuple[int, ...]
     """The number of the body that governs each parameter."""
     gradient_buckets: tuple[ScheduledBucket, ...]
-    """The buckets that the reducer sends, in the order in which they are sent."""
-    used_parameters: Piece | None
-    """The piece with the flags of used parameters. It follows the last bucket of gradients, if there is one."""
+    """The buckets of the gradient exchange, in the order in which they are sent."""
     program_buckets: tuple[ScheduledBucket, ...]
 
     @property
@@ -111,14 +108,11 @@ class Schedule:
     def pieces(self) -> Iterator[Piece]:
         """The pieces of the first round of all transfers. An all-reduce has no pieces."""
         yield from (piece for bucket in self.buckets for transfer in bucket.first_round for piece in transfer.pieces)
-        if self.used_parameters is not None:
-            yield self.used_parameters
 
     @property
     def sent_bytes(self) -> int:
         """The bytes that leave this worker in one gradient exchange."""
-        flags = 0 if self.used_parameters is None else self.used_parameters.sent
-        return flags + sum(bucket.first_round[0].sent_bytes for bucket in self.gradient_buckets)
+        return sum(bucket.first_round[0].sent_bytes for bucket in self.gradient_buckets)
 
 
 def schedule_plan(
@@ -127,7 +121,6 @@ def schedule_plan(
     workers: int,
     rank: int,
     groups: Sequence[Hashable] | None = None,
-    optimizers: Sequence[int] | None = None,
 ) -> Schedule:
     """Divide the parameters into buckets, and schedule the transfers of each bucket.
 
@@ -138,7 +131,6 @@ def schedule_plan(
         rank: The worker whose messages are scheduled.
         groups: A key for each parameter. Parameters with different keys share no bucket of a program. By default the
             keys are the staggered offsets.
-        optimizers: The optimizer of each parameter. The schedule doesn't depend on it.
 
     Raises:
         ModelError: RX0401, if no statement governs a parameter.
@@ -162,12 +154,9 @@ def schedule_plan(
 
     gradient_buckets, program_buckets = plan_buckets(manifest, parameters, bodies, workers, groups)
     of_gradients = tuple(scheduled(gradient_buckets, gradient_programs(manifest), 0))
-    flags = None
-    if of_gradients:
-        flags = used_parameters_piece(len(parameters), workers, rank, next_tags[None], len(of_gradients))
     plans = [body.program for body in manifest.bodies]
-    of_programs = tuple(scheduled(program_buckets, plans, 0 if flags is None else flags.bucket + 1))
-    return Schedule(workers, rank, bodies, of_gradients, flags, of_programs)
+    of_programs = tuple(scheduled(program_buckets, plans, len(of_gradients)))
+    return Schedule(workers, rank, bodies, of_gradients, of_programs)
 
 
 def plan_buckets(

@@ -160,19 +160,6 @@ def bind(
     return Piece(bucket, buffers, actions, places, sum(sizes), first_tag), outside
 
 
-def used_parameters_piece(parameters: int, workers: int, rank: int, tag: int, bucket: int) -> Piece:
-    """A piece in which workers tell each other which parameters had a gradient, with one byte per parameter.
-
-    Buffer w holds the bytes of rank w. The messages go directly to all workers and follow the last gradients; an
-    all-reduce of so few bytes would take several latencies.
-    """
-    peers = other_ranks(rank, workers)
-    sends = tuple(Action(ActionKind.SEND, buffer=rank, peer=peer, tag=tag) for peer in peers)
-    receives = tuple(Action(ActionKind.RECEIVE, buffer=peer, peer=peer, tag=tag) for peer in peers)
-    places = tuple((Area.HOST, worker * parameters) for worker in range(workers))
-    return Piece(bucket, (parameters,) * workers, (sends, receives), places, parameters, tag)
-
-
 DIRECT_SUM_TAGS = 2
 
 

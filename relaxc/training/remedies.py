@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
-from relaxc.manifest import BodyPlan
-
 ONE_WORKER_PER_HOST = "the processes of a host act as one worker and must all make the same steps"
 WORKER_PER_PROCESS = 'keep each process a worker (worker_per="process", `relaxc run --worker-per process`)'
 USE_BARE_MODEL = "don't wrap it: attach the plan to the bare model, and call the bare model"
@@ -36,14 +32,3 @@ def name_the_scaler(model: object) -> str:
     if hasattr(model, WRAPPER_KEY):
         return "use one GradScaler, and create it before the first training pass"
     return "pass the GradScaler to attach(..., scaler=scaler)"
-
-
-def or_plain_delay(remedy: str, bodies: Iterable[BodyPlan]) -> str:
-    """Also suggest `compensate = none` if all programs of `bodies` only compensate for a delay.
-
-    In this case the user has written only `relax gradients`, and may not know that its delay runs a program.
-    """
-    programs = [body for body in bodies if body.program is not None]
-    if programs and all(body.compensates_delay for body in programs):
-        return f"{remedy}; or add `compensate = none` to `relax gradients`, for a plain delay without a program"
-    return remedy

@@ -71,7 +71,7 @@ def schedule_text(schedule: Schedule) -> str:
         f"bucket {n}: body {b.body} {b.dtype} {list(b.parameters)}" for n, b in enumerate(schedule.gradient_buckets)
     ]
     pieces = [piece for bucket in schedule.gradient_buckets for piece in bucket.first_round[0].pieces]
-    lines += pieces_lines((*pieces, *filter(None, [schedule.used_parameters])))
+    lines += pieces_lines(tuple(pieces))
     return "\n".join([*lines, f"bytes sent {schedule.sent_bytes}"]) + "\n"
 
 

@@ -129,14 +129,12 @@ def program(*transfers: TransferPlan) -> ProgramPlan:
 
 
 def body(
-    selector: Any = None, gradient: ExchangePlan | None = None, of: ProgramPlan | None = None, delay: int = 0,
+    selector: Any = None, gradient: ExchangePlan | None = None, of: ProgramPlan | None = None,
     replication: str = "replicated",
 ) -> BodyPlan:  # fmt: skip
-    has_buffer = delay > 0 or (gradient is not None and gradient.codec is None)
-    native = (
-        TransferPlan(gradient, "grad", "grad", block=0, copies=delay + 1, has_buffer=has_buffer) if gradient else None
-    )
-    return BodyPlan(selector, "relax by hand", native, of, replication, delay)
+    has_buffer = gradient is not None and gradient.codec is None
+    native = TransferPlan(gradient, "grad", "grad", block=0, copies=1, has_buffer=has_buffer) if gradient else None
+    return BodyPlan(selector, "relax by hand", native, of, replication, 0)
 
 
 def manifest(*bodies: BodyPlan, **given: Any) -> Manifest:

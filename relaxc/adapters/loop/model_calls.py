@@ -154,8 +154,8 @@ def _needs_scaler(scheduled: ScheduledPlan, connection: Connection) -> bool:
     A fault-tolerant worker replaces gradients that overflow by zeros, so an unknown scaler would never lower its scale.
     With local gradients it would lower its scale late, and too often (shared_skips.py).
     """
-    gradients = [body.gradient for body in scheduled.manifest.bodies if body.gradient is not None]
-    keeps_gradients = connection.programs.has_backward_stage or any(g.is_remembered for g in gradients)
+    gradients = [body.gradient.exchange for body in scheduled.manifest.bodies if body.gradient is not None]
+    keeps_gradients = connection.programs.has_backward_stage or any(g.feedback != "none" for g in gradients)
     return keeps_gradients or scheduled.has_local_gradients or connection.failures.is_fault_tolerant
 
 

@@ -16,7 +16,6 @@ from torch.optim import Optimizer
 from relaxc.adapters.loop.model_calls import ModelCalls
 from relaxc.adapters.loop.step_watchers import closure_of
 from relaxc.errors import ExchangeError
-from relaxc.training.remedies import or_plain_delay
 from relaxc.training.worker.resume import restart_if_loaded
 from relaxc.training.worker.worker import Phase, Worker
 
@@ -98,7 +97,7 @@ def _run_once(closure: Closure, worker: Worker) -> Closure:
             raise ExchangeError(
                 "RX0614",
                 "the optimizer evaluates its closure more than once in a step, as LBFGS does",
-                or_plain_delay("use an optimizer that needs one gradient a step", worker.scheduled.manifest.bodies),
+                "use an optimizer that needs one gradient a step",
             )
         return losses.pop()
 

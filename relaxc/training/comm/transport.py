@@ -108,8 +108,7 @@ def _refusal(obstacle: str) -> ExchangeError:
 def nccl_channels(schedule: Schedule | None, groups: ProcessGroups, device: torch.device) -> Channels:
     """Connect all workers over NCCL, and return the channels. Without a schedule, only gradients are sent. Collective.
 
-    The C++ runtime sends over the NCCL groups, and shuts them down (nccl_transport.cpp). The flags that say which
-    parameters had a gradient always go over Gloo, since the CPU reads them.
+    The C++ runtime sends over the NCCL groups, and shuts them down (nccl_transport.cpp).
 
     Raises ExchangeError (RX0691) if NCCL fails, a worker is lost, or the timeout passes.
     """

@@ -18,7 +18,6 @@ from relaxc.protocol.scalar_expressions import names
 from relaxc.schedule.buckets import stagger_offsets
 from relaxc.training.model.parameters import ModelParameters, is_plain
 from relaxc.training.model.sharded_parameter import drop_gathered_weights, local_part
-from relaxc.training.remedies import or_plain_delay
 
 USED_BY_STEP = ("weight_decay", "momentum")
 """Settings that have no effect if a program updates the weights in place of the optimizer and doesn't read them."""
@@ -154,7 +153,7 @@ def find_groups(
             raise ModelError(
                 "RX0414",
                 f"parameter {parameter.name} is in no optimizer, whose step its program needs",
-                or_plain_delay("give it to the model's optimizer, or freeze it", [body]),
+                "give it to the model's optimizer, or freeze it",
             )
         offsets = stagger_offsets(program, before[parameter.number], total, workers)
         groups.append(OptimizerGroup(*positions.get(id(tensor), (-1, -1)), offsets))

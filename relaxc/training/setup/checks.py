@@ -27,7 +27,6 @@ from relaxc.training.comm.collectives import checksums
 from relaxc.training.model.parameters import ModelParameters, is_plain, plain_parts
 from relaxc.training.model.sharded_parameter import fsdp_groups, has_replicas, is_sharded, part_of, uses_fsdp
 from relaxc.training.model.training_objects import TrainingObjects, inner_optimizers, optimizer_settings, parameters_of
-from relaxc.training.remedies import or_plain_delay
 
 PASS_REPLICAS = 'give all calls of fully_shard the same replicas, and with attach pass group=mesh["replicate"]'
 
@@ -189,15 +188,14 @@ def check_optimizers(
     Raises ModelError: RX0419 for an optimizer that communicates itself, RX0429 for one of another model.
     """
     trained = {id(p) for p in model.tensors}
-    bodies = manifest.bodies
-    gradients_alone = all(body.program is None for body in bodies)
+    gradients_alone = all(body.program is None for body in manifest.bodies)
     for optimizer in optimizers:
         name = type(optimizer).__name__
         if _communicates(optimizer) and not gradients_alone:
             raise ModelError(
                 "RX0419",
                 f"{name} exchanges weights itself, and expects that all workers have the same gradients",
-                or_plain_delay("use an ordinary optimizer, or a plan of `relax gradients` alone", bodies),
+                "use an ordinary optimizer, or `relax gradients` without a delay",
             )
         parameters = parameters_of(optimizer)
         if any(map(_is_freed, parameters)):

@@ -23,7 +23,6 @@ from relaxc.trace.graph import as_sample
 from relaxc.trace.tracer import trace_model
 from relaxc.training.model.parameters import ModelParameters
 from relaxc.training.model.training_objects import OptimizerGroup, find_groups, refuse_settings
-from relaxc.training.remedies import or_plain_delay
 from relaxc.training.setup.facts import hash_of
 
 WORKER_COUNTS = 16
@@ -105,11 +104,10 @@ def schedule_model(
     refuse_settings(manifest, bodies, groups, optimizers)
     _refuse_large(manifest, parameters, bodies)
     for program in filter(None, (manifest.bodies[body].program for body in dict.fromkeys(bodies))):
-        _refuse_lbfgs(manifest, optimizers)
+        _refuse_lbfgs(optimizers)
         refuse_topologies(program, workers)
     keys = [_lockstep_key(manifest.bodies[body].program, group) for body, group in zip(bodies, groups, strict=True)]
-    owners = [group.optimizer for group in groups]
-    return schedule_plan(manifest, parameters.parameters, workers, rank, keys, owners), tuple(groups)
+    return schedule_plan(manifest, parameters.parameters, workers, rank, keys), tuple(groups)
 
 
 def _lockstep_key(program: ProgramPlan | None, group: OptimizerGroup) -> OptimizerGroup:
@@ -134,12 +132,12 @@ def _has_tensor_blocks(body: BodyPlan) -> bool:
     return norms or any(e.codec is not None and e.codec.layout.unit != "block" for e in body.exchanges)
 
 
-def _refuse_lbfgs(manifest: Manifest, optimizers: Sequence[torch.optim.Optimizer]) -> None:
+def _refuse_lbfgs(optimizers: Sequence[torch.optim.Optimizer]) -> None:
     if any(isinstance(o, torch.optim.LBFGS) for o in optimizers):
         raise ExchangeError(
             "RX0614",
             "LBFGS evaluates the loss several times in a step, and a program runs once a step",
-            or_plain_delay("use another optimizer", manifest.bodies),
+            "use another optimizer",
         )
 
 

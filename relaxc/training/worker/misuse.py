@@ -25,7 +25,7 @@ from relaxc.training.model.callbacks import NO_PASS, current_pass
 from relaxc.training.model.parameters import is_attached, local_part
 from relaxc.training.model.sharded_parameter import local_gradient
 from relaxc.training.model.training_objects import TrainingObjects, parameters_of
-from relaxc.training.remedies import begin_again, name_the_scaler, or_plain_delay
+from relaxc.training.remedies import begin_again, name_the_scaler
 
 WATCHED_ITERATIONS = 20
 """This many iterations are checked, since the first steps of a warm-up may change nothing."""
@@ -57,7 +57,6 @@ class StepChecks:
         """The optimizer's parameters that no plan is known to exchange. Another model may get its plan later."""
         pairs = zip(scheduled.parameters.parameters, connection.sources, strict=True)
         self._weights = [(p.name, source.parameter, source.local, source.local.dtype) for p, source in pairs]
-        self._bodies = scheduled.manifest.bodies
         self._alone = connection.groups.workers == 1
         self._has_program = connection.programs.for_optimizer(number) is not None
         self._group_sizes = group_sizes(optimizer)
@@ -77,7 +76,7 @@ class StepChecks:
             raise ExchangeError(
                 "RX0614",
                 "this optimizer unscales gradients inside its step, where a program can't see them",
-                or_plain_delay(name_the_scaler(self._model), self._bodies),
+                name_the_scaler(self._model),
             )
 
     def post_step(self) -> None:
@@ -117,7 +116,7 @@ class StepChecks:
                     begin_again(self._model),
                 )
         if self._has_program:
-            remedy = or_plain_delay(begin_again(self._model), self._bodies)
+            remedy = begin_again(self._model)
             raise ModelError("RX0418", "the optimizer's parameter groups changed after training began", remedy)
         self._group_sizes = group_sizes(optimizer)
 

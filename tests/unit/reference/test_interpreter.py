@@ -539,12 +539,18 @@ def test_an_absent_gradient_reads_as_zeros_and_skips_the_step() -> None:
     assert i.weights[1][0].tolist() == [1, 2]
 
 
-def test_a_mean_of_gradients_is_none_only_if_all_are_none() -> None:
+def test_a_mean_of_absent_gradients_is_zero_and_the_optimizer_steps() -> None:
     rule = Momentum()
     i = simple(program("relax gradients"), 2, rule=rule)
     assert [r[0].tolist() for r in ones(i, [4, None])] == [[2, 2], [2, 2]]
-    assert ones(i, [None, None]) == [[None], [None]]
-    assert rule.steps == [(0, 0), (1, 0)]
+    assert [r[0].tolist() for r in ones(i, [None, None])] == [[0, 0], [0, 0]]
+    assert rule.steps == [(0, 0), (1, 0)] * 2
+
+
+def test_a_worker_without_a_gradient_sends_its_residual() -> None:
+    i = simple(program("relax gradients { compress = topk(1), feedback = worker }"), 1)
+    assert i.iterate([[np.array([4.0, 2.0])]])[0][0].tolist() == [4, 0]
+    assert ones(i, [None])[0][0].tolist() == [0, 2]
 
 
 def test_the_step_is_skipped_until_a_delayed_gradient_is_applied() -> None:

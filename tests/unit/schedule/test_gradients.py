@@ -90,12 +90,11 @@ def test_every_sent_message_is_received(workers: int) -> None:
 
 
 def test_predicted_bytes_by_hand() -> None:
-    """One tensor with 4 blocks and 2 workers. Each sends 2 blocks to the owner, 2 blocks of its result, and one byte for
-    the used parameters."""
+    """One tensor with 4 blocks and 2 workers. Each sends 2 blocks to the owner, and 2 blocks of its result."""
     schedule = schedule_plan(gradients(by_hand.MINMAX), [Parameter(0, "p", (2048,), "f32")], 2, 0)
-    assert schedule.sent_bytes == 2 * 2 * 520 + 1
+    assert schedule.sent_bytes == 2 * 2 * 520
     dense = schedule_plan(gradients(), [Parameter(0, "p", (2048,), "f32")], 4, 0)
-    assert dense.sent_bytes == 1.5 * 2048 * 4 + 3
+    assert dense.sent_bytes == 1.5 * 2048 * 4
 
 
 def test_a_parameter_without_a_statement_is_an_error() -> None:
@@ -116,9 +115,8 @@ def test_parameters_without_a_gradient_exchange_are_in_no_bucket() -> None:
     given = [Parameter(0, "v", (8,), "f32"), Parameter(1, "m", (2, 2), "f32"), Parameter(2, "w", (8,), "f32")]
     schedule = schedule_plan(plan, given, 2, 0)
     assert [(b.number, b.parameters) for b in schedule.gradient_buckets] == [(0, (1,))]
-    assert schedule.sent_bytes == 16 + 3
-    assert schedule.used_parameters is not None and schedule.used_parameters.bucket == 1
-    assert [(b.number, b.parameters) for b in schedule.program_buckets] == [(2, (2, 0))]
+    assert schedule.sent_bytes == 16
+    assert [(b.number, b.parameters) for b in schedule.program_buckets] == [(1, (2, 0))]
 
 
 def test_without_gradients_nothing_is_sent() -> None:

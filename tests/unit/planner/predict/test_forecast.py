@@ -134,7 +134,7 @@ def test_the_simulator_sends_the_bytes_of_the_schedule() -> None:
     forecast = Forecast(manifest_of("four_bits"), profile_of([MILLION, 100], ready=[2.0, 2.0]), 4)
     found = forecast.over(network_with(EACH), FREE)
     messages = sum(int(s.label.split()[0]) for s in found.spans if s.label.endswith("sent"))
-    assert messages == sum(piece.sent for bucket in forecast.schedule.buckets for piece in bucket.first_round[0].pieces)
+    assert messages == sum(piece.sent for piece in forecast.schedule.pieces)
 
 
 @pytest.mark.parametrize(("each", "longer"), [(1e-7, 3.0), (1e-6, 8.0)])
