@@ -17,7 +17,7 @@ from relaxc import pipeline
 from relaxc.cli.commands import COMMANDS, GROUPS, make_parser
 from relaxc.cli.main import status
 from relaxc.cli.run import STARTUP
-from relaxc.ddp.wrapper import plan_of
+from relaxc.adapters.ddp.wrapper import plan_of
 from relaxc.run_environment import SPEC
 
 TEXT = "relax gradients { delay = 1 }"

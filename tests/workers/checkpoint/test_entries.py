@@ -50,9 +50,9 @@ def one_list(rank: int, workers: int, spec: str) -> None:
     relaxed = loops.plan(spec).attach(model, optimizer)
     for t in range(3):
         loops.step(model, optimizer, rank, t)
-    state, runner = relaxed.state_dict(), relaxed._worker.runner
-    listed = [entry for entry in entries(runner.connection) if entry.view.numel()]
-    saved = {key for key, value in state.items() if isinstance(value, torch.Tensor) and not key.startswith("delayed/")}
+    state = relaxed.state_dict()
+    listed = [entry for entry in entries(relaxed._worker.connection) if entry.view.numel()]
+    saved = {key for key, value in state.items() if isinstance(value, torch.Tensor)}
     assert {key for key in saved if not key.startswith("own/")} == {f"{entry.key}/rank{rank}" for entry in listed}
     relaxed.detach()
 

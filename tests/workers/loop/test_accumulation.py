@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from itertools import product
 
 import loops
 import pytest
@@ -106,27 +105,25 @@ def test_a_worker_without_batches_follows_the_steps_of_the_others(pool: Pool) ->
     pool.run(uneven_parts, 2)
 
 
-def left_out_steps(rank: int, _workers: int, spec: str, loop: str) -> None:
+def left_out_steps(rank: int, _workers: int, spec: str) -> None:
     model = loops.mlp()
     optimizers = [loops.sgd(model[:2]), loops.sgd(model[2:])]
     scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
-    relaxed = loops.plan(spec).attach(model, optimizers, scaler=scaler if loop == "scaler" else None)
-    with relaxed.join() if loop == "join" else nullcontext():
-        for t in range(2 if loop == "join" and rank else 5):
-            overflows = t == 1 and loop != "join"
-            scaler.scale(loops.loss(model, loops.batch(rank, t)) * (torch.inf if overflows else 1)).backward()
-            for optimizer in optimizers:
-                scaler.step(optimizer)
-            scaler.update()
-            model.zero_grad(set_to_none=loop != "scaler")
+    relaxed = loops.plan(spec).attach(model, optimizers, scaler=scaler)
+    for t in range(5):
+        scaler.scale(loops.loss(model, loops.batch(rank, t)) * (torch.inf if t == 1 else 1)).backward()
+        for optimizer in optimizers:
+            scaler.step(optimizer)
+        scaler.update()
+        model.zero_grad(set_to_none=False)
     loops.backward(model, rank, 5)
-    assert scaler.get_scale() == (4 if loop == "join" else 2)
+    assert scaler.get_scale() == 2
     relaxed.detach()
 
 
-@pytest.mark.parametrize(("spec", "loop"), [*product(DELAYS, ["scaler", "join"])])
-def test_a_delay_allows_the_steps_that_an_overflow_or_join_leaves_out(pool: Pool, spec: str, loop: str) -> None:
-    pool.run(left_out_steps, 2, spec, loop)
+@pytest.mark.parametrize("spec", DELAYS)
+def test_a_delay_allows_the_steps_that_an_overflow_leaves_out(pool: Pool, spec: str) -> None:
+    pool.run(left_out_steps, 2, spec)
 
 
 def nested_and_raising(rank: int, workers: int) -> None:

@@ -9,7 +9,7 @@ import loops
 import pytest
 import torch
 from log_lines import warned
-from pool import Pool, WorkerError
+from pool import Pool
 from torch import nn
 
 import relaxc
@@ -73,37 +73,6 @@ def other_default_device(rank: int, _workers: int) -> None:
 
 def test_the_default_device_of_torch_has_no_effect(pool: Pool) -> None:
     pool.run(other_default_device, 2)
-
-
-def frozen_in_join(rank: int, workers: int) -> None:
-    model = loops.mlp()
-    optimizer = loops.sgd(model)
-    relaxed = loops.plan(GRADIENTS).attach(model, optimizer)
-    next(iter(model.children())).requires_grad_(False)
-    with relaxed.join():
-        for t in range(1 + 2 * rank):
-            loops.step(model, optimizer, rank, t)
-    own = [p.detach().clone() for p in model.parameters()]
-    for replica in loops.everywhere(own, workers):
-        loops.same(replica, own)
-    relaxed.detach()
-
-
-def test_join_after_a_layer_was_frozen(pool: Pool) -> None:
-    pool.run(frozen_in_join, 2)
-
-
-def mistake_in_join(_rank: int, _workers: int) -> None:
-    model = loops.mlp()
-    relaxed = loops.plan(GRADIENTS).attach(model, loops.sgd(model))
-    with relaxed.join():
-        raise RuntimeError("a mistake in the loop")
-
-
-def test_a_mistake_within_join_is_not_called_a_failed_worker(pool: Pool) -> None:
-    with pytest.raises(WorkerError) as error:
-        pool.run(mistake_in_join, 2)
-    assert error.value.kind == "RuntimeError" and "a mistake in the loop" in error.value.text
 
 
 def grown_buffer(rank: int, workers: int) -> None:

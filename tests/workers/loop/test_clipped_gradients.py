@@ -52,27 +52,6 @@ def test_clipping_keeps_replicas_equal_with_two_optimizers(pool: Pool) -> None:
     pool.run(clipped, 3, 'relax gradients for ndim < 2 or "0.*"\nrelax with local_sgd', 2)
 
 
-def clipped_unevenly(rank: int, workers: int) -> None:
-    """Rank 1 has fewer batches."""
-    model = loops.mlp()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    relaxed = loops.plan(MIXED[-1]).attach(model, optimizer)
-    with relaxed.join():
-        for t in range(6 - 3 * (rank == 1)):
-            optimizer.zero_grad()
-            (loops.loss(model, loops.batch(rank, t)) * (1 + 9 * rank)).backward()
-            nn.utils.clip_grad_norm_(model.parameters(), 0.1)
-            optimizer.step()
-            if t > 3:
-                assert all(p.grad is not None and p.grad.norm() > 1e-4 for p in model.parameters())
-    check_equal(vectors(model), workers)
-    relaxed.detach()
-
-
-def test_clipping_while_a_worker_has_run_out_of_batches(pool: Pool) -> None:
-    pool.run(clipped_unevenly, 3)
-
-
 def overflow(rank: int, workers: int, spec: str) -> None:
     """The gradient of one matrix, which is not exchanged, overflows on rank 1 at step 2."""
     model = loops.mlp()

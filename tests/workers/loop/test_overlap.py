@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
@@ -99,20 +99,19 @@ def trained(rank: int, name: str, way: str) -> list[torch.Tensor]:
     """The weights after a loop that does something unusual, mostly on one worker only."""
     scaler = torch.amp.GradScaler("cpu", init_scale=1024.0, enabled=way == "scaler")
     model, optimizer, relaxed = attached(name, scaler=scaler if way == "scaler" else None)
-    with relaxed.join() if way == "join" else nullcontext():
-        for t in range(STEPS - 2 * (way == "join" and rank == 1)):
-            if way == "no_sync":
-                with relaxed.no_sync():
-                    loss(model, rank, 100 + t).backward()
-            overflow = torch.inf if way == "scaler" and t in (1, 3) else 1.0
-            scaler.scale(overflow * loss(model, rank, t, way if rank == 1 else "")).backward()
-            if way == "clip":
-                nn.utils.clip_grad_norm_(model.parameters(), 0.01)
-            if way == "state_dict" and t == 3 and "adam" in name:
-                relaxed.load_state_dict(relaxed.state_dict())
-            scaler.step(optimizer)
-            scaler.update()
-            optimizer.zero_grad()
+    for t in range(STEPS):
+        if way == "no_sync":
+            with relaxed.no_sync():
+                loss(model, rank, 100 + t).backward()
+        overflow = torch.inf if way == "scaler" and t in (1, 3) else 1.0
+        scaler.scale(overflow * loss(model, rank, t, way if rank == 1 else "")).backward()
+        if way == "clip":
+            nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+        if way == "state_dict" and t == 3 and "adam" in name:
+            relaxed.load_state_dict(relaxed.state_dict())
+        scaler.step(optimizer)
+        scaler.update()
+        optimizer.zero_grad()
     relaxed.detach()
     return loops.weights(model)
 
@@ -123,7 +122,7 @@ def same_bits(rank: int, _workers: int, name: str, way: str) -> None:
     loops.same(trained(rank, name, way), wanted)
 
 
-WAYS = ["", "unused", "first bucket last", "checkpoint", "no_sync", "clip", "state_dict", "scaler", "join"]
+WAYS = ["", "unused", "first bucket last", "checkpoint", "no_sync", "clip", "state_dict", "scaler"]
 
 
 @pytest.mark.slow

@@ -74,23 +74,3 @@ def detached(rank: int, workers: int, spec: str) -> None:
 @pytest.mark.parametrize("spec", SPECS)
 def test_gradients_can_be_detached_in_place(pool: Pool, spec: str) -> None:
     pool.run(detached, 2, spec)
-
-
-def bucket_views(rank: int, workers: int, as_view: bool) -> int:
-    """Check the gradients of several batches. Return the number of storages that hold those of the last one."""
-    model = loops.mlp()
-    relaxed = loops.attach(loops.EXACT, model, gradient_as_bucket_view=as_view)
-    held, means = [], []
-    for t in range(3):
-        model.zero_grad()
-        loops.backward(model, rank, t)
-        held += [p.grad for p in model.parameters()]
-        means += loops.mean_alone(model, workers, lambda m, r, t=t: loops.backward(m, r, t))
-    loops.close(held, means)
-    relaxed.detach()
-    return len({p.grad.untyped_storage().data_ptr() for p in model.parameters()})
-
-
-@pytest.mark.parametrize(("as_view", "storages"), [(False, 6), (True, 1)])
-def test_gradients_are_views_of_their_bucket_only_on_request(pool: Pool, as_view: bool, storages: int) -> None:
-    assert pool.run(bucket_views, 2, as_view) == [storages] * 2

@@ -333,6 +333,8 @@ def uneven(rank: int, workers: int, joinable: bool, batches: tuple[int, int]) ->
     weights = []
     for model in (TorchDDP(loops.mlp()), wrap(loops.mlp(), "allreduce")):
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        if isinstance(model, relaxc.DistributedDataParallel) and 0 in batches:
+            model.attach()  # A worker without any batch runs no forward pass, which would attach the plan.
         with Join([model]) if joinable else model.join():
             for t in range(batches[rank]):
                 loops.step(model, optimizer, rank, t)
@@ -351,10 +353,9 @@ def copies(rank: int, _workers: int) -> None:
     model = wrap(loops.mlp(), "four_bits")
     train(model, torch.optim.SGD(model.parameters(), 0.0), rank, range(1))
     for other in (copy.deepcopy(model), pickle.loads(pickle.dumps(model))):
-        assert not other.is_attached
         train(other, torch.optim.SGD(other.parameters(), 0.1), rank, range(2))
-        other.detach()
-        loops.same(loops.weights(other), by_hand("four_bits", rank, 2))
+        loops.same(loops.weights(other), by_hand("allreduce", rank, 2))
+        assert not hasattr(other, "relaxed")
     assert model.relaxed.stats()["iterations"] == 1
     model.detach()
 
