@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -14,7 +15,7 @@ from torch.autograd.graph import get_gradient_edge
 
 from relaxc.adapters.adapter import Adapter
 from relaxc.adapters.fsdp.reductions import complete_sum, hook_sharded
-from relaxc.errors import ModelError
+from relaxc.errors import ExchangeError, ModelError
 from relaxc.training.model.callbacks import queue_last, unfrozen, weak_call
 from relaxc.training.model.parameters import ModelParameters
 from relaxc.training.model.sharded_parameter import (
@@ -85,6 +86,7 @@ class ParameterHooks(Adapter):
         if not self.is_exchanging:
             return
         if self._ready is None:
+            _refuse_compiled_autograd()
             self._ready = set()
             _EndOfPass(self._end_pass, self._forget_pass).queue()
         self._ready.add(number)
@@ -121,6 +123,15 @@ class ParameterHooks(Adapter):
     def _forget_pass(self) -> None:
         self._ready = None
         self.on_interrupted()
+
+
+def _refuse_compiled_autograd() -> None:
+    if getattr(sys.modules.get("torch._dynamo.compiled_autograd"), "in_compiled_autograd_region", False):
+        raise ExchangeError(
+            "RX0610",
+            "compiled autograd does not run relaxc's gradient hooks",
+            "turn it off (torch._dynamo.config.compiled_autograd = False) or detach the plan",
+        )
 
 
 def _call_if_defined(call: Callable[[], None], _outputs: Any, gradients: tuple[torch.Tensor | None, ...]) -> None:

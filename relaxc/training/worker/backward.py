@@ -41,9 +41,6 @@ class Countdown:
             self.complete += 1
         return self.complete > before
 
-    def has_completed(self, parameter: int) -> bool:
-        return self.bucket_of.get(parameter, self.complete) < self.complete
-
 
 class BackwardPass:
     """Lends the gradients of a pass to the sources of a connection, from `add` until `close`.
@@ -82,7 +79,7 @@ class BackwardPass:
         self._connection.failures.raise_if_ended()
         number = self._numbers[id(parameter)]
         is_second = number in self._given
-        if is_second and any(countdown.has_completed(number) for countdown in self._countdowns):
+        if is_second and any(number in countdown.bucket_of for countdown in self._countdowns):
             raise self._second_gradient(number)
         self._given[number] = gradient
         self._connection.sources[number].grad = self._for_kernels(number, gradient)

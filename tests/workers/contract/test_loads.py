@@ -151,10 +151,10 @@ def load_on_rank_0(rank: int, _workers: int, spec: str, averages_loss: bool) -> 
                 loops.step(model, optimizer, rank, iteration)
                 if averages_loss:
                     torch.distributed.all_reduce(torch.zeros(1))
+                    return
         finally:
             if averages_loss and rank == 0:  # lets the call of rank 1 end, as the end of this process would
                 torch.distributed.all_reduce(torch.zeros(1))
-                torch.distributed.destroy_process_group()
 
 
 @pytest.mark.parametrize(("spec", "averages_loss"), [("late_updates", False), ("local", True)])

@@ -113,7 +113,7 @@ def reentrant_twice(rank: int, workers: int) -> None:
     relaxed = loops.attach(loops.EXACT, model)
     sentence = loops.refused("RX0611", lambda: loops.backward(model, rank, 0))
     assert "inner" in sentence and "use_reentrant=False" in sentence
-    relaxed._worker.stop()
+    relaxed._worker.connection.stop()
 
 
 def test_reentrant_checkpointing_of_a_module_used_twice(pool: Pool) -> None:

@@ -160,7 +160,7 @@ def lone_consensus(rank: int, _workers: int) -> None:
         threading.Timer(1, relaxed._worker.connection.groups.abort).start()  # in place of the timeout
     call = relaxed.consensus().__enter__ if rank == 0 else backward
     assert "rank 0 called consensus()" in loops.refused("RX0603", call)
-    relaxed._worker.stop()
+    relaxed._worker.connection.stop()
 
 
 def test_consensus_on_one_worker_is_not_paired_with_the_collective_call_of_a_step(pool: Pool) -> None:

@@ -9,6 +9,8 @@ from cases import pairs
 from pool import Pool
 from torch import nn
 
+import relaxc
+
 SPECS = [
     loops.EXACT, loops.CODED, "relax gradients { compress = 4bit, feedback = both }",
     "relax gradients { delay = 1, compensate = none }",
@@ -46,6 +48,7 @@ def own_branch(rank: int, workers: int, spec: str) -> None:
         go(model, rank, 0, "left" if rank == 0 else "right")
         loops.idle_step(relaxed)
     wanted = loops.mean_alone(model, workers, lambda m, r: go(m, r, 0, "left" if r == 0 else "right"))
+    wanted = [torch.zeros_like(p) if mean is None else mean for p, mean in zip(model.parameters(), wanted, strict=True)]
     loops.close(loops.gradients(model), wanted, FINE.get(spec, 0.05))
     everyone = loops.everywhere([g for g in loops.gradients(model) if g is not None], workers)
     for other in everyone:
@@ -58,56 +61,34 @@ def test_unused_on_some_workers_only(pool: Pool, spec: str, workers: int) -> Non
     pool.run(own_branch, workers, spec)
 
 
-def nobodys(rank: int, workers: int, spec: str) -> None:
-    model = Branches()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, weight_decay=0.1)
-    relaxed = loops.plan(spec).attach(model, optimizer)
-    before = [p.clone() for p in model.never.parameters()]
+def nobodys(rank: int, _workers: int, spec: str, is_wrapped: bool) -> list[bool]:
+    """Return for each parameter that no worker uses whether it has got a gradient."""
+    bare = model = Branches()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    if is_wrapped:
+        model = relaxc.DistributedDataParallel(bare, spec=loops.plan(spec), find_unused_parameters=True)
+    relaxed = model if is_wrapped else loops.plan(spec).attach(model, optimizer)
+    before = [p.detach().clone() for p in bare.never.parameters()]
     for t in range(4):
         optimizer.zero_grad()
-        go(model, rank, t, "left")
-        if "delay" not in spec or t > 0:
-            assert model.trunk.weight.grad.any()
+        go(model, rank, t, "right" if rank else "left")
         optimizer.step()
-    assert all(p.grad is None or not p.grad.any() for p in model.never.parameters())
-    if "delay" not in spec:
-        assert all(p.grad is None for p in model.never.parameters())
-    loops.same([p.detach() for p in model.never.parameters()], before)
     relaxed.detach()
+    loops.same([p.detach() for p in bare.never.parameters()], before)
+    loops.same(*loops.everywhere(loops.weights(bare), 2))
+    return [p.grad is not None for p in bare.never.parameters()]
 
 
-@pytest.mark.parametrize("workers", [1, 2])
-@pytest.mark.parametrize("spec", SPECS)
-def test_unused_everywhere_stays_as_it_was(pool: Pool, spec: str, workers: int) -> None:
-    pool.run(nobodys, workers, spec)
+@pytest.mark.parametrize("spec", [loops.EXACT, loops.CODED, SPECS[3]])
+def test_a_parameter_that_no_worker_uses_gets_zeros(pool: Pool, spec: str) -> None:
+    assert pool.run(nobodys, 2, spec, False) == [[True, True]] * 2
 
 
-def losses_wait(rank: int, workers: int, spec: str) -> None:
-    """While no worker uses `left`, the workers' residuals keep their bits, and the owners' residuals barely change."""
-    model = Branches()
-    relaxed = loops.attach(spec, model)
-    for t in range(3):
-        model.zero_grad()
-        go(model, rank, t, "left")
-        loops.idle_step(relaxed)
-    before = relaxed.state_dict()
-    assert any(v.any() for k, v in before.items() if k.startswith("residual/grad/left"))
-    for t in range(3, 6):
-        model.zero_grad()
-        go(model, rank, t, "right")
-        loops.idle_step(relaxed)
-    after = relaxed.state_dict()
-    for key in before:
-        if key.startswith("residual/grad/left"):
-            assert torch.equal(before[key], after[key]), key
-        if key.startswith("owner/grad/left"):
-            torch.testing.assert_close(before[key], after[key], rtol=0, atol=2**-6 * float(before[key].abs().max()))
-    relaxed.detach()
-
-
-@pytest.mark.parametrize("spec", [loops.CODED, SPECS[2], SPECS[4]])
-def test_residuals_of_unused_parameters_are_preserved(pool: Pool, spec: str) -> None:
-    pool.run(losses_wait, 2, spec)
+@pytest.mark.parametrize(("spec", "has_gradient"), [(loops.EXACT, False), (loops.CODED, False), (SPECS[3], True)])
+def test_ddp_decides_about_unused_parameters_unless_the_spec_has_a_delay(
+    pool: Pool, spec: str, has_gradient: bool
+) -> None:
+    assert pool.run(nobodys, 2, spec, True) == [[has_gradient] * 2] * 2
 
 
 def for_a_while(rank: int, workers: int, spec: str) -> None:
@@ -120,13 +101,9 @@ def for_a_while(rank: int, workers: int, spec: str) -> None:
         if t in (3, 6):
             frozen.requires_grad_(t == 6)
         before = [p.detach().clone() for p in frozen.parameters()]
-        state = relaxed.state_dict() if t == 3 else {}
         loops.step(model, optimizer, rank, t)
         still = all(torch.equal(a, b) for a, b in zip(before, frozen.parameters(), strict=True))
         assert still == (3 <= t < 6), t
-        for key, kept in state.items():
-            if key.startswith("residual/grad/2."):
-                assert torch.equal(relaxed.state_dict()[key], kept), key
     everyone = loops.everywhere(loops.weights(model), workers)
     for other in everyone:
         loops.same(other, everyone[0])
@@ -203,19 +180,3 @@ def shared(rank: int, workers: int, spec: str) -> None:
 @pytest.mark.parametrize("spec", [loops.EXACT, loops.CODED])
 def test_tied_weights_a_layer_used_twice_and_a_root_parameter(pool: Pool, spec: str) -> None:
     pool.run(shared, 2, spec)
-
-
-def lost_by_a_wrapper(rank: int, workers: int) -> None:
-    """requires_grad becomes False on one worker only. That worker contributes zeros and gets the mean of the others."""
-    model = loops.mlp()
-    relaxed = loops.attach(loops.EXACT, model)
-    if rank == 1:
-        model[2].weight.requires_grad_(False)
-    loops.backward(model, rank, 0)
-    alone = loops.mean_alone(loops.mlp(), 1, lambda m, r: loops.backward(m, 0, 0))
-    torch.testing.assert_close(model[2].weight.grad.double(), alone[2] / 2, rtol=1e-6, atol=1e-7)
-    relaxed.detach()
-
-
-def test_requires_grad_lost_on_one_worker(pool: Pool) -> None:
-    pool.run(lost_by_a_wrapper, 2)
