@@ -21,11 +21,14 @@ class Averager(Protocol):
 class ExchangeWatcher(Protocol):
     """Times the exchanges of an adapter. All processes of a model get the same sequence of calls."""
 
+    def begin_exchange(self) -> None:
+        """The first gradient of an exchange is complete."""
+
     def before_wait(self) -> None:
         """All gradients are computed, and the adapter begins to wait for their means."""
 
     def after_exchange(self) -> None:
-        """The means have arrived. Only now may the watcher assign another `worker`."""
+        """The means have arrived. The watcher may now assign another `worker`."""
 
 
 class Adapter:
@@ -36,16 +39,26 @@ class Adapter:
         self.watcher: ExchangeWatcher | None = None
         self.exchanges = True
         """Whether the next backward pass exchanges its gradients."""
+        self.ended_exchanges = 0
+        self.order: list[torch.Tensor] = []
+        """The parameters of the last exchange, in the order in which their gradients were complete."""
 
     @property
     def is_exchanging(self) -> bool:
         """Whether a backward pass would exchange now."""
         return self.exchanges
 
+    def begin_exchange(self) -> None:
+        """Called before the first gradient of an exchange is handed over."""
+        self.order = []
+        if self.watcher is not None:
+            self.watcher.begin_exchange()
+
     def end_exchange(self, wait: Callable[[], object]) -> None:
         """Call `wait`, which returns when the gradients hold their means, and tell the watcher."""
         if self.watcher is not None:
             self.watcher.before_wait()
         wait()
+        self.ended_exchanges += 1
         if self.watcher is not None:
             self.watcher.after_exchange()

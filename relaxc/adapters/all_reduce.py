@@ -21,7 +21,7 @@ class AllReduce:
     ) -> None:
         self._order = list(map(id, parameters))
         self._group = group
-        self._dtype = dtype
+        self.dtype = dtype
         self._gradients: dict[int, torch.Tensor] = {}
 
     def ready(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
@@ -34,7 +34,7 @@ class AllReduce:
         for bucket in ([gradients[number] for number in of_bucket] for of_bucket in numbers):
             flat = bucket[0].new_empty(sum(map(torch.numel, bucket)))
             torch._foreach_copy_(views_like(flat, bucket), bucket)
-            flat = flat.div_(self._group.size()).to(self._dtype or flat.dtype)  # A sum could overflow in fp16.
+            flat = flat.div_(self._group.size()).to(self.dtype or flat.dtype)  # A sum could overflow in fp16.
             dist.all_reduce(flat, group=self._group)
             torch._foreach_copy_(bucket, views_like(flat, bucket))
         return []

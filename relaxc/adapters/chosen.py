@@ -1,21 +1,251 @@
-"""Connects the three adapters with the choice of a run without a spec. For now, such a run keeps torch's exchange."""
+"""Connects the three adapters with the choice of a run without a spec (relaxc/choice/)."""
 
 from __future__ import annotations
 
-from typing import Any
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, cast
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import relaxc
+from relaxc.adapters.adapter import Adapter
+from relaxc.adapters.ddp.hook import DdpHook
+from relaxc.adapters.loop.optimizers import find_optimizers
+from relaxc.choice.account import PlanPeriod
+from relaxc.choice.model import ChosenModel
+from relaxc.choice.observer import Observer
+from relaxc.choice.times import typical_step
+from relaxc.choice.traffic import find_layout, gradient_bytes
+from relaxc.errors import ModelError
+from relaxc.log import logger
+from relaxc.planner.measurements import DDP
+from relaxc.run_environment import note_attached
+from relaxc.training.model.parameters import read_parameters, shard_of
+from relaxc.training.model.sharded_parameter import local_part
+from relaxc.training.model.training_objects import parameters_of
+from relaxc.training.plan import Plan
+from relaxc.training.session import AttachedPlan
+from relaxc.training.worker.worker import Worker
+
+AVERAGING_HOOKS = "torch.distributed.algorithms.ddp_comm_hooks.default_hooks"
+"""The module of torch whose hooks only average the gradients, and have no state. A plan may replace these hooks."""
+TORCH_DDP = "torch's DDP"
+
+
+def stay_with_torch(name: str, reason: str) -> PlanPeriod:
+    """Log why no plan can train a model, and return the only period of its account."""
+    note_attached(None)
+    if dist.get_rank() == 0:
+        logger.info("the run stays with %s, since %s", name, reason)
+    return PlanPeriod(name, reason, is_torch=True)
+
+
+def only_observe(adapter: Adapter, period: PlanPeriod, tensors: Sequence[torch.Tensor], group: Any) -> Observer:
+    """Keep the account of a model that no plan can train. Collective for `group`."""
+    device = local_part(tensors[0]).device
+    torch_bytes = find_layout(group, device, shards=1).torch_bytes(gradient_bytes(tensors))
+    adapter.watcher = observer = Observer(period, device, torch_bytes)
+    return observer
+
+
+def observe_spec(adapter: Adapter, worker: Worker, group: Any, dtype: torch.dtype | None = None) -> None:
+    """Keep the account of a named spec. Without a plan, torch would send in `dtype`. The first call is collective."""
+    if not isinstance(adapter.watcher, Observer):
+        parameters = worker.checked.parameters
+        layout = find_layout(cast("Any", group or dist.group.WORLD), parameters.device, shard_of(parameters)[1])
+        name = worker.scheduled.manifest.spec.removesuffix(".relax")
+        period = PlanPeriod(name, "the user has given it", shards=layout.shards)
+        adapter.watcher = Observer(
+            period, parameters.device, layout.torch_bytes(gradient_bytes(parameters.tensors, dtype))
+        )
+    adapter.watcher.follow(worker)
+
+
+def obstacle_of_group(replicas: int, processes: int) -> str:
+    """Return why a model with so many replicas and processes can't choose a plan, or an empty string."""
+    if replicas == 1:
+        return "the model has only one replica"
+    # Another group could choose another plan, and weights that both groups hold would then drift apart.
+    return "the model's group lacks some ranks. Give it a spec" if processes < dist.get_world_size() else ""
+
+
+def has_plain_steps(weights: Sequence[nn.Parameter]) -> bool:
+    """Whether ordinary optimizers of torch update all weights. Another optimizer may communicate, or copy weights."""
+    optimizers = find_optimizers(weights)
+    optimized = {id(parameter) for optimizer in optimizers for parameter in parameters_of(optimizer)}
+    are_ordinary = all(
+        type(each).__module__.startswith("torch.optim.") and not isinstance(each, torch.optim.LBFGS)
+        for each in optimizers
+    )
+    has_half = any(weight.dtype == torch.float16 for weight in weights)  # A GradScaler can't unscale them.
+    return are_ordinary and optimized >= set(map(id, weights)) and not has_half
+
+
+# --- DistributedDataParallel
 
 
 class ChosenDdpModel:
-    def __init__(self, wrapper: Any, hook: Any, arguments: Any, obstacle: str) -> None:
-        self.hook = hook
+    """A wrapper without a spec. `hook` is None if the wrapper is torch's own, and `obstacle` then says why."""
 
-    def note_script_hook(self, hook: Any) -> None:
+    def __init__(self, wrapper: Any, hook: DdpHook | None, arguments: Mapping[str, Any], obstacle: str) -> None:
+        self.hook = hook
+        self.model: _DdpModel | None = None
+        """None if no plan can train the model."""
+        if hook is not None and not (obstacle := obstacle_of_group(hook.group.size(), hook.group.size())):
+            try:
+                self.model = _DdpModel(wrapper, hook, arguments)
+            except ModelError as error:
+                obstacle = error.message
+        if obstacle:
+            period = stay_with_torch(TORCH_DDP, obstacle)
+            if hook is not None:
+                only_observe(hook, period, hook.parameters, hook.group)
+        self.relaxed = cast("AttachedPlan", ChosenPlan(hook, wrapper.process_group.size()))
+
+    @property
+    def plan(self) -> Plan:
+        if self.model is None or self.model.chooser is None or self.model.precision is None:
+            return relaxc.compile(DDP)
+        return self.model.chooser.search.plan(self.model.precision)
+
+    @property
+    def is_attached(self) -> bool:
+        return self.hook is not None and self.hook.worker is not None
+
+    def attach(self, arguments: Mapping[str, Any]) -> AttachedPlan:
+        if self.model is not None:
+            self.model.arguments |= _options_of_worker(arguments)
+        return self.relaxed
+
+    def detach(self) -> None:
+        self.relaxed.detach()
+
+    def note_script_hook(self, hook: Callable[..., Any]) -> None:
+        if self.model is not None:
+            self.model.note_script_hook(hook)
+
+
+def _options_of_worker(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Leave out the arguments of `Plan.attach` that a chosen plan doesn't need."""
+    return {name: value for name, value in arguments.items() if name not in ("optimizer", "scaler", "state", "sample")}
+
+
+class _DdpModel(ChosenModel):
+    name = TORCH_DDP
+
+    def __init__(self, wrapper: Any, hook: DdpHook, arguments: Mapping[str, Any]) -> None:
+        parameters = read_parameters(wrapper.module, trained=hook.parameters)
+        super().__init__(hook, parameters, hook.group, _options_of_worker(arguments), gradient_bytes(hook.parameters))
+        self._wrapper = weakref.proxy(wrapper)
+        if not wrapper.gradient_as_bucket_view:
+            self.memory_remedy = (
+                f"DDP's gradient_as_bucket_view=True frees a copy of the gradients, and {self.memory_remedy}"
+            )
+
+    def note_script_hook(self, hook: Callable[..., Any]) -> None:
+        name = getattr(hook, "__name__", str(hook))
+        if not _only_averages(hook):
+            self.obstacle = (
+                f"the script's communication hook {name} may have a state, or do more than average the gradients. "
+                "`--spec four_bits` replaces the hook"
+            )
+        if name.startswith(("fp16_compress", "bf16_compress")):
+            self.gradient_bytes = gradient_bytes(self.parameters.tensors, torch.float16)
+
+    def suits_local_steps(self) -> bool:
+        return not self._wrapper._join_config.enable and has_plain_steps(self.parameters.tensors)  # noqa: SLF001
+
+
+def _only_averages(hook: Callable[..., Any]) -> bool:
+    """Whether a hook is one of torch's hooks that only average. A hook that it wraps must be such a hook too."""
+    inner = [cell.cell_contents for cell in getattr(hook, "__closure__", None) or ()]
+    return getattr(hook, "__module__", "") == AVERAGING_HOOKS and all(map(_only_averages, filter(callable, inner)))
+
+
+# --- ZeRO
+
+
+class _ZeroModel(ChosenModel):
+    name = "DeepSpeed's ZeRO"
+
+
+def choose_for_zero(exchange: Any, dtype: torch.dtype, arguments: Mapping[str, Any]) -> ChosenPlan:
+    """Let the run choose the plan of a `ZeroExchange`, which sends in `dtype` without a plan."""
+    _ZeroModel(
+        exchange, exchange.parameters, exchange.group, arguments, gradient_bytes(exchange.parameters.tensors, dtype)
+    )
+    return ChosenPlan(exchange, exchange.group.size())
+
+
+# --- the attribute `relaxed`
+
+
+class ChosenPlan:
+    """The methods of `AttachedPlan` that a run without a spec has. All workers always have the same weights."""
+
+    def __init__(self, adapter: Adapter | None, workers: int) -> None:
+        self._adapter = adapter
+        self._workers = workers
+        self._asked: dict[int, int] = {}
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in ("record", "no_sync"):
+            raise AttributeError(name)
+        message = f"relaxed.{name}() needs a named spec, and this run chooses its plan"
+        raise ModelError("RX0457", message, "give the run a spec. For no_sync(), call the method of the wrapper")
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return tuple, ()  # A copy of the model has no plan.
+
+    @property
+    def _model(self) -> ChosenModel | None:
+        watcher = None if self._adapter is None else self._adapter.watcher
+        return watcher if isinstance(watcher, ChosenModel) and watcher.chooser is not None else None
+
+    @property
+    def iterations(self) -> int:
+        return 0 if self._adapter is None else self._adapter.ended_exchanges
+
+    def every(self, period: int) -> bool:
+        if is_due := self.iterations // period != self._asked.get(period, 0) // period:
+            self._asked[period] = self.iterations
+        return is_due
+
+    def consensus(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return no state, since a resumed run begins with torch's own exchange."""
+        return {}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
         pass
 
+    def stats(self) -> dict[str, Any]:
+        counters = {"iterations": self.iterations, "steps": self.iterations, "workers": self._workers}
+        if (model := self._model) is None:
+            return counters
+        if (worker := model.worker_of(model.precision)) is not None:
+            return AttachedPlan(worker).stats() | {"iterations": self.iterations}
+        sent = round(self.iterations * model.torch_bytes / model.layout.shards)
+        return {**counters, "bytes_sent": sent, "ddp_bytes": sent, "transport": model.group.name().lower()}
 
-def choose_for_fsdp(module: Any, group: Any, arguments: Any) -> None:
-    pass
+    def metrics(self, reader: str = "") -> dict[str, float | str]:
+        metrics: dict[str, float | str] = {"bytes_share": 1.0, "staleness": 0, "members": self._workers}
+        if (model := self._model) is None or model.chooser is None:
+            return metrics
+        if (worker := model.worker_of(model.precision)) is not None:
+            return AttachedPlan(worker).metrics(reader)
+        times = typical_step(model.chooser.timer.samples())
+        return metrics if times is None else metrics | {"wait_share": times.waiting / times.step}
 
-
-def choose_for_zero(exchange: Any, dtype: Any, arguments: Any) -> Any:
-    pass
+    def detach(self) -> None:
+        """Go back to torch's own exchange, and choose anew. All workers must call it."""
+        if (model := self._model) is not None and model.chooser is not None and model.precision is not None:
+            model.chooser.restart(model)
+            model.switch(None)
+            model.close_plans()

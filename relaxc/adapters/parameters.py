@@ -89,6 +89,8 @@ class ParameterHooks(Adapter):
             _refuse_compiled_autograd()
             self._ready = set()
             _EndOfPass(self._end_pass, self._forget_pass).queue()
+            self.begin_exchange()
+        self.order.append(self._parameters.tensors[number])
         self._ready.add(number)
         if self.worker is not None:
             self._hand_over(number)

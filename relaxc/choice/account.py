@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import atexit
 import os
+import weakref
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from multiprocessing.util import Finalize
 from pathlib import Path
@@ -16,7 +17,8 @@ from statistics import median
 
 import msgspec
 
-from relaxc.choice.times import TypicalStep
+from relaxc.choice.timer import StepTimer
+from relaxc.choice.times import TypicalStep, typical_step
 from relaxc.log import logger
 from relaxc.run_environment import REPORT
 from relaxc.training.worker.worker import Worker
@@ -37,7 +39,6 @@ class PlanRecord(msgspec.Struct, frozen=True, kw_only=True):
     step_seconds: float | None
     wait_seconds: float | None
     torch_step_seconds: float | None
-    switch_seconds: float
     bytes: int
     reason: str
 
@@ -61,21 +62,17 @@ class PlanPeriod:
     reason: str = ""
     is_torch: bool = False
     """Whether torch's own exchange runs in this period, and no plan."""
-    switch_seconds: float = 0.0
     shards: int = 1
     """The processes of this host that send different shards. The counters of a worker cover only one of them."""
     torch_step: float | None = None
     """The last step time that was measured with torch's own exchange."""
     predicted_step: float | None = None
     steps: int = 0
-    exchanges: int = 0
     torch_bytes: float = 0.0
-    """The bytes of these exchanges without a plan. torch's own exchange has no counters."""
+    """The bytes of these steps without a plan. torch's own exchange has no counters."""
     bytes_per_step: float = 0.0
-    torch_bytes_per_step: float = 0.0
+    """The bytes of a step with the plan."""
     times: deque[TypicalStep] = field(default_factory=lambda: deque(maxlen=KEPT_TIMES))
-    earlier_bytes: float = 0.0
-    """The bytes that the workers had sent when the period began."""
 
     @property
     def step(self) -> float | None:
@@ -89,51 +86,49 @@ class PlanPeriod:
 class Account:
     """Adds up the periods of a run. Only an account that `is_written` appears in the log and in the report."""
 
-    def __init__(self, is_written: bool) -> None:
+    def __init__(self, timer: StepTimer, is_written: bool) -> None:
+        self._timer = timer
         self._periods: list[PlanPeriod] = []
-        self._before_writing: Callable[[], None] = lambda: None
+        self._earlier_bytes = weakref.WeakKeyDictionary[Worker, float]()
+        """The workers of the present period, each with the bytes that it had sent before."""
+        self._counted_steps = 0
         if is_written:
             # A forked process of multiprocessing ends without atexit. Finalize runs once, and only in this process.
             atexit.register(Finalize(None, self._write, exitpriority=0))
 
-    def before_writing(self, record: Callable[[], None]) -> None:
-        self._before_writing = record
-
-    def begin(self, period: PlanPeriod, workers: Sequence[Worker] = (), continues_step: bool = False) -> None:
-        """Begin a period. With `continues_step`, the step that has just begun belongs to it."""
+    def begin(self, period: PlanPeriod) -> None:
+        """Begin a period, unless it only continues torch's own exchange."""
         if self._periods:
+            self.record()
             last = self._periods[-1]
             if last.is_torch and period.is_torch:
                 return
             of_last = last.times[-1].step if last.is_torch and last.times else last.torch_step
             period.torch_step = period.torch_step or of_last
-            last.steps -= continues_step
-            period.steps += continues_step
-        period.earlier_bytes = _sent_bytes(workers)
         self._periods.append(period)
+
+    def count_bytes_of(self, workers: Iterable[Worker]) -> None:
+        """Take the bytes of the present period from the counters of `workers`."""
+        self._earlier_bytes = weakref.WeakKeyDictionary({worker: _sent_bytes(worker) for worker in workers})
+        self._counted_steps = 0
 
     def explain(self, reason: str) -> None:
         """Say why the run has taken or keeps its current plan."""
         self._periods[-1].reason = reason
 
-    def count_step(self) -> None:
+    def count_step(self, torch_bytes: float) -> None:
+        """Count a step that sends `torch_bytes` without a plan."""
         self._periods[-1].steps += 1
-
-    def count_exchange(self, torch_bytes: float) -> None:
-        """Count an exchange that has `torch_bytes` without a plan."""
-        self._periods[-1].exchanges += 1
         self._periods[-1].torch_bytes += torch_bytes
+        self._counted_steps += 1
 
-    def record(self, times: TypicalStep, workers: Sequence[Worker]) -> None:
-        """Enter a measurement of the current period."""
-        period = self._periods[-1]
-        period.times.append(times)
-        period.torch_bytes_per_step = period.torch_bytes / max(period.exchanges, 1) * times.exchanges
-        if period.is_torch:
-            period.bytes_per_step = period.torch_bytes_per_step
-        elif workers:
-            sent = period.shards * (_sent_bytes(workers) - period.earlier_bytes)
-            period.bytes_per_step = sent / max(period.steps - 1, 1)
+    def record(self) -> None:
+        """Enter the timer's recent samples, and the bytes that the workers have sent."""
+        if self._periods and (times := typical_step(self._timer.samples())) is not None:
+            self._periods[-1].times.append(times)
+        if self._earlier_bytes and self._counted_steps:
+            sent = sum(_sent_bytes(worker) - earlier for worker, earlier in self._earlier_bytes.items())
+            self._periods[-1].bytes_per_step = self._periods[-1].shards * sent / self._counted_steps
 
     def summary(self) -> RunRecord:
         periods = [period for period in self._periods if period.steps]
@@ -146,12 +141,12 @@ class Account:
             plans=plans,
             steps=first_step,
             bytes=sum(plan.bytes for plan in plans),
-            torch_bytes=round(sum(period.steps * period.torch_bytes_per_step for period in periods)),
+            torch_bytes=round(sum(period.torch_bytes for period in periods)),
             saved_seconds=_saved_seconds(periods),
         )
 
     def _write(self) -> None:
-        self._before_writing()
+        self.record()
         record = self.summary()
         for line in describe(record):
             logger.info("%s", line)
@@ -162,10 +157,10 @@ class Account:
                 logger.warning("the report can't be written: %s", error)
 
 
-def _sent_bytes(workers: Sequence[Worker]) -> float:
+def _sent_bytes(worker: Worker) -> float:
     """Return the bytes of this shard that have left this host, or on a single machine this process."""
-    stats = [worker.metrics.stats(worker.runner) for worker in workers]
-    return sum(each.get("host_bytes", each["bytes_sent"]) for each in stats)
+    stats = worker.metrics.stats()
+    return stats.get("host_bytes", stats["bytes_sent"])
 
 
 def _plan_record(period: PlanPeriod, first_step: int) -> PlanRecord:
@@ -177,8 +172,7 @@ def _plan_record(period: PlanPeriod, first_step: int) -> PlanRecord:
         step_seconds=period.step,
         wait_seconds=period.waiting,
         torch_step_seconds=period.step if period.is_torch else period.torch_step,
-        switch_seconds=period.switch_seconds,
-        bytes=round(period.steps * period.bytes_per_step),
+        bytes=round(period.torch_bytes if period.is_torch else period.steps * period.bytes_per_step),
         reason=period.reason,
     )
 
@@ -188,8 +182,7 @@ def _saved_seconds(periods: Sequence[PlanPeriod]) -> float | None:
     plans = [period for period in periods if not period.is_torch]
     if any(period.torch_step is None for period in plans):
         return None
-    saved = sum(p.steps * (p.torch_step - p.step) for p in plans if p.torch_step is not None and p.step is not None)
-    return saved - sum(period.switch_seconds for period in periods)
+    return sum(p.steps * (p.torch_step - p.step) for p in plans if p.torch_step is not None and p.step is not None)
 
 
 def describe(record: RunRecord) -> list[str]:

@@ -1,44 +1,47 @@
 """Chooses the plan of a run without a spec, for all models of a process together.
 
-Each run begins with torch's own exchange, also after a resume. Each process times its steps (observer.py), and sends
-a report from time to time (reports.py). All processes read the same merged report after the same exchange, so their
-copies of the `Policy` (policy.py) make the same decision:
+The clock is the count of exchanges, which is equal on all processes. Each process times its steps, and sends a report
+from time to time (reports.py). All processes read the same merged report after the same exchange, so their copies of
+the `Policy` (policy.py) make the same decision:
 
-    before step 3    The report says that a step computes for 0.5 s and waits for 2.5 s. The formula of the bytes
+    after step 3     The report says that a step computes for 0.5 s and waits for 2.5 s. The formula of the bytes
                      picks `three_bits`, and all processes build it in the background (search.py).
-    before step 6    The report says that all builds are ready. A trial of `three_bits` begins.
-    before step 13   The report says that a step now takes 0.7 s, so the run keeps the plan.
+    after step 6     The report says that all builds are ready. The plan connects in the background (model.py).
+    after step 7     The report says that all processes have connected. The adapters get the plan's workers, and a
+                     trial begins, in which a sample of each mean is checked (check.py).
+    after step 14    The report says that a step now takes 0.7 s, so the run keeps the plan.
 
-Whenever a model doesn't have the policy's plan, the processes vote on a switch (switcher.py). So the same code begins
-a trial, returns to an earlier plan, leaves a failed plan (fallback.py), and serves a model that begins to train later.
+A step ends when each model that the script trains has exchanged its gradients. So a GAN's step has several exchanges.
 """
 
 from __future__ import annotations
 
-import gc
 import math
 import weakref
-from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 
-from relaxc.choice import pacing, suitability
-from relaxc.choice.account import PlanPeriod
-from relaxc.choice.equalize import make_equal_if_different
+from relaxc.choice import memory
+from relaxc.choice.account import Account, PlanPeriod
 from relaxc.choice.messages import ChoiceLog
-from relaxc.choice.model import ChosenModel
-from relaxc.choice.observer import Observer
-from relaxc.choice.policy import TRIAL_STEPS, Policy, waits_notably
-from relaxc.choice.reports import ReportError, Reports, StepReport
+from relaxc.choice.policy import TRIAL_STEPS, Policy, Precision, waits_notably
+from relaxc.choice.reports import ReportError, Reports, StepReport, steps_until_read, steps_until_report
 from relaxc.choice.search import Search
-from relaxc.choice.switcher import Switcher
+from relaxc.choice.timer import StepTimer
 from relaxc.choice.times import SAMPLES, TypicalStep, typical_step
-from relaxc.choice.workload import size_of, workload_of
-from relaxc.planner.precisions import NOTABLE_FACTOR, much_faster_local_steps
-from relaxc.training.worker.guard import cause_of_failure
+from relaxc.choice.traffic import StepSize, merge_alike
+from relaxc.planner.precisions import NOTABLE_FACTOR, Workload, much_faster_local_steps
+from relaxc.training.detection import machine
+from relaxc.training.worker.worker import Worker
 
-EXCHANGES_WITHOUT_STEP = 1024
-"""If no optimizer has stepped within this many exchanges, the log says so."""
+if TYPE_CHECKING:
+    from relaxc.choice.model import ChosenModel
+
+IDLE_EXCHANGES = 32
+"""A model no longer counts as trained when other models have made this many exchanges without it."""
+WRONG_MEAN = "a plan has returned a mean that is far from the exact mean. The gradients of this step were set to zero"
 
 _choosers: weakref.WeakKeyDictionary[dist.ProcessGroup, Chooser] = weakref.WeakKeyDictionary()
 
@@ -51,274 +54,278 @@ def chooser_for(model: ChosenModel) -> Chooser:
     return _choosers[world]
 
 
-class Chooser(Observer[ChosenModel]):
-    """Exchanges the reports, lets the policy decide, and switches the models to the policy's plan."""
+@dataclass
+class _Trained:
+    """A model that the script trains. Its entry doesn't depend on when the garbage collector frees the model."""
+
+    last_exchange: int = 0
+    exchanges_in_step: int = 0
+    exchanges_without_plan: int = 0
+    """The exchanges in a row in which the model has lacked the policy's plan, as it may after a pause."""
+
+
+class Chooser:
+    """Counts the steps, exchanges the reports, lets the policy decide, and gives each model the policy's plan."""
 
     def __init__(self, model: ChosenModel) -> None:
-        super().__init__(model)
-        self._reports = Reports(model.device)
+        device = model.parameters.device
+        self.timer = StepTimer(device)
+        self.account = Account(self.timer, is_written=dist.get_rank() == 0)
+        self._memory = memory.MemoryMeter(device)
+        self._reports = Reports(device)
         self._log = ChoiceLog(model.name, self.account)
         self._policy = Policy()
-        self._search = Search(model.device)
-        self._switcher = Switcher(self._policy, self._reports, self._search, self._log)
+        self.search = Search(device)
+        self._trained: dict[weakref.ref[ChosenModel], _Trained] = {}
+        self._exchanges = self._steps = 0
+        self._torch_bytes = 0.0
+        """The bytes that the exchanges of the present step would have sent without a plan."""
         self._last = StepReport()
         """The last merged report that had samples."""
         self._next_report: float = 0
-        """The count of exchanges at which the next report is sent. It is infinite if the run no longer reports."""
+        """The step after which the next report is sent. It is infinite if the choice has ended."""
         self._next_read: int | None = None
-        """The count of exchanges at which the merged report is read, or None if no report is under way."""
-        self.account.begin(PlanPeriod(model.name, is_torch=True))
+        """The step after which the merged report is read, or None if no report is under way."""
+        self._first_step = 0
+        """The step after which the policy's plan has begun to run."""
 
-    # --- events
+    @property
+    def _models(self) -> list[ChosenModel]:
+        return [model for reference in self._trained if (model := reference()) is not None]
 
-    def _add(self, model: ChosenModel) -> None:
-        """Restart the choice, since the times so far lack this model."""
-        if self.loop.steps:
-            gc.collect()  # A model that the script has dropped must be gone in all processes.
-        self._replace_other_wrappers(model)
-        if not any(each.worker for each in self.loop.models):
-            self.account.begin(PlanPeriod(model.name, is_torch=True))
-        model.read_parameters()
-        self._last = StepReport()
-        self._reset(model)
-
-    def _reset(self, model: ChosenModel) -> None:
-        self._policy.reset()
-        self._search.stop()
-        self._measure_anew(_including(model, self.loop.models))
-
-    def _replace_other_wrappers(self, model: ChosenModel) -> None:
-        """Detach and forget older wrappers of the same weights, since a weight can have only one plan.
-
-        If a forgotten wrapper trains again, the script uses several wrappers in turns, and the run stays with torch.
-        """
-        for other in self.loop.sharing_weights(model):
-            other.prepare(None, None)()
-            if model.was_replaced:
-                model.obstacle = "several wrappers train the same parameters"
-            else:
-                other.was_replaced = True
-                self.loop.remove(other)
+    @property
+    def _workers(self) -> list[Worker]:
+        return [worker for model in self._models if (worker := model.worker_of(self._policy.precision))]
 
     def restart(self, model: ChosenModel) -> None:
-        """Switch a model to torch's own exchange, and choose anew. Collective."""
-        self._reset(model)
-        self._switch([model], begins_step=True, is_counted=False)
+        """Go back to torch's own exchange, and choose anew. All processes call this between the same two exchanges."""
+        self._policy.reset()
+        self.search.stop()
+        self._log.torch_name, self._log.reason, self._last = model.name, "", StepReport()
+        self._next_report = 0
+        self._begin_period()
 
-    def before_join(self, model: ChosenModel) -> None:
-        """Exchange a report, and switch if that is due. Called when the script enters join().
+    def end(self, reason: str) -> None:
+        """Go back to torch's own exchange, and stop choosing."""
+        has_plan = self._policy.precision is not None
+        self._log.ends(reason, has_plan)
+        self._policy.reset()
+        self.search.stop()
+        self._next_report, self._next_read = math.inf, None
+        if has_plan:
+            self._begin_period()
 
-        Within the block, a process may run out of batches, and stop reporting. So from now on, the processes decide
-        and switch only here, unless the plan fails.
-        """
-        model.uses_join = True
-        self._log.notes_join()
-        self.add(model)
-        models = _including(model, self.loop.models)
-        if self._next_report < math.inf:
-            self._send_report(models)
-            self._read_report(models)
-        self._switch(models, begins_step=True, is_counted=False)
-        self._measure_anew(models, is_choosing=self._next_report < math.inf)
+    def _begin_period(self) -> None:
+        """Begin to measure the policy's plan."""
+        precision, trial = self._policy.precision, self._policy.trial
+        period = PlanPeriod(self._log.name_of(precision), self._log.reason, is_torch=precision is None)
+        if trial is not None:
+            period.predicted_step = trial.predicted_step
+            period.torch_step = trial.before.step if self._policy.kept is None else None
+        period.shards = next((model.layout.shards for model in self._models), 1)
+        self.account.begin(period)
+        self.account.count_bytes_of(self._workers)
+        self.timer.restart()
+        self._first_step = self._steps
+        self._next_read = None
+        if self._next_report < math.inf:  # The first step allocates buffers, so no sample covers it.
+            self._next_report = self._steps + 1 + (TRIAL_STEPS if trial else 1)
 
-    def leave_failed_plans(self, model: ChosenModel) -> None:
-        """Go back to torch if a plan has failed on any process of a script with join(). Collective.
+    # --- exchanges and steps
 
-        A process calls this method when it has run out of batches, or earlier if a `Fallback` reports a failure. The
-        processes exchange the same report in both cases. torch's own join() then serves the rest of the block.
-        """
-        models = _including(model, self.loop.models)
-        for fallback in (each.fallback for each in models if each.fallback):
-            fallback.reset_steps()
-        causes = (cause_of_failure(each.worker) for each in models if each.worker)
-        self._reports.send(StepReport(error=next(filter(None, causes), "")))
-        if (merged := self._receive()) is not None and merged.error:
-            self._search.stop()
-            self._switcher.rule_out(self._policy.return_to_torch(), merged.error)
-            self._switch(models, begins_step=True, is_counted=False)
+    def after_exchange(self, model: ChosenModel) -> None:
+        """Called at the end of each exchange. The time of the choice's own work counts for no step."""
+        self.timer.end_wait()
+        trained = self._count_exchange(model)
+        if ends_step := all(each.exchanges_in_step for each in self._trained.values()):
+            self.timer.end_sample(self._steps, 1, self._workers)
+            self._count_step()
+        if model.discard_wrong_means():
+            self.end(WRONG_MEAN)
+        if ends_step:
+            self._exchange_reports()
+            for each in self._trained.values():
+                each.exchanges_in_step = 0
+        self._update(model, trained)
+        if ends_step and self._steps > self._first_step:
+            self.timer.begin_sample(self._workers)
 
-    def _after_exchange(self, models: list[ChosenModel], begins_step: bool) -> None:
-        if not dist.is_initialized():  # A script may call its model after the end of its group.
-            return
-        failures = [(model, reason) for model in models if model.fallback and (reason := model.fallback.reason())]
-        if _use_join(models):
-            if failures and begins_step:
-                self.leave_failed_plans(models[0])
-            return
-        if self.watch.exchanges == EXCHANGES_WITHOUT_STEP and not self.loop.models:
-            self._log.sees_no_step()
-        for model, reason in failures:
-            self._search.stop()
-            self._switcher.rule_out(model.precision, reason)
-        self._read_if_due(models)
-        if self._next_read is None and self.watch.exchanges >= self._next_report and not self._switcher.is_due(models):
-            self._send_report(models)
-            self._read_if_due(models)
-        self._switch(models, begins_step)
+    def _count_exchange(self, model: ChosenModel) -> _Trained:
+        self._exchanges += 1
+        if model.adapter.ended_exchanges == 1:  # The earlier models count again from their next exchanges on.
+            self._trained.clear()
+            self.restart(model)
+        trained = self._trained.setdefault(weakref.ref(model), _Trained())
+        trained.last_exchange = self._exchanges
+        trained.exchanges_in_step += 1
+        self._trained = {k: v for k, v in self._trained.items() if self._exchanges - v.last_exchange < IDLE_EXCHANGES}
+        self._torch_bytes += model.torch_bytes
+        return trained
+
+    def _count_step(self) -> None:
+        self._steps += 1
+        self._memory.after_step()
+        self.account.count_step(self._torch_bytes)
+        self._torch_bytes = 0.0
+        if self._steps % SAMPLES == 0:
+            self.account.record()
+
+    def _update(self, model: ChosenModel, trained: _Trained) -> None:
+        """Give a model the policy's plan. The exchange of another model may still be in flight."""
+        policy, search = self._policy, self.search
+        model.close_plans(but={policy.precision, policy.kept, search.connecting})
+        if search.connecting is not None:
+            model.connect(search.connecting, search.plan(search.connecting))
+        model.switch(policy.precision, is_checked=policy.trial is not None)
+        trained.exchanges_without_plan = (
+            trained.exchanges_without_plan + 1 if model.precision != policy.precision else 0
+        )
+        if trained.exchanges_without_plan > IDLE_EXCHANGES:
+            self.restart(model)
 
     # --- reports
 
-    def _send_report(self, models: Sequence[ChosenModel]) -> None:
-        samples, is_searching = self.watch.samples(), self._search.wanted is not None
-        waits = (own_times := typical_step(samples)) is not None and own_times.slowdown > NOTABLE_FACTOR
-        spare = self.watch.memory.spare_bytes(max(self._last.machines.values(), default=1)) if waits else None
-        report = StepReport(
-            step=max((max(model.iterations, model.updates) for model in models), default=0),
-            exchanges=self.watch.exchanges,
+    def _exchange_reports(self) -> None:
+        if self._next_read is None and self._steps >= self._next_report:
+            self._reports.send(self._own_report())
+            is_urgent = self._policy.trial is not None  # A plan that is too slow must be left soon.
+            self._next_read = self._steps + (0 if is_urgent else steps_until_read(self._last, self.search.is_active))
+        if self._next_read is not None and self._steps >= self._next_read:
+            self._next_read = None
+            try:
+                self._read(self._reports.receive())
+            except ReportError as error:  # If a process is lost, the next exchange raises the error.
+                self._log.has_no_reports(str(error))
+                self.search.stop()
+                self._next_report = math.inf
+
+    def _own_report(self) -> StepReport:
+        models, samples, connecting = self._models, self.timer.samples(), self.search.connecting
+        waits = (times := typical_step(samples)) is not None and times.slowdown > NOTABLE_FACTOR
+        failures = [self.search.error, *(model.failure_of(connecting) for model in models if connecting)]
+        return StepReport(
             samples=samples,
-            size=size_of(models) if dist.get_rank() == 0 else None,
-            missing_memory=suitability.missing_memory(models, spare, suitability.PRECISION_BYTES),
-            suits_local_steps=waits and not self._log.has_suggested and suitability.suits_local_steps(models, spare),
-            error=next(filter(None, (model.find_obstacle() for model in models)), ""),
-            ready=self._search.ready,
-            build_error=self._search.error,
-            ranks_may_differ=any(model.ranks_may_differ for model in models),
+            size=self._step_size() if dist.get_rank() == 0 else None,
+            missing_memory=self._missing_memory(memory.PRECISION_BYTES) if waits or self.search.is_active else 0,
+            obstacle=next(filter(None, (model.obstacle for model in models)), ""),
+            failure=next(filter(None, failures), ""),
+            built=self.search.built,
+            connected=[connecting.spec] if connecting and all(model.worker_of(connecting) for model in models) else [],
         )
-        self._reports.send(report)
-        if self._policy.trial is not None:  # A plan that is too slow must be left soon.
-            delay = 0
-        elif (times := typical_step(self._last.samples)) is None:
-            delay = 1
-        else:
-            delay = pacing.exchanges_until_read(self._last, times, is_searching, self.watch.stride)
-        self._next_read = self.watch.exchanges + delay
 
-    def _receive(self) -> StepReport | None:
-        """Return the merged report, or None if it doesn't arrive.
+    def _step_size(self) -> StepSize:
+        exchanged = [m for m in self._models for _ in range(self._trained[weakref.ref(m)].exchanges_in_step)]
+        parameters = merge_alike(parameter for model in exchanged for parameter in model.sizes)
+        layout = exchanged[0].layout
+        return StepSize(list(parameters), sum(model.torch_bytes for model in exchanged), layout.shards, layout.hosts)
 
-        The run then keeps its plan and stops reporting. If a process is lost, the next exchange raises the error.
-        """
-        self._next_read = None
-        try:
-            return self._reports.receive()
-        except ReportError as error:
-            self._log.has_no_reports(str(error))
-            self._search.stop()
-            self._next_report = math.inf
-            return None
+    def _missing_memory(self, bytes_per_element: float) -> int:
+        """Return the bytes that a further plan would lack. DDP's buckets and the present plan keep their memory."""
+        models = [m for m in self._models if not m.arguments.get("offload") or m.parameters.device.type == "cpu"]
+        processes = self._last.machines.get(machine(), 1)
+        elements = sum(parameter.elements for model in models for parameter in model.sizes)
+        reserve = sum(memory.nccl_reserve(model.layout, processes) for model in models)
+        return self._memory.missing_bytes(bytes_per_element * elements + reserve, processes)
 
-    def _read_if_due(self, models: Sequence[ChosenModel]) -> None:
-        if self._next_read is not None and self.watch.exchanges >= self._next_read:
-            self._read_report(models)
-
-    def _read_report(self, models: Sequence[ChosenModel]) -> None:
-        if (report := self._receive()) is None:
-            return
-        if report.ranks_may_differ:
-            self._make_equal(models)
-        if error := report.error or (report.build_error if self._policy.precision is None else ""):
-            (self._log.goes_back if self._policy.precision else self._log.stays_for_good)(error)
-            self._policy.reset()
-            self._search.stop()
-            self._next_report = math.inf
-        elif (times := typical_step(report.samples)) is None:
-            self._next_report = pacing.next_report_without_steps(self.watch.exchanges)
-        elif not self._switcher.is_due(models):
-            self._last = report
-            self._decide(models, report, times)
-            pause = pacing.exchanges_until_report(report, times, is_searching=self._search.wanted is not None)
-            self._next_report = self.watch.exchanges + (self.watch.stride if self._policy.trial else pause)
-
-    def _make_equal(self, models: Sequence[ChosenModel]) -> None:
-        for model in models:
-            model.ranks_may_differ = False
-            if make_equal_if_different(model):
-                self._log.makes_equal()
+    def _read(self, report: StepReport) -> None:
+        if reason := report.obstacle or (report.failure if self._policy.precision is None else ""):
+            self.end(reason)
+        elif (times := typical_step(report.samples)) is not None:
+            self._last, precision = report, self._policy.precision
+            self._decide(report, times)
+            if self._policy.precision != precision:
+                self._begin_period()
+            elif self._policy.trial is None:
+                self._next_report = self._steps + steps_until_report(report, times, self.search.is_active)
 
     # --- decisions
 
-    def _decide(self, models: Sequence[ChosenModel], report: StepReport, times: TypicalStep) -> None:
-        policy = self._policy
+    def _decide(self, report: StepReport, times: TypicalStep) -> None:
+        policy, search = self._policy, self.search
         if (trial := policy.trial) is not None:
             if times.steps >= TRIAL_STEPS:
                 last = policy.kept
                 self._log.ends_trial(trial, times, last, is_kept := policy.end_trial(times))
                 if is_kept:
-                    self._suggest_local_steps(models, report, times)
-        elif policy.should_try_earlier(times, round(report.exchanges / times.exchanges)):
-            self._search.stop()
-            policy.try_earlier(times)
-            self._log.tries_earlier(policy.precision, times, report.step)
+                    self._suggest_local_steps(report, times)
+        elif report.failure and search.precision is not None:
+            policy.rule_out(search.precision)
+            self._log.rules_out(search.precision, report.failure, policy.precision)
+            search.stop()
+        elif search.connecting is not None:
+            if search.connecting.spec in report.connected:
+                self._begin_trial(search.connecting, times)
+        elif policy.should_try_earlier(times, self._steps - self._first_step):
+            self._prepare_earlier(report, times)
         elif not waits_notably(times):
-            self._search.stop()
+            search.stop()
             if times.steps >= SAMPLES:
                 self._log.stays_while_fast(times)
-        elif self._search.is_stale(times):
-            self._pick_plan(models, report, times)
         else:
-            self._try_if_built(report, times)
+            self._prepare_coarser(report, times)
 
-    def _pick_plan(self, models: Sequence[ChosenModel], report: StepReport, times: TypicalStep) -> None:
-        """Start to build the plan that the formula picks, or say why the run stays."""
-        wanted = self._policy.wanted(workload_of(report, times, models[0], self._policy.kept), times)
-        if wanted is not None and not report.missing_memory:
-            self._search.start(wanted, times, models)
-            return
-        self._search.stop()
-        if wanted is not None:
-            self._log.lacks_memory(report.missing_memory)
-        elif times.steps >= SAMPLES:
-            self._log.stays_while_slow(times)
-            self._suggest_local_steps(models, report, times)
+    def _prepare_earlier(self, report: StepReport, times: TypicalStep) -> None:
+        self.search.stop()
+        if (earlier := self._policy.earlier) is None:
+            self._begin_trial(None, times)
+        elif not report.missing_memory:
+            self.search.connecting = earlier
 
-    def _try_if_built(self, report: StepReport, times: TypicalStep) -> None:
-        wanted, before = self._search.wanted, self._search.times
-        assert wanted is not None and wanted.candidate is not None and before is not None
-        if report.build_error:
-            self._search.stop()
-            self._switcher.rule_out(wanted.candidate, report.build_error)
-        elif wanted.candidate.spec in report.ready:
-            self._search.stop()
-            before = min(before, times)  # The builds may have slowed the last steps.
-            self._log.tries_coarser(wanted.candidate, before, report.step)
+    def _prepare_coarser(self, report: StepReport, times: TypicalStep) -> None:
+        """Build the plan that the formula picks, and then connect it. Otherwise say why the run stays."""
+        search = self.search
+        is_new = search.is_stale(times)
+        wanted = self._policy.wanted(self._workload(report, times), times) if is_new else search.wanted
+        if wanted is None or wanted.candidate is None:
+            search.stop()
+            if times.steps >= SAMPLES:
+                self._log.stays_while_slow(times)
+                self._suggest_local_steps(report, times)
+        elif report.missing_memory:
+            search.stop()
+            self._log.lacks_memory(wanted.candidate, report.missing_memory, self._models[0].memory_remedy)
+        elif is_new:
+            search.start(wanted, times, {parameter.dtype for model in self._models for parameter in model.sizes})
+        elif wanted.candidate.spec in report.built:
+            search.connecting = wanted.candidate
+
+    def _begin_trial(self, precision: Precision, times: TypicalStep) -> None:
+        wanted, before = self.search.wanted, min(self.search.times or times, times)  # The build may slow the steps.
+        self.search.stop()
+        for model in self._models:
+            model.agreed.add(precision)
+        if wanted is not None and wanted.candidate is not None:
+            self._log.tries_coarser(wanted.candidate, before, self._steps)
             self._policy.try_coarser(wanted, before)
+        else:
+            self._log.tries_earlier(precision, times, self._steps)
+            self._policy.try_earlier(times)
 
-    def _suggest_local_steps(self, models: Sequence[ChosenModel], report: StepReport, times: TypicalStep) -> None:
+    def _workload(self, report: StepReport, times: TypicalStep) -> Workload:
+        """Return the workload whose link explains the `times` of the kept plan. It is the same in all processes."""
+        size = report.size
+        assert size is not None
+        workload = Workload(
+            parameters=size.parameters,
+            torch_bytes=size.torch_bytes,
+            shards=size.shards,
+            hosts=size.hosts,
+            computing=times.computing,
+            latency=report.latency,
+            overlap=times.overlap,
+        )
+        return workload.with_measured_wait(workload.exchange_bytes(self._policy.kept), times.waiting)
+
+    def _suggest_local_steps(self, report: StepReport, times: TypicalStep) -> None:
         """Name a spec with local steps, if it is much faster than any plan that the run may take."""
-        if report.suits_local_steps and len(report.machines) > 1:
-            workload = workload_of(report, times, models[0], self._policy.kept)
-            wanted = self._policy.wanted(workload, times)
-            to_beat = self._policy.time_to_loss(times) if wanted is None else wanted.time_to_loss
-            if (local := much_faster_local_steps(workload, to_beat)) is not None and local.candidate is not None:
+        if len(report.machines) == 1 or not self._log.may_suggest:
+            return
+        workload = self._workload(report, times)
+        wanted = self._policy.wanted(workload, times)
+        to_beat = self._policy.time_to_loss(times) if wanted is None else wanted.time_to_loss
+        local = much_faster_local_steps(workload, to_beat)
+        if local is not None and local.candidate is not None:
+            self._log.may_suggest = False
+            fits = not self._missing_memory(memory.LOCAL_STEPS_BYTES)
+            if fits and all(model.suits_local_steps() for model in self._models):
                 self._log.suggests(local.candidate, to_beat / local.time_to_loss)
-
-    # --- switches
-
-    def _switch(self, models: Sequence[ChosenModel], begins_step: bool, is_counted: bool = True) -> None:
-        """Switch the models that don't have the policy's plan.
-
-        `is_counted` says that the account has already counted the step that begins now.
-        """
-        if not self._switcher.is_due(models):
-            return
-        self.watch.record()
-        self._next_read = None  # A report that is under way would be out of date.
-        if (seconds := self._switcher.switch(models, begins_step)) is None:
-            return
-        precision = self._policy.precision
-        name, shards = self._log.name_of(precision), models[0].shards_on_host
-        period = PlanPeriod(name, self._log.reason, precision is None, seconds, shards)
-        if (trial := self._policy.trial) is not None:
-            period.predicted_step = trial.predicted_step
-            period.torch_step = trial.before.step if self._policy.kept is None else None
-        self.account.begin(period, [model.worker for model in models if model.worker], is_counted)
-        self._measure_anew(_including(models[0], self.loop.models), self._next_report < math.inf)
-
-    def _measure_anew(self, models: Sequence[ChosenModel], is_choosing: bool = True) -> None:
-        """Restart the measurements. The first step after a switch doesn't count, since it allocates buffers."""
-        workers = [model.worker for model in models if model.worker]
-        times = typical_step(self._last.samples)
-        stride = 1 if times is None else round(times.exchanges)
-        self.watch.restart(workers, stride, warm_up=stride if workers or times else 0)
-        self.watch.keeps_first_samples = _use_join(models)
-        self._next_read = None
-        first_report = stride * (1 + TRIAL_STEPS) if self._policy.trial else 1
-        self._next_report = first_report if is_choosing else math.inf
-
-
-def _including(model: ChosenModel, others: Sequence[ChosenModel]) -> list[ChosenModel]:
-    return list(dict.fromkeys([*others, model]))
-
-
-def _use_join(models: Sequence[ChosenModel]) -> bool:
-    return any(model.uses_join for model in models)

@@ -1,10 +1,23 @@
-"""Measures the memory that a plan could take."""
+"""Finds out whether a plan fits into the memory that stays free at the peak of a step."""
 
 from __future__ import annotations
 
 import torch
 
+from relaxc.choice.traffic import Layout
 from relaxc.training.setup import memory_check
+
+PRECISION_BYTES, LOCAL_STEPS_BYTES = 3.5, 12
+"""The memory that must be free for each element of the model, for a plan that rounds gradients and for local steps."""
+NCCL_RESERVE, NCCL_RESERVE_OF_SHARED_HOST = 500_000_000, 3_200_000_000
+"""The memory that stays free for a plan's NCCL communicators, which allocate outside of torch. Users report 0.5 to
+1.6 GB for each communicator, depending on the GPUs that it connects. A host with several GPUs needs two of them."""
+
+
+def nccl_reserve(layout: Layout, processes_on_host: int) -> int:
+    if not layout.has_nccl:
+        return 0
+    return NCCL_RESERVE if processes_on_host == 1 else NCCL_RESERVE_OF_SHARED_HOST
 
 
 class MemoryMeter:
@@ -23,14 +36,13 @@ class MemoryMeter:
             stats = torch.cuda.memory_stats_as_nested_dict(self._device)  # max_memory_allocated() also sorts all stats
             self._peak = max(self._peak, stats["allocated_bytes"]["all"]["peak"])
 
-    def spare_bytes(self, processes: int) -> int | None:
-        """Return the further bytes that this process can allocate, or None if they are unknown.
-
-        On a CPU, it shares the free memory with the other processes of its host. `processes` counts all of them.
-        """
-        if self._device.type != "cuda":
-            available = memory_check.available_bytes()
-            return None if available is None else available // processes
-        self.after_step()
-        free, _ = torch.cuda.mem_get_info(self._device)
-        return free + torch.cuda.memory_reserved(self._device) - self._peak
+    def missing_bytes(self, needed: float, processes_on_host: int) -> int:
+        """Return by how many bytes `needed` exceeds the spare memory. On a CPU, the processes share this memory."""
+        if self._device.type == "cuda":
+            free, _ = torch.cuda.mem_get_info(self._device)
+            spare = free + torch.cuda.memory_reserved(self._device) - self._peak
+        elif (available := memory_check.available_bytes()) is not None:
+            spare = available // processes_on_host
+        else:
+            return 0
+        return max(round(needed) - spare, 0)

@@ -18,20 +18,18 @@ class ChoiceLog:
     """Logs each decision with its reason. `torch_name` is the name of torch's own exchange."""
 
     def __init__(self, torch_name: str, account: Account) -> None:
-        self._torch_name = torch_name
+        self.torch_name = torch_name
         self._account = account
         self._is_first_process = dist.get_rank() == 0
         self._said: set[str] = set()
         self._has_tried = False
+        self.may_suggest = self._is_first_process
+        """Whether this process may still name a spec with local steps."""
         self.reason = ""
         """The last line that has explained a decision."""
 
-    @property
-    def has_suggested(self) -> bool:
-        return "local steps" in self._said
-
     def name_of(self, precision: Precision) -> str:
-        return self._torch_name if precision is None else precision.spec
+        return self.torch_name if precision is None else precision.spec
 
     def _say(self, line: str, level: int = logging.INFO, once: str = "") -> None:
         """Log a line on rank 0. If `once` names a topic, only the first line of this topic is logged."""
@@ -50,35 +48,27 @@ class ChoiceLog:
 
     def stays_while_fast(self, times: TypicalStep) -> None:
         if not self.reason:
-            self._decide(f"{times}, so the run stays with {self._torch_name}", stays=True)
+            self._decide(f"{times}, so the run stays with {self.torch_name}", stays=True)
 
     def stays_while_slow(self, times: TypicalStep) -> None:
         if not self._has_tried:  # After a trial, the log has given the true reason.
-            line = f"{times}, but fewer bits would hardly shorten the step, so the run stays with {self._torch_name}"
+            line = f"{times}, but fewer bits would hardly shorten the step, so the run stays with {self.torch_name}"
             self._decide(line, stays=True, once="no gain")
 
-    def stays_for_good(self, reason: str) -> None:
-        self._decide(f"the run stays with {self._torch_name}, since {reason}", stays=True, once=reason)
+    def ends(self, reason: str, has_plan: bool) -> None:
+        verb = "goes back to" if has_plan else "stays with"
+        level = logging.WARNING if has_plan else logging.INFO
+        self._decide(f"the run {verb} {self.torch_name}, since {reason}", level, stays=not has_plan, once=reason)
 
-    def lacks_memory(self, missing: int) -> None:
-        line = f"the run stays with {self._torch_name}, since a plan lacks {format_bytes(missing)} of memory"
-        self._decide(line, stays=True, once="memory")
-
-    def notes_join(self) -> None:
-        self._say(
-            "the script uses join(), so the run changes its plan only where the script enters join()", once="join"
-        )
-
-    def sees_no_step(self) -> None:
-        self._say(f"the run stays with {self._torch_name} as long as no torch.optim.Optimizer updates the model")
+    def lacks_memory(self, precision: Candidate, missing: int, remedy: str) -> None:
+        line = f"the run can't try {precision.spec}, which lacks {format_bytes(missing)} of memory. {remedy}"
+        self._decide(line, logging.WARNING, stays=True, once="memory")
 
     def has_no_reports(self, reason: str) -> None:
         self._say(f"the run no longer changes its plan, since {reason}", logging.WARNING)
 
     def suggests(self, local: Candidate, gain: float) -> None:
-        self._say(
-            f"`--spec {local.spec}` may reach a loss {gain:.1f} times as fast: {local.change}", once="local steps"
-        )
+        self._say(f"`--spec {local.spec}` may reach a loss {gain:.1f} times as fast: {local.change}")
 
     # --- trials
 
@@ -101,18 +91,6 @@ class ChoiceLog:
             comparison += f". This gain is too small for a plan with a median efficiency of {efficiency:.2f}"
         self._decide(f"the run goes back to {last_name}: {comparison}")
 
-    # --- failures and checkpoints
-
     def rules_out(self, precision: Precision, reason: str, following: Precision) -> None:
         line = f"{self.name_of(precision)} is ruled out, and the run goes on with {self.name_of(following)}: {reason}"
-        self._decide(line, logging.WARNING)
-
-    def goes_back(self, reason: str) -> None:
-        self._decide(f"the run goes back to {self._torch_name}, since {reason}")
-
-    def makes_equal(self) -> None:
-        line = (
-            "the ranks have loaded different weights or optimizer states, probably from a run with local steps. "
-            "Without a spec their weights would drift apart, so the run averages the weights and the states"
-        )
-        self._say(line, logging.WARNING)
+        self._decide(line, logging.WARNING, stays=True)

@@ -1,202 +1,177 @@
-"""The interface of a model whose steps are timed, and whose plan the run may choose. relaxc/adapters/ implements it."""
+"""One model of a run without a spec: it watches the exchanges of its adapter, and assigns the adapter's worker."""
 
 from __future__ import annotations
 
 import weakref
-from abc import ABC, abstractmethod
-from collections import Counter
-from collections.abc import Callable
-from functools import cached_property
+from collections.abc import Collection, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import nullcontext
+from functools import cached_property, partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch import nn
-from torch.optim import Optimizer
 
-from relaxc.choice.fallback import Fallback
-from relaxc.choice.timer import BackwardWaits, StepTimer
-from relaxc.choice.times import StepSample
-from relaxc.manifest import ModelTrace
+from relaxc.choice import threads
+from relaxc.choice.check import CheckedWorker
+from relaxc.choice.chooser import Chooser, chooser_for
+from relaxc.choice.policy import Precision
+from relaxc.choice.traffic import Layout, find_layout, merge_alike
+from relaxc.manifest import ModelTrace, WeightUse
 from relaxc.planner.precisions import Candidate
-from relaxc.planner.profile.profile import in_order_of_registration
 from relaxc.protocol.parameters import Parameter
-from relaxc.trace.graph import tensors_in
-from relaxc.training.detection import machine
-from relaxc.training.model.callbacks import weak_call
-from relaxc.training.model.parameters import gather_over_shards
-from relaxc.training.model.sharded_parameter import fsdp_policies, local_part
-from relaxc.training.model.training_objects import TrainingObjects, parameters_of
+from relaxc.run_environment import note_attached
+from relaxc.training.comm.failure import reason_of
+from relaxc.training.comm.process_groups import rendezvous_of
+from relaxc.training.model.callbacks import NO_PASS, current_pass, is_capturing, queue
+from relaxc.training.model.parameters import ModelParameters
+from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.plan import Plan
-from relaxc.training.state.state import Progress
+from relaxc.training.start import start_worker
 from relaxc.training.worker.worker import Worker
 
+USES_SIDE_STREAM = (
+    "the script trains on a side stream, as it does before it captures a CUDA graph, in which no plan can run. "
+    "If it captures no graph, `--spec four_bits` trains it with a plan"
+)
 
-class WatchedModel(ABC):
-    """A model that the script trains in parallel. While torch exchanges its gradients, it has no `worker`."""
 
-    def __init__(self, module: nn.Module) -> None:
-        self.module = module
-        self.weights = [parameter for parameter in module.parameters() if parameter.requires_grad]
-        """The parameters that required gradients when the script wrapped the model."""
-        self.progress = Progress()
-        """The observer counts the iterations here without a plan. The worker of a chosen plan counts on in it."""
-        self.updates = 0
-        """The steps since the wrap. Unlike a plan's iterations, they also count while a second optimizer pauses."""
-        self.exchanges = True
-        """Whether the backward pass of the last forward pass is outside of no_sync()."""
-        self.has_exchanged = False
-        """Whether a backward pass has exchanged gradients since the observer last looked."""
-        self.overlaps = True
-        """Whether an exchange begins during the backward pass. ZeRO's begins only afterwards."""
-        self.torch_dtype: torch.dtype | None = None
-        """The dtype in which the script's communication hook or DeepSpeed sends the gradients."""
-        self.shards_on_host = 1
-        """The processes of this replica on this host."""
-        self._replicas = 1
-        self._trains_in_train_mode = False
-        self._ids = frozenset(map(id, module.parameters()))
-        self._waits: BackwardWaits | None = None
+class ChosenModel:
+    """The `ExchangeWatcher` of `adapter`, whose gradients belong to `parameters`, and are averaged over `group`.
 
-    @property
-    def device(self) -> torch.device:
-        return local_part(self.weights[0]).device
+    `arguments` are keyword arguments of `start_worker`. `gradient_bytes` is the size of this process's gradients,
+    in the dtypes in which torch sends them. The model puts nothing on the script's module or optimizer.
+    """
 
-    @property
-    def iterations(self) -> int:
-        return (self.progress if self.worker is None else self.worker.progress).iterations
+    name: str
+    """The name of torch's own exchange for the log, such as "torch's DDP"."""
+    memory_remedy = "`relaxc run --offload` keeps a plan in host memory"
+
+    def __init__(
+        self,
+        adapter: Any,
+        parameters: ModelParameters,
+        group: dist.ProcessGroup,
+        arguments: Mapping[str, Any],
+        gradient_bytes: int,
+    ) -> None:
+        self.adapter: Any = weakref.proxy(adapter)
+        self.parameters = parameters
+        self.group = group
+        self.arguments = dict(arguments)
+        self.gradient_bytes = gradient_bytes
+        self.obstacle = ""
+        """Why no plan can train the model, or an empty string."""
+        self.chooser: Chooser | None = None
+        """None before the first exchange. A teacher or an average of weights never gets one."""
+        self.precision: Precision = None
+        """The plan that the next exchange runs."""
+        self.agreed: set[Precision] = set()
+        """The plans that have connected on all processes."""
+        self._workers: dict[Candidate, Future[Worker]] = {}
+        self._check: CheckedWorker | None = None
+        adapter.watcher = self
+
+    def suits_local_steps(self) -> bool:
+        """Whether the script could train this model with local steps. False if unsure."""
+        return False
+
+    # --- for the chooser
+
+    @cached_property
+    def layout(self) -> Layout:
+        """The first use is collective."""
+        return find_layout(self.group, self.parameters.device, dist.get_world_size() // self.group.size())
+
+    @cached_property
+    def sizes(self) -> Sequence[Parameter]:
+        return merge_alike(self.parameters.parameters)
 
     @property
     def torch_bytes(self) -> float:
-        """The bytes that leave this host in an exchange without a plan. Each shard has its own ring all-reduce."""
-        size = sum(count * (self.torch_dtype or dtype).itemsize for dtype, count in self._reduced_elements.items())
-        return 2 * (self._replicas - 1) / self._replicas * self.shards_on_host * size
+        """The bytes that leave this host in an exchange without a plan."""
+        return self.layout.torch_bytes(self.gradient_bytes)
 
-    @cached_property
-    def _reduced_elements(self) -> Counter[torch.dtype]:
-        """The elements of this process's gradients, by the dtype in which DDP or FSDP2 reduces them."""
-        policies, elements = fsdp_policies(self.module), Counter[torch.dtype]()
-        for weight in self.weights:
-            policy = policies.get(id(weight))
-            dtype = None if policy is None else policy.reduce_dtype or policy.param_dtype
-            elements[dtype or weight.dtype] += local_part(weight).numel()
-        return elements
+    def worker_of(self, precision: Precision) -> Worker | None:
+        """Return the worker of a plan, if it has connected."""
+        started = None if precision is None else self._workers.get(precision)
+        return started.result() if started is not None and started.done() and not started.exception() else None
 
-    def count_shards(self) -> None:
-        """Set `shards_on_host`. Collective for the processes of a replica."""
-        self._replicas = self.group.size()  # A script may call its model after it has destroyed the group.
-        self.shards_on_host = gather_over_shards(machine(), self.module, self.group).count(machine())
+    def failure_of(self, precision: Candidate) -> str:
+        """Return why a plan could not connect, or an empty string."""
+        error = started.exception() if (started := self._workers.get(precision)) and started.done() else None
+        return f"a plan can't connect: {reason_of(error)}" if isinstance(error, Exception) else ""
 
-    def is_updated_by(self, optimizer: Optimizer) -> bool:
-        return not self._ids.isdisjoint(map(id, parameters_of(optimizer)))
+    def connect(self, precision: Candidate, plan: Plan) -> None:
+        """Begin to connect a plan, unless that has begun. All processes call this method after the same exchange."""
+        if precision not in self._workers:
+            options = self.arguments | {"group": self.group, "rendezvous": rendezvous_of(self.group)}
+            start = partial(_start, plan, self.parameters, sample=self._observed_order(), **options)
+            self._workers[precision] = threads.in_background(start)
 
-    def shares_weights(self, other: WatchedModel) -> bool:
-        return not self._ids.isdisjoint(map(id, other.weights))
+    def _observed_order(self) -> ModelTrace:
+        """Return the order of the last exchange. If the ranks have different orders, `start_worker` picks one."""
+        names = {id(t): p.name for p, t in zip(self.parameters.parameters, self.parameters.tensors, strict=True)}
+        order = [names[key] for key in dict.fromkeys(map(id, self.adapter.order))]
+        uses = {name: WeightUse(place / len(order), 1 - place / len(order)) for place, name in enumerate(order)}
+        return ModelTrace(uses, is_observed=True)
 
-    @property
-    def may_train(self) -> bool:
-        """Whether a pass with gradients may be a training pass. One rank alone may evaluate without no_grad()."""
-        return self.module.training or not self._trains_in_train_mode
+    def switch(self, precision: Precision, is_checked: bool = False) -> None:
+        """Let the next exchanges run a plan, if it has connected on all processes, or else torch's exchange."""
+        precision = precision if precision in self.agreed else None
+        worker = self.worker_of(precision)
+        if precision != self.precision or is_checked != (self._check is not None):
+            self._check = CheckedWorker(worker, self.group) if worker is not None and is_checked else None
+        if worker is not None:
+            worker.progress.iterations = self.adapter.ended_exchanges
+        self.precision, self.adapter.worker = precision, self._check or worker
 
-    def note_backward(self, *_: Any) -> None:
-        self.has_exchanged |= self.exchanges
-        self._trains_in_train_mode = self.module.training
+    def close_plans(self, but: Collection[Precision] = ()) -> None:
+        """Close the plans that the run doesn't need, in the background. The plan of the last exchange stays."""
+        for precision in self._workers.keys() - {self.precision, *but}:
+            self.agreed.discard(precision)
+            threads.in_background(partial(_close, self._workers.pop(precision)))
 
-    def watch_output(self, output: Any) -> None:
-        """Notice the backward pass of this output."""
-        for tensor in tensors_in(output):
-            if tensor.grad_fn is not None:
-                tensor.register_hook(weak_call(self.note_backward))  # type: ignore[no-untyped-call]
+    def discard_wrong_means(self) -> bool:
+        """During a trial, check the last exchange. See CheckedWorker. Collective."""
+        return self._check is not None and self._check.discard_wrong_means()
 
-    def begin_step(self, timer: StepTimer) -> None:
-        """Let `timer` mark the waits for this model's exchanges in the step that begins."""
-        if self._waits is None:
-            self._waits = BackwardWaits(timer, self.weights, weak_call(self.note_backward))
-        self._waits.begin_step(has_plan=self.worker is not None)
+    # --- for the adapter
 
-    # --- implemented by each kind of model
+    def begin_exchange(self) -> None:
+        if self.chooser is None:
+            return
+        self.chooser.timer.begin_exchange()
+        if is_capturing():  # All processes capture together, and the graph then contains torch's exchange.
+            self.chooser.end("the script captures its step in a CUDA graph")
+            self.switch(None)
 
-    @property
-    @abstractmethod
-    def group(self) -> dist.ProcessGroup:
-        """The script's process group of the replicas."""
+    def before_wait(self) -> None:
+        if self.chooser is not None:
+            self.chooser.timer.begin_wait()
 
-    @property
-    @abstractmethod
-    def worker(self) -> Worker | None:
-        """The worker of the attached plan."""
+    def after_exchange(self) -> None:
+        if is_capturing():
+            return
+        if self.chooser is None:
+            note_attached(None)
+            self.chooser = chooser_for(self)
+        self.chooser.after_exchange(self)
+        if self.parameters.device.type == "cuda" and current_pass() != NO_PASS:
+            queue(self._note_stream)  # Only the last callbacks of a pass run on the script's own stream.
+
+    def _note_stream(self) -> None:
+        device = self.parameters.device
+        if torch.cuda.current_stream(device) != torch.cuda.default_stream(device):
+            self.obstacle = USES_SIDE_STREAM
 
 
-class ChosenModel(WatchedModel):
-    """A model without a spec. All processes call the methods that change its plan between the same two passes."""
+def _start(plan: Plan, parameters: ModelParameters, **options: Any) -> Worker:
+    """Start a worker on bare tensors. This makes no collective call over the script's groups."""
+    device = parameters.device
+    with torch.cuda.device(device) if device.type == "cuda" else nullcontext():
+        return start_worker(plan, TrainingObjects(), parameters, **options)
 
-    def __init__(self, module: nn.Module, name: str, obstacle: str, offloads: bool) -> None:
-        super().__init__(module)
-        self.name = name
-        """The name of torch's own exchange for the log, such as "torch's DDP"."""
-        self.obstacle = obstacle
-        """Why no plan can train the model, or an empty string."""
-        self.offloads = offloads
-        self.precision: Candidate | None = None
-        """The plan that is attached, or None while torch's own exchange runs."""
-        self.ranks_may_differ = False
-        """Whether the script has loaded a checkpoint of a run with a spec, in which the ranks may differ."""
-        self.stepped_optimizers = weakref.WeakSet[Optimizer]()
-        """The optimizers that have updated this model."""
-        self.uses_join = False
-        self.was_replaced = False
-        """Whether a later wrapper has trained parameters of this model."""
-        self.parameters: dict[int, Parameter] = {}
-        """The trained parameters by their ids, after `read_parameters`."""
-        self.fallback: Fallback | None = None
 
-    @cached_property
-    def elements(self) -> Counter[tuple[int, str]]:
-        """The elements of `parameters` by their dtype, and by whether they are in vectors (1) or in matrices (2)."""
-        elements = Counter[tuple[int, str]]()
-        for parameter in self.parameters.values():
-            elements[2 if len(parameter.full_shape) > 1 else 1, parameter.dtype] += parameter.elements
-        return elements
-
-    def observed_order(self) -> ModelTrace | None:
-        """Return the order of the gradients in the first step, or None before this step.
-
-        It serves in place of a trace, which would fork the process and so slow down a step.
-        """
-        if self._waits is None or not self._waits.order:
-            return None
-        in_forward = [self.parameters[key] for key in reversed(self._waits.order) if key in self.parameters]
-        return ModelTrace(in_order_of_registration(in_forward), is_observed=True)
-
-    @abstractmethod
-    def training(self) -> TrainingObjects:
-        """Return the model with the optimizers and the GradScaler that the script uses now."""
-
-    @property
-    @abstractmethod
-    def bucket_bytes(self) -> int:
-        """The memory of torch's own exchange that a plan frees."""
-
-    @abstractmethod
-    def detach(self) -> None:
-        """Go back to torch's own exchange, and restart the choice. Collective."""
-
-    @abstractmethod
-    def samples(self) -> list[StepSample]:
-        """Return this process's recent samples."""
-
-    @abstractmethod
-    def read_parameters(self) -> None:
-        """Set `parameters`, or else `obstacle`. Called before the first training pass."""
-
-    @abstractmethod
-    def find_obstacle(self) -> str:
-        """Return `obstacle`, or else why no plan can replace torch's exchange now, or else an empty string."""
-
-    @abstractmethod
-    def prepare(self, precision: Candidate | None, plan: Plan | None) -> Callable[[], None]:
-        """Run the checks of a switch that need no other process, and return the function that makes the switch.
-
-        Both arguments are None for torch's own exchange. The returned function is collective. If it fails, it raises a
-        RelaxError on all processes, and the model has torch's own exchange.
-        """
+def _close(started: Future[Worker]) -> None:
+    started.result().detach()

@@ -8,7 +8,7 @@ another plan:
     the earlier plan  This is the plan that the run has kept before the current one. It is tried when the link has
                       recovered, or after many steps that hardly wait. It is kept unless it is notably slower.
 
-A plan that can't be built or attached, or that has failed, is *ruled out* until the next `reset`.
+A plan that can't be built or connected is *ruled out* until the next `reset`.
 """
 
 from __future__ import annotations
@@ -87,21 +87,15 @@ class Policy:
     def kept(self) -> Precision:
         return self._kept[-1].precision
 
-    def return_to_torch(self) -> Precision:
-        """Go back to torch's own exchange, and return the plan that the run has left. Excluded plans stay excluded."""
-        left = self.precision
-        self.trial, self._kept = None, self._kept[:1]
-        return left
+    @property
+    def earlier(self) -> Precision:
+        """The plan that the run has kept before its present plan."""
+        return self._kept[-2].precision
 
-    def rule_out(self, precision: Precision) -> bool:
-        """Exclude a plan until the next `reset`, and leave it if it runs. Return False if it was already excluded."""
-        if precision in self._ruled_out:
-            return False
+    def rule_out(self, precision: Precision) -> None:
+        """Exclude a plan that doesn't run, until the next `reset`."""
         self._ruled_out.add(precision)
-        if self.trial is not None and precision in (self.trial.precision, self.kept):
-            self.trial = None
-        self._kept = [self._kept[0], *(kept for kept in self._kept[1:] if kept.precision != precision)]
-        return True
+        self._kept = [kept for kept in self._kept if kept.precision != precision]
 
     def time_to_loss(self, times: TypicalStep) -> float:
         """Return the time to a loss of the kept plan, whose steps have the `times`."""
@@ -136,7 +130,7 @@ class Policy:
         self.trial = Trial(wanted.candidate, before, wanted.step)
 
     def try_earlier(self, before: TypicalStep) -> None:
-        self.trial = Trial(self._kept[-2].precision, before)
+        self.trial = Trial(self.earlier, before)
         self._steps_before_return *= 2
 
     def end_trial(self, times: TypicalStep) -> bool:

@@ -6,6 +6,7 @@ A thread makes these calls, so the training loop waits for no round trip.
 
 from __future__ import annotations
 
+import math
 import secrets
 import threading
 import time
@@ -19,8 +20,8 @@ import torch
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store  # not exported to type checkers
 
-from relaxc.choice.times import StepSample, merge_samples
-from relaxc.protocol.parameters import Parameter
+from relaxc.choice.times import SAMPLES, StepSample, TypicalStep, merge_samples, typical_step
+from relaxc.choice.traffic import StepSize, device_for
 from relaxc.training.comm.collectives import own_calls
 from relaxc.training.comm.failure import first_line
 from relaxc.training.comm.process_groups import Rendezvous, measure_latency, to_timedelta
@@ -30,77 +31,73 @@ from relaxc.training.setup.steps import timeout_of
 ABSENT = "absent"
 FIRST_PAUSE, LONGEST_PAUSE = 0.002, 0.1
 """The seconds between two looks into the store. The pause doubles after each look."""
-
-
-class ModelSize(msgspec.Struct, frozen=True):
-    """The size of the models on rank 0, as in `Workload`. All processes use it, since their own shards may differ."""
-
-    parameters: list[Parameter]
-    torch_bytes: float
-    shards: int
+SECONDS_BETWEEN_REPORTS, SECONDS_WHILE_SEARCHING = 1.0, 0.1
+SECONDS_PER_PROCESS = 0.01
+"""Rank 0 merges all reports, so a run with many processes reports less often."""
+ROUND_TRIPS, POLLING_SECONDS = 4, 0.01
+"""On an idle link, a round of reports takes up to ROUND_TRIPS round trips to the store, plus POLLING_SECONDS.
+Two round trips would suffice if all processes sent at the same time, and polled at the right moment."""
+MOST_STEPS = 8
+"""A report is read after at most this many steps, since the steps may have become much slower."""
+NEGLIGIBLE_SHARE = 0.01
+"""If a round takes less than this share of a step, a run that searches for a plan waits for the round at once."""
 
 
 class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The measurements and findings of one process, or after `merge` of all processes. Votes use it too."""
+    """The measurements and findings of one process, or after `merge` of all processes."""
 
     rank: int = 0
     """It makes the reports differ, since a FileStore may drop the second of two equal texts."""
-    step: int = 0
-    exchanges: int = 0
-    """The exchanges since the measurements were last restarted, as they are after a switch."""
-    must_wait: bool = False
-    """In a vote on a switch, whether it must wait, as it must between two passes of a step."""
     samples: list[StepSample] = []
     machines: dict[str, int] = {}
     """The number of processes on each machine."""
     latency: float = 0.0
     round_seconds: float = 0.0
     """The time that the last round of reports has taken."""
-    size: ModelSize | None = None
+    size: StepSize | None = None
     missing_memory: int = 0
-    """The bytes that a first plan would lack. A process measures them only if its steps wait notably."""
-    suits_local_steps: bool = False
-    """Whether the log may suggest a spec with local steps. A process checks it only if its steps wait notably."""
-    error: str = ""
-    """Why the run can't take any plan: it then goes back to torch, and stops reporting. In a vote on a switch, why this
-    plan can't be taken."""
-    ready: list[str] = []
-    """The plans that are built."""
-    build_error: str = ""
-    ranks_may_differ: bool = False
-    """Whether the script has loaded a checkpoint of a run with a spec since the last report."""
-    checksums: dict[str, list[int]] = {}
-    """In a vote, the checksums of the frozen parameters, which must be equal under each key."""
-
-    @property
-    def has_different_tensors(self) -> bool:
-        return any(len(checksums) > 1 for checksums in self.checksums.values())
+    """The bytes that a further plan would lack."""
+    obstacle: str = ""
+    """Why no plan can train a model."""
+    failure: str = ""
+    """Why the plan that the run wants to try can't be built or connected."""
+    built: list[str] = []
+    connected: list[str] = []
 
 
 def merge(reports: Sequence[StepReport]) -> StepReport:
     """Merge the reports of all processes."""
+    reports = sorted(reports, key=lambda report: report.rank)
     latency = max(report.latency for report in reports)
-    by_key: dict[str, set[int]] = {}
-    for report in reports:
-        for key, checksums in report.checksums.items():
-            by_key.setdefault(key, set()).update(checksums)
     return StepReport(
-        step=max(report.step for report in reports),
-        exchanges=max(report.exchanges for report in reports),
-        must_wait=any(report.must_wait for report in reports),
         samples=merge_samples([report.samples for report in reports], latency),
         machines=dict(sum((Counter(report.machines) for report in reports), Counter())),
         latency=latency,
         round_seconds=max(report.round_seconds for report in reports),
-        size=next((report.size for report in reports if report.rank == 0), None),
+        size=reports[0].size,
         missing_memory=max(report.missing_memory for report in reports),
-        suits_local_steps=all(report.suits_local_steps for report in reports),
-        error=next((report.error for report in reports if report.error), ""),
-        ready=sorted(set.intersection(*(set(report.ready) for report in reports))),
-        build_error=next((report.build_error for report in reports if report.build_error), ""),
-        ranks_may_differ=any(report.ranks_may_differ for report in reports),
-        checksums={key: sorted(checksums) for key, checksums in by_key.items()},
+        obstacle=next((report.obstacle for report in reports if report.obstacle), ""),
+        failure=next((report.failure for report in reports if report.failure), ""),
+        built=sorted(set.intersection(*(set(report.built) for report in reports))),
+        connected=sorted(set.intersection(*(set(report.connected) for report in reports))),
     )
+
+
+def steps_until_report(report: StepReport, times: TypicalStep, is_searching: bool) -> int:
+    """Return the steps from reading `report` until sending the next one. The first steps are all reported."""
+    if times.steps < SAMPLES and not is_searching:
+        return 0
+    seconds = SECONDS_WHILE_SEARCHING if is_searching else SECONDS_BETWEEN_REPORTS
+    return int(max(seconds, SECONDS_PER_PROCESS * sum(report.machines.values())) / times.step)
+
+
+def steps_until_read(last: StepReport, is_searching: bool) -> int:
+    """Return the steps from sending a report until reading the merged report, which should have arrived by then."""
+    on_idle_link = 2 * ROUND_TRIPS * last.latency + POLLING_SECONDS
+    if (times := typical_step(last.samples)) is None or (is_searching and on_idle_link < NEGLIGIBLE_SHARE * times.step):
+        return 0
+    steps = max(on_idle_link, last.round_seconds) / times.step  # The reports may queue behind the gradients.
+    return math.ceil(min(steps, MOST_STEPS))
 
 
 class ReportError(Exception):
@@ -185,8 +182,7 @@ class Reports:
     def __init__(self, device: torch.device) -> None:
         # torchrun keeps its store when it restarts the workers, so each run needs keys of its own.
         world = dist.distributed_c10d._get_default_group()  # noqa: SLF001
-        can_send = device.type in (each.type for each in world._device_types)  # noqa: SLF001 - NCCL can't with offloading
-        token = torch.tensor([secrets.randbits(62)], device=device if can_send else "cuda")
+        token = torch.tensor([secrets.randbits(62)], device=device_for(world, device))
         with own_calls(world):
             dist.broadcast(token, 0)
         self._prefix = f"relaxc/choice/{int(token)}"

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Sequence
-from dataclasses import replace
 
 import torch
 
 from relaxc.background import SpareCores
 from relaxc.choice.builds import PlanBuild
-from relaxc.choice.model import ChosenModel
 from relaxc.choice.times import TypicalStep
 from relaxc.planner.precisions import NOTABLE_FACTOR, Candidate, Estimate
 from relaxc.training.plan import Plan
@@ -29,20 +26,30 @@ class Search:
     def __init__(self, device: torch.device) -> None:
         self.wanted: Estimate | None = None
         self.times: TypicalStep | None = None
+        self.connecting: Candidate | None = None
+        """The plan that all processes have built, and that the models connect now."""
         self._device = device
         self._cores = SpareCores()
         self._is_idle = False
         """Whether the builds get the idle priority."""
         self._builds: dict[str, PlanBuild] = {}
 
-    def start(self, wanted: Estimate, times: TypicalStep, models: Sequence[ChosenModel]) -> None:
-        """Build a plan for the dtypes of the models, unless that has begun. End any other build that still runs."""
+    @property
+    def precision(self) -> Candidate | None:
+        """The plan that the run builds or connects."""
+        return self.connecting or (None if self.wanted is None else self.wanted.candidate)
+
+    @property
+    def is_active(self) -> bool:
+        return self.precision is not None
+
+    def start(self, wanted: Estimate, times: TypicalStep, dtypes: set[str]) -> None:
+        """Build a plan for parameters of `dtypes`, unless that has begun. End any other build that still runs."""
         assert wanted.candidate is not None
         if self.wanted is None:  # During a search, its own processes keep the cores busy.
             self._is_idle = self._cores.are_enough()
         self.wanted, self.times = wanted, times
         spec = wanted.candidate.spec
-        dtypes = {parameter.dtype for model in models for parameter in model.parameters.values()}
         self._builds = {
             name: build
             for name, build in self._builds.items()
@@ -53,7 +60,7 @@ class Search:
 
     def stop(self) -> None:
         """Forget the wanted plan, and end its build. The plans that are ready stay."""
-        self.wanted = self.times = None
+        self.wanted = self.times = self.connecting = None
         self._builds = {spec: build for spec, build in self._builds.items() if build.is_ready}
 
     def is_stale(self, times: TypicalStep) -> bool:
@@ -67,7 +74,7 @@ class Search:
         return not 1 / NOTABLE_FACTOR <= times.waiting / self.times.waiting <= SLOWER_FACTOR
 
     @property
-    def ready(self) -> list[str]:
+    def built(self) -> list[str]:
         return [spec for spec, build in self._builds.items() if build.is_ready]
 
     @property
@@ -76,7 +83,8 @@ class Search:
         error = next((build.error for build in self._builds.values() if build.error), "")
         return error and f"host {socket.gethostname()} can't build a plan: {error}"
 
-    def plan(self, precision: Candidate | None) -> Plan | None:
-        """Return a plan that has been built. torch's own exchange has none."""
-        plan = None if precision is None else self._builds[precision.spec].plan
-        return None if plan is None else replace(plan, is_chosen=True)
+    def plan(self, precision: Candidate) -> Plan:
+        """Return a plan that has been built."""
+        plan = self._builds[precision.spec].plan
+        assert plan is not None
+        return plan

@@ -25,10 +25,8 @@ class StepSample(msgspec.Struct, frozen=True, array_like=True):
     """The seconds of each wait for an exchange."""
     in_flight: float = 0.0
     """The seconds in which an exchange of a plan was in flight."""
-    passes: int = 1
-    """The backward passes."""
-    exchanges: int = 1
-    """The backward passes outside of no_sync()."""
+    overlap: float = 0.0
+    """The seconds of computing after the first gradient, in which an exchange can run."""
 
 
 class TypicalStep(NamedTuple):
@@ -38,8 +36,7 @@ class TypicalStep(NamedTuple):
     waiting: float
     link: float
     """The time for which the exchanges occupy the link, including the part that overlaps with computing."""
-    passes: float = 1.0
-    exchanges: float = 1.0
+    overlap: float | None = None
     steps: int = SAMPLES
     """The steps that the samples cover."""
 
@@ -84,6 +81,7 @@ def _merge(samples: Sequence[StepSample], latency: float) -> StepSample:
         max(samples, key=lambda sample: sample.steps),
         seconds=seconds,
         waits=[waits + head_start],
+        overlap=min(sample.overlap for sample in samples),
         in_flight=min(sample.in_flight for sample in samples),
     )
 
@@ -100,7 +98,6 @@ def typical_step(samples: Sequence[StepSample]) -> TypicalStep | None:
         step=median(lambda sample: sample.seconds),
         waiting=median(lambda sample: sum(sample.waits)),
         link=median(lambda sample: max(sum(sample.waits), sample.in_flight)),
-        passes=max(median(lambda sample: sample.passes), 1),
-        exchanges=max(median(lambda sample: sample.exchanges), 1),
+        overlap=median(lambda sample: sample.overlap),
         steps=sum(sample.steps for sample in samples),
     )

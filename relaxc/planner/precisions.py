@@ -88,7 +88,7 @@ class Workload:
     parameters: Sequence[Parameter]
     """The parameters that one process exchanges."""
     torch_bytes: float
-    """The bytes that leave a host in one exchange without a plan."""
+    """The bytes that leave a host in a step without a plan."""
     hosts: int
     """The hosts among which a gradient is averaged. On a single machine, the processes."""
     computing: float
@@ -99,15 +99,11 @@ class Workload:
     """The bits per second of a host's link."""
     latency: float = 0.0
     """The one-way latency, in seconds."""
-    passes: float = 1.0
-    """The backward passes of a step."""
-    exchanges: float = 1.0
-    """The passes of a step outside of no_sync(). An exchange can overlap only with its own pass."""
-    overlaps: bool = True
-    """Whether an exchange begins during the backward pass. ZeRO's begins only afterwards."""
+    overlap: float | None = None
+    """The seconds of computing during which the gradients can be sent. Default: the time of a backward pass."""
 
     def exchange_bytes(self, candidate: Candidate | None) -> float:
-        """Return the bytes that leave a host in one exchange."""
+        """Return the bytes that leave a host in a step."""
         if candidate is None:
             return self.torch_bytes
         return 2 * (self.hosts - 1) / self.hosts * self.shards * sum(map(candidate.bytes_of, self.parameters))
@@ -119,18 +115,17 @@ class Workload:
         if candidate is not None and candidate.has_local_steps:
             return Estimate(candidate, sent, max(self.computing, transfer + latency), efficiency_of(candidate))
         waiting = max(transfer - self._overlap, LAST_BYTES_SHARE * transfer) + latency
-        step = self.computing + self.exchanges * waiting
-        return Estimate(candidate, self.exchanges * sent, step, efficiency_of(candidate))
+        return Estimate(candidate, sent, self.computing + waiting, efficiency_of(candidate))
 
     def with_measured_wait(self, sent: float, waiting: float) -> Workload:
         """Return this workload with the rate at which exchanges of `sent` bytes make a step wait `waiting` seconds."""
-        for_bytes = waiting / self.exchanges - LATENCIES * self.latency
+        for_bytes = waiting - LATENCIES * self.latency
         transfer = min(for_bytes + self._overlap, for_bytes / LAST_BYTES_SHARE)
         return replace(self, rate=min(8 * sent / transfer, FASTEST_LINK) if min(transfer, sent) > 0 else FASTEST_LINK)
 
     @property
     def _overlap(self) -> float:
-        return BACKWARD_SHARE * self.computing / self.passes if self.overlaps else 0.0
+        return BACKWARD_SHARE * self.computing if self.overlap is None else self.overlap
 
 
 def efficiency_of(candidate: Candidate | None) -> float:

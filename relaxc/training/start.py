@@ -107,7 +107,7 @@ def _join_group(
     undo: ExitStack,
 ) -> Worker:
     """Run the three steps of attach and start the plan, together with all workers of the user's process group."""
-    groups = join_workers(manifest, options.group, options.timeout, has_runtime)
+    groups = join_workers(manifest, options, has_runtime)
     undo.callback(groups.close)
     undo.callback(groups.detector.stop)
 

@@ -45,6 +45,9 @@ class DdpHook(Adapter):
         return self._wrapper.no_sync()  # type: ignore[no-any-return]
 
     def _run(self, bucket: GradBucket) -> Future[torch.Tensor]:
+        if bucket.index() == 0:
+            self.begin_exchange()
+        self.order += bucket.parameters()
         result = Future[torch.Tensor]()
         result.set_result(bucket.buffer())
         if self.worker is None and self.script_hook is not None:

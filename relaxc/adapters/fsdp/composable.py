@@ -37,10 +37,13 @@ from relaxc.training.model.sharded_parameter import (
 from relaxc.training.remedies import COMPOSED_KEY
 
 if TYPE_CHECKING:
+    from relaxc.adapters.fsdp.chosen import FsdpModel
     from relaxc.adapters.fsdp.named import ShardedModel
 
 _outermost: weakref.WeakKeyDictionary[nn.Module, Callable[[nn.Module], None]] = weakref.WeakKeyDictionary()
 """The outermost modules that have not trained yet, each with the function that prepares its training."""
+_chosen: weakref.WeakKeyDictionary[nn.Module, FsdpModel] = weakref.WeakKeyDictionary()
+"""The outermost modules of `fully_shard` whose plan the run chooses."""
 _in_forward: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 """The wrappers of `replicate` whose forward pass is running."""
 
@@ -135,6 +138,9 @@ def _begin_call(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]
     """Return the `ShardedModel` of `module` if this call is a training forward that no other forward encloses."""
     if not torch.is_grad_enabled() or torch.compiler.is_exporting() or torch._C._current_graph_task_id() != -1:  # noqa: SLF001
         return None
+    if module in _chosen and _chosen[module].has_new_parameters:
+        _chosen.pop(module).remove()
+        _outermost[module] = _prepare_sharded
     if module in _outermost:
         _prepare_sharded(module)
     model: ShardedModel | None = vars(module).get(COMPOSED_KEY)
@@ -163,9 +169,10 @@ def _prepare_sharded(module: Any) -> None:
     module._get_fsdp_state()._lazy_init()  # noqa: SLF001 - it may move the shards to new memory
     arguments = json.loads(os.environ.get(ATTACH, "{}"))
     if (plan := plan_of(None, None)) is None:
-        from relaxc.adapters.chosen import choose_for_fsdp  # Only processes that train need the runtime.
+        from relaxc.adapters.fsdp.chosen import choose_for_fsdp  # Only processes that train need the runtime.
 
-        choose_for_fsdp(module, group, arguments)
+        if (chosen := choose_for_fsdp(module, group, arguments)) is not None:
+            _chosen[module] = chosen
         return
     from relaxc.adapters.fsdp.named import ShardedModel
 

@@ -61,7 +61,7 @@ class _HookedReduction:
 
     def __init__(self, group: Any) -> None:
         self._group = group
-        self._post_backward = group.post_backward
+        self.reduce = group.post_backward
         self.replacements: OrderedDict[int, Callable[[], bool]] = OrderedDict()
         """Functions that return whether a plan replaces FSDP's all-reduce between the replicas."""
         self.terms: dict[int, _GradientTerms] = {}
@@ -74,7 +74,7 @@ class _HookedReduction:
         self.is_running, self.last_pass = True, current_pass()
         try:
             with _without_all_reduce(self._group) if is_replaced else nullcontext():
-                self._post_backward(*arguments)
+                self.reduce(*arguments)
         finally:
             self.is_running = False
 

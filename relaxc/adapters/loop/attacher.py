@@ -13,7 +13,8 @@ from torch import nn
 from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
-from relaxc.adapters.adapter import Adapter
+from relaxc.adapters.adapter import Adapter, ExchangeWatcher
+from relaxc.adapters.chosen import observe_spec
 from relaxc.adapters.ddp.hook import DdpHook
 from relaxc.adapters.loop.hooks import hook_bare_model, hook_loop
 from relaxc.adapters.loop.model_calls import ModelCalls
@@ -89,6 +90,7 @@ class Attacher:
         self._advises = advises
         self._trainable_at_wrap = {id(p) for p in module.parameters() if p.requires_grad}
         self._attachment: Attachment | None = None
+        self._observer: ExchangeWatcher | None = None
         self._optimizers: Sequence[Optimizer] = ()
         self._scaler: Any = None
         self._new_scalers: NewScalers | None = None
@@ -309,6 +311,10 @@ class Attacher:
         with torch.inference_mode(False):
             worker = self._start_worker(optimizers, scaler, trained)
             self._attachment = self._hook(worker)
+        if not self._has_membership:  # Members have no common steps.
+            self._attachment.gradients.watcher = self._observer
+            observe_spec(self._attachment.gradients, worker, self._arguments.get("group"))
+            self._observer = self._attachment.gradients.watcher
         note_attached(self.plan.folder)
         _trained_ids_by_plan[self._attachment.relaxed] = list(map(id, trained))
         self._module.__dict__[WRAPPER_KEY] = KeepAlive(self._attachment.relaxed)  # for a later wrapper to detach

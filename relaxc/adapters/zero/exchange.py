@@ -13,7 +13,7 @@ from torch import nn
 
 from relaxc.adapters.adapter import Adapter
 from relaxc.adapters.all_reduce import AllReduce
-from relaxc.adapters.chosen import choose_for_zero
+from relaxc.adapters.chosen import choose_for_zero, observe_spec
 from relaxc.adapters.cut.equal_replicas import is_compared
 from relaxc.adapters.ddp.wrapper import plan_of
 from relaxc.adapters.zero import internals
@@ -82,6 +82,7 @@ class ZeroExchange(Adapter):
         worker.backward.loss_scale = lambda: self._partition.zero.loss_scale
         worker.on_close.callback(setattr, self, "worker", None)
         self.worker = worker
+        observe_spec(self, worker, self.group, self._all_reduce.dtype)
         log_attach(worker)
         note_attached(plan.folder)
         return AttachedPlan(worker)
@@ -104,6 +105,8 @@ class ZeroExchange(Adapter):
             return
         self._has_new_gradients = False
         gradients = self._partition.gradients()
+        self.begin_exchange()
+        self.order += reversed(self.parameters.tensors)
         averager = self.worker or self._all_reduce
         flats = {}
         for parameter, fragment in reversed(self.fragments.items()):  # the order of the plan's buckets

@@ -24,6 +24,7 @@ from relaxc.protocol.topology.registry import has_dynamic_pairs
 from relaxc.protocol.topology.topology import from_plain
 from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.training.comm.collectives import checksums
+from relaxc.training.comm.process_groups import Rendezvous
 from relaxc.training.model.parameters import ModelParameters, is_plain, plain_parts
 from relaxc.training.model.sharded_parameter import fsdp_groups, has_replicas, is_sharded, part_of, uses_fsdp
 from relaxc.training.model.training_objects import TrainingObjects, inner_optimizers, optimizer_settings, parameters_of
@@ -55,6 +56,8 @@ class AttachOptions:
     bandwidth: float | None = None
     """The bits per second of the link, if the user or the plan gives them."""
     trace: ModelTrace | None = None
+    rendezvous: Rendezvous | None = None
+    """Where the workers meet. A plan that starts in another thread gets it from the thread that trains."""
 
     def __post_init__(self) -> None:
         if type(self.check_every) is not int or self.check_every < 0:
@@ -119,9 +122,16 @@ def process_group(group: Any) -> dist.ProcessGroup | None:
 def check_sharding(manifest: Manifest, model: nn.Module, parameters: ModelParameters) -> None:
     """Raises ModelError if the model is sharded in a way that the plan or the run can't serve.
 
-    RX0403: the ranks of a replica are several workers, or FSDP doesn't average all gradients over them. RX0426: the
-    plan uses norms. RX0427: it is asynchronous.
+    RX0403: see `check_meshes`. RX0426: the plan uses norms. RX0427: it is asynchronous.
     """
+    check_meshes(model, parameters)
+    names = [p.name for p, t in zip(parameters.parameters, parameters.tensors, strict=True) if is_sharded(t)]
+    for program in manifest.programs if names else ():
+        _check_program(program, names[0])
+
+
+def check_meshes(model: nn.Module, parameters: ModelParameters) -> None:
+    """Raises ModelError (RX0403) if the ranks of a replica are several workers, or FSDP doesn't average over them."""
     named = [(p.name, t) for p, t in zip(parameters.parameters, parameters.tensors, strict=True)]
     sharded = [(name, tensor) for name, tensor in named if is_sharded(tensor)]
     if not sharded:
@@ -139,8 +149,6 @@ def check_sharding(manifest: Manifest, model: nn.Module, parameters: ModelParame
             "ranks of a replica",
             "call fully_shard(model) on the whole model, after its layers, and don't let it ignore a trained parameter",
         )
-    for program in manifest.programs:
-        _check_program(program, sharded[0][0])
 
 
 def _check_program(program: ProgramPlan, name: str) -> None:

@@ -52,15 +52,13 @@ from relaxc.training.setup.scheduling import mixing_warnings, schedule_model
 from relaxc.units import format_bytes
 
 
-def join_workers(
-    manifest: Manifest, group: dist.ProcessGroup | None, timeout: timedelta | float | None, has_runtime: bool
-) -> ProcessGroups:
+def join_workers(manifest: Manifest, options: AttachOptions, has_runtime: bool) -> ProcessGroups:
     """Make the plan's own process groups with the members of the user's group.
 
     Raises ExchangeError: RX0600 if torch.distributed is not initialized, RX0602 if a worker doesn't arrive.
     """
-    rendezvous = rendezvous_of(group)
-    timeout = timeout if timeout is not None else timeout_of(group)
+    rendezvous = options.rendezvous or rendezvous_of(options.group)
+    timeout = options.timeout if options.timeout is not None else timeout_of(options.group)
     limit = to_timedelta(timeout)
     with withdrawing_after_error(rendezvous, limit):
         find_interface(rendezvous, limit)

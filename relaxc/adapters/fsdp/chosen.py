@@ -1,0 +1,106 @@
+"""Lets a run without a spec choose the plan of a model of FSDP2."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import wraps
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from relaxc.adapters.chosen import has_plain_steps, obstacle_of_group, stay_with_torch
+from relaxc.adapters.parameters import ParameterHooks
+from relaxc.choice.model import ChosenModel
+from relaxc.choice.traffic import gradient_bytes
+from relaxc.errors import ExchangeError, ModelError
+from relaxc.training.model.callbacks import is_capturing, weak_call
+from relaxc.training.model.parameters import ModelParameters, read_trained
+from relaxc.training.model.sharded_parameter import fsdp_groups, fsdp_policies, is_sharded
+from relaxc.training.setup.checks import check_meshes
+
+TORCH_FSDP = "torch's FSDP2"
+HAS_GRADIENT_HOOKS = "hooks of the script use gradients during backward(), before a plan has averaged them"
+
+
+def choose_for_fsdp(module: Any, group: dist.ProcessGroup, arguments: Mapping[str, Any]) -> FsdpModel | None:
+    """Hook the parameters of `module`, whose replicas `group` connects. Return None if no plan can train it."""
+    meshes = [p.device_mesh for p in module.parameters() if is_sharded(p)]
+    obstacle = obstacle_of_group(group.size(), max(mesh.size() for mesh in meshes))
+    try:
+        parameters = read_trained(module, group)
+        check_meshes(module, parameters)
+    except ModelError as error:
+        obstacle = obstacle or error.message
+    if not obstacle and any(p._post_accumulate_grad_hooks for p in parameters.tensors):  # noqa: SLF001
+        obstacle = HAS_GRADIENT_HOOKS
+    if obstacle:
+        stay_with_torch(TORCH_FSDP, obstacle)
+        return None
+    return FsdpModel(module, parameters, group, arguments)
+
+
+class FsdpModel(ChosenModel):
+    """While this model has a plan, FSDP's all-reduce between the replicas is off."""
+
+    name = TORCH_FSDP
+
+    def __init__(
+        self, module: nn.Module, parameters: ModelParameters, group: dist.ProcessGroup, arguments: Mapping[str, Any]
+    ) -> None:
+        policies = fsdp_policies(module)
+        size = sum(gradient_bytes([p], _reduce_dtype(policies.get(id(p)))) for p in parameters.tensors)
+        self.hooks = ParameterHooks(module, parameters)
+        super().__init__(self.hooks, parameters, group, arguments, size)
+        self.hooks.on_interrupted = weak_call(self._abandon_pass)
+        # FSDP waits in a callback of its own. On a CPU, it also waits in the reduction of each group.
+        self._mark_calls(module._get_fsdp_state(), "_root_post_backward_final_callback")  # type: ignore[operator]  # noqa: SLF001
+        for fsdp_group in dict.fromkeys(fsdp_groups(module).values()):
+            if fsdp_group.device.type == "cpu":
+                self._mark_calls(fsdp_group.post_backward, "reduce")
+
+    def _mark_calls(self, owner: Any, name: str) -> None:
+        """Let each call of a method count as a wait."""
+        method, begin, end = getattr(owner, name), weak_call(self.before_wait), weak_call(self._end_wait)
+
+        @wraps(method)
+        def marked(*arguments: Any) -> None:
+            begin()
+            try:
+                method(*arguments)
+            finally:
+                end()
+
+        setattr(owner, name, marked)
+
+    def _end_wait(self) -> None:
+        if self.chooser is not None:
+            self.chooser.timer.end_wait()
+
+    def _abandon_pass(self) -> None:
+        if (worker := self.worker_of(self.precision)) is not None:
+            worker.abandon_pass()
+
+    @property
+    def has_new_parameters(self) -> bool:
+        """Whether the script has unfrozen a parameter, whose gradient no plan of this model would average."""
+        return any(parameter.requires_grad for _, parameter in self.parameters.frozen)
+
+    def remove(self) -> None:
+        self.switch(None)
+        self.close_plans()
+        self.hooks.remove()
+
+    def begin_exchange(self) -> None:
+        if self.precision is not None and is_capturing():  # FSDP has already left out its first all-reduce.
+            message = "a step is captured in a CUDA graph, but the run has already switched to a plan"
+            raise ExchangeError("RX0631", message, "warm up on a side stream, or train without relaxc")
+        super().begin_exchange()
+
+    def suits_local_steps(self) -> bool:
+        return has_plain_steps(self.parameters.tensors)
+
+
+def _reduce_dtype(policy: Any) -> torch.dtype | None:
+    return None if policy is None else policy.reduce_dtype or policy.param_dtype

@@ -1,0 +1,76 @@
+"""Counts the bytes of an exchange without a plan, and turns them into the input of the formula."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from zlib import crc32
+
+import msgspec
+import torch
+import torch.distributed as dist
+
+from relaxc.protocol.parameters import Parameter
+from relaxc.training.comm.replicas import Replicas
+from relaxc.training.detection import machine
+from relaxc.training.model.sharded_parameter import local_part
+
+
+@dataclass(frozen=True)
+class Layout:
+    """How the replicas of a model are spread over the hosts."""
+
+    replicas: int
+    hosts: int
+    """The hosts among which a gradient is averaged. On a single machine, the replicas."""
+    shards: int
+    """The processes of this host that send different shards."""
+    has_nccl: bool
+
+    def torch_bytes(self, gradient_bytes: int) -> float:
+        """Return the bytes that leave this host if torch all-reduces `gradient_bytes` of each shard.
+
+        Gloo's ring runs through all replicas. NCCL first reduces within each host, which so counts as one worker.
+        """
+        workers = self.hosts if self.has_nccl else self.replicas
+        return 2 * (workers - 1) / workers * self.shards * gradient_bytes
+
+
+def find_layout(group: dist.ProcessGroup, device: torch.device, shards: int) -> Layout:
+    """Find the hosts of the replicas of `group`, each of which has so many `shards`. Collective for this group."""
+    own = crc32(machine().encode())
+    (of_group,) = Replicas(group, device_for(group, device)).gather([own])
+    if shards > 1 and shards * group.size() == dist.get_world_size():
+        (of_all,) = Replicas(None, device_for(None, device)).gather([own])
+        shards = max(of_all.count(own) // of_group.count(own), 1)
+    hosts = len(set(of_group))
+    has_nccl = f"{device.type}:nccl" in dist.get_backend_config(group)
+    return Layout(group.size(), hosts if hosts > 1 else group.size(), shards, has_nccl)
+
+
+def device_for(group: dist.ProcessGroup | None, preferred: torch.device) -> torch.device:
+    """Return a device whose tensors `group` can send. NCCL can't send the gradients that a library has offloaded."""
+    return preferred if f"{preferred.type}:" in dist.get_backend_config(group) else torch.device("cuda")
+
+
+def gradient_bytes(tensors: Iterable[torch.Tensor], dtype: torch.dtype | None = None) -> int:
+    """Return the size of this process's gradients of `tensors`, in `dtype` or else in their own dtypes."""
+    return sum(local_part(tensor).numel() * (dtype or tensor.dtype).itemsize for tensor in tensors)
+
+
+class StepSize(msgspec.Struct, frozen=True):
+    """The exchanges of a step of rank 0, as in `Workload`. All processes use it, since their own shards may differ."""
+
+    parameters: list[Parameter]
+    torch_bytes: float
+    shards: int
+    hosts: int
+
+
+def merge_alike(parameters: Iterable[Parameter]) -> Sequence[Parameter]:
+    """Return one parameter for all matrices of each dtype, and one for all vectors, so that a report stays short."""
+    elements = Counter[tuple[int, str]]()
+    for parameter in parameters:
+        elements[2 if len(parameter.full_shape) > 1 else 1, parameter.dtype] += parameter.elements
+    return [Parameter(0, "", (count,) + (1,) * (ndim - 1), dtype) for (ndim, dtype), count in elements.items()]
