@@ -17,7 +17,7 @@ from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 from relaxc.planner.measurements import WORKERS, measured
 from relaxc.planner.ranking import manifest_of
-from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
+from relaxc.planner.traffic import GPUS_OF_A_HOST, bytes_per_parameter, gpt2_parameters
 
 NOT_MEASURED = "This has not been measured with the current specs."
 
@@ -38,13 +38,15 @@ def plans() -> str:
 
     header = ["plan", "what changes", "bytes relative to DDP", "efficiency¹", "with data by site¹", "memory²"]
     rows = [row(spec, change) for spec, change in (DEFAULT | RECOMMENDED).items()]
+    of_share = max(bytes_per_parameter(manifest_of(s), gpt2_parameters(), WORKERS, GPUS_OF_A_HOST)[-1] for s in DEFAULT)
     return f"""{table(header, rows)}
 
 ¹ The median and the range of the benchmark's tasks with {WORKERS} workers, capped at 1.
 With data by site, each worker has a different distribution of data. More workers lower the efficiency of the plans in
 which each worker steps with its own gradient.
 
-² The bytes per parameter that the plan adds on a GPU. DDP adds 4, and weights, gradients and AdamW take 16."""
+² The bytes per parameter that the plan adds on a GPU. DDP adds 4, and weights, gradients and AdamW take 16.
+With {GPUS_OF_A_HOST} GPUs in each machine, a default plan adds {of_share:.1f}."""
 
 
 def bar_table(saved: SavedRuns) -> str:

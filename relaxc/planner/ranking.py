@@ -23,7 +23,7 @@ from relaxc.planner.predict.machine import CORES, processor_of
 from relaxc.planner.profile.profile import Profile
 from relaxc.schedule.buckets import BUCKETS_IN_A_MODEL, GROWTH_WITH_THE_MODEL
 from relaxc.schedule.mean_bytes import ddp_bytes, host_mean_bytes
-from relaxc.schedule.memory_use import count_memory
+from relaxc.schedule.memory_use import planned_memory
 from relaxc.schedule.routes import full_bytes
 
 FOR_DATA_BY_SITE = "late_moments"
@@ -165,7 +165,9 @@ def predict_plan(spec: str, manifest: Manifest, target: Target) -> Prediction:
     step = forecast.seconds(target.network, processor_of(target.profile, target.network, target.cores))
     sent, workers = _sent_bytes(forecast, target), forecast.schedule.workers
     share = sent / (target.profile.shards * ddp_bytes(parameters, target.workers) or 1)
-    memory = count_memory(manifest, parameters, workers).total
+    memory = planned_memory(
+        manifest, parameters, target.workers, target.network.per_machine, target.profile.shards
+    ).total
     efficiency = None if manifest.has_asynchronous_exchanges else efficiency_of(spec, workers)
     return Prediction(spec, step, sent, share, memory, workers, efficiency)
 

@@ -39,6 +39,7 @@ from relaxc.protocol.parameters import Parameter, assign
 from relaxc.protocol.routes import EXTREMES, NEIGHBOURLY, ROUTES, WHEN, gathers, route_for
 from relaxc.protocol.topology.registry import unsupported_size
 from relaxc.protocol.topology.topology import Topology
+from relaxc.schedule.hosts import Placement
 from relaxc.schedule.memory_use import MemoryUse, count_memory
 from relaxc.schedule.plan_schedule import Schedule, schedule_plan
 
@@ -67,6 +68,7 @@ SCALARS_WITH_NEIGHBOURS = (
 
 MATRIX = Parameter(0, "matrix", (1000, 1000), "f32")
 
+GPUS_OF_A_HOST = 8
 MOST_WORKERS = 1024
 """The table leaves out larger runs, since scheduling their messages for the count would take too long."""
 
@@ -243,12 +245,18 @@ def _gpt2_roles(name: str) -> tuple[str, ...]:
     return tables.get(name) or tuple(role for role, part in (("bias", ".bias"), ("norm", "ln_")) if part in name)
 
 
-def bytes_per_parameter(manifest: Manifest, parameters: Sequence[Parameter], workers: int) -> tuple[float, ...]:
-    """Return the fields of MemoryUse and their total, in bytes per element of the parameters that the plan governs."""
+def bytes_per_parameter(
+    manifest: Manifest, parameters: Sequence[Parameter], workers: int, per_host: int = 1
+) -> tuple[float, ...]:
+    """Return the fields of MemoryUse and their total, in bytes per element of the parameters that the plan governs.
+
+    Each of the `workers` is a host with `per_host` processes.
+    """
     bodies = assign([body.selector for body in manifest.bodies], parameters)
     governed = [p for p, body in zip(parameters, bodies, strict=True) if body is not None]
     numbered = [replace(p, number=number) for number, p in enumerate(governed)]
-    use = count_memory(manifest, numbered, workers) if numbered else MemoryUse()
+    hosts = Placement.of_size(workers * per_host, per_host) if per_host > 1 else None
+    use = count_memory(manifest, numbered, workers, 0, hosts) if numbered else MemoryUse()
     elements = max(sum(p.elements for p in numbered), 1)
     return tuple(size / elements for size in (*astuple(use), use.total))
 
@@ -266,4 +274,9 @@ def describe_memory(manifest: Manifest, parameters: Sequence[Parameter] | None, 
             states, in_flight, saved, workspace, total = bytes_per_parameter(manifest, model_parameters, count)
             figures = f"{states:>20.1f}   {in_flight:>9.1f}   {saved:>5.1f}   {workspace:>9.1f}   {total:>5.1f}"
             lines.append(f"    {count:>7}   {figures}")
+    if manifest.only_compresses_gradients and manifest.compresses:
+        total = bytes_per_parameter(manifest, model_parameters, 2, GPUS_OF_A_HOST)[-1]
+        lines.append(
+            f"The GPUs of a host divide this memory: on 2 hosts with {GPUS_OF_A_HOST} GPUs, each needs {total:.1f}."
+        )
     return "\n".join(lines) + "\n"

@@ -1,8 +1,9 @@
 """Lets the processes of a host act as one worker, so that each message crosses the link between two hosts once.
 
-The processes of a host first average their gradients (runtime/engine/reducer/host_mean.cpp). Then each one runs the
-schedule of the host's worker: host 1 is worker 1. Only the *leader*, the host's process with the lowest rank, talks to
-other hosts. It forwards the messages that hold the result to its *followers*, so all processes decode the same bytes:
+With a plan that only compresses gradients, the processes divide the exchange among them (shares.py). With programs,
+they first average their gradients (relaxc/training/exchange/host_mean.py). Then each one runs the schedule of the
+host's worker: host 1 is worker 1. Only the *leader*, the host's process with the lowest rank, talks to other hosts. It
+forwards the messages that hold the result to its *followers*, so all processes decode the same bytes:
 
     Ranks 0 and 1 are on host 0, and ranks 2 and 3 are on host 1. Their gradients are 1, 3, 5 and 7.
     Ranks 0 and 1 both get 2, and ranks 2 and 3 both get 6.
@@ -11,6 +12,7 @@ other hosts. It forwards the messages that hold the result to its *followers*, s
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -54,6 +56,22 @@ class Placement:
     def local(self) -> list[int]:
         """The ranks on the host of this process. The first one is the leader."""
         return [rank for rank, host in enumerate(self.by_rank) if host == self.number]
+
+    @cached_property
+    def smallest(self) -> int:
+        """The number of processes on the smallest host."""
+        return min(Counter(self.by_rank).values())
+
+    @property
+    def position(self) -> int:
+        """The position of this process among the processes of its host."""
+        return self.local.index(self.rank)
+
+    @cached_property
+    def matching(self) -> list[int]:
+        """The rank with the position of this process on each host. It is empty if some host has no such process."""
+        of_hosts = [[rank for rank, host in enumerate(self.by_rank) if host == number] for number in range(self.count)]
+        return [ranks[self.position] for ranks in of_hosts] if self.position < self.smallest else []
 
     @cached_property
     def leaders(self) -> list[int]:

@@ -34,9 +34,10 @@ from relaxc.protocol.message_layout import EXACT
 from relaxc.protocol.parameters import Parameter
 from relaxc.schedule.buckets import Bucket, with_grown_buckets
 from relaxc.schedule.control_flow import ASYNC, DelayedEntry, LockstepParameters, early_operations, parts_of
-from relaxc.schedule.hosts import Placement, schedule_of_process
+from relaxc.schedule.hosts import Placement, planned_workers, schedule_of_process
 from relaxc.schedule.plan_schedule import ScheduledBucket, govern, gradient_programs, plan_buckets
 from relaxc.schedule.routes import PeerSchedule, on_routes, residual_of
+from relaxc.schedule.shares import memory_of, shares_of
 from relaxc.schedule.transfers import (
     Area,
     dense_elements,
@@ -134,7 +135,8 @@ def count_memory(
         parameters: The trainable parameters of the model, in registration order.
         workers: The number of workers.
         rank: The worker whose memory is counted. Workers with more neighbours need more.
-        hosts: If each host is a worker, the place of the process. A follower has other messages than its leader.
+        hosts: If each host is a worker, the place of the process. It has only its share of a plan without programs.
+            With programs, a follower has other messages than its leader.
 
     Raises:
         ModelError: RX0401, if no statement governs a parameter.
@@ -142,6 +144,9 @@ def count_memory(
     manifest = with_grown_buckets(manifest, parameters, workers)
     of_gradients, of_programs = plan_buckets(manifest, parameters, govern(manifest, parameters), workers)
     total = MemoryUse()
+    if (shares := shares_of(manifest, parameters, hosts)) is not None:
+        total = MemoryUse(workspace=memory_of(shares.pieces([bucket.parameters for bucket in of_gradients])))
+        parameters, hosts = shares.parts, None
     scratch = 0
     for buckets, programs in (
         (of_gradients, gradient_programs(manifest)),
@@ -153,6 +158,14 @@ def count_memory(
                 total += counter.count()
                 scratch = max(scratch, *(_scratch(manifest, body, members) for members in counter.members))
     return total + MemoryUse(workspace=scratch)
+
+
+def planned_memory(
+    manifest: Manifest, parameters: Sequence[Parameter], processes: int, per_host: int, shards: int = 1
+) -> MemoryUse:
+    """Count the memory of rank 0 with attach's default workers. The last arguments are as for `planned_workers`."""
+    hosts = planned_workers(manifest, processes, per_host, shards)
+    return count_memory(manifest, parameters, hosts.count, 0, hosts if hosts.have_shared_links else None)
 
 
 @dataclass(frozen=True)

@@ -121,6 +121,7 @@ def schedule_plan(
     workers: int,
     rank: int,
     groups: Sequence[Hashable] | None = None,
+    parts: Sequence[Parameter] | None = None,
 ) -> Schedule:
     """Divide the parameters into buckets, and schedule the transfers of each bucket.
 
@@ -131,6 +132,8 @@ def schedule_plan(
         rank: The worker whose messages are scheduled.
         groups: A key for each parameter. Parameters with different keys share no bucket of a program. By default the
             keys are the staggered offsets.
+        parts: The share of each parameter that this process exchanges (shares.py). By default it exchanges all
+            elements. Statements and buckets always follow the whole parameters.
 
     Raises:
         ModelError: RX0401, if no statement governs a parameter.
@@ -148,7 +151,7 @@ def schedule_plan(
             # Buckets that may be sent in one job need different tags. All buckets of gradients are one job.
             jobs = [None if t.is_gradient_exchange else (bucket.body, n) for n, t in enumerate(program.transfers)]
             tags = [next_tags.get(job, 0) for job in jobs]
-            result = ScheduledBucket(number, bucket, program, parameters, manifest, workers, rank, tags)
+            result = ScheduledBucket(number, bucket, program, parts or parameters, manifest, workers, rank, tags)
             next_tags.update(zip(jobs, (transfer.next_tag for transfer in result.first_round), strict=True))
             yield result
 

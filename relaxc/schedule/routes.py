@@ -74,12 +74,12 @@ def cut_pieces(
         for ranges, (first, end) in zip(by_owner, shares(p.number, p.elements, layout, workers), strict=True):
             if end > first:
                 ranges.append(Range(p.number, first, end - first))
-    return _cut(by_owner, parameters, layout, piece_bytes)
+    return cut_ranges(by_owner, parameters, layout, piece_bytes)
 
 
 def cut_whole(parameters: Sequence[Parameter], layout: Layout, piece_bytes: int) -> tuple[tuple[Chunk, ...], ...]:
     """The pieces of an exchange without owners, each with a single chunk."""
-    return _cut([[Range(p.number, 0, p.elements) for p in parameters]], parameters, layout, piece_bytes)
+    return cut_ranges([[Range(p.number, 0, p.elements) for p in parameters]], parameters, layout, piece_bytes)
 
 
 def cut_apart(parameters: Sequence[Parameter], layout: Layout, piece_bytes: int) -> tuple[tuple[Chunk, ...], ...]:
@@ -94,9 +94,10 @@ def full_bytes(parameters: Sequence[Parameter]) -> int:
     return sum(p.full_elements * ITEM_BYTES[p.dtype] for p in parameters)
 
 
-def _cut(
+def cut_ranges(
     by_owner: Sequence[Sequence[Range]], parameters: Sequence[Parameter], layout: Layout, piece_bytes: int
 ) -> tuple[tuple[Chunk, ...], ...]:
+    """Cut the ranges of each owner into the same number of chunks, and return the pieces that are not empty."""
     count = -(-full_bytes(parameters) // piece_bytes)
     pieces = zip(*(_divide(ranges, layout, count) for ranges in by_owner), strict=True)
     return tuple(chunks for chunks in pieces if any(chunks))

@@ -17,12 +17,14 @@ from relaxc.build import native
 from relaxc.manifest import BodyPlan, Manifest
 from relaxc.schedule.hosts import Placement
 from relaxc.schedule.mean_bytes import host_mean_bytes, own_mean_bytes
-from relaxc.schedule.plan_schedule import Schedule
+from relaxc.schedule.plan_schedule import Schedule, schedule_plan
+from relaxc.schedule.shares import Shares, shares_of
 from relaxc.training.comm.failure import FailureMonitor
 from relaxc.training.comm.process_groups import ProcessGroups
 from relaxc.training.comm.transport import TransportChoice
 from relaxc.training.exchange.gradients import GradientBuckets
 from relaxc.training.exchange.host_mean import HostMean
+from relaxc.training.exchange.host_shares import HostShares
 from relaxc.training.exchange.kernel_calls import BoundBucket
 from relaxc.training.execution.plan_programs import PlanPrograms
 from relaxc.training.model.parameters import ModelParameters
@@ -82,6 +84,21 @@ class ScheduledPlan:
         return self.hosts if self.schedule.workers < len(self.hosts.by_rank) else None
 
     @cached_property
+    def shares(self) -> Shares | None:
+        """The shares of the processes, if each host is one worker and the plan only compresses gradients."""
+        return shares_of(self.manifest, self.parameters.parameters, self.worker_hosts)
+
+    @cached_property
+    def own_schedule(self) -> Schedule:
+        """The schedule of this process's share. Without shares it is the schedule of the worker."""
+        whole = self.schedule
+        if self.shares is None:
+            return whole
+        return schedule_plan(
+            self.manifest, self.parameters.parameters, whole.workers, whole.rank, parts=self.shares.parts
+        )
+
+    @cached_property
     def workers(self) -> Placement:
         """The worker of each process, as a placement in which each worker counts as one host."""
         return self.worker_hosts or Placement.of_size(self.schedule.workers, 1, self.schedule.rank)
@@ -119,16 +136,17 @@ class ScheduledPlan:
 class HostConnection:
     """Connects the processes of a host that is one worker."""
 
-    mean: HostMean
+    mean: HostMean | HostShares
     groups: ProcessGroups
-    leaders: ProcessGroups | None
-    """Connects the leaders of all hosts for messages of Python. None on a follower, and if no value is local."""
+    matching: ProcessGroups | None
+    """Connects this process with the matching process of each other host. With shares it carries the gradient exchange,
+    and is None if the share is empty. Otherwise only the leaders have it, for the messages about local values."""
     leader_bytes: int = 0
-    """The bytes that the leader of this host has sent over `leaders`. The followers count them too."""
+    """The bytes that the leader of this host has sent over `matching`. The followers count them too."""
 
     @property
     def all_groups(self) -> list[ProcessGroups]:
-        return [self.groups] if self.leaders is None else [self.groups, self.leaders]
+        return [self.groups] if self.matching is None else [self.groups, self.matching]
 
 
 @dataclass(eq=False)

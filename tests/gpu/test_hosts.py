@@ -6,10 +6,17 @@ import gpu
 import pytest
 import torch
 from fixed_gradients import backward, model_of, plan_of
+from gpu_memory import added_bytes
 from pool import Pool
 from pretended_hosts import on_host
 
+from relaxc import pipeline
+from relaxc.planner.traffic import gpt2_parameters
+from relaxc.schedule.hosts import Placement
+from relaxc.schedule.memory_use import count_memory
+
 SHAPES = {"weight": (33, 37), "bias": (33,), "unused": (3, 4)}
+MODEL = gpt2_parameters(layers=2, width=256, tokens=20_000, positions=256)
 
 
 def train(rank: int, spec: str, hosts: str, device: torch.device | str, **options: object) -> tuple[torch.Tensor, str]:
@@ -47,3 +54,21 @@ def compare_with_cpu(rank: int, _workers: int, spec: str, hosts: str) -> None:
 def test_hosts_as_workers_have_the_bits_of_the_cpu(pool: Pool, spec: str, hosts: str) -> None:
     gpu.needs_devices(len(hosts))
     pool.run(compare_with_cpu, len(hosts), spec, hosts)
+
+
+def with_shares(rank: int, workers: int, hosts: str) -> float:
+    """Compare a small model with the CPU, and return the measured bytes per parameter of a larger model."""
+    wanted, _ = train(rank, "four_bits", hosts, "cpu")
+    found, transport = train(rank, "four_bits", hosts, gpu.use_device(rank), transport="nccl")
+    assert transport == "nccl" and torch.equal(found, wanted)
+    with on_host(hosts, rank):
+        return added_bytes(rank, workers, "four_bits", MODEL, steps=3, transport="nccl")[0]
+
+
+def test_a_host_of_four_processes_over_nccl_has_the_counted_memory(pool: Pool) -> None:
+    hosts, manifest = "aaaabb", pipeline.manifest_of(pipeline.read_spec("four_bits"), {}, "")
+    gpu.needs_devices(len(hosts))
+    places = [Placement.named(hosts, rank) for rank in range(len(hosts))]
+    counted = [count_memory(manifest, MODEL, 2, place.number, place).total for place in places]
+    elements = sum(p.elements for p in MODEL)
+    assert pool.run(with_shares, len(hosts), hosts) == pytest.approx([size / elements for size in counted], rel=0.1)

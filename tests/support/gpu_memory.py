@@ -10,6 +10,7 @@ import gc
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
+from typing import Any
 from unittest.mock import patch
 
 import gpu
@@ -42,7 +43,13 @@ class NoUpdate(torch.optim.Optimizer):
 
 
 def added_bytes(
-    rank: int, workers: int, spec: str, parameters: Sequence[Parameter], steps: int, offload: bool = False
+    rank: int,
+    workers: int,
+    spec: str,
+    parameters: Sequence[Parameter],
+    steps: int,
+    offload: bool = False,
+    **options: Any,
 ) -> tuple[float, float]:
     """Train with a spec or with DDP, and return the bytes per parameter beyond the weights and their gradients.
 
@@ -65,7 +72,7 @@ def added_bytes(
         if spec == DDP:
             trained = nn.parallel.DistributedDataParallel(model, init_sync=False)
         else:
-            attached = relaxc.compile(spec, model=model).attach(model, optimizer, offload=offload)
+            attached = relaxc.compile(spec, model=model).attach(model, optimizer, offload=offload, **options)
             stack.callback(attached.detach)
         torch.cuda.reset_peak_memory_stats()
         for step in _steps(steps, attached):

@@ -16,7 +16,7 @@ import msgspec
 
 from relaxc.kinds import Stage
 from relaxc.manifest import Manifest, decode, encode
-from relaxc.planner.network import Network
+from relaxc.planner.network import LinearCost, Network
 from relaxc.planner.predict.machine import (
     Compute,
     KernelCosts,
@@ -162,8 +162,11 @@ class Forecast:
         manifest = msgspec.structs.replace(manifest, trace=trace_of(profile))
         self.manifest = manifest
         self._profile = profile
-        count = planned_workers(manifest, workers, per_machine, profile.shards).count
+        hosts = planned_workers(manifest, workers, per_machine, profile.shards)
+        count = hosts.count
         self._hosts_are_workers = count < workers
+        self._shares = hosts.smallest if manifest.only_compresses_gradients else 1
+        """The processes of a host that encode and send at the same time. They are simulated as one faster process."""
         self.schedule = _schedule(encode(manifest), parameters_of(profile), count)
         self._schedules = cache(ScheduledBucket.schedule)
         self._iterations = _simulated_iterations(manifest, count)
@@ -181,7 +184,8 @@ class Forecast:
     def simulate(self, network: Network, iterations: int, processor: Processor | None = None) -> Simulation:
         profile = self._profile
         processor = processor or processor_of(self._profile, network)
-        network = network.of_one_rank(profile.shards, self.manifest.connections)
+        network = network.of_one_rank(profile.shards, self.manifest.connections * self._shares)
+        processor = replace(processor, kernel=LinearCost(processor.kernel.fixed, processor.kernel.each / self._shares))
         if self._hosts_are_workers:
             profile = _with_host_mean(profile, network)
             network = replace(network, per_machine=1)

@@ -479,3 +479,21 @@ def reason_of(error: Exception) -> str:
     if isinstance(error, RelaxError):
         return f"{error.message} ({error.code})"
     return f"{type(error).__name__}: {first_line(str(error))}"
+
+
+class SubgroupFailures:
+    """Serves an engine whose channel connects only `ranks`. It tells `monitor` the rank of each peer."""
+
+    def __init__(self, monitor: FailureMonitor, ranks: Sequence[int]) -> None:
+        self._monitor = monitor
+        self._ranks = [*ranks, -1]  # The peer -1 stands for all ranks.
+
+    @property
+    def has_failed(self) -> bool:
+        return self._monitor.has_failed
+
+    def on_wait(self, seconds: float, peer: int) -> None:
+        self._monitor.on_wait(seconds, self._ranks[peer])
+
+    def on_failure(self, iteration: int, bucket: int, peer: int, error: str) -> NoReturn:
+        self._monitor.on_failure(iteration, bucket, self._ranks[peer], error)

@@ -6,7 +6,7 @@ a codec it is an all-reduce, which rounds as DistributedDataParallel does.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 
@@ -30,6 +30,8 @@ class GradientBuckets:
         self.buckets = buckets
         self.passes = 0
         """The backward passes that have ended, also if the plan has no bucket of gradients."""
+        self.exchanges = 0
+        """The exchanges that this object has started, also if this process's share is empty."""
         self.scale = 1.0
         """The loss scale that the gradients and the residuals are multiplied by."""
         bound = [transfers.bound_transfer(bucket, 0, ALL_RANKS, 0) for bucket in buckets]
@@ -60,14 +62,18 @@ class GradientBuckets:
                 return
             if self._sent == 0:
                 self.engine.start(self._job, self.passes, deferred=True, tag=TAG)
+                self.exchanges += 1
             if views := self._views[bucket.number]:
                 torch._foreach_copy_(views, _gradients(bucket))
                 bucket.memory.exchange_buffers[0][0].tensor.mul_(1 / bucket.bucket.workers)  # A sum could overflow.
             self._sent += 1
             self.engine.mark_ready(self._job, bucket.number)
 
-    def finish(self) -> None:
-        """Send the remaining buckets, and wait until all gradients hold their means."""
+    def finish(self, on_mean: Callable[[int, int], None] | None = None) -> None:
+        """Send the remaining buckets, and wait until all gradients hold their means.
+
+        `on_mean` gets the number of each bucket that is complete, and the number of the pass.
+        """
         self.send(len(self.buckets), wait=True)
         self._read = self._sent = 0
         self.passes += 1
@@ -77,6 +83,8 @@ class GradientBuckets:
                 torch._foreach_copy_(_gradients(bucket), views)
             if bucket.offloaded is not None:
                 bucket.offloaded.store([GRAD])
+            if on_mean is not None:
+                on_mean(bucket.number, self.passes - 1)
 
 
 def _views_of_buffer(bucket: BoundBucket) -> list[torch.Tensor]:

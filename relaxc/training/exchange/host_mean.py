@@ -10,20 +10,12 @@ two buckets have memory at a time.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Iterator, Sequence
 
 import torch
 
 from relaxc.build import native
 from relaxc.training.model.parameters import views_like
-
-
-class HostBucket(NamedTuple):
-    """The numbers of parameters of one dtype, and the factor for their gradients, such as 1/4 for 4 processes."""
-
-    parameters: Sequence[int]
-    factor: float
 
 
 class HostMean:
@@ -34,36 +26,39 @@ class HostMean:
         engine: native.Engine,
         device: torch.device,
         sources: Sequence[native.GradientSource],
-        buckets: Sequence[HostBucket],
+        buckets: Sequence[Sequence[int]],
+        factors: Sequence[float],
     ) -> None:
+        """A bucket has the numbers of parameters of one dtype, and a factor, such as 1/4 for 4 processes."""
         self.engine = engine
         self.buckets = buckets
         self.started = 0
         """The buckets that this pass has started."""
+        self._factors = factors
         self._device = device
         self._sources = sources
-        self._in_flight: tuple[HostBucket, native.PersistentExchange, list[torch.Tensor]] | None = None
+        self._in_flight: tuple[Sequence[int], native.PersistentExchange, list[torch.Tensor]] | None = None
 
-    def send(self, count: int, iteration: int) -> list[int]:
-        """Start the first `count` buckets, and return the parameters whose gradients have got their means."""
-        averaged: list[int] = []
+    def send(self, count: int, iteration: int) -> Iterator[Sequence[int]]:
+        """Start the first `count` buckets, and yield the parameters whose gradients have got their means."""
         for bucket in self.buckets[self.started : count]:
-            weights = [self._sources[p].local for p in bucket.parameters]
+            weights = [self._sources[p].local for p in bucket]
             flat = torch.empty(sum(map(torch.numel, weights)), dtype=weights[0].dtype, device=self._device)
             views = views_like(flat, weights)
             torch._foreach_copy_(views, self._gradients(bucket))
-            job = self.engine.make_exchange([native.Piece(0, sum=flat.mul_(bucket.factor))])  # A sum could overflow.
+            flat.mul_(self._factors[self.started])  # A sum could overflow.
+            job = self.engine.make_exchange([native.Piece(0, sum=flat)])
             self.engine.start(job, iteration)
             self.started += 1
-            averaged += self._complete()
+            averaged = self._complete()
             self._in_flight = bucket, job, views
-        return averaged
+            yield averaged
 
-    def finish(self, iteration: int) -> None:
-        """Start the remaining buckets, and wait until all gradients hold their means."""
-        self.send(len(self.buckets), iteration)
-        self._complete()
+    def finish(self, iteration: int) -> Iterator[Sequence[int]]:
+        """Like `send` for all buckets, but also wait for the last bucket."""
+        yield from self.send(len(self.buckets), iteration)
         self.started = 0
+        yield self._complete()
 
     def _complete(self) -> Sequence[int]:
         if self._in_flight is None:
@@ -71,7 +66,7 @@ class HostMean:
         (bucket, job, views), self._in_flight = self._in_flight, None
         self.engine.wait(job)
         torch._foreach_copy_(self._gradients(bucket), views)
-        return bucket.parameters
+        return bucket
 
-    def _gradients(self, bucket: HostBucket) -> list[torch.Tensor]:
-        return [gradient for p in bucket.parameters if (gradient := self._sources[p].grad) is not None]
+    def _gradients(self, bucket: Sequence[int]) -> list[torch.Tensor]:
+        return [gradient for p in bucket if (gradient := self._sources[p].grad) is not None]

@@ -88,7 +88,7 @@ def buffers_of(piece: Piece, areas: Areas) -> list[torch.Tensor]:
 def runtime_piece(
     piece: Piece,
     buffers: Sequence[torch.Tensor],
-    call: Callable[[Action], native.Call],
+    call: Callable[[Action], native.Call] | None = None,
     zero_copy: bool = False,
     references: native.DecodeReferences | None = None,
     transient: torch.Tensor | None = None,
@@ -99,7 +99,7 @@ def runtime_piece(
     of a weight, which changes once the exchange completes. `references` are the runtime's DecodeReferences of the
     kernels that decode the messages after the exchange. The exchange queue allocates and releases `transient`.
     """
-    phases = [[_action(a, None if a.kernel is None else call(a), references) for a in phase] for phase in piece.phases]
+    phases = [[_action(a, call(a) if call and a.kernel else None, references) for a in phase] for phase in piece.phases]
     starts = list(accumulate(map(aligned, piece.areas), initial=0))
     staging = [(starts[area] + at, size) for (area, at), size in zip(piece.places, piece.buffers, strict=True)]
     return native.Piece(piece.bucket, buffers, phases, None, zero_copy, transient, staging, piece.size)

@@ -17,7 +17,7 @@ from relaxc.training.asynchronous.async_exchange import AsyncExchange
 from relaxc.training.asynchronous.async_exchanges import AsyncExchanges
 from relaxc.training.asynchronous.matchmaking import Matchmaker
 from relaxc.training.attach_results import CheckedModel, ScheduledPlan
-from relaxc.training.comm.failure import FailureMonitor
+from relaxc.training.comm.failure import FailureMonitor, SubgroupFailures
 from relaxc.training.comm.process_groups import BACKEND_TIMEOUT_FACTOR, ProcessGroups, join_group
 from relaxc.training.exchange.buffers import make_memory
 from relaxc.training.exchange.kernel_calls import BoundBucket
@@ -34,7 +34,7 @@ from relaxc.training.model.training_objects import OptimizerGroup
 def make_engine(
     checked: CheckedModel,
     groups: ProcessGroups,
-    failures: FailureMonitor,
+    failures: FailureMonitor | SubgroupFailures,
     channel: native.Channel,
     tolerates_failures: bool = False,
     hosts: Placement | None = None,

@@ -11,7 +11,7 @@ from relaxc.errors import ExchangeError
 from relaxc.schedule.buckets import Bucket, buckets_by_size
 from relaxc.schedule.hosts import Obstacle, Placement, plan_obstacle
 from relaxc.training.attach_results import CheckedModel, HostConnection, ScheduledPlan
-from relaxc.training.comm.failure import FailureMonitor
+from relaxc.training.comm.failure import FailureMonitor, SubgroupFailures
 from relaxc.training.comm.process_groups import (
     CollectiveError,
     ProcessGroups,
@@ -22,7 +22,8 @@ from relaxc.training.comm.process_groups import (
     withdraw,
 )
 from relaxc.training.comm.transport import nccl_channels
-from relaxc.training.exchange.host_mean import HostBucket, HostMean
+from relaxc.training.exchange.host_mean import HostMean
+from relaxc.training.exchange.host_shares import HostShares
 from relaxc.training.remedies import WORKER_PER_PROCESS
 from relaxc.training.setup.binding import make_engine
 from relaxc.training.setup.checks import AttachOptions
@@ -77,35 +78,43 @@ def connect_host(
     sources: Sequence[native.GradientSource],
 ) -> HostConnection:
     """Connect the processes of this host. Their engine may use NCCL even if Gloo connects the hosts."""
-    hosts = scheduled.hosts
-    store = PrefixStore(f"host/{hosts.number}", groups.store)
-    of_host = Rendezvous(store, hosts.local.index(hosts.rank), len(hosts.local), latency=0.0)
-    of_leaders = Rendezvous(PrefixStore("leaders", groups.store), hosts.number, hosts.count, latency=0.0)
+    hosts, shares = scheduled.hosts, scheduled.shares
+    of_host = Rendezvous(PrefixStore(f"host/{hosts.number}", groups.store), hosts.position, len(hosts.local), 0.0)
+    of_matching = Rendezvous(PrefixStore(f"matching/{hosts.position}", groups.store), hosts.number, hosts.count, 0.0)
+    has_local_values = scheduled.has_local_gradients or scheduled.weights_with("local", "runs")
     try:
         local = make_groups(of_host, groups.timeout, detector=groups.detector)
         with during_attach(groups.rank, CollectiveError):
             takes_nccl = local.workers > 1 and all(local.gather(prefers_nccl_within_host(checked, options)))
         channels = nccl_channels(None, local, checked.device) if takes_nccl else gloo_channels(local, window=0)
-        leaders = None
-        if local.rank == 0 and (scheduled.has_local_gradients or scheduled.weights_with("local", "runs")):
-            leaders = make_groups(of_leaders, groups.timeout, detector=groups.detector)
+        matching = None
+        if hosts.matching if shares else (hosts.position == 0 and has_local_values):
+            connections = scheduled.manifest.connections if shares else 1
+            matching = make_groups(of_matching, groups.timeout, False, connections, groups.detector)
     except Exception:
         withdraw(of_host)
-        withdraw(of_leaders)
+        withdraw(of_matching)
         raise
-    engine = make_engine(checked, local, failures, channels.gradients)
-    return HostConnection(HostMean(engine, checked.device, sources, _weighted_buckets(scheduled)), local, leaders)
+    engine = make_engine(checked, local, SubgroupFailures(failures, hosts.local), channels.gradients)
+    if shares is not None:
+        buckets = [bucket.parameters for bucket in scheduled.schedule.gradient_buckets]
+        return HostConnection(HostShares(engine, checked.device, sources, buckets, shares), local, matching)
+    return HostConnection(_host_mean(engine, checked, scheduled, sources), local, matching)
 
 
-def _weighted_buckets(scheduled: ScheduledPlan) -> list[HostBucket]:
-    """Return the buckets of the host mean with their factors.
+def _host_mean(
+    engine: native.Engine, checked: CheckedModel, scheduled: ScheduledPlan, sources: Sequence[native.GradientSource]
+) -> HostMean:
+    """Make the mean within a host that has a leader.
 
     If the hosts then average the gradients, each host is weighted by its size, so that all processes count equally.
     With hosts of 1 and 3 processes, each process adds 2/4 of its gradient, and the mean of the 2 hosts halves that.
     """
-    hosts = scheduled.hosts
+    hosts, buckets = scheduled.hosts, host_buckets(scheduled)
     factors = 1 / len(hosts.local), hosts.count / len(hosts.by_rank)
-    return [HostBucket(bucket.parameters, factors[bucket.body]) for bucket in host_buckets(scheduled)]
+    return HostMean(
+        engine, checked.device, sources, [b.parameters for b in buckets], [factors[b.body] for b in buckets]
+    )
 
 
 def host_buckets(scheduled: ScheduledPlan) -> Sequence[Bucket]:

@@ -22,8 +22,9 @@ from relaxc.schedule.mean_bytes import MeanBytes, ddp_bytes, host_mean_bytes, ow
 from relaxc.schedule.plan_schedule import schedule_plan, unused_bodies
 from relaxc.training.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.training.comm.collectives import broadcast_model
-from relaxc.training.comm.failure import FailureMonitor
+from relaxc.training.comm.failure import FailureMonitor, SubgroupFailures
 from relaxc.training.comm.process_groups import (
+    Channels,
     CollectiveError,
     ProcessGroups,
     during_attach,
@@ -37,6 +38,7 @@ from relaxc.training.comm.process_groups import (
 from relaxc.training.comm.transport import TransportChoice, nccl_channels
 from relaxc.training.detection import own_socket
 from relaxc.training.exchange.gradients import GradientBuckets
+from relaxc.training.exchange.host_shares import HostShares
 from relaxc.training.exchange.transfers import TransferCache
 from relaxc.training.model.parameters import ModelParameters, read_trained, refuse_attached, refuse_other_model
 from relaxc.training.model.sharded_parameter import first_element, local_part
@@ -162,7 +164,7 @@ def prepare(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> 
         scheduled = replace(scheduled, warnings=(*warnings, obstacle_warning(scheduled, obstacle)))
     check_memory(scheduled, checked.device)
     if checked.offloads:
-        check_host_memory(schedule)
+        check_host_memory(scheduled.own_schedule)
     return scheduled
 
 
@@ -194,18 +196,30 @@ def make_connection(
 ) -> Connection:
     """Make the engines that exchange gradients and weights, with the results of `compare_workers`. Collective."""
     parameters = checked.parameters
-    if transport.name == "nccl":
-        channels = nccl_channels(scheduled.schedule, groups, parameters.device)
-    else:
-        channels = gloo_channels(groups, window)
     sources = tuple(native.GradientSource(p, local_part(p), first_element(p)) for p in parameters.tensors)
-    schedule, worker_hosts = scheduled.schedule, scheduled.worker_hosts
-    if worker_hosts is not None:
-        confirm_success(groups)  # A process that has failed above would not arrive in `connect_host`.
-    host = None if worker_hosts is None else connect_host(checked, scheduled, options, groups, failures, sources)
-    engine = make_engine(checked, groups, failures, channels.gradients, hosts=worker_hosts)
-    buckets = [bind_bucket(checked, bucket, sources, engine) for bucket in schedule.gradient_buckets]
-    gradients = GradientBuckets(engine, TransferCache(engine, worker_hosts), tuple(buckets))
+    schedule, hosts = scheduled.own_schedule, scheduled.worker_hosts
+
+    def channels_over(peers: ProcessGroups) -> Channels:
+        is_nccl = transport.name == "nccl"
+        return nccl_channels(schedule, peers, parameters.device) if is_nccl else gloo_channels(peers, window)
+
+    host = None
+    if hosts is not None:
+        host = connect_host(checked, scheduled, options, groups, failures, sources)
+        confirm_success(groups)  # A process that has failed there would not arrive to connect over NCCL.
+    if host is not None and isinstance(host.mean, HostShares):
+        # A process with an empty share has no peer on the other hosts, and its buckets have no messages.
+        channels = Channels(native.Channel(None), native.Channel(None))
+        channels = channels if host.matching is None else channels_over(host.matching)
+        of_matching = SubgroupFailures(failures, scheduled.hosts.matching)
+        engine = make_engine(checked, host.matching or groups, of_matching, channels.gradients)
+        exchanged, transfers = host.mean.own_sources, TransferCache(engine)
+    else:
+        channels = channels_over(groups)
+        engine = make_engine(checked, groups, failures, channels.gradients, hosts=hosts)
+        exchanged, transfers = sources, TransferCache(engine, hosts)
+    buckets = [bind_bucket(checked, bucket, exchanged, engine) for bucket in schedule.gradient_buckets]
+    gradients = GradientBuckets(engine, transfers, tuple(buckets))
     programs = make_programs(checked, scheduled, sources, groups, failures, channels.programs, window)
     buckets += [bucket for group in programs.lockstep_groups for bucket in group.buckets]
     return Connection(groups, failures, sources, tuple(buckets), gradients, programs, transport, host)

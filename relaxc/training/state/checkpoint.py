@@ -7,15 +7,18 @@ and the mean of each local value. `SavedState.worker_residual` explains the resi
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
 
 from relaxc.errors import ExchangeError
+from relaxc.manifest import ExchangePlan
 from relaxc.protocol.parameters import Parameter
 from relaxc.schedule.hosts import Placement
 from relaxc.schedule.routes import on_route, residual_of
+from relaxc.schedule.shares import shares_of
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.exchange.buffers import real_type
 from relaxc.training.execution.lockstep_group import LockstepGroup
@@ -35,17 +38,20 @@ USE_OPTIMIZER = "with a membership, load the model and the optimizer before atta
 
 
 class SavedState:
-    """Reads the values of this worker from a saved state. `workers` describes the current run.
+    """Reads the values of this worker from a saved state. `scheduled` describes the current run.
 
-    If each host was one worker, a run with other workers reads only the values of the saved leaders.
+    If each host was one worker, a run with other workers reads only the values of the saved leaders, or else joins the
+    shares of all processes.
 
     Keys end in `/rankR`, where R is the rank that saved the value. All methods take keys without this end. They raise
     ExchangeError RX0606 if a value is missing or has another size.
     """
 
-    def __init__(self, state: Mapping[str, Any], workers: Placement) -> None:
+    def __init__(self, state: Mapping[str, Any], scheduled: ScheduledPlan) -> None:
+        workers = scheduled.workers
         self.state = state
         self._saved = saved_workers(state)
+        self._shares = shares_of(scheduled.manifest, scheduled.parameters.parameters, self._saved)
         self.workers = self._saved.count
         """The number of workers that saved the state."""
         self.same_workers = self._saved.by_rank == workers.by_rank
@@ -92,32 +98,36 @@ class SavedState:
         return (total / self.workers).to(values[0].dtype)
 
     def worker_residual(self, key: str, parameter: Parameter) -> torch.Tensor:
-        """Return the residual of this worker's messages.
+        """Return the residual of this worker's messages for a whole parameter, if other workers have saved the state.
 
         Another number of workers keeps the mean of the residuals, since error feedback has yet to add it to results.
         If 4 workers saved 1, 2, 3 and 6, then of 2 workers rank 0 gets (1 + 3) / 2, and rank 1 gets (2 + 6) / 2.
         """
-        if self.same_workers:
-            return self.own(key, parameter.elements)
         residual = torch.zeros(parameter.elements, dtype=real_type(parameter.dtype), device="cpu")
-        for rank in self._saved.leaders[self._worker :: self._new_workers]:
-            residual += self.of_rank(key, rank, parameter.elements)
+        for worker in range(self._worker, self.workers, self._new_workers):
+            for rank, first, part in self._parts(worker, parameter):
+                residual[first : first + part.elements] += self.of_rank(key, rank, part.elements)
         return residual * (self._new_workers / self.workers)
 
-    def owner_residual(
-        self, key: str, parameter: Parameter, owned: tuple[int, int], saved: Iterable[tuple[int, int]]
-    ) -> torch.Tensor:
-        """Return the residual of the means that this worker encodes as their owner.
-
-        `owned` is the range of elements that this worker owns, and `saved` has the range of each worker that saved.
-        """
-        if self.same_workers:
-            return self.own(key, owned[1] - owned[0])
+    def owner_residual(self, key: str, parameter: Parameter, exchange: ExchangePlan) -> torch.Tensor:
+        """Return the residuals of all owners for a whole parameter. `exchange` has the route of the saved run."""
         residual = torch.zeros(parameter.elements, dtype=real_type(parameter.dtype), device="cpu")
-        for rank, (first, end) in zip(self._saved.leaders, saved, strict=True):
-            if end > first:
-                residual[first:end] = self.of_rank(key, rank, end - first)
-        return residual[owned[0] : owned[1]]
+        for worker in range(self.workers):
+            for rank, offset, part in self._parts(worker, parameter):
+                first, end = residual_of(exchange, part, self.workers, worker).owner
+                if end > first:
+                    residual[offset + first : offset + end] = self.of_rank(key, rank, end - first)
+        return residual
+
+    def _parts(self, worker: int, parameter: Parameter) -> Iterator[tuple[int, int, Parameter]]:
+        """Yield each rank that has saved a part of a worker's residual, the part's first element, and the part."""
+        ranks = [rank for rank, host in enumerate(self._saved.by_rank) if host == worker]
+        if self._shares is None:
+            yield ranks[0], 0, parameter
+            return
+        for position, rank in enumerate(ranks):
+            if (share := self._shares.range_of(parameter.number, position)).elements:
+                yield rank, share.first, replace(parameter, shape=(share.elements,))
 
 
 def saved_workers(state: Mapping[str, Any]) -> Placement:
@@ -180,7 +190,7 @@ def from_state_dict(state_dict: Mapping[str, Any], scheduled: ScheduledPlan, con
     if state_dict.get("format") != FORMAT or not all(isinstance(n, int) for n in numbers) or state_dict["workers"] < 1:
         raise ExchangeError("RX0606", "this is not the state of a plan", STATE_DICT)
     local = _converter(scheduled, connection).to_local(state_dict)
-    return _read(SavedState(local, scheduled.workers), scheduled, connection)
+    return _read(SavedState(local, scheduled), scheduled, connection)
 
 
 def fit_saved(state: State, scheduled: ScheduledPlan, connection: Connection) -> State:
@@ -188,7 +198,7 @@ def fit_saved(state: State, scheduled: ScheduledPlan, connection: Connection) ->
 
     Raises ExchangeError (RX0606) unless the state has exactly the values that the connection needs.
     """
-    fitted = _read(SavedState(_with_rank(state, scheduled), scheduled.workers), scheduled, connection)
+    fitted = _read(SavedState(_with_rank(state, scheduled), scheduled), scheduled, connection)
     return fitted.updated(state.where(lambda key: key.kind == "weight").values)
 
 
@@ -229,21 +239,22 @@ def _refuse_unknown_keys(saved: SavedState, own: Sequence[Entry], connection: Co
 
 def _value(saved: SavedState, entry: Entry, scheduled: ScheduledPlan) -> torch.Tensor:
     """Return this worker's saved value of an entry."""
-    parameter = entry.parameter
+    parameter = scheduled.parameters.parameters[entry.parameter.number]
     transfer = entry.buffer.transfer
     if transfer is None or not entry.is_residual:
         if entry.bucket.holds_gradients:
             return saved.mean(entry.key, entry.elements, replicated=entry.buffer.kind == "buffer")
         body = scheduled.manifest.bodies[entry.bucket.body]
         return saved.mean(entry.key, entry.elements, replicated=body.replication == "replicated")
-    exchange = transfer.exchange
-    as_saved = on_route(exchange, saved.workers)
-    saved_owned = [residual_of(as_saved, parameter, saved.workers, rank).owner for rank in range(saved.workers)]
-    if entry.buffer.kind == "residual":
+    if saved.same_workers:
+        return saved.own(entry.key, entry.elements)
+    first = entry.first + (0 if scheduled.shares is None else scheduled.shares.own[parameter.number].first)
+    as_saved = on_route(transfer.exchange, saved.workers)
+    if entry.buffer.kind == "owner":
+        residual = saved.owner_residual(entry.key, parameter, as_saved)
+    else:
         residual = saved.worker_residual(entry.key, parameter)
-        if as_saved.route == exchange.route:
-            return residual
-        # On the route `gather` no owner is left to send the residual of the mean, so each worker sends it.
-        key = entry.key.replace("residual", "owner", 1)
-        return residual + saved.owner_residual(key, parameter, (0, parameter.elements), saved_owned)
-    return saved.owner_residual(entry.key, parameter, (entry.first, entry.first + entry.elements), saved_owned)
+        if as_saved.route != transfer.exchange.route:
+            # On the route `gather` no owner is left to send the residual of the mean, so each worker sends it.
+            residual += saved.owner_residual(entry.key.replace("residual", "owner", 1), parameter, as_saved)
+    return residual[first : first + entry.elements]

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
+from itertools import chain
 
 import torch
 
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.training.attach_results import ConnectedPlan
+from relaxc.training.exchange.host_shares import HostShares
 from relaxc.training.model.parameters import Gradients
 from relaxc.training.setup.checks import AttachOptions
 from relaxc.training.worker.host_processes import HostProcesses
@@ -59,7 +61,7 @@ class BackwardPass:
         self._parameters = checked.parameters
         self._numbers = {id(tensor): number for number, tensor in enumerate(checked.parameters.tensors)}
         self._dtypes = [weight.dtype for weight in checked.parameters.local]
-        self._of_host = Countdown([] if host is None else [bucket.parameters for bucket in host.mean.buckets])
+        self._of_host = Countdown([] if host is None else host.mean.buckets)
         self._of_gradients = Countdown(bucket.sources for bucket in connection.gradients.buckets)
         self._of_programs = Countdown(bucket.sources for bucket in connection.programs.early_buckets)
         self._given: dict[int, torch.Tensor] = {}
@@ -89,7 +91,7 @@ class BackwardPass:
             self._send([number])
         elif self._host_overlaps and self._of_host.add(number):
             self._before_host_mean()
-            self._send(host.mean.send(self._of_host.complete, self._connection.gradients.passes))
+            self._send(chain.from_iterable(host.mean.send(self._of_host.complete, self._connection.gradients.passes)))
 
     def _for_kernels(self, number: int, gradient: torch.Tensor) -> torch.Tensor:
         """Return the gradient, or a copy that kernels can overwrite. Raises ModelError (RX0406, RX0409)."""
@@ -109,7 +111,8 @@ class BackwardPass:
             return torch.empty_like(weight).copy_(gradient)
         return gradient
 
-    def _send(self, numbers: Sequence[int]) -> None:
+    def _send(self, numbers: Iterable[int]) -> None:
+        """Count complete gradients. A host yields them between its launches, so all ranks have one order for NCCL."""
         gradients, programs = self._connection.gradients, self._connection.programs
         for number in numbers:
             if self._of_gradients.add(number):
@@ -129,9 +132,10 @@ class BackwardPass:
             connection.sources[number].grad = torch.zeros_like(connection.sources[number].local)
         if connection.host is not None and self.host_processes is not None:
             self._before_host_mean()
-            connection.host.mean.finish(connection.gradients.passes)
+            self._send(chain.from_iterable(connection.host.mean.finish(connection.gradients.passes)))
             self.host_processes.end_pass()
-        connection.gradients.finish()
+        mean = connection.host and connection.host.mean
+        connection.gradients.finish(mean.gather if isinstance(mean, HostShares) else None)
 
     def used(self) -> list[bool]:
         """Return for each parameter whether it takes part in this pass. The processes of a host must agree on that."""

@@ -102,7 +102,7 @@ class Consensus:
         if (host := self._host) is None:
             average(tensors, groups)
         else:
-            average_over_hosts(tensors, host.groups, host.leaders)
+            average_over_hosts(tensors, host.groups, host.matching)
             host.leader_bytes += 2 * sum(t.nbytes for t in tensors) * (self._hosts - 1) // self._hosts
 
     @contextmanager

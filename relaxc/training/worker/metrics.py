@@ -84,7 +84,7 @@ def host_bytes(stats: dict[str, float | int], scheduled: ScheduledPlan, connecti
     local, processes = len(scheduled.hosts.local), len(scheduled.hosts.by_rank)
     if local == processes:  # the members of other hosts have left
         return 0
-    worker_bytes = stats["predicted_bytes" if scheduled.worker_hosts else "bytes_sent"]  # a follower sends no message
+    worker_bytes = stats["predicted_bytes" if scheduled.worker_hosts else "bytes_sent"]  # of the whole host
     control = stats["control_bytes"] * local * (processes - local) / (processes - 1)
     of_leader = 0 if connection.host is None else connection.host.leader_bytes
     return round(worker_bytes * scheduled.host_factor + control + of_leader)
@@ -96,7 +96,7 @@ def stats_of(scheduled: ScheduledPlan, connection: Connection, steps: int) -> di
     exchanges = () if asynchronous is None else asynchronous.exchanges
     engines = [connection.gradients.engine, programs.engine, *(e.engine for e in exchanges)]
     counters = [engine.counters() for engine in engines]
-    gradient_exchanges = counters[0]["exchanges"]
+    gradient_exchanges = connection.gradients.exchanges
     stats = {key: sum(each[key] for each in counters) for key in counters[0]} | {
         "exchanges": gradient_exchanges,
         "steps": steps,

@@ -83,7 +83,7 @@ class OptimizerSkips:
         self._scheduled = scheduled
         self._connection = connection
         self._tag = tag
-        self._groups = connection.groups if connection.host is None else connection.host.leaders
+        self._groups = connection.groups if connection.host is None else connection.host.matching
         """Connects one process of each worker. None on a follower."""
         self._period = max(SHORTEST_PERIOD, *(body.staleness for body in scheduled.manifest.bodies))
         self._interval = 0

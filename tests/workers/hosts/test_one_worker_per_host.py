@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,11 @@ import relaxc
 from relaxc.errors import ExchangeError
 from relaxc.log import logger
 from relaxc.training.comm.collectives import checksum
+from relaxc.training.exchange.gradients import GradientBuckets
+from relaxc.training.model.parameters import describe_parameters
+from relaxc.training.model.training_objects import TrainingObjects
+from relaxc.training.start import start_worker
+from relaxc.training.state.entries import entries
 
 STEPS = 9
 slow = pytest.mark.slow
@@ -93,10 +99,45 @@ def test_a_host_has_the_bits_and_the_bytes_of_one_worker(pool: Pool, spec: str, 
         assert shared["metrics"]["host_bytes"] == pytest.approx(alone["metrics"]["host_bytes"], rel=0.05)
 
 
-@slow
-def test_a_model_with_several_buckets(pool: Pool) -> None:
-    answers = pool.run(shared_and_alone, 4, "four_bits", "aabb", 70_000)
+@pytest.mark.parametrize(
+    ("spec", "hosts"),
+    [
+        ("four_bits", "aaaabb"), pytest.param("three_bits", "aaaabbbb", marks=slow),
+        pytest.param("four_bits", "abcabc", marks=slow), pytest.param("late_gradients", "aabb", marks=slow),
+    ],
+)  # fmt: skip
+def test_a_model_with_several_buckets(pool: Pool, spec: str, hosts: str) -> None:
+    answers = pool.run(shared_and_alone, len(hosts), spec, hosts, 70_000)
     assert all(shared["weights"] == answers[0][1]["weights"] for shared, _ in answers)
+
+
+def on_bare_tensors(rank: int, _workers: int, hosts: str) -> tuple[list[float], dict[str, float]]:
+    """Connect in another thread, as a chosen plan does. Return the extremes of the means, and the bytes of a pass."""
+    weight = torch.zeros(64, 64, 8, 8).to(memory_format=torch.channels_last)
+    tensors = {"weight": nn.Parameter(weight), "half": nn.Parameter(torch.zeros(64, 64, dtype=torch.bfloat16))}
+    plan, parameters = loops.plan("four_bits"), describe_parameters(tensors, dict.fromkeys(tensors, ()))
+    with on_host(hosts, rank), ThreadPoolExecutor() as background:
+        worker = background.submit(start_worker, plan, TrainingObjects(), parameters).result()
+    for _ in range(2):
+        before, means = worker.metrics.stats(), [torch.full_like(tensor, rank) for tensor in tensors.values()]
+        for tensor, gradient in zip(tensors.values(), means, strict=True):
+            worker.ready(tensor, gradient)
+        assert not worker.finish()
+    sizes = {key: worker.metrics.stats()[key] - before[key] for key in ("bytes_sent", "host_bytes")}
+    sizes["between_hosts"] = worker.connection.gradients.engine.counters()["bytes_sent"] / 2
+    sizes["residuals"] = sum(entry.elements for entry in entries(worker.connection))
+    worker.detach()
+    return [float(extreme) for mean in means for extreme in mean.aminmax()], sizes
+
+
+def test_each_process_has_its_share_of_the_messages_and_the_residuals(pool: Pool) -> None:
+    elements = 64 * 64 * 65
+    for rank, (extremes, sizes) in enumerate(pool.run(on_bare_tensors, 5, "aaabb")):
+        share = 0 if rank == 2 else 1 / 2
+        assert extremes == pytest.approx([2] * 4, rel=0.01)
+        assert sizes["residuals"] == share * elements
+        assert sizes["between_hosts"] == pytest.approx(share * sizes["host_bytes"], rel=0.01)
+        assert 0.5 * elements < sizes["host_bytes"] < 0.6 * elements
 
 
 def attached(rank: int, _workers: int, spec: str, hosts: str, options: dict[str, Any]) -> dict[str, Any]:
@@ -203,7 +244,7 @@ def with_a_lost_process(rank: int, _workers: int, family: str) -> str:
 
 @slow
 @pytest.mark.parametrize("family", ["compressed", "diloco"])
-def test_a_lost_follower_is_named_on_both_hosts(pool: Pool, family: str) -> None:
+def test_a_lost_process_is_named_on_both_hosts(pool: Pool, family: str) -> None:
     assert all("missing: rank 3" in error for error in pool.run(with_a_lost_process, 4, family, failing=1))
 
 
@@ -247,10 +288,10 @@ def gradients_of_passes(rank: int, _workers: int, spec: str, hosts: str) -> list
     return result
 
 
-def test_accumulated_and_unused_gradients_count_as_in_ddp(pool: Pool) -> None:
-    assert pool.run(gradients_of_passes, 5, loops.EXACT, "aaabb") == [[[75, 75], [3, 3], None]] * 5
+def test_gradients_accumulate_and_a_missing_gradient_counts_as_zeros(pool: Pool) -> None:
+    assert pool.run(gradients_of_passes, 5, loops.EXACT, "aaabb") == [[[75, 75], [3, 3], [0, 0]]] * 5
     local = pool.run(gradients_of_passes, 5, FAMILIES["diloco"], "aaabb")
-    assert local == [[[45, 45], [5, 5], None]] * 3 + [[[120, 120], None, None]] * 2
+    assert local == [[[45, 45], [5, 5], [0, 0]]] * 3 + [[[120, 120], [0, 0], [0, 0]]] * 2
 
 
 class MeanOfAll(torch.autograd.Function):
@@ -322,6 +363,32 @@ def last_gradient_during_passes(rank: int, _workers: int) -> list[float]:
 def test_the_mean_of_a_host_overlaps_with_backward_from_the_second_pass_on(pool: Pool) -> None:
     leader, follower, _ = pool.run(last_gradient_during_passes, 3)
     assert leader[1] == follower[1] == pytest.approx((leader[0] + follower[0]) / 2) != leader[0]
+
+
+def order_of_launches(rank: int, _workers: int) -> list[dict[int, int]]:
+    """For each pass and bucket, return how many buckets the host has started when the bucket goes to the other host."""
+    model, passes, send = Layers(), [], GradientBuckets.send
+    with on_host("aabb", rank):
+        worker = start_worker(loops.plan("four_bits"), TrainingObjects(model))
+
+    def recorded(buckets: GradientBuckets, count: int, wait: bool = False) -> None:
+        passes[-1].setdefault(count, worker.connection.host.mean.started)
+        send(buckets, count, wait)
+
+    with patch.object(GradientBuckets, "send", recorded):
+        for _ in range(2):
+            passes.append({})
+            for layer in reversed(list(model)[: 3 if rank == 0 else 4]):
+                worker.ready(layer.weight, torch.ones(512, 512))
+            worker.finish()
+    worker.detach()
+    return passes
+
+
+def test_the_order_of_launches_does_not_depend_on_when_gradients_are_ready(pool: Pool) -> None:
+    """NCCL needs one order. The first pass doesn't overlap, and rank 0 lacks a gradient of the first bucket."""
+    first, *others = (each for passes in pool.run(order_of_launches, 4) for each in passes)
+    assert first[1] == 2 and all(each == first for each in others)
 
 
 def with_a_mistake(rank: int, _workers: int, culprits: list[int], mistake: str) -> str:
@@ -444,26 +511,21 @@ def test_a_host_has_one_model_after_an_overflow_a_skipped_step_and_a_load(pool: 
     assert answers[0][2] == answers[1][2] < 2**16
 
 
-def uneven(rank: int, _workers: int, family: str) -> list[float]:
+def uneven(rank: int, _workers: int) -> tuple[list[float], int]:
     with on_host("aabb", rank):
-        training = Training(family)
-    with training.relaxed.join():
+        model = relaxc.DistributedDataParallel(loops.mlp(width=3000), spec=loops.plan(FAMILIES["compressed"]))
+        optimizer = loops.sgd(model)
+        relaxed = model.attach(optimizer)
+    with model.join():
         for iteration in range(2 + rank):
-            training.step(iteration)
-    training.relaxed.detach()
-    return flat(training.model)
+            loops.step(model, optimizer, rank, iteration)
+    model.detach()
+    return flat(model), relaxed.stats()["workers"]
 
 
-@slow
-def test_join_works_with_exchanged_gradients(pool: Pool) -> None:
-    first, *others = pool.run(uneven, 4, "compressed")
-    assert others == [first] * 3
-
-
-@slow
-def test_uneven_local_steps_name_the_option(pool: Pool) -> None:
-    with pytest.raises(WorkerError, match=r'(?s)RX0617.*worker_per="process"'):
-        pool.run(uneven, 4, "diloco")
+def test_join_of_the_wrapper_works_with_shares(pool: Pool) -> None:
+    first, *others = pool.run(uneven, 4)
+    assert others == [first] * 3 and first[1] == 2
 
 
 # --- checkpoints
@@ -504,6 +566,33 @@ def test_a_run_resumes_on_other_hosts(pool: Pool, family: str, before: str, afte
     assert family != "compressed" or all(at_end == answers[0][1] for _, at_end, _ in answers)
     if len(set(after)) > 1:
         assert all(answer == answers[after.index(after[rank])] for rank, answer in enumerate(answers))
+
+
+def continued(rank: int, _workers: int, hosts: str, state: dict[str, Any] | None) -> tuple[dict[str, Any], int]:
+    """Make 3 steps, or load the state after them. Return this state, and a checksum of the next mean gradients."""
+    model = loops.mlp(width=3000)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0)
+    with on_host(hosts, rank):
+        relaxed = loops.plan("four_bits").attach(model, optimizer)
+    if state is not None:
+        relaxed.load_state_dict(state)
+    for step in range(4) if state is None else [3]:
+        saved = relaxed.state_dict()
+        optimizer.zero_grad()
+        of_host = zip(model.parameters(), gradients(model, ord(hosts[rank]), step), strict=True)
+        sum((p * g).sum() for p, g in of_host).backward()
+        optimizer.step()
+    relaxed.detach()
+    return saved, int(checksum([p.grad for p in model.parameters()]))
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [("aabb", "ab"), pytest.param("aabbcc", "abc", marks=slow), pytest.param("abc", "abcabc", marks=slow)]
+)  # fmt: skip
+def test_the_residuals_of_shares_load_on_hosts_of_another_size(pool: Pool, before: str, after: str) -> None:
+    answers = pool.run(continued, len(before), before, None)
+    state = {key: value for saved, _ in answers for key, value in saved.items()}
+    assert {means for _, means in pool.run(continued, len(after), after, state)} == {answers[0][1]}
 
 
 def wrapped(rank: int, _workers: int) -> int:
