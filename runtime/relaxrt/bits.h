@@ -86,6 +86,11 @@ __device__ __forceinline__ double nan<double>() {
 }
 #endif
 
+// `is_negative` is 0 or 1.
+RELAXRT_INLINE float with_sign(float magnitude, uint32_t is_negative) {
+  return from_bits(bits_of(magnitude) | int32_t(is_negative << 31));
+}
+
 template <class Real>
 RELAXRT_INLINE Real canonical_nan(Real v) {
   return v == v ? v : nan<Real>();

@@ -78,9 +78,9 @@ RELAXRT_INLINE Integer class_of(Integer key, const class_starts<Integer>& starts
 
 RELAXRT_INLINE int32_t extra_bits(int32_t c) { return c < FIRST_OCTAVE ? 0 : at_most(c - FIRST_OCTAVE + 2, 5); }
 
-// The extra bits of a key in class c, which is an octave. `first_octave` is the first key of class 5.
-RELAXRT_INLINE int32_t extra_of(int32_t key, int32_t c, int32_t first_octave) {
-  return ((key - first_octave) & (OCTAVE - 1)) >> (OCTAVE_BITS - extra_bits(c));
+// An element's place in its octave is its key minus the octave's first key. Returns the bits of the place that class c sends.
+RELAXRT_INLINE uint8_t place_mask(uint8_t c) {
+  return uint8_t(0b110000 | (-(c > FIRST_OCTAVE) & 0b1000) | (-(c > FIRST_OCTAVE + 1) & 0b100) | (-(c > FIRST_OCTAVE + 2) & 0b10));
 }
 
 // --- decoded values
@@ -101,14 +101,10 @@ RELAXRT_INLINE float magnitude_of_class(int32_t c, const scale& s) {
   return c == 0 ? s.zero : c == 1 ? s.one : c == 2 ? s.two : c == 3 ? s.three : s.four;
 }
 
-// The magnitude of element i, whose class c is an octave. The sum is unsigned, since it may overflow in a damaged message.
-RELAXRT_INLINE float magnitude_in_octave(int32_t c, int32_t extra, int32_t i, const scale& s) {
-  const uint32_t start = uint32_t(s.first_octave + (c - FIRST_OCTAVE) * OCTAVE - (i & 1)) << KEY_SHIFT;
-  return from_bits(int32_t(start + (uint32_t(2 * extra + 1) << (KEY_SHIFT + OCTAVE_BITS - 1 - extra_bits(c)))));
-}
-
-RELAXRT_INLINE float with_sign(float magnitude, uint32_t is_negative) {
-  return from_bits(bits_of(magnitude) | int32_t(is_negative << 31));
+// The key to which element i decodes, whose class c is an octave. It has 14 bits, also in a damaged message.
+RELAXRT_INLINE uint16_t key_in_octave(uint8_t c, uint8_t place, uint16_t i, const scale& s) {
+  const uint8_t mask = place_mask(c), middle = uint8_t((place & mask) + (uint8_t(OCTAVE - mask) >> 1));
+  return uint16_t(s.first_octave + (c - FIRST_OCTAVE) * OCTAVE + middle - (i & 1)) & 0x3FFF;
 }
 
 // --- the positions of the elements that are sent
@@ -138,20 +134,17 @@ RELAXRT_INLINE Integer bin_of(Integer key, Integer highest) {
 }
 
 // The keys of a block of n elements. from_bin[b] is the number of elements in bin b and above.
-template <class Count>
 struct histogram {
-  const Count* from_bin;
+  const uint32_t* from_bin;
   int32_t n, highest;
 };
 
-template <class Count>
-RELAXRT_INLINE int32_t count_from(const histogram<Count>& keys, int32_t key) {
+RELAXRT_INLINE int32_t count_from(const histogram& keys, int32_t key) {
   return key <= keys.highest ? int32_t(keys.from_bin[bin_of(key, keys.highest)]) : 0;
 }
 
 // The bits of the strings.
-template <class Count>
-RELAXRT_INLINE int32_t size_with(const histogram<Count>& keys, int32_t threshold) {
+RELAXRT_INLINE int32_t size_with(const histogram& keys, int32_t threshold) {
   const int32_t sent = count_from(keys, threshold), largest_class = class_of(keys.highest, starts_of<int32_t>(threshold));
   int32_t bits = position_code_of(sent, keys.n).bits + sent;
   for (int32_t c = 1; c <= largest_class; ++c)
@@ -160,8 +153,7 @@ RELAXRT_INLINE int32_t size_with(const histogram<Count>& keys, int32_t threshold
 }
 
 // The mean magnitude of class c, as the header holds it.
-template <class Count>
-RELAXRT_INLINE int32_t mean_of(const histogram<Count>& keys, int32_t c, int32_t threshold) {
+RELAXRT_INLINE int32_t mean_of(const histogram& keys, int32_t c, int32_t threshold) {
   const int32_t start = start_of(c, threshold), end = start_of(c + 1, threshold);
   int32_t sum = 0;
   for (int32_t key = start; key < end; ++key) {
@@ -172,8 +164,7 @@ RELAXRT_INLINE int32_t mean_of(const histogram<Count>& keys, int32_t c, int32_t 
 }
 
 // Returns the header of a block whose strings may have `room` bits.
-template <class Count>
-RELAXRT_INLINE header search(const histogram<Count>& keys, int32_t room) {
+RELAXRT_INLINE header search(const histogram& keys, int32_t room) {
   const int32_t smallest = at_least(keys.highest - BINS + 2, SMALLEST_THRESHOLD);
   int32_t threshold = at_least(keys.highest + 1, smallest);  // no element is sent
   for (int32_t stride = FIRST_STRIDE; stride > 0; stride /= 2)

@@ -43,6 +43,8 @@ NOT_OVER_ELEMENTS = re.compile(
     re.VERBOSE,
 )
 """Matches the first line of each loop that may stay scalar."""
+VECTORS_OF_FITTED = re.compile(r"i < n; \+\+i\) (\{|bins)|place_mask\(|key_in_octave\(")
+"""Matches the loops of the field `fitted` that must be vectorized. Its other loops go over masks, bins and lists."""
 PROCESSORS = ("x86-64-v3", "x86-64-v4")
 """Processors with AVX2 and with AVX-512. Nothing is run, so the result does not depend on this machine."""
 SPARSE = {"topk", "dct"}
@@ -59,7 +61,13 @@ def scalar_loops(source: str, processor: str, where: Path) -> list[str]:
     assert "loop vectorized" in report
     places = set(re.findall(r"^(.*?):(\d+):\d+: missed: couldn't vectorize loop", report, re.MULTILINE))
     lines = {f"{path}:{line}": Path(path).read_text().splitlines()[int(line) - 1] for path, line in sorted(places)}
-    return [f"{place}: {text.strip()}" for place, text in lines.items() if not NOT_OVER_ELEMENTS.search(text)]
+    return [f"{place}: {text.strip()}" for place, text in lines.items() if not _may_be_scalar(place, text)]
+
+
+def _may_be_scalar(place: str, text: str) -> bool:
+    if re.search(r"/(fitted|masks)\.h:", place):
+        return not VECTORS_OF_FITTED.search(text)
+    return bool(NOT_OVER_ELEMENTS.search(text)) or "_block<BLOCK>" in text  # g++ may name the body of a loop
 
 
 def program_of(text: str) -> Program:
@@ -85,6 +93,10 @@ def exchange_kernels(written: str, dtypes: Sequence[str], is_capped: bool = Fals
 @pytest.mark.parametrize("is_capped", [False, True])
 def test_the_kernels_of_4bit(is_capped: bool, tmp_path: Path) -> None:
     assert not scalar_loops(emit_kernels(exchange_kernels("4bit", ["f32"], is_capped)), PROCESSORS[0], tmp_path)
+
+
+def test_the_kernels_of_fitted(tmp_path: Path) -> None:
+    assert not scalar_loops(emit_kernels(exchange_kernels("fitted", ["f32"], is_capped=True)), PROCESSORS[0], tmp_path)
 
 
 def test_a_scalar_loop_is_found(tmp_path: Path) -> None:

@@ -61,7 +61,7 @@ class _SectionView(SectionView):
         self.encoded_from = {store.number: array for store, array in encoded.items()}
         """Fields of f16 that are converted as a whole from an operand, without scratch."""
         self.decoded_into = {int(section.values[s.value].detail or 0): array for s, array in decoded.items()}
-        """Fields of f16 that are converted as a whole to an operand."""
+        """Fields of f16 or `fitted` that are decoded as a whole into an operand."""
         self._converted_stores = {*encoded, *decoded}
         self._prefetched: list[Array] = []
 
@@ -105,12 +105,13 @@ def _encoded_from(section: Section, arrays: list[Array], items: list[Item]) -> d
 
 
 def _decoded_into(section: Section, arrays: list[Array], items: list[Item]) -> dict[Store, Array]:
-    """Stores of an unchanged field of f16 to an operand that the kernel doesn't read; at most one for each field."""
+    """Stores of an unchanged field of f16 or `fitted` to an operand that isn't read; at most one for each field."""
     references = {int(v.detail or 0) for v in section.values if v.op == "near"}
     stores: dict[int, Store] = {}
     for store in section.stores:
         value = section.values[store.value]
-        if store.target == "operand" and value.op == "field" and items[int(value.detail or 0)].is_f16_array:
+        item = items[int(value.detail or 0)] if value.op == "field" else None
+        if store.target == "operand" and item is not None and (item.is_f16_array or item.kind == "fitted"):
             array = arrays[store.number]
             if _is_convertible(array) and not array.loaded and store.number not in references:
                 stores.setdefault(store.value, store)

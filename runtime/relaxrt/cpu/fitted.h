@@ -1,6 +1,7 @@
 // Encodes and decodes a fitted field, which relaxc/compiler/numerics/fitted.py defines.
 //
-// The strings are written and read with masks of 64 elements. Only the extra bits need a loop over single elements.
+// The strings are written and read with masks of 64 elements. Only the histogram and the elements in octaves need loops over
+// single elements.
 #pragma once
 #include "relaxrt/cpu/masks.h"
 #include "relaxrt/fitted.h"
@@ -43,20 +44,45 @@ struct bit_string {
 
 // Writes the values of all elements, except those in octaves.
 template <class Real>
-RELAXRT_INLINE void write_values(const elements& e, const scale s, Real* __restrict out) {
-  const int32_t n = e.n;
-#pragma omp simd
-  for (int32_t i = 0; i < n; ++i) out[i] = Real(with_sign(magnitude_of_class(e.classes[i], s), e.is_negative[i]));
+RELAXRT_INLINE void write_values(const elements& e, const scale& s, Real* __restrict out) {
+  const float magnitudes[EIGHT] = {s.zero, s.one, s.two, s.three, s.four};
+  const int32_t n = e.n, whole = n / EIGHT * EIGHT;
+  for (int32_t i = 0; i < whole; i += EIGHT) look_up_eight(magnitudes, e.classes + i, e.is_negative + i, out + i);
+  for (int32_t i = whole; i < n; ++i) out[i] = Real(with_sign(magnitude_of_class(e.classes[i], s), e.is_negative[i]));
 }
 
-// Calls visit(i, c) for each element i whose class c is an octave.
-template <class Visit>
-RELAXRT_INLINE void for_each_in_octaves(const elements& e, Visit visit) {
-  for (int32_t m = 0; m < e.masks; ++m)
-    for (uint64_t mask = e.above(m, FIRST_OCTAVE - 1); mask; mask &= mask - 1) {
-      const int32_t i = m * MASK_BITS + first_one(mask);
-      visit(i, int32_t(e.classes[i]));
+// The elements whose classes are octaves, in their order. In a list of their own, the arithmetic on them is vectorized.
+struct large_elements {
+  int32_t count = 0;
+  uint16_t positions[MAX_ELEMENTS + EIGHT];
+  uint8_t classes[MAX_ELEMENTS], places[MAX_ELEMENTS];
+  uint8_t place_masks[MAX_ELEMENTS + EIGHT];  // with zeros after the last element
+
+  explicit large_elements(const elements& e) {
+    int32_t listed = 0;
+    for (int32_t m = 0; m < e.masks; ++m) {
+      uint64_t mask = e.above(m, FIRST_OCTAVE - 1);
+      // Eight at a time, since the processor can't predict their number. The next mask overwrites those that are too many.
+      int32_t at = listed;
+      for (listed += count_ones(mask); at < listed; at += EIGHT)
+#pragma GCC unroll 8
+        for (int32_t k = 0; k < EIGHT; ++k, mask &= mask - 1) positions[at + k] = uint16_t(m * MASK_BITS + first_one(mask | LAST_BIT));
     }
+#pragma GCC unroll 4
+    for (int32_t j = 0; j < listed; ++j) classes[j] = e.classes[positions[j]];
+    for (int32_t j = 0; j < listed; ++j) place_masks[j] = place_mask(classes[j]);
+    __builtin_memset(place_masks + listed, 0, EIGHT);
+    count = listed;
+  }
+};
+
+template <class Real>
+RELAXRT_INLINE void write_large_values(const large_elements& large, const elements& e, const scale s, Real* __restrict out) {
+  uint16_t keys[MAX_ELEMENTS];
+  const int32_t count = large.count;
+  for (int32_t j = 0; j < count; ++j) keys[j] = key_in_octave(large.classes[j], large.places[j], large.positions[j], s);
+#pragma GCC unroll 4
+  for (int32_t j = 0; j < count; ++j) out[large.positions[j]] = Real(with_sign(magnitude_of(keys[j]), e.is_negative[large.positions[j]]));
 }
 
 // --- the code of the positions
@@ -139,13 +165,13 @@ RELAXRT_SHARED header find_header(const int16_t* keys, int32_t n, int32_t larges
   const int16_t highest = int16_t(raised(largest, 1));
   alignas(64) uint16_t bins[MAX_ELEMENTS];
   for (int32_t i = 0; i < n; ++i) bins[i] = uint16_t(bin_of(keys[i], highest));
-  uint16_t from_bin[BINS] = {};
+  uint32_t from_bin[BINS] = {};  // counting with 16 bits takes twice as long
 #pragma GCC unroll 8
   for (int32_t i = 0; i < n; ++i) ++from_bin[bins[i]];
-  uint16_t count = 0;
+  uint32_t count = 0;
 #pragma GCC unroll 8
   for (int32_t b = BINS - 1; b >= 0; --b) from_bin[b] = count += from_bin[b];
-  return search(histogram<uint16_t>{from_bin, n, highest}, room);
+  return search(histogram{from_bin, n, highest}, room);
 }
 
 // Sets the classes. An element that isn't sent loses its sign.
@@ -178,6 +204,18 @@ RELAXRT_SHARED uint32_t write_classes(const elements& e, const header& h, bit_st
   return at;
 }
 
+// Sets the places, and writes their extra bits from `at` on, eight elements at a time.
+RELAXRT_INLINE void write_extra_bits(const int16_t* keys, int32_t first_octave, large_elements& large, uint32_t at, bit_string& out) {
+  const int32_t count = large.count;
+#pragma GCC unroll 4
+  for (int32_t j = 0; j < count; ++j) large.places[j] = uint8_t(keys[large.positions[j]] - first_octave);
+  for (int32_t j = 0; j < count; j += EIGHT) {
+    const uint64_t mask = load_eight_bytes(large.place_masks + j);
+    out.put(at, extract_bits(load_eight_bytes(large.places + j), mask));
+    at += uint32_t(count_ones(mask));
+  }
+}
+
 // Writes the message of n elements to `out`, which has `bytes` bytes. Writes the decoded values to `decoded`, unless it is null.
 template <class Real>
 RELAXRT_SHARED void encode(const Real* v, int32_t n, int64_t bytes, uint8_t* out, Real* decoded) {
@@ -187,14 +225,9 @@ RELAXRT_SHARED void encode(const Real* v, int32_t n, int64_t bytes, uint8_t* out
   const header h = find_header(keys, n, read_values(v, keys, e), int32_t(strings.room));
   const scale s = scale_of(h);
   classify(keys, at_most(h.threshold, LARGEST_KEY + 2), e);
-  uint32_t at = write_classes(e, h, strings);
-  if (decoded) write_values(e, s, decoded);
-  for_each_in_octaves(e, [&](int32_t i, int32_t c) {
-    const int32_t extra = extra_of(keys[i], c, s.first_octave);
-    strings.put(at, uint64_t(extra));
-    at += uint32_t(extra_bits(c));
-    if (decoded) decoded[i] = Real(with_sign(magnitude_in_octave(c, extra, i, s), e.is_negative[i]));
-  });
+  large_elements large(e);
+  write_extra_bits(keys, s.first_octave, large, write_classes(e, h, strings), strings);
+  if (decoded) write_values(e, s, decoded), write_large_values(large, e, s, decoded);
   *reinterpret_cast<eight_bytes*>(out) = header_word(h);
   __builtin_memcpy(out + FITTED_HEADER_BYTES, strings.words, strings.room / 8);
 }
@@ -223,6 +256,14 @@ RELAXRT_SHARED uint32_t read_classes(const bit_string& in, const header& h, elem
   return at;
 }
 
+RELAXRT_INLINE void read_extra_bits(const bit_string& in, uint32_t at, large_elements& large) {
+  for (int32_t j = 0, count = large.count; j < count; j += EIGHT) {
+    const uint64_t mask = load_eight_bytes(large.place_masks + j);
+    *reinterpret_cast<eight_bytes*>(large.places + j) = deposit_bits(in.get(at), mask);
+    at += uint32_t(count_ones(mask));
+  }
+}
+
 // Decodes the n elements of the message `in`, which has `bytes` bytes of any content.
 template <class Real>
 RELAXRT_SHARED void decode(const uint8_t* in, int32_t n, int64_t bytes, Real* out) {
@@ -231,13 +272,11 @@ RELAXRT_SHARED void decode(const uint8_t* in, int32_t n, int64_t bytes, Real* ou
   elements e(n);
   bit_string strings(8 * int32_t(bytes - FITTED_HEADER_BYTES));
   __builtin_memcpy(strings.words, in + FITTED_HEADER_BYTES, strings.room / 8);
-  uint32_t at = read_classes(strings, h, e);
+  const uint32_t at = read_classes(strings, h, e);
+  large_elements large(e);
+  read_extra_bits(strings, at, large);
   write_values(e, s, out);
-  for_each_in_octaves(e, [&](int32_t i, int32_t c) {
-    const int32_t extra = int32_t(strings.get(at) & ((1u << extra_bits(c)) - 1));
-    at += uint32_t(extra_bits(c));
-    out[i] = Real(with_sign(magnitude_in_octave(c, extra, i, s), e.is_negative[i]));
-  });
+  write_large_values(large, e, s, out);
 }
 
 }  // namespace relaxrt::fitted

@@ -1,10 +1,12 @@
-// Masks with a bit for each of 64 elements. Each function has a version for recent x86 processors and one for all others.
+// Masks with a bit for each of 64 elements, and small tables. Each function has a version for recent x86 processors and one for all others.
 #pragma once
+#include "relaxrt/bits.h"
 #include "relaxrt/cpu/pack.h"
 
 namespace relaxrt {
 
 constexpr int32_t MASK_BITS = 64;
+constexpr uint64_t LAST_BIT = uint64_t(1) << 63;
 
 RELAXRT_INLINE int32_t count_ones(uint64_t mask) { return __builtin_popcountll(mask); }
 RELAXRT_INLINE int32_t first_one(uint64_t mask) { return __builtin_ctzll(mask); }
@@ -51,6 +53,20 @@ RELAXRT_INLINE void increment_masked(uint8_t* bytes, uint64_t mask) {
     reinterpret_cast<byte_vector*>(bytes)[h] -= is_selected;  // true is -1
   }
 }
+
+// Sets 8 elements to table[index % 8], negated where `is_negative` is 1.
+template <class Real>
+RELAXRT_INLINE void look_up_eight(const float (&table)[EIGHT], const uint8_t* indices, const uint8_t* is_negative, Real* out) {
+  typedef float floats __attribute__((vector_size(32), aligned(1), may_alias));
+  typedef int32_t integers __attribute__((vector_size(32)));
+  typedef Real reals __attribute__((vector_size(EIGHT * sizeof(Real)), aligned(1), may_alias));
+  // Each byte goes to the lowest and to the highest byte of its element: the index to the one, and the sign to the other.
+  const word_vector spread = {0x0100000100000000, 0x0300000302000002, 0x0500000504000004, 0x0700000706000006};
+  const uint64_t bytes = load_eight_bytes(indices) | load_eight_bytes(is_negative) << 7;
+  const integers both = integers(__builtin_ia32_pshufb256(byte_vector(word_vector{} + bytes), byte_vector(spread)));
+  const integers magnitudes = integers(__builtin_ia32_permvarsf256(*reinterpret_cast<const floats*>(table), both));
+  *reinterpret_cast<reals*>(out) = __builtin_convertvector(floats(magnitudes | (both & INT32_MIN)), reals);
+}
 #else
 RELAXRT_INLINE uint64_t mask_above(const uint8_t* bytes, int32_t limit) {
   uint64_t mask = 0;
@@ -65,6 +81,10 @@ RELAXRT_INLINE void increment_masked(uint8_t* bytes, uint64_t mask) {
     const uint64_t own_bits = in_each_byte(int(mask >> i & 255)) & 0x8040201008040201u;
     *reinterpret_cast<eight_bytes*>(bytes + i) += (own_bits + in_each_byte(127)) >> 7 & in_each_byte(1);
   }
+}
+template <class Real>
+RELAXRT_INLINE void look_up_eight(const float (&table)[EIGHT], const uint8_t* indices, const uint8_t* is_negative, Real* out) {
+  for (int32_t i = 0; i < EIGHT; ++i) out[i] = Real(with_sign(table[indices[i] % EIGHT], is_negative[i]));
 }
 #endif
 

@@ -84,7 +84,7 @@ RELAXRT_INLINE uint32_t first_one(uint32_t mask) { return mask & (0u - mask); }
 
 // This thread's elements.
 struct elements {
-  int32_t classes[EACH], extra[EACH];
+  int32_t classes[EACH], places[EACH];
   uint32_t is_negative;
 };
 
@@ -104,7 +104,8 @@ RELAXRT_INLINE void write_values(const elements& e, const scale& s, int32_t n, R
 #pragma unroll
   for (int32_t j = 0; j < EACH; ++j) {
     const int32_t c = e.classes[j];
-    const float magnitude = c < FIRST_OCTAVE ? magnitude_of_class(c, s) : magnitude_in_octave(c, e.extra[j], j, s);
+    const int32_t key = key_in_octave(uint8_t(c), uint8_t(e.places[j]), uint16_t(j), s);
+    const float magnitude = c < FIRST_OCTAVE ? magnitude_of_class(c, s) : magnitude_of(key);
     values[j] = Real(with_sign(magnitude, e.is_negative >> j & 1));
   }
   if (first_element() < n) store_vector(out + first_element(), values);
@@ -146,7 +147,7 @@ RELAXRT_INLINE header find_header(const int32_t (&keys)[EACH], int32_t n, int32_
   uint32_t count = uint32_t(offset_of<THREADS>(own, total, shared));
   for (int32_t b = 0; b < OWN_BINS; ++b) shared.from_bin[last - b] = count += shared.from_bin[last - b];
   __syncthreads();
-  if (thread() == 0) shared.found = search(histogram<uint32_t>{shared.from_bin, n, highest}, room);
+  if (thread() == 0) shared.found = search(histogram{shared.from_bin, n, highest}, room);
   __syncthreads();
   return shared.found;
 }
@@ -185,7 +186,8 @@ RELAXRT_INLINE void write_strings(cursor& strings, const elements& e, const head
   }
   int32_t at = extra_string<THREADS>(strings, e);
 #pragma unroll
-  for (int32_t j = 0; j < EACH; ++j) put(strings, at, uint32_t(e.extra[j])), at += extra_bits(e.classes[j]);
+  for (int32_t j = 0; j < EACH; ++j)
+    if (const int32_t width = extra_bits(e.classes[j])) put(strings, at, uint32_t(e.places[j]) >> (OCTAVE_BITS - width)), at += width;
 }
 
 // Writes the message of n elements to `out`, which has `bytes` bytes. Writes the decoded values to `decoded`, unless it is null.
@@ -199,7 +201,7 @@ RELAXRT_INLINE void encode(const Real* v, int32_t n, int64_t bytes, uint8_t* out
 #pragma unroll
   for (int32_t j = 0; j < EACH; ++j) {
     e.classes[j] = class_of(keys[j], starts);
-    e.extra[j] = extra_of(keys[j], e.classes[j], starts.five);
+    e.places[j] = (keys[j] - starts.five) & (OCTAVE - 1);
   }
   e.is_negative &= mask_of([&](int32_t j) { return e.classes[j] > 0; });
   for (int32_t w = thread(); w < strings.room / 32; w += THREADS) shared.strings.words[w] = 0;
@@ -256,7 +258,7 @@ RELAXRT_INLINE void read_strings(cursor& strings, elements& e, const header& h, 
   int32_t at = extra_string<THREADS>(strings, e);
 #pragma unroll
   for (int32_t j = 0; j < EACH; ++j)
-    if (const int32_t width = extra_bits(e.classes[j])) e.extra[j] = int32_t(get(strings, at) & ((1u << width) - 1)), at += width;
+    if (const int32_t width = extra_bits(e.classes[j])) e.places[j] = int32_t(get(strings, at) << (OCTAVE_BITS - width)), at += width;
 }
 
 // Decodes the n elements of the message `in`, which has `bytes` bytes of any content.
