@@ -49,7 +49,7 @@ class _EncodedMean:
     """The messages and the residuals of one parameter's mean. One owner stands for the owners of all chunks."""
 
     def __init__(self, exchange: Exchange, workers: int, elements: int) -> None:
-        kernels = _kernels(exchange.codec, exchange.feedback, exchange.keep, exchange.is_capped)
+        kernels = _kernels(exchange.codec, exchange.feedback, exchange.is_capped)
         self._contribute, self._combine, self._spread = kernels
         self._messages = np.zeros((workers + 1, exchange.codec.layout.bytes_of(elements)), np.uint8)
         self._residuals = np.zeros((workers + 1, elements), np.uint16)  # the bits of bf16
@@ -65,9 +65,9 @@ class _EncodedMean:
 
 
 @cache
-def _kernels(codec: Codec, feedback: str, keep: float, is_capped: bool) -> list["_Kernel"]:
+def _kernels(codec: Codec, feedback: str, is_capped: bool) -> list["_Kernel"]:
     steps = kernels_of(ExchangeKind.MEAN, DEFAULT_ROUTE, feedback, encoded=False)
-    kernels = [build_kernel(step.name, codec, step, "f32", keep, is_capped) for step in steps]
+    kernels = [build_kernel(step.name, codec, step, "f32", is_capped) for step in steps]
     library = ctypes.CDLL(str(build_kernels(emit_kernels(kernels))))
     return [_Kernel(library[kernel.symbol], [operand.name for operand in kernel.operands]) for kernel in kernels]
 

@@ -43,8 +43,8 @@ from relaxc.units import format_bytes
 
 FEEDBACK = {
     "none": "compression errors are not corrected",
-    "worker": "each worker adds {share}its compression error to its next message",
-    "both": "each worker, and each owner of a chunk, adds {share}its compression error to its next message",
+    "worker": "each worker adds its compression error to its next message",
+    "both": "each worker, and each owner of a chunk, adds its compression error to its next message",
 }
 CAP = "in each block, this residual is capped at the size of the new value"
 OWN_FEEDBACK = "the algorithm handles compression errors itself"
@@ -225,8 +225,7 @@ def _feedback(sent: Sent) -> str:
     if sent.coded:
         return OWN_FEEDBACK
     encoded_once = sent.exchange.kind in NEIGHBOURLY or sent.exchange.matrix_rank
-    text = FEEDBACK["worker" if encoded_once and sent.exchange.feedback != "none" else sent.exchange.feedback]
-    return text.format(share="" if sent.exchange.keep == 1 else f"{100 * sent.exchange.keep:g} % of ")
+    return FEEDBACK["worker" if encoded_once and sent.exchange.feedback != "none" else sent.exchange.feedback]
 
 
 def _frequency(sent: Sent) -> str | None:

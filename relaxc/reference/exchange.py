@@ -16,7 +16,7 @@ chunk decodes the messages of all workers, adds them in rank order, encodes the 
 
 **Error feedback.** An encoder adds its residual r to the value, v = x + r, and sends encode(v). Its new residual is the
 compression error, v - decode(encode(v)). With `feedback = worker` each worker has a residual. With `both`, the
-owner of each chunk has a residual too. `fading(keep)` is like `both`, but each new residual is `keep` times the error.
+owner of each chunk has a residual too.
 Residuals are rounded to bf16, unless the codec is sparse or the parameter is f64 (`Layout.has_bf16_residuals`). A
 residual keeps its old elements where the new ones are not finite in its type.
 
@@ -237,7 +237,7 @@ class ExchangeInstance:
         value, keeps_residual = add_residual(value, residual, self.exchange, self.codec)
         message = self._encode(value, worker, at.start, states)
         with np.errstate(all="ignore"):
-            error = (value - message.decoded()) * self.exchange.keep
+            error = value - message.decoded()
         store_residual(residual, np.where(keeps_residual, residual, error), self.codec, self.parameter)
         return message
 

@@ -212,7 +212,7 @@ class VectorizedExchange:
         value, keeps_residual = add_residual(value, residual, self.exchange, codec)
         messages = encode_all(codec, value, self.keys, at.start, shared)
         with np.errstate(all="ignore"):
-            error = (value - messages.decoded()) * self.exchange.keep
+            error = value - messages.decoded()
         store_residual(residual, np.where(keeps_residual, residual, error), codec, self.parameter)
         return messages
 

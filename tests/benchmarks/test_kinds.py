@@ -57,7 +57,7 @@ def trained(monkeypatch: pytest.MonkeyPatch) -> list[Run]:
     "spec",
     some_of(
         [
-            "compress = 2bit, feedback = fading(0.6)",
+            "compress = 2bit, feedback = both",
             "three_bits",
             "bf16",
             "late_signs",
@@ -65,7 +65,7 @@ def trained(monkeypatch: pytest.MonkeyPatch) -> list[Run]:
             "random_k",
             "qsgd",
         ],
-        "compress = 2bit, feedback = fading(0.6)",
+        "compress = 2bit, feedback = both",
     ),
 )
 @pytest.mark.slow

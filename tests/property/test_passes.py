@@ -22,7 +22,7 @@ CODECS = ["8bit", "4bit", "2bit", "1bit", "bf16", "fp16", "minmax(8, block = 5)"
           "minmax(4, block = 16, rounding = stochastic)", "randomk(25%)"]  # fmt: skip
 SELECTING = ["topk(20%)", "topk(7)", "dct(3, 2)"]
 FORM = "relax gradients {{ compress = {}, feedback = {}, route = {}, delay = {}, compensate = none }}".format
-FEEDBACKS = st.sampled_from(["none", "worker", "both", "auto", "fading(0.6)"])
+FEEDBACKS = st.sampled_from(["none", "worker", "both", "auto"])
 SPECS = st.one_of(
     st.builds(FORM, st.sampled_from(CODECS), FEEDBACKS, st.sampled_from(["all", "gather"]), st.integers(0, 2)),
     st.builds(FORM, st.sampled_from(CODECS[:-1]), st.just("capped"), st.just("auto"), st.integers(0, 2)),

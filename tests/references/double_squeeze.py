@@ -15,10 +15,9 @@ def rule(
     code: Code = scaled_signs,
     owner_remembers: bool = True,
     route: str = "all",
-    keep: float = 1.0,
     cap_block: int = 0,
 ) -> Iterator[None]:
-    squeeze = Squeeze(code, owner_remembers, route, keep, cap_block)
+    squeeze = Squeeze(code, owner_remembers, route, cap_block)
     while True:
         step_with(team, squeeze.mean([w.gradient for w in team]))
         yield

@@ -1,15 +1,17 @@
-"""Matrices use 4 bits with capped error feedback for contributions and mean. Other parameters use the exact mean."""
+"""Matrices use 4 bits, and other parameters 8 bits. Contributions and mean have capped error feedback."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
-from references import allreduce, double_squeeze
-from references.harness.codes import quadratic
-from references.harness.team import Given, Team
+from references import double_squeeze
+from references.harness.fitted import BLOCK, fitted
+from references.harness.team import MATRICES, Given, Team
+
+SHAPES = MATRICES
 
 
 def rule(team: Team, given: Given) -> Iterator[None]:
-    if team[0].weight.ndim < 2:
-        return allreduce.rule(team, given)
-    return double_squeeze.rule(team, given, quadratic, route="auto", cap_block=32)
+    code = partial(fitted, bits=8 if team[0].weight.ndim < 2 else 4)
+    return double_squeeze.rule(team, given, code, route="auto", cap_block=BLOCK)

@@ -6,10 +6,12 @@ from collections.abc import Iterator
 from functools import partial
 
 from references import double_squeeze
-from references.harness.codes import minmax, quadratic
-from references.harness.team import Given, Team
+from references.harness.fitted import BLOCK, fitted
+from references.harness.team import MATRICES, Given, Team
+
+SHAPES = MATRICES
 
 
 def rule(team: Team, given: Given) -> Iterator[None]:
-    code, block = (partial(minmax, 8), 512) if team[0].weight.ndim < 2 else (partial(quadratic, bits=3), 32)
-    return double_squeeze.rule(team, given, code, route="auto", cap_block=block)
+    code = partial(fitted, bits=8 if team[0].weight.ndim < 2 else 3)
+    return double_squeeze.rule(team, given, code, route="auto", cap_block=BLOCK)

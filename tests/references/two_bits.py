@@ -1,16 +1,20 @@
-"""Matrices use 2 bits with error feedback that fades. Other parameters use the exact mean."""
+"""Matrices use 2.5 bits, and other parameters 8 bits. Contributions and mean have capped error feedback.
+
+The problem has no embedding.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
 
-from references import allreduce, double_squeeze
-from references.harness.codes import two_means
-from references.harness.team import Given, Team
+from references import double_squeeze
+from references.harness.fitted import BLOCK, fitted
+from references.harness.team import MATRICES, Given, Team
+
+SHAPES = MATRICES
 
 
 def rule(team: Team, given: Given) -> Iterator[None]:
-    if team[0].weight.ndim < 2:
-        return allreduce.rule(team, given)
-    return double_squeeze.rule(team, given, partial(two_means, block=48), route="auto", keep=0.75)
+    code = partial(fitted, bits=8 if team[0].weight.ndim < 2 else 2.5)
+    return double_squeeze.rule(team, given, code, route="auto", cap_block=BLOCK)

@@ -86,7 +86,6 @@ relax with own
         ("4bit", "2bit"),
         ("4bit", "4bit, feedback = none"),
         ("4bit", "4bit, feedback = capped"),
-        ("4bit", "4bit, feedback = fading(0.5)"),
         ("  step\n", "  step\n  anchor = weight\n"),
         ("  step\n", "  grad = mean(grad)\n  step\n"),
         ("relax with own", "relax gradients for ndim < 2\nrelax with own"),

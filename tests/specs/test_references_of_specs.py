@@ -32,6 +32,7 @@ COMMON = (
     "bf16",
     "four_bits",
     "three_bits",
+    "two_bits",
     "late_gradients",
     "late_updates",
     "late_signs",

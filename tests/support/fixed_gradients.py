@@ -25,7 +25,6 @@ SPECS = {
     "lent": "relax weights",
     "three_bits": "three_bits",
     "two_bits": "two_bits",
-    "fading": "relax gradients { compress = 2bit, feedback = fading(0.6) }",
 }
 LOW_RANK = "relax gradients { compress = lowrank(2) }"
 """A spec whose results may differ between devices, because it uses torch's matrix products and QR decomposition."""

@@ -122,9 +122,9 @@ def body(
     )
 
 
-def transfer(kind: str, codec: Codec, feedback: str = "none", coded: bool = False, keep: float = 1.0) -> Transfer:
+def transfer(kind: str, codec: Codec, feedback: str = "none", coded: bool = False) -> Transfer:
     topology = Topology("ring") if kind == "mix" else None
-    exchange = Exchange(kind, Read("x"), codec, feedback, "all", topology, 0, keep=keep)
+    exchange = Exchange(kind, Read("x"), codec, feedback, "all", topology, 0)
     return Transfer(exchange, "message", "message", 0, 1, pre_encoded=coded)
 
 
@@ -338,7 +338,7 @@ def _choco_receives(codec: Codec) -> Case:
     return Case(f"choco receives {codec.text}", made, fused_kernel, meaning)
 
 
-def _momentum_sends(codec: Codec, keep: float = 1.0) -> Case:
+def _momentum_sends(codec: Codec) -> Case:
     """With error feedback: the residual is added before encoding and updated after it."""
     value = apply("+", apply("*", 0.9, Read("m")), apply("*", Read("share"), G))
     fused_kernel = FusedKernel((), (store_to("saved.0", G),), encodes=0, value=value)
@@ -346,13 +346,11 @@ def _momentum_sends(codec: Codec, keep: float = 1.0) -> Case:
     def meaning(w: World) -> Outcome:
         put = w.number(0.9) * w["m"] + w.number(w.numbers["share"]) * w["grad"] + w["residual"]
         message = w.code(put)
-        residual = new_residual(codec, w.dtype, (put - w.decode(message)) * w.number(keep), w["residual"])
+        residual = new_residual(codec, w.dtype, put - w.decode(message), w["residual"])
         return Outcome({"saved.0": w["grad"], "residual": residual}, message)
 
-    made = body(fused_kernel, "m", transfer=transfer("mean", codec, "both", keep=keep), kept=1)
-    return Case(
-        f"momentum {'sends' if keep == 1 else 'fades'} {codec.text}", made, fused_kernel, meaning, {"share": 0.1}
-    )
+    made = body(fused_kernel, "m", transfer=transfer("mean", codec, "both"), kept=1)
+    return Case(f"momentum sends {codec.text}", made, fused_kernel, meaning, {"share": 0.1})
 
 
 def _momentum_receives(codec: Codec) -> Case:
@@ -455,5 +453,4 @@ CASES = [
     *(_swarm_sends(c) for c in (modulo(8), per_tensor(modulo(3)))),
     _nearby_sends_with_feedback(modulo(8)),
     *(_swarm_receives(c) for c in (modulo(8), per_tensor(modulo(5)))),
-    _momentum_sends(codecs.onebit(512), keep=0.6),
 ]

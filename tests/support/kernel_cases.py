@@ -73,8 +73,7 @@ def by_routes() -> list[BlockKernel]:
         kernels = gather_kernels("mix", "none", has_decode_check=True)
         made += [(codec, kernel, ("f32", "f64")[number % 2]) for kernel in kernels]
     kernels = [build_kernel(_symbol("route", n, codec, k.name, d), codec, k, d) for n, (codec, k, d) in enumerate(made)]
-    fading = [build_kernel(f"fading_{k.name}", codecs.onebit(64), k, "f32", keep=0.6) for k in ROUTES if k.residual]
-    return kernels + fading + _capped() + fitted_kernels()
+    return kernels + _capped() + fitted_kernels()
 
 
 def _capped() -> list[BlockKernel]:

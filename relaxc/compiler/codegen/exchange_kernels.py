@@ -36,15 +36,13 @@ from relaxc.protocol.routes import GATHER, Kernel, kernels_of, replaced_kernels
 from relaxc.protocol.topology.topology import to_plain
 
 
-def build_kernel(
-    symbol: str, codec: Codec, kernel: Kernel, dtype: str, keep: float = 1.0, is_capped: bool = False
-) -> BlockKernel:
+def build_kernel(symbol: str, codec: Codec, kernel: Kernel, dtype: str, is_capped: bool = False) -> BlockKernel:
     """Return the kernel of one step of a route.
 
     `symbol` is the name of the generated function, `dtype` (f32, f16, bf16, f64) the type of the operand `value`.
-    A kernel with a residual stores `keep` times the compression error. If `is_capped`, it caps the old residual.
+    A kernel with a residual stores the compression error. If `is_capped`, it caps the old residual.
     """
-    return _RouteKernelBuilder(codec, kernel, dtype, keep, is_capped).build(symbol)
+    return _RouteKernelBuilder(codec, kernel, dtype, is_capped).build(symbol)
 
 
 @cache
@@ -68,7 +66,6 @@ class _RouteKernelBuilder:
     codec: Codec
     kernel: Kernel
     dtype: str
-    keep: float
     is_capped: bool
     operands: Operands = field(default_factory=Operands)
     builder: Builder = field(default_factory=Builder)
@@ -115,7 +112,7 @@ class _RouteKernelBuilder:
         value = self.input()
         feedback = None
         if self.kernel.residual:
-            feedback = ResidualUpdate(self.builder, self.operands, self.codec, self.dtype, self.keep, self.is_capped)
+            feedback = ResidualUpdate(self.builder, self.operands, self.codec, self.dtype, self.is_capped)
             value = feedback.add_residual(value)
         if self.kernel.decodes:
             self.operands.store(self.builder, VALUE, OperandType.TENSOR, value)
@@ -205,9 +202,9 @@ def _exchange_plan(
     statement: str,
 ) -> ExchangePlan:
     """`value_types` gives the type of the operand `value` for each dtype of parameters."""
-    codec, topology, keep, is_capped = exchange.codec, exchange.topology, exchange.keep, exchange.is_capped
+    codec, topology, is_capped = exchange.codec, exchange.topology, exchange.is_capped
     built = [
-        (step.name, dtype, build_kernel("", codec, step, _kernel_type(step, value_type), keep, is_capped))
+        (step.name, dtype, build_kernel("", codec, step, _kernel_type(step, value_type), is_capped))
         for step in steps
         if codec is not None
         for dtype, value_type in value_types.items()

@@ -242,7 +242,7 @@ class _KernelBuilder:
         operands, exchange = self.scope.operands, self.exchange
         feedback = None
         if exchange.feedback != "none":
-            feedback = ResidualUpdate(self.builder, operands, self.codec, self.dtype, exchange.keep, exchange.is_capped)
+            feedback = ResidualUpdate(self.builder, operands, self.codec, self.dtype, exchange.is_capped)
             self.corrected = value = feedback.add_residual(value)
         message = encoded(self.builder, self.codec, real_of(self.dtype), value, operands)
         if self.codec != EXACT:

@@ -244,13 +244,11 @@ def _message_scope(builder: Builder, codec: Codec, near: Callable[[], int]) -> A
 class ResidualUpdate:
     """Adds the residual to a value before it is encoded, and stores the new residual afterwards.
 
-    reference/exchange.py defines `keep` and the cap.
+    reference/exchange.py defines the cap.
     """
 
-    def __init__(
-        self, builder: Builder, operands: Operands, codec: Codec, dtype: str, keep: float, is_capped: bool
-    ) -> None:
-        self._builder, self._operands, self._keep, self._is_capped = builder, operands, keep, is_capped
+    def __init__(self, builder: Builder, operands: Operands, codec: Codec, dtype: str, is_capped: bool) -> None:
+        self._builder, self._operands, self._is_capped = builder, operands, is_capped
         is_bf16 = codec.layout.has_bf16_residuals(dtype)
         self._type = OperandType.BF16 if is_bf16 else OperandType.REAL
         self._largest = LARGEST_BF16 if is_bf16 else float(np.finfo(np.float64 if dtype == "f64" else np.float32).max)
@@ -271,11 +269,9 @@ class ResidualUpdate:
         return add("add", value, add("mul", self._old, factor))
 
     def store_residual(self, value: int, decoded: int) -> None:
-        """Store `keep` times the compression error of `value`. The old residual stays if its type can't hold this."""
+        """Store the compression error of `value`. The old residual stays if its type can't hold this."""
         add, constant = self._builder.add, self._builder.constant
         error = add("sub", value, decoded)
-        if self._keep != 1:
-            error = add("mul", error, constant(self._keep))
         limit = constant(self._largest)
         if self._waits is not None:  # g++ doesn't vectorize a loop that selects by a boolean of the block
             limit = add("where", self._waits, constant(-1), limit)

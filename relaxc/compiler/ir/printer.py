@@ -174,8 +174,6 @@ def _exchange(e: Exchange) -> str:
 def _feedback(e: Exchange) -> str:
     if e.is_capped:
         return "capped"
-    if e.keep != 1:
-        return f"fading({e.keep})"
     return "auto" if e.has_open_route and e.feedback == "both" else e.feedback  # `both` would close the route
 
 

@@ -141,8 +141,6 @@ class Exchange:
     matrix_rank: int = 0
     has_open_route: bool = False
     """Whether the number of workers decides the route (`route_for`). `route` is for more than 2 workers."""
-    keep: float = 1.0
-    """The share of its compression error that an encoder with error feedback stores as its residual."""
     is_capped: bool = False
     """Whether an encoder limits its residual to the size of the new value (reference/exchange.py)."""
 

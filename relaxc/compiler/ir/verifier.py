@@ -133,8 +133,7 @@ def _check_exchange(e: Exchange, types: dict[str, ValueType]) -> None:
     require(not encoded or e.codec is None, "an encoded message is encoded again")
     require(e.codec is not None or e.matrix_rank > 0 or e.feedback == "none", "feedback without a codec")
     has_residual = e.codec is not None and e.feedback != "none"
-    require(e.keep == 1 or has_residual, "a fading residual without a residual")
-    require(not e.is_capped or (has_residual and e.keep == 1), "a cap without a residual, or of a fading residual")
+    require(not e.is_capped or has_residual, "a cap without a residual")
     if e.matrix_rank:
         require(
             e.kind in (ExchangeKind.MEAN, ExchangeKind.SUM) and e.codec is None and not encoded,

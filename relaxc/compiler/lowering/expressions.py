@@ -26,7 +26,7 @@ from relaxc.compiler.spec.builtins import AUTO, ELEMENTWISE, READABLE
 from relaxc.compiler.spec.codecs import rank_of
 from relaxc.compiler.spec.expression_reader import ValueReader
 from relaxc.compiler.spec.parameter_kinds import KEYWORD_KINDS
-from relaxc.compiler.spec.spec import Async, CodecUse, Fading, Feedback, Use
+from relaxc.compiler.spec.spec import Async, CodecUse, Feedback, Use
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Collector, Span, SpecError, did_you_mean
 from relaxc.compiler.syntax.formatter import short_text
@@ -304,8 +304,7 @@ class Expressions:
             codec = EXACT
         exchange = Exchange(kind, value, codec, feedback, route, topology, self.encoding_ids.next(), self.span_of(e))
         is_open = route == DEFAULT_ROUTE and codec is not None and not self.needs_owners(knobs, codec)
-        keep = written.keep if isinstance(written, Fading) else 1.0
-        return replace(exchange, has_open_route=is_open, keep=keep, is_capped=written is Feedback.CAPPED)
+        return replace(exchange, has_open_route=is_open, is_capped=written is Feedback.CAPPED)
 
     def extreme_of_workers(self, e: tree.Call) -> Expression:
         """Lower `min(x, over = workers)` or `max(x, over = workers)`, which send exact values or a message."""
@@ -333,9 +332,9 @@ class Expressions:
                 help_ = f"delete it, or exchange the value itself: {e.function}(x, {name} = ...)"
                 self.report.error("RX0322", message, self.span_of(value), "", help_)
 
-    def feedback(self, e: tree.Call, knobs: Mapping[str, tree.Expression], codec: Codec | None) -> Feedback | Fading:
+    def feedback(self, e: tree.Call, knobs: Mapping[str, tree.Expression], codec: Codec | None) -> Feedback:
         """Return the feedback as it is written, or `none` for an exchange without a codec."""
-        written: Feedback | Fading = Feedback.AUTO
+        written = Feedback.AUTO
         if "feedback" in knobs:
             written = self.reader.feedback(knobs["feedback"]) or Feedback.AUTO
         if codec is not None:
@@ -393,7 +392,7 @@ class Expressions:
                 "a low-rank exchange never encodes a sum again",
                 "use worker, or none",
             )
-        if isinstance(written, Fading) or written is Feedback.CAPPED:
+        if written is Feedback.CAPPED:
             self.report.error(
                 "RX0382",
                 f"`lowrank` with feedback = {written}",
@@ -433,13 +432,13 @@ class Expressions:
         )
 
 
-def feedback_of(written: Feedback | Fading, codec: Codec) -> str:
+def feedback_of(written: Feedback, codec: Codec) -> str:
     """Return which encoders have a residual: none, worker or both.
 
     `auto` gives error feedback to biased codecs. The errors of other codecs are zero on average, or too small to be
     worth the memory.
     """
-    if isinstance(written, Fading) or written is Feedback.CAPPED:
+    if written is Feedback.CAPPED:
         return "both"
     if written is not Feedback.AUTO:
         return str(written)

@@ -113,9 +113,7 @@ DTYPES = ("f16", "bf16", "f32", "f64")
 TOPOLOGIES = tuple(registry.TOPOLOGIES)
 WRAPPERS = tuple(name for name, kind in registry.TOPOLOGIES.items() if kind.has_inner)
 """Topologies that take another topology as their argument."""
-FADING = "fading"
-"""The feedback that takes an argument: `feedback = fading(0.5)`."""
-FEEDBACKS = ("auto", "none", "worker", "both", "capped", FADING)
+FEEDBACKS = ("auto", "none", "worker", "both", "capped")
 ROUNDINGS = ("nearest", "stochastic")
 READABLE = ("weight", "grad", "lr", "t", "workers", "rank")
 """Names that any expression of an algorithm can read."""

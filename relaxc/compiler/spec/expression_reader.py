@@ -11,10 +11,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from relaxc.compiler.spec.builtins import AUTO, FADING, FEEDBACKS, PERIODS, ROUTE_NAMES, TOPOLOGIES, WRAPPERS
+from relaxc.compiler.spec.builtins import AUTO, FEEDBACKS, PERIODS, ROUTE_NAMES, TOPOLOGIES, WRAPPERS
 from relaxc.compiler.spec.codecs import read_codec
 from relaxc.compiler.spec.params import ParamValues, fold, int_if_whole, number_node, number_of
-from relaxc.compiler.spec.spec import Argument, ArgumentValue, Async, CodecUse, Fading, Feedback, FileNames, Period, Use
+from relaxc.compiler.spec.spec import Argument, ArgumentValue, Async, CodecUse, Feedback, FileNames, Period, Use
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Collector, Source, Span, decode, did_you_mean, join_words, truncated
 from relaxc.compiler.syntax.formatter import COMPARISONS, short_text
@@ -219,29 +219,12 @@ class ValueReader:
         value = self._folded(e)
         return None if value is None else self._word(value, ROUTE_NAMES, "RX0206", "route")
 
-    def feedback(self, e: tree.Expression) -> Feedback | Fading | None:
+    def feedback(self, e: tree.Expression) -> Feedback | None:
         if (argument := self._argument(e, "feedback")) is not None:
-            return argument.value if isinstance(argument.value, Feedback | Fading) else None
+            return argument.value if isinstance(argument.value, Feedback) else None
         value = self._folded(e)
-        if isinstance(value, tree.Name | tree.Call) and name_of(value) == FADING:
-            return self._fading(value)
         word = None if value is None else self._word(value, FEEDBACKS, "RX0207", "feedback")
         return None if word is None else Feedback(word)
-
-    def _fading(self, e: tree.Name | tree.Call) -> Fading | None:
-        """Read fading(keep)."""
-        example = "write fading(0.5) to remember half of each compression error"
-        if not isinstance(e, tree.Call) or len(e.arguments) != 1 or e.keywords:
-            self.report.error("RX0107", "`fading` takes one argument", e.span, help=example)
-            return None
-        (share,) = e.arguments
-        keep = number_of(share)
-        if keep is None or not 0 < keep < 1:
-            message = f"the share of `fading` can't be {short_text(share)}"
-            help_ = f"write feedback = {'both' if keep else 'none'}" if keep in (0, 1) else example
-            self.report.error("RX0208", message, share.span, "not a number between 0 and 1", help_)
-            return None
-        return Fading(keep)
 
     def switch(self, e: tree.Expression, knob: str, words: tuple[str, ...]) -> str | None:
         """Read the value of a knob that takes one of `words`, such as `compensate`."""

@@ -22,16 +22,6 @@ class Feedback(StrEnum):
     CAPPED = "capped"
 
 
-@dataclass(frozen=True)
-class Fading:
-    """The feedback `fading(keep)`: all encoders of an exchange remember the share `keep` of their compression error."""
-
-    keep: float
-
-    def __str__(self) -> str:
-        return f"fading({self.keep})"
-
-
 Value = int | float | str
 """The value of a param. A string is a word such as `stochastic`, or the text of an expression."""
 
@@ -78,7 +68,7 @@ class Async:
         return f"async(max = {self.max_staleness})" if self.max_staleness else "async"
 
 
-ArgumentValue = int | float | str | CodecUse | Topology | Feedback | Fading | Period | Async | None
+ArgumentValue = int | float | str | CodecUse | Topology | Feedback | Period | Async | None
 
 
 @dataclass(frozen=True)

@@ -91,7 +91,7 @@ def test_all_threads_of_a_thread_block_have_elements(written: str, tmp_path: Pat
 
 @pytest.mark.parametrize(
     ("written", "feedback"),
-    [("4bit", {"is_capped": True}), ("2bit", {"keep": 0.6}), ("mxfp4", {}), ("nf4", {}), ("", {})],
+    [("4bit", {"is_capped": True}), ("2bit", {}), ("mxfp4", {}), ("nf4", {}), ("", {})],
 )
 def test_library_codecs_with_short_blocks(written: str, feedback: dict[str, Any], tmp_path: Path) -> None:
     codec = codec_of(written) if written else table_codec()

@@ -29,14 +29,11 @@ def drawn_mean(code: Drawing, values: list[Tensor], given: Given, iteration: int
 
 
 class Squeeze:
-    """DoubleSqueeze (Tang et al. 2019): contributions and mean are encoded, each with error feedback. Only the share
-    `keep` of each error is remembered. With `cap_block`, the remembered error of each so many elements is shortened to
-    the length of the new value."""
+    """DoubleSqueeze (Tang et al. 2019): contributions and mean are encoded, each with error feedback. With `cap_block`,
+    the remembered error of each so many elements is shortened to the length of the new value."""
 
-    def __init__(
-        self, code: Code, owner_remembers: bool = True, route: str = "all", keep: float = 1.0, cap_block: int = 0
-    ) -> None:
-        self.code, self.owner_remembers, self.route, self.keep = code, owner_remembers, route, keep
+    def __init__(self, code: Code, owner_remembers: bool = True, route: str = "all", cap_block: int = 0) -> None:
+        self.code, self.owner_remembers, self.route = code, owner_remembers, route
         self.cap_block = cap_block
         self.lost: dict[int | str, Tensor] = {}
 
@@ -51,7 +48,7 @@ class Squeeze:
         allowed = self._allowed_share(lost, value) if self.cap_block else torch.ones_like(value)
         wanted = value + allowed * lost
         sent = self.code(wanted)
-        self.lost[sender] = torch.where(allowed == 0, lost, self.keep * (wanted - sent))
+        self.lost[sender] = torch.where(allowed == 0, lost, wanted - sent)
         return sent
 
     def _allowed_share(self, lost: Tensor, value: Tensor) -> Tensor:

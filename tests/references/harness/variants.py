@@ -33,11 +33,6 @@ ARGUMENTS = {
     "4bit worker": Variant(
         "relax gradients { compress = 4bit, feedback = worker, route = all }", "double_squeeze", SQUEEZED
     ),
-    "fading": Variant(
-        "relax gradients { compress = 4bit, feedback = fading(0.6) }",
-        "double_squeeze",
-        {"code": quadratic, "route": "auto", "keep": 0.6},
-    ),
     "capped signs": Variant(
         "relax gradients { compress = 1bit, feedback = capped, route = all }", "double_squeeze", {"cap_block": 2048}
     ),

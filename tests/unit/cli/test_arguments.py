@@ -14,10 +14,10 @@ from sample_plans import profile_of
 
 import relaxc
 from relaxc import pipeline
+from relaxc.adapters.ddp.wrapper import plan_of
 from relaxc.cli.commands import COMMANDS, GROUPS, make_parser
 from relaxc.cli.main import status
 from relaxc.cli.run import STARTUP
-from relaxc.adapters.ddp.wrapper import plan_of
 from relaxc.run_environment import SPEC
 
 TEXT = "relax gradients { delay = 1 }"

@@ -50,10 +50,6 @@ def test_other_settings_have_no_measured_efficiency(capsys: pytest.CaptureFixtur
     assert "\nefficiency: not measured" in capsys.readouterr().out
 
 
-def test_fading_feedback_is_explained() -> None:
-    assert "adds 60 % of its compression error" in explained("compress = 2bit, feedback = fading(0.6)")
-
-
 def test_the_cap_is_explained() -> None:
     assert "this residual is capped" in explained("compress = 4bit, feedback = capped")
     assert "capped" not in explained("compress = 4bit")

@@ -90,7 +90,6 @@ UNEVEN = {
     "numbers": "algorithm a() { state k = 1  step  k = k / 2 + rank  weight *= 1 - 0.01 * min(k, 2) } relax with a",
     "mixed numbers": "algorithm a() { state m = 1  step  m = mix(m * 2, star)  weight += 0.01 * m } relax with a",
     "dither": "relax gradients { compress = absmax(4, rounding = stochastic), feedback = worker }",
-    "fading": "relax gradients { compress = 2bit, feedback = fading(0.6) }",
     "capped": "relax gradients { compress = 1bit, feedback = capped }",
     "gathered": "relax gradients { compress = 4bit, route = gather, feedback = worker }",
     "near": "algorithm a() { step let q = encode(weight, modulo(8))  weight += mix(q, star) - decode(q) } relax with a",

@@ -70,5 +70,5 @@ def test_only_what_travels_counts_as_in_flight(spec: str, workers: int, states: 
 
 
 def test_scratch_of_a_whole_tensor() -> None:
-    """The kernel that measures the error of topk needs 16 bytes for each element of the largest tensor."""
-    assert count("relax gradients { compress = topk(1%) }", 2)[3] == pytest.approx(16 * EMBEDDING, abs=0.2)
+    """The kernel that measures the error of topk needs 12 bytes for each element of the largest tensor."""
+    assert count("relax gradients { compress = topk(1%) }", 2)[3] == pytest.approx(12 * EMBEDDING, abs=0.2)

@@ -68,11 +68,9 @@ VARIANTS = {
     "bf16 gather": "relax gradients { compress = bf16, route = gather, delay = 1, compensate = none }",
     "two bodies": 'relax gradients for "matrix" { compress = 8bit, delay = 1, compensate = none }\n'
     "relax gradients for ndim < 2 { compress = bf16 }\nrelax gradients { compress = 2bit }",
-    "fading": "relax gradients { compress = 2bit, feedback = fading(0.6) }",
     "capped cast": "relax gradients { compress = bf16, feedback = capped }",
     "capped late": "relax gradients { compress = 1bit, feedback = capped, delay = 1, compensate = none }",
     "capped gather": "relax gradients { compress = minmax(3, block = 7), feedback = capped, route = gather }",
-    "topk fading": "relax gradients { compress = topk(3%), feedback = fading(90%) }",
 }
 
 
@@ -150,7 +148,7 @@ def interpreted(spec: str, workers: int) -> tuple[list[list[list[Any]]], Interpr
 @pytest.mark.parametrize(
     ("name", "workers"),
     pairs(
-        [*some_of(LIBRARY, "four_bits", "bf16"), *dict.fromkeys([*one_in(9, list(VARIANTS)), "fading"])],
+        [*some_of(LIBRARY, "four_bits", "bf16"), *one_in(9, list(VARIANTS))],
         worker_counts()[::-1],
     ),
 )

@@ -137,7 +137,6 @@ algorithm nested { state best = weight  step
   every 2 { weight = mix(weight, ring)  every 2 { best = mean(weight, compress = 8bit)  weight = best } } }
 relax with nested
 """,
-    "fading": "relax updates { every = 2, compress = 2bit, feedback = fading(0.6) }",
     "capped": "relax updates { every = 2, compress = 1bit, feedback = capped }",
     "capped mix": "algorithm c { grad = mix(grad, ring, compress = 1bit, feedback = capped)  step }\nrelax with c",
     "sum": "algorithm s { step  every 2 { weight = sum(weight / workers, compress = 8bit, feedback = both) } }\nrelax with s",

@@ -194,15 +194,6 @@ def test_error_feedback_depends_on_the_bias_of_the_codec(codec: str, written: st
 
 
 @pytest.mark.parametrize(("route", "feedback"), [("auto", "both"), ("all", "both"), ("gather", "worker")])
-def test_fading_feedback_takes_its_share_from_a_parameter_and_is_printed(route: str, feedback: str) -> None:
-    statements = f"grad = mean(grad, compress = 2bit, feedback = fading(share / 2), route = {route}) step"
-    body = body_of(statements, "share = 1", "{ share = 0.5 }")
-    (again,) = program(print_program(Program((body,))).split("\n", 1)[1] + "\nrelax with body0").bodies
-    for found in (each.statements[0].value for each in (body, again)):  # type: ignore[union-attr]
-        assert (found.feedback, found.keep, found.has_open_route) == (feedback, 0.25, route == "auto")
-
-
-@pytest.mark.parametrize(("route", "feedback"), [("auto", "both"), ("all", "both"), ("gather", "worker")])
 def test_capped_feedback_leaves_the_route_open_and_is_printed(route: str, feedback: str) -> None:
     body = body_of(f"grad = mean(grad, compress = 4bit, feedback = capped, route = {route}) step")
     (again,) = program(print_program(Program((body,))).split("\n", 1)[1] + "\nrelax with body0").bodies
