@@ -32,7 +32,7 @@ from relaxc.choice.search import Search
 from relaxc.choice.timer import StepTimer
 from relaxc.choice.times import SAMPLES, TypicalStep, typical_step
 from relaxc.choice.traffic import StepSize, merge_alike
-from relaxc.planner.precisions import NOTABLE_FACTOR, Workload, much_faster_local_steps
+from relaxc.planner.precisions import NOTABLE_FACTOR, Workload, added_kernel_seconds, much_faster_local_steps
 from relaxc.training.detection import machine
 from relaxc.training.worker.worker import Worker
 
@@ -217,7 +217,9 @@ class Chooser:
         exchanged = [m for m in self._models for _ in range(self._trained[weakref.ref(m)].exchanges_in_step)]
         parameters = merge_alike(parameter for model in exchanged for parameter in model.sizes)
         layout = exchanged[0].layout
-        return StepSize(list(parameters), sum(model.torch_bytes for model in exchanged), layout.shards, layout.hosts)
+        torch_bytes = sum(model.torch_bytes for model in exchanged)
+        has_gpu_kernels = all(m.parameters.device.type == "cuda" and not m.arguments.get("offload") for m in exchanged)
+        return StepSize(list(parameters), torch_bytes, layout.shards, layout.hosts, has_gpu_kernels)
 
     def _missing_memory(self, bytes_per_element: float) -> int:
         """Return the bytes that a further plan would lack. DDP's buckets and the present plan keep their memory."""
@@ -311,6 +313,7 @@ class Chooser:
             shards=size.shards,
             hosts=size.hosts,
             computing=times.computing,
+            kernel_seconds=added_kernel_seconds(size.has_gpu_kernels, self._policy.kept),
             latency=report.latency,
             overlap=times.overlap,
         )

@@ -66,11 +66,16 @@ class StepSize(msgspec.Struct, frozen=True):
     torch_bytes: float
     shards: int
     hosts: int
+    has_gpu_kernels: bool
 
 
 def merge_alike(parameters: Iterable[Parameter]) -> Sequence[Parameter]:
-    """Return one parameter for all matrices of each dtype, and one for all vectors, so that a report stays short."""
-    elements = Counter[tuple[int, str]]()
+    """Return one parameter for all matrices with the same dtype and roles, and likewise for all vectors, so that a
+    report stays short."""
+    elements = Counter[tuple[int, str, tuple[str, ...]]]()
     for parameter in parameters:
-        elements[2 if len(parameter.full_shape) > 1 else 1, parameter.dtype] += parameter.elements
-    return [Parameter(0, "", (count,) + (1,) * (ndim - 1), dtype) for (ndim, dtype), count in elements.items()]
+        elements[2 if len(parameter.full_shape) > 1 else 1, parameter.dtype, parameter.roles] += parameter.elements
+    return [
+        Parameter(0, "", (count,) + (1,) * (ndim - 1), dtype, roles=roles)
+        for (ndim, dtype, roles), count in elements.items()
+    ]

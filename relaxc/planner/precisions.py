@@ -1,14 +1,14 @@
 """The plans that a run without a spec chooses from, and the formula that picks one. It needs no torch and no compiler.
 
 The formula divides the bytes of a plan by the rate of the link, and subtracts the time that overlaps with computing.
-It only picks the plan to try: in a run, the measured steps of the trial decide.
+It adds the time of the plan's kernels. It only picks the plan to try: in a run, the measured steps of the trial decide.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import NamedTuple, Protocol, TypeVar
 
 from relaxc.planner.measurements import measured
 from relaxc.planner.profile.profile import BACKWARD_SHARE
@@ -26,6 +26,11 @@ LATENCIES = 2
 """The one-way latencies that an exchange takes after its last gradient: one to reduce it, and one to gather it."""
 FASTEST_LINK = 400e9
 """The highest rate that is inferred for a link, in bits per second."""
+CPU_KERNEL_SECONDS = 5e-9
+"""The time for which the kernels of one exchange take a core, for each element. They encode the element with feedback,
+average the owner's share, and decode the mean. The three widths of `fitted` were measured at 4 to 7 ns."""
+GPU_KERNEL_SECONDS = 5e-11
+"""The same for a GPU. It is an estimate: twice the time in which a recent card moves the kernels' bytes."""
 
 
 class Candidate(NamedTuple):
@@ -35,25 +40,31 @@ class Candidate(NamedTuple):
     change: str
     """How training with this spec differs from training with DDP, as words for the log."""
     matrix_bits: float
-    vector_bits: float | None
-    """The bits for a parameter with fewer than two dimensions. None stands for the bits of its dtype."""
+    embedding_bits: float
+    vector_bits: float
+    """The bits for a parameter with fewer than two dimensions."""
     has_local_steps: bool = False
     """Whether the spec exchanges once in a step, during the computing of the next step."""
 
     def bytes_of(self, parameter: Parameter) -> float:
-        bits = self.matrix_bits if len(parameter.full_shape) > 1 else self.vector_bits
-        return parameter.bytes if bits is None else parameter.elements * bits / 8
+        of_matrix = self.embedding_bits if "embedding" in parameter.roles else self.matrix_bits
+        return parameter.elements * (of_matrix if len(parameter.full_shape) > 1 else self.vector_bits) / 8
 
 
 PRECISIONS = (
-    Candidate("four_bits", "gradients are sent in 4 bits", 4.5, None),
-    Candidate("three_bits", "gradients are sent in 3 bits", 3.5, 8.125),
+    Candidate("four_bits", "gradients are sent in 4 bits", 4.02, 4.02, 8.02),
+    Candidate("three_bits", "gradients are sent in 3 bits", 3.02, 3.02, 8.02),
+    Candidate("two_bits", "gradients are sent in about 2 bits", 2.52, 1.52, 8.02),
 )
 """The plans that a run may choose, from the finest to the coarsest. They only round gradients."""
 
 LOCAL_STEPS = (
-    Candidate("late_updates", "each worker steps alone, and the updates are averaged in 2 bits", 1.25, 1.25, True),
-    Candidate("late_signs", "each worker steps alone, and the updates are averaged in 1 bit", 0.254, 0.254, True),
+    Candidate(
+        "late_updates", "each worker steps alone, and the updates are averaged in 2 bits", 1.25, 1.25, 1.25, True
+    ),
+    Candidate(
+        "late_signs", "each worker steps alone, and the updates are averaged in 1 bit", 0.254, 0.254, 0.254, True
+    ),
 )
 """The specs that the log may suggest. A run takes them only if the user names them."""
 
@@ -80,9 +91,11 @@ class Workload:
     """A model, its step and its cluster.
 
     Example:
-        >>> workload = Workload(parameters=parameters, torch_bytes=750e6, hosts=4, computing=0.5, rate=1e9)
+        >>> workload = Workload(
+        ...     parameters=parameters, torch_bytes=750e6, hosts=4, computing=0.5, kernel_seconds=5e-11, rate=1e9
+        ... )
         >>> best([workload.estimate(each) for each in (None, *PRECISIONS)]).candidate.spec
-        'three_bits'
+        'two_bits'
     """
 
     parameters: Sequence[Parameter]
@@ -93,6 +106,8 @@ class Workload:
     """The hosts among which a gradient is averaged. On a single machine, the processes."""
     computing: float
     """The seconds of a step without its waits."""
+    kernel_seconds: float
+    """The seconds that the kernels of a plan add to an exchange, for each element (`added_kernel_seconds`)."""
     shards: int = 1
     """The processes of a host that exchange different shards over the same link."""
     rate: float = FASTEST_LINK
@@ -112,10 +127,13 @@ class Workload:
         """Predict a step with `candidate`, or with torch's own exchange for None."""
         sent = self.exchange_bytes(candidate)
         transfer, latency = 8 * sent / self.rate, LATENCIES * self.latency
+        # The kernels compete with the model for the processor, so no overlap hides them.
+        kernels = 0.0 if candidate is None else self.kernel_seconds * sum(each.elements for each in self.parameters)
         if candidate is not None and candidate.has_local_steps:
-            return Estimate(candidate, sent, max(self.computing, transfer + latency), efficiency_of(candidate))
+            step = max(self.computing + kernels, transfer + latency)
+            return Estimate(candidate, sent, step, efficiency_of(candidate))
         waiting = max(transfer - self._overlap, LAST_BYTES_SHARE * transfer) + latency
-        return Estimate(candidate, sent, self.computing + waiting, efficiency_of(candidate))
+        return Estimate(candidate, sent, self.computing + kernels + waiting, efficiency_of(candidate))
 
     def with_measured_wait(self, sent: float, waiting: float) -> Workload:
         """Return this workload with the rate at which exchanges of `sent` bytes make a step wait `waiting` seconds."""
@@ -128,17 +146,40 @@ class Workload:
         return BACKWARD_SHARE * self.computing if self.overlap is None else self.overlap
 
 
+def added_kernel_seconds(has_gpu_kernels: bool, running: Candidate | None) -> float:
+    """Return `Workload.kernel_seconds` for steps that were measured with the plan `running`.
+
+    The kernels of all plans take about equally long, so the measured steps of any plan already include them.
+    """
+    if running is not None:
+        return 0.0
+    return GPU_KERNEL_SECONDS if has_gpu_kernels else CPU_KERNEL_SECONDS
+
+
 def efficiency_of(candidate: Candidate | None) -> float:
     """Return the median of a candidate's measured efficiencies. torch's own exchange has 1."""
     efficiency = None if candidate is None else measured(candidate.spec)
     return 1.0 if efficiency is None else efficiency.median
 
 
-def best(estimates: Iterable[Estimate]) -> Estimate:
-    """Return the first estimate whose time to a loss comes within TOLERANCE of the shortest time."""
-    estimates = list(estimates)
-    longest = (1 + TOLERANCE) * min(each.time_to_loss for each in estimates)
-    return next(each for each in estimates if each.time_to_loss <= longest)
+class _HasTimeToLoss(Protocol):
+    @property
+    def time_to_loss(self) -> float: ...
+
+
+_Plan = TypeVar("_Plan", bound=_HasTimeToLoss)
+
+
+def best(plans: Iterable[_Plan]) -> _Plan:
+    """Return the best of `plans`, which go from the finest to the coarsest.
+
+    A plan replaces the best plan before it only if its time to a loss is shorter by more than TOLERANCE.
+    """
+    chosen, *coarser = plans
+    for plan in coarser:
+        if (1 + TOLERANCE) * plan.time_to_loss < chosen.time_to_loss:
+            chosen = plan
+    return chosen
 
 
 def much_faster_local_steps(workload: Workload, time_to_loss: float) -> Estimate | None:

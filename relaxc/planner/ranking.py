@@ -7,7 +7,6 @@ efficiency of 0.8 count as 0.5 s. Equal arguments give equal results, and no fun
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import cache
 
@@ -17,7 +16,7 @@ from relaxc import pipeline
 from relaxc.manifest import Manifest
 from relaxc.planner.measurements import ALONE, DDP, WORKERS, Efficiency, measured, source_of
 from relaxc.planner.network import Network
-from relaxc.planner.precisions import LOCAL_STEPS, MUCH_FASTER, NOTABLE_FACTOR, PRECISIONS, TOLERANCE
+from relaxc.planner.precisions import LOCAL_STEPS, MUCH_FASTER, NOTABLE_FACTOR, PRECISIONS, TOLERANCE, best
 from relaxc.planner.predict.forecast import Forecast, parameters_of
 from relaxc.planner.predict.machine import CORES, processor_of
 from relaxc.planner.profile.profile import Profile
@@ -100,18 +99,18 @@ class Ranking:
     @property
     def without_spec(self) -> Prediction:
         """The plan that a run without a spec would probably take. In a run, the measured steps decide."""
-        rounded = _first_of_fastest([self.plans[each.spec] for each in PRECISIONS])
+        rounded = best([self.plans[each.spec] for each in PRECISIONS])
         return rounded if NOTABLE_FACTOR * rounded.time_to_loss <= self.ddp.time_to_loss else self.ddp
 
     @property
     def best(self) -> Prediction:
         """The fastest plan, or an earlier plan that is about as fast."""
-        return _first_of_fastest([plan for plan in self.plans.values() if plan.spec != FOR_DATA_BY_SITE])
+        return best([plan for plan in self.plans.values() if plan.spec != FOR_DATA_BY_SITE])
 
     @property
     def much_faster(self) -> Prediction | None:
         """The best spec with local steps, if it reaches a loss much sooner than a run without a spec."""
-        local = _first_of_fastest([self.plans[each.spec] for each in LOCAL_STEPS])
+        local = best([self.plans[each.spec] for each in LOCAL_STEPS])
         return local if MUCH_FASTER * local.time_to_loss <= self.without_spec.time_to_loss else None
 
     @property
@@ -128,11 +127,6 @@ class Ranking:
         return Ranking(plans, self.alone.repeated(exchanges))
 
 
-def _first_of_fastest(plans: Sequence[Prediction]) -> Prediction:
-    longest = (1 + TOLERANCE) * min(plan.time_to_loss for plan in plans)
-    return next(plan for plan in plans if plan.time_to_loss <= longest)
-
-
 @cache
 def manifest_of(spec: str) -> Manifest:
     """Return the manifest of a spec that the tables of efficiencies name, without compiling its kernels."""
@@ -146,7 +140,7 @@ def rank(target: Target) -> Ranking:
         >>> profile = estimated_profile(parameters, seconds=0.5, device="cuda")
         >>> network = network_from_rates(1e9, latency=200e-6, per_machine=4)
         >>> rank(Target(profile, network, workers=8)).without_spec.spec
-        'three_bits'
+        'two_bits'
     """
     plans = {spec: predict_plan(spec, manifest_of(spec), target) for spec in (DDP, *RECOMMENDED)}
     of_one_host = efficiency_of(ALONE, target.hosts) if target.hosts > 1 else None

@@ -154,6 +154,8 @@ CPU = Processor(LinearCost(2e-6, 1 / 8e9), LinearCost(30e-6, 0.5e-9))
 """The rates are fitted to the results of benchmarks/steps/processor_time.py."""
 GPU = Processor(LinearCost(7e-6, 1 / 600e9), LinearCost(0.0, 0.0))
 """The rates are estimates for a recent card. Messages cost the card no time."""
+FITTED_FACTOR = 2
+"""The kernels of the field `fitted` take this many times as long as the kernels of `4bit`, as measured on a CPU."""
 
 
 def processor_of(profile: Profile, network: Network, cores: int = CORES) -> Processor:
@@ -180,7 +182,8 @@ class KernelCosts:
 
     def coding(self, codec: CodecPlan, elements: int) -> float:
         """The cost of encoding a message, or of decoding one."""
-        return self.processor.kernel.at(elements * _bytes_of_an_element(codec.layout))
+        factor = FITTED_FACTOR if any(field.wire.kind == "fitted" for field in codec.layout.fields) else 1
+        return self.processor.kernel.at(factor * elements * _bytes_of_an_element(codec.layout))
 
     def route_kernel(self, kernel: Kernel, codec: CodecPlan, elements: int, inputs: int) -> KernelCost:
         """The cost of a route's kernel, which decodes and adds its inputs and may encode the sum."""

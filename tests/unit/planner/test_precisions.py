@@ -7,17 +7,30 @@ from dataclasses import replace
 import pytest
 from invented_efficiencies import invent
 
-from relaxc.planner.precisions import LOCAL_STEPS, PRECISIONS, Candidate, Workload, best, much_faster_local_steps
+from relaxc.planner.precisions import (
+    LOCAL_STEPS,
+    PRECISIONS,
+    Candidate,
+    Estimate,
+    Workload,
+    added_kernel_seconds,
+    best,
+    much_faster_local_steps,
+)
 from relaxc.planner.ranking import manifest_of
+from relaxc.planner.traffic import gpt2_parameters
 from relaxc.protocol.parameters import Parameter
 from relaxc.schedule.mean_bytes import ddp_bytes, mean_bytes
 from relaxc.schedule.plan_schedule import schedule_plan
 
 MATRIX, VECTOR = Parameter(0, "weight", (1024, 1024), "f32"), Parameter(0, "bias", (1 << 20,), "f32")
-WORKLOAD = Workload(parameters=[MATRIX], torch_bytes=ddp_bytes([MATRIX], 4), hosts=4, computing=0.1, latency=1e-4)
+EMBEDDING = replace(MATRIX, name="table", roles=("embedding",))
+WORKLOAD = Workload(
+    kernel_seconds=0.0, parameters=[MATRIX], torch_bytes=ddp_bytes([MATRIX], 4), hosts=4, computing=0.1, latency=1e-4
+)
 
 
-@pytest.mark.parametrize("parameter", [MATRIX, VECTOR], ids=lambda parameter: parameter.name)
+@pytest.mark.parametrize("parameter", [MATRIX, EMBEDDING, VECTOR], ids=lambda parameter: parameter.name)
 @pytest.mark.parametrize("candidate", [*PRECISIONS, *LOCAL_STEPS], ids=lambda candidate: candidate.spec)
 def test_the_formula_has_the_bytes_of_the_spec(candidate: Candidate, parameter: Parameter) -> None:
     scheduled = mean_bytes(schedule_plan(manifest_of(candidate.spec), [parameter], 4, 0)).size
@@ -26,7 +39,7 @@ def test_the_formula_has_the_bytes_of_the_spec(candidate: Candidate, parameter: 
 
 @pytest.mark.parametrize(
     ("rate", "plan", "has_suggestion"),
-    [(100e9, None, False), (500e6, "four_bits", False), (10e6, "three_bits", True)],
+    [(100e9, None, False), (500e6, "four_bits", False), (60e6, "three_bits", False), (10e6, "two_bits", True)],
 )
 def test_a_slower_link_gets_fewer_bits(
     monkeypatch: pytest.MonkeyPatch, rate: float, plan: str | None, has_suggestion: bool
@@ -36,6 +49,37 @@ def test_a_slower_link_gets_fewer_bits(
     picked = best(map(workload.estimate, (None, *PRECISIONS)))
     assert (picked.candidate and picked.candidate.spec) == plan
     assert (much_faster_local_steps(workload, picked.time_to_loss) is not None) == has_suggestion
+
+
+@pytest.mark.parametrize(("spec", "share"), [("four_bits", 0.126), ("three_bits", 0.095), ("two_bits", 0.07)])
+def test_the_bytes_for_gpt2(spec: str, share: float) -> None:
+    gpt2 = gpt2_parameters()
+    sent = sum(mean_bytes(schedule_plan(manifest_of(spec), gpt2, 4, rank)).size for rank in range(4)) / 4
+    assert 0.98 * share < sent / ddp_bytes(gpt2, 4) <= share
+
+
+@pytest.mark.parametrize(
+    ("times", "wanted"), [((1.0, 0.98, 0.975), 0), ((1.0, 0.99, 0.965), 2), ((1.0, 0.9, 0.89), 1), ((1.0, 1.2, 0.9), 2)]
+)
+def test_a_coarser_plan_must_be_clearly_faster(times: tuple[float, ...], wanted: int) -> None:
+    efficiencies = (1.0, 0.9, 0.8)
+    estimates = [Estimate(p, 0.0, time * e, e) for p, time, e in zip(PRECISIONS, times, efficiencies, strict=True)]
+    assert best(estimates).candidate == PRECISIONS[wanted]
+
+
+@pytest.mark.parametrize(
+    ("device", "rate", "has_plan"), [("cpu", 1e9, True), ("cpu", 10e9, False), ("cuda", 10e9, True)]
+)
+def test_a_link_gets_no_plan_whose_kernels_cost_more_than_it_saves(
+    monkeypatch: pytest.MonkeyPatch, device: str, rate: float, has_plan: bool
+) -> None:
+    invent(monkeypatch)
+    workload = replace(WORKLOAD, computing=1e-3, rate=rate, kernel_seconds=added_kernel_seconds(device == "cuda", None))
+    assert (best(map(workload.estimate, (None, *PRECISIONS))).candidate is not None) == has_plan
+
+
+def test_the_measured_steps_of_a_plan_already_include_the_kernels() -> None:
+    assert added_kernel_seconds(False, PRECISIONS[0]) == 0
 
 
 @pytest.mark.parametrize("changes", [{}, {"overlaps": False}, {"passes": 4}, {"passes": 4, "exchanges": 4}])
