@@ -19,7 +19,7 @@ from torchrun import output_of, start
 from zero_runs import DEEPSPEED, SCRIPTS, assert_same_training, run, with_deepspeed
 
 EXACT = "--spec allreduce --shards host"
-QUICK = ("alone_0", "train_1", "train_2_offload", "train_3", "save_3_adam", "train_3_plusplus")
+QUICK = ("alone_0", "train_1", "train_2_offload", "train_3", "save_3_adam", "export_3", "train_3_plusplus")
 OF_EACH_STAGE = ("", "_bf16", "_fp16_overflow", "_offload", "_frozen", "_unmanaged")
 AGAINST_DEEPSPEED = (
     *(f"train_{stage}{words}" for stage in (1, 2, 3) for words in OF_EACH_STAGE),
@@ -82,6 +82,12 @@ def test_each_stage_shards_within_a_host_and_trains_as_one_process_does(case: st
 
 def test_a_checkpoint_has_one_writer_for_each_file_and_resumes() -> None:
     check_checkpoint(run(EXACT, *QUICK)["save_3_adam"])
+
+
+def test_a_save_of_stage_3_sends_no_weights_between_the_hosts() -> None:
+    """Between the hosts, DeepSpeed only compares a hash of the checkpoint's tag."""
+    found = run(EXACT, *QUICK)["export_3"]
+    assert found["between_hosts"] < 200 < found["within_host"]
 
 
 def test_zero_plus_plus_is_refused() -> None:

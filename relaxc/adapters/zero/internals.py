@@ -12,6 +12,7 @@ TESTED_VERSIONS = ("0.20.4",)
 
 OF_PACKAGE = (
     "DeepSpeedEngine._configure_distributed_model",
+    "DeepSpeedEngine._zero3_consolidated_16bit_state_dict",
     "runtime.zero.partition_parameters.dist",
     "runtime.zero.stage_1_and_2.DeepSpeedZeroOptimizer",
     "runtime.zero.stage3.DeepSpeedZeroOptimizer_Stage3",

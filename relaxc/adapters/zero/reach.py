@@ -39,7 +39,8 @@ def reach_deepspeed(deepspeed: Any) -> None:
         internals.wrap(deepspeed, "initialize", lambda *_, **__: internals.require(deepspeed, internals.OF_PACKAGE))
         return
     partition_parameters = deepspeed.runtime.zero.partition_parameters
-    partition_parameters.dist = WorldBroadcasts(partition_parameters.dist)
+    partition_parameters.dist = broadcasts = WorldBroadcasts(partition_parameters.dist)
+    internals.wrap(deepspeed.DeepSpeedEngine, "_zero3_consolidated_16bit_state_dict", broadcasts.within_replica)
     internals.wrap(deepspeed.zero.Init, "__init__", _partition_within_replica)
     internals.wrap(deepspeed.DeepSpeedEngine, "_configure_distributed_model", _shard_within_replica)
     internals.wrap(deepspeed.DeepSpeedEngine, "__init__", _init_with_exchange)

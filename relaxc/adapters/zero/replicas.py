@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -57,17 +58,25 @@ class WorldBroadcasts:
 
     def __init__(self, comm: Any) -> None:
         self._comm = comm
+        self._reaches_all = True
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._comm, name)
 
+    def within_replica(self, save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Call a function that writes no weight, so that its broadcasts need not leave the replica."""
+        self._reaches_all = False
+        try:
+            return save(*args, **kwargs)
+        finally:
+            self._reaches_all = True
+
     def get_global_rank(self, group: dist.ProcessGroup, rank: int) -> Any:
-        return rank if _is_replica(group) else self._comm.get_global_rank(group, rank)
+        return rank if self._widens(group) else self._comm.get_global_rank(group, rank)
 
     def broadcast(self, tensor: Any, src: int, group: dist.ProcessGroup | None = None, **options: Any) -> Any:
-        return self._comm.broadcast(tensor, src, None if _is_replica(group) else group, **options)
+        return self._comm.broadcast(tensor, src, None if self._widens(group) else group, **options)
 
-
-def _is_replica(group: dist.ProcessGroup | None) -> bool:
-    groups = _make_groups(dist.group.WORLD)
-    return groups is not None and group is groups.replica
+    def _widens(self, group: dist.ProcessGroup | None) -> bool:
+        groups = _make_groups(dist.group.WORLD)
+        return self._reaches_all and groups is not None and group is groups.replica

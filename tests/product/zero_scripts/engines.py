@@ -5,6 +5,7 @@ Each step has two micro-batches, two groups of parameters, and clipping.
 """
 
 import hashlib
+import inspect
 import json
 import os
 import shutil
@@ -260,6 +261,29 @@ def save(stage, words):
         "continued": run_steps(engine, words, 2),
         "resumed": run_steps(resumed, words, 2),
     }
+
+
+def export(stage, words):
+    """Return the bytes that the collective calls of a save send to the other host, and within this host."""
+    engine, sent = start(stage, words), {True: 0, False: 0}
+    run_steps(engine, words, 1)
+
+    def counting(call):
+        def count_and_call(*args, **kwargs):
+            options = inspect.signature(call).bind(*args, **kwargs).arguments
+            ranks = dist.get_process_group_ranks(options.get("group") or dist.group.WORLD)
+            sent[len({rank // 2 for rank in ranks}) > 1] += sum(
+                t.nbytes for t in options.values() if torch.is_tensor(t)
+            )
+            return call(*args, **kwargs)
+
+        return count_and_call
+
+    calls = {name: counting(getattr(dist, name)) for name in ("broadcast", "all_reduce", "all_gather")}
+    with patch.multiple(dist, **calls):
+        engine.save_checkpoint("exported")
+        engine.save_16bit_model("exported")
+    return {"between_hosts": sent[True], "within_host": sent[False]}
 
 
 def resume(stage, words):
