@@ -17,8 +17,10 @@ NCCL_SUITS = "the process group has it and the link has a low latency"
 
 def nccl_obstacle(manifest: Manifest, is_sharded: bool = False) -> str:
     """Return why the workers can't launch the messages of this plan in one order, or "" if they can."""
-    if is_sharded:  # FSDP's own collectives run in other groups of workers, in an order of its choice
-        return "the model is sharded"
+    if is_sharded and not manifest.only_compresses_gradients:
+        # FSDP has communicators of its own. Its call completes a bucket of gradients, so all replicas launch the bucket
+        # between the same two calls of FSDP. The messages of a program have no such place.
+        return "the model is sharded and the plan does more than compress gradients"
     if not manifest.exchanges:
         return "the plan exchanges nothing"
     if manifest.has_asynchronous_exchanges:

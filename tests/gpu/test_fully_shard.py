@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import gpu
@@ -11,6 +12,7 @@ import sharded
 import torch
 from pool import Pool
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from worker_processes import plan_of
 
 
 def train(spec: str, mesh: DeviceMesh, folder: Path | None = None) -> list[torch.Tensor]:
@@ -18,7 +20,8 @@ def train(spec: str, mesh: DeviceMesh, folder: Path | None = None) -> list[torch
     for iterations in (range(2), range(2, 4)) if folder else (range(4),):
         model, optimizer = sharded.make(sharded.Setting(), mesh["shard"])
         relaxed = loops.plan(spec).attach(model, optimizer, group=mesh["replicate"])
-        assert relaxed.stats()["transport"] == "gloo", "NCCL is left to FSDP2"
+        uses_nccl = mesh.device_type == "cuda" and loops.plan(spec).manifest.only_compresses_gradients
+        assert relaxed.stats()["transport"] == ("nccl" if uses_nccl else "gloo")
         if folder:
             loops.load(folder / f"{mesh.get_rank()}.pt", model, optimizer)
         assert relaxed.iterations == iterations.start
@@ -46,6 +49,32 @@ def compare_with_cpu(_rank: int, _workers: int, family: str, folder: Path) -> No
 def test_a_sharded_model_trains_and_resumes_as_on_the_cpu(family: str, pool: Pool, tmp_path: Path) -> None:
     gpu.needs_devices(4)
     pool.run(compare_with_cpu, 4, family, tmp_path)
+
+
+def beside_fsdp(rank: int, _workers: int, spec: str) -> None:
+    """The model has several buckets, and with the odd width the shards have different sizes."""
+    gpu.use_nccl()
+    mesh = init_device_mesh("cuda", (2, 2), mesh_dim_names=("replicate", "shard"))
+    weights = []
+    for transport in ("nccl", "gloo"):
+        model, optimizer = sharded.make(sharded.Setting(partial(sharded.Net, 47)), mesh)
+        relaxed = plan_of(spec).attach(model, optimizer, group=mesh["replicate"], transport=transport)
+        for iteration in range(3):
+            optimizer.zero_grad()
+            sharded.loss(model, sharded.batch(rank, iteration).cuda()).backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+            optimizer.step()
+        assert relaxed.stats()["transport"] == transport
+        relaxed.detach()
+        weights.append([weight.cpu() for weight in sharded.full_weights(model)])
+    loops.same(*weights)
+
+
+@pytest.mark.parametrize("spec", ["relax gradients", "relax gradients { compress = 4bit }"])
+def test_buckets_go_over_nccl_between_the_calls_of_fsdp(spec: str, pool: Pool) -> None:
+    """The stand-in reports a race between streams, and ranks that launch in different orders."""
+    gpu.needs_devices(4)
+    pool.run(beside_fsdp, 4, spec)
 
 
 def test_replicas_of_one_shard_have_the_bits_of_a_whole_model(pool: Pool) -> None:

@@ -197,6 +197,7 @@ def test_overlap_is_explained(statements: str, text: str) -> None:
     ("spec", "lines"),
     [
         ("dpsgd", ["NCCL, since the process group has it", "  with a sharded model: Gloo, since the model is sharded"]),
+        ("four_bits", ["NCCL, since the process group has it", "  on CPUs, with offload"]),
         ("late_updates", ["Gloo, since torch.cuda.synchronize() would wait", "  on one host: NCCL, since"]),
         ("swarm", ["Gloo, since the plan has asynchronous exchanges", ""]),
     ],

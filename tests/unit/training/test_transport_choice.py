@@ -55,3 +55,8 @@ def test_the_argument_is_checked_before_a_worker_joins() -> None:
 )
 def test_plans_without_one_order_of_launches_avoid_nccl(spec: str, obstacle: str) -> None:
     assert nccl_obstacle(relaxc.compile(spec).manifest) == obstacle
+
+
+@pytest.mark.parametrize(("spec", "uses_nccl"), [("four_bits", True), ("allreduce", True), ("dpsgd", False)])
+def test_a_sharded_model_uses_nccl_if_the_plan_only_compresses_gradients(spec: str, uses_nccl: bool) -> None:
+    assert (nccl_obstacle(relaxc.compile(spec).manifest, is_sharded=True) == "") == uses_nccl
