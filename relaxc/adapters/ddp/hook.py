@@ -89,7 +89,9 @@ class DdpHook(Adapter):
         for work in in_flight:
             work.wait()
         if self.worker is not None:
-            self.worker.finish()
+            results = dict(self.worker.finish())  # such as the zeros of a step that a membership leaves out
+            for parameter, gradient in gradients if results else ():
+                gradient.copy_(results.get(parameter, gradient))
         if self.fills_unused and (self._wrapper.find_unused_parameters or self._wrapper.static_graph):
             _write_gradients(gradients)
 

@@ -18,6 +18,7 @@ from relaxc.adapters.loop.attacher import Attacher
 from relaxc.adapters.loop.model_calls import ModuleHook, outside_of_graph
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.log import advise
+from relaxc.training.comm.process_groups import group_of_this_process
 from relaxc.training.model.sharded_parameter import uses_fsdp
 from relaxc.training.plan import Plan
 from relaxc.training.session import AttachedPlan
@@ -65,9 +66,10 @@ def wrap(
             raise obstacle
         construct(wrapper, module, **of_torch)
         return ChosenDdpModel(wrapper, None, of_attach, obstacle.message)
-    group = _group_of(of_torch) if membership is None else membership.replica.own_group
+    group = _group_of(of_torch) if membership is None else group_of_this_process()
+    # With find_unused_parameters, DDP's reducer itself all-reduces in each pass, and would wait for the slowest worker.
     is_alone = plan is not None and (membership is not None or not plan.manifest.only_compresses_gradients)
-    own = {"process_group": _group_of_this_process(), "device_mesh": None} if is_alone else {}
+    own = {"process_group": group_of_this_process(), "device_mesh": None} if is_alone else {}
     # relaxc's own broadcast leaves out the tensors that are equal already, which saves minutes on a slow link.
     construct(wrapper, module, **of_torch | own | {"init_sync": False})
     wrapper.process_group = group
@@ -105,14 +107,6 @@ def _group_of(of_torch: Mapping[str, Any]) -> dist.ProcessGroup:
         )
     mesh = of_torch.get("device_mesh")
     return of_torch.get("process_group") or (dist.group.WORLD if mesh is None else mesh.get_group(0))  # type: ignore[return-value]
-
-
-def _group_of_this_process() -> Any:
-    """Return a group for the reducer of a spec whose workers don't wait for each other in each step.
-
-    With find_unused_parameters, the reducer itself all-reduces in each pass, and so would wait for the slowest worker.
-    """
-    return dist.new_group([dist.get_rank()], backend="gloo", use_local_synchronization=True)
 
 
 class NamedDdpModel:

@@ -524,11 +524,21 @@ def join_group(store: Store, name: str, rank: int, workers: int, limit: timedelt
         return connect([make], store, rank, workers, lambda keys: store.wait(keys, limit))[0]
 
 
-def _make_group(rank: int, workers: int, limit: timedelta, store: Store) -> dist.ProcessGroup:
+def _make_group(
+    rank: int, workers: int, limit: timedelta, store: Store, devices: Sequence[str] = ("cpu",)
+) -> dist.ProcessGroup:
     group = dist.ProcessGroup(store, rank, workers)
     backend = dist.ProcessGroupGloo(store, rank, workers, limit)
-    group._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, backend)  # noqa: SLF001 - as new_group
+    for device in devices:
+        group._register_backend(torch.device(device), dist.ProcessGroup.BackendType.GLOO, backend)  # noqa: SLF001 - as new_group
     _groups.add(group)
+    return group
+
+
+def group_of_this_process() -> dist.ProcessGroup:
+    """Make a Gloo group without another process, for tensors on any device. It needs no `init_process_group`."""
+    group = _make_group(0, 1, dist.default_pg_timeout, dist.HashStore(), ("cpu", "cuda"))
+    group._set_default_backend(dist.ProcessGroup.BackendType.GLOO)  # noqa: SLF001 - DDP's log asks for its name
     return group
 
 
