@@ -75,9 +75,10 @@ def test_a_replica_with_a_killed_rank_is_lost_and_comes_back(run: Run, spec: str
     assert len(samples) == len(set(samples)) == 12
 
 
-def test_all_shards_leave_out_an_iteration_whose_exchange_fails_on_one(run: Run) -> None:
+@pytest.mark.parametrize("has_closure", [False, True])
+def test_all_shards_leave_out_an_iteration_whose_exchange_fails_on_one(run: Run, has_closure: bool) -> None:
     """Shard 0 completes its exchange. It brings the gradients of a layer that only the other replica uses."""
-    run.job["spec"] = "exact"
+    run.job |= {"spec": "exact", "closure": has_closure}
     first, second = run.start(), run.start({1: "loses its links"}, uses_extra=False)
     run.until_members(first, second)
     before = last_step(second[0])["left_out"]
@@ -135,9 +136,3 @@ def test_members_that_do_not_suit_the_run_end_alone(run: Run) -> None:
         assert {worker.event("error")["code"] for worker in replica} == {code}
     run.end(healthy)
     assert {step["view"] for step in healthy[0].events("step")} == {1}
-
-
-def test_a_closure_is_refused(run: Run) -> None:
-    replica = run.start(spec="exact", closure=True)
-    run.processes.wait(replica)
-    assert {worker.event("error")["code"] for worker in replica} == {"RX0742"}

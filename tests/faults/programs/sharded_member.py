@@ -86,7 +86,10 @@ def shard(job, log):
     data = torch.randn(600, 6, generator=torch.Generator().manual_seed(0))
     fault = job.get("fault")
     sampler = iter(relaxc.ElasticBatchSampler(data, 12, membership))
-    while True:
+    samples, last = [], 0
+
+    def compute_gradients():
+        nonlocal samples, last, fault
         samples = next(sampler)
         loss = (model(data[samples]) - data[samples, :3].sin()).square().mean()
         soon = relaxed.iterations // 4 * 4 + 12
@@ -96,7 +99,13 @@ def shard(job, log):
             fault = None
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 0.5)
-        optimizer.step(job.get("closure") and (lambda: None))
+
+    while True:
+        if job.get("closure"):
+            optimizer.step(compute_gradients)
+        else:
+            compute_gradients()
+            optimizer.step()
         scheduler.step()
         optimizer.zero_grad()
         moments = [state["exp_avg"] for p in model.parameters() if (state := optimizer.state.get(p))]

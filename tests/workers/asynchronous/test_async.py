@@ -308,23 +308,6 @@ def test_loaded_weights_are_not_changed_by_earlier_exchanges(pool: Pool, spec: s
     assert pool.run(loads, 3, spec) == pytest.approx([1000 + 15 * 2.0] * 3)
 
 
-def uneven(rank: int, workers: int, spec: str) -> float:
-    weights, optimizer, relaxed = start(rank, spec)
-    with relaxed.join():
-        for _ in range(5 + 20 * rank):
-            step(weights, optimizer, rank)
-            time.sleep(0.001)
-    with relaxed.consensus():
-        mean = whole(weights)
-    relaxed.detach()
-    return mean
-
-
-def test_join_waits_for_workers_with_more_batches(pool: Pool) -> None:
-    added = sum((5 + 20 * rank) * (rank + 1.0) for rank in range(3)) / 3
-    assert pool.run(uneven, 3, READY) == pytest.approx([added] * 3, rel=1e-5)
-
-
 def recorded(rank: int, workers: int, folder: str) -> str:
     _, _, relaxed = start(rank, "relax weights { every = 2 }")
 

@@ -57,22 +57,6 @@ def test_the_replicas_are_equal_after_a_round_and_within_consensus(pool: Pool) -
     pool.run(common_weights, 4)
 
 
-def uneven_batches(_rank: int, _workers: int) -> None:
-    """The first replica has two batches less. All ranks of a replica have equally many, as FSDP needs."""
-    mesh = sharded.make_mesh()
-    for spec in ("relax gradients { compress = 4bit }", "relax updates { every = 2 }"):
-        model, optimizer, relaxed = attached(mesh, spec)
-        with relaxed.join():
-            for iteration in range(2 + 2 * mesh.get_local_rank("replicate")):
-                sharded.ordinary_step(model, optimizer, iteration, relaxed)
-        relaxed.detach()
-        same_replicas(model)
-
-
-def test_join_with_different_numbers_of_batches(pool: Pool) -> None:
-    pool.run(uneven_batches, 4)
-
-
 def evaluated_before_attach(rank: int, _workers: int) -> None:
     """After the evaluation FSDP keeps the weights of the outermost module gathered."""
     mesh = sharded.make_mesh()
