@@ -77,6 +77,8 @@ class Setting:
     """Keyword arguments of `fully_shard`."""
     step: Step = ordinary_step
     steps: int = 3
+    has_hybrid_mesh: bool = False
+    """Whether `fully_shard` gets the dimension of the replicas also if a plan exchanges."""
 
 
 def make(setting: Setting, mesh: DeviceMesh) -> tuple[nn.Module, torch.optim.Optimizer]:
@@ -92,7 +94,7 @@ def full_weights(model: nn.Module) -> list[torch.Tensor]:
 
 def train(setting: Setting, mesh: DeviceMesh, spec: str | None) -> list[torch.Tensor]:
     """Train with the plan of `spec`, or with PyTorch's HSDP, and return the weights."""
-    model, optimizer = make(setting, mesh if spec is None else mesh["shard"])
+    model, optimizer = make(setting, mesh if spec is None or setting.has_hybrid_mesh else mesh["shard"])
     relaxed = None if spec is None else loops.plan(spec).attach(model, optimizer, group=mesh["replicate"])
     for iteration in range(setting.steps):
         setting.step(model, optimizer, iteration, relaxed)

@@ -122,7 +122,7 @@ SETTINGS: dict[str, Callable[[], Setting]] = {
     "accumulated gradients": lambda: Setting(step=accumulate),
     "clipped gradients": lambda: Setting(step=clip),
     "another divisor of gradients": lambda: Setting(step=divide),
-    "an unused layer": lambda: Setting(UnusedLayer),
+    "an unused layer": lambda: Setting(UnusedLayer, has_hybrid_mesh=True),
     "zero_grad(set_to_none=False)": lambda: Setting(step=keep_gradients),
 }
 
