@@ -104,13 +104,13 @@ def matches(selector: Any, parameter: Parameter) -> bool:
     raise ValueError(f"not a selector: {selector!r}")
 
 
-def names_parts(selector: Any) -> bool:
-    """Return whether a selector tests a name or a role, and not only shapes and dtypes."""
+def names_parts(selector: Any, kinds: Sequence[str] = ("name", "role")) -> bool:
+    """Return whether a selector has a test of these kinds: by default a name or a role, and not a shape or a dtype."""
     match selector:
         case ("not" | "and" | "or", *parts):
-            return any(map(names_parts, parts))
-        case ("name" | "role", _):
-            return True
+            return any(names_parts(part, kinds) for part in parts)
+        case (kind, _):
+            return kind in kinds
     return False
 
 

@@ -119,7 +119,8 @@ def make_buckets(
     members = [p for p in parameters if programs[bodies[p.number]]]
     if trace is None or trace.failure:
         return divide(members)
-    in_backward = [program is not None and _sends_in_backward(program) for program in programs]
+    # An observed order is that of the backward pass, and doesn't say when the forward pass needs a weight.
+    in_backward = [trace.is_observed or (p is not None and _sends_in_backward(p)) for p in programs]
     return (
         *in_order([p for p in members if in_backward[bodies[p.number]]], trace.ready, -1),
         *in_order([p for p in members if not in_backward[bodies[p.number]]], trace.needed, 0),

@@ -22,6 +22,7 @@ from torch.utils._pytree import tree_map
 from relaxc.manifest import ModelTrace, WeightUse
 from relaxc.protocol.parameters import plain_name
 from relaxc.trace.graph_roles import read_roles
+from relaxc.trace.module_roles import whole_shape
 from relaxc.trace.nodes import REGIONS, module_of, name_of, operands_of
 
 HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
@@ -73,6 +74,7 @@ def export_model(model: nn.Module, sample: Sample) -> torch.export.ExportedProgr
         _remove_hooks(module)
         if is_sharded and isinstance(vars(module).get("forward"), FunctionType):
             del module.forward  # torchtitan wraps forward() to redistribute DTensors
+        module._parameters = dict(module._parameters.items())  # noqa: SLF001 - ZeRO's own class gathers on a read
         for tensors in (module._parameters, module._buffers):  # noqa: SLF001 - setattr would run the script's code
             for name, tensor in list(tensors.items()):
                 tensors[name] = None if tensor is None else placeholder_of(tensor)
@@ -99,7 +101,7 @@ def _remove_hooks(module: nn.Module) -> None:
 def _placeholder(tensor: torch.Tensor, is_parameter: bool = False) -> Any:
     """Return a plain CPU tensor with the whole shape of `tensor`. Its memory is never touched, so it takes none."""
     torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
-    empty = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
+    empty = torch.empty(whole_shape(tensor), dtype=tensor.dtype, device="cpu")
     return nn.Parameter(empty, tensor.requires_grad) if is_parameter else empty
 
 
@@ -164,7 +166,7 @@ def read_graph(exported: torch.export.ExportedProgram, model: nn.Module) -> Mode
     uses = {name: WeightUse(ready.get(name), start / seconds, module) for name, (start, module) in reads.items()}
     if not uses:
         return ModelTrace(failure="the FX graph reads no weight of the model")
-    shapes = {plain_name(name): tensor.shape for name, tensor in model.named_parameters()}
+    shapes = {plain_name(name): whole_shape(tensor) for name, tensor in model.named_parameters()}
     return ModelTrace(uses, seconds, roles=read_roles(exported.graph_module, weights, shapes))
 
 

@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 
+import torch
 from torch import nn
 
 from relaxc.manifest import ModelTrace
@@ -46,9 +47,9 @@ def _roles_by_class(model: nn.Module) -> dict[int, set[str]]:
             found = roles.setdefault(id(parameter), set())
             if is_norm:
                 found.add("norm")
-            if "bias" in attribute.split("_") and is_vector(_shape(parameter)):
+            if "bias" in attribute.split("_") and is_vector(whole_shape(parameter)):
                 found.add("bias")
-        multiplies = weight is not None and len(_shape(weight)) > 1 and not _has_class(module, EMBEDDING_CLASS)
+        multiplies = weight is not None and len(whole_shape(weight)) > 1 and not _has_class(module, EMBEDDING_CLASS)
         if multiplies and not is_norm and (module is owners[-1] or id(weight) in embeddings):
             roles[id(weight)].add("output")
     return roles
@@ -56,7 +57,7 @@ def _roles_by_class(model: nn.Module) -> dict[int, set[str]]:
 
 def _shared_matrices(model: nn.Module) -> set[int]:
     """Return the ids of the matrices that the model has under several names."""
-    names = Counter(id(p) for _, p in model.named_parameters(remove_duplicate=False) if len(_shape(p)) > 1)
+    names = Counter(id(p) for _, p in model.named_parameters(remove_duplicate=False) if len(whole_shape(p)) > 1)
     return {key for key, count in names.items() if count > 1}
 
 
@@ -65,9 +66,9 @@ def _has_class(module: nn.Module, pattern: re.Pattern[str]) -> bool:
 
 
 def _matrices(module: nn.Module) -> list[nn.Parameter]:
-    return [parameter for parameter in module.parameters(recurse=False) if len(_shape(parameter)) > 1]
+    return [parameter for parameter in module.parameters(recurse=False) if len(whole_shape(parameter)) > 1]
 
 
-def _shape(parameter: nn.Parameter) -> Sequence[int]:
+def whole_shape(parameter: torch.Tensor) -> Sequence[int]:
     """Return the whole shape. Under ZeRO's stage 3 a parameter is empty between its uses."""
     return tuple(getattr(parameter, "ds_shape", parameter.shape))

@@ -164,6 +164,8 @@ class Connection:
     programs: PlanPrograms
     """Empty if no parameter has a program."""
     transport: TransportChoice
+    window: int
+    """The most bytes that a worker has in flight over Gloo."""
     host: HostConnection | None = None
     """None if each process is a worker."""
     _finalizer: weakref.finalize[..., Connection] | None = None

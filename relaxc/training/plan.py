@@ -85,7 +85,7 @@ class Plan:
                 result has the same bits, so only some workers may offload. It has no effect for a model on the CPU.
                 A worker whose device can't run the kernels, or fails their self-test, warns and offloads by itself.
             sample: An input of the model, as for `relaxc.compile`. The model is traced with it, and the buckets follow
-                the FX graph. If the trace fails or differs between workers, they follow the order of registration.
+                the FX graph. If the trace fails or differs between workers, they follow the order of the first steps.
             worker_per: The unit that is one worker, on several hosts. With "host", the processes of a host average
                 their gradients exactly, and only one of them sends messages to other hosts. With "process", each
                 process is a worker, as it always is on a single machine. "auto" means "host", except that a spec

@@ -18,6 +18,7 @@ SCRIPTS = ROOT / "tests" / "product" / "zero_scripts"
 IMPORTS = {
     "engines": "shims",
     "choice": "shims,simulated_link",
+    "roles": "shims,transformers.modeling_utils,torch.export._trace",
     "libraries": "shims,transformers.trainer,transformers.models.llama.modeling_llama,peft",
 }
 

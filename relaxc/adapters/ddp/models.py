@@ -151,6 +151,7 @@ class NamedDdpModel:
         if wrapper._join_config.enable:  # noqa: SLF001
             self._refuse_join()
             worker.checks.replicas.stop()  # A process without batches makes no steps, and its optimizer falls behind.
+            worker.steps_until_reorder = 0
         attachment.calls.before_model()
 
     def _refuse_join(self) -> None:

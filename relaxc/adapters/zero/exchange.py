@@ -6,9 +6,11 @@ import json
 import os
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
 from relaxc.adapters.adapter import Adapter
@@ -20,10 +22,13 @@ from relaxc.adapters.zero import internals
 from relaxc.adapters.zero.partitions import Stage1And2Partition, Stage3Partition, recompute_norms
 from relaxc.adapters.zero.refusals import refuse_spec
 from relaxc.adapters.zero.replicas import Groups, make_peers
+from relaxc.adapters.zero.roles import Roles, find_roles_in_first_pass
 from relaxc.errors import ExchangeError
+from relaxc.log import advise
 from relaxc.manifest import ModelTrace
 from relaxc.protocol.parameters import plain_name
 from relaxc.run_environment import ATTACH, note_attached
+from relaxc.schedule.plan_schedule import govern
 from relaxc.trace.module_roles import roles_of
 from relaxc.training.comm.replicas import Replicas
 from relaxc.training.model.parameters import describe_parameters
@@ -31,6 +36,7 @@ from relaxc.training.model.sharded_parameter import Fragment
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.plan import Plan
 from relaxc.training.session import AttachedPlan
+from relaxc.training.setup.scheduling import selector_warnings
 from relaxc.training.start import log_attach, start_worker
 
 NO_TRACE = ModelTrace(failure="ZeRO has computed all gradients when the exchange begins")
@@ -60,16 +66,20 @@ class ZeroExchange(Adapter):
         weights = self._partition.weights()
         names = {p: name for name, p in engine.module.named_parameters() if p in weights}
         self.fragments = {p: Fragment.of(weights[p], getattr(p, "ds_shape", p.shape), groups.replica) for p in names}
-        by_name = {plain_name(names[p]): part for p, part in self.fragments.items()}
-        self.parameters = describe_parameters(by_name, roles_of(engine.module, None))
+        self._by_name = {plain_name(names[p]): part for p, part in self.fragments.items()}
+        plan = plan_of(None, None)
+        trace = None if plan is None else plan.manifest.trace
+        self.parameters = describe_parameters(self._by_name, roles_of(engine.module, trace))
         self._all_reduce = AllReduce(self.parameters.tensors, self.group, engine.communication_data_type)
         self._steps = 0
         self._has_new_gradients = False
         arguments = json.loads(os.environ.get(ATTACH, "{}"))
-        if (plan := plan_of(None, None)) is None:
+        if plan is None:
             engine.relaxed = choose_for_zero(self, engine.communication_data_type, arguments)
         else:
             engine.relaxed = self._start(plan, arguments)
+            follow = partial(self._follow_roles, engine.relaxed, plan, arguments)
+            find_roles_in_first_pass(engine.module, plan.manifest, follow)
         for name in internals.ADD_GRADIENTS:
             internals.wrap(zero, name, self._add_gradients)
         internals.wrap(zero, "step", self._step)
@@ -86,6 +96,18 @@ class ZeroExchange(Adapter):
         log_attach(worker)
         note_attached(plan.folder)
         return AttachedPlan(worker)
+
+    def _follow_roles(self, relaxed: AttachedPlan, plan: Plan, arguments: Mapping[str, Any], roles: Roles) -> None:
+        """Start the plan again, if these roles give a parameter to another statement. Collective."""
+        manifest, parameters = plan.manifest, describe_parameters(self._by_name, roles)
+        has_changed = govern(manifest, parameters.parameters) != govern(manifest, self.parameters.parameters)
+        self.parameters = parameters
+        if has_changed:
+            relaxed.detach()
+            vars(relaxed).update(vars(self._start(plan, arguments)))  # The script may hold `engine.relaxed`.
+        if dist.get_rank() == 0:
+            for message in selector_warnings(manifest, parameters.parameters):
+                advise(message)
 
     def _add_gradients(self, add: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         add(*args, **kwargs)

@@ -15,10 +15,11 @@ from torch import nn
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.kinds import ExchangeKind
 from relaxc.manifest import BodyPlan, Manifest, ModelTrace, ProgramPlan
+from relaxc.protocol.parameters import Parameter, names_parts
 from relaxc.protocol.topology.mixing import EIGENVALUE_MARGIN, EIGENVALUE_TOLERANCE, connected, smallest_eigenvalue
 from relaxc.protocol.topology.registry import changes, directed, unsupported_size
 from relaxc.protocol.topology.topology import from_plain
-from relaxc.schedule.plan_schedule import Schedule, govern, schedule_plan
+from relaxc.schedule.plan_schedule import Schedule, govern, schedule_plan, unused_bodies
 from relaxc.trace.graph import as_sample
 from relaxc.trace.tracer import trace_model
 from relaxc.training.model.parameters import ModelParameters
@@ -54,6 +55,12 @@ def refuse_worker_counts(manifest: Manifest, least: int) -> None:
                 f"a run with min_workers = {least} may come to {workers} workers: {error.message}",
                 "take a spec that suits any number of workers, such as one with topology = ring",
             ) from error
+
+
+def selector_warnings(manifest: Manifest, parameters: Sequence[Parameter]) -> list[str]:
+    """Warn of each statement for a name or a role that governs nothing. It is normal for a shape to match nothing."""
+    unused = (body for body in unused_bodies(manifest, govern(manifest, parameters)) if names_parts(body.selector))
+    return [f"`{body.statement}` governs no parameter of this model" for body in unused]
 
 
 def mixing_warnings(manifest: Manifest, workers: int) -> list[str]:

@@ -16,10 +16,9 @@ import torch.distributed as dist
 
 from relaxc.build import native
 from relaxc.manifest import Manifest
-from relaxc.protocol.parameters import names_parts
 from relaxc.schedule.hosts import Obstacle, Placement
 from relaxc.schedule.mean_bytes import MeanBytes, ddp_bytes, host_mean_bytes, own_mean_bytes
-from relaxc.schedule.plan_schedule import schedule_plan, unused_bodies
+from relaxc.schedule.plan_schedule import schedule_plan
 from relaxc.training.attach_results import CheckedModel, Connection, ScheduledPlan
 from relaxc.training.comm.collectives import broadcast_model
 from relaxc.training.comm.failure import FailureMonitor, SubgroupFailures
@@ -50,7 +49,7 @@ from relaxc.training.setup.consistency import compare_workers, confirm_success
 from relaxc.training.setup.hosts import connect_host, worker_hosts_obstacle
 from relaxc.training.setup.kernels import KernelFiles, large_block_warnings, load_kernels
 from relaxc.training.setup.memory_check import check_host_memory, check_memory
-from relaxc.training.setup.scheduling import mixing_warnings, schedule_model
+from relaxc.training.setup.scheduling import mixing_warnings, schedule_model, selector_warnings
 from relaxc.units import format_bytes
 
 
@@ -151,11 +150,9 @@ def prepare(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> 
     rank, workers = (hosts.number, hosts.count) if obstacle is None else (hosts.rank, len(hosts.by_rank))
     manifest, parameters = checked.compiled, checked.parameters
     schedule, optimizer_groups = schedule_model(manifest, parameters, checked.training.optimizers, workers, rank)
-    # It is normal for a shape to match no parameter, and the user can't change a plan that the run has chosen.
-    is_named = bool(checked.training.optimizers)
-    unused = [body for body in unused_bodies(manifest, schedule.bodies) if is_named and names_parts(body.selector)]
+    is_named = bool(checked.training.optimizers)  # The user can't change a plan that the run has chosen.
     warnings = (
-        *(f"`{body.statement}` governs no parameter of this model" for body in unused),
+        *(selector_warnings(manifest, parameters.parameters) if is_named else ()),
         *mixing_warnings(manifest, workers),
         *(large_block_warnings(manifest, schedule) if checked.device.type == "cuda" else ()),
     )
@@ -222,4 +219,4 @@ def make_connection(
     gradients = GradientBuckets(engine, transfers, tuple(buckets))
     programs = make_programs(checked, scheduled, sources, groups, failures, channels.programs, window)
     buckets += [bucket for group in programs.lockstep_groups for bucket in group.buckets]
-    return Connection(groups, failures, sources, tuple(buckets), gradients, programs, transport, host)
+    return Connection(groups, failures, sources, tuple(buckets), gradients, programs, transport, window, host)

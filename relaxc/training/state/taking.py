@@ -51,8 +51,7 @@ def take_dropped(scheduled: ScheduledPlan, connection: Connection) -> State:
 
     The engines must have stopped. Tensors may share the memory of the old buffers.
     """
-    if any(bucket.memory.on_demand for bucket in connection.buckets):
-        _free_device(connection)
+    free_device(connection)
     kept = [entry for entry in entries(connection) if entry.buffer.kind not in IN_FLIGHT]
     values = {entry.key: entry.unscaled() for entry in kept} | stopped_counters(connection.programs)
     state = State.of(scheduled, values, connection.gradients.passes)
@@ -60,8 +59,10 @@ def take_dropped(scheduled: ScheduledPlan, connection: Connection) -> State:
     return drop_rounds(replace(state, owned_from=owned_from), scheduled)
 
 
-def _free_device(connection: Connection) -> None:
+def free_device(connection: Connection) -> None:
     """Make room for the buffers of the next connection, since a device may be too small for both."""
+    if not any(bucket.memory.on_demand for bucket in connection.buckets):
+        return
     connection.gradients.transfers.release_messages()
     connection.programs.transfers.release_messages()
     for bucket in connection.buckets:

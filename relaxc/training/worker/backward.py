@@ -66,6 +66,8 @@ class BackwardPass:
         self._of_programs = Countdown(bucket.sources for bucket in connection.programs.early_buckets)
         self._given: dict[int, torch.Tensor] = {}
         """The gradients of this pass, by the numbers of their parameters."""
+        self.order: list[int] = []
+        """The numbers of the parameters, in the order in which the last pass has given their gradients."""
         self._host_overlaps = False
         self.is_open = False
 
@@ -161,7 +163,7 @@ class BackwardPass:
             source.grad = None
         for countdown in self._countdowns:
             countdown.reset()
-        self._given = {}
+        self.order, self._given = list(self._given), {}
         self.is_open = False
         return created
 

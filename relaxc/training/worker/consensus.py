@@ -47,6 +47,10 @@ class Consensus:
         self._equal_values = self._describe_buffers()
         self._equal_tensors = weakref.WeakValueDictionary(self._model_buffers())
 
+    def continue_from(self, earlier: Consensus) -> None:
+        """Take over the record of the buffers from an earlier connection of the same workers."""
+        self._equal_values, self._equal_tensors = earlier._equal_values, earlier._equal_tensors
+
     def expect_different_buffers(self) -> None:
         """Record that the buffers differ between the workers. All workers must call it."""
         self._equal_tensors.clear()

@@ -26,19 +26,21 @@ from typing import Protocol
 import torch
 
 from relaxc.errors import ExchangeError
+from relaxc.log import logger
 from relaxc.training.attach_results import CheckedModel, ConnectedPlan, Connection, ScheduledPlan
 from relaxc.training.comm.collectives import count_user_calls
 from relaxc.training.comm.deadlock import LoopEvent
 from relaxc.training.detection import own_socket
 from relaxc.training.execution.plan_programs import PlanPrograms
-from relaxc.training.model.parameters import Gradients
+from relaxc.training.model.parameters import Gradients, is_first_process
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.setup.checks import AttachOptions
 from relaxc.training.state.fitting import fit_state
 from relaxc.training.state.loading import load_state, reset_state
 from relaxc.training.state.state import Progress, State
-from relaxc.training.state.taking import take_dropped
+from relaxc.training.state.taking import free_device, take_dropped, take_kept
 from relaxc.training.worker.backward import BackwardPass
+from relaxc.training.worker.bucket_order import OBSERVED_STEP, connect_again, lacks_order, schedule_in_order
 from relaxc.training.worker.consensus import Consensus
 from relaxc.training.worker.loop_checks import LoopChecks
 from relaxc.training.worker.metrics import RunMetrics
@@ -124,6 +126,8 @@ class Worker:
         self.loads = Loads()
         self.on_close = ExitStack()
         """The functions that `close` calls. The adapters remove their hooks with them."""
+        self.steps_until_reorder = OBSERVED_STEP if lacks_order(plan, options) else 0
+        """Counts down to the step after which the buckets take the observed order. At 0 they keep their order."""
         self._start(plan, state)
         self.metrics = RunMetrics(plan)
         if recovery is not None:
@@ -369,6 +373,25 @@ class Worker:
         self.connection.failures.loop.reach(self.progress.iterations, LoopEvent.NONE)
         self.checks.end_iteration()
         self.metrics.end_iteration(self.progress.iterations, self.checks.replicas.drift)
+        if self.steps_until_reorder:
+            self.steps_until_reorder -= 1
+            if not self.steps_until_reorder and not self.backward.is_open:
+                self._reorder_buckets()
+
+    def _reorder_buckets(self) -> None:
+        """Continue with buckets in the order of the last pass. The state is saved and loaded, so no result changes."""
+        if (scheduled := schedule_in_order(self.plan, self.backward.order)) is None:
+            return
+        self.drain()
+        state, consensus = take_kept(self.scheduled, self.connection), self.consensus
+        self.connection.close()
+        free_device(self.connection)
+        with torch.inference_mode(False):
+            self.restart(None, connect_again(self.plan, scheduled, self.options))
+        self.restart(state)
+        self.consensus.continue_from(consensus)
+        if is_first_process(self.connection.groups.rank, self.checked.parameters):
+            logger.info("step %d: %s", self.progress.iterations, scheduled.manifest.trace)
 
     @contextmanager
     def within(self, phase: Phase) -> Iterator[None]:

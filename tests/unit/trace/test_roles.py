@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 import torch
+from role_models import ARCHITECTURES, TOKENS, Architecture
 from torch import nn
 from torch.nn import functional
 
@@ -14,7 +15,6 @@ from relaxc.planner.traffic import gpt2_parameters
 from relaxc.trace.graph import Sample, as_sample
 from relaxc.trace.module_roles import roles_of
 from relaxc.trace.tracer import trace_model
-from tests.support.role_models import ARCHITECTURES, TOKENS, Architecture
 
 ROLES = ("embedding", "output", "norm", "bias", "tied")
 OF_LIBRARY = [name for name, each in ARCHITECTURES.items() if each.class_name]

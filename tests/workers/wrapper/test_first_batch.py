@@ -21,6 +21,7 @@ from torch import nn
 from waiting import HANG, until
 
 import relaxc
+from relaxc.manifest import ModelTrace
 from relaxc.trace.tracer import LIMIT
 
 WIDTH = 512
@@ -93,6 +94,66 @@ def test_traced_buckets_start_earlier_if_weights_are_registered_out_of_order(poo
     assert pool.run(sent_within_backward, 2, 0) == [False, False]
 
 
+def without_a_trace(rank: int, _workers: int, spec: str, wraps: bool) -> tuple[str, list[str]]:
+    """Train a model whose trace fails, and a model with a trace. Return the order of the first, and its log."""
+    with tracing() as lines:
+        model = Shuffled("bc?a")
+        if wraps:
+            model, optimizer = wrap(model, spec)
+        else:
+            model.relaxed = loops.plan(spec).attach(model, optimizer := loops.sgd(model))
+        train(model, optimizer, rank, range(5))
+        traced, optimizer = wrap(Shuffled("bca"), spec)
+        train(traced, optimizer, rank, range(5))
+    order = bucket_order(model)
+    assert model.relaxed.stats()["steps"] == 5
+    model.relaxed.detach()
+    traced.detach()
+    loops.same(loops.weights(model), loops.weights(traced))
+    return order, [line for line in lines if "step 2" in line]
+
+
+@pytest.mark.parametrize(
+    ("spec", "wraps"),
+    some_of(
+        [(spec, wraps) for spec in (loops.CODED, "four_bits", "late_gradients") for wraps in (True, False)],
+        (loops.CODED, True),
+    ),
+)
+def test_without_a_trace_the_buckets_take_the_observed_order_with_the_same_bits(
+    pool: Pool, spec: str, wraps: bool
+) -> None:
+    (first, (line,)), (second, _) = pool.run(without_a_trace, 2, spec, wraps)
+    assert first == second == "acb" and "the buckets follow the order of the gradients" in line
+
+
+def on_two_hosts(rank: int, workers: int) -> str:
+    with patch.dict(os.environ, RELAXC_HOST=f"host{rank // 2}"):
+        return without_a_trace(rank, workers, loops.CODED, True)[0]
+
+
+@pytest.mark.slow
+def test_hosts_that_are_one_worker_take_the_observed_order_with_the_same_bits(pool: Pool) -> None:
+    assert pool.run(on_two_hosts, 4) == ["acb"] * 4
+
+
+def with_other_orders(rank: int, _workers: int) -> str:
+    model = Shuffled(("bca", "cab")[rank])
+    model.register_buffer("own", torch.zeros(1))
+    model.relaxed = loops.plan(loops.CODED).attach(model, optimizer := loops.sgd(model))
+    model.own += rank + 1
+    train(model, optimizer, rank, range(3))
+    with model.relaxed.consensus():
+        assert model.own.item() == 1.5
+    order = bucket_order(model)
+    model.relaxed.detach()
+    return order
+
+
+def test_all_workers_take_the_observed_order_of_rank_0(pool: Pool) -> None:
+    assert pool.run(with_other_orders, 2) == ["acb", "acb"]
+
+
 def with_orders(rank: int, _workers: int, orders: tuple[str, str]) -> tuple[str, list[str]]:
     with tracing() as lines:
         model, optimizer = wrap(Shuffled(orders[rank]))
@@ -140,8 +201,8 @@ def test_an_early_attach_needs_a_sample_and_a_closure_does_not(pool: Pool) -> No
 
 
 def resumed(rank: int, _workers: int, spec: str) -> None:
-    with tracing(0):
-        whole, optimizer = wrap(Shuffled("bca"), spec)
+    with tracing():
+        whole, optimizer = wrap(Shuffled("bca"), spec, sample=ModelTrace(is_observed=True))  # keeps its first order
         train(whole, optimizer, rank, range(3))
     saved = copy.deepcopy((whole.module.state_dict(), whole.relaxed.state_dict(), optimizer.state_dict()))
     train(whole, optimizer, rank, range(3, 6))

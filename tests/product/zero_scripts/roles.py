@@ -1,0 +1,54 @@
+"""Trains the models of role_models.py for a step, and prints the statement of each parameter: roles.py CASE...
+
+A case is ddp, fsdp, zero2 or zero3, then traced or untraced, and then the model, as in zero3_traced_bert.
+"""
+
+import json
+import os
+import sys
+
+import deepspeed
+import shims  # noqa: F401
+import torch
+import torch.distributed as dist
+from role_models import ARCHITECTURES
+from torch.distributed.fsdp import fully_shard
+from waiting import HANG
+
+
+def train(kind, architecture):
+    """Return the attached plan after one step."""
+    model = architecture.model()
+    if kind == "fsdp":
+        model = fully_shard(model)
+    elif kind == "ddp":
+        model = torch.nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    if not kind.startswith("zero"):
+        model(**architecture.batch)["loss"].backward()
+        optimizer.step()
+        return model.relaxed
+    zero = {"stage": int(kind[-1]), "reduce_bucket_size": 10**5}
+    config = {"train_micro_batch_size_per_gpu": 2, "zero_allow_untested_optimizer": True, "zero_optimization": zero}
+    engine = deepspeed.initialize(model=model, optimizer=optimizer, config=config)[0]
+    relaxed = engine.relaxed
+    engine.backward(engine(**architecture.batch)["loss"])
+    engine.step()
+    return relaxed
+
+
+def main():
+    deepspeed.init_distributed("gloo")
+    for case in sys.argv[1:]:
+        kind, tracing, name = case.split("_", 2)
+        os.environ["RELAXC_TRACE_SECONDS"] = str(int(HANG) if tracing == "traced" else 0)
+        relaxed = train(kind, ARCHITECTURES[name.replace("_", " ")])
+        statements = {name: body.statement for name, body in relaxed._worker.scheduled.bodies_by_name.items()}
+        relaxed.detach()
+        if dist.get_rank() == 0:
+            print(f"\ncase {case} {json.dumps({'statements': statements})}", flush=True)
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
