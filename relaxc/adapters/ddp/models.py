@@ -19,6 +19,7 @@ from relaxc.adapters.loop.model_calls import ModuleHook, outside_of_graph
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.log import advise
 from relaxc.training.comm.process_groups import group_of_this_process
+from relaxc.training.model.parameters import Gradients
 from relaxc.training.model.sharded_parameter import uses_fsdp
 from relaxc.training.plan import Plan
 from relaxc.training.session import AttachedPlan
@@ -109,6 +110,18 @@ def _group_of(of_torch: Mapping[str, Any]) -> dist.ProcessGroup:
     return of_torch.get("process_group") or (dist.group.WORLD if mesh is None else mesh.get_group(0))  # type: ignore[return-value]
 
 
+class MeanWithoutOptimizer(AllReduce):
+    """Averages the gradients as long as no optimizer exists that the plan could follow."""
+
+    def finish(self) -> Gradients:
+        if dist.get_rank() == 0:
+            advise(
+                "no torch.optim.Optimizer has the model's parameters yet. Until one does, the spec has no effect, and "
+                "gradients are averaged in full precision"
+            )
+        return super().finish()
+
+
 class NamedDdpModel:
     """A wrapper with a named spec. A hook on the wrapper attaches the plan before the first training pass."""
 
@@ -116,7 +129,7 @@ class NamedDdpModel:
         self.hook: DdpHook | None = hook
         self.plan = plan
         self.attacher = Attacher(wrapper.module, plan, arguments, advises, hook)
-        self._before_attach = AllReduce(hook.parameters, hook.group)
+        self._before_attach = MeanWithoutOptimizer(hook.parameters, hook.group)
         self._waits_in_each_pass = plan.manifest.only_compresses_gradients and arguments.get("membership") is None
         wrapper.register_forward_pre_hook(ModuleHook(outside_of_graph, self._before_forward), with_kwargs=True)
 

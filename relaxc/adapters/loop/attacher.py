@@ -99,8 +99,6 @@ class Attacher:
         self._checked_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._trace = self.plan.manifest.trace
         """The trace of the first batch, which also serves each later attach."""
-        self._passes_without_optimizer = 0
-        """A script may call its model once before it creates the optimizer, so the second such pass warns."""
         self._stops_at_pass = False
         """Set only in the process of a trace, which runs the closure of a step to get its batch."""
         self._watcher = watch_steps(weak_call(self.before_step))
@@ -145,12 +143,6 @@ class Attacher:
         self._newest_number = newest_number()
         optimizers = self._find_optimizers()
         if not optimizers and self._ddp is not None and not self._has_membership:
-            if self._ddp.group.rank() == 0 and self._passes_without_optimizer == 1:
-                advise(
-                    "no torch.optim.Optimizer has the model's parameters yet. Until one does, the spec has no effect, "
-                    "and gradients are averaged in full precision"
-                )
-            self._passes_without_optimizer += 1
             return
         scaler = self._find_scaler()
         if self._trace is None and get_sample is not None and "sample" not in self._arguments:
@@ -335,6 +327,7 @@ class Attacher:
             hooks, calls = hook_bare_model(worker)
             return Attachment(AttachedPlan(worker, hooks.no_sync), hooks, calls)
         ddp.worker = worker
+        worker.on_close.callback(setattr, ddp, "worker", None)
         return Attachment(AttachedPlan(worker, ddp.no_sync), ddp, hook_loop(worker, ddp))
 
     def _refuse_attach(self, optimizers: Sequence[Optimizer]) -> None:

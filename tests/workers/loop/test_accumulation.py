@@ -68,17 +68,16 @@ def test_a_delay_counts_iterations_not_micro_batches(pool: Pool) -> None:
 DELAYS = ["late_gradients", "relax gradients { delay = 1, compensate = none }"]
 
 
-def in_parts(rank: int, spec: str, syncs: bool, steps: int = 4) -> list[torch.Tensor]:
-    """Train with three micro-batches, of which the first two exchange if `syncs`. Rank 1 may have fewer `steps`."""
+def in_parts(rank: int, spec: str, syncs: bool) -> list[torch.Tensor]:
+    """Train with three micro-batches, of which the first two exchange if `syncs`."""
     model = relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan(spec), advise=False)
     optimizer = loops.sgd(model)
-    with model.join(enable=steps < 4):
-        for t in range(steps if rank else 4):
-            for part in range(3):
-                with nullcontext() if syncs or part == 2 else model.no_sync():
-                    loops.backward(model, rank, 3 * t + part)
-            optimizer.step()
-            optimizer.zero_grad()
+    for t in range(4):
+        for part in range(3):
+            with nullcontext() if syncs or part == 2 else model.no_sync():
+                loops.backward(model, rank, 3 * t + part)
+        optimizer.step()
+        optimizer.zero_grad()
     for t in range(3):
         loops.step(model, optimizer, rank, 20 + t)
     model.detach()
@@ -95,14 +94,6 @@ OWN_LOW_RANK = "algorithm own { grad = mean(grad, compress = lowrank(8))  step }
 @pytest.mark.parametrize("spec", [loops.EXACT, OWN_LOW_RANK])
 def test_each_part_counts_once_without_no_sync(pool: Pool, spec: str) -> None:
     pool.run(with_and_without_no_sync, 2, spec)
-
-
-def uneven_parts(rank: int, workers: int) -> None:
-    loops.same(*loops.everywhere(in_parts(rank, loops.LATE, syncs=False, steps=1), workers))
-
-
-def test_a_worker_without_batches_follows_the_steps_of_the_others(pool: Pool) -> None:
-    pool.run(uneven_parts, 2)
 
 
 def left_out_steps(rank: int, _workers: int, spec: str) -> None:

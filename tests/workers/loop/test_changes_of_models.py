@@ -99,7 +99,7 @@ def sharded_optimizer(rank: int, _workers: int) -> None:
     optimizer = ZeroRedundancyOptimizer(model.parameters(), optimizer_class=torch.optim.SGD, lr=0.1)
     with pytest.raises(ModelError, match="RX0419: ZeroRedundancyOptimizer exchanges weights itself"):
         loops.plan(LOCAL).attach(model, optimizer)
-    relaxed = loops.plan("relax gradients { delay = 1, compensate = none }").attach(model, optimizer)
+    relaxed = loops.plan(loops.CODED).attach(model, optimizer)
     for t in range(3):
         loops.step(model, optimizer, rank, t)
     relaxed.detach()

@@ -8,6 +8,8 @@ import torch
 from families import FAMILIES
 from pool import Pool
 
+from relaxc.training.state.taking import take_kept
+
 SPECS = {**FAMILIES, "updates": "late_updates"}
 SYNCHRONOUS = [family for family in SPECS if family != "asynchronous"]
 STEPS = 9
@@ -20,7 +22,7 @@ def trained(rank: int, workers: int, family: str, restarts: bool) -> list[torch.
     for t in range(STEPS):
         loops.step(model, optimizer, rank, t)
         if restarts:
-            state = relaxed._worker.take_kept()
+            state = take_kept(relaxed._worker.scheduled, relaxed._worker.connection)
             shared = [torch.as_tensor(value) for _, value in sorted(state.shared.items())]
             for other in loops.everywhere(shared, workers):
                 loops.same(other, shared)

@@ -120,7 +120,7 @@ def frozen_at_attach(rank: int, workers: int) -> None:
     model[0].requires_grad_(False)
     relaxed = loops.attach(loops.EXACT, model)
     assert not any(p.requires_grad for p in model[0].parameters())
-    sizes = sum(p.numel() * 4 + 1 for p in model.parameters() if p.requires_grad)
+    sizes = sum(p.nbytes for p in model.parameters() if p.requires_grad)
     assert relaxed.stats()["predicted_bytes_per_iteration"] == sizes
     loops.backward(model, rank, 0)
     assert model[0].weight.grad is None

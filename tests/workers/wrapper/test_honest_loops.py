@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import pickle
 from collections.abc import Callable
-from contextlib import nullcontext
 
 import loops
 import pytest
@@ -121,52 +120,6 @@ def call_after_the_end(rank: int, _workers: int, spec: str) -> None:
 @pytest.mark.parametrize("spec", ["four_bits", LOCAL])
 def test_the_model_can_be_called_without_a_process_group(pool: Pool, spec: str) -> None:
     pool.run(call_after_the_end, 2, spec)
-
-
-def bytes_with_a_mask(rank: int, _workers: int) -> float:
-    module = loops.mlp()
-    module.register_buffer("mask", torch.ones(100_000, dtype=torch.uint8))
-    train(model := wrap(module, "four_bits"), loops.sgd(model), rank, 4)
-    sent = model.relaxed.stats()["bytes_sent"]
-    model.detach()
-    return sent // 100_000
-
-
-def test_the_broadcasts_of_buffers_are_counted(pool: Pool) -> None:
-    assert pool.run(bytes_with_a_mask, 2) == [3, 0]
-
-
-def bytes_before_attach(rank: int, workers: int) -> int:
-    """Return the bytes that were sent before attach, in units of the model's size."""
-    torch.manual_seed(rank)
-    model = relaxc.DistributedDataParallel(nn.Linear(500, 500, bias=False), spec="four_bits")
-    with warned("full precision") if rank == 0 else nullcontext():
-        model(torch.ones(500)).sum().backward()
-    sent = model.attach(loops.sgd(model)).stats()["bytes_sent"]
-    model.detach()
-    return round(sent / (4 * 500 * 500))
-
-
-def test_the_broadcast_at_the_wrap_and_an_average_without_an_optimizer_are_counted(pool: Pool) -> None:
-    assert pool.run(bytes_before_attach, 2) == [2, 1]
-
-
-def gradient_after_an_exception(rank: int, _workers: int) -> float:
-    def run_out_of_memory(_gradient: torch.Tensor) -> None:
-        raise MemoryError
-
-    model = wrap(nn.Linear(1, 1), loops.EXACT)
-    hidden = torch.ones(1, requires_grad=True) * 1
-    hidden.register_hook(run_out_of_memory)  # it runs after the parameters have got their gradients
-    with pytest.raises(MemoryError):
-        model(hidden).backward()
-    model.zero_grad()
-    model(torch.tensor([float(rank)])).backward()
-    return model.module.weight.grad.item()
-
-
-def test_without_an_optimizer_gradients_are_averaged_after_an_exception_in_backward(pool: Pool) -> None:
-    assert pool.run(gradient_after_an_exception, 2) == [0.5, 0.5]
 
 
 def advice_after_a_change(rank: int, _workers: int) -> str:

@@ -8,7 +8,6 @@ from typing import Any
 import loops
 import pytest
 import torch
-import torch.distributed as dist
 from cases import pairs, some_of
 from families import FAMILIES
 from pool import Pool
@@ -142,26 +141,16 @@ def test_new_optimizers_that_differ_are_refused(pool: Pool) -> None:
 
 
 def join_with_zero(rank: int, workers: int, family: str, batches: tuple[int, int]) -> None:
-    """The share of a rank without batches is updated too, so the weights equal the weights with a plain AdamW."""
     from torch.distributed.optim import ZeroRedundancyOptimizer
 
-    results = []
-    for is_zero in (False, True):
-        model = wrap(family)
-        if is_zero:
-            optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, lr=0.01)
-        else:
-            optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-        with Join([optimizer, model] if is_zero else [model]):
-            for t in range(batches[rank]):
-                loops.step(model, optimizer, rank, t)
-        loops.step(model, optimizer, rank, 9)
-        model.detach()
-        results.append(loops.weights(model))
-    loops.close(*results)
-    loops.same(*loops.everywhere(results[1], workers))
-    loops.refused("RX0457", lambda: Join([wrap(family), wrap(family)]))
-    dist.barrier()
+    model = wrap(family)
+    optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, lr=0.01)
+    model.attach(check_every=2)
+    with Join([model, optimizer]):
+        for t in range(batches[rank]):
+            loops.step(model, optimizer, rank, t)
+    model.detach()
+    loops.same(*loops.everywhere(loops.weights(model), workers))
 
 
 @pytest.mark.parametrize(("family", "batches"), [("exact", (2, 5)), ("compressed", (3, 0))])

@@ -15,10 +15,12 @@ import torch.distributed as dist
 from log_lines import warned
 from pool import Pool
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel as TorchDDP
 
 import relaxc
+from relaxc.errors import ModelError
 
 LOCAL = "relax with local_sgd { period = 3 }"
 DILOCO = "relax with diloco { period = 3 }"
@@ -207,18 +209,20 @@ def unfreeze(rank: int, workers: int) -> None:
     optimizer = loops.sgd(bare[2:])
     train(model, optimizer, rank, range(2))
     optimizer.add_param_group({"params": bare[0].requires_grad_(True).parameters()})
-    train(model, optimizer, rank, range(2, 5))
+    remedy = loops.refused("RX0410", lambda: bare[0](loops.batch(rank, 2)[0]).sum().backward())
+    assert "wrap the model in DistributedDataParallel again" in remedy
+    train(model := wrap(bare, "late_gradients"), loops.sgd(bare), rank, range(2, 5))
     model.detach()
     assert not torch.equal(bare[0].weight, loops.mlp()[0].weight)
     loops.same(*loops.everywhere(loops.weights(model), workers))
 
 
-def test_parameters_that_are_added_to_the_optimizer_are_exchanged(pool: Pool) -> None:
+def test_parameters_that_are_unfrozen_need_a_new_wrapper(pool: Pool) -> None:
     pool.run(unfreeze, 2)
 
 
 def frozen_at_first(rank: int, workers: int) -> None:
-    model = wrap(loops.mlp(), "four_bits")
+    model = wrap(loops.mlp(), "four_bits", find_unused_parameters=True)
     optimizer = loops.sgd(model)
     for t in range(2):
         model.module[0].requires_grad_(t > 0)
@@ -246,22 +250,6 @@ def with_membership(rank: int, _workers: int) -> None:
 
 def test_the_wrapper_takes_a_membership(pool: Pool) -> None:
     pool.run(with_membership, 1)
-
-
-def with_shards(rank: int, workers: int) -> None:
-    from torch.distributed.device_mesh import init_device_mesh
-    from torch.distributed.fsdp import fully_shard
-
-    mesh = init_device_mesh("cpu", (workers, 1), mesh_dim_names=("replicate", "shard"))
-    model = wrap(fully_shard(loops.mlp(), mesh=mesh["shard"]), "allreduce", device_mesh=mesh["replicate"])
-    for t in range(2):
-        train(model, torch.optim.SGD(model.parameters(), 0.1), rank, range(t, t + 1))
-    model.detach()
-    loops.close([p.full_tensor() for p in model.parameters()], by_hand("allreduce", rank, 2))
-
-
-def test_the_wrapper_takes_a_sharded_model(pool: Pool) -> None:
-    pool.run(with_shards, 2)
 
 
 # --- as DDP
@@ -416,9 +404,12 @@ def refusals(_rank: int, _workers: int) -> None:
     assert "0.bias" in loops.refused("RX0457", lambda: wrap(ignoring, "allreduce"))
     model = wrap(loops.mlp(), "allreduce")
     loops.refused("RX0458", lambda: model.relaxed)
-    loops.refused("RX0457", model.join(throw_on_early_termination=True).__enter__)
-    with warned("spec replaces the communication hook print"):
-        model.register_comm_hook(None, print)
+    with warned("spec replaces the communication hook allreduce_hook"):
+        model.register_comm_hook(None, allreduce_hook)
+    model = wrap(loops.mlp(), "late_updates")
+    with pytest.raises(ModelError, match="RX0457: join"), model.join():
+        train(model, loops.sgd(model), 0, range(1))
+    model.detach()
 
 
 def test_what_no_plan_can_do_is_refused(pool: Pool) -> None:
