@@ -129,3 +129,14 @@ assert "torch" not in sys.modules
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == str(rank(target("1Gbps")))
+
+
+def test_the_processes_of_a_host_divide_the_kernels_and_the_memory() -> None:
+    """The link is so fast that a step waits only for the kernels."""
+    alone, shared = (
+        predict_plan(
+            "four_bits", manifest_of("four_bits"), target(f"4000Gbps, 1us, per_machine={size}", 0.001, 2 * size)
+        )
+        for size in (1, 8)
+    )
+    assert shared.step < alone.step / 2 and shared.memory < alone.memory / 3 and shared.bytes == alone.bytes

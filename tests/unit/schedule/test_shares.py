@@ -17,7 +17,7 @@ from relaxc.schedule.shares import Shares
 
 GPT2 = gpt2_parameters()
 SMALL = gpt2_parameters(layers=2, width=256, tokens=20_000, positions=256)
-DEFAULT_PLANS = ["four_bits", "three_bits"]
+DEFAULT_PLANS = ["four_bits", "three_bits", "two_bits"]
 
 
 def manifest_of(spec: str) -> Manifest:
