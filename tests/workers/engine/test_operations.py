@@ -76,7 +76,7 @@ class Bucket:
             for piece in schedule.pieces
         ]
         if schedule.dense_bytes:
-            self.pieces = [runtime.Piece(0, sums=[buffer])]
+            self.pieces = [runtime.Piece(0, sum=buffer)]
         else:
             self.pieces = [
                 runtime_piece(piece, buffers, lambda a, b=buffers: self.call(a, b))
@@ -199,9 +199,9 @@ def held(rank: int, workers: int) -> tuple[bool, bool, list[torch.Tensor]]:
     """Release buckets one by one. The second exchange waits for the first."""
     made, runtime = operations()
     buffers = [torch.full((5,), rank + 1.0 + 10 * b) for b in range(3)]
-    job = made.make_exchange([runtime.Piece(b, sums=[buffer]) for b, buffer in enumerate(buffers)])
+    job = made.make_exchange([runtime.Piece(b, sum=buffer) for b, buffer in enumerate(buffers)])
     other = torch.ones(2)
-    second = made.make_exchange([runtime.Piece(0, sums=[other])])
+    second = made.make_exchange([runtime.Piece(0, sum=other)])
     made.start(job, 4, deferred=True)
     made.start(second, 4)
     made.mark_ready(job, 0)
@@ -229,7 +229,7 @@ def with_gaps(rank: int, _workers: int) -> list[float]:
     """Of the buckets 0 to 5 only 1 and 4 have something to exchange."""
     made, runtime = operations()
     buffers = [torch.full((3,), rank + b * 10.0) for b in (1, 4)]
-    job = made.make_exchange([runtime.Piece(b, sums=[buffer]) for b, buffer in zip((1, 4), buffers, strict=True)])
+    job = made.make_exchange([runtime.Piece(b, sum=buffer) for b, buffer in zip((1, 4), buffers, strict=True)])
     nothing = made.make_exchange([])
     for started in (job, nothing):
         made.start(started, 0, deferred=True)
@@ -249,7 +249,7 @@ def test_buckets_without_pieces(pool: Pool) -> None:
 def operands(_rank: int, _workers: int) -> dict[str, Any]:
     made, runtime = operations()
     weight = torch.nn.Parameter(torch.arange(6.0).reshape(2, 3))
-    parameter = runtime.AutogradSource(weight)
+    parameter = runtime.GradientSource(weight, weight)
     ones = torch.ones(6)
 
     def add(target: str, source: str) -> Any:
@@ -271,13 +271,13 @@ def operands(_rank: int, _workers: int) -> dict[str, Any]:
     step.run(0, [2.0])
     result["swapped"] = weight.detach().clone()
     add("out", "gradient").run(0, [1.0])
-    result["absent"], result["still absent"] = out.clone(), weight.grad is None
-    weight.grad = torch.arange(6.0).reshape(3, 2).t()
+    result["absent"], result["still absent"] = out.clone(), parameter.grad is None
+    parameter.grad = torch.arange(6.0).reshape(3, 2).t()
     add("out", "gradient").run(0, [1.0])
-    result["strided"], result["order"] = out.clone(), weight.grad.stride()
-    weight.grad = None
+    result["strided"], result["order"] = out.clone(), parameter.grad.stride()
+    parameter.grad = None
     add("gradient", "ones").run(0, [3.0])
-    result["created"] = weight.grad
+    result["created"] = parameter.grad
     weight.data = torch.zeros(2, 3, dtype=torch.float64)
     with pytest.raises(RuntimeError, match="replaced by a tensor of another"):
         step.run(0, [1.0])
@@ -317,7 +317,7 @@ def told(rank: int, _workers: int) -> dict[str, Any]:
     with pytest.raises(RuntimeError, match="no kernel nothing"):
         made.call("nothing", "", [])
     with pytest.raises(ValueError, match="order of their buckets"):
-        made.make_exchange([runtime.Piece(1, sums=[torch.zeros(1)]), runtime.Piece(0, sums=[torch.zeros(1)])])
+        made.make_exchange([runtime.Piece(1, sum=torch.zeros(1)), runtime.Piece(0, sum=torch.zeros(1))])
     made.stop()
     return result
 
@@ -380,7 +380,7 @@ def interrupted(rank: int, _workers: int) -> tuple[bool, float]:
     """The exchange continues after an interrupted wait."""
     made, runtime = operations(watch=Impatient())
     values = torch.ones(1)
-    job = made.make_exchange([runtime.Piece(0, sums=[values])])
+    job = made.make_exchange([runtime.Piece(0, sum=values)])
     seen = rank == 1
     store = torch.distributed.distributed_c10d._get_default_store()
     until(lambda: rank == 0 or store.check(["interrupted"]))
@@ -406,7 +406,7 @@ def forked(rank: int, _workers: int) -> int:
     """A child process destroys its copy while the thread of its parent works."""
     made, runtime = operations()
     values = torch.ones(1)
-    job = made.make_exchange([runtime.Piece(0, sums=[values])])
+    job = made.make_exchange([runtime.Piece(0, sum=values)])
     made.start(job, 0, deferred=True)
     child = os.fork()
     if child == 0:

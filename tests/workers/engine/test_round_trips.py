@@ -43,8 +43,8 @@ def messages(rank: int, workers: int, layers: int, spec: str) -> dict[str, int]:
         relaxed = plan.attach(model, optimizer)
     for other in loops.everywhere(loops.weights(model), workers):
         loops.same(loops.weights(model), other)
-    with counted(counts, "join"), relaxed.join():
-        for _ in range(2 + rank):
+    with counted(counts, "steps"):
+        for _ in range(3):
             optimizer.zero_grad()
             model(torch.ones(2, 3)).sum().backward()
             optimizer.step()
