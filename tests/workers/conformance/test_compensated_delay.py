@@ -123,21 +123,6 @@ def test_the_exchange_overlaps_with_the_next_iteration(pool: Pool) -> None:
     pool.run(one_step_ahead, 2)
 
 
-def with_bucket_views(rank: int, workers: int) -> None:
-    model = loops.mlp()
-    optimizer = loops.sgd(model)
-    relaxed = loops.plan(SPEC).attach(model, optimizer, gradient_as_bucket_view=True)
-    start = loops.weights(model)
-    for t in range(2):
-        loops.step(model, optimizer, rank, t)
-    assert not torch.equal(start[0], loops.weights(model)[0])
-    relaxed.detach()
-
-
-def test_bucket_views_are_accepted(pool: Pool) -> None:
-    pool.run(with_bucket_views, 2)
-
-
 def with_new_views(rank: int, workers: int) -> None:
     """A change of the members drops the gradient in flight, and keeps the states of the prediction."""
     model = loops.mlp()

@@ -15,7 +15,7 @@ from verified_programs import to_program
 from relaxc import pipeline
 from relaxc.compiler.analysis.summary import split_gradient_exchange
 from relaxc.compiler.codegen.plan import SEED
-from relaxc.compiler.ir.program import Exchange
+from relaxc.compiler.ir.program import Exchange, exchanges
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
@@ -93,9 +93,8 @@ def gradient(worker: int, iteration: int, parameter: Parameter) -> np.ndarray[An
     return values.reshape(parameter.shape)
 
 
-def train(rank: int, workers: int, spec: str) -> tuple[list[dict[str, Any]], dict[str, Any], tuple[int, int, int]]:
-    """Return `.grad` after each backward, the state of the plan, and the bytes sent, the bytes predicted and the
-    exchanges."""
+def train(rank: int, workers: int, spec: str) -> tuple[list[dict[str, Any]], dict[str, Any], tuple[int, int]]:
+    """Return `.grad` after each backward, the state of the plan, the bytes sent and the bytes predicted."""
     import torch
 
     import relaxc
@@ -112,18 +111,13 @@ def train(rank: int, workers: int, spec: str) -> tuple[list[dict[str, Any]], dic
             if made is not None:
                 loss = loss + (model[p.name] * torch.from_numpy(made).to(kinds[p.dtype])).sum().double()
         loss.backward()
-        results.append({p.name: None if model[p.name].grad is None else model[p.name].grad.double().numpy().copy()
-                        for p in PARAMETERS})  # fmt: skip
+        results.append({p.name: model[p.name].grad.double().numpy().copy() for p in PARAMETERS})
         optimizer.step()
         model.zero_grad(set_to_none=True)
     state = {k: v.double().numpy() for k, v in relaxed.state_dict().items() if isinstance(v, torch.Tensor)}
     stats = relaxed.stats()
     relaxed.detach()
-    return (
-        results,
-        state,
-        (stats["bytes_sent"] - stats["control_bytes"], stats["predicted_bytes_per_iteration"], stats["exchanges"]),
-    )
+    return results, state, (stats["bytes_sent"] - stats["control_bytes"], stats["predicted_bytes"])
 
 
 def rounded(values: np.ndarray[Any, Any] | None, dtype: str) -> np.ndarray[Any, Any] | None:
@@ -157,8 +151,8 @@ def test_gradients_are_those_of_the_interpreter(pool: Pool, name: str, workers: 
     answers = pool.run(train, workers, spec)
     expected, interpreter = interpreted(spec, workers)
     codecs = [exchange.codec for exchange in gradients_of(interpreter)]
-    for rank, (results, state, (sent, predicted, done)) in enumerate(answers):
-        assert sent == predicted * done, "bytes on the wire are not the plan's"
+    for rank, (results, state, (sent, predicted)) in enumerate(answers):
+        assert sent == predicted, "bytes on the wire are not the plan's"
         for iteration in range(ITERATIONS):
             for p in PARAMETERS:
                 exact = codecs[interpreter.bodies[p.number]] is not None
@@ -170,14 +164,13 @@ def test_gradients_are_those_of_the_interpreter(pool: Pool, name: str, workers: 
 
 def gradients_of(interpreter: Interpreter) -> list[Exchange]:
     """The exchange of the gradient of each body."""
-    found = [split_gradient_exchange(body.statements)[0] for body in interpreter.program.bodies]
-    return [gradient for gradient in found if gradient is not None]
+    return [exchange for body in interpreter.program.bodies for exchange in exchanges(body.statements)]
 
 
 def same_gradient(found: Any, wanted: Any, exact: bool, where: str) -> None:
-    """Before the first delayed result the gradient is zero. It is None if no worker had one."""
+    """Before the first delayed result the gradient is zero."""
     if wanted is None:
-        assert found is None or not found.any(), where
+        assert not found.any(), where
         return
     wanted = wanted.reshape(found.shape).astype(np.float64)
     if exact:
@@ -192,11 +185,13 @@ def same_residuals(state: dict[str, Any], interpreter: Interpreter, rank: int, w
     from relaxc.protocol.message_layout import shares
 
     for (_place, number), losses in interpreter.residuals.items():
-        name = PARAMETERS[number].name
-        if f"residual/grad/{name}/rank{rank}" in state:
-            np.testing.assert_array_equal(state[f"residual/grad/{name}/rank{rank}"], losses.worker[rank])
+        body = interpreter.program.bodies[interpreter.bodies[number]]
+        transfer = "0" if split_gradient_exchange(body.statements)[0] is None else "grad"
+        name = f"{transfer}/{PARAMETERS[number].name}"
+        if f"residual/{name}/rank{rank}" in state:
+            np.testing.assert_array_equal(state[f"residual/{name}/rank{rank}"], losses.worker[rank])
             assert np.isfinite(losses.worker[rank]).all()
-        if f"owner/grad/{name}/rank{rank}" in state:
+        if f"owner/{name}/rank{rank}" in state:
             codec = gradients_of(interpreter)[interpreter.bodies[number]].codec
             start, end = shares(number, PARAMETERS[number].elements, codec.layout, workers)[rank]
-            np.testing.assert_array_equal(state[f"owner/grad/{name}/rank{rank}"], losses.owner[start:end])
+            np.testing.assert_array_equal(state[f"owner/{name}/rank{rank}"], losses.owner[start:end])

@@ -57,7 +57,7 @@ def mean_in_place(rank: int, workers: int, kind: str, spec: str) -> None:
         ]
     relaxed.detach()
     stats = relaxed.stats()
-    assert stats["bytes_sent"] - stats["control_bytes"] == 2 * stats["predicted_bytes_per_iteration"]
+    assert stats["bytes_sent"] - stats["control_bytes"] == stats["predicted_bytes"]
 
 
 MODELS = {

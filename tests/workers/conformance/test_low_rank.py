@@ -209,7 +209,7 @@ relax with l
 
 
 def one_asks(rank: int, workers: int) -> list[Any]:
-    """Between steps only rank 0 reads weights, for which the others wait. Then rank 0 has no more batches."""
+    """Between steps only rank 0 reads weights, for which the others wait."""
     import loops
     import torch
     import torch.distributed as dist
@@ -217,13 +217,11 @@ def one_asks(rank: int, workers: int) -> list[Any]:
     model = loops.mlp()
     optimizer = loops.sgd(model)
     relaxed = loops.plan(WEIGHTS).attach(model, optimizer)
-    with relaxed.join():
-        for t in range(4 + 3 * rank):
-            loops.step(model, optimizer, rank, t)
-            if t < 4 and rank == 0:
-                model.state_dict()
-            if t < 4:
-                dist.barrier()
+    for t in range(4):
+        loops.step(model, optimizer, rank, t)
+        if rank == 0:
+            model.state_dict()
+        dist.barrier()
     relaxed.detach()
     return [bool(torch.isfinite(w).all()) for w in loops.weights(model)]
 

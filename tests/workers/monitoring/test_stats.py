@@ -28,8 +28,9 @@ def bytes_sent(rank: int, workers: int, spec: str) -> None:
     relaxed.detach()
     stats = relaxed.stats()
     assert all(isinstance(v, (int, float)) for name, v in stats.items() if name != "transport")
-    assert stats["exchanges"] == stats["iterations"] == 5
-    assert stats["bytes_sent"] - stats["control_bytes"] == 5 * stats["predicted_bytes_per_iteration"]
+    assert stats["iterations"] == 5 and stats["bytes_sent"] - stats["control_bytes"] == stats["predicted_bytes"]
+    if "delay" not in spec:  # A delayed mean belongs to a program.
+        assert stats["exchanges"] == 5 and stats["predicted_bytes"] == 5 * stats["predicted_bytes_per_iteration"]
     assert stats["exchange_seconds"] >= 0 and stats["exposed_seconds"] >= 0
     if workers > 1 and spec == loops.CODED:
         whole = sum(p.numel() * 4 for p in model.parameters())
