@@ -6,7 +6,7 @@ optimizers, and handles asynchronous exchanges, the loss scale, and skipped step
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import torch
 
@@ -95,12 +95,16 @@ class PlanPrograms:
         if (overlap := self._overlapping[-1].overlap) is not None:
             overlap.send(self.early_buckets[count - 1].number, scale)
 
-    def backward_done(self, used: Sequence[bool], scale: float = 1.0) -> None:
-        """End a backward pass with the loss scale `scale`. `used[p]` says whether parameter p had a gradient."""
+    def backward_done(self, optimizers: Collection[int], scale: float = 1.0) -> None:
+        """End a backward pass with the loss scale `scale`, which has given gradients to `optimizers`.
+
+        Any parameter of an optimizer counts. So a worker that hasn't used the parameters of a program still gets their
+        means before the loop clips the gradients.
+        """
         with torch.no_grad():
-            for programs in self.per_optimizer:
+            for number, programs in self._by_number.items():
                 programs.start()
-                if any(used[p.number] for p in programs.parameters):
+                if number in optimizers:
                     programs.versions.note_backward()
                     programs.backwards += 1
                     _exchange_gradients(programs, scale)

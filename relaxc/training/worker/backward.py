@@ -59,6 +59,7 @@ class BackwardPass:
         self.host_processes = None if host is None else HostProcesses(options, scheduled, connection)
         self._connection = connection
         self._parameters = checked.parameters
+        self._groups = scheduled.optimizer_groups
         self._numbers = {id(tensor): number for number, tensor in enumerate(checked.parameters.tensors)}
         self._dtypes = [weight.dtype for weight in checked.parameters.local]
         self._of_host = Countdown([] if host is None else host.mean.buckets)
@@ -139,11 +140,12 @@ class BackwardPass:
         mean = connection.host and connection.host.mean
         connection.gradients.finish(mean.gather if isinstance(mean, HostShares) else None)
 
-    def used(self) -> list[bool]:
-        """Return for each parameter whether it takes part in this pass. The processes of a host must agree on that."""
-        if self._connection.host is not None:
-            return [tensor.requires_grad for tensor in self._parameters.tensors]
-        return [number in self._given for number in range(len(self._dtypes))]
+    def optimizers(self) -> set[int]:
+        """Return the optimizers whose parameters take part in this pass. The processes of a host must agree on them."""
+        if self._connection.host is None:
+            return {self._groups[number].optimizer for number in self._given}
+        pairs = zip(self._groups, self._parameters.tensors, strict=True)
+        return {group.optimizer for group, tensor in pairs if tensor.requires_grad}
 
     @property
     def has_sent(self) -> bool:

@@ -263,7 +263,7 @@ class Worker:
         self._enter_training()
         self.connection.failures.loop.reach(self.progress.iterations, LoopEvent.BACKWARD)
         if programs:
-            programs.backward_done(self.backward.used(), gradients.scale)
+            programs.backward_done(self.backward.optimizers(), gradients.scale)
         if self.training.scaler is not None:
             self._replicated.share_overflows(programs.waits_in_step)
         if not self.training.has_loss_scale:  # A GradScaler must lower its scale at once.
