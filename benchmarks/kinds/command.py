@@ -6,11 +6,13 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
+from benchmarks.kinds.efficiency import efficiency
+from benchmarks.kinds.loss_ratios import loss_ratio
 from benchmarks.kinds.results import OutOfTimeError, SavedRuns
-from benchmarks.kinds.tasks import REAL, SMALL, TASKS, Task
+from benchmarks.kinds.tasks import HARSH, REAL, SMALL, TASKS, Task
 from benchmarks.publish import publish
 
-GROUPS = {"small": SMALL, "real": REAL, "tuning": tuple(task for task in SMALL if not task.is_test)}
+GROUPS = {"small": SMALL, "real": REAL, "harsh": HARSH, "tuning": tuple(task for task in SMALL if not task.is_test)}
 
 
 def parser_of(description: str | None, tasks: Sequence[str] = ()) -> argparse.ArgumentParser:
@@ -18,9 +20,7 @@ def parser_of(description: str | None, tasks: Sequence[str] = ()) -> argparse.Ar
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=math.inf, help="start no run after this time")
     if tasks:
-        text = (
-            f"names of tasks, or the groups small, real, and tuning (small without test) (default: {' '.join(tasks)})"
-        )
+        text = f"names of tasks, or small, real, harsh, and tuning (small without test) (default: {' '.join(tasks)})"
         parser.add_argument("--tasks", nargs="+", choices=[*GROUPS, *TASKS], default=tasks, metavar="TASK", help=text)
     return parser
 
@@ -28,6 +28,11 @@ def parser_of(description: str | None, tasks: Sequence[str] = ()) -> argparse.Ar
 def tasks_named(names: Sequence[str]) -> list[Task]:
     """Return the tasks for the values of --tasks."""
     return list(dict.fromkeys(task for name in names for task in GROUPS.get(name) or [TASKS[name]]))
+
+
+def measure(saved: SavedRuns, task: Task, spec: str, seeds: int) -> None:
+    """Train the missing runs for the figure of a spec on a task."""
+    (loss_ratio if task in HARSH else efficiency)(saved, task, spec, seeds)
 
 
 @contextmanager

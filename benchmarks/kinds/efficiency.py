@@ -8,10 +8,11 @@ from statistics import fmean, stdev
 
 from benchmarks.kinds.problems.problem import WORKERS
 from benchmarks.kinds.results import SavedRuns
-from benchmarks.kinds.tasks import TASKS, Task
+from benchmarks.kinds.tasks import ORDINARY, Task
 from benchmarks.kinds.training import Run
 from benchmarks.quality.efficiency import steps_for
 from relaxc import pipeline
+from relaxc.planner.measurements import ALONE
 from relaxc.planner.predict.forecast import Forecast
 from relaxc.planner.profile.profile import estimated_profile
 from relaxc.planner.traffic import gpt2_parameters
@@ -66,14 +67,16 @@ def saved_seeds(saved: SavedRuns, task: Task, spec: str) -> int:
 
 
 def saved_efficiencies(saved: SavedRuns, spec: str) -> dict[str, float]:
-    """Return the efficiency of a spec on each task on which it has run, with all its seeds."""
-    seeds = {task: saved_seeds(saved, TASKS[task], spec) for task in TASKS}
-    return {task: efficiency(saved, TASKS[task], spec, count).value for task, count in seeds.items() if count}
+    """Return the efficiency of a spec on each ordinary task on which it has run, with all its seeds."""
+    seeds = {task: saved_seeds(saved, task, spec) for task in ORDINARY}
+    return {task.name: efficiency(saved, task, spec, count).value for task, count in seeds.items() if count}
 
 
 @cache
 def share_of_bytes(spec: str) -> float:
     """Return the bytes that a spec sends for GPT-2's parameters, as a share of DDP's bytes."""
+    if spec == ALONE:
+        return 0.0
     parameters = gpt2_parameters()
     plan = pipeline.manifest_of(pipeline.read_spec(spec), {}, "plan")
     schedule = Forecast(plan, estimated_profile(parameters, 1.0), WORKERS).schedule

@@ -15,7 +15,7 @@ from benchmarks.kinds.tasks import TASKS
 from benchmarks.publish import publish
 from benchmarks.quality.export import COMMENT, write_comment
 from relaxc.planner import measurements
-from relaxc.planner.measurements import WORKERS, TaskTable
+from relaxc.planner.measurements import ALONE, WORKERS, TaskTable
 from relaxc.resources import folder
 
 
@@ -39,7 +39,7 @@ def export(saved: SavedRuns) -> None:
         msgspec.json.format(msgspec.json.encode(asdict(table))) + b"\n"
     )
     measurements.by_task.cache_clear()
-    for spec in table.efficiencies:
+    for spec in table.efficiencies.keys() - {ALONE}:
         write_comment(spec, comment(spec))
 
 

@@ -1,6 +1,6 @@
 """The tables and the plot of RESULTS.md. The README and the guides show the first table, `plans`."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cache
 from statistics import median
 
@@ -9,13 +9,14 @@ from matplotlib.figure import Figure
 from benchmarks.kinds import agreement, scaling
 from benchmarks.kinds.bars import bars
 from benchmarks.kinds.efficiency import efficiency, saved_seeds, share_of_bytes
+from benchmarks.kinds.loss_ratios import compared_seeds, loss_ratio
 from benchmarks.kinds.results import OutOfTimeError, SavedRuns
-from benchmarks.kinds.specs import DEFAULT, RECOMMENDED, SPECS
-from benchmarks.kinds.tasks import TASKS, Task
+from benchmarks.kinds.specs import DEFAULT, RECOMMENDED, SPECS, WITHOUT_CURES
+from benchmarks.kinds.tasks import HARSH, ORDINARY, TASKS, Task
 from benchmarks.kinds.training import Run
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
-from relaxc.planner.measurements import WORKERS, measured
+from relaxc.planner.measurements import ALONE, WORKERS, measured
 from relaxc.planner.ranking import manifest_of
 from relaxc.planner.traffic import GPUS_OF_A_HOST, bytes_per_parameter, gpt2_parameters
 
@@ -33,12 +34,16 @@ def plans() -> str:
     def row(spec: str, change: str) -> list[object]:
         memory = bytes_per_parameter(manifest_of(spec), gpt2_parameters(), WORKERS)[-1]
         name = f"`{spec}` (default)" if spec in DEFAULT else f"`--spec {spec}`"
-        figures = [measured(spec, by_site) or "not measured" for by_site in (False, True)]
-        return [name, change, f"{100 * share_of_bytes(spec):.2g} %", *figures, f"{memory:.1f}"]
+        return [name, change, *figures(spec), f"{memory:.1f}"]
+
+    def figures(spec: str) -> list[object]:
+        efficiencies = [measured(spec, by_site) or "not measured" for by_site in (False, True)]
+        return [f"{100 * share_of_bytes(spec):.2g} %", *efficiencies]
 
     header = ["plan", "what changes", "bytes relative to DDP", "efficiency¹", "with data by site¹", "memory²"]
     rows = [row(spec, change) for spec, change in (DEFAULT | RECOMMENDED).items()]
     of_share = max(bytes_per_parameter(manifest_of(s), gpt2_parameters(), WORKERS, GPUS_OF_A_HOST)[-1] for s in DEFAULT)
+    rows.append(["one host alone", "one worker trains on its own batches, without the others", *figures(ALONE), ""])
     return f"""{table(header, rows)}
 
 ¹ The median and the range of the benchmark's tasks with {WORKERS} workers, capped at 1.
@@ -68,7 +73,7 @@ def targets() -> Iterator[Target]:
 def efficiency_table(saved: SavedRuns, tasks: Sequence[Task], specs: Mapping[str, str]) -> str:
     """Return a table with a row for each task, and a column for each of the named `specs` that has any run."""
     columns = {
-        f"`{name}`": _column(saved, tasks, spec)
+        _heading(name): _column(saved, tasks, spec)
         for name, spec in specs.items()
         if any(saved_seeds(saved, task, spec) for task in tasks)
     }
@@ -86,9 +91,29 @@ def _column(saved: SavedRuns, tasks: Sequence[Task], spec: str) -> list[str]:
         *(str(cells.get(task.name, "")) for task in tasks),
         f"**{median(values):.2f}**",
         f"**{min(values):.2f} to {max(values):.2f}**",
-        " to ".join(map(str, sorted({min(seeds.values()), max(seeds.values())}))),
+        _range(seeds.values()),
         f"{100 * share_of_bytes(spec):.1f} %",
     ]
+
+
+def loss_ratio_table(saved: SavedRuns, tasks: Sequence[Task], specs: Mapping[str, str]) -> str:
+    """Return a table with a row for each harsh task, and a column for each of the named `specs` that has any run."""
+    columns = {}
+    for name, spec in specs.items():
+        if seeds := {task: count for task in tasks if (count := compared_seeds(saved, task, spec))}:
+            cells = [f"{loss_ratio(saved, task, spec, seeds[task]):.2f}" if task in seeds else "" for task in tasks]
+            columns[_heading(name)] = [*cells, _range(seeds.values())]
+    if not columns:
+        return NOT_MEASURED
+    return table(["task", *columns], zip([*map(_label, tasks), "seeds"], *columns.values(), strict=True))
+
+
+def _range(counts: Collection[int]) -> str:
+    return " to ".join(map(str, sorted({min(counts), max(counts)})))
+
+
+def _heading(name: str) -> str:
+    return "one host alone" if name == ALONE else f"`{name}`"
 
 
 def _label(task: Task) -> str:
@@ -104,7 +129,11 @@ def tasks() -> str:
 
 
 def all_tasks() -> str:
-    return efficiency_table(_saved(), list(TASKS.values()), {spec: spec for spec in SPECS})
+    return efficiency_table(_saved(), ORDINARY, {spec: spec for spec in SPECS})
+
+
+def harsh_tasks() -> str:
+    return loss_ratio_table(_saved(), HARSH, {spec: spec for spec in (WITHOUT_CURES, *SPECS)})
 
 
 def real_workers() -> str:
@@ -158,5 +187,5 @@ def draw_sizes(figure: Figure) -> None:
     axes.legend()
 
 
-TEXTS = {text.__name__: text for text in (plans, bars_of_plans, tasks, all_tasks, real_workers, sizes)}
+TEXTS = {text.__name__: text for text in (plans, bars_of_plans, tasks, all_tasks, harsh_tasks, real_workers, sizes)}
 PLOTS = {"efficiency_against_size": draw_sizes} if _points() else {}

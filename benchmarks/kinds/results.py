@@ -73,7 +73,7 @@ class SavedRuns:
 
 
 def _hash(run: Run) -> str:
-    inputs = f"{run.task!r}{run.seed, WORKERS, EXACT_STEPS}{identity(run.spec, WORKERS)}"
+    inputs = f"{run.task!r}{run.seed, run.workers, EXACT_STEPS}{identity(run.source, WORKERS)}"
     return hashlib.sha256(inputs.encode()).hexdigest()[:12]
 
 

@@ -1,5 +1,6 @@
 """The specs of the library that this benchmark measures."""
 
+from relaxc.planner.measurements import ALONE
 from relaxc.planner.precisions import PRECISIONS
 
 DEFAULT = {candidate.spec: candidate.change for candidate in PRECISIONS}
@@ -12,4 +13,6 @@ RECOMMENDED = {
 }
 """The specs that the guides recommend for `--spec`."""
 OTHERS = ("bf16", "two_bits", "late_embeddings", "late_gradients", "late_rounds_4", "late_rounds")
-SPECS = (*DEFAULT, *RECOMMENDED, *OTHERS)
+SPECS = (*DEFAULT, *RECOMMENDED, *OTHERS, ALONE)
+WITHOUT_CURES = "compress = 3bit"
+"""A spec with levels of a fixed length and without a cap on its residual. It shows the faults on the harsh tasks."""

@@ -22,7 +22,7 @@ from benchmarks.kinds.tasks import Task
 from benchmarks.quality.results import program_of
 from benchmarks.support.workers import on_workers
 from relaxc.compiler.codegen.plan import SEED
-from relaxc.planner.measurements import DDP
+from relaxc.planner.measurements import ALONE, DDP
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.vectorized import Rows
 from relaxc.tools.simulate.tasks import TorchOptimizer
@@ -34,11 +34,23 @@ EXACT_STEPS = 4
 
 @dataclass(frozen=True)
 class Run:
-    """One training. `spec` is as `relaxc.compile` takes it. `seed` selects the first weights and the batches."""
+    """One training. `seed` selects the first weights and the batches.
+
+    `spec` is as `relaxc.compile` takes it, or ALONE for the first worker with its own batches and no exchange.
+    """
 
     task: Task
     spec: str = DDP
     seed: int = 0
+
+    @property
+    def workers(self) -> int:
+        return 1 if self.spec == ALONE else WORKERS
+
+    @property
+    def source(self) -> str:
+        """The spec to compile."""
+        return DDP if self.spec == ALONE else self.spec
 
 
 def train(run: Run) -> float | None:
@@ -48,7 +60,7 @@ def train(run: Run) -> float | None:
     model = run.task.problem.model()
     if run.task.on_workers:
         run.task.problem.held_out()  # loads the data once, for all forked workers
-        loss = on_workers(partial(_train_worker, run, model, relaxc.compile(run.spec)), WORKERS)
+        loss = on_workers(partial(_train_worker, run, model, relaxc.compile(run.source)), run.workers)
     else:
         loss = _train_in_interpreter(run, model)
     return round(loss, 5) if math.isfinite(loss) else None
@@ -78,7 +90,7 @@ def _train_worker(run: Run, model: nn.Module, plan: "relaxc.Plan") -> float:
         model(*task.problem.batch(rank, model)).backward()
         if relaxed is None:
             for parameter in parameters.values():
-                dist.all_reduce(parameter.grad.div_(WORKERS))
+                dist.all_reduce(parameter.grad.div_(run.workers))
         if task.recipe.clip is not None:
             nn.utils.clip_grad_norm_(parameters.values(), task.recipe.clip)
         optimizer.step()
@@ -100,15 +112,15 @@ def _train_in_interpreter(run: Run, model: nn.Module) -> float:
         for number, (name, p) in enumerate(named.items())
     ]
     optimizer = TorchOptimizer(task.recipe.make_optimizer, parameters, task.rate)
-    replicas = [_Replica(task.problem, copy.deepcopy(model), worker) for worker in range(WORKERS)]
+    replicas = [_Replica(task.problem, copy.deepcopy(model), worker) for worker in range(run.workers)]
 
     def start(spec: str, weights: Sequence[np.ndarray]) -> KernelInterpreter:
-        return KernelInterpreter(program_of(spec), parameters, WORKERS, SEED, weights, optimizer, task.recipe.clip)
+        return KernelInterpreter(program_of(spec), parameters, run.workers, SEED, weights, optimizer, task.recipe.clip)
 
     world = start(DDP, [p.detach().numpy() for p in named.values()])
     for step in range(task.steps):
         if step == EXACT_STEPS:
-            world = start(run.spec, world.weights[0])
+            world = start(run.source, world.weights[0])
         optimizer.factor = task.recipe.rate_factor(step, task.steps)
         own = [world.rows(p.number) for p in parameters]
         if not all(np.isfinite(rows).all() for rows in own):

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 import sys
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 from cases import some_of
 
 from benchmarks.kinds import export, report, results, scaling, trial
@@ -17,14 +19,16 @@ from benchmarks.kinds.efficiency import efficiency, saved_seeds
 from benchmarks.kinds.interpreter import KernelInterpreter
 from benchmarks.kinds.rates import with_best_rate
 from benchmarks.kinds.results import OutOfTimeError, SavedRuns
-from benchmarks.kinds.specs import DEFAULT, RECOMMENDED
-from benchmarks.kinds.tasks import SMALL, TASKS
-from benchmarks.kinds.training import EXACT_STEPS, Run, train
+from benchmarks.kinds.specs import DEFAULT, RECOMMENDED, WITHOUT_CURES
+from benchmarks.kinds.tasks import HARSH, ORDINARY, SMALL, TASKS
+from benchmarks.kinds.training import EXACT_STEPS, Run, seed_batch, train, trained_parameters
 from benchmarks.quality import data
+from benchmarks.quality.models import CONTEXT
 from benchmarks.quality.results import program_of
 from benchmarks.support import plots
 from benchmarks.support.targets import Target
 from relaxc.planner import measurements
+from relaxc.planner.measurements import ALONE
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.vectorized import VectorizedInterpreter
 from relaxc.tools.simulate.tasks import TorchOptimizer
@@ -98,10 +102,57 @@ def test_the_interpreter_agrees_with_real_workers(spec: str) -> None:
 
 @pytest.mark.slow
 @needs_data
-@pytest.mark.parametrize("name", [task.name for task in SMALL])
+@pytest.mark.parametrize("name", [task.name for task in (*SMALL, *HARSH)])
 def test_each_small_task_learns(name: str) -> None:
     task = replace(TASKS[name], rate=TASKS[name].rate / 8)
     assert train(Run(replace(task, steps=8))) < train(Run(replace(task, steps=0)))
+
+
+def test_one_host_alone_is_plain_training_on_the_batches_of_the_first_worker() -> None:
+    run = Run(replace(POLICY, steps=EXACT_STEPS + 2, recipe=replace(POLICY.recipe, clip=None)), ALONE)
+    torch.manual_seed(run.seed)
+    task, model = run.task, POLICY.problem.model()
+    optimizer = task.recipe.make_optimizer(trained_parameters(model))
+    for step in range(task.steps):
+        for group in optimizer.param_groups:
+            group["lr"] = task.rate * task.recipe.rate_factor(step, task.steps)
+        seed_batch(run, 0, step)
+        model(*task.problem.batch(0, model)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    assert train(run) == pytest.approx(task.problem.held_out_loss(model), abs=1e-4)
+
+
+def test_each_of_two_losses_has_its_own_moments() -> None:
+    parameter = Parameter(0, "weight", (1,), "f32")
+    optimizer = TorchOptimizer(TASKS["two_losses"].recipe.make_optimizer, [parameter], 1.0)
+    steps = [optimizer.step(0, parameter, np.zeros(1, np.float32), np.float32([grad])) for grad in (1000, -1) * 2]
+    assert np.concatenate(steps) == pytest.approx([-1, 1, -1, 1], abs=1e-3)
+
+
+def test_the_task_in_bf16_has_gradients_in_bf16() -> None:
+    model, tokens = TASKS["bf16_gradients"].problem.model(), torch.zeros(1, CONTEXT, dtype=torch.long)
+    model(tokens, tokens).backward()
+    assert {parameter.grad.dtype for parameter in model.parameters()} == {torch.bfloat16}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["raw_inputs", "raw_targets_transposed", "spikes", "two_losses"])
+def test_a_harsh_task_shows_the_faults_of_a_plain_codec(name: str) -> None:
+    assert train(Run(TASKS[name], WITHOUT_CURES)) > 1.3 * train(Run(TASKS[name]))
+
+
+def test_a_trial_gives_the_loss_on_a_harsh_task_relative_to_ddp(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    saved = SavedRuns(tmp_path / "results.jsonl")
+    monkeypatch.setattr(results, "train", lambda run: 2.0 if run.spec == "allreduce" else 3.0 + run.seed)
+    monkeypatch.setattr(trial, "runs_within", lambda minutes: nullcontext(saved))
+    monkeypatch.setattr(sys, "argv", ["trial", "two_bits", "--tasks", "spikes", "--seeds", "2"])
+    trial.main()
+    assert "| `spikes` | 1.75 |" in capsys.readouterr().out
+    bar = "`two_bits`: highest loss on a harsh task, relative to DDP's | at most 1.5 | 1.75 | **missed**, without 5"
+    assert bar in report.bar_table(saved)
 
 
 def test_an_efficiency_is_the_share_of_the_steps_that_ddp_needs(trained: list[Run], tmp_path: Path) -> None:
@@ -134,7 +185,7 @@ def test_a_table_leaves_out_what_has_not_run(trained: list[Run], tmp_path: Path)
 
 def test_each_bar_is_marked_as_reached_or_missed(trained: list[Run], tmp_path: Path) -> None:
     saved = SavedRuns(tmp_path / "results.jsonl")
-    for task in TASKS.values():
+    for task in ORDINARY:
         efficiency(saved, task, "four_bits", seeds=1)
     efficiency(saved, TASKS["text_sites"], "late_moments", seeds=1)
     lines = report.bar_table(saved).splitlines()
@@ -148,7 +199,7 @@ def test_the_library_ships_the_saved_efficiencies() -> None:
     advice = "run `python -m benchmarks.kinds.export`"
     assert measurements.by_task() == export.table_of(SavedRuns(minutes=0)), advice
     assert {*DEFAULT, *RECOMMENDED} <= measurements.by_task().efficiencies.keys(), "run `make bench-kinds`"
-    for spec in measurements.by_task().efficiencies:
+    for spec in measurements.by_task().efficiencies.keys() - {ALONE}:
         assert export.comment(spec) in measurements.source_of(spec).text.splitlines(), advice
 
 

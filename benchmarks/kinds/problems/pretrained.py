@@ -24,7 +24,7 @@ class PretrainedLanguage(Problem):
     def model(self) -> nn.Module:
         from transformers import AutoModelForCausalLM  # it takes seconds to import
 
-        return _NextToken(AutoModelForCausalLM.from_pretrained(self.name).train())
+        return _NextToken(AutoModelForCausalLM.from_pretrained(self.name, dtype=torch.float32).train())
 
     def batch(self, worker: int, model: nn.Module) -> Batch:
         return drawn_rows(_tokens(self.name, self.length).training, self.size)

@@ -149,6 +149,26 @@ class FineTuning(Problem):
         return tuple(map(torch.cat, zip(*parts, strict=True)))
 
 
+@dataclass(frozen=True)
+class FineTuningInBf16(FineTuning):
+    """The same with weights and gradients in bf16."""
+
+    def model(self) -> nn.Module:
+        return _ComputingInF32(super().model().bfloat16())
+
+
+class _ComputingInF32(nn.Module):
+    """Calls a model with f32 copies of its weights, since most CPUs multiply bf16 slowly."""
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self.model = model
+
+    def forward(self, tokens: Tensor, targets: Tensor) -> Tensor:
+        weights = {name: weight.float() for name, weight in self.model.named_parameters()}
+        return torch.func.functional_call(self.model, weights, (tokens, targets))
+
+
 class _Lora(nn.Module):
     """A frozen linear layer plus the product of two thin matrices (Hu et al. 2021)."""
 
