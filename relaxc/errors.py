@@ -28,8 +28,11 @@ class BuildError(RelaxError):
     """RX05: a compiler is missing or fails, or a file or folder can't be used."""
 
 
-class ExchangeError(RelaxError):
-    """RX06: the workers don't agree, a worker has failed, or the training loop misuses the plan."""
+class ExchangeError(RelaxError, RuntimeError):
+    """RX06: the workers don't agree, a worker has failed, or the training loop misuses the plan.
+
+    It is a RuntimeError, as the errors of torch.distributed are, so that a script's handler for those errors runs.
+    """
 
 
 class WorkerLost(ExchangeError):

@@ -15,6 +15,7 @@ from benchmarks.steps.timing import Cluster, mean_seconds, scaled
 from benchmarks.support.accelerator import gpt2
 from benchmarks.support.results import Row
 from benchmarks.support.timing import rounded
+from relaxc.adapters.ddp.wrapper import model_of
 from relaxc.choice.search import Search
 from relaxc.choice.times import SAMPLES
 from relaxc.planner.precisions import Candidate
@@ -29,9 +30,9 @@ def scale_plans(scale: int) -> None:
     """Let the run of this process take scaled plans."""
     plan_of = Search.plan
 
-    def scaled_plan(search: Search, precision: Candidate | None) -> Plan | None:
+    def scaled_plan(search: Search, precision: Candidate) -> Plan:
         plan = plan_of(search, precision)
-        return plan and replace(plan, manifest=scaled(plan.manifest, scale))
+        return replace(plan, manifest=scaled(plan.manifest, scale))
 
     Search.plan = scaled_plan
 
@@ -43,7 +44,7 @@ class Training:
         torch.manual_seed(0)
         self._model = nn.parallel.DistributedDataParallel(gpt2(scale, cluster.seconds), bucket_cap_mb=25 / scale)
         self._optimizer = torch.optim.SGD(self._model.parameters(), lr=1e-6, momentum=0.9, fused=True)
-        self.watched = self._model._watched  # noqa: SLF001
+        self.watched = model_of(self._model).model
         self.steps = 0
 
     def step(self) -> None:
@@ -54,10 +55,11 @@ class Training:
 
     def choose(self) -> None:
         """Train until the run has kept a plan. Raises RuntimeError if it stays with torch."""
-        chooser, quiet = self.watched.start_observer(), 0
+        quiet = 0
         while quiet < QUIET_STEPS:
             self.step()
-            is_busy = chooser._policy.trial is not None or chooser._search.times is not None  # noqa: SLF001
+            chooser = self.watched.chooser
+            is_busy = chooser._policy.trial is not None or chooser.search.is_active  # noqa: SLF001
             quiet = 0 if is_busy or self.watched.precision is None else quiet + 1
             if self.steps > STEPS:
                 raise RuntimeError("the run has not chosen a plan")

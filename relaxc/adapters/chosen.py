@@ -170,7 +170,7 @@ def _only_averages(hook: Callable[..., Any]) -> bool:
 
 
 class _ZeroModel(ChosenModel):
-    name = "DeepSpeed's ZeRO"
+    name = "torch's all-reduce"
 
 
 def choose_for_zero(exchange: Any, dtype: torch.dtype, arguments: Mapping[str, Any]) -> ChosenPlan:

@@ -32,7 +32,7 @@ from relaxc.choice.search import Search
 from relaxc.choice.timer import StepTimer
 from relaxc.choice.times import SAMPLES, TypicalStep, typical_step
 from relaxc.choice.traffic import StepSize, merge_alike
-from relaxc.planner.precisions import NOTABLE_FACTOR, Workload, added_kernel_seconds, much_faster_local_steps
+from relaxc.planner.precisions import Workload, added_kernel_seconds, much_faster_local_steps
 from relaxc.training.detection import machine
 from relaxc.training.worker.worker import Worker
 
@@ -200,13 +200,12 @@ class Chooser:
                 self._next_report = math.inf
 
     def _own_report(self) -> StepReport:
-        models, samples, connecting = self._models, self.timer.samples(), self.search.connecting
-        waits = (times := typical_step(samples)) is not None and times.slowdown > NOTABLE_FACTOR
+        models, connecting = self._models, self.search.connecting
         failures = [self.search.error, *(model.failure_of(connecting) for model in models if connecting)]
         return StepReport(
-            samples=samples,
+            samples=self.timer.samples(),
             size=self._step_size() if dist.get_rank() == 0 else None,
-            missing_memory=self._missing_memory(memory.PRECISION_BYTES) if waits or self.search.is_active else 0,
+            missing_memory=self._missing_memory(self.search.precision or self._policy.earlier),
             obstacle=next(filter(None, (model.obstacle for model in models)), ""),
             failure=next(filter(None, failures), ""),
             built=self.search.built,
@@ -221,13 +220,12 @@ class Chooser:
         has_gpu_kernels = all(m.parameters.device.type == "cuda" and not m.arguments.get("offload") for m in exchanged)
         return StepSize(list(parameters), torch_bytes, layout.shards, layout.hosts, has_gpu_kernels)
 
-    def _missing_memory(self, bytes_per_element: float) -> int:
-        """Return the bytes that a further plan would lack. DDP's buckets and the present plan keep their memory."""
-        models = [m for m in self._models if not m.arguments.get("offload") or m.parameters.device.type == "cpu"]
-        processes = self._last.machines.get(machine(), 1)
-        elements = sum(parameter.elements for model in models for parameter in model.sizes)
-        reserve = sum(memory.nccl_reserve(model.layout, processes) for model in models)
-        return self._memory.missing_bytes(bytes_per_element * elements + reserve, processes)
+    def _missing_memory(self, precision: Precision) -> int:
+        """Return the bytes that a plan would lack if it connected now. Its size is known once it is built."""
+        if precision is None or precision.spec not in self.search.built:
+            return 0
+        needed = sum(model.needed_bytes(self.search.plan(precision)) for model in self._models)
+        return self._memory.missing_bytes(needed, self._last.machines.get(machine(), 1))
 
     def _read(self, report: StepReport) -> None:
         if reason := report.obstacle or (report.failure if self._policy.precision is None else ""):
@@ -267,10 +265,11 @@ class Chooser:
             self._prepare_coarser(report, times)
 
     def _prepare_earlier(self, report: StepReport, times: TypicalStep) -> None:
+        was_searching = self.search.is_active
         self.search.stop()
         if (earlier := self._policy.earlier) is None:
             self._begin_trial(None, times)
-        elif not report.missing_memory:
+        elif not (was_searching or report.missing_memory):  # A search would have measured the memory of its own plan.
             self.search.connecting = earlier
 
     def _prepare_coarser(self, report: StepReport, times: TypicalStep) -> None:
@@ -283,11 +282,11 @@ class Chooser:
             if times.steps >= SAMPLES:
                 self._log.stays_while_slow(times)
                 self._suggest_local_steps(report, times)
+        elif is_new:
+            search.start(wanted, times, {parameter.dtype for model in self._models for parameter in model.sizes})
         elif report.missing_memory:
             search.stop()
             self._log.lacks_memory(wanted.candidate, report.missing_memory, self._models[0].memory_remedy)
-        elif is_new:
-            search.start(wanted, times, {parameter.dtype for model in self._models for parameter in model.sizes})
         elif wanted.candidate.spec in report.built:
             search.connecting = wanted.candidate
 
@@ -329,6 +328,7 @@ class Chooser:
         local = much_faster_local_steps(workload, to_beat)
         if local is not None and local.candidate is not None:
             self._log.may_suggest = False
-            fits = not self._missing_memory(memory.LOCAL_STEPS_BYTES)
+            elements = sum(parameter.elements for model in self._models for parameter in model.sizes)
+            fits = not self._memory.missing_bytes(memory.LOCAL_STEPS_BYTES * elements, report.machines[machine()])
             if fits and all(model.suits_local_steps() for model in self._models):
                 self._log.suggests(local.candidate, to_beat / local.time_to_loss)

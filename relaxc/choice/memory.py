@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import torch
 
 from relaxc.choice.traffic import Layout
+from relaxc.manifest import Manifest
+from relaxc.protocol.parameters import Parameter
+from relaxc.schedule.memory_use import planned_memory
 from relaxc.training.setup import memory_check
 
-PRECISION_BYTES, LOCAL_STEPS_BYTES = 3.5, 12
-"""The memory that must be free for each element of the model, for a plan that rounds gradients and for local steps."""
+MARGIN = 1.25
+"""A plan gets this many times its counted bytes, since torch's allocator rounds up, and leaves gaps."""
+LOCAL_STEPS_BYTES = 12
+"""The memory that must be free for each element of the model, so that the log suggests local steps."""
 NCCL_RESERVE, NCCL_RESERVE_OF_SHARED_HOST = 500_000_000, 3_200_000_000
 """The memory that stays free for a plan's NCCL communicators, which allocate outside of torch. Users report 0.5 to
 1.6 GB for each communicator, depending on the GPUs that it connects. A host with several GPUs needs two of them."""
 
 
-def nccl_reserve(layout: Layout, processes_on_host: int) -> int:
-    if not layout.has_nccl:
-        return 0
-    return NCCL_RESERVE if processes_on_host == 1 else NCCL_RESERVE_OF_SHARED_HOST
+def needed_bytes(manifest: Manifest, parameters: Sequence[Parameter], layout: Layout) -> int:
+    """Return the memory that must be free for a plan. DDP's buckets and any other plan keep their memory."""
+    per_host = layout.replicas // layout.hosts
+    counted = planned_memory(manifest, parameters, layout.replicas, per_host).total
+    reserve = NCCL_RESERVE_OF_SHARED_HOST if layout.shares_host else NCCL_RESERVE
+    return round(MARGIN * counted) + layout.has_nccl * reserve
 
 
 class MemoryMeter:
@@ -36,7 +45,7 @@ class MemoryMeter:
             stats = torch.cuda.memory_stats_as_nested_dict(self._device)  # max_memory_allocated() also sorts all stats
             self._peak = max(self._peak, stats["allocated_bytes"]["all"]["peak"])
 
-    def missing_bytes(self, needed: float, processes_on_host: int) -> int:
+    def missing_bytes(self, needed: int, processes_on_host: int) -> int:
         """Return by how many bytes `needed` exceeds the spare memory. On a CPU, the processes share this memory."""
         if self._device.type == "cuda":
             free, _ = torch.cuda.mem_get_info(self._device)
@@ -45,4 +54,4 @@ class MemoryMeter:
             spare = available // processes_on_host
         else:
             return 0
-        return max(round(needed) - spare, 0)
+        return max(needed - spare, 0)

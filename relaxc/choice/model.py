@@ -12,7 +12,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from relaxc.choice import threads
+from relaxc.choice import memory, threads
 from relaxc.choice.check import CheckedWorker
 from relaxc.choice.chooser import Chooser, chooser_for
 from relaxc.choice.policy import Precision
@@ -69,6 +69,7 @@ class ChosenModel:
         self.agreed: set[Precision] = set()
         """The plans that have connected on all processes."""
         self._workers: dict[Candidate, Future[Worker]] = {}
+        self._needed_bytes: dict[str, int] = {}
         self._check: CheckedWorker | None = None
         adapter.watcher = self
 
@@ -91,6 +92,14 @@ class ChosenModel:
     def torch_bytes(self) -> float:
         """The bytes that leave this host in an exchange without a plan."""
         return self.layout.torch_bytes(self.gradient_bytes)
+
+    def needed_bytes(self, plan: Plan) -> int:
+        """Return the memory that a plan needs on the device of the model."""
+        if self.arguments.get("offload") and self.parameters.device.type != "cpu":
+            return 0
+        if (key := plan.manifest.hash) not in self._needed_bytes:
+            self._needed_bytes[key] = memory.needed_bytes(plan.manifest, self.parameters.parameters, self.layout)
+        return self._needed_bytes[key]
 
     def worker_of(self, precision: Precision) -> Worker | None:
         """Return the worker of a plan, if it has connected."""
@@ -124,7 +133,13 @@ class ChosenModel:
             self._check = CheckedWorker(worker, self.group) if worker is not None and is_checked else None
         if worker is not None:
             worker.progress.iterations = self.adapter.ended_exchanges
-        self.precision, self.adapter.worker = precision, self._check or worker
+        self.precision = precision
+        self.adapter.worker = self.averager
+
+    @property
+    def averager(self) -> CheckedWorker | Worker | None:
+        """The object that gets the gradients of the next exchange."""
+        return self._check or self.worker_of(self.precision)
 
     def close_plans(self, but: Collection[Precision] = ()) -> None:
         """Close the plans that the run doesn't need, in the background. The plan of the last exchange stays."""

@@ -89,8 +89,8 @@ class Policy:
 
     @property
     def earlier(self) -> Precision:
-        """The plan that the run has kept before its present plan."""
-        return self._kept[-2].precision
+        """The plan that the run has kept before its present plan. It is None also if there is no such plan."""
+        return self._kept[-2:][0].precision
 
     def rule_out(self, precision: Precision) -> None:
         """Exclude a plan that doesn't run, until the next `reset`."""

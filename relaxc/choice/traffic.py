@@ -27,6 +27,8 @@ class Layout:
     shards: int
     """The processes of this host that send different shards."""
     has_nccl: bool
+    shares_host: bool = False
+    """Whether another replica runs on this host."""
 
     def torch_bytes(self, gradient_bytes: int) -> float:
         """Return the bytes that leave this host if torch all-reduces `gradient_bytes` of each shard.
@@ -46,7 +48,7 @@ def find_layout(group: dist.ProcessGroup, device: torch.device, shards: int) -> 
         shards = max(of_all.count(own) // of_group.count(own), 1)
     hosts = len(set(of_group))
     has_nccl = f"{device.type}:nccl" in dist.get_backend_config(group)
-    return Layout(group.size(), hosts if hosts > 1 else group.size(), shards, has_nccl)
+    return Layout(group.size(), hosts if hosts > 1 else group.size(), shards, has_nccl, of_group.count(own) > 1)
 
 
 def device_for(group: dist.ProcessGroup | None, preferred: torch.device) -> torch.device:

@@ -6,12 +6,14 @@ import ctypes
 import runpy
 import socket
 import sys
+from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import torch
 from ports import free_port
 from waiting import HANG, until
 
@@ -24,6 +26,7 @@ from benchmarks.gpu.check.page import page
 from benchmarks.gpu.check.parts import Command, PartFailed, run_commands
 from benchmarks.gpu.check.workload import REAL, ROOT
 from relaxc.choice.account import Account, PlanPeriod
+from relaxc.choice.timer import StepTimer
 from relaxc.choice.times import TypicalStep
 from relaxc.tools.hosts import hosts
 
@@ -52,9 +55,8 @@ def test_a_part_that_fails_or_does_not_end_is_on_the_page_and_the_next_part_runs
 
 
 def test_the_page_has_the_steps_the_losses_the_memory_and_the_predicted_step() -> None:
-    account = Account(is_written=False)
-    account.begin(PlanPeriod("four_bits", predicted_step=0.4, steps=10))
-    account.record(TypicalStep(0.5, 0.1, 0.1), [])
+    account = Account(StepTimer(torch.device("cpu")), is_written=False)
+    account.begin(PlanPeriod("four_bits", predicted_step=0.4, steps=10, times=deque([TypicalStep(0.5, 0.1, 0.1)])))
     ddp = Training("DDP", [Step(0, 1.0, 0.3, 5.0), Step(10, 21.0, 2.0, 4.0)], None, [])
     steps = [Step(0, 0.0, 0.3, 5.0), Step(10, 5.0, 1.9, 4.1), Step(20, 9.0, 1.9, 3.5), Step(21, 9.4, 1.9, None)]
     relaxed = Training("relaxc run", steps, account.summary(), [])

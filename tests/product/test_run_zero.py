@@ -244,9 +244,10 @@ def test_tensor_and_sequence_parallelism_are_refused(kind: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_replicas_stay_equal_if_a_chosen_plan_fails() -> None:
+def test_the_replicas_stay_equal_if_a_chosen_plan_returns_wrong_means() -> None:
     found = run("--shards host", *CHOICES, script="choice")[CHOICES[2]]
-    assert found["on_slow_link"] == "three_bits" != found["plan"] and found["last"]["are_equal"], found["lines"]
+    assert found["on_slow_link"] == "allreduce" and found["last"]["are_equal"], found["lines"]
+    assert "far from the exact mean" in found["lines"][-1]
 
 
 # --- refusals and advice

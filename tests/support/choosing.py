@@ -13,6 +13,7 @@ import torch.distributed as dist
 from simulated_link import Link, name_of
 from torch import nn
 
+from relaxc.adapters.ddp.wrapper import model_of
 from relaxc.training.model.sharded_parameter import local_part
 
 FAST_LINK, SLOW_LINK = 0.005, 1.0
@@ -21,12 +22,12 @@ SLOW = pytest.mark.slow
 
 
 def train(model: nn.Module, optimizer: Any, link: Link, steps: int, first: int = 0) -> list[str]:
-    """Return the plan of each step."""
+    """Return the plan after each step."""
     return plans_of(lambda step: loops.step(model, optimizer, dist.get_rank(), first + step), link, steps)
 
 
 def plans_of(make_step: Callable[[int], object], link: Link, steps: int) -> list[str]:
-    """Call `make_step` with the number of each step, and return the plan of each step."""
+    """Call `make_step` with the number of each step, and return the plan after each step."""
     plans = []
     for step in range(steps):
         make_step(step)
@@ -40,7 +41,7 @@ def in_order(plans: Iterable[str]) -> list[str]:
 
 def plan_of(model: Any) -> str:
     """Return the name of the plan that a wrapper runs now."""
-    return name_of(model._watched.precision)
+    return name_of(model_of(model).model.precision)
 
 
 def count(text: str, link: Link) -> int:
@@ -68,7 +69,7 @@ def with_two_replicas(module: nn.Module) -> tuple[nn.Module, Any]:
 
 def reach(module: nn.Module) -> Callable[..., Any]:
     """Return a function that calls a model of `fully_shard` as `relaxc run` does, without a change of torch."""
-    from relaxc.adapters import composable
+    from relaxc.adapters.fsdp import composable
 
     composable._outermost[module] = composable._prepare_sharded
     return lambda *inputs: composable._call_method(module, module, *inputs)

@@ -1,12 +1,13 @@
 """Lets a run without a spec choose its plan from invented times, since no test may depend on a clock.
 
-The policy, the formula, the reports and the switches are the real ones. The builds run in the test's own processes, so
-the steps of all switches are the same in each run.
+The policy, the formula, the reports and the switches are the real ones. The builds run in the test's own processes, and
+a step waits for each connection, so the steps of all switches are the same in each run.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from concurrent.futures import wait as wait_for
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from types import SimpleNamespace
@@ -21,10 +22,11 @@ from invented_efficiencies import invent
 from log_lines import logged
 from pretended_hosts import on_host
 
-from relaxc.choice import chooser, policy, search
+from relaxc.choice import chooser, policy, search, threads
 from relaxc.choice.account import Account, RunRecord
 from relaxc.choice.timer import StepTimer
 from relaxc.planner.precisions import PRECISIONS, Candidate
+from relaxc.planner.profile.profile import BACKWARD_SHARE
 
 COMPUTING = 0.1
 """The seconds for which each step computes."""
@@ -46,6 +48,7 @@ class Link:
     plans: Sequence[str] = ("four_bits",)
     """The plans that the run may choose. They are read only at the start, as `latency` is."""
     latency: float = 50e-6
+    waits_for_threads: bool = True
     build_errors: dict[str, str] = field(default_factory=dict)
     builds: list[str] = field(default_factory=list)
     """The plans that this process has begun to build."""
@@ -53,11 +56,11 @@ class Link:
 
     @property
     def plan(self) -> str:
-        """The name of the plan that the run has chosen."""
+        """The name of the plan that the run has chosen for its next step."""
         return name_of(_chooser()._policy.precision if chooser._choosers else None)
 
     def account(self) -> RunRecord:
-        _chooser().watch.record()
+        _chooser().account.record()
         return _chooser().account.summary()
 
 
@@ -72,13 +75,18 @@ def _chooser() -> chooser.Chooser:
 @contextmanager
 def simulated_link(hosts: str, wait: float, **changes: Any) -> Iterator[Link]:
     """Put this process on its pretended host, and give its steps the times of a `Link` with these `changes`."""
-    link, read = Link(wait, **changes), StepTimer._read
+    link, read, in_background = Link(wait, **changes), StepTimer._read, threads.in_background
 
     def read_invented(timer: StepTimer, ended: Any) -> Any:
         sample = read(timer, ended)
         waited = sample.steps * link.wait * SHARES[link.plan]
         seconds = sample.steps * link.computing.get(link.plan, COMPUTING) + waited
-        return msgspec.structs.replace(sample, seconds=seconds, waits=[waited], in_flight=waited)
+        overlap = sample.steps * BACKWARD_SHARE * COMPUTING
+        return msgspec.structs.replace(sample, seconds=seconds, waits=[waited], in_flight=waited, overlap=overlap)
+
+    def run_and_wait(call: Any) -> Any:
+        wait_for([result := in_background(call)])
+        return result
 
     def build(spec: str, _device: Any, dtypes: Any, *_: Any, **__: Any) -> Any:
         link.builds.append(spec)
@@ -95,5 +103,7 @@ def simulated_link(hosts: str, wait: float, **changes: Any) -> Iterator[Link]:
         stack.enter_context(patch.object(Account, "_write"))
         stack.enter_context(patch("relaxc.choice.reports.measure_latency", return_value=link.latency))
         stack.enter_context(patch("relaxc.choice.reports.time", SimpleNamespace(monotonic=lambda: 0.0)))
+        if link.waits_for_threads:
+            stack.enter_context(patch.object(threads, "in_background", run_and_wait))
         link.lines = stack.enter_context(logged())
         yield link

@@ -62,7 +62,8 @@ class DdpHook(Adapter):
         return result
 
     def _send(self, bucket: GradBucket) -> None:
-        buffer = bucket.buffer().detach()
+        # The all-reduce of a sparse tensor replaces its memory, which a detached tensor would keep to itself.
+        buffer = bucket.buffer() if bucket.buffer().is_sparse else bucket.buffer().detach()
         if bucket.index() == 0:
             self._factor = self._factor_of_join(buffer.device)
         if self.worker is None:

@@ -92,6 +92,8 @@ def wrap(
 def _obstacle_of_module(module: nn.Module) -> ModelError | None:
     if uses_fsdp(module):
         return ModelError("RX0457", "the wrapper's model is sharded by fully_shard", "use `relaxc run` or plan.attach")
+    if any(hasattr(parameter, "_in_backward_optimizers") for parameter in module.parameters()):
+        return ModelError("RX0457", "DDP steps the optimizers within backward()", "call optimizer.step() after it")
     if ignored := ignored_names(module) & dict(module.named_parameters()).keys():
         message = f"DDP is told to ignore parameter {min(ignored)}, but a plan serves all parameters of its model"
         return ModelError("RX0457", message, "wrap only the modules whose parameters all workers share")

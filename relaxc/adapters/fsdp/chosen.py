@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import nn
 
 from relaxc.adapters.chosen import has_plain_steps, obstacle_of_group, stay_with_torch
+from relaxc.adapters.fsdp.passes import ShardedPasses
 from relaxc.adapters.parameters import ParameterHooks
 from relaxc.choice.model import ChosenModel
 from relaxc.choice.traffic import gradient_bytes
@@ -41,8 +42,8 @@ def choose_for_fsdp(module: Any, group: dist.ProcessGroup, arguments: Mapping[st
     return FsdpModel(module, parameters, group, arguments)
 
 
-class FsdpModel(ChosenModel):
-    """While this model has a plan, FSDP's all-reduce between the replicas is off."""
+class FsdpModel(ChosenModel, ShardedPasses):
+    """While this model has a plan, FSDP's all-reduce between the replicas is off, except in a pass of only a part."""
 
     name = TORCH_FSDP
 
@@ -52,7 +53,8 @@ class FsdpModel(ChosenModel):
         policies = fsdp_policies(module)
         size = sum(gradient_bytes([p], _reduce_dtype(policies.get(id(p)))) for p in parameters.tensors)
         self.hooks = ParameterHooks(module, parameters)
-        super().__init__(self.hooks, parameters, group, arguments, size)
+        ShardedPasses.__init__(self, module)
+        ChosenModel.__init__(self, self.hooks, parameters, group, arguments, size)
         self.hooks.on_interrupted = weak_call(self._abandon_pass)
         # FSDP waits in a callback of its own. On a CPU, it also waits in the reduction of each group.
         self._mark_calls(module._get_fsdp_state(), "_root_post_backward_final_callback")  # type: ignore[operator]  # noqa: SLF001
@@ -74,6 +76,9 @@ class FsdpModel(ChosenModel):
 
         setattr(owner, name, marked)
 
+    def _set_sync(self, exchanges: bool) -> None:
+        self.hooks.exchanges, self.hooks.worker = exchanges, self.averager if exchanges else None
+
     def _end_wait(self) -> None:
         if self.chooser is not None:
             self.chooser.timer.end_wait()
@@ -82,10 +87,9 @@ class FsdpModel(ChosenModel):
         if (worker := self.worker_of(self.precision)) is not None:
             worker.abandon_pass()
 
-    @property
-    def has_new_parameters(self) -> bool:
-        """Whether the script has unfrozen a parameter, whose gradient no plan of this model would average."""
-        return any(parameter.requires_grad for _, parameter in self.parameters.frozen)
+    def has_new_parameters(self, module: nn.Module) -> bool:
+        """Whether `module` is the outermost one, and has an unfrozen parameter that no plan of this model averages."""
+        return module is self._outermost() and any(parameter.requires_grad for _, parameter in self.parameters.frozen)
 
     def remove(self) -> None:
         self.switch(None)

@@ -38,12 +38,12 @@ from relaxc.training.remedies import COMPOSED_KEY
 
 if TYPE_CHECKING:
     from relaxc.adapters.fsdp.chosen import FsdpModel
-    from relaxc.adapters.fsdp.named import ShardedModel
+    from relaxc.adapters.fsdp.passes import ShardedPasses
 
 _outermost: weakref.WeakKeyDictionary[nn.Module, Callable[[nn.Module], None]] = weakref.WeakKeyDictionary()
 """The outermost modules that have not trained yet, each with the function that prepares its training."""
 _chosen: weakref.WeakKeyDictionary[nn.Module, FsdpModel] = weakref.WeakKeyDictionary()
-"""The outermost modules of `fully_shard` whose plan the run chooses."""
+"""The modules of `fully_shard` whose plan the run chooses, each with the object of its outermost module."""
 _in_forward: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 """The wrappers of `replicate` whose forward pass is running."""
 
@@ -134,16 +134,18 @@ def _call_method(module: nn.Module, method: Callable[..., Any], /, *args: Any, *
 
 
 @_disable_dynamo
-def _begin_call(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ShardedModel | None:
-    """Return the `ShardedModel` of `module` if this call is a training forward that no other forward encloses."""
+def _begin_call(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ShardedPasses | None:
+    """Return the `ShardedPasses` of `module` if this call is a training forward that no other forward encloses."""
     if not torch.is_grad_enabled() or torch.compiler.is_exporting() or torch._C._current_graph_task_id() != -1:  # noqa: SLF001
         return None
-    if module in _chosen and _chosen[module].has_new_parameters:
-        _chosen.pop(module).remove()
+    if module in _chosen and _chosen[module].has_new_parameters(module):
+        _chosen[module].remove()
+        for part in module.modules():
+            _chosen.pop(part, None)
         _outermost[module] = _prepare_sharded
     if module in _outermost:
         _prepare_sharded(module)
-    model: ShardedModel | None = vars(module).get(COMPOSED_KEY)
+    model: ShardedPasses | None = vars(module).get(COMPOSED_KEY) or _chosen.get(module)
     if model is None or model.is_in_forward:
         return None
     model.before_forward(module, args, kwargs)
@@ -172,7 +174,7 @@ def _prepare_sharded(module: Any) -> None:
         from relaxc.adapters.fsdp.chosen import choose_for_fsdp  # Only processes that train need the runtime.
 
         if (chosen := choose_for_fsdp(module, group, arguments)) is not None:
-            _chosen[module] = chosen
+            _chosen.update({part: chosen for part in module.modules() if hasattr(part, "_get_fsdp_state")})
         return
     from relaxc.adapters.fsdp.named import ShardedModel
 

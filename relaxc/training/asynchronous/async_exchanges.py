@@ -9,7 +9,7 @@ from pathlib import Path
 
 import torch.distributed as dist
 
-from relaxc.errors import BuildError
+from relaxc.errors import BuildError, ExchangeError
 from relaxc.training.asynchronous.async_exchange import AsyncExchange, AsyncWork, Status
 from relaxc.training.asynchronous.matchmaking import Matchmaker, store_lost
 from relaxc.training.comm.failure import FailureMonitor
@@ -125,6 +125,8 @@ class AsyncExchanges:
         """Wait for all workers that are alive, and return their ranks."""
         try:
             return self.matchmaker.barrier.wait(self._on_wait)
+        except ExchangeError:
+            raise
         except RuntimeError as error:
             self.matchmaker.check()
             if isinstance(error, dist.DistError):

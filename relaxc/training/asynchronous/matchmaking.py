@@ -241,7 +241,7 @@ class Matchmaker:
         error = self.poller.error
         if isinstance(self.store, RecoverableStore):
             self.store.raise_if_stale(error)
-        if isinstance(error, RuntimeError):  # from the store
+        if isinstance(error, RuntimeError) and not isinstance(error, ExchangeError):  # from the store
             raise store_lost(self._rank, "has ended") from error
         if error is not None:
             raise error

@@ -232,6 +232,8 @@ class ProcessGroups:
         try:
             with self.detector.waiting() if peer is None else self.detector.waiting("a handover of state", [peer]):
                 call(*args).wait()
+        except ExchangeError:
+            raise
         except RuntimeError as error:
             raise CollectiveError(str(error)) from error
         finally:
@@ -357,6 +359,8 @@ def make_groups(
         ):
             latency = measure_latency(store) if latency is None else latency
             control, *exchange = connect([make] * count, store, rank, workers, wait_for_all)
+    except ExchangeError:
+        raise
     except RuntimeError as error:
         if detector is not None and not is_view and (names := detector.never_reached()):
             message = f"rank {rank} can't connect to {names}"
@@ -398,7 +402,7 @@ def withdrawing_after_error(rendezvous: Rendezvous, limit: timedelta | None = No
     except Exception as error:
         if not isinstance(error, ExchangeError):
             if limit is not None:
-                with suppress(ExchangeError, RuntimeError):
+                with suppress(RuntimeError):
                     keys = [f"{ARRIVED}/{r}" for r in range(rendezvous.workers)]
                     rendezvous.store.set(keys[rendezvous.rank], "")
                     _wait_for_all(rendezvous.store, rendezvous.rank, limit, keys)
@@ -502,6 +506,8 @@ def during_attach(rank: int, failure: type[RuntimeError] = RuntimeError) -> Iter
     """Report a `failure` within the block as a lost connection."""
     try:
         yield
+    except ExchangeError:
+        raise
     except failure as error:
         raise connection_lost(rank, error) from error
 

@@ -1,24 +1,33 @@
 """Trains the loops of engines.py on a link with invented times, which is slow at first and then fast: choice.py CASE...
 
-With the word "fails", the link stays slow, and the plan fails on one rank.
+With the word "fails", the plan returns zeros on one rank.
 """
+
+from contextlib import nullcontext
+from unittest.mock import patch
 
 import engines
 import torch.distributed as dist
-from relaxc.training.worker.guard import give_up
 from simulated_link import simulated_link
+
+from relaxc.training.worker.worker import Worker
+
+
+def finish_with_zeros(worker, finish=Worker.finish):
+    means, created = list(worker.backward._given.values()), finish(worker)
+    for mean in means:
+        mean.zero_()
+    return created
 
 
 def choose(stage, words):
     with simulated_link("aabb", wait=10.0, plans=["three_bits"]) as link:
         engine = engines.start(stage, words)
-        engines.run_steps(engine, words, 24)
-        on_slow_link = link.plan
-        if "fails" not in words:
-            link.wait = 1e-4
-        elif dist.get_rank() == 3:
-            give_up(engine.relaxed._model.worker, "the test wants it")
-        while link.plan != "allreduce" and "fails" not in words and engine.global_steps < 300:
+        fails = "fails" in words and dist.get_rank() == 3
+        with patch.object(Worker, "finish", finish_with_zeros) if fails else nullcontext():
+            engines.run_steps(engine, words, 24)
+        on_slow_link, link.wait = link.plan, 1e-4
+        while link.plan != "allreduce" and engine.global_steps < 300:
             engines.run_steps(engine, words, 10)
         last = engines.run_steps(engine, words, 10)
         return {

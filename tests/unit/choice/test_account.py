@@ -5,37 +5,38 @@ from __future__ import annotations
 import json
 import multiprocessing
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from log_lines import logged
 
 from relaxc.choice.account import Account, PlanPeriod, describe
-from relaxc.choice.times import TypicalStep
+from relaxc.choice.times import StepSample
 from relaxc.run_environment import REPORT
 
 DDP_BYTES = 1_000_000
 
 
-def add(account: Account, period: PlanPeriod, steps: int, times: TypicalStep, step_bytes: int = 0) -> None:
-    """Add a period. Its times are recorded when its last step has begun."""
-    stats = {"bytes_sent": 500}
-    worker: Any = SimpleNamespace(runner=None, metrics=SimpleNamespace(stats=lambda _: stats))
-    workers = [] if period.is_torch else [worker]
-    account.begin(period, workers)
+def new_account(is_written: bool = False) -> Account:
+    return Account(Mock(samples=list), is_written)
+
+
+def add(account: Account, period: PlanPeriod, steps: int, step: float, waiting: float, step_bytes: int = 0) -> None:
+    stats, worker = {"bytes_sent": 500}, Mock()
+    worker.metrics.stats = lambda: stats
+    account.begin(period)
+    account.count_bytes_of([] if period.is_torch else [worker])
     for _ in range(steps):
-        account.count_step()
-        account.count_exchange(DDP_BYTES)
-    stats["bytes_sent"] += (steps - 1) * step_bytes
-    account.record(times, workers)
+        account.count_step(DDP_BYTES)
+    stats["bytes_sent"] += steps * step_bytes
+    account._timer.samples = lambda: [StepSample(1, 1, step, [waiting])]
+    account.record()
 
 
 def with_plan(step: float) -> Account:
-    account = Account(is_written=False)
-    add(account, PlanPeriod("torch's DDP", is_torch=True), 10, TypicalStep(2.0, 1.5, 1.5))
-    plan = PlanPeriod("a_plan", "it is faster", switch_seconds=5.0)
-    add(account, plan, 40, TypicalStep(step, step / 10, 0.5), DDP_BYTES // 8)
+    account = new_account()
+    add(account, PlanPeriod("torch's DDP", is_torch=True), 10, 2.0, 1.5)
+    add(account, PlanPeriod("a_plan", "it is faster"), 40, step, step / 10, DDP_BYTES // 8)
     return account
 
 
@@ -43,18 +44,18 @@ def test_the_last_lines_give_the_plans_their_steps_the_bytes_and_the_saved_time(
     assert describe(with_plan(1.0).summary()) == [
         "steps 1 to 10: torch's DDP, 2 s per step, of which 75% was waiting",
         "steps 11 to 50: a_plan, 1 s per step instead of 2 s, of which 10% was waiting",
-        "50 steps have sent 15.00 MB instead of 50.00 MB, and have saved about 35 s",
+        "50 steps have sent 15.00 MB instead of 50.00 MB, and have saved about 40 s",
     ]
 
 
 def test_a_slower_plan_has_lost_time() -> None:
-    assert describe(with_plan(3.0).summary())[-1].endswith("and have lost about 45 s")
+    assert describe(with_plan(3.0).summary())[-1].endswith("and have lost about 40 s")
 
 
 def test_a_run_without_steps_of_torch_claims_no_saved_time() -> None:
-    account = Account(is_written=False)
+    account = new_account()
     assert describe(account.summary()) == []
-    add(account, PlanPeriod("given"), 10, TypicalStep(1.0, 0.1, 0.1), DDP_BYTES // 10)
+    add(account, PlanPeriod("given"), 10, 1.0, 0.1, DDP_BYTES // 10)
     assert describe(account.summary())[-1] == "10 steps have sent 1.00 MB instead of 10.00 MB"
 
 
@@ -64,13 +65,13 @@ def test_the_report_has_the_figures_of_the_last_lines(tmp_path: Path, monkeypatc
         (account := with_plan(1.0))._write()
     report = json.loads(file.read_text())
     assert lines == describe(account.summary())
-    assert [report[key] for key in ("steps", "bytes", "torch_bytes", "saved_seconds")] == [50, 15e6, 50e6, 35]
+    assert [report[key] for key in ("steps", "bytes", "torch_bytes", "saved_seconds")] == [50, 15e6, 50e6, 40]
     assert [(plan["first_step"], plan["reason"]) for plan in report["plans"]] == [(0, ""), (10, "it is faster")]
 
 
 def test_a_forked_worker_writes_its_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(REPORT, str(file := tmp_path / "report.json"))
-    worker = multiprocessing.get_context("fork").Process(target=Account, args=(True,))
+    worker = multiprocessing.get_context("fork").Process(target=new_account, args=(True,))
     worker.start()
     worker.join()
     assert json.loads(file.read_text())["steps"] == 0

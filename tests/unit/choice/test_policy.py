@@ -72,7 +72,7 @@ def test_a_plan_that_has_failed_its_trial_is_barred_until_the_run_is_slower_than
     assert [wanted(policy, times(waiting)) for waiting in (100.0, 210.0, 300.0)] == [None, None, TWO_BITS]
 
 
-def test_a_plan_that_is_ruled_out_is_left_and_never_tried_again() -> None:
+def test_a_plan_that_is_ruled_out_is_never_tried_again() -> None:
     policy = Policy()
     assert keeps(policy, FOUR_BITS, SLOW, times(14.0)) and keeps(policy, THREE_BITS, times(14.0), times(11.0))
     policy.rule_out(THREE_BITS)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from relaxc.choice import pacing
-from relaxc.choice.reports import ModelSize, StepReport, merge
+from relaxc.choice.reports import MOST_STEPS, StepReport, merge, steps_until_read, steps_until_report
 from relaxc.choice.search import Search
 from relaxc.choice.times import SAMPLES, StepSample, TypicalStep, merge_samples, typical_step
+from relaxc.choice.traffic import StepSize
 
 
 def step_of(*waits_by_process: list[float]) -> TypicalStep:
@@ -61,37 +61,42 @@ def test_an_occasional_evaluation_and_a_slow_first_step_do_not_count() -> None:
 
 
 def test_a_sample_of_several_steps_gives_the_times_of_one_step() -> None:
-    times = typical_step([StepSample(8, 4, 4.0, [0.5, 0.5], in_flight=3.0, passes=12, exchanges=8)])
-    assert times == TypicalStep(step=1.0, waiting=0.25, link=0.75, passes=3, exchanges=2, steps=4)
+    times = typical_step([StepSample(8, 4, 4.0, [0.5, 0.5], in_flight=3.0, overlap=2.0)])
+    assert times == TypicalStep(step=1.0, waiting=0.25, link=0.75, overlap=0.5, steps=4)
 
 
 def test_the_merged_report_has_what_holds_for_all_processes() -> None:
-    size = ModelSize([], 8.0, 2)
-    first = StepReport(rank=0, machines={"a": 1}, ready=["four_bits", "three_bits"], size=size, suits_local_steps=True)
-    second = StepReport(rank=1, machines={"a": 1}, ready=["four_bits"], build_error="full", missing_memory=9)
+    size = StepSize([], 8.0, 2, 2)
+    first = StepReport(rank=0, machines={"a": 1}, built=["four_bits", "three_bits"], size=size, connected=["four_bits"])
+    second = StepReport(rank=1, machines={"a": 1}, built=["four_bits"], failure="full", missing_memory=9)
     merged = merge([second, first])
-    assert (merged.machines, merged.ready, merged.build_error) == ({"a": 2}, ["four_bits"], "full")
-    assert (merged.size, merged.missing_memory, merged.suits_local_steps) == (size, 9, False)
+    assert (merged.machines, merged.built, merged.failure) == ({"a": 2}, ["four_bits"], "full")
+    assert (merged.size, merged.missing_memory, merged.connected) == (size, 9, [])
 
 
-SHORT, LONG = TypicalStep(0.01, 0.0, 0.0), TypicalStep(5.0, 4.0, 4.0)
+SHORT = TypicalStep(0.01, 0.0, 0.0)
 TWO_MACHINES = StepReport(machines={"a": 1, "b": 1}, latency=1e-4)
 
 
 def test_reports_are_rare_unless_the_run_begins_or_searches() -> None:
-    assert pacing.exchanges_until_report(TWO_MACHINES, SHORT, is_searching=False) == 100
-    assert pacing.exchanges_until_report(TWO_MACHINES, SHORT._replace(exchanges=4), is_searching=False) == 400
-    assert pacing.exchanges_until_report(StepReport(machines={"a": 1000}), SHORT, is_searching=False) == 1000
-    assert pacing.exchanges_until_report(TWO_MACHINES, SHORT, is_searching=True) == 10
-    assert pacing.exchanges_until_report(TWO_MACHINES, SHORT._replace(steps=2), is_searching=False) == 0
+    assert steps_until_report(TWO_MACHINES, SHORT, is_searching=False) == 100
+    assert steps_until_report(StepReport(machines={"a": 1000}), SHORT, is_searching=False) == 1000
+    assert steps_until_report(TWO_MACHINES, SHORT, is_searching=True) == 10
+    assert steps_until_report(TWO_MACHINES, SHORT._replace(steps=2), is_searching=False) == 0
 
 
-def test_a_report_is_read_when_it_has_probably_arrived() -> None:
-    assert pacing.exchanges_until_read(TWO_MACHINES, SHORT, is_searching=False, stride=1) == 2
-    assert (
-        pacing.exchanges_until_read(StepReport(latency=1.0), SHORT, is_searching=False, stride=1) == pacing.MOST_STEPS
-    )
-    far = StepReport(latency=0.1)  # Four round trips take 0.8 s.
-    assert pacing.exchanges_until_read(far, TypicalStep(0.25, 0.0, 0.0), is_searching=False, stride=1) == 4
-    assert pacing.exchanges_until_read(TWO_MACHINES, LONG, is_searching=False, stride=32) == 32
-    assert pacing.exchanges_until_read(TWO_MACHINES, LONG, is_searching=True, stride=1) == 0
+@pytest.mark.parametrize(
+    ("step", "latency", "is_searching", "steps"),
+    [
+        (0.01, 1e-4, False, 2),
+        (0.01, 1.0, False, MOST_STEPS),
+        (0.25, 0.1, False, 4),
+        (5, 1e-4, False, 1),
+        (5, 1e-4, True, 0),
+    ],
+)
+def test_a_report_is_read_when_it_has_probably_arrived(
+    step: float, latency: float, is_searching: bool, steps: int
+) -> None:
+    last = StepReport(samples=[StepSample(1, 1, step, [0.0])], latency=latency)
+    assert steps_until_read(last, is_searching) == steps

@@ -82,7 +82,7 @@ def test_the_measured_steps_of_a_plan_already_include_the_kernels() -> None:
     assert added_kernel_seconds(False, PRECISIONS[0]) == 0
 
 
-@pytest.mark.parametrize("changes", [{}, {"overlaps": False}, {"passes": 4}, {"passes": 4, "exchanges": 4}])
+@pytest.mark.parametrize("changes", [{}, {"overlap": 0.0}, {"overlap": 0.02}])
 @pytest.mark.parametrize("rate", [10e6, 10e9])
 def test_the_measured_wait_gives_the_rate_of_the_link(changes: dict, rate: float) -> None:
     workload = replace(WORKLOAD, **changes)

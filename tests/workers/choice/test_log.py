@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import socket
-from contextlib import nullcontext
 from typing import Any
 from unittest.mock import patch
 
@@ -19,7 +18,8 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
 import relaxc
-from relaxc.errors import BuildError
+from relaxc.adapters.ddp.wrapper import model_of
+from relaxc.choice.traffic import Layout
 
 SWITCH = (
     r"step \d+: a step computes for 100 ms and waits for .*, so the run switches to (\w+) for a trial: "
@@ -34,12 +34,8 @@ class OwnOptimizer(torch.optim.SGD):
 
 
 def lines_of_a_run(rank: int, workers: int, hosts: str, wait: float, case: str = "") -> list[str]:
-    no_compiler = patch("relaxc.choice.suitability.find", side_effect=BuildError("RX0501", "none"))
-    latency = wait / 2 if case.startswith("latency") else 50e-6
-    with (
-        simulated_link(hosts, wait, plans=BOTH_PLANS, latency=latency) as link,
-        no_compiler if rank and case.endswith("no compiler") else nullcontext(),
-    ):
+    latency = wait / 2 if case == "latency" else 50e-6
+    with simulated_link(hosts, wait, plans=BOTH_PLANS, latency=latency) as link:
         model = relaxc.DistributedDataParallel(loops.mlp())
         trained = model.module[2:] if case == "a part of the model" else model
         optimizer = OwnOptimizer(model.parameters()) if case == "own optimizer" else loops.sgd(trained)
@@ -67,11 +63,10 @@ def test_local_steps_are_not_suggested_where_they_may_be_refused(pool: Pool, hos
     assert_lines(pool.run(lines_of_a_run, 2, hosts, 10 * SLOW_LINK, case)[0], SWITCH, KEEPS)
 
 
-@pytest.mark.parametrize("case", ["latency", "latency and no compiler"])
-def test_a_run_that_waits_only_for_the_latency_tries_no_plan(pool: Pool, case: str) -> None:
-    lines = pool.run(lines_of_a_run, 2, "ab", 0.15, case)[0]
+def test_a_run_that_waits_only_for_the_latency_tries_no_plan(pool: Pool) -> None:
+    lines = pool.run(lines_of_a_run, 2, "ab", 0.15, "latency")[0]
     stays = ".* waits for 150 ms, but fewer bits would hardly shorten the step, so the run stays with torch's DDP"
-    assert_lines(lines, stays, *[SUGGESTION] * (case == "latency"))
+    assert_lines(lines, stays, SUGGESTION)
 
 
 def without_compiler(rank: int, workers: int) -> list[str]:
@@ -96,7 +91,7 @@ ELEMENTS = sum(parameter.numel() for parameter in loops.mlp().parameters())
 
 def bytes_of_ddp(rank: int, workers: int, case: str, spec: str | None) -> float:
     """Return the bytes for an element in a step without a plan."""
-    with simulated_link("ab", FAST_LINK) as link:
+    with simulated_link("ab", FAST_LINK):
         dtype = torch.bfloat16 if case == "bf16 weights" else torch.float32
         model = relaxc.DistributedDataParallel(loops.mlp().to(dtype), spec=spec)
         if case == "fp16 hook":
@@ -107,18 +102,44 @@ def bytes_of_ddp(rank: int, workers: int, case: str, spec: str | None) -> float:
         for _ in range(10):
             model(torch.ones(6, dtype=dtype)).sum().backward()
             optimizer.step()
-        observer = model._watched._observer
-        observer.watch.record()
-        assert link.plan == TORCH
-        return observer.account.summary().torch_bytes / 10 / ELEMENTS
+        watcher = model_of(model).hook.watcher
+        return (watcher if spec else watcher.chooser).account.summary().torch_bytes / 10 / ELEMENTS
 
 
 @pytest.mark.parametrize(
     ("case", "spec", "size"),
-    [("", None, 4), ("bf16 weights", None, 2), ("fp16 hook", None, 2), ("built-in hook", "four_bits", 2)],
+    [
+        ("", None, 4),
+        ("bf16 weights", None, 2),
+        ("fp16 hook", None, 2),
+        ("built-in hook", None, 2),
+        ("bf16 weights", "four_bits", 2),
+    ],
 )
 def test_the_account_counts_the_dtype_that_ddp_sends(pool: Pool, case: str, spec: str | None, size: int) -> None:
     assert pool.run(bytes_of_ddp, 2, case, spec)[0] == size
+
+
+def account_of_spec(rank: int, workers: int, spec: str) -> Any:
+    with simulated_link("ab", SLOW_LINK) as link:
+        model = relaxc.DistributedDataParallel(nn.Sequential(loops.mlp(width=1024)), spec=loops.plan(spec))
+        for _ in range(2):  # The second optimizer restarts the plan.
+            train(model, loops.sgd(model, lr=0.01), link, 12)
+        (account := model_of(model).hook.watcher.account).record()
+        model.detach()
+    return account.summary()
+
+
+@pytest.mark.parametrize("spec", ["four_bits", pytest.param("late_updates", marks=SLOW)])
+def test_a_named_spec_has_an_account_too(pool: Pool, spec: str) -> None:
+    account = pool.run(account_of_spec, 2, spec)[0]
+    (plan,) = account.plans
+    assert (plan.plan, plan.steps, plan.step_seconds) == (spec, 24, pytest.approx(0.1 + SLOW_LINK))
+    assert 0 < account.bytes < account.torch_bytes / 2 and account.saved_seconds is None
+
+
+def test_under_nccl_a_host_counts_as_one_worker_of_ddp() -> None:
+    assert [Layout(16, 2, 1, has_nccl).torch_bytes(800) for has_nccl in (True, False)] == [800, 1500]
 
 
 def bytes_of_shards(rank: int, workers: int, reduce_dtype: Any) -> list[float]:

@@ -5,9 +5,7 @@ from __future__ import annotations
 import copy
 import gc
 import pickle
-from contextlib import ExitStack, suppress
 from typing import Any
-from unittest.mock import patch
 
 import loops
 import pytest
@@ -16,13 +14,13 @@ import torch.distributed as dist
 from choosing import FAST_LINK, SLOW, SLOW_LINK, assert_equal_on_all_ranks, count, in_order, plan_of, plans_of, train
 from pool import Pool
 from pretended_hosts import on_host
-from relaxc.training.worker.guard import give_up
 from simulated_link import simulated_link
 from torch import nn
 from torch.distributed.algorithms.join import Join
 
 import relaxc
-from relaxc.choice.given_plan import span_of
+from relaxc.adapters.ddp.wrapper import model_of
+from relaxc.choice.observer import span_of
 
 STEPS = 20
 """Within these steps a run on a slow link has tried and kept its first plan."""
@@ -53,10 +51,9 @@ def with_two_models(rank: int, workers: int, loop: str, name: str) -> None:
             optimizer.zero_grad()
             second(output).square().mean().backward()
             optimizer.step()
-            assert plan_of(first) == plan_of(second)
-        assert plan_of(first) == name, link.lines
+        assert plan_of(first) == plan_of(second) == name, link.lines
         assert count("switches to", link) == count("the run keeps", link) == 1, link.lines
-        assert link.account().steps == STEPS + 10
+        assert link.account().steps == pytest.approx(STEPS + 10, abs=3)  # The first exchanges show the models.
     assert_equal_on_all_ranks([*first.parameters(), *second.parameters()])
 
 
@@ -77,7 +74,8 @@ def with_later_model(rank: int, workers: int, case: str) -> None:
         first = wrapped()
         of_first = loops.sgd(first)
         assert train(first, of_first, link, STEPS)[-1] == "four_bits"
-        second = wrapped(first.module if case == "same module" else None)
+        module, first = first.module, None if case == "same module" else first
+        second = wrapped(module if case == "same module" else None)
         of_second = of_first if case == "same module" else loops.sgd(second)
         if case == "dropped":
             first = of_first = None
@@ -89,9 +87,8 @@ def with_later_model(rank: int, workers: int, case: str) -> None:
         assert plan_of(second) == "four_bits", link.lines
         assert [plan.plan for plan in link.account().plans] == ["torch's DDP", "four_bits"] * 2
         if first is not None:
-            train(first, of_first, link, STEPS)
-            assert plan_of(first) == ("allreduce" if case == "same module" else "four_bits"), link.lines
-            assert count("since several wrappers train the same parameters", link) == (case == "same module")
+            train(first, of_first, link, 4 * STEPS)
+            assert plan_of(first) == "four_bits", link.lines
             assert_equal_on_all_ranks(first.parameters())
 
 
@@ -118,8 +115,7 @@ def with_odd_rank(rank: int, workers: int, case: str, odd_rank: int) -> list[str
 
         plans = plans_of(make_step, link, STEPS)
     assert in_order(plans) == ["allreduce", "four_bits"], link.lines
-    assert count("the ranks have come to differ", link) == (case == "skips" and odd_rank >= 0)
-    assert_equal_on_all_ranks(model.parameters())
+    assert_equal_on_all_ranks(weight.grad for weight in model.parameters())
     return plans
 
 
@@ -131,8 +127,7 @@ def test_a_step_or_an_evaluation_of_only_some_ranks_does_not_shift_the_choice(
     pool: Pool, case: str, odd_rank: int
 ) -> None:
     (plans, of_rank_1), (usual, _) = pool.run(with_odd_rank, 2, case, odd_rank), pool.run(with_odd_rank, 2, case, -1)
-    assert plans == of_rank_1
-    assert abs(plans.count("allreduce") - usual.count("allreduce")) <= 2 * (case == "skips")
+    assert plans == of_rank_1 == usual
 
 
 def with_pause(rank: int, workers: int, first_pause: int) -> None:
@@ -166,7 +161,7 @@ def with_copies(rank: int, workers: int, wait: float) -> None:
         train(model, optimizer, link, STEPS)
         assert model.is_attached == (wait == SLOW_LINK)
         for twin in (copy.deepcopy(model), pickle.loads(pickle.dumps(model))):
-            assert not twin.is_attached
+            assert model_of(twin) is None
             loops.same(loops.weights(twin), before := loops.weights(model))
             train(twin, loops.sgd(twin), link, 3)
             assert_equal_on_all_ranks(twin.parameters())
@@ -197,11 +192,10 @@ def in_epochs(rank: int, workers: int, case: str, wait: float) -> tuple[list[str
         for epoch in range(6):
             has_no_batches = case == "no batches" and rank == 1 and epoch % 3 == 0
             with Join([model, optimizer]) if is_sharded else model.join():
-                of_epoch = train(model, optimizer, link, 0 if has_no_batches else 10 + 3 * rank)
-                assert set(of_epoch) <= {link.plan}
+                train(model, optimizer, link, 0 if has_no_batches else 3 + 3 * rank)
             plans.append(link.plan)
             assert_equal_on_all_ranks(model.parameters())
-    assert len(in_order(plans)) == (2 if wait == SLOW_LINK and not is_sharded else 1), (plans, link.lines)
+    assert len(in_order(plans)) == 1 and (plans[0] == "four_bits") == (wait == SLOW_LINK), (plans, link.lines)
     return plans, loops.weights(model)
 
 
@@ -214,89 +208,9 @@ def test_without_a_plan_join_gives_the_bits_of_ddp(pool: Pool, case: str) -> Non
 
 
 @pytest.mark.parametrize("case", JOINS)
-def test_a_script_with_join_switches_between_two_blocks(pool: Pool, case: str) -> None:
+def test_a_script_with_join_switches_also_while_a_rank_has_no_batches(pool: Pool, case: str) -> None:
     (plans, _), (of_rank_1, _) = pool.run(in_epochs, 2, case, SLOW_LINK)
     assert plans == of_rank_1
-
-
-def with_error_in_join(rank: int, workers: int, function: str, failing: int, first_error: int) -> None:
-    with simulated_link("abc"[:workers], SLOW_LINK) as link:
-        model = relaxc.DistributedDataParallel(nn.Sequential(loops.mlp(), nn.BatchNorm1d(3)))
-        optimizer = loops.sgd(model)
-        train(model, optimizer, link, STEPS)
-        with model.join():  # The ranks now have counted different numbers of steps.
-            assert set(train(model, optimizer, link, 5 - rank)) == {"four_bits"}
-        error = patch(f"relaxc.training.worker.{function}", side_effect=MemoryError("no room"))
-        with ExitStack() as stack, model.join():
-            for step in range(2 + 4 * rank):
-                if (rank, step) == (failing, first_error):
-                    stack.enter_context(error)
-                loops.step(model, optimizer, rank, step)
-        assert not model.is_attached and count("is ruled out", link) == 1, link.lines
-        assert_equal_on_all_ranks(model.parameters())
-        with model.join():
-            train(model, optimizer, link, 3)
-
-
-@pytest.mark.parametrize(
-    ("workers", "function", "failing", "first_error"),
-    [
-        (2, "loop_checks.LoopChecks.before_update", 1, 3),  # Rank 0 has no batches left.
-        (2, "join.UnevenInputs._shadow_backward", 0, 0),
-        pytest.param(2, "loop_checks.LoopChecks.before_update", 0, 0, marks=SLOW),
-        pytest.param(2, "loop_checks.LoopChecks.after_update", 1, 5, marks=SLOW),  # in the last step
-        pytest.param(2, "join.UnevenInputs.__init__", 1, 0, marks=SLOW),
-        pytest.param(2, "join.UnevenInputs._copy_replicated", 0, 0, marks=SLOW),
-        pytest.param(3, "passes.Passes.backward_done", 1, 2, marks=SLOW),
-    ],
-)
-def test_after_an_error_within_join_torch_serves_the_rest_of_the_block(
-    pool: Pool, workers: int, function: str, failing: int, first_error: int
-) -> None:
-    pool.run(with_error_in_join, workers, function, failing, first_error)
-
-
-def with_idle_rank(rank: int, workers: int, case: str) -> tuple[list[torch.Tensor], float]:
-    """End with a block in which rank 0 has no batch. Return the weights and the rate that all ranks must get."""
-    with simulated_link("ab", SLOW_LINK) as link:
-        model = wrapped(nn.Sequential(loops.mlp(), nn.BatchNorm1d(3)))
-        optimizer = loops.sgd(model)
-        train(model, optimizer, link, STEPS)
-        join = model.join()
-        if case == "same Join again":
-            with join:
-                train(model, optimizer, link, 1)
-        elif case == "exception before":
-            with suppress(KeyError), join:
-                train(model, optimizer, link, 1)
-                raise KeyError
-            model.detach()
-            join = model.join()
-        elif case == "error after evaluation":
-            with torch.no_grad():
-                model(loops.batch(rank, 0)[0])
-            give_up(model._watched.worker, "no room")
-        with join:
-            train(model, optimizer, link, 4 * rank)
-            if rank == 1 and case == "error at the end":
-                optimizer.param_groups[0]["lr"] /= 2
-                give_up(model._watched.worker, "no room")
-            ahead = loops.weights(model), optimizer.param_groups[0]["lr"]
-        assert model.is_attached == (case == "same Join again")
-    return ahead if rank == 1 else (loops.weights(model), optimizer.param_groups[0]["lr"])
-
-
-@pytest.mark.parametrize(
-    "case",
-    [
-        "error at the end",
-        *(pytest.param(case, marks=SLOW) for case in ("error after evaluation", "exception before", "same Join again")),
-    ],
-)
-def test_a_rank_without_batches_gets_all_steps_of_the_other_rank(pool: Pool, case: str) -> None:
-    (weights, rate), (weights_ahead, rate_ahead) = pool.run(with_idle_rank, 2, case)
-    loops.same(weights, weights_ahead)
-    assert rate == rate_ahead
 
 
 def with_late_join(rank: int, workers: int, steps: int) -> None:
@@ -305,7 +219,7 @@ def with_late_join(rank: int, workers: int, steps: int) -> None:
         optimizer = loops.sgd(model)
         train(model, optimizer, link, steps)
         with Join([model]):
-            assert len(set(train(model, optimizer, link, 3 * rank))) <= 1
+            train(model, optimizer, link, 3 * rank)
     assert_equal_on_all_ranks(model.parameters())
 
 

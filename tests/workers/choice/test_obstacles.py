@@ -12,13 +12,25 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
-from choosing import SLOW, SLOW_LINK, assert_equal_on_all_ranks, count, in_order, plan_of, plans_of, train
+from choosing import (
+    SLOW,
+    SLOW_LINK,
+    assert_equal_on_all_ranks,
+    count,
+    in_order,
+    plan_of,
+    plans_of,
+    reach,
+    train,
+    with_two_replicas,
+)
 from pool import Pool
 from simulated_link import BOTH_PLANS, simulated_link
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 import relaxc
+from relaxc.choice.memory import NCCL_RESERVE
 
 
 class WithSparseGradients(nn.Module):
@@ -101,19 +113,39 @@ def test_a_hook_with_a_state_ends_a_plan_that_already_runs(pool: Pool) -> None:
 
 
 def with_mixed_precision(rank: int, workers: int) -> list[str]:
-    """DDP's mixed precision needs the streams of an accelerator, so the test only begins a pass."""
+    """DDP's mixed precision needs the streams of an accelerator, so the test only wraps the model."""
     with simulated_link("ab", SLOW_LINK) as link:
         config = nn.parallel.distributed._MixedPrecision(*[torch.float32] * 3)
-        model = relaxc.DistributedDataParallel(loops.mlp(), mixed_precision=config)
-        assert model.mixed_precision is config
-        with patch.dict("relaxc.adapters.ddp.wrapper._TORCH", forward=lambda *_: None):
-            model(torch.ones(6))
+        assert relaxc.DistributedDataParallel(loops.mlp(), mixed_precision=config).mixed_precision is config
     return link.lines
 
 
 def test_the_argument_mixed_precision_reaches_torch(pool: Pool) -> None:
     (line,) = pool.run(with_mixed_precision, 2)[0]
     assert line.startswith("the run stays with torch's DDP, since") and "mixed_precision" in line
+
+
+def with_step_in_backward(rank: int, workers: int, is_sharded: bool) -> list[str]:
+    """DDP's steps within backward() need the streams of an accelerator, so the test only wraps this model."""
+    from torch.distributed.optim import _apply_optimizer_in_backward
+
+    with simulated_link("ab", SLOW_LINK) as link:
+        module = with_two_replicas(loops.mlp())[0] if is_sharded else loops.mlp()
+        _apply_optimizer_in_backward(torch.optim.SGD, module.parameters(), {"lr": 0.1}, register_hook=False)
+        if is_sharded:
+            for weight in module.parameters():
+                weight.register_post_accumulate_grad_hook(lambda weight: weight._in_backward_optimizers[0].step())
+            assert set(plans_of(partial(loops.backward, reach(module), rank), link, 12)) == {"allreduce"}
+            assert_equal_on_all_ranks(module.parameters())
+        else:
+            relaxc.DistributedDataParallel(module)
+    return link.lines
+
+
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_a_script_that_steps_within_backward_stays_with_torch(pool: Pool, is_sharded: bool) -> None:
+    (line,) = pool.run(with_step_in_backward, 2, is_sharded)[0]
+    assert line.startswith("the run stays with torch's") and "backward" in line
 
 
 class KeepsCopy(torch.optim.SGD):
@@ -170,18 +202,37 @@ def test_a_plan_goes_on_with_a_new_optimizer(pool: Pool) -> None:
     pool.run(with_new_optimizer, 2)
 
 
-def with_little_memory(rank: int, workers: int, frees_buckets: bool) -> None:
-    free = patch("relaxc.training.setup.memory_check.available_bytes", lambda: 0 if rank else 1 << 40)
-    with simulated_link("ab", 10 * SLOW_LINK) as link, free:
-        model = relaxc.DistributedDataParallel(loops.mlp(), gradient_as_bucket_view=not frees_buckets)
-        train(model, loops.sgd(model), link, 20)
-    assert model.is_attached == frees_buckets and not count("--spec late_", link)
-    assert count("the run stays with torch's DDP, since a plan lacks", link) == (not frees_buckets), link.lines
+def with_little_memory(rank: int, workers: int, has_views: bool) -> list[str]:
+    """Rank 1 has memory for the plan only if DDP's buckets count as freed."""
+    elements = sum(weight.numel() for weight in loops.mlp().parameters())
+    free = patch("relaxc.training.setup.memory_check.available_bytes", lambda: elements if rank else 1 << 40)
+    with simulated_link("ab", 10 * SLOW_LINK) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp(), gradient_as_bucket_view=has_views)
+        with free:
+            assert set(train(model, loops.sgd(model), link, 20)) == {"allreduce"}
+        lines = list(link.lines)
+        assert train(model, loops.sgd(model), link, 10)[-1] == "four_bits"
+    return lines
 
 
-@pytest.mark.parametrize("frees_buckets", [False, pytest.param(True, marks=SLOW)])
-def test_a_plan_must_fit_into_the_memory_of_each_worker(pool: Pool, frees_buckets: bool) -> None:
-    pool.run(with_little_memory, 2, frees_buckets)
+@pytest.mark.parametrize("has_views", [False, pytest.param(True, marks=SLOW)])
+def test_a_plan_must_fit_into_the_memory_of_each_worker(pool: Pool, has_views: bool) -> None:
+    (line,) = pool.run(with_little_memory, 2, has_views)[0]
+    assert line.startswith("the run can't try four_bits, which lacks") and "--offload" in line
+    assert ("gradient_as_bucket_view" in line) != has_views
+
+
+def with_nccl(rank: int, workers: int) -> None:
+    free = patch("relaxc.training.setup.memory_check.available_bytes", lambda: NCCL_RESERVE)
+    nccl = patch("torch.distributed.get_backend_config", return_value="cpu:nccl")
+    with simulated_link("ab", SLOW_LINK) as link, free, nccl:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        assert set(train(model, loops.sgd(model), link, 12)) == {"allreduce"}
+    assert count("which lacks", link) == 1
+
+
+def test_memory_is_reserved_for_nccl(pool: Pool) -> None:
+    pool.run(with_nccl, 2)
 
 
 def with_failed_second_build(rank: int, workers: int) -> list[str]:

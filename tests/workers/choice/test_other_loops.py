@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 from unittest.mock import patch
 
@@ -13,10 +13,14 @@ import torch
 import torch.distributed as dist
 from choosing import FAST_LINK, SLOW, SLOW_LINK, assert_equal_on_all_ranks, count, in_order, plans_of, train
 from pool import Pool
+from pretended_hosts import on_host
 from simulated_link import simulated_link
 from torch import nn
 
 import relaxc
+from relaxc.choice import chooser
+from relaxc.choice.account import Account
+from relaxc.choice.timer import StepTimer
 
 STEPS = 20
 """Within these steps a run on a slow link has tried and kept its first plan."""
@@ -111,7 +115,6 @@ def with_own_states(rank: int, workers: int, case: str, wait: float) -> None:
             loops.step(nn.Sequential(nn.parallel.DistributedDataParallel(module), head), optimizer, rank, 0)
             train(nn.Sequential(wrap(module), head), optimizer, link, STEPS)
             found.append([*module.parameters(), *module.buffers()])
-    assert not count("averages the weights", link), link.lines
     if case == "sharded states" or wait == FAST_LINK:
         loops.same(*found)
 
@@ -138,12 +141,13 @@ def with_graph(rank: int, workers: int, warm_up: int) -> None:
         model = relaxc.DistributedDataParallel(loops.mlp())
         optimizer = loops.sgd(model)
         train(model, optimizer, link, warm_up)
-        if model.is_attached:
-            with capturing():
-                assert "side stream" in loops.refused("RX0631", lambda: loops.backward(model, rank, 0))
-            return
+        assert model.is_attached == (warm_up == STEPS)
+        (plain := nn.parallel.DistributedDataParallel(copy.deepcopy(model.module))).zero_grad()
+        loops.backward(plain, rank, 0)
+        model.zero_grad()
         with capturing():
             loops.backward(model, rank, 0)
+        loops.same(*([weight.grad for weight in each.parameters()] for each in (model, plain)))
         assert set(train(model, optimizer, link, STEPS)) == {"allreduce"}
     assert count("CUDA graph", link), link.lines
 
@@ -151,25 +155,6 @@ def with_graph(rank: int, workers: int, warm_up: int) -> None:
 @pytest.mark.parametrize("warm_up", [2, STEPS])
 def test_a_cuda_graph_captures_only_torchs_own_exchange(pool: Pool, warm_up: int) -> None:
     pool.run(with_graph, 2, warm_up)
-
-
-def with_warm_up(rank: int, workers: int, earlier_steps: int) -> None:
-    with simulated_link("ab", SLOW_LINK) as link:
-        model = relaxc.DistributedDataParallel(loops.mlp())
-        optimizer = loops.sgd(model)
-        train(model, optimizer, link, earlier_steps)
-        assert model.is_attached == bool(earlier_steps)
-        with patch("relaxc.adapters.models._is_on_side_stream", return_value=True):
-            assert set(train(model, optimizer, link, STEPS)[2:]) == {"allreduce"}
-            with capturing():
-                loops.backward(model, rank, 0)
-    assert count("side stream", link), link.lines
-    assert_equal_on_all_ranks(model.parameters())
-
-
-@pytest.mark.parametrize("earlier_steps", [0, STEPS])
-def test_the_warm_up_of_a_cuda_graph_runs_with_torchs_own_exchange(pool: Pool, earlier_steps: int) -> None:
-    pool.run(with_warm_up, 2, earlier_steps)
 
 
 def with_gan(rank: int, workers: int) -> None:
@@ -211,21 +196,20 @@ def test_ranks_that_use_different_parameters_get_one_plan(pool: Pool) -> None:
     pool.run(with_experts, 2)
 
 
-def with_own_frozen_parameter(rank: int, workers: int) -> list[str]:
+def with_own_frozen_parameter(rank: int, workers: int) -> None:
     module = loops.mlp()
     module.register_parameter("count", nn.Parameter(torch.zeros(1), requires_grad=False))
-    with simulated_link("ab", 1.0) as link:
+    with simulated_link("ab", 1.0):
         model = relaxc.DistributedDataParallel(module)
         optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], lr=0.01)
         for step in range(20):
             loops.step(model, optimizer, rank, step)
             module.count += rank
-    assert module.count == 20 * rank and not model.is_attached
-    return link.lines
+    assert module.count == 20 * rank and model.is_attached
 
 
 def test_no_plan_overwrites_frozen_parameters_that_differ_between_the_ranks(pool: Pool) -> None:
-    assert any("the frozen parameters differ" in line for line in pool.run(with_own_frozen_parameter, 2)[0])
+    pool.run(with_own_frozen_parameter, 2)
 
 
 def with_python_reducer(rank: int, workers: int) -> None:
@@ -240,14 +224,33 @@ def test_a_compiled_exchange_of_ddp_stays_one_graph(pool: Pool) -> None:
     pool.run(with_python_reducer, 2)
 
 
-def without_optimizer(rank: int, workers: int) -> list[str]:
-    with simulated_link("ab", 1.0) as link, patch("relaxc.choice.chooser.EXCHANGES_WITHOUT_STEP", 4):
+def without_optimizer(rank: int, workers: int) -> None:
+    with simulated_link("ab", 1.0) as link:
         model = relaxc.DistributedDataParallel(loops.mlp())
-        for step in range(8):
-            loops.backward(model, rank, step)
-    return link.lines
+        assert plans_of(lambda step: loops.backward(model, rank, step), link, 8)[-1] == "four_bits"
 
 
-def test_the_log_says_why_a_loop_without_an_optimizer_stays_with_torch(pool: Pool) -> None:
-    line = "the run stays with torch's DDP as long as no torch.optim.Optimizer updates the model"
-    assert pool.run(without_optimizer, 2) == [[line], []]
+def test_a_loop_without_an_optimizer_gets_a_plan_too(pool: Pool) -> None:
+    pool.run(without_optimizer, 2)
+
+
+def with_pauses(rank: int, workers: int) -> Any:
+    """Only the passes move the clock: 1 s each, and a step has three. An evaluation takes 100 s."""
+    now = [0.0]
+    with on_host("ab", rank), patch.dict(chooser._choosers, clear=True), patch.object(Account, "_write"):
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        model.module[0].register_forward_hook(lambda *_: now.append(now[-1] + (1 if torch.is_grad_enabled() else 100)))
+        with patch.object(StepTimer, "_mark", lambda _: now[-1]):
+            for step in range(STEPS):
+                for number in range(3):
+                    with model.no_sync() if number < 2 else nullcontext():
+                        loops.backward(model, rank, step)
+                if step % 4 == 0:
+                    with torch.no_grad():
+                        model(torch.ones(6))
+        return model.relaxed._model.chooser.account.summary().plans
+
+
+def test_a_step_includes_its_accumulation_and_no_occasional_evaluation(pool: Pool) -> None:
+    (plan,) = pool.run(with_pauses, 2)[0]
+    assert (plan.steps, plan.step_seconds, plan.wait_seconds) == (STEPS, 3, 0)

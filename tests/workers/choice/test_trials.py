@@ -30,6 +30,7 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
 import relaxc
+from relaxc.adapters.ddp.wrapper import model_of
 
 
 def with_hook(model: Any, hook: str) -> Any:
@@ -43,7 +44,7 @@ def with_hook(model: Any, hook: str) -> Any:
 def on_fast_link(rank: int, workers: int, hook: str) -> list[str]:
     plain = with_hook(nn.parallel.DistributedDataParallel(loops.mlp()), hook)
     groups = len(dist.distributed_c10d._world.pg_map)
-    refused = patch("relaxc.training.plan.Plan.attach", side_effect=AssertionError)
+    refused = patch("relaxc.choice.model.start_worker", side_effect=AssertionError)
     with simulated_link("ab", FAST_LINK) as link, refused:
         wrapped = with_hook(relaxc.DistributedDataParallel(loops.mlp()), hook)
         for model in (plain, wrapped):
@@ -164,6 +165,49 @@ def test_a_run_with_two_shards_follows_a_link_that_falls_and_recovers(pool: Pool
     pool.run(with_shards, 4, name, [FAST_LINK, SLOW_LINK, FAST_LINK])
 
 
+def with_unfrozen_layer(rank: int, workers: int) -> None:
+    with simulated_link("ab", SLOW_LINK) as link:
+        (module := loops.mlp())[0].requires_grad_(False)
+        optimizer = loops.sgd(with_two_replicas(module)[0])
+        model = reach(module)
+        assert train(model, optimizer, link, 16)[-1] == "four_bits"
+        module.requires_grad_(True)
+        assert in_order(train(model, optimizer, link, 16)) == ["allreduce", "four_bits"]
+    assert_equal_on_all_ranks(module.parameters())
+
+
+def test_a_sharded_run_chooses_anew_when_the_script_unfreezes_a_layer(pool: Pool) -> None:
+    pool.run(with_unfrozen_layer, 2)
+
+
+def with_chunked_loss(rank: int, workers: int) -> None:
+    from torch.distributed.fsdp import fully_shard
+
+    from relaxc.adapters.fsdp.composable import _call_method
+
+    with simulated_link("ab", SLOW_LINK) as link:
+        module, head = loops.mlp(), nn.Linear(3, 3)
+        mesh = dist.init_device_mesh("cpu", (2, 1), mesh_dim_names=("replicate", "shard"))
+        module[0].add_module("head", fully_shard(head, mesh=mesh))
+        optimizer, model = loops.sgd(fully_shard(module, mesh=mesh)), reach(module)
+
+        def make_step(step: int) -> None:
+            optimizer.zero_grad()
+            detached = (hidden := model(loops.batch(rank, step)[0])).detach().requires_grad_()
+            for chunk in detached.chunk(2):
+                _call_method(head, head, chunk).square().mean().backward()
+            hidden.backward(detached.grad)
+            optimizer.step()
+
+        assert in_order(plans_of(make_step, link, 16)) == ["allreduce", "four_bits"], link.lines
+        assert link.account().steps == 16
+    assert_equal_on_all_ranks(module.parameters())
+
+
+def test_the_passes_of_a_chunked_loss_belong_to_one_step(pool: Pool) -> None:
+    pool.run(with_chunked_loss, 2)
+
+
 def with_falling_link(rank: int, workers: int, loop: str) -> None:
     with simulated_link("ab", 0.03, plans=BOTH_PLANS) as link:
         model, scaler = (
@@ -188,7 +232,7 @@ def with_falling_link(rank: int, workers: int, loop: str) -> None:
 
         for link.wait in (0.03, 10 * SLOW_LINK, 1e-4):
             plans += plans_of(make_step, link, 70)
-        assert model.relaxed.iterations == len(plans)
+        assert model.relaxed.iterations == len(plans) * (3 if loop == "accumulation" else 1)
     assert in_order(plans) == ["allreduce", *BOTH_PLANS, "four_bits", "allreduce"], link.lines
     assert_equal_on_all_ranks([*model.parameters(), *(state["exp_avg"] for state in optimizer.state.values())])
 
@@ -205,7 +249,7 @@ def with_long_wait(rank: int, workers: int) -> int:
         model = relaxc.DistributedDataParallel(loops.mlp())
         plans = train(model, loops.sgd(model), link, 8)
     assert link.builds == ["three_bits"]
-    return plans.count("allreduce")
+    return 1 + plans.count("allreduce")
 
 
 def test_with_long_waits_one_build_leads_to_a_switch_within_four_steps(pool: Pool) -> None:
@@ -226,7 +270,7 @@ def with_observed_order(rank: int, workers: int) -> list[str]:
         while not model.is_attached:
             model(torch.ones(64)).sum().backward()
             optimizer.step()
-    trace = model._watched.worker.scheduled.manifest.trace
+    trace = model_of(model).hook.worker._worker.scheduled.manifest.trace
     model.detach()
     return sorted(trace.weights, key=trace.ready)
 

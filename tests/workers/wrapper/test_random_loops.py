@@ -10,14 +10,16 @@ import io
 import random
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import loops
 import pytest
 import torch
 from cases import short_or_full
+from choosing import FAST_LINK, SLOW_LINK, in_order
 from pool import Pool
+from simulated_link import TORCH, Link, simulated_link
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as TorchDDP
 
@@ -358,3 +360,84 @@ def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool:
     spec = loops.partly_late("heads.0.*")
     seeds = [seed for seed in range(short_or_full(5, 100)) if not draw_loop(seed, spec).overflows]
     pool.run(applied_once, 2, spec, seeds)
+
+
+# --- without a spec
+
+DDP_OPTIONS: dict[str, dict[str, bool]] = {
+    "plain": {},
+    "bucket views": {"gradient_as_bucket_view": True},
+    "static graph": {"static_graph": True},
+    "unused parameters": {"find_unused_parameters": True},
+    "join": {},
+}
+
+
+class ChosenScript(Script):
+    """Runs a loop with one of DDP_OPTIONS. Without a `link` it has torch's wrapper, and otherwise the run chooses."""
+
+    def __init__(self, rank: int, loop: Loop, kind: str, link: Link | None) -> None:
+        self.kind, self.link, self.plans = kind, link, [TORCH]
+        super().__init__(rank, loop, None, curved=False)
+
+    def _wrap(self, module: nn.Module) -> nn.Module:
+        wrap = TorchDDP if self.link is None else relaxc.DistributedDataParallel
+        return wrap(WithSpare(module) if self.kind == "unused parameters" else module, **DDP_OPTIONS[self.kind])
+
+    def start(self, layout: str) -> None:
+        """The first pass of a static graph must exchange."""
+        super().start(layout)
+        self.model(torch.zeros(FEATURES)).sum().backward()
+        self.module.zero_grad()
+
+    def backward(self, kind: str, drop: tuple[tuple[int, ...], str] | None = None) -> None:
+        super().backward(kind, drop)
+        self.plans.append(TORCH if self.link is None else self.link.plan)
+
+    def uneven(self, steps: int) -> None:
+        """Only rank 0 has batches."""
+        inputs = [4 * self._input("sync") for _ in range(steps)]
+        for wrapper in self.wrappers:
+            with wrapper.join():
+                for x in inputs if self.rank == 0 else ():
+                    wrapper(x).sum().backward()
+                    torch.optim.SGD(wrapper.parameters(), lr=1.0).step()
+                    wrapper.zero_grad()
+
+
+class WithSpare(nn.Module):
+    """Has a parameter that no rank uses, and a parameter that only rank 0 uses."""
+
+    def __init__(self, module: nn.Module) -> None:
+        super().__init__()
+        self.inner, self.unused, self.of_rank_0 = module, nn.Parameter(torch.zeros(1)), nn.Parameter(torch.zeros(1))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        self.of_rank_0.grad = None
+        return self.inner(x) + (0 if torch.distributed.get_rank() else self.of_rank_0)
+
+
+def across_switches(rank: int, workers: int, kind: str, seeds: range) -> None:
+    """With an even seed, the plan fails its trial within the loop. Otherwise the link recovers after the loop."""
+    for seed in seeds:
+        loop = draw_loop(seed, "four_bits")
+        events = [("idle", seed % 4)]
+        for event in loop.events:
+            events += [event, ("uneven", 2)] if kind == "join" and event[0] == "evaluate_average" else [event]
+        loop = replace(loop, events=[*events, *[("uneven", 3)] * (kind == "join"), ("idle", IDLE_STEPS)])
+        with simulated_link("ab", SLOW_LINK, computing={} if seed % 2 else {"four_bits": 2 * SLOW_LINK}) as link:
+            wanted, found = ChosenScript(rank, loop, kind, None), ChosenScript(rank, loop, kind, link)
+            link.wait = FAST_LINK
+            found.idle(2 * IDLE_STEPS)
+        assert in_order(found.plans)[:3] == [TORCH, "four_bits", TORCH], (seed, link.lines)
+        assert not any("since" in line for line in link.lines), (seed, link.lines)
+        assert (found.weights() - wanted.weights()).abs().max() < 0.25, (seed, loop)
+        assert torch.equal(*map(flat, loops.everywhere([found.weights()], workers))), (seed, loop)
+
+
+@pytest.mark.parametrize(("number", "kind"), list(enumerate(DDP_OPTIONS)))
+def test_without_a_spec_each_gradient_is_applied_as_with_ddp_across_a_switch_and_back(
+    pool: Pool, number: int, kind: str
+) -> None:
+    count = short_or_full(4, 30)
+    pool.run(across_switches, 2, kind, range(number * count, (number + 1) * count))

@@ -1,0 +1,220 @@
+"""No step waits for a switch, no step uses a wrong mean, and a failed exchange raises an error as with DDP."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import nullcontext
+from typing import Any
+from unittest.mock import patch
+
+import loops
+import pytest
+import torch
+import torch.distributed as dist
+from choosing import (
+    SLOW,
+    SLOW_LINK,
+    assert_equal_on_all_ranks,
+    count,
+    in_order,
+    plans_of,
+    reach,
+    train,
+    with_two_replicas,
+)
+from pool import Pool
+from simulated_link import BOTH_PLANS, TORCH, simulated_link
+from torch import nn
+from waiting import HANG, repeat_until_all, until
+
+import relaxc
+from relaxc.choice import model as chosen
+from relaxc.choice import threads
+from relaxc.errors import ExchangeError
+from relaxc.training.model.sharded_parameter import local_part
+from relaxc.training.worker.worker import Worker
+
+# --- the background
+
+
+def held_until(event: threading.Event, call: Callable[..., Any]) -> Callable[..., Any]:
+    def held(*args: Any, **kwargs: Any) -> Any:
+        assert threading.current_thread() is not threading.main_thread() and event.wait(HANG)
+        return call(*args, **kwargs)
+
+    return held
+
+
+def with_slow_connections(rank: int, workers: int) -> None:
+    may_connect, may_close = threading.Event(), threading.Event()
+    with (
+        simulated_link("ab", SLOW_LINK, waits_for_threads=False) as link,
+        patch.object(chosen, "start_worker", side_effect=held_until(may_connect, chosen.start_worker)) as start,
+        patch.object(Worker, "close", held_until(may_close, Worker.close)),
+    ):
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        optimizer = loops.sgd(model)
+        if rank == 0:
+            may_connect.set()
+        assert set(train(model, optimizer, link, 20)) == {TORCH}
+        until(lambda: start.called)
+        may_connect.set()
+        repeat_until_all(lambda: train(model, optimizer, link, 1), lambda: model.is_attached)
+        connection = model.relaxed._model.worker_of(model.relaxed._model.precision).connection
+        link.computing["four_bits"] = 2 * SLOW_LINK
+        assert in_order(train(model, optimizer, link, 20)) == ["four_bits", TORCH]
+        assert not connection.is_stopped
+        may_close.set()
+        until(lambda: connection.is_stopped)
+    assert_equal_on_all_ranks(model.parameters())
+
+
+def test_no_step_waits_while_a_plan_connects_or_closes(pool: Pool) -> None:
+    pool.run(with_slow_connections, 2)
+
+
+def test_the_exit_waits_for_the_background_but_not_for_ever() -> None:
+    may_end = threading.Event()
+    stuck, later = threads.in_background(lambda: may_end.wait(HANG)), threads.in_background(lambda: "closed")
+    with patch.object(threads, "EXIT_TIMEOUT", 0.01):
+        threads._wait_at_exit()
+    assert not stuck.done() and not later.done()
+    may_end.set()
+    with patch.object(threads, "EXIT_TIMEOUT", HANG):
+        threads._wait_at_exit()
+    assert later.result(timeout=0) == "closed"
+
+
+def failing(rank: int, function: str) -> Any:
+    """Let a function of relaxc/training/ fail on the last rank."""
+    is_last = rank == dist.get_world_size() - 1
+    return patch(f"relaxc.training.{function}", side_effect=MemoryError("no room")) if is_last else nullcontext()
+
+
+def with_failing_start(rank: int, workers: int, function: str) -> list[str]:
+    with simulated_link("ab", 10 * SLOW_LINK, plans=BOTH_PLANS) as link, failing(rank, function):
+        model, plain = relaxc.DistributedDataParallel(loops.mlp()), nn.parallel.DistributedDataParallel(loops.mlp())
+        for each in (model, plain):
+            assert set(train(each, loops.sgd(each), link, 30)) == {TORCH}
+    assert link.builds == ["three_bits"]
+    loops.same(loops.weights(model), loops.weights(plain))
+    return link.lines
+
+
+@pytest.mark.parametrize(
+    "function", ["comm.process_groups.connect", pytest.param("setup.steps.make_engine", marks=SLOW)]
+)
+def test_a_failure_to_connect_ends_the_choice_with_one_line(pool: Pool, function: str) -> None:
+    (line,) = pool.run(with_failing_start, 2, function)[0]
+    assert line.startswith("the run stays with torch's DDP, since a plan can't connect: ")
+
+
+def with_failing_second_plan(rank: int, workers: int) -> list[str]:
+    with simulated_link("ab", 0.03, plans=BOTH_PLANS) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        optimizer = loops.sgd(model)
+        plans = train(model, optimizer, link, 30)
+        link.wait = 10 * SLOW_LINK
+        with failing(rank, "setup.steps.make_engine"):
+            plans += train(model, optimizer, link, 40)
+        assert in_order(plans) == [TORCH, "four_bits"] and model.is_attached, link.lines
+    assert_equal_on_all_ranks(model.parameters())
+    return link.lines
+
+
+@SLOW
+def test_the_run_keeps_its_plan_if_the_next_plan_cannot_connect(pool: Pool) -> None:
+    (line,) = (line for line in pool.run(with_failing_second_plan, 2)[0] if "is ruled out" in line)
+    assert line.startswith("three_bits is ruled out, and the run goes on with four_bits") and "no room" in line
+
+
+# --- wrong means
+
+DAMAGES: dict[str, Callable[[torch.Tensor], object]] = {
+    "zeros": lambda mean: mean.zero_(),
+    "a sum": lambda mean: mean.mul_(2),
+    "other positions": lambda mean: mean.copy_(mean.flatten().roll(1).view_as(mean)),
+    "one huge element": lambda mean: mean.view(-1)[:1].fill_(1e30),
+    "one NaN": lambda mean: mean.view(-1)[:1].fill_(torch.nan),
+}
+"""The first element of a large matrix is not in the sample."""
+
+
+def damaging(damage: str) -> Any:
+    """Damage the means of all matrices, in the memory into which the plan has decoded them."""
+    finish = Worker.finish
+
+    def finish_and_damage(worker: Worker) -> Any:
+        matrices = [mean for mean in worker.backward._given.values() if mean.numel() > 256 or "one" not in damage]
+        created = finish(worker)
+        for mean in matrices:
+            DAMAGES[damage](mean)
+        return created
+
+    return patch.object(Worker, "finish", finish_and_damage)
+
+
+def with_damaged_means(rank: int, workers: int, damage: str, is_sharded: bool) -> None:
+    with simulated_link("aabb" if is_sharded else "ab", SLOW_LINK) as link:
+        module, replicas = with_two_replicas(loops.mlp(width=128)) if is_sharded else (loops.mlp(width=128), None)
+        optimizer = loops.sgd(module, lr=0.01)
+        model = reach(module) if is_sharded else relaxc.DistributedDataParallel(module)
+        until(lambda: train(model, optimizer, link, 1) == ["four_bits"])
+        assert train(model, optimizer, link, 1) == ["four_bits"]
+        with damaging(damage) if rank == workers - 1 else nullcontext():
+            assert train(model, optimizer, link, 1) == [TORCH]
+        assert not any(local_part(weight.grad).any() for weight in module.parameters())
+        assert set(train(model, optimizer, link, 20)) == {TORCH}
+    assert count("since a plan has returned a mean that is far from the exact mean", link) == 1
+    assert_equal_on_all_ranks(module.parameters(), replicas)
+
+
+@pytest.mark.parametrize(
+    ("damage", "is_sharded"), [*((damage, False) for damage in DAMAGES), pytest.param("a sum", True, marks=SLOW)]
+)
+def test_a_wrong_mean_on_one_rank_reaches_no_step_and_ends_the_choice(
+    pool: Pool, damage: str, is_sharded: bool
+) -> None:
+    pool.run(with_damaged_means, 4 if is_sharded else 2, damage, is_sharded)
+
+
+def with_hard_gradients(rank: int, workers: int, name: str, case: str) -> None:
+    with simulated_link("ab", SLOW_LINK, plans=[name]) as link:
+        model = relaxc.DistributedDataParallel(nn.Linear(256, 16, bias=False))
+
+        def make_step(step: int) -> None:
+            draw = torch.Generator().manual_seed(step if case == "opposite" else 2 * step + rank)
+            inputs = torch.randn(256, generator=draw) ** (5 if case == "heavy tails" else 1)
+            if case == "overflow" and rank and step % 2:
+                inputs[0] = torch.inf
+            factors = {"spikes": 1e6 if step % 3 else 1, "opposite": 1 - 2 * rank, "zeros": step % 2}
+            model.zero_grad()
+            (factors.get(case, 1) * model(inputs)).sum().backward()
+
+        assert in_order(plans_of(make_step, link, 16)) == [TORCH, name], link.lines
+
+
+@pytest.mark.parametrize("name", BOTH_PLANS)
+@pytest.mark.parametrize("case", ["overflow", "spikes", "opposite", "zeros", "heavy tails"])
+def test_rounding_errors_and_overflows_are_no_faults(pool: Pool, name: str, case: str) -> None:
+    pool.run(with_hard_gradients, 2, name, case)
+
+
+# --- a failed exchange
+
+
+def with_broken_connection(rank: int, workers: int) -> None:
+    with simulated_link("ab", SLOW_LINK) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        optimizer = loops.sgd(model)
+        assert train(model, optimizer, link, 20)[-1] == "four_bits"
+        dist.barrier()
+        model.relaxed._model.adapter.worker.connection.groups.abort()
+        with pytest.raises(RuntimeError, match=r"RX060[34]") as caught:
+            loops.backward(model, rank, 0)
+        assert isinstance(caught.value, ExchangeError)
+
+
+def test_a_failed_exchange_raises_a_runtime_error_in_backward(pool: Pool) -> None:
+    pool.run(with_broken_connection, 2)
