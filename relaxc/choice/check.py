@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import random
+
 import torch
 import torch.distributed as dist
 
 from relaxc.choice.traffic import device_for
+from relaxc.planner.precisions import Candidate
 from relaxc.training.comm.collectives import own_calls
 from relaxc.training.model.parameters import Gradients, flat_view
 from relaxc.training.worker.worker import Worker
 
-SAMPLED = 64
-"""The sample has this many neighbouring elements of each gradient. They fill whole blocks of the codec."""
-LARGEST_ERROR = 0.75
-"""The error that a mean may have, as a share of its norm. Rounding causes about 0.2, and a lost mean causes 1."""
+BLOCKS, BLOCK = 4, 4096
+"""The sample has at most so many blocks of the codec, of so many elements. A block's error depends on all of them."""
+ERROR_FACTOR, SMALLEST_LIMIT = 5, 0.5
+"""With b bits, a mean may have the relative error ERROR_FACTOR / 2^b, and at least SMALLEST_LIMIT. A mean that was lost
+or doubled has the error 1."""
 LARGEST_GROWTH = 4
 """No element of a mean may exceed the largest element of all workers' gradients by more than this factor."""
 
@@ -21,22 +25,30 @@ LARGEST_GROWTH = 4
 class CheckedWorker:
     """Hands the gradients to `worker`, and keeps their sample. `group` is the script's group of the replicas."""
 
-    def __init__(self, worker: Worker, group: dist.ProcessGroup) -> None:
+    def __init__(self, worker: Worker, precision: Candidate, group: dist.ProcessGroup) -> None:
         self._worker = worker
         self._group = group
         self._numbers = {id(tensor): number for number, tensor in enumerate(worker.checked.parameters.tensors)}
         self._device = worker.checked.parameters.device
+        parameters = [parameter for parameter in worker.checked.parameters.parameters if parameter.elements]
+        sampled = parameters and random.Random(0).choices(parameters, [p.elements for p in parameters], k=BLOCKS)
+        bits = {p.number: 8 * precision.bytes_of(p) / p.elements for p in sampled}
+        self._rows = {number: row for row, number in enumerate(bits)}
+        limits = [max(ERROR_FACTOR / 2**each, SMALLEST_LIMIT) for each in bits.values()]
+        self._limits = torch.tensor(limits, dtype=torch.float64, device="cpu").unsqueeze(1)
         self._samples: dict[int, torch.Tensor] = {}
         self._peaks: list[torch.Tensor] = []
         self._means: dict[int, torch.Tensor] = {}
-        self._norm = self._peak = 0.0
-        """The largest sizes so far. The residual of a large gradient may arrive with a later and smaller gradient."""
+        self._allowed_error = self._allowed_peak = 0.0
+        """The highest limits so far, since the residual of a large gradient may arrive with a later and smaller one."""
 
     @torch.no_grad()
     def ready(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
         if gradient.numel():
             number = self._numbers[id(parameter)]
-            self._samples[number], self._means[number] = _sample(gradient).clone(), gradient
+            self._means[number] = gradient
+            if number in self._rows:
+                self._samples[number] = _sample(gradient).clone()
             self._peaks.append(LARGEST_GROWTH * _peak(gradient))  # It overflows if rounding may overflow.
         self._worker.ready(parameter, gradient)
 
@@ -57,8 +69,8 @@ class CheckedWorker:
 
     def _is_wrong(self) -> bool:
         workers = self._group.size()
-        own = self._table(self._samples).double()
-        shares = torch.cat([own.flatten(), own.norm().reshape(1) / workers**0.5]) / workers
+        own = self._table(self._samples)
+        shares = torch.cat([own.flatten(), (self._limits * own).norm().reshape(1) / workers**0.5]) / workers
         sums = _reduce(shares.float(), dist.ReduceOp.SUM, self._group, self._device)
         exact, noise = sums[:-1], sums[-1]
         own_peak = _largest(self._peaks).nan_to_num(torch.inf, torch.inf)
@@ -66,24 +78,24 @@ class CheckedWorker:
         if not peak.isfinite():  # A GradScaler lets gradients overflow, and the script then skips the step.
             return False
         # If the workers' gradients cancel each other, the mean is small, but their rounding errors remain.
-        self._norm = max(self._norm, float(exact.double().norm()), float(noise))
-        self._peak = max(self._peak, float(peak))
-        means = self._table({number: _sample(mean) for number, mean in self._means.items()})
-        error = float((means.flatten().double() - exact).norm())
+        self._allowed_error = max(self._allowed_error, float((self._limits * exact.view_as(own)).norm()), float(noise))
+        self._allowed_peak = max(self._allowed_peak, float(peak))
+        means = self._table({number: _sample(mean) for number, mean in self._means.items() if number in self._rows})
+        error = float((means.flatten() - exact).norm())
         largest = float(_largest(list(map(_peak, self._means.values()))))
-        return not (error <= LARGEST_ERROR * self._norm and largest <= self._peak)
+        return not (error <= self._allowed_error and largest <= self._allowed_peak)
 
     def _table(self, samples: dict[int, torch.Tensor]) -> torch.Tensor:
-        """Return a row for each parameter, on the CPU. A missing gradient counts as zeros."""
-        table = torch.zeros(len(self._numbers), SAMPLED, dtype=torch.float32, device=self._device)
+        """Return a row for each sampled parameter, on the CPU. A missing gradient counts as zeros."""
+        table = torch.zeros(len(self._rows), BLOCK, dtype=torch.float32, device=self._device)
         for number, sample in samples.items():
-            table[number, : len(sample)] = sample
-        return table.cpu()
+            table[self._rows[number], : len(sample)] = sample
+        return table.cpu().double()
 
 
 def _sample(gradient: torch.Tensor) -> torch.Tensor:
-    start = gradient.numel() // (2 * SAMPLED) * SAMPLED
-    return flat_view(gradient)[start : start + SAMPLED]
+    start = gradient.numel() // (2 * BLOCK) * BLOCK
+    return flat_view(gradient)[start : start + BLOCK]
 
 
 def _peak(gradient: torch.Tensor) -> torch.Tensor:

@@ -130,7 +130,7 @@ class ChosenModel:
         precision = precision if precision in self.agreed else None
         worker = self.worker_of(precision)
         if precision != self.precision or is_checked != (self._check is not None):
-            self._check = CheckedWorker(worker, self.group) if worker is not None and is_checked else None
+            self._check = CheckedWorker(worker, precision, self.group) if precision and worker and is_checked else None
         if worker is not None:
             worker.progress.iterations = self.adapter.ended_exchanges
         self.precision = precision

@@ -66,7 +66,7 @@ def test_a_sample_of_several_steps_gives_the_times_of_one_step() -> None:
 
 
 def test_the_merged_report_has_what_holds_for_all_processes() -> None:
-    size = StepSize([], 8.0, 2, 2)
+    size = StepSize([], 8.0, 2, 2, has_gpu_kernels=False)
     first = StepReport(rank=0, machines={"a": 1}, built=["four_bits", "three_bits"], size=size, connected=["four_bits"])
     second = StepReport(rank=1, machines={"a": 1}, built=["four_bits"], failure="full", missing_memory=9)
     merged = merge([second, first])

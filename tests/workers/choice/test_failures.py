@@ -31,6 +31,7 @@ from waiting import HANG, repeat_until_all, until
 import relaxc
 from relaxc.choice import model as chosen
 from relaxc.choice import threads
+from relaxc.choice.check import BLOCK
 from relaxc.errors import ExchangeError
 from relaxc.training.model.sharded_parameter import local_part
 from relaxc.training.worker.worker import Worker
@@ -146,7 +147,7 @@ def damaging(damage: str) -> Any:
     finish = Worker.finish
 
     def finish_and_damage(worker: Worker) -> Any:
-        matrices = [mean for mean in worker.backward._given.values() if mean.numel() > 256 or "one" not in damage]
+        matrices = [mean for mean in worker.backward._given.values() if mean.numel() > 2 * BLOCK or "one" not in damage]
         created = finish(worker)
         for mean in matrices:
             DAMAGES[damage](mean)
@@ -157,8 +158,8 @@ def damaging(damage: str) -> Any:
 
 def with_damaged_means(rank: int, workers: int, damage: str, is_sharded: bool) -> None:
     with simulated_link("aabb" if is_sharded else "ab", SLOW_LINK) as link:
-        module, replicas = with_two_replicas(loops.mlp(width=128)) if is_sharded else (loops.mlp(width=128), None)
-        optimizer = loops.sgd(module, lr=0.01)
+        module, replicas = with_two_replicas(loops.mlp(width=2048)) if is_sharded else (loops.mlp(width=2048), None)
+        optimizer = loops.sgd(module, lr=0.001)
         model = reach(module) if is_sharded else relaxc.DistributedDataParallel(module)
         until(lambda: train(model, optimizer, link, 1) == ["four_bits"])
         assert train(model, optimizer, link, 1) == ["four_bits"]
@@ -181,7 +182,9 @@ def test_a_wrong_mean_on_one_rank_reaches_no_step_and_ends_the_choice(
 
 def with_hard_gradients(rank: int, workers: int, name: str, case: str) -> None:
     with simulated_link("ab", SLOW_LINK, plans=[name]) as link:
-        model = relaxc.DistributedDataParallel(nn.Linear(256, 16, bias=False))
+        model = relaxc.DistributedDataParallel(
+            nn.Embedding(16, 256) if case == "embedding" else nn.Linear(256, 16, bias=False)
+        )
 
         def make_step(step: int) -> None:
             draw = torch.Generator().manual_seed(step if case == "opposite" else 2 * step + rank)
@@ -190,13 +193,14 @@ def with_hard_gradients(rank: int, workers: int, name: str, case: str) -> None:
                 inputs[0] = torch.inf
             factors = {"spikes": 1e6 if step % 3 else 1, "opposite": 1 - 2 * rank, "zeros": step % 2}
             model.zero_grad()
-            (factors.get(case, 1) * model(inputs)).sum().backward()
+            outputs = model(torch.arange(16)) * inputs if case == "embedding" else model(inputs)
+            (factors.get(case, 1) * outputs).sum().backward()
 
         assert in_order(plans_of(make_step, link, 16)) == [TORCH, name], link.lines
 
 
-@pytest.mark.parametrize("name", BOTH_PLANS)
-@pytest.mark.parametrize("case", ["overflow", "spikes", "opposite", "zeros", "heavy tails"])
+@pytest.mark.parametrize("name", ["four_bits", "two_bits"])
+@pytest.mark.parametrize("case", ["overflow", "embedding", "spikes", "opposite", "zeros", "heavy tails"])
 def test_rounding_errors_and_overflows_are_no_faults(pool: Pool, name: str, case: str) -> None:
     pool.run(with_hard_gradients, 2, name, case)
 

@@ -47,9 +47,9 @@ def assert_lines(lines: list[str], *patterns: str) -> None:
     assert len(lines) == len(patterns) and all(map(re.fullmatch, patterns, lines)), lines
 
 
-@pytest.mark.parametrize(("wait", "plan"), [(0.03, "four_bits"), (0.3, "three_bits")])
-def test_a_switch_takes_two_lines(pool: Pool, wait: float, plan: str) -> None:
-    lines, of_rank_1 = pool.run(lines_of_a_run, 2, "ab", wait)
+@pytest.mark.parametrize(("hosts", "wait", "plan"), [("ab", 0.03, "four_bits"), ("aa", 10, "three_bits")])
+def test_a_switch_takes_two_lines(pool: Pool, hosts: str, wait: float, plan: str) -> None:
+    lines, of_rank_1 = pool.run(lines_of_a_run, 2, hosts, wait)
     assert_lines(lines, SWITCH, KEEPS)
     assert all(plan in line for line in lines) and not of_rank_1
 
@@ -159,4 +159,4 @@ def bytes_of_shards(rank: int, workers: int, reduce_dtype: Any) -> list[float]:
 @SLOW
 @pytest.mark.parametrize(("reduce_dtype", "size"), [(None, 4), (torch.bfloat16, 2)])
 def test_the_account_counts_all_shards_of_the_host(pool: Pool, reduce_dtype: Any, size: int) -> None:
-    assert pool.run(bytes_of_shards, 4, reduce_dtype)[0] == pytest.approx([size, 4.5 / 8], rel=0.05)
+    assert pool.run(bytes_of_shards, 4, reduce_dtype)[0] == pytest.approx([size, 4 / 8], rel=0.05)

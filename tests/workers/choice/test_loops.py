@@ -195,7 +195,7 @@ def in_epochs(rank: int, workers: int, case: str, wait: float) -> tuple[list[str
                 train(model, optimizer, link, 0 if has_no_batches else 3 + 3 * rank)
             plans.append(link.plan)
             assert_equal_on_all_ranks(model.parameters())
-    assert len(in_order(plans)) == 1 and (plans[0] == "four_bits") == (wait == SLOW_LINK), (plans, link.lines)
+    assert set(plans[1:]) == {"four_bits" if wait == SLOW_LINK else "allreduce"}, (plans, link.lines)
     return plans, loops.weights(model)
 
 

@@ -39,7 +39,8 @@ class WithSparseGradients(nn.Module):
         self.layers, self.table = loops.mlp(), nn.Embedding(2, 3, sparse=True)
 
     def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        return self.layers(inputs) + self.table((inputs[:, 0] > 0).long())
+        # Without the factor, both terms get the same memory as their gradient, which torch's DDP divides in place.
+        return self.layers(inputs) + 2 * self.table((inputs[:, 0] > 0).long())
 
 
 def clipping_hook(state: Any, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:

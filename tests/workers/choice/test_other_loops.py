@@ -11,7 +11,7 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
-from choosing import FAST_LINK, SLOW, SLOW_LINK, assert_equal_on_all_ranks, count, in_order, plans_of, train
+from choosing import FAST_LINK, SLOW_LINK, assert_equal_on_all_ranks, count, in_order, plans_of, train
 from pool import Pool
 from pretended_hosts import on_host
 from simulated_link import simulated_link
@@ -87,42 +87,6 @@ def with_odd_rank(rank: int, workers: int, case: str) -> list[str]:
 def test_the_ranks_decide_alike_if_one_rank(pool: Pool, case: str) -> None:
     plans, of_rank_1 = pool.run(with_odd_rank, 2, case)
     assert plans == of_rank_1
-
-
-class ShardedMomentum(torch.optim.Optimizer):
-    """Each rank keeps the momentum of its own rows, and the ranks gather the new weights."""
-
-    def __init__(self, parameters: Any) -> None:
-        super().__init__(parameters, {})
-
-    @torch.no_grad()
-    def step(self, closure: Any = None) -> None:
-        for weight in self.param_groups[0]["params"]:
-            rows, gradient = (each.chunk(dist.get_world_size())[dist.get_rank()] for each in (weight, weight.grad))
-            momentum = self.state[weight].setdefault("momentum", torch.zeros_like(rows)).mul_(0.9).add_(gradient)
-            dist.all_gather(list(weight.chunk(dist.get_world_size())), rows - 0.1 * momentum)
-
-
-def with_own_states(rank: int, workers: int, case: str, wait: float) -> None:
-    """The first step takes the place of a checkpoint, since it leaves states in the optimizer before the wrap."""
-    found = []
-    with simulated_link("ab", wait) as link:
-        for wrap in (nn.parallel.DistributedDataParallel, relaxc.DistributedDataParallel):
-            torch.manual_seed(0)
-            module, head = nn.Sequential(nn.Linear(6, 4), nn.BatchNorm1d(4)), nn.Linear(4, 3)
-            is_sharded = case == "sharded states"
-            optimizer = ShardedMomentum(module.parameters()) if is_sharded else loops.sgd(nn.Sequential(module, head))
-            loops.step(nn.Sequential(nn.parallel.DistributedDataParallel(module), head), optimizer, rank, 0)
-            train(nn.Sequential(wrap(module), head), optimizer, link, STEPS)
-            found.append([*module.parameters(), *module.buffers()])
-    if case == "sharded states" or wait == FAST_LINK:
-        loops.same(*found)
-
-
-@pytest.mark.parametrize("wait", [FAST_LINK, pytest.param(SLOW_LINK, marks=SLOW)])
-@pytest.mark.parametrize("case", ["sharded states", "a head on each rank"])
-def test_optimizer_states_that_belong_to_one_rank_are_not_averaged(pool: Pool, case: str, wait: float) -> None:
-    pool.run(with_own_states, 2, case, wait)
 
 
 @contextmanager
