@@ -12,6 +12,7 @@ from torch import nn
 from relaxc.adapters.all_reduce import AllReduce
 from relaxc.adapters.chosen import ChosenDdpModel
 from relaxc.adapters.ddp.arguments import obstacle_of
+from relaxc.adapters.ddp.bucket_size import DDP_BUCKET_BYTES, MEBIBYTE, smaller_buckets
 from relaxc.adapters.ddp.hook import DdpHook
 from relaxc.adapters.ddp.weights import ignored_names, take_model
 from relaxc.adapters.loop.attacher import Attacher
@@ -70,10 +71,14 @@ def wrap(
     group = _group_of(of_torch) if membership is None else group_of_this_process()
     # With find_unused_parameters, DDP's reducer itself all-reduces in each pass, and would wait for the slowest worker.
     is_alone = plan is not None and (membership is not None or not plan.manifest.only_compresses_gradients)
-    own = {"process_group": group_of_this_process(), "device_mesh": None} if is_alone else {}
+    own: dict[str, Any] = {"process_group": group_of_this_process(), "device_mesh": None} if is_alone else {}
+    if (size := smaller_buckets(module, plan, of_torch)) is not None:
+        own["bucket_cap_mb"] = size / MEBIBYTE
     # relaxc's own broadcast leaves out the tensors that are equal already, which saves minutes on a slow link.
     construct(wrapper, module, **of_torch | own | {"init_sync": False})
     wrapper.process_group = group
+    if size is not None:
+        wrapper.bucket_bytes_cap = DDP_BUCKET_BYTES  # torch.compile cuts its graph at this size, as it does for DDP.
     syncs_buffers = of_torch.get("broadcast_buffers") is not False
     take_model(module, group if of_torch.get("init_sync", True) and membership is None else None, syncs_buffers)
     if getattr(wrapper, "_use_python_reducer", False):
