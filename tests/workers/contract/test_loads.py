@@ -142,7 +142,7 @@ def test_any_other_write_is_a_part_of_the_workers_update(pool: Pool, spec: str) 
 
 
 def load_on_rank_0(rank: int, _workers: int, spec: str, averages_loss: bool) -> None:
-    model, optimizer = trained(rank, spec)
+    model, optimizer = trained(rank, spec, steps=6)  # The next step of `local` has no exchange.
     if rank == 0:
         model.load_state_dict(model.state_dict())
     with patch.object(deadlock, "STALL", 0.2):
@@ -162,4 +162,4 @@ def test_a_load_on_one_worker_alone_is_an_error(pool: Pool, spec: str, averages_
     (is_good, (_, error)), _ = pool.answers(load_on_rank_0, 2, spec, averages_loss)
     pool.close()
     assert not is_good
-    assert "rank 0 has called load_state_dict() after 7 steps, and rank 1 has trained on without this call" in error
+    assert "rank 0 has called load_state_dict() after 6 steps, and rank 1 has trained on without this call" in error
