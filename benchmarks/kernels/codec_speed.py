@@ -3,26 +3,34 @@
 Kernels run as the runtime calls them, on one thread.
 """
 
+import time
 from functools import partial
 
 import torch
 
 from benchmarks.kernels.calls import ELEMENTS, CodecKernels
 from benchmarks.support.results import Results, Row
-from benchmarks.support.timing import in_turns
+from benchmarks.support.timing import Job, in_turns
 
 RESULTS = Results.beside(__file__)
 CODECS = (
     "bf16", "fp16", "fp8", "8bit", "absmax", "bagua_minmax", "modulo", "natural", "4bit", "minmax(4)", "mxfp4", "qsgd",
-    "2bit", "ternary", "1bit", "signs", "topk", "randomk", "dct",
+    "2bit", "ternary", "1bit", "signs", "topk", "randomk", "dct", "fitted(4)", "fitted(3)", "fitted(2.5)",
 )  # fmt: skip
 ROUNDS = 5
+
+
+def processor_seconds(job: Job) -> float:
+    """Return the time for which a job takes its core. Unlike the time on the clock, it excludes other processes."""
+    start = time.thread_time()
+    job()
+    return time.thread_time() - start
 
 
 def kernel_seconds(codec: str) -> Row:
     kernels = CodecKernels(codec, ELEMENTS)
     jobs = {"memcpy": kernels.memcpy, "encode": kernels.job("encode"), "decode": kernels.job("decode")}
-    return {"elements": ELEMENTS} | in_turns(jobs, ROUNDS)
+    return {"elements": ELEMENTS} | in_turns(jobs, ROUNDS, processor_seconds)
 
 
 def measure() -> None:

@@ -18,8 +18,10 @@ KERNELS = {
 }
 QUANTIZERS = ("bf16", "8bit", "absmax", "minmax(4)")
 """The codecs that should encode and decode nearly as fast as memcpy."""
+DEFAULT = ("fitted(4)", "fitted(3)", "fitted(2.5)")
+"""The codecs of the plans from which `relaxc run` chooses."""
 RECOMMENDED = ("bf16", "4bit", "2bit", "1bit")
-"""The codecs of the specs from which `relaxc run` chooses."""
+"""The codecs that the guides recommend for a named spec."""
 
 
 def codec_speed(figure: Figure) -> None:
@@ -54,7 +56,7 @@ def gigabits(codec: str) -> float:
 
 
 def rates() -> str:
-    listed = ", ".join(f"{gigabits(codec):.0f} Gbit/s with `{codec}`" for codec in RECOMMENDED)
+    listed = ", ".join(f"{gigabits(codec):.0f} Gbit/s with `{codec}`" for codec in (*DEFAULT, *RECOMMENDED))
     return f"One core encodes and decodes f32 values at {listed}."
 
 
@@ -64,6 +66,7 @@ def targets() -> Iterator[Target]:
     yield Target("the slowest kernel of `bf16`, `minmax` and `absmax`: speed relative to memcpy", 0.8, slowest)
     # A codec pays only if it handles the values faster than the link would carry them uncompressed.
     yield Target("the slowest recommended codec: Gbit/s of f32 on one core", 10, min(map(gigabits, RECOMMENDED)))
+    yield Target("the slowest codec of the default: Gbit/s of f32 on one core", 8, min(map(gigabits, DEFAULT)))
     # Kernels that are as fast as memcpy all wait for the memory, so only noise decides which of them is ahead.
     ratios = (row["relaxc"] / max(min(row["eager"], row["compiled"]), row["memcpy"]) for row in PYTORCH.rows())
     yield Target("each kernel: time relative to PyTorch's best, or to memcpy if longer", 1, max(ratios), at_most=True)

@@ -38,6 +38,13 @@ def test_a_step_has_few_launches_copies_and_waits(spec: str, period: int, worker
     assert counts[ActionKind.TO_DEVICE] / period <= 60
 
 
+@pytest.mark.parametrize("spec", ["four_bits", "three_bits", "two_bits"])
+def test_the_plans_with_fitted_launch_no_more_often_than_a_plan_with_fixed_levels(spec: str) -> None:
+    fixed = "relax gradients for ndim < 2 { compress = 8bit }\nrelax gradients { compress = 3bit }"
+    of_spec, of_fixed = (counts_of(schedule_plan(manifest_of(each), GPT2, 4, 1)) for each in (spec, fixed))
+    assert of_spec[ActionKind.RUN] <= of_fixed[ActionKind.RUN]
+
+
 def test_a_round_trip_of_50_ms_holds_most_pieces() -> None:
     sizes = [piece.size for piece in schedule_plan(manifest_of("four_bits"), GPT2, 2, 0).pieces]
     assert pipeline_depth(window_bytes(10e9, 0.025), sizes) >= 0.8 * len(sizes)

@@ -23,6 +23,8 @@ PLANS = pytest.mark.parametrize(
 )
 SPIKES = (10, 20, 30)
 WIDTH = 64
+BLOCK = 4096
+"""The elements of a block of the plans' codec. The cap works on each block."""
 
 
 def wrapped(module: nn.Module, spec: str) -> nn.Module:
@@ -104,9 +106,9 @@ def test_without_the_cap_the_small_loss_learns_little(pool: Pool) -> None:
 
 def row_gradients(rank: int, _workers: int, spec: str, sizes: tuple[float, ...]) -> list[torch.Tensor]:
     """Return the mean gradients of an embedding's first row, which has one size in each step. The size 0 skips it."""
-    model = nn.Embedding(2, WIDTH)
+    model = nn.Embedding(2, BLOCK)
     relaxed = loops.attach(spec, model)
-    direction = torch.randn(WIDTH, generator=torch.Generator().manual_seed(rank))
+    direction = torch.randn(BLOCK, generator=torch.Generator().manual_seed(rank))
     means = []
     for size in sizes:
         model.zero_grad()
