@@ -31,7 +31,7 @@ static void decode() {
 
 constexpr int32_t ROUNDED = 1;
 
-static void encode() { relaxrt::fitted::encode<float>(values, n, bytes, message, nullptr); }
+static void encode() { relaxrt::fitted::encode<float>(values, n, bytes, message, nullptr, values); }
 static void decode() { relaxrt::fitted::decode(message, n, bytes, values); }
 #endif
 

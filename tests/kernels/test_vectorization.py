@@ -43,7 +43,7 @@ NOT_OVER_ELEMENTS = re.compile(
     re.VERBOSE,
 )
 """Matches the first line of each loop that may stay scalar."""
-VECTORS_OF_FITTED = re.compile(r"i < n; \+\+i\) (\{|bins)|place_mask\(|key_in_octave\(")
+VECTORS_OF_FITTED = re.compile(r"i < n; \+\+i\) (\{|bins\[i\] =)|place_mask\(|key_in_octave\(")
 """Matches the loops of the field `fitted` that must be vectorized. Its other loops go over masks, bins and lists."""
 PROCESSORS = ("x86-64-v3", "x86-64-v4")
 """Processors with AVX2 and with AVX-512. Nothing is run, so the result does not depend on this machine."""

@@ -157,6 +157,12 @@ class _KernelView(KernelView):
             count += 1
         return count + 2 * len(self.items) + sum(map(self.is_converted, self.arrays))
 
+    @property
+    def upcoming(self) -> str:
+        """The address of the next block of the first tensor that the kernel reads, for prefetching."""
+        tensors = (array.name for array in self.arrays if array.loaded and not array.is_scalar)
+        return f"{next(tensors, 'out0')} + n"
+
     def is_in_message(self, item: Item) -> bool:
         """Whether the elements of a field are read and written in the message itself."""
         return item.field.per_element and not (item.packed or item.kind == "f16" or item.is_blockwise)

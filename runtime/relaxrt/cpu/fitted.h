@@ -1,7 +1,7 @@
 // Encodes and decodes a fitted field, which relaxc/compiler/numerics/fitted.py defines.
 //
 // The strings are written and read with masks of 64 elements. Only the histogram and the elements in octaves need loops over
-// single elements.
+// single elements. The memory is idle during the histogram, so its loop prefetches the next block.
 #pragma once
 #include "relaxrt/cpu/masks.h"
 #include "relaxrt/fitted.h"
@@ -9,6 +9,7 @@
 namespace relaxrt::fitted {
 
 constexpr int32_t MAX_MASKS = MAX_ELEMENTS / MASK_BITS;
+constexpr int32_t IN_A_LINE = 16;  // elements of f32 in a line of the cache
 
 // The elements of a block. The bytes after the last element are 0, up to the end of its mask.
 struct elements {
@@ -160,14 +161,19 @@ RELAXRT_INLINE int32_t read_values(const Real* __restrict v, int16_t* __restrict
   return largest;
 }
 
-RELAXRT_SHARED header find_header(const int16_t* keys, int32_t n, int32_t largest, int32_t room) {
+RELAXRT_SHARED header find_header(const int16_t* keys, int32_t n, int32_t largest, int32_t room, const void* upcoming) {
   if (largest >= INFINITE_KEY) return {INFINITE_KEY, 0, 0, 0, 0};
   const int16_t highest = int16_t(raised(largest, 1));
   alignas(64) uint16_t bins[MAX_ELEMENTS];
   for (int32_t i = 0; i < n; ++i) bins[i] = uint16_t(bin_of(keys[i], highest));
   uint32_t from_bin[BINS] = {};  // counting with 16 bits takes twice as long
-#pragma GCC unroll 8
-  for (int32_t i = 0; i < n; ++i) ++from_bin[bins[i]];
+  const int32_t whole = n / IN_A_LINE * IN_A_LINE;
+  for (int32_t line = 0; line < whole; line += IN_A_LINE) {
+    __builtin_prefetch(static_cast<const float*>(upcoming) + line, 0, 2);
+#pragma GCC unroll 16
+    for (int32_t k = 0; k < IN_A_LINE; ++k) ++from_bin[bins[line + k]];
+  }
+  for (int32_t i = whole; i < n; ++i) ++from_bin[bins[i]];
   uint32_t count = 0;
 #pragma GCC unroll 8
   for (int32_t b = BINS - 1; b >= 0; --b) from_bin[b] = count += from_bin[b];
@@ -217,12 +223,13 @@ RELAXRT_INLINE void write_extra_bits(const int16_t* keys, int32_t first_octave, 
 }
 
 // Writes the message of n elements to `out`, which has `bytes` bytes. Writes the decoded values to `decoded`, unless it is null.
+// Prefetches as many elements from `upcoming` on, which may be any address.
 template <class Real>
-RELAXRT_SHARED void encode(const Real* v, int32_t n, int64_t bytes, uint8_t* out, Real* decoded) {
+RELAXRT_SHARED void encode(const Real* v, int32_t n, int64_t bytes, uint8_t* out, Real* decoded, const void* upcoming) {
   alignas(64) int16_t keys[MAX_ELEMENTS];
   elements e(n);
   bit_string strings(8 * int32_t(bytes - FITTED_HEADER_BYTES));
-  const header h = find_header(keys, n, read_values(v, keys, e), int32_t(strings.room));
+  const header h = find_header(keys, n, read_values(v, keys, e), int32_t(strings.room), upcoming);
   const scale s = scale_of(h);
   classify(keys, at_most(h.threshold, LARGEST_KEY + 2), e);
   large_elements large(e);
