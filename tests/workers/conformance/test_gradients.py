@@ -45,6 +45,7 @@ LIBRARY = [
     "natural",
     "qsgd",
     "four_bits",
+    "two_bits",
     "terngrad",
 ]
 """Specs that exchange gradients only."""
@@ -142,7 +143,7 @@ def interpreted(spec: str, workers: int) -> tuple[list[list[list[Any]]], Interpr
 @pytest.mark.parametrize(
     ("name", "workers"),
     pairs(
-        [*some_of(LIBRARY, "four_bits", "bf16"), *one_in(9, list(VARIANTS))],
+        [*some_of(LIBRARY, "four_bits", "two_bits", "bf16"), *one_in(9, list(VARIANTS))],
         worker_counts()[::-1],
     ),
 )
