@@ -107,8 +107,6 @@ class Accelerated(nn.Module):
         accelerator, total = Accelerator(seconds), sum(work for _, work in layers)
         self.chain = [(Layer if work else Embedding)(shapes, work / total, accelerator) for shapes, work in layers]
         named = [(str(number), layer) for number, layer in enumerate(self.chain)]
-        if layers[0][1] == 0:  # A first layer without multiplications is an embedding. Specs select it by name.
-            named[0] = ("embedding", self.chain[0])
         self.layers = nn.ModuleDict(reversed(named) if reverse else named)
 
     def forward(self, loss: Tensor) -> Tensor:

@@ -74,7 +74,10 @@ def trained(monkeypatch: pytest.MonkeyPatch) -> list[Run]:
 )
 @pytest.mark.slow
 def test_the_kernels_give_the_bits_of_the_plain_interpreter(spec: str) -> None:
-    parameters = [Parameter(0, "embedding.weight", (37, 19), "f32"), Parameter(1, "bias", (7,), "f32")]
+    parameters = [
+        Parameter(0, "embedding.weight", (37, 19), "f32", roles=("embedding",)),
+        Parameter(1, "bias", (7,), "f32"),
+    ]
     weights = []
     for kind in (VectorizedInterpreter, KernelInterpreter):
         optimizer, draw = TorchOptimizer(POLICY.recipe.make_optimizer, parameters, 0.01), np.random.default_rng(0)
