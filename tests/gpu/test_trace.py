@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import gc
 
+import gpu
 import pytest
 import torch
+from pool import Pool
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+import relaxc
+from relaxc.manifest import ModelTrace, WeightUse
 from relaxc.trace.graph import Sample
 from relaxc.trace.tracer import trace_model
 
@@ -45,3 +49,28 @@ def test_llama_on_a_gpu_is_traced() -> None:
     with torch.autocast("cuda"):
         trace = trace_model(model, lambda: Sample((tokens,), {"attention_mask": tokens, "labels": tokens}))
     assert len(trace.weights) == len(list(model.parameters())), trace.failure
+
+
+def train_out_of_order(rank: int, _workers: int, is_traced: bool) -> tuple[list[int], str, list[float]]:
+    """Call the layers in the opposite order of their registration. Return the first bucket, transport and weights."""
+    device = gpu.use_device(rank)
+    torch.manual_seed(0)
+    layers = nn.ModuleList(nn.Linear(512, 512, bias=False) for _ in range(2)).to(device)
+    optimizer = torch.optim.SGD(layers.parameters(), lr=0.1)
+    trace = ModelTrace({"0.weight": WeightUse(0.0), "1.weight": WeightUse(1.0)}) if is_traced else None
+    relaxed = relaxc.compile("compress = 8bit", model=layers).attach(layers, optimizer, sample=trace, transport="nccl")
+    for _ in range(3):
+        layers[0](layers[1](torch.full((1, 512), rank + 1.0, device=device))).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    first, transport = relaxed._worker.scheduled.schedule.buckets[0], relaxed.stats()["transport"]
+    relaxed.detach()
+    return list(first.parameters), transport, [layer.weight.double().sum().item() for layer in layers]
+
+
+@pytest.mark.slow
+def test_without_a_trace_the_workers_connect_again_over_nccl_with_the_same_bits(pool: Pool) -> None:
+    if torch.cuda.device_count() < 2:
+        pytest.skip("NCCL needs a GPU for each worker")
+    observed, traced = (pool.run(train_out_of_order, 2, is_traced) for is_traced in (False, True))
+    assert observed == traced and observed[0][:2] == ([0], "nccl")
