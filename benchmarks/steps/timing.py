@@ -21,7 +21,7 @@ from benchmarks.support.results import Row
 from benchmarks.support.timing import rounded
 from benchmarks.support.training import DDP, NO_EXCHANGE
 from benchmarks.support.workers import on_workers
-from relaxc.manifest import Manifest
+from relaxc.manifest import Manifest, ModelTrace
 from relaxc.schedule.routes import DEFAULT_BANDWIDTH
 
 SCALE = 64
@@ -66,14 +66,14 @@ def scaled_plan(spec: str, scale: int) -> relaxc.Plan:
 
 
 def make_step(method: Method, model: nn.Module, scale: int) -> Step:
-    """Return a function that makes one step. Only relaxc's wrapper traces the model, and `attach` does not."""
+    """Return a function that makes one step. DDP's buckets shrink with the model, also below a plan."""
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-6, momentum=0.9, fused=True)
     if method.spec == DDP:
         model = nn.parallel.DistributedDataParallel(model, bucket_cap_mb=25 / scale, init_sync=False)
-    elif method.spec != NO_EXCHANGE and method.traced:
-        model = relaxc.DistributedDataParallel(model, spec=scaled_plan(method.spec, scale))
     elif method.spec != NO_EXCHANGE:
-        scaled_plan(method.spec, scale).attach(model, optimizer)
+        tracing = {} if method.traced else {"sample": ModelTrace(failure="the benchmark leaves the trace out")}
+        plan = scaled_plan(method.spec, scale)
+        model = relaxc.DistributedDataParallel(model, bucket_cap_mb=25 / scale, spec=plan, **tracing)
 
     def step() -> None:
         model(torch.zeros(())).backward()
