@@ -144,7 +144,9 @@ def test_evaluations_change_nothing_and_a_checkpoint_resumes(spec: str) -> None:
     )
 
 
-@pytest.mark.parametrize(("options", "case"), [("", "until_switch"), ("--shards host", "flat_until_switch")])
+@pytest.mark.parametrize(
+    ("options", "case"), [("", "until_switch"), ("--shards host", "flat_until_switch"), ("", "replicate_until_switch")]
+)
 def test_without_a_spec_all_shards_switch_to_one_plan_on_a_slow_link(options: str, case: str) -> None:
     found = run(options, "plain", case, network="10Mbps")[case]
     assert "the run switches to" in found["log"] and "no effect" not in found["log"], found["log"]

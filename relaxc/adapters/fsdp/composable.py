@@ -23,8 +23,7 @@ from relaxc.adapters.fsdp import flat_mesh
 from relaxc.adapters.loop.optimizers import find_optimizers
 from relaxc.adapters.loop.step_watchers import closure_of, watch_steps
 from relaxc.errors import ModelError
-from relaxc.log import advise
-from relaxc.run_environment import ATTACH, SPEC, note_attached
+from relaxc.run_environment import ATTACH, SPEC
 from relaxc.training.model.parameters import attached_workers, is_attached
 from relaxc.training.model.sharded_parameter import (
     drop_gathered_weights,
@@ -188,26 +187,15 @@ def _prepare_sharded(module: Any) -> None:
 
 
 def reach_replicate(source: Any) -> None:
-    """Change `source`, the module of torch that defines `replicate`, so that a call goes through relaxc's wrapper."""
+    """Change `source`, the module of torch that defines `replicate`, so that a named spec sees the whole model.
 
-    state_class = source._ReplicateState  # noqa: SLF001
-    record_for_torch = state_class.record_init_args
-    own_hooks = {"pre": state_class.forward_pre_hook, "post": state_class.forward_post_hook}
-
-    def call_own_hook(name: str) -> Callable[..., Any]:
-        """Return a hook that does nothing, unless the model stays with torch."""
-        return lambda state, *arguments: (
-            own_hooks[name](state, *arguments) if hasattr(state, "_stays_with_torch") else None
-        )
+    torch wraps only a list of the parameters in DistributedDataParallel. That suffices for a run without a spec.
+    """
+    if SPEC not in os.environ:
+        return
 
     def record(state: Any, module: nn.Module, ignored_modules: set[nn.Module], **arguments: Any) -> None:
-        if _replicates_all(module, ignored_modules) or SPEC in os.environ:
-            _note_outermost(module, lambda module: _wrap(module, state, ignored_modules, arguments), call)
-        else:
-            advise("the run stays with torch's replicate(), since it leaves out or shards some parameters")
-            note_attached(None)
-            state._stays_with_torch = True  # noqa: SLF001
-            record_for_torch(state, module, ignored_modules, **arguments)
+        _note_outermost(module, lambda module: _wrap(module, state, ignored_modules, arguments), call)
 
     def call(module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         wrapper = _wrapper_of(module, source.replicate.state(module))
@@ -219,8 +207,9 @@ def reach_replicate(source: Any) -> None:
             _after_forward(module, wrapper)
 
     source.DDP.__call__ = call
+    state_class = source._ReplicateState  # noqa: SLF001
     state_class.record_init_args = record
-    state_class.forward_pre_hook, state_class.forward_post_hook = call_own_hook("pre"), call_own_hook("post")
+    state_class.forward_pre_hook = state_class.forward_post_hook = lambda *_: None
 
 
 @_disable_dynamo
@@ -243,13 +232,9 @@ def _after_forward(module: nn.Module, wrapper: DistributedDataParallel) -> None:
         expose_plan(module, wrapper.relaxed)
 
 
-def _replicates_all(module: nn.Module, ignored_modules: set[nn.Module]) -> bool:
-    ignores = any(p.requires_grad for ignored in ignored_modules for p in ignored.parameters())
-    return not (ignores or uses_fsdp(module) or any(map(is_sharded, module.parameters())))
-
-
 def _wrap(module: nn.Module, state: Any, ignored_modules: set[nn.Module], arguments: dict[str, Any]) -> None:
-    if not _replicates_all(module, ignored_modules):
+    ignores = any(p.requires_grad for ignored in ignored_modules for p in ignored.parameters())
+    if ignores or uses_fsdp(module) or any(map(is_sharded, module.parameters())):
         raise ModelError(
             "RX0457",
             "replicate() leaves out or shards some parameters, but a plan serves all parameters of its model",

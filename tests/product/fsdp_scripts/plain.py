@@ -262,13 +262,18 @@ def checkpoint():
     return found
 
 
-def until_switch(mesh=HSDP):
+def has_chosen_plan(model):
+    from relaxc.adapters.fsdp.composable import _chosen
+
+    return _chosen[model].precision is not None if model in _chosen else replicate.state(model)._ddp.is_attached
+
+
+def until_switch(model):
     """Train until a run without a spec has taken a plan, and then for 8 more steps. Evaluate all the time."""
-    model = make(mesh, width=512)
     optimizer, losses, plans = torch.optim.AdamW(model.parameters(), lr=1e-4), [], []
     while len(plans) < 8 or plans[-8] == plans[0]:
         train(model, steps=[len(plans)], optimizer=optimizer)
-        plans.append(model.relaxed._model.precision is not None)
+        plans.append(has_chosen_plan(model))
         with torch.no_grad():
             losses.append(loss_of(model, batch(99, rank=0)).item())
     return {"bits": report(model)["bits"], "losses": losses, "plans": of_all_ranks(plans)}
@@ -438,8 +443,9 @@ CASES = {
     "flat_tensor_parallel": lambda: tensor_parallel(("dp", "tp")),
     "flat_named_dimensions": lambda: named_dimensions(None),
     "ignored": lambda: train(replicate(model := Net(), ignored_modules=[model.head])),
-    "until_switch": until_switch,
-    "flat_until_switch": lambda: until_switch(None),
+    "until_switch": lambda: until_switch(make(width=512)),
+    "flat_until_switch": lambda: until_switch(make(None, width=512)),
+    "replicate_until_switch": lambda: until_switch(replicate(Net(512))),
     "unfinished": unfinished,
     "evaluations": evaluations,
     "checkpoint": checkpoint,
