@@ -6,6 +6,7 @@ and a test waits for these events. A worker in turn can wait until the test tell
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import importlib
 import json
@@ -47,7 +48,7 @@ def plan_of(spec: str) -> Any:
 
     plan = loops.plan(spec)
     sizes = {"first_bucket_bytes": 2000, "bucket_bytes": 8000, "coded_bucket_bytes": 8000}
-    return type(plan)(msgspec.structs.replace(plan.manifest, **sizes), plan.library, plan.runtime)
+    return dataclasses.replace(plan, manifest=msgspec.structs.replace(plan.manifest, **sizes))
 
 
 def _run_worker(job: dict[str, Any]) -> None:

@@ -35,7 +35,7 @@ class Tied(nn.Module):
 
 class CalledTwice(Net):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        y: torch.Tensor = self.last(self.hidden(torch.tanh(self.hidden(torch.tanh(self.first(x))))))
+        y: torch.Tensor = self.last(self.norm(self.hidden(torch.tanh(self.hidden(torch.tanh(self.first(x)))))))
         return y
 
 
