@@ -29,7 +29,7 @@ demo: $(VENV)/.demo
 	$(BIN)/relaxc demo
 
 check: lint
-	$(BIN)/python -m pytest -q tests/test_layering.py tests/test_structure.py
+	$(BIN)/python -m pytest -q tests/test_layering.py tests/test_structure.py tests/test_private_names.py
 
 test: runtime $(DEEPSPEED)
 	$(BIN)/python -m pytest $(PYTEST_ARGS)

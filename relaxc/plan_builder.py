@@ -77,8 +77,8 @@ def compile_plan(
 
 def _measure(model: nn.Module | None, sample: Any) -> Profile:
     """Trace and time the model. Raises ModelError (RX042x)."""
+    from relaxc.adapters.internals.sharded_parameter import uses_fsdp
     from relaxc.planner.profile.measure import profile_model
-    from relaxc.training.model.sharded_parameter import uses_fsdp
 
     if model is None:
         raise ModelError("RX0421", "there is a sample, but no model to call with it", "give the model too")

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import torch
 import torch.distributed as dist
 
+from relaxc.adapters.internals.tensors import copy_each
 from relaxc.training.model.parameters import Gradients, views_like
 
 BUCKET_BYTES = 250 << 20
@@ -33,8 +34,8 @@ class AllReduce:
         numbers, _ = dist._compute_bucket_assignment_by_size(gradients, [BUCKET_BYTES])  # type: ignore[attr-defined]  # noqa: SLF001 - as DDP does
         for bucket in ([gradients[number] for number in of_bucket] for of_bucket in numbers):
             flat = bucket[0].new_empty(sum(map(torch.numel, bucket)))
-            torch._foreach_copy_(views_like(flat, bucket), bucket)
+            copy_each(views_like(flat, bucket), bucket)
             flat = flat.div_(self._group.size()).to(self.dtype or flat.dtype)  # A sum could overflow in fp16.
             dist.all_reduce(flat, group=self._group)
-            torch._foreach_copy_(bucket, views_like(flat, bucket))
+            copy_each(bucket, views_like(flat, bucket))
         return []

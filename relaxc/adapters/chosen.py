@@ -14,6 +14,7 @@ from torch import nn
 import relaxc
 from relaxc.adapters.adapter import Adapter
 from relaxc.adapters.ddp.hook import DdpHook
+from relaxc.adapters.internals.sharded_parameter import local_part
 from relaxc.adapters.loop.optimizers import find_optimizers
 from relaxc.choice.account import PlanPeriod
 from relaxc.choice.model import ChosenModel
@@ -25,7 +26,6 @@ from relaxc.log import logger
 from relaxc.planner.measurements import DDP
 from relaxc.run_environment import note_attached
 from relaxc.training.model.parameters import read_parameters, shard_of
-from relaxc.training.model.sharded_parameter import local_part
 from relaxc.training.model.training_objects import parameters_of
 from relaxc.training.plan import Plan
 from relaxc.training.session import AttachedPlan

@@ -15,16 +15,16 @@ from torch.autograd.graph import get_gradient_edge
 
 from relaxc.adapters.adapter import Adapter
 from relaxc.adapters.fsdp.reductions import complete_sum, hook_sharded
-from relaxc.errors import ExchangeError, ModelError
-from relaxc.training.model.callbacks import queue_last, unfrozen, weak_call
-from relaxc.training.model.parameters import ModelParameters
-from relaxc.training.model.sharded_parameter import (
+from relaxc.adapters.internals.callbacks import queue_last, unfrozen, weak_call
+from relaxc.adapters.internals.sharded_parameter import (
     fsdp_groups,
     has_replicas,
     is_sharded,
     local_gradient,
     set_local_gradient,
 )
+from relaxc.errors import ExchangeError, ModelError
+from relaxc.training.model.parameters import ModelParameters
 
 
 class ParameterHooks(Adapter):

@@ -22,10 +22,11 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
+from relaxc.adapters.internals.objects import never_compiled
+from relaxc.adapters.internals.sharded_parameter import fsdp_groups, is_sharded, part_of
 from relaxc.manifest import ModelTrace, WeightUse
 from relaxc.planner.profile.profile import estimated_profile, with_shards
 from relaxc.planner.profile.script_profile import STEPS, TIMED_STEPS, ScriptProfile
@@ -33,7 +34,6 @@ from relaxc.protocol.parameters import Parameter, plain_name
 from relaxc.run_environment import PREDICT
 from relaxc.trace.module_roles import roles_of
 from relaxc.training.model.parameters import DTYPES
-from relaxc.training.model.sharded_parameter import fsdp_groups, is_sharded, part_of
 from relaxc.training.model.training_objects import parameters_of
 
 RECENT_UPDATES = 16
@@ -160,7 +160,7 @@ class _Recorder:
         self._order: list[Optimizer] = []
         self._steps = self._passes_at_last_step = 0
 
-    @_disable_dynamo
+    @never_compiled
     def run_backward(self, backward: Callable[[], None]) -> None:
         if self._running is not None:  # Reentrant checkpoints call backward() within backward().
             backward()
@@ -181,7 +181,7 @@ class _Recorder:
         if self._running is not None:
             self._running.ready[id(tensor)] = _Moment(self._models.device)
 
-    @_disable_dynamo
+    @never_compiled
     def after_update(self, optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
         """Note an update. With several optimizers, a step lasts from one update of the rarest optimizer to the next."""
         updates = self._updates.get(optimizer, [])

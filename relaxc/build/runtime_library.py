@@ -20,6 +20,7 @@ from pathlib import Path
 from types import ModuleType
 
 from relaxc import resources
+from relaxc.adapters.internals.versions import pybind_defines, refuse_old_torch
 from relaxc.build import cache
 from relaxc.build.cache import Report, on_any_rank, on_stderr
 from relaxc.build.compiler import Compiler, compile_file, find
@@ -28,7 +29,6 @@ from relaxc.errors import BuildError
 MODULE = "relaxc_runtime"
 """The name of the extension module that runtime/binding/ defines."""
 LIBRARIES = ("torch", "torch_cpu", "torch_python", "c10")
-OLDEST_TORCH = (2, 7)
 """Older versions can't abort a backend from C++, so a worker whose peer has failed would wait for ever in NCCL."""
 HEADERS = ("include/torch/csrc/utils/pybind.h", "include/pybind11/pybind11.h")
 """Headers that the runtime includes. pip's torch has both in its package, and conda's has one or none there."""
@@ -70,7 +70,7 @@ def import_torch() -> ModuleType:
 def torch_flags() -> TorchFlags:
     """The flags for the installed torch. Raises BuildError: RX0502 if there is none, RX0569 if it is too old."""
     torch = import_torch()
-    _check_version(torch.__version__)
+    refuse_old_torch(torch.__version__)
     folders = _folders(Path(torch.__path__[0]))
     configuration = torch.__config__.show()
     abi = int(torch.compiled_with_cxx11_abi())
@@ -85,7 +85,7 @@ def torch_flags() -> TorchFlags:
             f"-D_GLIBCXX_USE_CXX11_ABI={abi}",
             f"-DTORCH_EXTENSION_NAME={MODULE}",
             "-DTORCH_API_INCLUDE_EXTENSION_H",
-            *_pybind_defines(torch),
+            *pybind_defines(torch),
         ),
         includes=tuple(f"-isystem{f / 'include' / sub}" for f in folders for sub in ("", "torch/csrc/api/include")),
         link=(
@@ -96,26 +96,12 @@ def torch_flags() -> TorchFlags:
     )
 
 
-def _check_version(version: str) -> None:
-    if tuple(map(int, re.findall(r"\d+", version)[:2])) < OLDEST_TORCH:
-        oldest = "{}.{}".format(*OLDEST_TORCH)
-        message = f"torch {version} is installed, and relaxc trains with torch {oldest} or newer"
-        raise BuildError("RX0569", message, f"pip install 'torch>={oldest}'")
-
-
 def _folders(package: Path) -> list[Path]:
     """The folders with torch's `include` and `lib`: its package and, with conda, the root of the environment."""
     # The compiler searches /usr itself. Naming it again would hide the headers of the C library from the C++ headers.
     candidates = [folder for folder in (package, *package.parents) if folder != Path("/usr")]
     found = (next((f for f in candidates if (f / header).is_file()), package) for header in HEADERS)
     return list(dict.fromkeys([package, *found]))
-
-
-def _pybind_defines(torch: ModuleType) -> list[str]:
-    """The macros that name torch's compiler. Up to torch 2.8, pybind11 shares types only if these macros are equal."""
-    names = ("PYBIND11_COMPILER_TYPE", "PYBIND11_STDLIB", "PYBIND11_BUILD_ABI")
-    values = {name: getattr(torch._C, f"_{name}", None) for name in names}  # noqa: SLF001 - as cpp_extension does
-    return [f'-D{name}="{value}"' for name, value in values.items() if value is not None]
 
 
 def _cxx_standard(configuration: str) -> str:

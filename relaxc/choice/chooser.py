@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 
+from relaxc.adapters.internals.distributed import default_group
 from relaxc.choice import memory
 from relaxc.choice.account import Account, PlanPeriod
 from relaxc.choice.messages import ChoiceLog
@@ -48,7 +49,7 @@ _choosers: weakref.WeakKeyDictionary[dist.ProcessGroup, Chooser] = weakref.WeakK
 
 def chooser_for(model: ChosenModel) -> Chooser:
     """Return the chooser of this process. The first call after init_process_group() is collective."""
-    world = dist.distributed_c10d._get_default_group()  # noqa: SLF001
+    world = default_group()
     if world not in _choosers:
         _choosers[world] = Chooser(model)
     return _choosers[world]

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from relaxc.adapters.internals.callbacks import NO_PASS, current_pass, is_capturing, queue
 from relaxc.choice import memory, threads
 from relaxc.choice.check import CheckedWorker
 from relaxc.choice.chooser import Chooser, chooser_for
@@ -23,7 +24,6 @@ from relaxc.protocol.parameters import Parameter
 from relaxc.run_environment import note_attached
 from relaxc.training.comm.failure import reason_of
 from relaxc.training.comm.process_groups import rendezvous_of
-from relaxc.training.model.callbacks import NO_PASS, current_pass, is_capturing, queue
 from relaxc.training.model.parameters import ModelParameters
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.plan import Plan

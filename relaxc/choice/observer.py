@@ -9,12 +9,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from relaxc.adapters.internals.callbacks import is_capturing, weak_call
+from relaxc.adapters.internals.objects import prepend_step_post_hook
 from relaxc.choice.account import Account, PlanPeriod
 from relaxc.choice.timer import StepTimer
 from relaxc.choice.times import SAMPLES
 from relaxc.manifest import Manifest
 from relaxc.planner.predict.programs import periods
-from relaxc.training.model.callbacks import is_capturing, weak_call
 from relaxc.training.worker.worker import Worker
 
 
@@ -42,8 +43,7 @@ class Observer:
 
     def _mark_waits(self, optimizer: Any) -> list[Any]:
         """Mark the wait of a plan with a delay or local steps, which follows the optimizer's update."""
-        begin = optimizer.register_step_post_hook(weak_call(self.timer.begin_wait))
-        optimizer._optimizer_step_post_hooks.move_to_end(begin.id, last=False)  # noqa: SLF001 - before the plan's hook
+        begin = prepend_step_post_hook(optimizer, weak_call(self.timer.begin_wait))  # before the plan's hook
         return [begin, optimizer.register_step_post_hook(weak_call(self.timer.end_wait))]
 
     def begin_exchange(self) -> None:

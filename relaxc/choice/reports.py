@@ -18,15 +18,14 @@ from datetime import timedelta
 import msgspec
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore, Store  # not exported to type checkers
 
+from relaxc.adapters.internals.distributed import PrefixStore, Store, default_group, default_store, timeout_of
 from relaxc.choice.times import SAMPLES, StepSample, TypicalStep, merge_samples, typical_step
 from relaxc.choice.traffic import StepSize, device_for
 from relaxc.training.comm.collectives import own_calls
 from relaxc.training.comm.failure import first_line
 from relaxc.training.comm.process_groups import Rendezvous, measure_latency, to_timedelta
 from relaxc.training.detection import Poller, machine
-from relaxc.training.setup.steps import timeout_of
 
 ABSENT = "absent"
 FIRST_PAUSE, LONGEST_PAUSE = 0.002, 0.1
@@ -181,7 +180,7 @@ class Reports:
 
     def __init__(self, device: torch.device) -> None:
         # torchrun keeps its store when it restarts the workers, so each run needs keys of its own.
-        world = dist.distributed_c10d._get_default_group()  # noqa: SLF001
+        world = default_group()
         token = torch.tensor([secrets.randbits(62)], device=device_for(world, device))
         with own_calls(world):
             dist.broadcast(token, 0)
@@ -194,7 +193,7 @@ class Reports:
 
     def _store(self) -> PrefixStore:
         """Return the store. A lasting reference would keep its port open after destroy_process_group()."""
-        return PrefixStore(self._prefix, dist.distributed_c10d._get_default_store())  # noqa: SLF001
+        return PrefixStore(self._prefix, default_store())
 
     def send(self, report: StepReport) -> None:
         """Start the next round."""

@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import torch
-from torch._compile import _disable_dynamo
 
+from relaxc.adapters.internals.callbacks import is_capturing
+from relaxc.adapters.internals.objects import never_compiled
 from relaxc.choice.times import SAMPLES, StepSample
-from relaxc.training.model.callbacks import is_capturing
 from relaxc.training.worker.worker import Worker
 
 Mark = Any
@@ -94,7 +94,7 @@ class StepTimer:
         if self._current is not None and self._current.first_gradient is None and self.is_running:
             self._current.first_gradient = self._mark()
 
-    @_disable_dynamo
+    @never_compiled
     def begin_wait(self, *_: Any) -> None:
         """Mark the beginning of a wait. Waits may overlap, and then count once."""
         if self._current is not None and self.is_running:
@@ -102,7 +102,7 @@ class StepTimer:
             if self._depth == 1:
                 self._current.waits.append(self._mark())
 
-    @_disable_dynamo
+    @never_compiled
     def end_wait(self, *_: Any) -> None:
         if self._current is not None and self._depth:
             self._depth -= 1

@@ -11,10 +11,10 @@ import msgspec
 import torch
 import torch.distributed as dist
 
+from relaxc.adapters.internals.sharded_parameter import local_part
 from relaxc.protocol.parameters import Parameter
 from relaxc.training.comm.replicas import Replicas
 from relaxc.training.detection import machine
-from relaxc.training.model.sharded_parameter import local_part
 
 
 @dataclass(frozen=True)

@@ -15,8 +15,8 @@ from zlib import crc32
 
 import torch
 from torch import nn
-from torch.utils._pytree import tree_flatten, tree_map, tree_map_only, tree_unflatten
 
+from relaxc.adapters.internals.tensors import tree_flatten, tree_map, tree_map_only, tree_unflatten
 from relaxc.elastic.replica import Replica
 from relaxc.log import logger
 from relaxc.training.attach_results import ScheduledPlan

@@ -11,6 +11,7 @@ from functools import partial
 from socket import gethostname
 from typing import Any
 
+from relaxc.adapters.internals.callbacks import weak_call
 from relaxc.elastic.guard import GradientGuard
 from relaxc.elastic.handover import CarriedState, replicated_checksum
 from relaxc.elastic.member import announce_detach, finish, wait_for_weights
@@ -19,7 +20,6 @@ from relaxc.elastic.next_view import JoinedView, join_next_view, join_run
 from relaxc.elastic.protocol import MemberProgress
 from relaxc.errors import ExchangeError
 from relaxc.training.attach_results import CheckedModel
-from relaxc.training.model.callbacks import weak_call
 from relaxc.training.setup.checks import AttachOptions
 from relaxc.training.worker.worker import Worker
 

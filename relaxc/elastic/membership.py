@@ -21,8 +21,8 @@ from typing import Any
 
 import msgspec
 import torch.distributed as dist
-from torch._C._distributed_c10d import Store, TCPStore  # not exported to type checkers
 
+from relaxc.adapters.internals.distributed import Store, TCPStore, reset_group_names
 from relaxc.elastic.agreement import (
     EXIT_TIMEOUT,
     Agreement,
@@ -400,7 +400,7 @@ class Membership:
         if self.replica.is_sharded:  # the default group is the replica's
             return
         # torch names process groups by their number, and also counts the groups that could not connect.
-        dist.distributed_c10d._world.group_count = 0  # noqa: SLF001 - destroy_process_group does the same
+        reset_group_names()
         self._default_store = ViewStore(current, "default", seconds)
         hook = sys.excepthook
         with lazy_gloo():  # so creating the group never waits for a failed member

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import msgspec
 from torch import nn
 
+from relaxc.adapters.internals.sharded_parameter import drop_gathered_weights, is_sharded, uses_fsdp
 from relaxc.elastic.handover import CarriedState, Handover, replicated_checksum
 from relaxc.elastic.handover_messages import align_shards
 from relaxc.elastic.member import ViewMonitor
@@ -26,7 +27,6 @@ from relaxc.training.comm.failure import first_line
 from relaxc.training.comm.group_addresses import lazy_gloo
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups, make_groups
 from relaxc.training.model.parameters import copy_into_weights
-from relaxc.training.model.sharded_parameter import drop_gathered_weights, is_sharded, uses_fsdp
 from relaxc.training.network_interface import REACH_EACH_OTHER
 from relaxc.training.setup.checks import AttachOptions
 from relaxc.training.setup.consistency import compare_workers, model_facts, schedule_facts

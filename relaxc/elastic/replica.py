@@ -17,9 +17,9 @@ from typing import Any, TypeVar
 import msgspec
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore  # not exported to type checkers
 from torch.distributed.rendezvous import rendezvous
 
+from relaxc.adapters.internals.distributed import PrefixStore
 from relaxc.elastic.protocol import Member, View
 from relaxc.elastic.store import StaleViewError
 from relaxc.errors import ExchangeError, ModelError, RelaxError, WorkerLost

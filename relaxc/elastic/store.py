@@ -17,8 +17,8 @@ from queue import SimpleQueue
 from typing import Any, TypeVar
 
 import msgspec
-from torch._C._distributed_c10d import PrefixStore, Store, TCPStore  # not exported to type checkers
 
+from relaxc.adapters.internals.distributed import PrefixStore, Store, TCPStore
 from relaxc.elastic.protocol import Record, View
 from relaxc.training.comm.failure import first_line
 from relaxc.training.comm.process_groups import RecoverableStore

@@ -17,15 +17,14 @@ import torch.utils.checkpoint
 import torch.utils.deterministic
 from torch import fx, nn
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_map
 
+from relaxc.adapters.internals.export import ignore_compiled_modules, remove_hooks, replace_tensors
+from relaxc.adapters.internals.tensors import tree_map
 from relaxc.manifest import ModelTrace, WeightUse
 from relaxc.protocol.parameters import plain_name
 from relaxc.trace.graph_roles import read_roles
 from relaxc.trace.module_roles import whole_shape
 from relaxc.trace.nodes import REGIONS, module_of, name_of, operands_of
-
-HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 
 OPERATIONS_PER_SECOND = 1e11
 BYTES_PER_SECOND = 1e10
@@ -67,17 +66,12 @@ def export_model(model: nn.Module, sample: Sample) -> torch.export.ExportedProgr
     or other workers, so the model is traced without shards, as if it were on a CPU.
     """
     placeholder_of = cache(lambda tensor: _placeholder(tensor, isinstance(tensor, nn.Parameter)))  # keeps weights tied
-    for name in HOOKS:
-        getattr(nn.modules.module, f"_global{name}").clear()
+    remove_hooks(model)
     is_sharded = any(hasattr(parameter, "device_mesh") for parameter in model.parameters())
     for module in model.modules():
-        _remove_hooks(module)
         if is_sharded and isinstance(vars(module).get("forward"), FunctionType):
             del module.forward  # torchtitan wraps forward() to redistribute DTensors
-        module._parameters = dict(module._parameters.items())  # noqa: SLF001 - ZeRO's own class gathers on a read
-        for tensors in (module._parameters, module._buffers):  # noqa: SLF001 - setattr would run the script's code
-            for name, tensor in list(tensors.items()):
-                tensors[name] = None if tensor is None else placeholder_of(tensor)
+        replace_tensors(module, placeholder_of)
     device = getattr(torch.accelerator.current_accelerator(), "type", "cpu")
     if torch.is_autocast_enabled(device):
         torch.set_autocast_enabled("cpu", True)
@@ -85,17 +79,9 @@ def export_model(model: nn.Module, sample: Sample) -> torch.export.ExportedProgr
     torch.cuda.is_available = lambda: False
     nn.SyncBatchNorm.forward = nn.BatchNorm1d.forward  # type: ignore[method-assign]
     torch.utils.checkpoint.CheckpointFunction.apply = lambda function, _, *args: function(*args)  # type: ignore[method-assign]
-    torch._dynamo.config.error_on_nested_fx_trace = False  # noqa: SLF001
+    ignore_compiled_modules()
     with torch.enable_grad():
         return torch.export.export(_Call(model, sample), (), strict=False)
-
-
-def _remove_hooks(module: nn.Module) -> None:
-    """Remove the hooks, since they may write files or gather shards. Keep torch's hooks that compute a weight."""
-    for hooks in (getattr(module, name) for name in HOOKS):
-        for key, hook in list(hooks.items()):
-            if not str(getattr(hook, "__module__", "")).startswith("torch.nn.utils"):
-                del hooks[key]
 
 
 def _placeholder(tensor: torch.Tensor, is_parameter: bool = False) -> Any:

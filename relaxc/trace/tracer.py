@@ -13,7 +13,6 @@ import signal
 import warnings
 from collections.abc import Callable
 from contextlib import suppress
-from importlib import import_module
 from multiprocessing.connection import Connection, Pipe
 from typing import NoReturn
 
@@ -21,6 +20,7 @@ import msgspec
 import torch
 from torch import nn
 
+from relaxc.adapters.internals.export import import_exporter
 from relaxc.manifest import ModelTrace
 from relaxc.trace.graph import OnCpu, Sample, export_model, read_graph
 from relaxc.user_code import describe
@@ -39,7 +39,7 @@ def trace_model(model: nn.Module, get_sample: Callable[[], Sample]) -> ModelTrac
         return ModelTrace(failure=f"{LIMIT} is {limit}, which is not a whole number of seconds")
     if int(limit) == 0:
         return ModelTrace(failure=f"tracing is turned off ({LIMIT}=0)")
-    import_module("torch.export._trace")  # before the fork, so that later traces don't import it again
+    import_exporter()  # before the fork, so that later traces don't import it again
     receiver, sender = Pipe(duplex=False)
     try:
         with receiver, sender, warnings.catch_warnings():

@@ -7,9 +7,11 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+import torch
 import torch.distributed as dist
 from torch import nn
 
+from relaxc.adapters.internals.versions import advise_of_new_torch
 from relaxc.build.runtime_library import load_runtime
 from relaxc.elastic.layer import attach_member
 from relaxc.elastic.membership import Membership
@@ -65,6 +67,7 @@ def start_worker(
     Raises:
         RelaxError: As for `Plan.attach`. If one worker fails, all workers raise an error.
     """
+    advise_of_new_torch(torch.__version__)
     options = AttachOptions(
         group=process_group(group) if membership is None else membership.replica.own_group,
         is_fault_tolerant=membership is not None,

@@ -26,12 +26,12 @@ from waiting import drain, until, while_waiting
 
 import relaxc
 from relaxc.adapters.fsdp.composable import reach_fully_shard
+from relaxc.adapters.internals.sharded_parameter import local_part
 from relaxc.choice import chooser, search
 from relaxc.choice.builds import PlanBuild
 from relaxc.choice.memory import MemoryMeter
 from relaxc.choice.times import StepSample, merge_samples
 from relaxc.training.comm import transport
-from relaxc.training.model.sharded_parameter import local_part
 
 FAST, SLOW = 0.005, 1.0
 """The invented seconds for which a step of DDP waits."""

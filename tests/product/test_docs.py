@@ -175,6 +175,11 @@ def test_architecture_names_files_that_exist() -> None:
     assert not {f"relaxc/{path.parent.name}/" for path in ROOT.glob("relaxc/*/__init__.py")} - set(paths)
 
 
+def test_contributing_names_files_that_exist() -> None:
+    paths = re.findall(r"`((?:relaxc|runtime)/[\w/.]*)`", (ROOT / "CONTRIBUTING.md").read_text())
+    assert not [path for path in paths if path != "relaxc/X/" and not (ROOT / path).exists()]
+
+
 def test_architecture_names_classes_and_functions_that_exist() -> None:
     """A name that stands before a file in parentheses must be defined in this file."""
     page = (ROOT / "ARCHITECTURE.md").read_text()

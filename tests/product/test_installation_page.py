@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from relaxc.build.runtime_library import OLDEST_TORCH
+from relaxc.adapters.internals.versions import NEWEST_TORCH, OLDEST_TORCH
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "how-to" / "install.md").read_text()
@@ -47,4 +47,5 @@ def test_the_page_lists_exactly_the_variables_that_the_code_reads() -> None:
 def test_the_page_names_the_versions_that_are_tested() -> None:
     tested = re.findall(r'"torch==(\d+\.\d+)', (ROOT / "tests" / "versions" / "environments.py").read_text())
     assert tested[0] == "{}.{}".format(*OLDEST_TORCH)
+    assert tested[-1] == "{}.{}".format(*NEWEST_TORCH)
     assert "| torch | {} to {}, ".format(*tested) in PAGE

@@ -14,7 +14,7 @@ from simulated_link import Link, name_of
 from torch import nn
 
 from relaxc.adapters.ddp.wrapper import model_of
-from relaxc.training.model.sharded_parameter import local_part
+from relaxc.adapters.internals.sharded_parameter import local_part
 
 FAST_LINK, SLOW_LINK = 0.005, 1.0
 """The seconds for which a step of DDP waits."""

@@ -16,12 +16,12 @@ import torch.distributed as dist
 from torch import nn
 
 from relaxc.adapters.cut.meshes import OWN_MESH, Cut, is_cut
+from relaxc.adapters.internals.sharded_parameter import drop_gathered_weights, sharded_parameters
 from relaxc.errors import ModelError
 from relaxc.log import advise
 from relaxc.training.comm.collectives import checksum, own_calls
 from relaxc.training.comm.replicas import Replicas
 from relaxc.training.model.parameters import attached_workers, is_attached, plain_parts
-from relaxc.training.model.sharded_parameter import drop_gathered_weights, sharded_parameters
 
 COMPARE_EVERY = 128
 """The number of steps between two comparisons. The steps 1, 2, 4, ..., 64 have a comparison too."""

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
-from relaxc.training.model.sharded_parameter import is_sharded
+from relaxc.adapters.internals.sharded_parameter import is_sharded
 
 NAMES = ("relaxc_replicate", "relaxc_shard")
 """The names of the two dimensions of a cut mesh."""

@@ -8,7 +8,6 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch._compile import _disable_dynamo
 from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
@@ -17,8 +16,9 @@ from relaxc.adapters.cut.equal_replicas import CutModels
 from relaxc.adapters.cut.loads import move_state
 from relaxc.adapters.cut.local_parts import Copies, watch_attribute, watch_method
 from relaxc.adapters.cut.meshes import NAMES, Cut, is_cut
+from relaxc.adapters.internals.objects import never_compiled
+from relaxc.adapters.internals.sharded_parameter import sharded_parameters
 from relaxc.adapters.loop.step_watchers import watch_steps
-from relaxc.training.model.sharded_parameter import sharded_parameters
 from relaxc.training.model.training_objects import parameters_of
 
 REMEDY = "sum over the last dimension of `parameter.device_mesh`, or use `full_tensor()` or `clip_grad_norm_`"
@@ -103,7 +103,7 @@ def _with_moved_states(load_state_dict: Callable[..., None]) -> Callable[..., No
                 state_dict = {**state_dict, "state": states}
         load_state_dict(optimizer, state_dict)
 
-    return _disable_dynamo(replaced)
+    return never_compiled(replaced)
 
 
 def _copies_of(tensor: DTensor) -> Copies | None:

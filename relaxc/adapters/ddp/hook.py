@@ -13,7 +13,7 @@ from torch._C._distributed_c10d import GradBucket  # not exported to type checke
 from torch.futures import Future
 
 from relaxc.adapters.adapter import Adapter
-from relaxc.training.model.callbacks import NO_PASS, current_pass
+from relaxc.adapters.internals.callbacks import NO_PASS, current_pass
 from relaxc.training.model.parameters import Gradients
 
 

@@ -15,13 +15,13 @@ from relaxc.adapters.ddp.arguments import obstacle_of
 from relaxc.adapters.ddp.bucket_size import DDP_BUCKET_BYTES, MEBIBYTE, smaller_buckets
 from relaxc.adapters.ddp.hook import DdpHook
 from relaxc.adapters.ddp.weights import ignored_names, take_model
+from relaxc.adapters.internals.sharded_parameter import uses_fsdp
 from relaxc.adapters.loop.attacher import Attacher
 from relaxc.adapters.loop.model_calls import ModuleHook, outside_of_graph
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.log import advise
 from relaxc.training.comm.process_groups import group_of_this_process
 from relaxc.training.model.parameters import Gradients
-from relaxc.training.model.sharded_parameter import uses_fsdp
 from relaxc.training.plan import Plan
 from relaxc.training.session import AttachedPlan
 

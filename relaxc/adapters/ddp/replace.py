@@ -11,13 +11,14 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore  # not exported to type checkers
-from torch._compile import _disable_dynamo
 from torch.distributed.rendezvous import rendezvous
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from relaxc.adapters.ddp.wrapper import DistributedDataParallel
 from relaxc.adapters.fsdp import flat_mesh
+from relaxc.adapters.internals.distributed import PrefixStore
+from relaxc.adapters.internals.objects import never_compiled
+from relaxc.adapters.internals.versions import advise_of_new_torch
 from relaxc.adapters.loop.optimizers import skip_search_for_older_objects
 from relaxc.errors import ExchangeError
 from relaxc.log import advise
@@ -45,6 +46,7 @@ def _rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
     """Reach the store for init_process_group, and choose the network interface for the script's own Gloo groups."""
     from relaxc.training.comm.process_groups import START, Rendezvous, find_interface, wait_for_start
 
+    advise_of_new_torch(torch.__version__)
     for store, rank, workers in rendezvous(*args, **kwargs):
         start = Rendezvous(PrefixStore("relaxc/start", store), rank, workers)
         with suppress(ExchangeError):
@@ -54,7 +56,7 @@ def _rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
         yield store, rank, workers
 
 
-@_disable_dynamo
+@never_compiled
 def _check_effect(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
     """Warn of a step without the plan. `relaxc run` itself can warn only when the command ends, perhaps after days."""
     if MARKER not in os.environ or not dist.is_initialized() or dist.get_rank() != 0 or flat_mesh.has_advised:

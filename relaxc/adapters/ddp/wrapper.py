@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel.distributed import DistributedDataParallel as TorchDDP
@@ -15,6 +16,7 @@ from torch.nn.parallel.distributed import DistributedDataParallel as TorchDDP
 import relaxc
 from relaxc import log
 from relaxc.adapters.ddp.arguments import sort_arguments
+from relaxc.adapters.internals.versions import advise_of_new_torch
 from relaxc.adapters.loop import optimizers  # noqa: F401 - its import starts to note optimizers
 from relaxc.errors import ModelError
 from relaxc.resources import is_plan
@@ -80,6 +82,7 @@ class DistributedDataParallel(TorchDDP):
         from relaxc.adapters.ddp.models import wrap  # Only processes that train need the runtime.
         from relaxc.training.model.parameters import KeepAlive
 
+        advise_of_new_torch(torch.__version__)
         plan, kwargs = plan_of(spec, settings), json.loads(os.environ.get(ATTACH, "{}")) | kwargs
         of_torch, of_attach = sort_arguments(_TORCH["__init__"], args, kwargs)
         vars(self)[MODEL_KEY] = KeepAlive(wrap(self, _TORCH["__init__"], module, of_torch, plan, of_attach, advise))

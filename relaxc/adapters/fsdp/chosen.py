@@ -12,13 +12,13 @@ from torch import nn
 
 from relaxc.adapters.chosen import has_plain_steps, obstacle_of_group, stay_with_torch
 from relaxc.adapters.fsdp.passes import ShardedPasses
+from relaxc.adapters.internals.callbacks import is_capturing, weak_call
+from relaxc.adapters.internals.sharded_parameter import fsdp_groups, fsdp_policies, is_sharded
 from relaxc.adapters.parameters import ParameterHooks
 from relaxc.choice.model import ChosenModel
 from relaxc.choice.traffic import gradient_bytes
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.training.model.callbacks import is_capturing, weak_call
 from relaxc.training.model.parameters import ModelParameters, read_trained
-from relaxc.training.model.sharded_parameter import fsdp_groups, fsdp_policies, is_sharded
 from relaxc.training.setup.checks import check_meshes
 
 TORCH_FSDP = "torch's FSDP2"

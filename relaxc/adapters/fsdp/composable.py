@@ -15,17 +15,12 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
-from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 from relaxc.adapters.ddp.wrapper import DistributedDataParallel, model_of, plan_of
 from relaxc.adapters.fsdp import flat_mesh
-from relaxc.adapters.loop.optimizers import find_optimizers
-from relaxc.adapters.loop.step_watchers import closure_of, watch_steps
-from relaxc.errors import ModelError
-from relaxc.run_environment import ATTACH, SPEC
-from relaxc.training.model.parameters import attached_workers, is_attached
-from relaxc.training.model.sharded_parameter import (
+from relaxc.adapters.internals.objects import never_compiled
+from relaxc.adapters.internals.sharded_parameter import (
     drop_gathered_weights,
     fsdp_groups,
     is_sharded,
@@ -33,6 +28,11 @@ from relaxc.training.model.sharded_parameter import (
     sharded_parameters,
     uses_fsdp,
 )
+from relaxc.adapters.loop.optimizers import find_optimizers
+from relaxc.adapters.loop.step_watchers import closure_of, watch_steps
+from relaxc.errors import ModelError
+from relaxc.run_environment import ATTACH, SPEC
+from relaxc.training.model.parameters import attached_workers, is_attached
 from relaxc.training.remedies import COMPOSED_KEY
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ def _watch_closures() -> None:
     watch_steps(_before_step)
 
 
-@_disable_dynamo
+@never_compiled
 def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     """Attach before a step whose closure runs the first pass, as in Lightning: the plan must see a whole step."""
     if closure_of(args, kwargs) is not None:
@@ -132,7 +132,7 @@ def _call_method(module: nn.Module, method: Callable[..., Any], /, *args: Any, *
         model.after_forward()
 
 
-@_disable_dynamo
+@never_compiled
 def _begin_call(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ShardedPasses | None:
     """Return the `ShardedPasses` of `module` if this call is a training forward that no other forward encloses."""
     if not torch.is_grad_enabled() or torch.compiler.is_exporting() or torch._C._current_graph_task_id() != -1:  # noqa: SLF001
@@ -212,7 +212,7 @@ def reach_replicate(source: Any) -> None:
     state_class.forward_pre_hook = state_class.forward_post_hook = lambda *_: None
 
 
-@_disable_dynamo
+@never_compiled
 def _wrapper_of(module: nn.Module, state: Any) -> DistributedDataParallel | None:
     """Return the wrapper through which this call must go, or None if the call comes from the wrapper or its trace."""
     if module in _outermost:
@@ -225,7 +225,7 @@ def _wrapper_of(module: nn.Module, state: Any) -> DistributedDataParallel | None
     return wrapper
 
 
-@_disable_dynamo
+@never_compiled
 def _after_forward(module: nn.Module, wrapper: DistributedDataParallel) -> None:
     _in_forward.discard(wrapper)
     if attacher_of(module) is not None and wrapper.is_attached:

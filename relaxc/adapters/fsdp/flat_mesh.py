@@ -18,11 +18,11 @@ from torch import nn
 
 from relaxc.adapters.cut.meshes import NAMES, OWN_MESH, Cut
 from relaxc.adapters.ddp.wrapper import advise_unused_shards, plan_of
+from relaxc.adapters.internals.sharded_parameter import fsdp_groups, fsdp_policies, local_part, sharded_parameters
 from relaxc.adapters.loop.optimizers import find_optimizers
 from relaxc.errors import ModelError, RelaxError
 from relaxc.log import advise
 from relaxc.run_environment import SHARDS
-from relaxc.training.model.sharded_parameter import fsdp_groups, fsdp_policies, local_part, sharded_parameters
 from relaxc.units import format_bytes
 
 if TYPE_CHECKING:

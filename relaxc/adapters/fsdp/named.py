@@ -11,11 +11,11 @@ from torch.optim import Optimizer
 
 from relaxc.adapters.fsdp.composable import expose_plan
 from relaxc.adapters.fsdp.passes import ShardedPasses
+from relaxc.adapters.internals.callbacks import weak_call
+from relaxc.adapters.internals.sharded_parameter import drop_gathered_weights
 from relaxc.adapters.loop.attacher import Attacher
 from relaxc.adapters.loop.step_watchers import watch_steps
 from relaxc.errors import ExchangeError
-from relaxc.training.model.callbacks import weak_call
-from relaxc.training.model.sharded_parameter import drop_gathered_weights
 from relaxc.training.plan import Plan
 
 

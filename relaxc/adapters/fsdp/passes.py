@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch._compile import _disable_dynamo
 
+from relaxc.adapters.internals.objects import never_compiled
 from relaxc.trace.graph import tensors_in
 
 
@@ -36,11 +36,11 @@ class ShardedPasses(ABC):
     def before_method(self, module: nn.Module) -> None:  # noqa: B027 - only a named spec needs it
         """Called after `before_forward`, if the script calls a method other than `forward`."""
 
-    @_disable_dynamo
+    @never_compiled
     def after_forward(self) -> None:
         self.is_in_forward = False
 
-    @_disable_dynamo
+    @never_compiled
     def watch_backward(self, module: nn.Module, output: Any) -> Any:
         """Return `output`, with hooks that report its backward pass."""
         tensors = [tensor for tensor in tensors_in(output) if tensor.grad_fn is not None]

@@ -12,8 +12,8 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from relaxc.training.model.callbacks import NO_PASS, current_pass, queue_last, weak_call
-from relaxc.training.model.sharded_parameter import is_sharded, replicas_of
+from relaxc.adapters.internals.callbacks import NO_PASS, current_pass, queue_last, weak_call
+from relaxc.adapters.internals.sharded_parameter import is_sharded, replicas_of
 
 
 def hook_sharded(

@@ -10,12 +10,13 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import nn
-from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
 from relaxc.adapters.adapter import Adapter, ExchangeWatcher
 from relaxc.adapters.chosen import observe_spec
 from relaxc.adapters.ddp.hook import DdpHook
+from relaxc.adapters.internals.callbacks import weak_call
+from relaxc.adapters.internals.objects import never_compiled
 from relaxc.adapters.loop.hooks import hook_bare_model, hook_loop
 from relaxc.adapters.loop.model_calls import ModelCalls
 from relaxc.adapters.loop.new_scalers import NewScalers
@@ -28,7 +29,6 @@ from relaxc.run_environment import note_attached
 from relaxc.trace.graph import Sample
 from relaxc.trace.tracer import trace_model
 from relaxc.training.comm.collectives import checksum
-from relaxc.training.model.callbacks import weak_call
 from relaxc.training.model.parameters import KeepAlive, is_first_process, plain_parts
 from relaxc.training.model.training_objects import parameters_of
 from relaxc.training.plan import Plan
@@ -180,7 +180,7 @@ class Attacher:
 
     # --- finding out when to attach
 
-    @_disable_dynamo
+    @never_compiled
     def before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Attach before a step whose closure runs the forward pass, as in Lightning. The plan must see a whole step.
 

@@ -13,13 +13,13 @@ from torch import nn
 from torch.optim import Optimizer
 
 from relaxc.adapters.adapter import Adapter
+from relaxc.adapters.internals.callbacks import unfrozen, weak_call
 from relaxc.adapters.loop.model_calls import ModelCalls, ModuleHook, outside_of_graph
 from relaxc.adapters.loop.scaler_hooks import ScalerHooks, has_fused_unscaling
 from relaxc.adapters.loop.step_hooks import StepHooks, register_step_hooks
 from relaxc.adapters.loop.step_watchers import watch_steps
 from relaxc.adapters.parameters import ParameterHooks
 from relaxc.errors import ModelError
-from relaxc.training.model.callbacks import unfrozen, weak_call
 from relaxc.training.model.parameters import register, unregister
 from relaxc.training.model.training_objects import inner_optimizers, parameters_of
 from relaxc.training.remedies import begin_again, change_the_optimizer

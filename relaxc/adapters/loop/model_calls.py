@@ -12,22 +12,22 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch._compile import _disable_dynamo
 from torch.nn.parallel import DistributedDataParallel
 
 from relaxc.adapters.adapter import Adapter
+from relaxc.adapters.internals.callbacks import NO_PASS, current_pass, is_capturing
+from relaxc.adapters.internals.objects import never_compiled
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.log import advise
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.detection import own_socket
-from relaxc.training.model.callbacks import NO_PASS, current_pass, is_capturing
 from relaxc.training.model.places import parameter_places, refuse_replaced
 from relaxc.training.remedies import USE_BARE_MODEL, name_the_scaler
 from relaxc.training.worker.resume import restart_if_loaded
 from relaxc.training.worker.worker import Phase, Worker
 
 
-@_disable_dynamo  # torch.compiler.disable would import the compiler now
+@never_compiled  # torch.compiler.disable would import the compiler now
 def outside_of_graph(call: Callable[..., None], *arguments: Any) -> None:
     """Call a function that torch.compile must not trace."""
     call(*arguments)

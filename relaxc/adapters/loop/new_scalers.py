@@ -13,10 +13,10 @@ from typing import Any
 
 from torch.amp.grad_scaler import GradScaler
 
+from relaxc.adapters.internals.callbacks import after_backward
 from relaxc.adapters.loop.optimizers import find_scalers
 from relaxc.adapters.loop.scaler_hooks import MethodWrapper
 from relaxc.trace.graph import tensors_in
-from relaxc.training.model.callbacks import after_backward
 
 _running: list[GradScaler] = []
 """During a backward pass, the watched scaler that has scaled its loss."""

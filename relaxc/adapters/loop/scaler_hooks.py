@@ -7,10 +7,10 @@ from contextlib import contextmanager, nullcontext
 from typing import Any
 
 import torch
-from torch._compile import _disable_dynamo
 from torch.amp.grad_scaler import OptState
 from torch.optim import Optimizer
 
+from relaxc.adapters.internals.objects import never_compiled
 from relaxc.errors import ExchangeError
 from relaxc.training.model.training_objects import parameters_of
 
@@ -73,7 +73,7 @@ class ScalerHooks:
             *(optimizer.register_step_post_hook(self._post_step) for optimizer in optimizers),
         ]
 
-    @_disable_dynamo
+    @never_compiled
     def _post_step(self, *_: Any) -> None:
         self._optimizer_stepped = True
 

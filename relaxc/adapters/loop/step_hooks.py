@@ -10,9 +10,9 @@ from types import FrameType
 from typing import Any
 
 import torch
-from torch._compile import _disable_dynamo
 from torch.optim import Optimizer
 
+from relaxc.adapters.internals.objects import never_compiled
 from relaxc.adapters.loop.model_calls import ModelCalls
 from relaxc.adapters.loop.step_watchers import closure_of
 from relaxc.errors import ExchangeError
@@ -38,7 +38,7 @@ class StepHooks:
         self._step: FrameType | None = None
         self._inner_steps = 0
 
-    @_disable_dynamo  # A script may compile the step of its optimizer.
+    @never_compiled  # A script may compile the step of its optimizer.
     def before(self, _optimizer: torch.optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Step | None:
         if (calls := self._calls()) is None:
             return None
@@ -60,7 +60,7 @@ class StepHooks:
             return None
         return (args[0], replaced, *args[2:]), {k: v for k, v in kwargs.items() if k != "closure"}
 
-    @_disable_dynamo
+    @never_compiled
     def after(self, *_: Any) -> None:
         if self._inner_steps:
             self._inner_steps -= 1

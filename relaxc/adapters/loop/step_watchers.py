@@ -10,9 +10,10 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any
 
-from torch._compile import _disable_dynamo
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
+
+from relaxc.adapters.internals.objects import never_compiled
 
 Watcher = Callable[[Optimizer, tuple[Any, ...], dict[str, Any]], None]
 """Takes the optimizer and the arguments of its step."""
@@ -33,7 +34,7 @@ def _register_hook() -> None:
     register_optimizer_step_pre_hook(_call_watchers)
 
 
-@_disable_dynamo  # A script may compile the step of its optimizer.
+@never_compiled  # A script may compile the step of its optimizer.
 def _call_watchers(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     for key in list(_watchers):
         if key in _watchers:

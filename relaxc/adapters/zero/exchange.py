@@ -18,6 +18,7 @@ from relaxc.adapters.all_reduce import AllReduce
 from relaxc.adapters.chosen import choose_for_zero, observe_spec
 from relaxc.adapters.cut.equal_replicas import is_compared
 from relaxc.adapters.ddp.wrapper import plan_of
+from relaxc.adapters.internals.sharded_parameter import Fragment
 from relaxc.adapters.zero import internals
 from relaxc.adapters.zero.partitions import Stage1And2Partition, Stage3Partition, recompute_norms
 from relaxc.adapters.zero.refusals import refuse_spec
@@ -32,7 +33,6 @@ from relaxc.schedule.plan_schedule import govern
 from relaxc.trace.module_roles import roles_of
 from relaxc.training.comm.replicas import Replicas
 from relaxc.training.model.parameters import describe_parameters
-from relaxc.training.model.sharded_parameter import Fragment
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.plan import Plan
 from relaxc.training.session import AttachedPlan

@@ -18,8 +18,9 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
-from torch.utils._pytree import tree_map_only
 
+from relaxc.adapters.internals.objects import is_compiled, registries
+from relaxc.adapters.internals.tensors import tree_map_only
 from relaxc.errors import ModelError
 from relaxc.planner.profile.profile import Profile, in_order_of_registration, times_of
 from relaxc.protocol.parameters import Parameter, plain_name
@@ -49,7 +50,7 @@ def preserve_model(model: nn.Module) -> Iterator[None]:
         undo.callback(np.random.set_state, np.random.get_state())  # noqa: NPY002 - the model may use this generator
         for module in model.modules():
             if not isinstance(module, torch.jit.ScriptModule):  # scripted modules keep their attributes in C++
-                for entries in (vars(module), *(vars(module)[n] for n in ("_parameters", "_buffers", "_modules"))):
+                for entries in (vars(module), *registries(module)):
                     undo.callback(_restore_entries, entries, dict(entries))
         for tensor in (*model.parameters(), *model.buffers()):
             undo.callback(_restore_values, tensor, tensor.detach().clone())
@@ -182,7 +183,6 @@ def profile_model(model: nn.Module, sample: Any, *, runs: int = 7) -> Profile:
     ]
     uses = trace.weights or in_order_of_registration(parameters)
     times = tuple(times_of(p, uses.get(p.name), forward, backward) for p in parameters)
-    is_compiled = "_orig_mod" in dict(model.named_children()) or model.__dict__.get("_compiled_call_impl") is not None
     return Profile(
         forward,
         backward,
@@ -190,7 +190,7 @@ def profile_model(model: nn.Module, sample: Any, *, runs: int = 7) -> Profile:
         times,
         estimated=device.type == "meta",
         device=device.type,
-        late_gradients=is_compiled,
+        late_gradients=is_compiled(model),
         trace_failure=trace.failure,
     )
 

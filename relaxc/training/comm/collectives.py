@@ -9,7 +9,7 @@ from __future__ import annotations
 import io
 import os
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import accumulate, compress
 from typing import Any
 
@@ -17,8 +17,9 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.utils._pytree import tree_map_only
 
+from relaxc.adapters.internals.distributed import count_calls, ranks_by_group
+from relaxc.adapters.internals.tensors import tree_map_only
 from relaxc.errors import ExchangeError
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups
 from relaxc.training.model.parameters import flat_view, plain_parts
@@ -324,8 +325,7 @@ def count_user_calls(workers: dist.ProcessGroup | None, of_all: bool = False) ->
         return 0
     others = set(dist.get_process_group_ranks(workers or dist.group.WORLD)) - {dist.get_rank()}
     count = -_own_calls
-    for group, ranks in list(dist.distributed_c10d._world.pg_group_ranks.items()):  # noqa: SLF001 - no public list
+    for group, ranks in ranks_by_group():
         if dist.get_rank() in ranks and (others.issubset(ranks) if of_all else not others.isdisjoint(ranks)):
-            with suppress(RuntimeError):  # only Gloo and NCCL count their calls
-                count += group._get_sequence_number_for_group()  # type: ignore[attr-defined]  # noqa: SLF001
+            count += count_calls(group)
     return count

@@ -21,6 +21,7 @@ import msgspec
 import torch.distributed as dist
 from torch.distributed import DistError
 
+from relaxc.adapters.internals.callbacks import weak_call
 from relaxc.errors import ExchangeError, RelaxError, WorkerLost
 from relaxc.log import logger
 from relaxc.training.comm.deadlock import (
@@ -34,7 +35,6 @@ from relaxc.training.comm.deadlock import (
 )
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups
 from relaxc.training.detection import FailureDetector, Lost, Poller, Wait, own_socket
-from relaxc.training.model.callbacks import weak_call
 
 POLL_INTERVAL = 0.5
 """Seconds between two reads of the store while nothing has failed."""

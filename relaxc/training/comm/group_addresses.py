@@ -17,8 +17,8 @@ from typing import Any
 import msgspec
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import Store  # not exported to type checkers
 
+from relaxc.adapters.internals.distributed import Store
 from relaxc.errors import ExchangeError, WorkerLost
 from relaxc.training.network_interface import REACH_EACH_OTHER
 

@@ -25,8 +25,8 @@ from weakref import WeakKeyDictionary, WeakSet
 import msgspec
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore, Store  # not exported to type checkers
 
+from relaxc.adapters.internals.distributed import HashStore, PrefixStore, Store, default_store, register_backend
 from relaxc.build import native
 from relaxc.errors import ExchangeError, WorkerLost
 from relaxc.training.comm.group_addresses import (
@@ -276,10 +276,10 @@ def rendezvous_of(group: dist.ProcessGroup | None) -> Rendezvous:
     rank, workers = dist.get_rank(group), dist.get_world_size(group)
     if users_group is None or rank < 0:
         raise ExchangeError("RX0600", "this process is not in the group", "attach only on the members of `group`")
-    default_store = dist.distributed_c10d._get_default_store()  # noqa: SLF001 - there is no public function
-    counts = _attach_counts.setdefault(default_store, Counter())
+    store_of_script = default_store()
+    counts = _attach_counts.setdefault(store_of_script, Counter())
     counts[users_group.group_name] += 1
-    store = PrefixStore(f"relaxc/{users_group.group_name}/{counts[users_group.group_name]}", default_store)
+    store = PrefixStore(f"relaxc/{users_group.group_name}/{counts[users_group.group_name]}", store_of_script)
     return Rendezvous(store, rank, workers)
 
 
@@ -536,16 +536,14 @@ def _make_group(
     group = dist.ProcessGroup(store, rank, workers)
     backend = dist.ProcessGroupGloo(store, rank, workers, limit)
     for device in devices:
-        group._register_backend(torch.device(device), dist.ProcessGroup.BackendType.GLOO, backend)  # noqa: SLF001 - as new_group
+        register_backend(group, device, "GLOO", backend)
     _groups.add(group)
     return group
 
 
 def group_of_this_process() -> dist.ProcessGroup:
     """Make a Gloo group without another process, for tensors on any device. It needs no `init_process_group`."""
-    group = _make_group(0, 1, dist.default_pg_timeout, dist.HashStore(), ("cpu", "cuda"))
-    group._set_default_backend(dist.ProcessGroup.BackendType.GLOO)  # noqa: SLF001 - DDP's log asks for its name
-    return group
+    return _make_group(0, 1, dist.default_pg_timeout, HashStore(), ("cpu", "cuda"))
 
 
 @dataclass(frozen=True)

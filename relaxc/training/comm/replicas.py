@@ -10,6 +10,7 @@ from collections.abc import Sequence
 import torch
 import torch.distributed as dist
 
+from relaxc.adapters.internals.distributed import default_group
 from relaxc.training.comm.collectives import ELEMENTS_PER_MESSAGE, checksum, checksums, in_parts, own_calls
 
 
@@ -17,7 +18,7 @@ class Replicas:
     """Makes collective calls over the script's group, with tensors on `device`."""
 
     def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
-        self._group = group or dist.distributed_c10d._get_default_group()  # noqa: SLF001 - there is no public name
+        self._group = group or default_group()
         self._device = device
         self.rank, self.size = self._group.rank(), self._group.size()
 

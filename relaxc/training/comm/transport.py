@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore, Store  # not exported to type checkers
 
+from relaxc.adapters.internals.distributed import PrefixStore, Store, nccl_options, register_backend
 from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.schedule.plan_schedule import Schedule
@@ -191,11 +191,10 @@ def _wait_until(condition: Callable[[], bool], groups: ProcessGroups) -> None:
 
 def _make_group(store: Store, rank: int, workers: int, limit: timedelta, device: torch.device) -> dist.ProcessGroup:
     """Make an NCCL group. torch's watchdog aborts a call that takes longer than `limit`."""
-    options = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
-    options._timeout = limit  # noqa: SLF001 - as new_group does
+    options = nccl_options(limit)
     group = dist.ProcessGroup(store, rank, workers)
     # The backend `nccl2` would guess its GPU from the rank. The older backend takes the GPU of the first tensor.
     is_nccl2 = dist.ProcessGroupNCCL is getattr(dist.distributed_c10d, "ProcessGroupNCCL2", None)
     backend = dist.ProcessGroupNCCL(store, rank, workers, options, *([device] if is_nccl2 else []))
-    group._register_backend(torch.device("cuda"), dist.ProcessGroup.BackendType.NCCL, backend)  # noqa: SLF001 - as new_group
+    register_backend(group, "cuda", "NCCL", backend)
     return group

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 
 import torch
 
+from relaxc.adapters.internals.tensors import copy_each
 from relaxc.build import native
 from relaxc.manifest import GRAD
 from relaxc.schedule.routes import ALL_RANKS
@@ -64,7 +65,7 @@ class GradientBuckets:
                 self.engine.start(self._job, self.passes, deferred=True, tag=TAG)
                 self.exchanges += 1
             if views := self._views[bucket.number]:
-                torch._foreach_copy_(views, _gradients(bucket))
+                copy_each(views, _gradients(bucket))
                 bucket.memory.exchange_buffers[0][0].tensor.mul_(1 / bucket.bucket.workers)  # A sum could overflow.
             self._sent += 1
             self.engine.mark_ready(self._job, bucket.number)
@@ -80,7 +81,7 @@ class GradientBuckets:
         for bucket, views in zip(self.buckets, self._views, strict=True):
             self.engine.wait(self._job, bucket.number)
             if views:
-                torch._foreach_copy_(_gradients(bucket), views)
+                copy_each(_gradients(bucket), views)
             if bucket.offloaded is not None:
                 bucket.offloaded.store([GRAD])
             if on_mean is not None:

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 
 import torch
 
+from relaxc.adapters.internals.tensors import copy_each
 from relaxc.build import native
 from relaxc.training.model.parameters import views_like
 
@@ -45,7 +46,7 @@ class HostMean:
             weights = [self._sources[p].local for p in bucket]
             flat = torch.empty(sum(map(torch.numel, weights)), dtype=weights[0].dtype, device=self._device)
             views = views_like(flat, weights)
-            torch._foreach_copy_(views, self._gradients(bucket))
+            copy_each(views, self._gradients(bucket))
             flat.mul_(self._factors[self.started])  # A sum could overflow.
             job = self.engine.make_exchange([native.Piece(0, sum=flat)])
             self.engine.start(job, iteration)
@@ -65,7 +66,7 @@ class HostMean:
             return ()
         (bucket, job, views), self._in_flight = self._in_flight, None
         self.engine.wait(job)
-        torch._foreach_copy_(self._gradients(bucket), views)
+        copy_each(self._gradients(bucket), views)
         return bucket
 
     def _gradients(self, bucket: Sequence[int]) -> list[torch.Tensor]:

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 
 import torch
 
+from relaxc.adapters.internals.tensors import copy_each
 from relaxc.build import native
 from relaxc.schedule.shares import PIECES_IN_FLIGHT, HostPiece, Shares
 from relaxc.schedule.transfers import Area
@@ -41,11 +42,11 @@ class BoundPiece:
 
     def read(self, part: slice) -> None:
         if views := self.views[part]:
-            torch._foreach_copy_(views, self.gradients[part])
+            copy_each(views, self.gradients[part])
 
     def write(self, part: slice) -> None:
         if views := self.views[part]:
-            torch._foreach_copy_(self.gradients[part], views)
+            copy_each(self.gradients[part], views)
 
 
 class HostShares:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import torch
 
+from relaxc.adapters.internals.tensors import version_of
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.protocol.parameters import Parameter
 
@@ -67,7 +68,7 @@ class WeightVersions:
                 )
 
     def _current(self) -> list[int]:
-        return [weight._version for weight in self._weights]  # noqa: SLF001 - it has no public name
+        return [version_of(weight) for weight in self._weights]
 
     def _first_changed(self, versions: Sequence[int]) -> str:
         changed = zip(self._parameters, self._current(), versions, strict=True)

@@ -13,23 +13,23 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from relaxc.errors import ModelError
-from relaxc.manifest import Manifest, ModelTrace
-from relaxc.protocol.parameters import Parameter, plain_name
-from relaxc.trace.module_roles import roles_of
-from relaxc.training.model.sharded_parameter import (
+from relaxc.adapters.internals.objects import WRAPPERS
+from relaxc.adapters.internals.sharded_parameter import (
     Fragment,
     drop_gathered_weights,
     is_sharded,
     part_of,
     sharded_parameters,
 )
-from relaxc.training.model.sharded_parameter import local_part as local_part  # noqa: PLC0414 - for the other folders
+from relaxc.adapters.internals.sharded_parameter import local_part as local_part  # noqa: PLC0414 - for the other folders
+from relaxc.adapters.internals.tensors import stored_values, version_of
+from relaxc.errors import ModelError
+from relaxc.manifest import Manifest, ModelTrace
+from relaxc.protocol.parameters import Parameter, plain_name
+from relaxc.trace.module_roles import roles_of
 from relaxc.training.remedies import COMPOSED_KEY, USE_BARE_MODEL
 
 DTYPES = {torch.float32: "f32", torch.float16: "f16", torch.bfloat16: "bf16", torch.float64: "f64"}
-WRAPPERS = ("torch.nn.parallel.", "torch.distributed.fsdp", "torch.distributed._composable")
-"""The modules of torch whose classes exchange gradients themselves."""
 KEY = "_relaxc_keep_alive"
 
 Gradients = list[tuple[torch.Tensor, torch.Tensor]]
@@ -49,7 +49,7 @@ def plain_parts(tensor: torch.Tensor) -> list[torch.Tensor]:
     if is_plain(tensor):
         return [tensor.data]
     if tensor.layout != torch.strided:
-        return [tensor._values() if tensor.is_sparse else tensor.values()]  # noqa: SLF001 - values() needs coalesce()
+        return [stored_values(tensor)]
     names = tensor.__tensor_flatten__()[0] if hasattr(tensor, "__tensor_flatten__") else sorted(vars(tensor))
     inner = [value for name in names if isinstance(value := getattr(tensor, name), torch.Tensor)]
     # A subclass without inner tensors only observes the operations on its own memory.
@@ -58,7 +58,7 @@ def plain_parts(tensor: torch.Tensor) -> list[torch.Tensor]:
 
 def change_mark(tensor: torch.Tensor | None) -> tuple[int, int] | None:
     """Return a value that changes when the tensor is replaced, or changed in place. It keeps no memory alive."""
-    return None if tensor is None else (id(tensor), tensor._version)  # noqa: SLF001 - there is no public name
+    return None if tensor is None else (id(tensor), version_of(tensor))
 
 
 @dataclass(frozen=True)

@@ -7,8 +7,9 @@ from typing import Any
 
 from torch import nn
 
+from relaxc.adapters.internals.objects import own_modules, own_parameters, persistent_buffer_names
+from relaxc.adapters.internals.sharded_parameter import is_sharded
 from relaxc.errors import ModelError
-from relaxc.training.model.sharded_parameter import is_sharded
 from relaxc.training.remedies import begin_again
 
 Place = tuple[dict[str, Any], str, object, str]
@@ -48,17 +49,16 @@ def parameter_places(model: nn.Module, trained: Sequence[nn.Parameter]) -> Itera
     ids = {id(p) for p in trained}
     for prefix, module in model.named_modules():
         path = f"{prefix}." if prefix else ""
-        for name, parameter in module._parameters.items():  # noqa: SLF001 - a lookup takes a tenth of getattr's time
+        for name, parameter in own_parameters(module).items():
             if id(parameter) in ids:
-                yield module._parameters, name, parameter, f"parameter {path}{name}"  # noqa: SLF001
-        for name, child in module._modules.items():  # noqa: SLF001
+                yield own_parameters(module), name, parameter, f"parameter {path}{name}"
+        for name, child in own_modules(module).items():
             if child is not None and any(id(p) in ids for p in child.parameters()):
-                yield module._modules, name, child, f"module {path}{name}"  # noqa: SLF001
+                yield own_modules(module), name, child, f"module {path}{name}"
 
 
 def buffer_places(model: nn.Module) -> Iterator[tuple[str, tuple[nn.Module, str]]]:
     """Yield the name of each persistent buffer with its module and key, since a model may replace the tensor."""
     for prefix, module in model.named_modules():
-        for key in module._buffers:  # noqa: SLF001 - named_buffers() leaves out buffers that are still None
-            if key not in module._non_persistent_buffers_set:  # noqa: SLF001 - there is no public name
-                yield f"{prefix}.{key}".removeprefix("."), (module, key)
+        for key in persistent_buffer_names(module):
+            yield f"{prefix}.{key}".removeprefix("."), (module, key)

@@ -10,6 +10,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from relaxc.adapters.internals.objects import has_scaled
+from relaxc.adapters.internals.sharded_parameter import drop_gathered_weights, local_part
 from relaxc.errors import ModelError
 from relaxc.kinds import OperationKind
 from relaxc.manifest import BodyPlan, Manifest, PathPlan, ProgramPlan
@@ -17,7 +19,6 @@ from relaxc.protocol.parameters import elements_before
 from relaxc.protocol.scalar_expressions import names
 from relaxc.schedule.buckets import stagger_offsets
 from relaxc.training.model.parameters import ModelParameters, is_plain
-from relaxc.training.model.sharded_parameter import drop_gathered_weights, local_part
 
 USED_BY_STEP = ("weight_decay", "momentum")
 """Settings that have no effect if a program updates the weights in place of the optimizer and doesn't read them."""
@@ -42,7 +43,7 @@ class TrainingObjects:
     @property
     def has_loss_scale(self) -> bool:
         """Whether the scaler has scaled a loss. A script may never use its scaler."""
-        return getattr(self.scaler, "_scale", None) is not None
+        return has_scaled(self.scaler)
 
     def drop_gathered_weights(self) -> None:
         """Let FSDP gather the weights again before the next forward, since they have changed outside of a step."""

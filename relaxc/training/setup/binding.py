@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore  # torch.distributed doesn't export them to type checkers
 
+from relaxc.adapters.internals.distributed import PrefixStore
 from relaxc.build import native
 from relaxc.kinds import Stage
 from relaxc.manifest import Manifest

@@ -16,6 +16,8 @@ import torch.distributed as dist
 from torch import nn
 
 from relaxc import units
+from relaxc.adapters.internals.objects import has_step_hooks
+from relaxc.adapters.internals.sharded_parameter import fsdp_groups, has_replicas, is_sharded, part_of, uses_fsdp
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.kinds import ExchangeKind
 from relaxc.manifest import Manifest, ModelTrace, ProgramPlan
@@ -26,7 +28,6 @@ from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.training.comm.collectives import checksums
 from relaxc.training.comm.process_groups import Rendezvous
 from relaxc.training.model.parameters import ModelParameters, is_plain, plain_parts
-from relaxc.training.model.sharded_parameter import fsdp_groups, has_replicas, is_sharded, part_of, uses_fsdp
 from relaxc.training.model.training_objects import TrainingObjects, inner_optimizers, optimizer_settings, parameters_of
 
 PASS_REPLICAS = 'give all calls of fully_shard the same replicas, and with attach pass group=mesh["replicate"]'
@@ -91,7 +92,7 @@ def bits_per_second(bandwidth: str | float) -> float:
 
 def _unwrapped(optimizer: torch.optim.Optimizer) -> torch.optim.Optimizer:
     """Return the optimizer whose step runs torch's hooks. The wrapper of accelerate has it as `optimizer`."""
-    if hasattr(optimizer, "_optimizer_step_pre_hooks"):
+    if has_step_hooks(optimizer):
         return optimizer
     inner = getattr(optimizer, "optimizer", None)
     if not isinstance(inner, torch.optim.Optimizer):

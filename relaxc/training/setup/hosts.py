@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from torch._C._distributed_c10d import PrefixStore  # not exported to type checkers
-
+from relaxc.adapters.internals.distributed import PrefixStore
 from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.schedule.buckets import Bucket, buckets_by_size

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
-from datetime import timedelta
 
 import msgspec
 import torch
-import torch.distributed as dist
 
+from relaxc.adapters.internals.distributed import timeout_of
+from relaxc.adapters.internals.sharded_parameter import first_element, local_part
 from relaxc.build import native
 from relaxc.manifest import Manifest
 from relaxc.schedule.hosts import Obstacle, Placement
@@ -40,7 +40,6 @@ from relaxc.training.exchange.gradients import GradientBuckets
 from relaxc.training.exchange.host_shares import HostShares
 from relaxc.training.exchange.transfers import TransferCache
 from relaxc.training.model.parameters import ModelParameters, read_trained, refuse_attached, refuse_other_model
-from relaxc.training.model.sharded_parameter import first_element, local_part
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.remedies import WORKER_PER_PROCESS
 from relaxc.training.setup.binding import bind_bucket, make_engine, make_programs
@@ -66,17 +65,6 @@ def join_workers(manifest: Manifest, options: AttachOptions, has_runtime: bool) 
         if has_runtime:
             own_socket().start()
     return make_groups(rendezvous, timeout, bool(manifest.programs), manifest.connections)
-
-
-def timeout_of(group: dist.ProcessGroup | None) -> timedelta | None:
-    """Return the timeout of the user's process group, or None if its backend doesn't say."""
-    users = group if group is not None else dist.group.WORLD
-    for device in ("cpu", "cuda"):
-        with suppress(RuntimeError):  # the group has no backend for this device
-            options = getattr(users._get_backend(torch.device(device)), "options", None)  # type: ignore[union-attr]  # noqa: SLF001
-            if isinstance(timeout := getattr(options, "_timeout", None), timedelta):
-                return timeout
-    return None
 
 
 def summary(scheduled: ScheduledPlan, transport: TransportChoice) -> str:

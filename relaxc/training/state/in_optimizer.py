@@ -18,6 +18,7 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
+from relaxc.adapters.internals.objects import STATE_DICT_HOOKS
 from relaxc.training.model.training_objects import parameters_of
 from relaxc.training.state.state import State
 
@@ -26,7 +27,6 @@ Saved = Mapping[str, Any]
 """The value of KEY in a file. It is empty for a dictionary that lacks the key."""
 BY_SLOT = "plans"
 """If several plans share the optimizer, the value of KEY has only this key, with the entry of each plan."""
-HOOKS = "_optimizer_state_dict_post_hooks"
 ANY_SLOT = -1
 """The slot of a single entry that was loaded before any plan was attached."""
 
@@ -97,7 +97,7 @@ def slot_of(model: nn.Module, optimizer: Optimizer) -> int:
 
 def _find_hook(optimizer: Optimizer) -> StateDictHook | None:
     """Look among the hooks, since wrappers such as Lightning's share them with the optimizer, and copies have none."""
-    hooks = getattr(optimizer, HOOKS, {}).values()
+    hooks = getattr(optimizer, STATE_DICT_HOOKS, {}).values()
     return next((hook for hook in hooks if isinstance(hook, StateDictHook)), None)
 
 
@@ -168,7 +168,7 @@ def _note_loads_of_subclass(owner: type[Optimizer]) -> None:
         result = load(optimizer, *args, **kwargs)
         state_dict = next(iter((*args, *kwargs.values())), None)
         # A wrapper may nest the dictionary of its inner optimizer, and the wrapper of accelerate has no hooks.
-        if isinstance(state_dict, Mapping) and KEY in state_dict and HOOKS in vars(optimizer):
+        if isinstance(state_dict, Mapping) and KEY in state_dict and STATE_DICT_HOOKS in vars(optimizer):
             state_dict_hook_of(optimizer).note_load(state_dict)
         return result
 

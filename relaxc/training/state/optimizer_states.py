@@ -8,8 +8,8 @@ from operator import methodcaller
 from typing import Any
 
 import torch
-from torch.utils._pytree import tree_flatten, tree_map, tree_map_only
 
+from relaxc.adapters.internals.tensors import tree_flatten, tree_map, tree_map_only
 from relaxc.training.comm.collectives import broadcast, broadcast_object
 from relaxc.training.comm.process_groups import ProcessGroups
 from relaxc.training.model.parameters import is_plain

@@ -7,11 +7,11 @@ from typing import Any
 
 import torch
 
+from relaxc.adapters.internals.sharded_parameter import as_dtensor, is_sharded, local_part, part_of
 from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.protocol.parameters import Parameter
 from relaxc.training.model.parameters import flat_view
-from relaxc.training.model.sharded_parameter import as_dtensor, is_sharded, local_part, part_of
 from relaxc.training.state.entries import Key
 
 KINDS_OF_BLOCKS = frozenset({"owner", "codec", "factor"})

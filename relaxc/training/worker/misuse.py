@@ -15,15 +15,15 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from relaxc.adapters.internals.callbacks import NO_PASS, current_pass
+from relaxc.adapters.internals.sharded_parameter import local_gradient
 from relaxc.build import native
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.log import advise
 from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.comm.collectives import checksums, count_user_calls
 from relaxc.training.execution.plan_programs import PlanPrograms
-from relaxc.training.model.callbacks import NO_PASS, current_pass
 from relaxc.training.model.parameters import is_attached, local_part
-from relaxc.training.model.sharded_parameter import local_gradient
 from relaxc.training.model.training_objects import TrainingObjects, parameters_of
 from relaxc.training.remedies import begin_again, name_the_scaler
 

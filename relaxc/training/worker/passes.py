@@ -13,10 +13,10 @@ from typing import NamedTuple
 
 import torch
 
+from relaxc.adapters.internals.sharded_parameter import local_gradient, set_local_gradient
 from relaxc.build import native
 from relaxc.training.attach_results import ConnectedPlan
 from relaxc.training.model.parameters import change_mark
-from relaxc.training.model.sharded_parameter import local_gradient, set_local_gradient
 from relaxc.training.model.training_objects import add_momentum_buffers
 
 

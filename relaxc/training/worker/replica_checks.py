@@ -12,8 +12,8 @@ from zlib import crc32
 
 import torch
 import torch.distributed as dist
-from torch.utils._pytree import tree_leaves
 
+from relaxc.adapters.internals.tensors import norm_of_each, tree_leaves
 from relaxc.errors import ExchangeError
 from relaxc.kinds import OperationKind, Shape
 from relaxc.log import advise, logger
@@ -231,9 +231,8 @@ def _norms(weights: Sequence[torch.Tensor] = (), others: Sequence[torch.Tensor] 
     norms: dict[int, float] = {}
     for device_kinds in kinds.values():
         stacked = []
-        for (dtype, order), numbers in device_kinds.items():
-            wider = torch.float32 if dtype == torch.float16 else None
-            kind_norms = torch._foreach_norm([tensors[n] for n in numbers], order, dtype=wider)  # noqa: SLF001 - as optimizers do
+        for (_, order), numbers in device_kinds.items():
+            kind_norms = norm_of_each([tensors[n] for n in numbers], order)
             stacked.append(torch.stack(kind_norms).double())
         norms.update(zip(chain(*device_kinds.values()), torch.cat(stacked).tolist(), strict=True))
     return [norms[number] for number in range(len(tensors))]

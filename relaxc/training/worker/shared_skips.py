@@ -21,6 +21,7 @@ from operator import or_
 import torch
 import torch.distributed as dist
 
+from relaxc.adapters.internals.tensors import multiply_each, norm_of_each
 from relaxc.kinds import Stage
 from relaxc.log import logger
 from relaxc.training.attach_results import Connection, ScheduledPlan
@@ -209,13 +210,10 @@ def _zero_unless_finite(gradients: Sequence[torch.Tensor]) -> torch.Tensor:
     by_dtype: dict[torch.dtype, list[torch.Tensor]] = {}
     for gradient in gradients:
         by_dtype.setdefault(gradient.dtype, []).append(gradient)
-    norms = [
-        torch.stack(torch._foreach_norm(part, 2, dtype=torch.float32 if dtype == torch.float16 else None)).norm()  # noqa: SLF001 - as optimizers do
-        for dtype, part in by_dtype.items()
-    ]
+    norms = [torch.stack(norm_of_each(part, 2)).norm() for part in by_dtype.values()]
     is_finite: torch.Tensor = reduce(torch.add, norms).isfinite()
     if not (is_finite.is_cpu and is_finite):
         for dtype, part in by_dtype.items():
             integer = INTEGERS[dtype.itemsize]  # as a float, NaN times zero would be NaN
-            torch._foreach_mul_([gradient.view(integer) for gradient in part], is_finite.to(integer))
+            multiply_each([gradient.view(integer) for gradient in part], is_finite.to(integer))
     return ~is_finite

@@ -16,6 +16,7 @@ from types import SimpleNamespace
 import pytest
 from waiting import HANG
 
+from relaxc.adapters.internals.versions import advise_of_new_torch
 from relaxc.build import cache, compiler, runtime_library
 from relaxc.cli import main
 from relaxc.errors import BuildError
@@ -215,6 +216,13 @@ def test_a_torch_that_is_too_old_is_refused(
     monkeypatch.setattr("torch.__version__", "2.6.0+cu124")
     assert compile_with_runtime(tmp_path) == 1
     assert "error[RX0569]: torch 2.6.0+cu124 is installed" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("version", "lines"), [("2.16.1+cu130", 0), ("2.17.0a0+git1234", 1), ("3.0", 1)])
+def test_a_newer_torch_gets_one_warning(caplog: pytest.LogCaptureFixture, version: str, lines: int) -> None:
+    for _ in range(2):
+        advise_of_new_torch(version)
+    assert caplog.text.count(f"but not with {version}") == lines
 
 
 def test_the_cxx_standard_is_that_of_torch() -> None:

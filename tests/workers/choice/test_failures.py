@@ -29,11 +29,11 @@ from torch import nn
 from waiting import HANG, repeat_until_all, until
 
 import relaxc
+from relaxc.adapters.internals.sharded_parameter import local_part
 from relaxc.choice import model as chosen
 from relaxc.choice import threads
 from relaxc.choice.check import BLOCK
 from relaxc.errors import ExchangeError
-from relaxc.training.model.sharded_parameter import local_part
 from relaxc.training.worker.worker import Worker
 
 # --- the background

@@ -20,7 +20,7 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 import relaxc
-from relaxc.training.model.sharded_parameter import as_dtensor, is_sharded
+from relaxc.adapters.internals.sharded_parameter import as_dtensor, is_sharded
 from relaxc.training.session import AttachedPlan
 
 pytestmark = pytest.mark.slow

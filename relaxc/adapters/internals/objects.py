@@ -1,0 +1,62 @@
+"""Reads the private attributes of modules, optimizers and GradScalers."""
+# ruff: noqa: SLF001
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from torch import nn
+from torch._compile import _disable_dynamo as never_compiled
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+__all__ = ["never_compiled"]
+
+WRAPPERS = ("torch.nn.parallel.", "torch.distributed.fsdp", "torch.distributed._composable")
+"""The modules of torch whose classes exchange gradients themselves."""
+STATE_DICT_HOOKS = "_optimizer_state_dict_post_hooks"
+"""The attribute in which an optimizer keeps the hooks that follow `state_dict()`."""
+
+
+def own_parameters(module: nn.Module) -> dict[str, nn.Parameter | None]:
+    """Return the dictionary in which the module keeps its parameters. A lookup takes a tenth of getattr's time."""
+    return module._parameters
+
+
+def own_modules(module: nn.Module) -> dict[str, nn.Module | None]:
+    """Return the dictionary in which the module keeps its children."""
+    return module._modules
+
+
+def registries(module: nn.Module) -> list[dict[str, Any]]:
+    """Return the dictionaries of the module's own parameters, buffers and children."""
+    return [module._parameters, module._buffers, module._modules]
+
+
+def is_compiled(model: nn.Module) -> bool:
+    """Whether the model is the result of `torch.compile`, or its method `compile` was called."""
+    return "_orig_mod" in model._modules or vars(model).get("_compiled_call_impl") is not None
+
+
+def persistent_buffer_names(module: nn.Module) -> list[str]:
+    """Return the names of the module's own saved buffers. `named_buffers()` leaves out a buffer that is still None."""
+    return [name for name in module._buffers if name not in module._non_persistent_buffers_set]
+
+
+def has_step_hooks(optimizer: Any) -> bool:
+    """Whether the object's step runs torch's hooks. A wrapper that skips torch's constructor has none."""
+    return hasattr(optimizer, "_optimizer_step_pre_hooks")
+
+
+def prepend_step_post_hook(optimizer: Optimizer, hook: Callable[..., None]) -> RemovableHandle:
+    """Register a hook that runs after each step, before the hooks that the optimizer already has."""
+    handle = optimizer.register_step_post_hook(hook)
+    hooks: Any = optimizer._optimizer_step_post_hooks
+    hooks.move_to_end(handle.id, last=False)
+    return handle
+
+
+def has_scaled(scaler: Any) -> bool:
+    """Whether a GradScaler has scaled a loss."""
+    return getattr(scaler, "_scale", None) is not None
