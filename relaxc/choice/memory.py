@@ -9,7 +9,7 @@ import torch
 from relaxc.choice.traffic import Layout
 from relaxc.manifest import Manifest
 from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.memory_use import planned_memory
+from relaxc.schedule.memory_use import count_memory
 from relaxc.training.setup import memory_check
 
 MARGIN = 1.25
@@ -21,10 +21,15 @@ NCCL_RESERVE, NCCL_RESERVE_OF_SHARED_HOST = 500_000_000, 3_200_000_000
 1.6 GB for each communicator, depending on the GPUs that it connects. A host with several GPUs needs two of them."""
 
 
-def needed_bytes(manifest: Manifest, parameters: Sequence[Parameter], layout: Layout) -> int:
-    """Return the memory that must be free for a plan. DDP's buckets and any other plan keep their memory."""
-    per_host = layout.replicas // layout.hosts
-    counted = planned_memory(manifest, parameters, layout.replicas, per_host).total
+def needed_bytes(manifest: Manifest, parameters: Sequence[Parameter], layout: Layout, has_shares: bool) -> int:
+    """Return the memory that must be free for a plan. DDP's buckets and any other plan keep their memory.
+
+    `has_shares` is False if each process stays a worker.
+    """
+    if has_shares and (hosts := layout.placement) is not None and hosts.have_shared_links:
+        counted = count_memory(manifest, parameters, hosts.count, hosts.number, hosts).total
+    else:
+        counted = count_memory(manifest, parameters, layout.replicas).total
     reserve = NCCL_RESERVE_OF_SHARED_HOST if layout.shares_host else NCCL_RESERVE
     return round(MARGIN * counted) + layout.has_nccl * reserve
 

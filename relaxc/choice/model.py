@@ -98,7 +98,9 @@ class ChosenModel:
         if self.arguments.get("offload") and self.parameters.device.type != "cpu":
             return 0
         if (key := plan.manifest.hash) not in self._needed_bytes:
-            self._needed_bytes[key] = memory.needed_bytes(plan.manifest, self.parameters.parameters, self.layout)
+            parameters = self.parameters
+            has_shares = self.arguments.get("worker_per") != "process" and not parameters.sharded
+            self._needed_bytes[key] = memory.needed_bytes(plan.manifest, parameters.parameters, self.layout, has_shares)
         return self._needed_bytes[key]
 
     def worker_of(self, precision: Precision) -> Worker | None:

@@ -13,6 +13,7 @@ import torch.distributed as dist
 
 from relaxc.adapters.internals.sharded_parameter import local_part
 from relaxc.protocol.parameters import Parameter
+from relaxc.schedule.hosts import Placement
 from relaxc.training.comm.replicas import Replicas
 from relaxc.training.detection import machine
 
@@ -29,6 +30,8 @@ class Layout:
     has_nccl: bool
     shares_host: bool = False
     """Whether another replica runs on this host."""
+    placement: Placement | None = None
+    """The host of each replica."""
 
     def torch_bytes(self, gradient_bytes: int) -> float:
         """Return the bytes that leave this host if torch all-reduces `gradient_bytes` of each shard.
@@ -48,7 +51,8 @@ def find_layout(group: dist.ProcessGroup, device: torch.device, shards: int) -> 
         shards = max(of_all.count(own) // of_group.count(own), 1)
     hosts = len(set(of_group))
     has_nccl = f"{device.type}:nccl" in dist.get_backend_config(group)
-    return Layout(group.size(), hosts if hosts > 1 else group.size(), shards, has_nccl, of_group.count(own) > 1)
+    shares_host, placement = of_group.count(own) > 1, Placement.named(of_group, group.rank())
+    return Layout(group.size(), hosts if hosts > 1 else group.size(), shards, has_nccl, shares_host, placement)
 
 
 def device_for(group: dist.ProcessGroup | None, preferred: torch.device) -> torch.device:
