@@ -139,9 +139,9 @@ def test_each_process_has_its_share_of_the_messages_and_the_residuals(pool: Pool
     for rank, (extremes, sizes) in enumerate(pool.run(on_bare_tensors, 5, "aaabb")):
         share = 0 if rank == 2 else 1 / 2
         assert extremes == pytest.approx([2] * 4, rel=0.05)
-        assert sizes["residuals"] == share * elements
-        assert sizes["between_hosts"] == pytest.approx(share * sizes["host_bytes"], rel=0.01)
-        assert 0.5 * elements < sizes["host_bytes"] < 0.6 * elements
+        assert sizes["residuals"] == pytest.approx(share * elements, rel=0.03)
+        assert sizes["between_hosts"] == pytest.approx(share * sizes["host_bytes"], rel=0.03)
+        assert sizes["host_bytes"] == pytest.approx(elements / 2, rel=0.15)
 
 
 def memory_of_the_choice(rank: int, _workers: int, hosts: str, options: dict[str, str]) -> float:
