@@ -33,6 +33,10 @@ class _Marks:
     number: int = 0
     steps: int = 1
 
+    def are_reached(self) -> bool:
+        """Whether the accelerator has reached all events. They may be on several streams."""
+        return all(event.query() for event in (self.end, self.start, self.first_gradient or self.end, *self.waits))
+
 
 class StepTimer:
     """Takes a `StepSample` from each call of `begin_sample` to the next call of `end_sample`.
@@ -76,7 +80,7 @@ class StepTimer:
 
     def samples(self) -> list[StepSample]:
         """Return the recent samples whose times are known."""
-        while self._pending and (self._device.type == "cpu" or self._pending[0].end.query()):
+        while self._pending and (self._device.type == "cpu" or self._pending[0].are_reached()):
             self._samples.append(self._read(self._pending.popleft()))
         return list(self._samples)
 
@@ -118,11 +122,7 @@ class StepTimer:
         return event
 
     def _seconds(self, start: Mark, end: Mark) -> float:
-        if self._device.type == "cpu":
-            return float(end - start)
-        for event in (start, end):  # An earlier event of another stream may lag behind the end of its sample.
-            event.synchronize()
-        return float(start.elapsed_time(end)) / 1000
+        return float(end - start if self._device.type == "cpu" else start.elapsed_time(end) / 1000)
 
 
 def _engine_seconds(workers: Sequence[Worker]) -> tuple[float, float]:

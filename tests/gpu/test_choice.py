@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 import time
 from collections import deque
 from collections.abc import Callable
@@ -25,6 +26,7 @@ from torch.distributed.fsdp._fully_shard import _fully_shard
 from waiting import drain, until, while_waiting
 
 import relaxc
+from relaxc.adapters.ddp.wrapper import model_of
 from relaxc.adapters.fsdp.composable import reach_fully_shard
 from relaxc.adapters.internals.sharded_parameter import local_part
 from relaxc.choice import chooser, search
@@ -142,7 +144,7 @@ def time_torchs_steps(rank: int, _workers: int, wrap: Callable) -> list[StepSamp
         training.train(12)  # DDP waits for the GPU in its first ten steps.
         with gpu.settings(nccl_latency_us=round(1e6 * EXCHANGE)), gpu.held_back():
             training.launch(5)
-        return the_chooser().watch.samples()[-3:]  # In the first step, the ranks wait for each other.
+        return the_chooser().timer.samples()[-3:]  # In the first step, the ranks wait for each other.
 
 
 @gpu.only_stand_in
@@ -167,7 +169,7 @@ def time_steps_of_plan(rank: int, _workers: int) -> list[StepSample]:
                 hold.enter_context(gpu.held_back())
                 training.launch()
         torch.cuda.synchronize()
-        samples = training.model._watched._observer.watch.samples()
+        samples = model_of(training.model).hook.watcher.timer.samples()
         training.model.detach()
     return samples[-3:]
 
@@ -212,7 +214,7 @@ def there_and_back(training: Training, link: Link, name: str) -> str:
     """Let the link fall and recover, and return the transport of the plan."""
     link.wait = SLOW
     training.train_until_kept(link, name)
-    used = training.model.relaxed.stats()["transport"]
+    used = the_chooser()._workers[0].connection.transport.name
     link.wait = FAST
     training.train_until_kept(link, "allreduce")
     assert [plan.plan for plan in link.account().plans][1:-1] == [name], link.lines
@@ -261,7 +263,7 @@ def switch_with_real_build(rank: int, _workers: int, fails: bool) -> tuple[list[
     with simulated_link("ab", SLOW) as link, patch.object(search, "PlanBuild", PlanBuild):
         training = Training(ddp(loops.mlp(), device), device)
         with failure:
-            until(lambda: training.train() or training.model.is_attached or the_chooser()._policy._ruled_out)
+            until(lambda: training.train() or training.model.is_attached or the_chooser()._next_report == math.inf)
         assert training.model.is_attached != fails
         assert fails or training.model.plan.manifest.architectures
         training.train(3)
@@ -275,6 +277,25 @@ def test_the_plan_is_built_for_the_gpu_and_ddp_goes_on_if_nccl_fails(pool: Pool,
     (tensors, lines), (others, _) = pool.run(switch_with_real_build, 2, fails)
     loops.same(tensors, others)
     assert any("out of memory" in line for line in lines) == fails, lines
+
+
+def on_side_stream(_rank: int, _workers: int, trains_on_it: bool) -> tuple[str, list[str]]:
+    """Lightning creates only its wrapper on a side stream. The warm-up of a CUDA graph also trains there."""
+    device = gpu.use_nccl()
+    with simulated_link("ab", SLOW) as link, torch.cuda.stream(torch.cuda.Stream()):
+        training = Training(ddp(loops.mlp(), device), device)
+        torch.cuda.synchronize()
+        with nullcontext() if trains_on_it else torch.cuda.stream(torch.cuda.default_stream()):
+            training.train(14)
+        torch.cuda.synchronize()
+        return link.plan, link.lines
+
+
+@pytest.mark.parametrize("trains_on_it", [False, True])
+def test_a_script_that_trains_on_a_side_stream_stays_with_torch(pool: Pool, trains_on_it: bool) -> None:
+    gpu.needs_devices(2)
+    plan, lines = pool.run(on_side_stream, 2, trains_on_it)[0]
+    assert (plan == "allreduce") == any("side stream" in line for line in lines) == trains_on_it
 
 
 # --- memory
@@ -299,11 +320,11 @@ def memory_in_turn(_rank: int, _workers: int) -> list[int]:
     return allocated
 
 
-def test_the_handover_frees_the_buckets_of_ddp_and_the_return_frees_the_plan(pool: Pool) -> None:
+def test_a_plan_takes_memory_beside_the_buckets_of_ddp_and_the_return_frees_it(pool: Pool) -> None:
     gpu.needs_devices(2)
     for before, with_plan, after in pool.run(memory_in_turn, 2):
         print(before, with_plan, after)
-        assert with_plan < before - BUCKET_BYTES / 4, "the plan needs about 0.6 of the bytes of the buckets"
+        assert before < with_plan < before + BUCKET_BYTES
         assert after == before
 
 
@@ -315,7 +336,7 @@ def with_reset_peak(rank: int, _workers: int) -> tuple[int, int]:
     meter.after_step()
     torch.cuda.reset_peak_memory_stats()
     free = torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved() - torch.cuda.memory_allocated()
-    return free, meter.spare_bytes(processes=1)
+    return free, free - meter.missing_bytes(free, processes_on_host=1)
 
 
 def test_the_activations_are_not_spare_after_the_script_resets_the_peak(pool: Pool) -> None:
