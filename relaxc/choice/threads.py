@@ -8,10 +8,12 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
 
+from relaxc.training.comm.group_addresses import process_is_ending
+
 T = TypeVar("T")
 
 EXIT_TIMEOUT = 5.0
-"""The seconds for which a process waits at its exit for these calls. A call that takes longer is probably stuck."""
+"""The seconds for which a process waits at its exit for these calls. A call that takes longer is told to give up."""
 
 _threads: list[threading.Thread] = []
 """The latest thread, which ends after all earlier threads."""
@@ -41,3 +43,6 @@ def _wait_at_exit() -> None:
     """Python ends a daemon thread that returns from a call of C++ during the exit, and this can abort the process."""
     for thread in _threads:
         thread.join(EXIT_TIMEOUT)
+        if thread.is_alive():
+            process_is_ending.set()
+            thread.join(EXIT_TIMEOUT)

@@ -33,6 +33,9 @@ UNREACHED = "unreached"
 UNUSED_TAG = 2**31 - 1
 """No worker sends a message with this tag."""
 
+process_is_ending = threading.Event()
+"""Set at the exit of a process in which a thread still connects. The thread then gives up its waits."""
+
 Addresses = list[tuple[str, bytes] | None]
 """The key and the address of one worker in each group. A single worker has no address."""
 
@@ -113,6 +116,7 @@ def connect(
         group_store.addresses.set_result(dict(filter(None, (each[number] for each in all_addresses))))
     try:
         while wait(groups, CHECK_INTERVAL).not_done:
+            raise_if_ending()
             if store.check([UNREACHED]):  # the store of a view raises an exception when the view has ended
                 raise unreached_error(store.get(UNREACHED).decode())  # noqa: TRY301
         return [group.result() for group in groups]
@@ -122,6 +126,11 @@ def connect(
         later.start()
         groups.clear()
         raise
+
+
+def raise_if_ending() -> None:
+    if process_is_ending.is_set():
+        raise RuntimeError("the process is ending")
 
 
 def unreached_error(message: str) -> ExchangeError:

@@ -34,6 +34,7 @@ from relaxc.training.comm.group_addresses import (
     UNREACHED,
     abort,
     connect,
+    raise_if_ending,
     read_keys,
     start_all_to_all,
     unreached_error,
@@ -477,6 +478,7 @@ def _wait_for_all(
 
     with during_attach(rank):
         while not store.check(keys):
+            raise_if_ending()
             log.update(place, started, lambda: f"rank {', '.join(map(str, absent()))}{cause}")
             missing = absent() if time.monotonic() - started > limit.total_seconds() else []
             if time.monotonic() - started > CHECK_INTERVAL and store.check([ABSENT]):  # it costs a round trip

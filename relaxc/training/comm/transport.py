@@ -22,7 +22,7 @@ from relaxc.errors import ExchangeError
 from relaxc.schedule.plan_schedule import Schedule
 from relaxc.schedule.transport import NCCL_SUITS
 from relaxc.training.comm.failure import first_line
-from relaxc.training.comm.group_addresses import environment
+from relaxc.training.comm.group_addresses import environment, raise_if_ending
 from relaxc.training.comm.process_groups import BACKEND_TIMEOUT_FACTOR, Channels, ProcessGroups
 
 TRANSPORTS = ("auto", "nccl", "gloo")
@@ -179,6 +179,7 @@ def _wait_until(condition: Callable[[], bool], groups: ProcessGroups) -> None:
     seconds = groups.timeout.total_seconds()
     end = time.monotonic() + seconds
     while not condition():
+        raise_if_ending()
         if verdicts := groups.detector.take_verdicts():
             rank = [process.name for process in groups.detector.processes].index(verdicts[0].member)
             raise RuntimeError(f"rank {rank} is lost: {verdicts[0].reason}")

@@ -34,6 +34,8 @@ from relaxc.choice import model as chosen
 from relaxc.choice import threads
 from relaxc.choice.check import BLOCK
 from relaxc.errors import ExchangeError
+from relaxc.training.comm import group_addresses
+from relaxc.training.comm.process_groups import Rendezvous, make_groups
 from relaxc.training.worker.worker import Worker
 
 # --- the background
@@ -75,16 +77,13 @@ def test_no_step_waits_while_a_plan_connects_or_closes(pool: Pool) -> None:
     pool.run(with_slow_connections, 2)
 
 
-def test_the_exit_waits_for_the_background_but_not_for_ever() -> None:
-    may_end = threading.Event()
-    stuck, later = threads.in_background(lambda: may_end.wait(HANG)), threads.in_background(lambda: "closed")
-    with patch.object(threads, "EXIT_TIMEOUT", 0.01):
-        threads._wait_at_exit()
-    assert not stuck.done() and not later.done()
-    may_end.set()
-    with patch.object(threads, "EXIT_TIMEOUT", HANG):
-        threads._wait_at_exit()
-    assert later.result(timeout=0) == "closed"
+def test_the_exit_ends_a_wait_for_a_worker_that_never_connects() -> None:
+    ending, alone = threading.Event(), Rendezvous(dist.HashStore(), 0, 2)
+    with patch.object(threads, "process_is_ending", ending), patch.object(group_addresses, "process_is_ending", ending):
+        stuck, later = threads.in_background(lambda: make_groups(alone, HANG)), threads.in_background(lambda: "closed")
+        with patch.object(threads, "EXIT_TIMEOUT", 0.01):
+            threads._wait_at_exit()
+        assert "the process is ending" in str(stuck.exception(HANG)) and later.result(HANG) == "closed"
 
 
 def failing(rank: int, function: str) -> Any:
