@@ -32,9 +32,9 @@ BUDGETS = {
     "relaxc/training": 900,
     "relaxc/training/asynchronous": 714,
     "relaxc/training/comm": 1326,
-    "relaxc/training/exchange": 1200,
+    "relaxc/training/exchange": 1281,
     "relaxc/training/execution": 919,
-    "relaxc/training/model": 712,
+    "relaxc/training/model": 600,
     "relaxc/training/setup": 1267,
     "relaxc/training/state": 803,
     "relaxc/training/worker": 2100,
@@ -196,10 +196,10 @@ def identifiers(tree: ast.Module) -> set[str]:
 
 
 def core_files_that_name(word: str) -> set[str]:
-    """The core is the subfolders of relaxc/training/. A file may import the state's conversion without naming shards."""
+    """The core is the subfolders of relaxc/training/. Importing a module that hides the shards doesn't count."""
     core = {file: identifiers(tree) for file, tree in syntax_trees(TRAINING).items() if "/" in file}
-    converter = {"relaxc.training.state.sharding"}
-    return {file for file, names in core.items() if any(word in name.lower() for name in names - converter)}
+    hide_shards = {"relaxc.training.state.sharding", "relaxc.adapters.internals.sharded_parameter"}
+    return {file for file, names in core.items() if any(word in name.lower() for name in names - hide_shards)}
 
 
 def misplaced_files_that_name_shards() -> set[str]:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
@@ -33,16 +34,26 @@ from relaxc.training.setup.steps import check_model, connect, join_workers, prep
 from relaxc.training.state.state import Progress
 from relaxc.training.worker.worker import Worker
 
-if TYPE_CHECKING:
-    from relaxc.training.plan import Plan
-
 OFFLOADS_FOR_LOW_RANK = (
     "this worker goes on with offload=True, since another worker computes `lowrank` on a CPU, which rounds differently"
 )
 
 
+class BuiltPlan(Protocol):
+    """The manifest and the files of a plan. `relaxc.Plan` has and describes them."""
+
+    @property
+    def manifest(self) -> Manifest: ...
+    @property
+    def folder(self) -> Path | None: ...
+    @property
+    def library(self) -> Path | None: ...
+    @property
+    def runtime(self) -> Path | None: ...
+
+
 def start_worker(
-    plan: Plan,
+    plan: BuiltPlan,
     training: TrainingObjects,
     parameters: ModelParameters | None = None,
     *,
