@@ -136,6 +136,8 @@ class ExchangePlan(msgspec.Struct, frozen=True):
     rank: int = 0
     has_open_route: bool = False
     """Whether the number of workers decides the route. `kernels` then has the kernels of both routes."""
+    is_capped: bool = False
+    """Whether the residuals of `feedback` are limited to the size of the new value."""
 
 
 E = TypeVar("E")

@@ -156,4 +156,4 @@ def test_a_worker_that_calls_consensus_early(processes: WorkerProcesses) -> None
     workers = start(processes, 3, "mix", timeout=TIMEOUT, ranks={2: {"steps": 0, "consensus": True}})
     for error in survivors(processes, workers, 2):
         assert "rank 2 called consensus(), and rank 0, 1 did not" in error["text"]
-        assert "join()" in error["text"]
+        assert "the same number of batches" in error["text"]

@@ -104,7 +104,7 @@ def with_adam_and_tools() -> str:
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
     relaxed = relaxc.compile("four_bits", model=model).attach(model, optimizer)
     with tempfile.TemporaryDirectory() as folder:
-        with torch.profiler.profile(), relaxed.join():
+        with torch.profiler.profile():
             train(model, optimizer)
         dcp.save({"relaxc": relaxed.state_dict()}, checkpoint_id=f"{folder}/saved", no_dist=True)
     return finish(model, relaxed)

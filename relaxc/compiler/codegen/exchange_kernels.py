@@ -221,6 +221,7 @@ def _exchange_plan(
         tuple(plans),
         exchange.matrix_rank,
         exchange.has_open_route,
+        exchange.is_capped,
     )
 
 

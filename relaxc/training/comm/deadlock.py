@@ -25,7 +25,7 @@ STALL = 5.0
 """Seconds for which the loop stands still before a worker uses the store, and seconds between two such uses."""
 SAME_LOOP = (
     "let all workers leave the loop after the same step: all-reduce a decision that depends on a worker's own loss, "
-    "weights or gradients. If the workers have different numbers of batches, put the loop into a block of join()"
+    "weights or gradients. Give all workers the same number of batches"
 )
 SKIP_HELP = (
     "count a skipped step like any other step, and make no collective call between a skipped step and the next pass. "

@@ -57,7 +57,7 @@ RESTART = "restart the run from the last checkpoint"
 LOST_WORKER_HELP = (
     f'{RESTART}. The guide "When a worker fails" shows how a run can restart automatically, or go on without the worker'
 )
-UNEVEN_LOOPS = "if the workers' loops differ in length, put them into a block of join(), as with DDP"
+UNEVEN_LOOPS = "if the workers' loops differ in length, give all workers the same number of batches"
 SAME_CALLS = f"call it after the same iteration on all workers; {UNEVEN_LOOPS}"
 
 

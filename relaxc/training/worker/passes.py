@@ -15,9 +15,17 @@ import torch
 
 from relaxc.adapters.internals.sharded_parameter import local_gradient, set_local_gradient
 from relaxc.build import native
+from relaxc.log import advise
+from relaxc.manifest import Manifest
 from relaxc.training.attach_results import ConnectedPlan
 from relaxc.training.model.parameters import change_mark
 from relaxc.training.model.training_objects import add_momentum_buffers
+
+UNCAPPED_FEEDBACK = (
+    "two backward passes have exchanged their gradients without a step between them. If the loop drops the gradients "
+    "of a pass, the spec's error feedback still applies their rounding error. Run such a pass within no_sync(), or "
+    "take a spec with `feedback = capped`, such as four_bits"
+)
 
 
 class UnusedGradient(NamedTuple):
@@ -44,11 +52,17 @@ class Passes:
         """By optimizer, the gradients that its running step must not see."""
         self.has_changed_state = False
         """Whether a backward pass has changed the state of the plan, and no step has followed."""
+        self.passes_since_step = 0
+        """The passes outside of no_sync() since the last step of the model's own optimizers."""
+        self._has_uncapped_feedback = _has_uncapped_feedback(plan.scheduled.manifest)
 
     # --- skipped steps
 
     def after_backward(self, has_exchanged: bool) -> None:
         self.has_changed_state = has_exchanged
+        self.passes_since_step += 1
+        if self.passes_since_step == 2 and self._optimizers and self._has_uncapped_feedback:
+            advise(UNCAPPED_FEEDBACK)
         gradients = ((p, p.grad) for p in self._awaited if p.grad is not None)
         self._unused = next((UnusedGradient(p, weakref.ref(g), change_mark(g)) for p, g in gradients), None)
 
@@ -113,3 +127,9 @@ class Passes:
     def unhide(self, number: int) -> None:
         for parameter, gradient in self._hidden.pop(number, ()):
             parameter.grad = gradient
+
+
+def _has_uncapped_feedback(manifest: Manifest) -> bool:
+    """Whether a backward pass adds to residuals whose size has no limit."""
+    exchanges = (exchange for body in manifest.bodies if body.has_replicated_gradient for exchange in body.exchanges)
+    return any(e.feedback != "none" and not e.is_capped and (e.codec or e.rank) for e in exchanges)

@@ -358,6 +358,7 @@ class Worker:
         if self.recovery is not None:
             self.recovery.after_step(self, number)
         self.passes.expect_no_step()
+        self.passes.passes_since_step = 0
         if number == len(self.training.optimizers) - 1:
             self._end_iteration()
 

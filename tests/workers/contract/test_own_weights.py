@@ -68,7 +68,7 @@ def stop_early(rank: int, _workers: int, spec: str, end: Callable[[relaxc.Distri
                 loops.step(model, optimizer, rank, iteration)
             end(model)
         finally:
-            if rank == 1 and end is in_barrier:
+            if rank == 1 and end.__name__ == "in_barrier":  # The worker has another copy of this module.
                 dist.barrier()  # lets the barrier of rank 0 end, as the end of this process would
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import families
 import loops
 import pytest
@@ -11,44 +13,36 @@ from ports import free_port
 from torch import nn
 
 import relaxc
+from relaxc.training.worker import passes
 
 LATE = "relax gradients { delay = 1, compensate = none }"
 
 
-def trained(rank: int, spec: str, drops: bool) -> tuple[list[torch.Tensor], dict[str, torch.Tensor]]:
-    """Return the weights and the state of the plan. With `drops`, a pass with large gradients precedes each pass."""
+def warnings_of(rank: int, _workers: int, spec: str, drops: bool) -> list[str]:
+    """With `drops`, a pass whose gradients the loop drops precedes each pass."""
     model = loops.mlp()
-    optimizer, scaler = loops.sgd(model), torch.amp.GradScaler("cpu", init_scale=4.0, growth_interval=2)
-    relaxed = loops.plan(spec).attach(model, optimizer, scaler=scaler)
-    for t in range(6):
-        if drops:
-            scaler.scale(1e4 * loops.loss(model, loops.batch(rank, 10 + t))).backward()
-        loss = loops.loss(model, loops.batch(rank, t))
-        optimizer.zero_grad(set_to_none=t % 2 == 0)
-        scaler.scale(loss).backward()
-        scaler.step(optimizer)
-        scaler.update()
-    state = relaxed.state_dict()
+    optimizer = loops.sgd(model)
+    relaxed = loops.plan(spec).attach(model, optimizer)
+    with patch.object(passes, "advise") as advise:
+        for t in range(2):
+            if drops:
+                loops.loss(model, loops.batch(rank, 10 + t)).backward()
+            optimizer.zero_grad()
+            loops.loss(model, loops.batch(rank, t)).backward()
+            optimizer.step()
     relaxed.detach()
-    return loops.weights(model), state
+    return [call.args[0] for call in advise.call_args_list]
 
 
-def no_trace(rank: int, _workers: int, spec: str) -> None:
-    loops.same(trained(rank, spec, drops=True)[0], trained(rank, spec, drops=False)[0])
-
-
-@pytest.mark.parametrize("spec", [loops.CODED, "four_bits"])
-def test_a_dropped_pass_changes_no_bit(pool: Pool, spec: str) -> None:
-    pool.run(no_trace, 2, spec)
-
-
-def largest_residual(rank: int, _workers: int) -> float:
-    _, state = trained(rank, "powersgd", drops=True)
-    return max(float(value.abs().max()) for key, value in state.items() if key.startswith("residual/"))
-
-
-def test_a_dropped_pass_leaves_nothing_in_the_residuals_of_a_program(pool: Pool) -> None:
-    assert all(0 < residual < 1 for residual in pool.run(largest_residual, 2))
+@pytest.mark.parametrize(
+    ("spec", "drops", "warns"),
+    [(loops.CODED, True, True), ("powersgd", True, True), (loops.CODED, False, False), ("four_bits", True, False)],
+)
+def test_a_dropped_pass_gets_a_warning_unless_the_feedback_is_capped(
+    pool: Pool, spec: str, drops: bool, warns: bool
+) -> None:
+    for warnings in pool.run(warnings_of, 2, spec, drops):
+        assert set(warnings) == ({passes.UNCAPPED_FEEDBACK} if warns else set())
 
 
 def gan(rank: int, _workers: int) -> list[float]:

@@ -65,10 +65,10 @@ def wrapped(rank: int, _workers: int, seed_by_rank: bool) -> None:
 
     model = relaxc.DistributedDataParallel(make(rank if seed_by_rank else 0), spec=loops.plan(loops.CODED))
     loops.same(values(model.module), values(make(0)))
+    model.broadcast_buffers = False  # torch's forward can't broadcast a sparse buffer
     optimizer = loops.sgd(model)
     for t in range(2):
         loops.step(model, optimizer, rank, t)
-    model.broadcast_buffers = False
     model.module.edges = make(rank).edges
     loops.step(model, loops.sgd(model), rank, 2)  # another optimizer: the plan is attached again
     assert model.module.edges.to_dense()[0, 0] == rank + 1, "each worker keeps its buffers"
