@@ -74,7 +74,7 @@ class Passes:
     def has_skipped(self) -> bool:
         """Between two passes, whether the loop has cleared the gradients of the last pass without using them."""
         unused = self._unused
-        if unused is None or change_mark(unused.parameter.grad) == unused.mark or self._have_weights_changed():
+        if unused is None or change_mark(unused.parameter.grad) == unused.mark or not self._may_skip():
             return False
         return not any(g is not None and bool(g.any()) for g in map(local_gradient, self._awaited))
 
@@ -83,11 +83,16 @@ class Passes:
         unused = self._unused
         if unused is None or unused.gradient() is unused.parameter.grad:
             return False
-        return not (self._programs.has_backward_stage or self._have_weights_changed())
+        return self._may_skip()
 
-    def _have_weights_changed(self) -> bool:
-        """Whether the loop has used the gradients without a step, as SAM does."""
-        return any(programs.versions.changed_since_backward for programs in self._programs.per_optimizer)
+    def _may_skip(self) -> bool:
+        """Whether a dropped pass counts as a skipped step.
+
+        A program that runs in backward() repeats its stage or raises an error. If the weights have changed, the loop
+        has used the gradients without a step, as SAM does.
+        """
+        has_changed = any(programs.versions.changed_since_backward for programs in self._programs.per_optimizer)
+        return not (self._programs.has_backward_stage or has_changed)
 
     def expect_no_step(self) -> None:
         """Don't report the last pass as a skipped step. A GAN's critic hasn't skipped one when the generator steps."""

@@ -48,7 +48,8 @@ def loaded_by(rank: int, workers: int, spec: str, union: State) -> tuple[State, 
 
 
 def whole(union: State, kind: str, name: str, workers: int) -> Any:
-    return [union.get(f"{kind}/grad/{name}/rank{r}") for r in range(workers)]
+    exchange = "grad" if any(key.startswith("residual/grad/") for key in union) else "0"  # A delay is a program.
+    return [union.get(f"{kind}/{exchange}/{name}/rank{r}") for r in range(workers)]
 
 
 @pytest.mark.slow
