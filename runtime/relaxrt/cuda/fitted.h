@@ -2,6 +2,7 @@
 //
 // Each thread has 16 neighbouring elements in its registers. The strings are in shared memory, and a sum over the threads before
 // it tells a thread where its bits of a string begin. The caller has a barrier before `encode`. Both functions end with one.
+// They aren't inlined, since a plan has dozens of kernels that call them, and would take much longer to compile.
 #pragma once
 #include "relaxrt/cuda/elements.h"
 #include "relaxrt/cuda/reduce.h"
@@ -192,7 +193,7 @@ RELAXRT_INLINE void write_strings(cursor& strings, const elements& e, const head
 
 // Writes the message of n elements to `out`, which has `bytes` bytes. Writes the decoded values to `decoded`, unless it is null.
 template <int THREADS, class Real>
-RELAXRT_INLINE void encode(const Real* v, int32_t n, int64_t bytes, uint8_t* out, Real* decoded, shared_memory& shared) {
+RELAXRT_SHARED void encode(const Real* v, int32_t n, int64_t bytes, uint8_t* out, Real* decoded, shared_memory& shared) {
   cursor strings = {shared, 8 * int32_t(bytes - FITTED_HEADER_BYTES), 0};
   int32_t keys[EACH];
   elements e;
@@ -263,7 +264,7 @@ RELAXRT_INLINE void read_strings(cursor& strings, elements& e, const header& h, 
 
 // Decodes the n elements of the message `in`, which has `bytes` bytes of any content.
 template <int THREADS, class Real>
-RELAXRT_INLINE void decode(const uint8_t* in, int32_t n, int64_t bytes, Real* out, shared_memory& shared) {
+RELAXRT_SHARED void decode(const uint8_t* in, int32_t n, int64_t bytes, Real* out, shared_memory& shared) {
   cursor strings = {shared, 8 * int32_t(bytes - FITTED_HEADER_BYTES), 0};
   const header h = read_header(read<uint64_t>(in), n);
   for (int32_t w = thread(); w < strings.room / 32 + 2; w += THREADS)
