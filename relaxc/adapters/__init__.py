@@ -1,4 +1,4 @@
-"""Hands the gradients of torch or DeepSpeed to a `Worker`. No other folder touches the insides of these libraries.
+"""Hands the gradients of torch or DeepSpeed to a `Worker`. No other folder uses their private names.
 
     ddp/hook.py        the communication hook of torch's DistributedDataParallel
     parameters.py      the hooks of the parameters, for FSDP2 and `Plan.attach`

@@ -1,4 +1,4 @@
-"""The part that the three adapters share."""
+"""The base class of the three adapters, and the interfaces of the objects that an adapter calls."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from relaxc.training.model.parameters import Gradients
 
 
 class Averager(Protocol):
-    """Replaces gradients by their means. A `Worker` does so, and describes both calls."""
+    """Replaces gradients by their means. `Worker` implements this interface, and documents both methods."""
 
     def ready(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None: ...
 

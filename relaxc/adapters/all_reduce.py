@@ -1,4 +1,4 @@
-"""Averages gradients without a plan, where torch doesn't: under ZeRO, and before a named spec has its optimizer."""
+"""Averages gradients with a plain all-reduce: between ZeRO's replicas, and before a named spec has its optimizer."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ BUCKET_BYTES = 250 << 20
 
 
 class AllReduce:
-    """An `Averager` over the script's `group`. It sends the gradients of `parameters` in `dtype`, or as they are."""
+    """An `Averager` over the script's `group`. It sends the gradients in `dtype`, by default in their own dtypes."""
 
     def __init__(
         self, parameters: Sequence[torch.Tensor], group: dist.ProcessGroup, dtype: torch.dtype | None = None

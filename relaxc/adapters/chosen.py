@@ -66,7 +66,7 @@ def observe_spec(adapter: Adapter, worker: Worker, group: Any, dtype: torch.dtyp
 
 
 def obstacle_of_group(replicas: int, processes: int) -> str:
-    """Return why a model with so many replicas and processes can't choose a plan, or an empty string."""
+    """Return why the run can't choose a plan for a model with these numbers of replicas and processes, or ""."""
     if replicas == 1:
         return "the model has only one replica"
     # Another group could choose another plan, and weights that both groups hold would then drift apart.
@@ -81,7 +81,7 @@ def has_plain_steps(weights: Sequence[nn.Parameter]) -> bool:
         type(each).__module__.startswith("torch.optim.") and not isinstance(each, torch.optim.LBFGS)
         for each in optimizers
     )
-    has_half = any(weight.dtype == torch.float16 for weight in weights)  # A GradScaler can't unscale them.
+    has_half = any(weight.dtype == torch.float16 for weight in weights)  # A GradScaler can't unscale float16.
     return are_ordinary and optimized >= set(map(id, weights)) and not has_half
 
 
@@ -161,7 +161,7 @@ class _DdpModel(ChosenModel):
 
 
 def _only_averages(hook: Callable[..., Any]) -> bool:
-    """Whether a hook is one of torch's hooks that only average. A hook that it wraps must be such a hook too."""
+    """Whether a hook is one of torch's hooks that only average. Each hook that it wraps must only average, too."""
     inner = [cell.cell_contents for cell in getattr(hook, "__closure__", None) or ()]
     return getattr(hook, "__module__", "") == AVERAGING_HOOKS and all(map(_only_averages, filter(callable, inner)))
 
@@ -185,7 +185,7 @@ def choose_for_zero(exchange: Any, dtype: torch.dtype, arguments: Mapping[str, A
 
 
 class ChosenPlan:
-    """The methods of `AttachedPlan` that a run without a spec has. All workers always have the same weights."""
+    """Stands in for `AttachedPlan` in a run without a spec, in which all workers always have the same weights."""
 
     def __init__(self, adapter: Adapter | None, workers: int) -> None:
         self._adapter = adapter

@@ -30,8 +30,9 @@ from relaxc.training.model.parameters import ModelParameters
 class ParameterHooks(Adapter):
     """Calls `ready` when a gradient is complete, and `finish` at the end of the backward pass.
 
-    A parameter without a gradient gets its mean too, since another worker may have used it. The exception is a
-    parameter that is frozen, or that FSDP would have all-reduced, since FSDP needs the same gradients on all ranks.
+    A parameter without a gradient gets the mean too, since another worker may have used the parameter. Its `.grad`
+    stays None in two cases: the parameter is frozen, or the plan replaces FSDP's own all-reduce for it. FSDP requires
+    that all ranks use the same parameters, so in the second case no worker has a gradient.
     """
 
     def __init__(self, model: nn.Module, parameters: ModelParameters) -> None:
@@ -44,7 +45,7 @@ class ParameterHooks(Adapter):
         """The numbers of the gradients that the running pass has completed. None between two passes."""
         self._handles: list[Any] = []
         self._accumulators: list[Any] = []
-        """Autograd keeps the node that accumulates a gradient, and its hooks, only as long as somebody holds it."""
+        """The nodes that accumulate the gradients. Without a reference, autograd frees such a node with its hooks."""
         groups = fsdp_groups(model)
         self._of_fsdp = {id(p) for p in parameters.tensors if has_replicas(groups.get(id(p)), parameters.worker_ranks)}
         with unfrozen(parameters.tensors):
@@ -71,7 +72,7 @@ class ParameterHooks(Adapter):
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Let no backward pass of the block exchange, whatever `exchanges` says."""
+        """Turn the exchange off for all backward passes within the block, even if `exchanges` is True."""
         before, self._is_blocked = self._is_blocked, True
         try:
             yield
@@ -142,9 +143,10 @@ def _call_if_defined(call: Callable[[], None], _outputs: Any, gradients: tuple[t
 
 
 class _EndOfPass:
-    """Calls `on_end` at the end of the running backward pass, or else `on_error`.
+    """Calls `on_end` at the end of the running backward pass, or `on_error` if an exception ends the pass.
 
-    After an exception, autograd frees its callbacks without running them, and with them this object.
+    After an exception, autograd frees its callbacks without running them. That frees this object, whose finalizer is
+    `on_error`.
     """
 
     def __init__(self, on_end: Callable[[], None], on_error: Callable[[], None]) -> None:
@@ -162,7 +164,7 @@ class _EndOfPass:
             self._on_end()
             return
 
-        # Reentrant activation checkpointing has run this pass within a node of an outer pass, whose end counts.
+        # Reentrant activation checkpointing has run this pass within a node of an outer pass. Wait for the outer pass.
         def after_node(*_: Any) -> None:
             handle.remove()
             self.queue()

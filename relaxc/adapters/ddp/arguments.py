@@ -34,7 +34,7 @@ def sort_arguments(
 
 
 def obstacle_of(of_torch: Mapping[str, Any]) -> ModelError | None:
-    """Return the error for an argument with which DDP's communication hook doesn't get all gradients, or None."""
+    """Return an error if an argument keeps some gradients from DDP's communication hook, or else None."""
     remedies = {
         "mixed_precision": "use torch.autocast, and the spec `bf16` for gradients in 16 bits",
         "delay_all_reduce_named_params": "leave it out",

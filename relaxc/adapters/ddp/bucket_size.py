@@ -19,7 +19,7 @@ MEBIBYTE = 1 << 20
 DDP_BUCKET_BYTES = 25 * MEBIBYTE
 SMALLEST_BYTES = 4 * MEBIBYTE
 BUCKETS = 16
-"""A run without a spec divides a small model into this many buckets, but into no buckets below SMALLEST_BYTES."""
+"""A run without a spec divides a small model into this many buckets. Each has at least SMALLEST_BYTES."""
 
 
 def smaller_buckets(module: nn.Module, plan: Plan | None, of_torch: Mapping[str, Any]) -> int | None:
@@ -28,7 +28,8 @@ def smaller_buckets(module: nn.Module, plan: Plan | None, of_torch: Mapping[str,
         return None
     if plan is not None:
         return plan.manifest.coded_bucket_bytes if plan.manifest.compresses else None
-    # The size can't change at a switch. It changes the order of torch's sums, so one host keeps DDP's size and bits.
+    # A switch can't change the size, so it is chosen now. Another size changes the order of torch's additions. A run on
+    # one host therefore keeps DDP's size, and matches DDP bit for bit.
     if int(os.environ.get("LOCAL_WORLD_SIZE", dist.get_world_size())) == dist.get_world_size():
         return None
     total = sum(parameter.nbytes for parameter in module.parameters() if parameter.requires_grad)

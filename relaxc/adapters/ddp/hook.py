@@ -30,15 +30,15 @@ class DdpHook(Adapter):
         self.parameters: list[torch.nn.Parameter] = [p for p in wrapper.module.parameters() if p.requires_grad]
         """The parameters that DDP trains."""
         self.script_hook: tuple[object, Callable[..., Future[torch.Tensor]]] | None = None
-        """The state and the hook that the script has registered. They serve while there is no `worker`."""
+        """The state and the hook that the script has registered. That hook runs while `worker` is None."""
         self.fills_unused = False
-        """Whether `.grad` gets its mean also if this process has not used the parameter. DDP would leave it alone, if
-        its reducer has no other process (wrapper.py)."""
+        """Whether the hook itself writes the means to `.grad`. If DDP's reducer has a group of one process (models.py),
+        DDP skips each parameter that this process has not used, although another process may have used it."""
         self._wrapper: Any = weakref.proxy(wrapper)
         self._factor = 1.0
         self._in_flight: list[dist.Work | Future[torch.Tensor]] = []
         self._gradients: Gradients = []
-        # The garbage collector can't see the reducer's reference, so a strong one could keep the model alive.
+        # The garbage collector can't see references in DDP's reducer, so a strong one could keep the model alive.
         dist._register_comm_hook(wrapper.reducer, weakref.proxy(self), DdpHook._run)  # type: ignore[attr-defined]  # noqa: SLF001
 
     def no_sync(self) -> AbstractContextManager[None]:
@@ -62,7 +62,7 @@ class DdpHook(Adapter):
         return result
 
     def _send(self, bucket: GradBucket) -> None:
-        # The all-reduce of a sparse tensor replaces its memory, which a detached tensor would keep to itself.
+        # An all-reduce gives a sparse tensor new memory. If the tensor were detached, DDP would not see the result.
         buffer = bucket.buffer() if bucket.buffer().is_sparse else bucket.buffer().detach()
         if bucket.index() == 0:
             self._factor = self._factor_of_join(buffer.device)

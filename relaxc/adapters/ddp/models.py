@@ -70,6 +70,7 @@ def wrap(
         return ChosenDdpModel(wrapper, None, of_attach, obstacle.message)
     group = _group_of(of_torch) if membership is None else group_of_this_process()
     # With find_unused_parameters, DDP's reducer itself all-reduces in each pass, and would wait for the slowest worker.
+    # So the reducer gets a group of one process, unless the plan waits for all workers in each pass anyway.
     is_alone = plan is not None and (membership is not None or not plan.manifest.only_compresses_gradients)
     own: dict[str, Any] = {"process_group": group_of_this_process(), "device_mesh": None} if is_alone else {}
     if (size := smaller_buckets(module, plan, of_torch)) is not None:
@@ -118,7 +119,7 @@ def _group_of(of_torch: Mapping[str, Any]) -> dist.ProcessGroup:
 
 
 class MeanWithoutOptimizer(AllReduce):
-    """Averages the gradients as long as no optimizer exists that the plan could follow."""
+    """Averages the gradients until the script creates an optimizer, without which a named spec can't attach."""
 
     def finish(self) -> Gradients:
         if dist.get_rank() == 0:

@@ -35,7 +35,8 @@ def take_model(module: nn.Module, group: dist.ProcessGroup | None, with_buffers:
 
 def _refuse_workers_with_ddp(module: nn.Module, group: dist.ProcessGroup) -> None:
     """Raises ExchangeError (RX0601) if a worker wraps its model in torch's class."""
-    # DDP begins with an all-gather of the number of parameters. relaxc sends -1 in it, as Gloo aborts if calls differ.
+    # DDP begins with an all-gather of the number of parameters. Gloo aborts if the ranks make different calls, so
+    # relaxc makes the same call, and sends -1.
     (numbers,) = Replicas(group, next(module.parameters()).device).gather([-1])
     if ranks := [rank for rank, number in enumerate(numbers) if number != -1]:
         raise ExchangeError(

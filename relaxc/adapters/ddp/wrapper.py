@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from relaxc.adapters.ddp.models import WrappedModel
 
 _TORCH: dict[str, Any] = dict(vars(TorchDDP))
-"""The methods of torch's class, of which `relaxc run` overwrites the constructor and the registration of hooks."""
+"""The original methods of torch's class. `relaxc run` overwrites the constructor and the registration of hooks."""
 MODEL_KEY = "_relaxc_model"
 """The attribute in which a wrapper holds its `WrappedModel`."""
 
@@ -40,9 +40,9 @@ class DistributedDataParallel(TorchDDP):
     Without a spec, the hook all-reduces as DDP does, and times the steps. If they wait for the network, it tries a plan
     that rounds the gradients, and keeps the plan only if the steps become faster.
 
-    A named spec is attached in the first forward pass that records gradients once an optimizer exists, so all workers
-    must run this pass. The wrapper finds the optimizers and the GradScaler itself. If the script replaces them, a named
-    spec restarts from the average of the weights. `join()` needs a spec that only compresses gradients.
+    A named spec is attached in the first forward pass that records gradients after an optimizer was created. All
+    workers must run this pass. The wrapper finds the optimizers and the GradScaler itself. If the script replaces them,
+    a named spec restarts from the average of the weights. `join()` needs a spec that only compresses gradients.
 
     The batch of this pass is traced with torch.export, and the buckets follow the FX graph. If the script needs the
     plan earlier, for example for `model.relaxed.load_state_dict()`, pass `sample=`.
@@ -50,8 +50,8 @@ class DistributedDataParallel(TorchDDP):
     Args:
         module: The model.
         *args: The positional arguments of DDP.
-        spec: A plan, the path of a plan's folder, which is loaded unless there are `settings`, or an argument for
-            `relaxc.compile`, such as the name of a spec. Default: the spec of `relaxc run`.
+        spec: A plan, the path of a plan's folder, or an argument for `relaxc.compile`, such as the name of a spec.
+            A folder is loaded, or with `settings` compiled again. Default: the spec of `relaxc run`.
             Without any spec, the run chooses among plans that only round the gradients.
         settings: Values for the params of the spec.
         advise: Warn once if the workers have different weights.
@@ -93,7 +93,7 @@ class DistributedDataParallel(TorchDDP):
         """The compiled spec.
 
         Returns:
-            The plan of the named spec, or the chosen plan. While torch's all-reduce runs, the plan `allreduce`.
+            The plan of the named spec, or the chosen plan. While torch's all-reduce runs, it is `allreduce`.
 
         Example:
             >>> relaxc.DistributedDataParallel(model).plan.manifest.spec
@@ -106,7 +106,7 @@ class DistributedDataParallel(TorchDDP):
         """The attached plan, for `consensus()`, `state_dict()` and the like.
 
         Before the first training pass this attaches a named spec, which all workers must do together. Without a spec,
-        the result follows the run's choice, and also answers while torch's all-reduce runs.
+        the result follows the run's choice, and its methods also work while torch's all-reduce runs.
 
         Returns:
             The attached plan. It stays the same object when the plan restarts.

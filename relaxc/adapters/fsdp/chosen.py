@@ -43,7 +43,11 @@ def choose_for_fsdp(module: Any, group: dist.ProcessGroup, arguments: Mapping[st
 
 
 class FsdpModel(ChosenModel, ShardedPasses):
-    """While this model has a plan, FSDP's all-reduce between the replicas is off, except in a pass of only a part."""
+    """A model of FSDP2 whose plan the run chooses.
+
+    While the model has a plan, FSDP's all-reduce between the replicas is off. It stays on in a backward pass that goes
+    through only a part of the model.
+    """
 
     name = TORCH_FSDP
 

@@ -65,7 +65,7 @@ class _HookedReduction:
         self.replacements: OrderedDict[int, Callable[[], bool]] = OrderedDict()
         """Functions that return whether a plan replaces FSDP's all-reduce between the replicas."""
         self.terms: dict[int, _GradientTerms] = {}
-        """Keeps these objects alive. Each holds its parameter, so the hook of the parameter must not hold it."""
+        """Keeps each `_GradientTerms` alive. A parameter's hook can't do so, since the object holds the parameter."""
         self.is_running = False
         self.last_pass = NO_PASS
 

@@ -43,7 +43,7 @@ def queue(callback: Callable[[], None]) -> None:
 
 
 def queue_last(callback: Callable[[], None]) -> None:
-    """Call `callback` after all callbacks that the running backward pass queues, such as the wait of a reducer."""
+    """Call `callback` after all callbacks that the running backward pass queues, such as FSDP's final wait."""
     queue(lambda: queue(callback))
 
 

@@ -18,7 +18,7 @@ default_store = dist.distributed_c10d._get_default_store
 
 
 def register_backend(group: dist.ProcessGroup, device: str, name: str, backend: Any) -> None:
-    """Let `backend`, whose `name` is GLOO or NCCL, serve the group's tensors of a kind of device, as new_group does."""
+    """Make `backend` the group's backend for a kind of device, as new_group does. `name` is GLOO or NCCL."""
     kind = getattr(dist.ProcessGroup.BackendType, name)
     group._register_backend(torch.device(device), kind, backend)
     group._set_default_backend(kind)  # DDP's log asks for its name.

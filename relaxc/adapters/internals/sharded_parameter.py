@@ -1,4 +1,4 @@
-"""Parameters of which a worker has a part: the DTensors that `fully_shard` and tensor parallelism make.
+"""Handles parameters of which a process has only a part: the DTensors that `fully_shard` and tensor parallelism make.
 
 A worker of the plan is then a replica of the model. Each of its ranks exchanges its part with the ranks that have the
 same part in the other replicas.

@@ -23,7 +23,7 @@ def norm_of_each(tensors: Sequence[torch.Tensor], order: float) -> list[torch.Te
 
 
 def version_of(tensor: torch.Tensor) -> int:
-    """Return the counter that each operation in place increases."""
+    """Return the version counter, which each in-place operation increases."""
     return tensor._version
 
 

@@ -36,7 +36,7 @@ def advise_of_new_torch(version: str) -> None:
 
 
 def pybind_defines(torch: ModuleType) -> list[str]:
-    """Return the macros that name torch's compiler. Up to torch 2.8, pybind11 shares types only if they are equal."""
+    """Return the macros that name torch's compiler. Up to torch 2.8, pybind11 shares types only if the macros match."""
     names = ("_PYBIND11_COMPILER_TYPE", "_PYBIND11_STDLIB", "_PYBIND11_BUILD_ABI")
     values = {name[1:]: getattr(torch._C, name, None) for name in names}  # noqa: SLF001 - as cpp_extension does
     return [f'-D{name}="{value}"' for name, value in values.items() if value is not None]

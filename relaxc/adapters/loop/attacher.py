@@ -59,7 +59,7 @@ def detach_others(module: nn.Module) -> None:
 
 
 class Attachment(NamedTuple):
-    """The objects of one attach."""
+    """The objects that one attach creates. `gradients` is the adapter that hands the gradients to the worker."""
 
     relaxed: AttachedPlan
     gradients: Adapter
@@ -67,7 +67,7 @@ class Attachment(NamedTuple):
 
 
 class _PassReached(BaseException):
-    """Carries the arguments of a training pass out of a closure."""
+    """Stops the closure of a step at its first training pass, and holds the arguments of this pass."""
 
 
 class Attacher:

@@ -61,7 +61,7 @@ def hook_bare_model(worker: Worker) -> tuple[ParameterHooks, ModelCalls]:
 def hook_loop(worker: Worker, gradients: Adapter) -> ModelCalls:
     """Register the hooks for steps, saves and loads, and let the model keep `worker` alive.
 
-    The caller must report the forward passes to the result.
+    The caller must report each forward pass to the returned `ModelCalls`.
     """
     model, tensors = worker.training.model, worker.checked.parameters.tensors
     calls = ModelCalls(worker, gradients)

@@ -45,7 +45,7 @@ class ModuleHook(partial[None]):
 
 
 class ModelCalls:
-    """Tells `worker` of the calls of its model. `gradients` says whether a pass exchanges."""
+    """Tells `worker` of the calls of its model. The adapter `gradients` knows whether a backward pass exchanges."""
 
     def __init__(self, worker: Worker, gradients: Adapter) -> None:
         self.worker = worker
@@ -64,7 +64,7 @@ class ModelCalls:
     # --- forward
 
     def before_bare_model(self, *_: Any) -> None:
-        """Before a forward pass of a model that no wrapper may call. Raises ModelError (RX0403) if one does."""
+        """Before a forward pass of a model without a wrapper. Raises ModelError (RX0403) if DDP calls the model."""
         flag = getattr(self._model, "require_backward_grad_sync", None)  # Scripts such as nanoGPT set it, as for DDP.
         if flag is not None and torch.is_grad_enabled():
             outside_of_graph(setattr, self._gradients, "exchanges", bool(flag))

@@ -50,8 +50,8 @@ class MethodWrapper:
 class ScalerHooks:
     """Calls `on_skip(index)` when the scaler skips the step of `optimizers[index]`.
 
-    A fused optimizer skips within its own step, which no hook sees. If `sees_all_skips(optimizer)`, the scaler skips it
-    instead.
+    A fused optimizer skips within its own step, which no hook sees. If `sees_all_skips(optimizer)` is true, the scaler
+    makes that decision instead of the optimizer.
     """
 
     def __init__(

@@ -98,7 +98,7 @@ class ZeroExchange(Adapter):
         return AttachedPlan(worker)
 
     def _follow_roles(self, relaxed: AttachedPlan, plan: Plan, arguments: Mapping[str, Any], roles: Roles) -> None:
-        """Start the plan again, if these roles give a parameter to another statement. Collective."""
+        """Restart the plan if, with these roles, another statement governs some parameter. Collective."""
         manifest, parameters = plan.manifest, describe_parameters(self._by_name, roles)
         has_changed = govern(manifest, parameters.parameters) != govern(manifest, self.parameters.parameters)
         self.parameters = parameters

@@ -1,4 +1,4 @@
-"""Finds the roles of a model's parameters in its first batch. ZeRO's exchange needs a trace for nothing else."""
+"""Finds the roles of a model's parameters by a trace of its first batch. Under ZeRO, only the roles need a trace."""
 
 from __future__ import annotations
 
