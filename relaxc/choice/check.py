@@ -14,16 +14,17 @@ from relaxc.training.model.parameters import Gradients, flat_view
 from relaxc.training.worker.worker import Worker
 
 BLOCKS, BLOCK = 4, 4096
-"""The sample has at most so many blocks of the codec, of so many elements. A block's error depends on all of them."""
+"""The sample has at most BLOCKS blocks of BLOCK elements. It has whole blocks of the codec, since the error of an
+element depends on its whole block."""
 ERROR_FACTOR, SMALLEST_LIMIT = 5, 0.5
-"""With b bits, a mean may have the relative error ERROR_FACTOR / 2^b, and at least SMALLEST_LIMIT. A mean that was lost
-or doubled has the error 1."""
+"""With b bits, the limit for the relative error of a mean is max(ERROR_FACTOR / 2^b, SMALLEST_LIMIT). A mean that was
+lost or doubled has the relative error 1."""
 LARGEST_GROWTH = 4
 """No element of a mean may exceed the largest element of all workers' gradients by more than this factor."""
 
 
 class CheckedWorker:
-    """Hands the gradients to `worker`, and keeps their sample. `group` is the script's group of the replicas."""
+    """Hands the gradients to `worker`, and keeps a sample of them. `group` is the script's group of the replicas."""
 
     def __init__(self, worker: Worker, precision: Candidate, group: dist.ProcessGroup) -> None:
         self._worker = worker
@@ -49,7 +50,7 @@ class CheckedWorker:
             self._means[number] = gradient
             if number in self._rows:
                 self._samples[number] = _sample(gradient).clone()
-            self._peaks.append(LARGEST_GROWTH * _peak(gradient))  # It overflows if rounding may overflow.
+            self._peaks.append(LARGEST_GROWTH * _peak(gradient))  # It is infinite if rounding could overflow.
         self._worker.ready(parameter, gradient)
 
     def finish(self) -> Gradients:
@@ -59,7 +60,7 @@ class CheckedWorker:
 
     @torch.no_grad()
     def discard_wrong_means(self) -> bool:
-        """Return whether the last exchange has given any process a wrong mean, and then zero all means. Collective."""
+        """If the last exchange has given any process a wrong mean, zero all means and return True. Collective."""
         everybody = self._group if self._group.size() == dist.get_world_size() else None
         is_wrong = bool(_reduce(torch.tensor([float(self._is_wrong())]), dist.ReduceOp.MAX, everybody, self._device))
         for mean in self._means.values() if is_wrong else ():

@@ -1,11 +1,11 @@
 """Chooses the plan of a run without a spec, for all models of a process together.
 
-The clock is the count of exchanges, which is equal on all processes. Each process times its steps, and sends a report
-from time to time (reports.py). All processes read the same merged report after the same exchange, so their copies of
-the `Policy` (policy.py) make the same decision:
+The processes act after a given number of exchanges, since all of them count the same number. Each process times its
+steps, and sends a report from time to time (reports.py). All processes read the same merged report after the same
+exchange, so their copies of the `Policy` (policy.py) make the same decision:
 
-    after step 3     The report says that a step computes for 0.5 s and waits for 2.5 s. The formula of the bytes
-                     picks `three_bits`, and all processes build it in the background (search.py).
+    after step 3     The report says that a step computes for 0.5 s and waits for 2.5 s. The estimated step times
+                     favour `three_bits`, and all processes build it in the background (search.py).
     after step 6     The report says that all builds are ready. The plan connects in the background (model.py).
     after step 7     The report says that all processes have connected. The adapters get the plan's workers, and a
                      trial begins, in which a sample of each mean is checked (check.py).
@@ -57,12 +57,12 @@ def chooser_for(model: ChosenModel) -> Chooser:
 
 @dataclass
 class _Trained:
-    """A model that the script trains. Its entry doesn't depend on when the garbage collector frees the model."""
+    """The counters of a trained model. They outlive it, since each process may free it at another time."""
 
     last_exchange: int = 0
     exchanges_in_step: int = 0
     exchanges_without_plan: int = 0
-    """The exchanges in a row in which the model has lacked the policy's plan, as it may after a pause."""
+    """The exchanges in a row in which the model has lacked the policy's plan. It may have been idle at the switch."""
 
 
 class Chooser:
@@ -135,7 +135,7 @@ class Chooser:
     # --- exchanges and steps
 
     def after_exchange(self, model: ChosenModel) -> None:
-        """Called at the end of each exchange. The time of the choice's own work counts for no step."""
+        """Called at the end of each exchange. The time that this method takes is not part of any step."""
         self.timer.end_wait()
         trained = self._count_exchange(model)
         if ends_step := all(each.exchanges_in_step for each in self._trained.values()):
@@ -304,7 +304,7 @@ class Chooser:
             self._policy.try_earlier(times)
 
     def _workload(self, report: StepReport, times: TypicalStep) -> Workload:
-        """Return the workload whose link explains the `times` of the kept plan. It is the same in all processes."""
+        """Return the workload, with a link rate that fits the kept plan's `times`. It is the same in all processes."""
         size = report.size
         assert size is not None
         workload = Workload(

@@ -37,7 +37,7 @@ USES_SIDE_STREAM = (
 
 
 class ChosenModel:
-    """The `ExchangeWatcher` of `adapter`, whose gradients belong to `parameters`, and are averaged over `group`.
+    """The `ExchangeWatcher` of `adapter`. The adapter averages the gradients of `parameters` over `group`.
 
     `arguments` are keyword arguments of `start_worker`. `gradient_bytes` is the size of this process's gradients,
     in the dtypes in which torch sends them. The model puts nothing on the script's module or optimizer.
@@ -63,7 +63,7 @@ class ChosenModel:
         self.obstacle = ""
         """Why no plan can train the model, or an empty string."""
         self.chooser: Chooser | None = None
-        """None before the first exchange. A teacher or an average of weights never gets one."""
+        """None before the first exchange. So a model that never trains, such as a teacher, gets no chooser."""
         self.precision: Precision = None
         """The plan that the next exchange runs."""
         self.agreed: set[Precision] = set()
@@ -81,7 +81,7 @@ class ChosenModel:
 
     @cached_property
     def layout(self) -> Layout:
-        """The first use is collective."""
+        """How the replicas are spread over the hosts. The first use is collective."""
         return find_layout(self.group, self.parameters.device, dist.get_world_size() // self.group.size())
 
     @cached_property

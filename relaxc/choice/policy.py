@@ -89,7 +89,7 @@ class Policy:
 
     @property
     def earlier(self) -> Precision:
-        """The plan that the run has kept before its present plan. It is None also if there is no such plan."""
+        """The plan that the run has kept before its present plan. None is torch's exchange, or no earlier plan."""
         return self._kept[-2:][0].precision
 
     def rule_out(self, precision: Precision) -> None:
@@ -141,7 +141,7 @@ class Policy:
         return judge(trial, times)
 
     def _judge_coarser(self, trial: Trial, times: TypicalStep) -> bool:
-        # A cache may have become warm during the trial. So the plan is credited with at most the old wait.
+        # A cache may have become warm during the trial. So the plan's gain counts only up to the earlier wait.
         to_beat = min(trial.before.step, times.computing + trial.before.waiting) / efficiency_of(self.kept)
         time_to_loss = times.step / efficiency_of(trial.precision)
         if (1 + TOLERANCE) * time_to_loss <= to_beat:

@@ -46,7 +46,7 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The measurements and findings of one process, or after `merge` of all processes."""
 
     rank: int = 0
-    """It makes the reports differ, since a FileStore may drop the second of two equal texts."""
+    """The rank also makes all reports differ, since a FileStore may drop the second of two equal texts."""
     samples: list[StepSample] = []
     machines: dict[str, int] = {}
     """The number of processes on each machine."""

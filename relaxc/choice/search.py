@@ -13,7 +13,7 @@ from relaxc.planner.precisions import NOTABLE_FACTOR, Candidate, Estimate
 from relaxc.training.plan import Plan
 
 SLOWER_FACTOR = 3
-"""The run picks again if the waits have grown by this factor during a build, or the computing has shrunk by it."""
+"""The run picks a plan anew if, during a build, the wait grows or the computing time shrinks by this factor."""
 
 
 class Search:
@@ -66,8 +66,8 @@ class Search:
     def is_stale(self, times: TypicalStep) -> bool:
         """Whether the formula must pick a plan: no plan is wanted, or the times have changed since the pick.
 
-        The waits may grow more than they may shrink, since the builds themselves slow the steps. The first steps
-        seem to compute for too long on a link with a long latency, since they wait for the first report.
+        The limit for longer waits is wider than the limit for shorter waits, since the builds themselves slow the
+        steps. On a link with a long latency, the first steps wait for the first report, which looks like computing.
         """
         if self.times is None or self.times.computing > SLOWER_FACTOR * times.computing:
             return True

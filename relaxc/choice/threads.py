@@ -13,7 +13,7 @@ from relaxc.training.comm.group_addresses import process_is_ending
 T = TypeVar("T")
 
 EXIT_TIMEOUT = 5.0
-"""The seconds for which a process waits at its exit for these calls. A call that takes longer is told to give up."""
+"""The seconds for which a process waits at its exit for a background call. A slower call is told to give up."""
 
 _threads: list[threading.Thread] = []
 """The latest thread, which ends after all earlier threads."""

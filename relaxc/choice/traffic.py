@@ -24,9 +24,9 @@ class Layout:
 
     replicas: int
     hosts: int
-    """The hosts among which a gradient is averaged. On a single machine, the replicas."""
+    """The number of hosts among which a gradient is averaged. On a single machine, the number of replicas."""
     shards: int
-    """The processes of this host that send different shards."""
+    """The number of this host's processes that send different shards."""
     has_nccl: bool
     shares_host: bool = False
     """Whether another replica runs on this host."""
@@ -36,14 +36,14 @@ class Layout:
     def torch_bytes(self, gradient_bytes: int) -> float:
         """Return the bytes that leave this host if torch all-reduces `gradient_bytes` of each shard.
 
-        Gloo's ring runs through all replicas. NCCL first reduces within each host, which so counts as one worker.
+        Gloo's ring runs through all replicas. NCCL first reduces within each host, so a host counts as one worker.
         """
         workers = self.hosts if self.has_nccl else self.replicas
         return 2 * (workers - 1) / workers * self.shards * gradient_bytes
 
 
 def find_layout(group: dist.ProcessGroup, device: torch.device, shards: int) -> Layout:
-    """Find the hosts of the replicas of `group`, each of which has so many `shards`. Collective for this group."""
+    """Find the hosts of the replicas of `group`. Each replica has `shards` processes. Collective for this group."""
     own = crc32(machine().encode())
     (of_group,) = Replicas(group, device_for(group, device)).gather([own])
     if shards > 1 and shards * group.size() == dist.get_world_size():
@@ -66,7 +66,7 @@ def gradient_bytes(tensors: Iterable[torch.Tensor], dtype: torch.dtype | None = 
 
 
 class StepSize(msgspec.Struct, frozen=True):
-    """The exchanges of a step of rank 0, as in `Workload`. All processes use it, since their own shards may differ."""
+    """The sizes that `Workload` needs. All processes use the sizes of rank 0, since their own shards may differ."""
 
     parameters: list[Parameter]
     torch_bytes: float

@@ -40,7 +40,7 @@ OFFLOADS_FOR_LOW_RANK = (
 
 
 class BuiltPlan(Protocol):
-    """The manifest and the files of a plan. `relaxc.Plan` has and describes them."""
+    """The manifest and the files of a plan. `relaxc.Plan` implements and documents this interface."""
 
     @property
     def manifest(self) -> Manifest: ...
@@ -120,7 +120,7 @@ def _join_group(
     has_runtime: bool,
     undo: ExitStack,
 ) -> Worker:
-    """Run the three steps of attach and start the plan, together with all workers of the user's process group."""
+    """Check, schedule, connect and start the plan, together with all workers of the user's process group."""
     groups = join_workers(manifest, options, has_runtime)
     undo.callback(groups.close)
     undo.callback(groups.detector.stop)
@@ -154,7 +154,7 @@ def _join_group(
 
 @contextmanager
 def _undone_after_error(model: nn.Module, group: dist.ProcessGroup | None) -> Iterator[ExitStack]:
-    """If the block fails on any shard of this replica, raise a RelaxError on all, and call the stack's callbacks."""
+    """If the block fails on any shard of this replica, call the stack's callbacks and raise a RelaxError on all."""
     with ExitStack() as undo:
         failure = None
         try:

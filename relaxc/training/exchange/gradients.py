@@ -30,16 +30,16 @@ class GradientBuckets:
         self.transfers = transfers
         self.buckets = buckets
         self.passes = 0
-        """The backward passes that have ended, also if the plan has no bucket of gradients."""
+        """The number of backward passes that have ended, also if the plan has no bucket of gradients."""
         self.exchanges = 0
-        """The exchanges that this object has started, also if this process's share is empty."""
+        """The number of exchanges that this object has started, also if this process's share is empty."""
         self.scale = 1.0
         """The loss scale that the gradients and the residuals are multiplied by."""
         bound = [transfers.bound_transfer(bucket, 0, ALL_RANKS, 0) for bucket in buckets]
         self._job = engine.make_exchange([piece for transfer in bound for piece in transfer.pieces])
         self._views = [_views_of_buffer(bucket) for bucket in buckets]
         self._read = 0
-        """The buckets of this pass whose gradients are complete. With offload, they are being copied to the host."""
+        """How many buckets of this pass have all their gradients. With offload, their copies to the host have begun."""
         self._sent = 0
 
     def set_scale(self, scale: float) -> None:
@@ -73,7 +73,7 @@ class GradientBuckets:
     def finish(self, on_mean: Callable[[int, int], None] | None = None) -> None:
         """Send the remaining buckets, and wait until all gradients hold their means.
 
-        `on_mean` gets the number of each bucket that is complete, and the number of the pass.
+        `on_mean(bucket, pass)` is called with the numbers of the bucket and the pass, when a bucket has its means.
         """
         self.send(len(self.buckets), wait=True)
         self._read = self._sent = 0

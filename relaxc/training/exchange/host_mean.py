@@ -30,11 +30,11 @@ class HostMean:
         buckets: Sequence[Sequence[int]],
         factors: Sequence[float],
     ) -> None:
-        """A bucket has the numbers of parameters of one dtype, and a factor, such as 1/4 for 4 processes."""
+        """Each bucket lists parameters of one dtype by number. It has a factor, such as 1/4 for 4 processes."""
         self.engine = engine
         self.buckets = buckets
         self.started = 0
-        """The buckets that this pass has started."""
+        """The number of buckets that this pass has started."""
         self._factors = factors
         self._device = device
         self._sources = sources

@@ -64,7 +64,7 @@ class HostShares:
         self.engine = engine
         self.buckets = buckets
         self.started = 0
-        """The buckets that this pass has started."""
+        """The number of buckets that this pass has started."""
         self.own_sources = tuple(
             native.GradientSource(source.parameter, flat_view(source.local).narrow(0, r.first, r.elements), r.first)
             for source, r in zip(sources, shares.own, strict=True)
@@ -72,7 +72,8 @@ class HostShares:
         """This process's share of each parameter. The exchange between the hosts reads and writes these gradients."""
         self._sources = sources
         self._shares = shares
-        # All processes count equally: with hosts of 1 and 3, each adds 2/4 of its gradient, and the mean halves that.
+        # All processes get equal weights. With two hosts of 1 and 3 processes, each process adds 2/4 of its gradient,
+        # and the mean over the two hosts makes that 1/4.
         self._factor = shares.hosts.count / len(shares.hosts.by_rank)
         pieces = shares.pieces(buckets)
         size = max(sum(piece.buffers) for piece in pieces)

@@ -18,7 +18,7 @@ from relaxc.training.worker.host_processes import HostProcesses
 class Countdown:
     """Counts the gradients that each bucket still lacks. `buckets` has the numbers of each bucket's parameters.
 
-    If bucket 1 is complete before bucket 0, it counts only together with bucket 0. So all workers send their buckets in
+    A bucket counts as complete only when all earlier buckets are complete too. So all workers send their buckets in
     the same order, no matter when their gradients become ready.
     """
 
@@ -45,7 +45,7 @@ class Countdown:
 
 
 class BackwardPass:
-    """Lends the gradients of a pass to the sources of a connection, from `add` until `close`.
+    """Gives the kernels access to the gradients of a pass, from `add` until `close`, as `grad` of each source.
 
     A gradient first gets its mean within the host, if the host is one worker. It then goes to the gradient exchange, or
     to a program whose first exchange overlaps with the pass.
@@ -115,7 +115,11 @@ class BackwardPass:
         return gradient
 
     def _send(self, numbers: Iterable[int]) -> None:
-        """Count complete gradients. A host yields them between its launches, so all ranks have one order for NCCL."""
+        """Count the complete gradients `numbers`, and send each bucket that has all its gradients.
+
+        The mean within a host yields the numbers between its own messages. So all ranks launch their messages in the
+        same order, as NCCL requires.
+        """
         gradients, programs = self._connection.gradients, self._connection.programs
         for number in numbers:
             if self._of_gradients.add(number):

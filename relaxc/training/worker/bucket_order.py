@@ -18,11 +18,11 @@ from relaxc.training.setup.scheduling import schedule_model
 from relaxc.training.setup.steps import join_workers, make_connection
 
 OBSERVED_STEP = 2
-"""The step whose order counts. DDP hands over its gradients in the order of the first step only from the second on."""
+"""The step whose order of gradients counts. In the first step, DDP's buckets don't yet follow the backward pass."""
 
 
 def lacks_order(plan: ConnectedPlan, options: AttachOptions) -> bool:
-    """Return whether a named spec has no trace, although the order of its buckets matters. Alike on all workers."""
+    """Return whether a named spec has no trace, although the order of its buckets matters. All workers agree."""
     checked, scheduled, connection = plan
     manifest, schedule = scheduled.manifest, scheduled.schedule
     if manifest.trace is not None and not manifest.trace.failure:
@@ -35,7 +35,7 @@ def lacks_order(plan: ConnectedPlan, options: AttachOptions) -> bool:
 
 
 def schedule_in_order(plan: ConnectedPlan, own_order: Sequence[int]) -> ScheduledPlan | None:
-    """Return the plan in the order of rank 0, or None if that gives the same buckets. Collective.
+    """Schedule the plan in the order of rank 0. Return None if that gives the same buckets. Collective.
 
     `own_order` has the numbers of the parameters, in the order in which this process has got their gradients.
     """

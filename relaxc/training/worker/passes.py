@@ -95,7 +95,7 @@ class Passes:
         return not (self._programs.has_backward_stage or has_changed)
 
     def expect_no_step(self) -> None:
-        """Don't report the last pass as a skipped step. A GAN's critic hasn't skipped one when the generator steps."""
+        """Don't report a skipped step for the last pass. In a GAN, a pass of the critic may serve the generator."""
         self._unused = None
         self.has_changed_state = False
 
@@ -103,7 +103,7 @@ class Passes:
 
     @contextmanager
     def lending_gradients(self) -> Iterator[None]:
-        """Let kernels read and write `.grad` of the parameters within the block."""
+        """Within the block, let the kernels read and write `.grad` of the parameters."""
         lent = [local_gradient(source.parameter) for source in self._sources]
         for source, gradient in zip(self._sources, lent, strict=True):
             source.grad = gradient

@@ -11,7 +11,7 @@ A `Worker` lasts from attach to detach. Each change of its state ends with `rest
     the script has loaded a checkpoint    restart(saved)
     the run has other workers             state = stop_for_other_workers(); restart(state, plan)
 
-The membership decides on the last change. A `Worker` knows the membership only as a `Recovery`.
+Only a membership changes the workers. A `Worker` knows the membership only as a `Recovery`.
 """
 
 from __future__ import annotations
@@ -191,7 +191,8 @@ class Worker:
         """End a backward pass. Each gradient that the plan exchanges in this pass then holds its mean.
 
         Returns:
-            The results that are not in the tensors of `ready`, such as the mean for a parameter without a gradient.
+            Each parameter whose result is not in the tensor that `ready` got, with this result. An example is a
+            parameter that had no gradient.
 
         Raises:
             WorkerLost: (RX0603, RX0604) An exchange has failed, and the run has no membership.
@@ -272,7 +273,7 @@ class Worker:
             self.passes.after_backward(bool(gradients.buckets) or programs.has_backward_stage)
 
     def _void_gradients(self) -> Gradients:
-        """End a void pass with zeros, also for the parameters without a gradient, on which the shards may differ."""
+        """End a void pass. All parameters get zeros, since the shards may disagree on which ones have a gradient."""
         for source in self.connection.sources:
             source.grad = torch.zeros_like(source.local) if source.grad is None else source.grad.zero_()
         return self.backward.close()
@@ -321,7 +322,7 @@ class Worker:
         self.checks.end_step(number)
 
     def skip_step(self, number: int) -> None:
-        """Replaces `before_step` and `after_step` if a GradScaler or the loop skips the step."""
+        """Run the plan's part of a step that a GradScaler or the loop skips, in place of both calls around a step."""
         if self.recovery is not None:
             self.recovery.before_step(self)
         self._end_pass()
@@ -346,7 +347,7 @@ class Worker:
             self._skip_all_steps()
 
     def skip_open_step(self) -> None:
-        """Before a restart, skip the step that has not followed the last pass. Other workers may have made it."""
+        """Before a restart, count a missing step after the last pass as skipped. Other workers may have stepped."""
         if self.passes.awaits_step:
             self._skip_all_steps()
 
