@@ -38,7 +38,7 @@ class HostPiece:
     """The elements of a bucket that the processes of a host reduce-scatter at once, and later all-gather at once.
 
     `chunks` has the elements of each process of the host, and this process has the position `own`. In memory, the
-    chunks of the other processes come first. The own chunk follows, and then the other processes' values for it.
+    chunks of the other processes come first. This process's chunk follows, and then the other processes' values for it.
     """
 
     bucket: int
@@ -122,7 +122,7 @@ class Shares:
 
 
 def shares_of(manifest: Manifest, parameters: Sequence[Parameter], hosts: Placement | None) -> Shares | None:
-    """Return the shares if each of the `hosts` is one worker and has no leader. Otherwise return None."""
+    """Return the shares if each host is one worker and the plan only compresses gradients, or else None."""
     if hosts is None or not (hosts.have_shared_links and manifest.only_compresses_gradients):
         return None
     return Shares(manifest, parameters, hosts)
@@ -135,7 +135,7 @@ def memory_of(pieces: Sequence[HostPiece]) -> int:
 
 
 def _layout_of(body: BodyPlan) -> Layout:
-    """Return the layout at whose blocks a parameter may be divided. The blocks `per chunk` need the whole parameter."""
+    """Return the layout between whose blocks a parameter may be divided. A codec `per chunk` needs it undivided."""
     codec = None if body.gradient is None else body.gradient.exchange.codec
     if codec is None:
         return EXACT

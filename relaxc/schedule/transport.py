@@ -1,4 +1,4 @@
-"""The reasons against NCCL that follow from a plan and its cluster. Training and `relaxc explain` both use them.
+"""Finds the reasons against NCCL that follow from a plan and its cluster. Training and `relaxc explain` use them.
 
 Each reason is a clause that completes "Gloo, since ...".
 """
@@ -18,8 +18,8 @@ NCCL_SUITS = "the process group has it and the link has a low latency"
 def nccl_obstacle(manifest: Manifest, is_sharded: bool = False) -> str:
     """Return why the workers can't launch the messages of this plan in one order, or "" if they can."""
     if is_sharded and not manifest.only_compresses_gradients:
-        # FSDP has communicators of its own. Its call completes a bucket of gradients, so all replicas launch the bucket
-        # between the same two calls of FSDP. The messages of a program have no such place.
+        # FSDP has communicators of its own. A reduce-scatter of FSDP completes a bucket of gradients, so all replicas
+        # launch the bucket between the same two calls of FSDP. The messages of a program have no such fixed position.
         return "the model is sharded and the plan does more than compress gradients"
     if not manifest.exchanges:
         return "the plan exchanges nothing"

@@ -17,7 +17,7 @@ from relaxc.trace.nodes import REGIONS, module_of, name_of, operands_of
 
 LOOKUPS = ("embedding", "embedding_bag", "index", "index_select")
 NORMS = ("layer_norm", "rms_norm", "group_norm", "batch_norm", "instance_norm")
-"""Their arguments are the input, then perhaps a shape or a number, then the scale and the shift."""
+"""The arguments of a norm are the input, then perhaps a shape or a number, then the scale and the shift."""
 PRODUCTS = {
     **dict.fromkeys(("matmul", "mm", "bmm", "mv", "einsum", "tensordot")),
     **dict.fromkeys(("addmm", "addmv", "baddbmm"), 0),
@@ -31,9 +31,9 @@ STATISTICS = ("std", "sqrt", "rsqrt", "norm", "linalg_vector_norm")
 @dataclass(frozen=True)
 class _Value:
     parameters: frozenset[str] = frozenset()
-    """The parameters from which alone the value is computed. An activation has none."""
+    """The parameters from which the value is computed, if no activation takes part. An activation has none."""
     last_matrices: frozenset[str] = frozenset()
-    """The matrices that have made this activation, and that no other layer has followed."""
+    """The matrices of the last layer that has computed this activation."""
     is_normalized: bool = False
     """Whether the activation is a statistic, or was computed from one after the last layer."""
     scale: frozenset[str] = frozenset()
@@ -68,7 +68,7 @@ class _RoleReader:
     def __init__(self, shapes: Mapping[str, Sequence[int]]) -> None:
         self.roles = defaultdict[str, set[str]](set)
         self.layers = defaultdict[str, set[tuple[str, str]]](set)
-        """For each matrix the layers that use it: a kind of operation, and the module around it."""
+        """For each matrix, the layers that use it. A layer is a kind of operation, and the module around it."""
         self._shapes = shapes
 
     def read(self, module: fx.GraphModule, inputs: Mapping[fx.Node, _Value]) -> list[_Value]:

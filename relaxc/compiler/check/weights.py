@@ -26,7 +26,8 @@ from relaxc.compiler.syntax.formatter import short_text
 from relaxc.protocol.topology.registry import changes
 
 MODULO_WIDTHS = (4, 8)
-"""The widths that can stand for `modulo`. With fewer bits, `unit = auto` grows with its own rounding errors."""
+"""The bits of the codecs `4bit` and `8bit`, which can stand for `modulo`. With fewer bits, `unit = auto` grows with
+its own rounding errors."""
 CASTS = ("fp16", "bf16", "exact")
 """The codecs of the library that are precise enough for the weights themselves."""
 
@@ -40,7 +41,7 @@ class Refusal(NamedTuple):
 
 @dataclass(frozen=True)
 class WeightClauses:
-    """The clauses of a `relax weights`, by the parameter that they set. Their own mistakes are reported elsewhere."""
+    """The clauses of a `relax weights`, by the parameter that they set. Only their combination is checked here."""
 
     clauses: Mapping[str, tree.Clause]
     names: FileNames

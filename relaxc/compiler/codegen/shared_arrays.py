@@ -1,8 +1,8 @@
 """Lets the scratch arrays of a CUDA kernel share memory if their lifetimes don't overlap.
 
 Shared memory holds only two arrays of f32 for a block of 4096 elements, beside smaller arrays. A thread takes the same
-elements in each loop, and reads them before it writes. So a loop may write an array over one that it reads for the last
-time. All other accesses to scratch are between barriers.
+elements in each loop, and reads them before it writes. So a loop may reuse the memory of an array that it reads for the
+last time. Barriers separate all other accesses to scratch.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class Moment(NamedTuple):
 
 BLOCKWISE_PART, LOOP_PART, SUM_PART = range(3)
 GATHERING, RECEIVING, END = Moment(-2), Moment(-1), Moment(float("inf"))
-"""The times before the first stage, in which the kernel adds up messages and decodes whole fields, and its end."""
+"""Before the first stage, a kernel adds up messages (GATHERING) and decodes whole fields (RECEIVING)."""
 
 
 class ScratchArray(NamedTuple):

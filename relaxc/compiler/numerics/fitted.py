@@ -4,9 +4,9 @@
 integer. So 64 keys make an octave. The encoder sees only the keys and the signs.
 
 **Classes.** The encoder chooses a key as the *threshold* of a block. Elements below it have the class 0, and decode to
-0. The classes 1 to 4 follow, and are each one *step* wide. The threshold is 0.6 steps, since 0 is the cheapest class.
-Each further class is an octave, and its elements have 2 to 5 *extra bits* for their place in it. So a large element
-costs a few more bits, and its neighbours keep their precision.
+0. The classes 1 to 4 follow, and are each one *step* wide. The threshold lies at 0.6 steps and not at half a step,
+since an element of class 0 costs the fewest bits. Each further class is an octave, and its elements have 2 to 5 *extra
+bits* for their place in it. So a large element costs a few more bits, and its neighbours keep their precision.
 
 **The search.** A bisection finds a small threshold with which the block fits. It needs only a histogram of the keys.
 
@@ -14,7 +14,7 @@ costs a few more bits, and its neighbours keep their precision.
 
 1. The positions of the elements that are sent, or of the others if these are fewer (`_positions_to_bits`).
 2. For each element that is sent, whether it is negative.
-3. For each class c from 1 to below the largest class, and each element of at least this class: whether it is above c.
+3. A string for each class c from 1 on, except the largest: whether each element of class c or above is above c.
 4. The extra bits of each element.
 
 Zeros fill the rest. If an element isn't finite, the threshold is infinite, and all elements decode to NaN.
@@ -40,7 +40,7 @@ LARGEST_KEY = 250 * OCTAVE
 SMALLEST_THRESHOLD = 2 * OCTAVE
 """The key of 2^-125. With a smaller threshold, the arithmetic would need subnormal numbers."""
 BINS = 24 * OCTAVE
-"""The keys of the histogram. So the smallest threshold is about 2^-24 times the largest magnitude."""
+"""The number of keys in the histogram. So the smallest threshold is about 2^-24 times the largest magnitude."""
 
 FIRST_OCTAVE = 5
 """The first class that is an octave."""
@@ -119,13 +119,16 @@ def _magnitude_of(key: int) -> np.float32:
 
 
 def _raise(positions: Array) -> Array:
-    """Return the number that is added to the key of each element. Without it, no threshold could divide many equal
-    magnitudes that don't all fit, and none of them would ever be sent."""
+    """Return the number, 0 or 1, that is added to the key of each element.
+
+    A block may have more equal magnitudes than fit into its message. With equal keys, a threshold could only leave out
+    all of them, and none would ever be sent.
+    """
     return positions % 2
 
 
 def _starts(threshold: int, highest: int) -> Array:
-    """Return the first key of each class from 1 on that begins at `highest` or below."""
+    """Return the first key of each class from 1 on. Classes that begin above the key `highest` are left out."""
     steps = _key_of(STARTS * _magnitude_of(threshold))
     starts = np.concatenate([steps, np.arange(steps[-1] + OCTAVE, highest + 1, OCTAVE)])
     return np.asarray(starts[starts <= highest])
@@ -187,8 +190,9 @@ def _position_code(count: int, elements: int) -> tuple[int, int]:
 
 
 def _positions_to_bits(is_sent: Array) -> Array:
-    """Return the code of Elias and Fano for the number of unlisted elements before each listed element.
+    """Return the Elias-Fano code for the number of unlisted elements before each listed element.
 
+    The *listed* elements are the elements that are sent, or the other elements if these are fewer.
     First comes bit 0 of each number, then bit 1, and so on for all low bits. Then comes a string in which bit
     (number >> low bits) + j is 1 for number j. Without low bits, this string has a bit for each element of the block.
     """
