@@ -17,10 +17,10 @@ from relaxc.adapters.ddp.hook import DdpHook
 from relaxc.adapters.internals.sharded_parameter import local_part
 from relaxc.adapters.loop.optimizers import find_optimizers
 from relaxc.choice.account import PlanPeriod
-from relaxc.choice.model import ChosenModel
 from relaxc.choice.observer import Observer
 from relaxc.choice.times import typical_step
 from relaxc.choice.traffic import find_layout, gradient_bytes
+from relaxc.choice.watched_model import WatchedModel
 from relaxc.errors import ModelError
 from relaxc.log import logger
 from relaxc.planner.measurements import DDP
@@ -134,7 +134,7 @@ def _options_of_worker(arguments: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in arguments.items() if name not in ("optimizer", "scaler", "state", "sample")}
 
 
-class _DdpModel(ChosenModel):
+class _DdpModel(WatchedModel):
     name = TORCH_DDP
 
     def __init__(self, wrapper: Any, hook: DdpHook, arguments: Mapping[str, Any]) -> None:
@@ -169,7 +169,7 @@ def _only_averages(hook: Callable[..., Any]) -> bool:
 # --- ZeRO
 
 
-class _ZeroModel(ChosenModel):
+class _ZeroModel(WatchedModel):
     name = "torch's all-reduce"
 
 
@@ -202,9 +202,9 @@ class ChosenPlan:
         return tuple, ()  # A copy of the model has no plan.
 
     @property
-    def _model(self) -> ChosenModel | None:
+    def _model(self) -> WatchedModel | None:
         watcher = None if self._adapter is None else self._adapter.watcher
-        return watcher if isinstance(watcher, ChosenModel) and watcher.chooser is not None else None
+        return watcher if isinstance(watcher, WatchedModel) and watcher.chooser is not None else None
 
     @property
     def iterations(self) -> int:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import torch
 
-from relaxc.choice.traffic import Layout
+from relaxc.choice.traffic import ReplicaLayout
 from relaxc.manifest import Manifest
 from relaxc.protocol.parameters import Parameter
 from relaxc.schedule.memory_use import count_memory
@@ -21,7 +21,7 @@ NCCL_RESERVE, NCCL_RESERVE_OF_SHARED_HOST = 500_000_000, 3_200_000_000
 1.6 GB for each communicator, depending on the GPUs that it connects. A host with several GPUs needs two of them."""
 
 
-def needed_bytes(manifest: Manifest, parameters: Sequence[Parameter], layout: Layout, has_shares: bool) -> int:
+def needed_bytes(manifest: Manifest, parameters: Sequence[Parameter], layout: ReplicaLayout, has_shares: bool) -> int:
     """Return the memory that must be free for a plan. DDP's buckets and any other plan keep their memory.
 
     `has_shares` is False if each process stays a worker.

@@ -1,4 +1,4 @@
-"""One model of a run without a spec: it watches the exchanges of its adapter, and assigns the adapter's worker."""
+"""One model of a run without a spec: it connects plans, and assigns the worker of its adapter."""
 
 from __future__ import annotations
 
@@ -12,16 +12,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from relaxc.adapters.internals.callbacks import NO_PASS, current_pass, is_capturing, queue
 from relaxc.choice import memory, threads
 from relaxc.choice.check import CheckedWorker
-from relaxc.choice.chooser import Chooser, chooser_for
 from relaxc.choice.policy import Precision
-from relaxc.choice.traffic import Layout, find_layout, merge_alike
+from relaxc.choice.traffic import ReplicaLayout, find_layout, merge_alike
 from relaxc.manifest import ModelTrace, WeightUse
 from relaxc.planner.precisions import Candidate
 from relaxc.protocol.parameters import Parameter
-from relaxc.run_environment import note_attached
 from relaxc.training.comm.failure import reason_of
 from relaxc.training.comm.process_groups import rendezvous_of
 from relaxc.training.model.parameters import ModelParameters
@@ -30,14 +27,9 @@ from relaxc.training.plan import Plan
 from relaxc.training.start import start_worker
 from relaxc.training.worker.worker import Worker
 
-USES_SIDE_STREAM = (
-    "the script trains on a side stream, as it does before it captures a CUDA graph, in which no plan can run. "
-    "If it captures no graph, `--spec four_bits` trains it with a plan"
-)
-
 
 class ChosenModel:
-    """The `ExchangeWatcher` of `adapter`. The adapter averages the gradients of `parameters` over `group`.
+    """The plans of `adapter`. The adapter averages the gradients of `parameters` over `group`.
 
     `arguments` are keyword arguments of `start_worker`. `gradient_bytes` is the size of this process's gradients,
     in the dtypes in which torch sends them. The model puts nothing on the script's module or optimizer.
@@ -62,8 +54,6 @@ class ChosenModel:
         self.gradient_bytes = gradient_bytes
         self.obstacle = ""
         """Why no plan can train the model, or an empty string."""
-        self.chooser: Chooser | None = None
-        """None before the first exchange. So a model that never trains, such as a teacher, gets no chooser."""
         self.precision: Precision = None
         """The plan that the next exchange runs."""
         self.agreed: set[Precision] = set()
@@ -71,16 +61,13 @@ class ChosenModel:
         self._workers: dict[Candidate, Future[Worker]] = {}
         self._needed_bytes: dict[str, int] = {}
         self._check: CheckedWorker | None = None
-        adapter.watcher = self
 
     def suits_local_steps(self) -> bool:
         """Whether the script could train this model with local steps. False if unsure."""
         return False
 
-    # --- for the chooser
-
     @cached_property
-    def layout(self) -> Layout:
+    def layout(self) -> ReplicaLayout:
         """How the replicas are spread over the hosts. The first use is collective."""
         return find_layout(self.group, self.parameters.device, dist.get_world_size() // self.group.size())
 
@@ -152,35 +139,6 @@ class ChosenModel:
     def discard_wrong_means(self) -> bool:
         """During a trial, check the last exchange. See CheckedWorker. Collective."""
         return self._check is not None and self._check.discard_wrong_means()
-
-    # --- for the adapter
-
-    def begin_exchange(self) -> None:
-        if self.chooser is None:
-            return
-        self.chooser.timer.begin_exchange()
-        if is_capturing():  # All processes capture together, and the graph then contains torch's exchange.
-            self.chooser.end("the script captures its step in a CUDA graph")
-            self.switch(None)
-
-    def before_wait(self) -> None:
-        if self.chooser is not None:
-            self.chooser.timer.begin_wait()
-
-    def after_exchange(self) -> None:
-        if is_capturing():
-            return
-        if self.chooser is None:
-            note_attached(None)
-            self.chooser = chooser_for(self)
-        self.chooser.after_exchange(self)
-        if self.parameters.device.type == "cuda" and current_pass() != NO_PASS:
-            queue(self._note_stream)  # Only the last callbacks of a pass run on the script's own stream.
-
-    def _note_stream(self) -> None:
-        device = self.parameters.device
-        if torch.cuda.current_stream(device) != torch.cuda.default_stream(device):
-            self.obstacle = USES_SIDE_STREAM
 
 
 def _start(plan: Plan, parameters: ModelParameters, **options: Any) -> Worker:

@@ -19,7 +19,7 @@ from relaxc.training.detection import machine
 
 
 @dataclass(frozen=True)
-class Layout:
+class ReplicaLayout:
     """How the replicas of a model are spread over the hosts."""
 
     replicas: int
@@ -42,7 +42,7 @@ class Layout:
         return 2 * (workers - 1) / workers * self.shards * gradient_bytes
 
 
-def find_layout(group: dist.ProcessGroup, device: torch.device, shards: int) -> Layout:
+def find_layout(group: dist.ProcessGroup, device: torch.device, shards: int) -> ReplicaLayout:
     """Find the hosts of the replicas of `group`. Each replica has `shards` processes. Collective for this group."""
     own = crc32(machine().encode())
     (of_group,) = Replicas(group, device_for(group, device)).gather([own])
@@ -52,7 +52,7 @@ def find_layout(group: dist.ProcessGroup, device: torch.device, shards: int) -> 
     hosts = len(set(of_group))
     has_nccl = f"{device.type}:nccl" in dist.get_backend_config(group)
     shares_host, placement = of_group.count(own) > 1, Placement.named(of_group, group.rank())
-    return Layout(group.size(), hosts if hosts > 1 else group.size(), shards, has_nccl, shares_host, placement)
+    return ReplicaLayout(group.size(), hosts if hosts > 1 else group.size(), shards, has_nccl, shares_host, placement)
 
 
 def device_for(group: dist.ProcessGroup | None, preferred: torch.device) -> torch.device:

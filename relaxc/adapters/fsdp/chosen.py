@@ -15,8 +15,8 @@ from relaxc.adapters.fsdp.passes import ShardedPasses
 from relaxc.adapters.internals.callbacks import is_capturing, weak_call
 from relaxc.adapters.internals.sharded_parameter import fsdp_groups, fsdp_policies, is_sharded
 from relaxc.adapters.parameters import ParameterHooks
-from relaxc.choice.model import ChosenModel
 from relaxc.choice.traffic import gradient_bytes
+from relaxc.choice.watched_model import WatchedModel
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.training.model.parameters import ModelParameters, read_trained
 from relaxc.training.setup.checks import check_meshes
@@ -42,7 +42,7 @@ def choose_for_fsdp(module: Any, group: dist.ProcessGroup, arguments: Mapping[st
     return FsdpModel(module, parameters, group, arguments)
 
 
-class FsdpModel(ChosenModel, ShardedPasses):
+class FsdpModel(WatchedModel, ShardedPasses):
     """A model of FSDP2 whose plan the run chooses.
 
     While the model has a plan, FSDP's all-reduce between the replicas is off. It stays on in a backward pass that goes
@@ -58,7 +58,7 @@ class FsdpModel(ChosenModel, ShardedPasses):
         size = sum(gradient_bytes([p], _reduce_dtype(policies.get(id(p)))) for p in parameters.tensors)
         self.hooks = ParameterHooks(module, parameters)
         ShardedPasses.__init__(self, module)
-        ChosenModel.__init__(self, self.hooks, parameters, group, arguments, size)
+        WatchedModel.__init__(self, self.hooks, parameters, group, arguments, size)
         self.hooks.on_interrupted = weak_call(self._abandon_pass)
         # FSDP waits in a callback of its own. On a CPU, it also waits in the reduction of each group.
         self._mark_calls(module._get_fsdp_state(), "_root_post_backward_final_callback")  # type: ignore[operator]  # noqa: SLF001

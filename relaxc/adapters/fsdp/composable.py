@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 
 from relaxc.adapters.ddp.wrapper import DistributedDataParallel, model_of, plan_of
 from relaxc.adapters.fsdp import flat_mesh
+from relaxc.adapters.fsdp.passes import ShardedPasses, expose_plan
 from relaxc.adapters.internals.objects import never_compiled
 from relaxc.adapters.internals.sharded_parameter import (
     drop_gathered_weights,
@@ -37,7 +38,6 @@ from relaxc.training.remedies import COMPOSED_KEY
 
 if TYPE_CHECKING:
     from relaxc.adapters.fsdp.chosen import FsdpModel
-    from relaxc.adapters.fsdp.passes import ShardedPasses
 
 _outermost: weakref.WeakKeyDictionary[nn.Module, Callable[[nn.Module], None]] = weakref.WeakKeyDictionary()
 """The outermost modules that have not trained yet, each with the function that prepares its training."""
@@ -77,12 +77,6 @@ def attacher_of(module: nn.Module) -> Any:
     """Return the `Attacher` of a module of `fully_shard` or `replicate` that has a named spec, or else None."""
     prepared = vars(module).get(COMPOSED_KEY)
     return getattr(model_of(prepared) if isinstance(prepared, nn.Module) else prepared, "attacher", None)
-
-
-def expose_plan(module: nn.Module, relaxed: Any) -> None:
-    """Give the model the attribute `relaxed` of the wrapper, unless the model has its own attribute of this name."""
-    if isinstance(getattr(module, "relaxed", relaxed), type(relaxed)):
-        vars(module)["relaxed"] = relaxed
 
 
 # --- fully_shard, and the replicate that is built on FSDP

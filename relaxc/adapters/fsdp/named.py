@@ -9,8 +9,7 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from relaxc.adapters.fsdp.composable import expose_plan
-from relaxc.adapters.fsdp.passes import ShardedPasses
+from relaxc.adapters.fsdp.passes import ShardedPasses, expose_plan
 from relaxc.adapters.internals.callbacks import weak_call
 from relaxc.adapters.internals.sharded_parameter import drop_gathered_weights
 from relaxc.adapters.loop.attacher import Attacher

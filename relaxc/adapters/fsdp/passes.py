@@ -58,3 +58,9 @@ class ShardedPasses(ABC):
     def _model_backward(self, _gradient: torch.Tensor) -> None:
         self._awaits_backward = self._has_unsent_part = False
         self._set_sync(True)
+
+
+def expose_plan(module: nn.Module, relaxed: Any) -> None:
+    """Give the model the attribute `relaxed` of the wrapper, unless the model has its own attribute of this name."""
+    if isinstance(getattr(module, "relaxed", relaxed), type(relaxed)):
+        vars(module)["relaxed"] = relaxed

@@ -19,7 +19,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
 import relaxc
 from relaxc.adapters.ddp.wrapper import model_of
-from relaxc.choice.traffic import Layout
+from relaxc.choice.traffic import ReplicaLayout
 
 SWITCH = (
     r"step \d+: a step computes for 100 ms and waits for .*, so the run switches to (\w+) for a trial: "
@@ -139,7 +139,7 @@ def test_a_named_spec_has_an_account_too(pool: Pool, spec: str) -> None:
 
 
 def test_under_nccl_a_host_counts_as_one_worker_of_ddp() -> None:
-    assert [Layout(16, 2, 1, has_nccl).torch_bytes(800) for has_nccl in (True, False)] == [800, 1500]
+    assert [ReplicaLayout(16, 2, 1, has_nccl).torch_bytes(800) for has_nccl in (True, False)] == [800, 1500]
 
 
 def bytes_of_shards(rank: int, workers: int, reduce_dtype: Any) -> list[float]:
