@@ -128,6 +128,12 @@ class ParameterHooks(Adapter):
         self.on_interrupted()
 
 
+def uses_compiled_autograd() -> bool:
+    """Whether the script has turned compiled autograd on. This imports no module, since that would take long."""
+    config, module = (sys.modules.get(f"torch._dynamo.{name}") for name in ("config", "compiled_autograd"))
+    return bool(getattr(config, "compiled_autograd", False) or getattr(module, "compiled_autograd_enabled", False))
+
+
 def _refuse_compiled_autograd() -> None:
     if getattr(sys.modules.get("torch._dynamo.compiled_autograd"), "in_compiled_autograd_region", False):
         raise ExchangeError(

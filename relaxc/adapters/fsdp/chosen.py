@@ -14,7 +14,7 @@ from relaxc.adapters.chosen import has_plain_steps, obstacle_of_group, stay_with
 from relaxc.adapters.fsdp.passes import ShardedPasses
 from relaxc.adapters.internals.callbacks import is_capturing, weak_call
 from relaxc.adapters.internals.sharded_parameter import fsdp_groups, fsdp_policies, is_sharded
-from relaxc.adapters.parameters import ParameterHooks
+from relaxc.adapters.parameters import ParameterHooks, uses_compiled_autograd
 from relaxc.choice.traffic import gradient_bytes
 from relaxc.choice.watched_model import WatchedModel
 from relaxc.errors import ExchangeError, ModelError
@@ -36,6 +36,8 @@ def choose_for_fsdp(module: Any, group: dist.ProcessGroup, arguments: Mapping[st
         obstacle = obstacle or error.message
     if not obstacle and any(p._post_accumulate_grad_hooks for p in parameters.tensors):  # noqa: SLF001
         obstacle = HAS_GRADIENT_HOOKS
+    if not obstacle and uses_compiled_autograd():
+        obstacle = "compiled autograd doesn't run the hooks of a plan"
     if obstacle:
         stay_with_torch(TORCH_FSDP, obstacle)
         return None
