@@ -149,6 +149,19 @@ def test_a_script_that_steps_within_backward_stays_with_torch(pool: Pool, is_sha
     assert line.startswith("the run stays with torch's") and "backward" in line
 
 
+def with_compiled_autograd(rank: int, _workers: int) -> list[str]:
+    import torch._dynamo
+
+    with simulated_link("ab", SLOW_LINK) as link, torch._dynamo.config.patch(compiled_autograd=True):
+        loops.backward(reach(with_two_replicas(loops.mlp())[0]), rank, 0)
+    return link.lines
+
+
+def test_a_sharded_model_with_compiled_autograd_stays_with_torch(pool: Pool) -> None:
+    (line,) = pool.run(with_compiled_autograd, 2)[0]
+    assert line.startswith("the run stays with torch's") and "compiled autograd" in line
+
+
 class KeepsCopy(torch.optim.SGD):
     def step(self, closure: Any = None) -> None:
         super().step()
