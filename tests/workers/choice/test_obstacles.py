@@ -153,7 +153,9 @@ def with_compiled_autograd(rank: int, _workers: int) -> list[str]:
     import torch._dynamo
 
     with simulated_link("ab", SLOW_LINK) as link, torch._dynamo.config.patch(compiled_autograd=True):
-        loops.backward(reach(with_two_replicas(loops.mlp())[0]), rank, 0)
+        module = with_two_replicas(loops.mlp())[0]
+        optimizer = loops.sgd(module)
+        loops.step(reach(module), optimizer, rank, 0)
     return link.lines
 
 
