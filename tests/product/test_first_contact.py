@@ -211,7 +211,7 @@ def _bad(rank: int, workers: int, what: str) -> str:
             state = relaxed.state_dict()
             relaxed.load_state_dict({k: v for k, v in state.items() if k != what})
     except Exception as error:  # noqa: BLE001 - which one is what is asked
-        return type(error).__mro__[-4].__name__ if isinstance(error, relaxc.errors.RelaxError) else repr(error)
+        return "RelaxError" if isinstance(error, relaxc.errors.RelaxError) else repr(error)
     finally:
         if relaxed is not None:
             relaxed.detach()
