@@ -232,8 +232,8 @@ def test_security_md_knows_each_place_that_unpickles() -> None:
     unpickles = re.compile(r"\bpickle\.load|torch\.load\((?!.*weights_only=True)|Lark\.load|dist\.\w+_object(_list)?\(")
     package = ROOT / "relaxc"
     assert {path.relative_to(package).as_posix() for path in package.rglob("*.py") if unpickles.search(path.read_text())} == {
-        "choice/replicas.py", "compiler/syntax/parser.py", "ddp/cut/equal_replicas.py", "ddp/flat_mesh.py",
-        "ddp/zero/checkpoints.py", "training/model/parameters.py",
+        "adapters/cut/equal_replicas.py", "adapters/fsdp/flat_mesh.py", "adapters/zero/checkpoints.py",
+        "adapters/zero/roles.py", "compiler/syntax/parser.py", "training/model/parameters.py",
     }  # fmt: skip
 
 
