@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
+from math import inf
 from typing import Any
 
 import msgspec
@@ -90,11 +92,12 @@ def connect(
     rank: int,
     workers: int,
     wait_for_all: Callable[[list[str]], None],
+    seconds: float = inf,
 ) -> list[dist.ProcessGroup]:
     """Call each function in `make_groups` with a store for its group, and return the connected groups. Collective.
 
     `wait_for_all` gets a key of `store` for each rank. It returns when all keys exist, and raises an exception if a
-    worker doesn't write its key in time.
+    worker doesn't write its key in time. The connections must then open within `seconds`, or within Gloo's timeout.
     """
     stores = [AddressStore() for _ in make_groups]
     groups: list[Future[dist.ProcessGroup]] = []
@@ -114,9 +117,12 @@ def connect(
         raise
     for number, group_store in enumerate(stores):
         group_store.addresses.set_result(dict(filter(None, (each[number] for each in all_addresses))))
+    end = time.monotonic() + seconds
     try:
         while wait(groups, CHECK_INTERVAL).not_done:
             raise_if_ending()
+            if time.monotonic() > end:
+                raise RuntimeError(f"no connection within {seconds:g} s")  # noqa: TRY301
             if store.check([UNREACHED]):  # the store of a view raises an exception when the view has ended
                 raise unreached_error(store.get(UNREACHED).decode())  # noqa: TRY301
         return [group.result() for group in groups]

@@ -18,8 +18,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from enum import Enum, auto
 from functools import partial
-from typing import Any, NamedTuple
+from math import inf
+from typing import Any, NamedTuple, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 import msgspec
@@ -29,6 +31,7 @@ import torch.distributed as dist
 from relaxc.adapters.internals.distributed import HashStore, PrefixStore, Store, default_store, register_backend
 from relaxc.build import native
 from relaxc.errors import ExchangeError, WorkerLost
+from relaxc.log import logger
 from relaxc.training.comm.group_addresses import (
     CHECK_INTERVAL,
     UNREACHED,
@@ -39,6 +42,7 @@ from relaxc.training.comm.group_addresses import (
     start_all_to_all,
     unreached_error,
 )
+from relaxc.training.comm.store_group import StoreGroup
 from relaxc.training.detection import FailureDetector, Process, Tracker, WaitLog, own_socket
 from relaxc.training.network_interface import route_to, use_interface
 
@@ -58,9 +62,24 @@ ARRIVED = "arrived"
 """The start of the key that each worker writes in `find_interface`."""
 REMOTE = "remote"
 """The key with the address of any worker that is not on the store's host."""
+GLOO_OUTCOME = "gloo"
+"""The start of the key in which a worker says whether Gloo has connected, or that the worker needs Gloo."""
 BACKEND_TIMEOUT_FACTOR = 4
 """The timeout of a backend is this many times relaxc's own. At its timeout Gloo closes the connections to all workers,
 and torch aborts an NCCL group; relaxc should have named the failed worker before."""
+
+OPTIONAL_GLOO_SECONDS = 20.0
+"""A plan that NCCL can carry alone gives up Gloo after this time. Behind a firewall, Gloo tries for many minutes."""
+
+
+class Gloo(Enum):
+    """Whether the groups of a plan use Gloo."""
+
+    NEEDED = auto()
+    OPTIONAL = auto()
+    """The groups use Gloo if it can connect."""
+    ABSENT = auto()
+    """The control messages go through the store, and NCCL must carry the exchanges."""
 
 
 class CollectiveError(RuntimeError):
@@ -122,9 +141,10 @@ class ProcessGroups:
 
     `gradients` carries the gradients and `programs` the exchanges of programs (None if the plan has no program). Each
     is used by one thread only. `control` is for the messages that Python code sends, such as checks at attach.
+    Without Gloo, `gradients` is None too, and `control` is a `StoreGroup`.
     """
 
-    gradients: dist.ProcessGroup
+    gradients: dist.ProcessGroup | None
     programs: dist.ProcessGroup | None
     control: dist.ProcessGroup
     store: Store
@@ -141,6 +161,8 @@ class ProcessGroups:
     matching_store: RecoverableStore | None = None
     """In a fault-tolerant run, the keys by which asynchronous exchanges find their peers."""
     traffic: ControlTraffic = field(default_factory=ControlTraffic)
+    gloo: Gloo = Gloo.NEEDED
+    """NEEDED or ABSENT, alike on all workers. Further groups of these workers are made with this value."""
 
     def close(self) -> None:
         """Close the connections, if nothing else uses the groups. Other objects may still refer to this one."""
@@ -153,11 +175,15 @@ class ProcessGroups:
         Any thread may call this method, also after `close`.
         """
         try:
+            groups: list[dist.ProcessGroup | StoreGroup | None]
             groups = [self.control, self.gradients, self.programs, *self.more_gradients, *self.more_programs]
         except AttributeError:  # they are closed
             return
         for group in groups:
-            if group is not None:
+            if isinstance(group, StoreGroup):
+                with suppress(RuntimeError):  # The store may have ended with a lost worker.
+                    group.abort()
+            elif group is not None:
                 abort(group)
 
     def gather(self, value: Any) -> list[Any]:
@@ -332,34 +358,35 @@ def make_groups(
     programs: bool = False,
     connections: int = 1,
     detector: FailureDetector | None = None,
+    gloo: Gloo = Gloo.NEEDED,
 ) -> ProcessGroups:
     """Make the process groups of a plan. All workers of `rendezvous` call this.
 
     `timeout`, in seconds or as a timedelta, limits every later wait for another worker. `programs` tells whether the
     plan has programs, and `connections` over how many TCP connections it spreads a message. `detector` is the
-    failure detector of a membership's view; other runs get a new one.
+    failure detector of a membership's view; other runs get a new one. `gloo` says whether NCCL may do without Gloo.
 
     Raises ExchangeError RX0602 if a worker does not call this within the timeout, or can't be reached.
     """
     store, rank, workers, latency = rendezvous
     limit = to_timedelta(timeout)
-    make = partial(_make_group, rank, workers, limit)
     count = 1 + connections * (2 if programs else 1)
     is_view = detector is not None
     try:
         if detector is None:
             with withdrawing_after_error(rendezvous, limit):
                 store, processes = _meet(store, rank, workers, limit)
+                if gloo is Gloo.NEEDED:
+                    store.set(f"{GLOO_OUTCOME}/{rank}", gloo.name)
             # A lost worker ends the run, so it may be silent for the whole timeout: it may have stopped in a debugger.
             detector = FailureDetector(processes, rank, limit.total_seconds(), Tracker())
             detector.call = "attach"
-        wait_for_all = partial(_wait_for_all, store, rank, limit)
         with (
             detector.waiting(),
             nullcontext() if is_view else withdrawing_after_error(rendezvous._replace(store=store)),
         ):
             latency = measure_latency(store) if latency is None else latency
-            control, *exchange = connect([make] * count, store, rank, workers, wait_for_all)
+            made = _connect_gloo(Rendezvous(store, rank, workers), count, limit, gloo)
     except ExchangeError:
         raise
     except RuntimeError as error:
@@ -369,6 +396,11 @@ def make_groups(
                 store.set(UNREACHED, message)
             raise unreached_error(message) from error
         raise connection_lost(rank, error) from error
+    if not made:
+        detector.silent = inf  # The liveness sockets have Gloo's addresses, so no worker may ever answer.
+        control = cast("dist.ProcessGroup", StoreGroup(PrefixStore("control", store), rank, workers, limit))
+        return ProcessGroups(None, None, control, store, rank, workers, limit, latency, detector, gloo=Gloo.ABSENT)
+    control, *exchange = made
     gradients, *more_gradients = exchange[:connections]
     of_programs = exchange[connections:]
     return ProcessGroups(
@@ -384,6 +416,36 @@ def make_groups(
         more_gradients,
         of_programs[1:],
     )
+
+
+def _connect_gloo(place: Rendezvous, count: int, limit: timedelta, gloo: Gloo) -> list[dist.ProcessGroup]:
+    """Return `count` Gloo groups. If all workers can do without Gloo, and one can't connect, all return no groups."""
+    store, rank, workers, _ = place
+    wait_for_all = partial(_wait_for_all, store, rank, limit)
+    try_gloo = partial(
+        connect, [partial(_make_group, rank, workers, limit)] * count, store, rank, workers, wait_for_all
+    )
+    if gloo is Gloo.ABSENT:
+        return []
+    if gloo is Gloo.NEEDED:
+        return try_gloo()
+    groups, failure = [], ""
+    try:
+        groups = try_gloo(min(OPTIONAL_GLOO_SECONDS, limit.total_seconds() / 2))
+    except (RuntimeError, KeyError) as error:  # The KeyError means that another worker has no address.
+        failure = f"rank {rank}: {_reason(error)}"
+        store.compare_set(UNREACHED, "", failure)  # The other workers then stop connecting.
+    keys = [f"{GLOO_OUTCOME}/{r}" for r in range(workers)]
+    store.set(keys[rank], "failed" if failure else "connected")
+    wait_for_all(keys)
+    outcomes = {outcome.decode() for outcome in read_keys(store, keys)}
+    if "failed" not in outcomes:
+        return groups
+    if Gloo.NEEDED.name in outcomes:
+        raise unreached_error(store.get(UNREACHED).decode())
+    if rank == 0:
+        logger.info("Gloo can't connect the workers, so the plan uses NCCL alone (%s)", store.get(UNREACHED).decode())
+    return []
 
 
 def withdraw(rendezvous: Rendezvous) -> None:
@@ -516,9 +578,12 @@ def during_attach(rank: int, failure: type[RuntimeError] = RuntimeError) -> Iter
 
 def connection_lost(rank: int, error: Exception) -> ExchangeError:
     """Return the error for a RuntimeError of torch.distributed during attach."""
-    reason = (str(error).strip().splitlines() or ["no details"])[0][:160]
-    message = f"rank {rank}: the connection to another worker or to the store was lost during attach ({reason})"
+    message = f"rank {rank}: the connection to another worker or to the store was lost during attach ({_reason(error)})"
     return WorkerLost("RX0602", message, "restart the run")
+
+
+def _reason(error: Exception) -> str:
+    return (str(error).strip().splitlines() or ["no details"])[0][:160]
 
 
 def join_group(store: Store, name: str, rank: int, workers: int, limit: timedelta) -> dist.ProcessGroup:
@@ -557,6 +622,7 @@ class Channels:
 
 
 def gloo_channels(groups: ProcessGroups, window: int) -> Channels:
+    assert groups.gradients is not None or groups.workers == 1  # A channel without a group would send nothing.
     return Channels(
         native.Channel(groups.gradients, more_groups=groups.more_gradients, window=window),
         native.Channel(groups.programs, more_groups=groups.more_programs, window=window),

@@ -24,10 +24,12 @@ from relaxc.schedule.transport import NCCL_SUITS
 from relaxc.training.comm.failure import first_line
 from relaxc.training.comm.group_addresses import environment, raise_if_ending
 from relaxc.training.comm.process_groups import BACKEND_TIMEOUT_FACTOR, Channels, ProcessGroups
+from relaxc.training.network_interface import REACH_EACH_OTHER
 
 TRANSPORTS = ("auto", "nccl", "gloo")
 FAULT_TOLERANT = "the run has a membership"
 ASKED_FOR_GLOO = 'attach got transport="gloo"'
+NO_GLOO = "Gloo can't connect the workers"
 
 FAILED = "nccl/failed"
 """The key with the first error of a worker that could not connect. The other workers then stop waiting for it."""
@@ -73,14 +75,19 @@ def check_transport(transport: object, is_fault_tolerant: bool) -> None:
         raise _refusal(FAULT_TOLERANT)
 
 
-def choose_transport(votes: Sequence[Vote]) -> TransportChoice:
+def choose_transport(votes: Sequence[Vote], has_gloo: bool = True) -> TransportChoice:
     """Choose NCCL if no worker has a reason against it, and otherwise Gloo. `votes` has one vote for each rank.
 
-    Raises ExchangeError (RX0625) if a worker has asked for NCCL, but some worker can't use it.
+    Raises ExchangeError if some worker can't use NCCL: RX0625 if a worker has asked for it, RX0602 without Gloo.
     """
     if len(votes) == 1:
         return TransportChoice("gloo", "there is one worker")
     obstacle = _first([ASKED_FOR_GLOO if vote.requested == "gloo" else vote.obstacle for vote in votes])
+    if not has_gloo:
+        if obstacle:
+            message = f"{NO_GLOO}, and NCCL can't carry the exchanges, since {obstacle}"
+            raise ExchangeError("RX0602", message, REACH_EACH_OTHER)
+        return TransportChoice("nccl", NO_GLOO)
     if any(vote.requested == "nccl" for vote in votes):
         if obstacle:
             raise _refusal(obstacle)
@@ -116,7 +123,8 @@ def nccl_channels(schedule: Schedule | None, groups: ProcessGroups, device: torc
     def channel(name: str, gloo: dist.ProcessGroup | None, is_used: bool) -> native.Channel:
         if not is_used:
             return native.Channel(gloo)
-        return native.Channel(gloo, _connect(name, groups, device), groups.timeout.total_seconds())
+        nccl = _connect(name, groups, device)
+        return native.Channel(nccl if gloo is None else gloo, nccl, groups.timeout.total_seconds())
 
     programs_send = schedule is not None and any(bucket.program.transfers for bucket in schedule.program_buckets)
     try:
@@ -197,5 +205,6 @@ def _make_group(store: Store, rank: int, workers: int, limit: timedelta, device:
     # The backend `nccl2` would guess its GPU from the rank. The older backend takes the GPU of the first tensor.
     is_nccl2 = dist.ProcessGroupNCCL is getattr(dist.distributed_c10d, "ProcessGroupNCCL2", None)
     backend = dist.ProcessGroupNCCL(store, rank, workers, options, *([device] if is_nccl2 else []))
-    register_backend(group, "cuda", "NCCL", backend)
+    for kind in ("cuda", "cpu"):  # A channel needs a group for host memory. Without Gloo, NCCL refuses such messages.
+        register_backend(group, kind, "NCCL", backend)
     return group

@@ -14,19 +14,19 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
 from relaxc import version
 from relaxc.errors import ExchangeError, WorkerLost
 from relaxc.kinds import ActionKind
+from relaxc.manifest import Manifest
 from relaxc.schedule.routes import DEFAULT_BANDWIDTH, window_bytes
 from relaxc.schedule.transfers import Piece
 from relaxc.schedule.transport import LONG_DELAY, OFFLOADED, nccl_drawback, nccl_obstacle
 from relaxc.training.attach_results import CheckedModel, ScheduledPlan
 from relaxc.training.comm.collectives import checksum, tensors_of
 from relaxc.training.comm.failure import reason_of
-from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups, during_attach
+from relaxc.training.comm.process_groups import CollectiveError, Gloo, ProcessGroups, during_attach
 from relaxc.training.comm.transport import FAULT_TOLERANT, TransportChoice, Vote, choose_transport
 from relaxc.training.network_interface import interface_speed
 from relaxc.training.setup.checks import PASS_REPLICAS, AttachOptions, optimizer_facts, part_facts
@@ -83,7 +83,7 @@ def compare_workers(
         raise ExchangeError("RX0601", f"ranks {sender} and {receiver} differ in the sizes of their messages")
     if not (is_handed_over or all(a["resumes"] for a in answers)):  # a restart from a loaded state needs all workers
         forget_loads(checked.training.model, checked.training.optimizers)
-    transport = choose_transport([Vote(*a["vote"]) for a in answers])
+    transport = choose_transport([Vote(*a["vote"]) for a in answers], has_gloo=groups.gloo is not Gloo.ABSENT)
     window = window_bytes(max(a["bandwidth"] for a in answers), max(a["latency"] for a in answers))
     return all(a["values"] == values for a in answers), window, transport
 
@@ -235,16 +235,23 @@ def transport_vote(
     obstacle = _worker_obstacle(checked, options) or nccl_obstacle(scheduled.manifest, checked.parameters.sharded)
     if obstacle or options.transport != "auto":
         return Vote(options.transport, obstacle)
-    if not _has_nccl(options.group, checked.parameters.device):
+    if not _has_nccl(options.group):
         return Vote("auto", drawback="the process group has no NCCL")
     return Vote("auto", drawback=nccl_drawback(scheduled.manifest, scheduled.hosts.count, _shortest_delay(groups)))
+
+
+def need_of_gloo(manifest: Manifest, options: AttachOptions) -> Gloo:
+    """Return whether NCCL could carry this plan alone. Other plans send too much in control messages."""
+    may_use_nccl = options.transport == "nccl" or (options.transport == "auto" and _has_nccl(options.group))
+    suits_nccl = manifest.only_compresses_gradients and not options.offload and not nccl_obstacle(manifest)
+    return Gloo.OPTIONAL if may_use_nccl and suits_nccl else Gloo.NEEDED
 
 
 def prefers_nccl_within_host(checked: CheckedModel, options: AttachOptions) -> bool:
     """Return this process's vote for the mean within its host, which depends neither on the plan nor on the link."""
     if options.transport == "gloo" or checked.parameters.sharded or _worker_obstacle(checked, options):
         return False
-    return options.transport == "nccl" or _has_nccl(options.group, checked.parameters.device)
+    return options.transport == "nccl" or _has_nccl(options.group)
 
 
 def _worker_obstacle(checked: CheckedModel, options: AttachOptions) -> str:
@@ -257,10 +264,10 @@ def _worker_obstacle(checked: CheckedModel, options: AttachOptions) -> str:
     return "" if dist.is_nccl_available() else "torch was built without NCCL"
 
 
-def _has_nccl(group: dist.ProcessGroup | None, device: torch.device) -> bool:
-    """Return whether the user's group has an NCCL backend for the device, such as `nccl` or `nccl2`."""
+def _has_nccl(group: dist.ProcessGroup | None) -> bool:
+    """Return whether the user's group has an NCCL backend, such as `nccl` or `nccl2`."""
     backends = dist.get_backend_config(group).split(",")  # such as "cpu:gloo,cuda:nccl"
-    return any(backend.startswith(f"{device.type}:nccl") for backend in backends)
+    return any(backend.startswith("cuda:nccl") for backend in backends)
 
 
 def _shortest_delay(groups: ProcessGroups) -> float:

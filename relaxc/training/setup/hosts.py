@@ -82,14 +82,14 @@ def connect_host(
     of_matching = Rendezvous(PrefixStore(f"matching/{hosts.position}", groups.store), hosts.number, hosts.count, 0.0)
     has_local_values = scheduled.has_local_gradients or scheduled.weights_with("local", "runs")
     try:
-        local = make_groups(of_host, groups.timeout, detector=groups.detector)
+        local = make_groups(of_host, groups.timeout, detector=groups.detector, gloo=groups.gloo)
         with during_attach(groups.rank, CollectiveError):
             takes_nccl = local.workers > 1 and all(local.gather(prefers_nccl_within_host(checked, options)))
         channels = nccl_channels(None, local, checked.device) if takes_nccl else gloo_channels(local, window=0)
         matching = None
         if hosts.matching if shares else (hosts.position == 0 and has_local_values):
             connections = scheduled.manifest.connections if shares else 1
-            matching = make_groups(of_matching, groups.timeout, False, connections, groups.detector)
+            matching = make_groups(of_matching, groups.timeout, False, connections, groups.detector, groups.gloo)
     except Exception:
         withdraw(of_host)
         withdraw(of_matching)

@@ -25,6 +25,7 @@ from relaxc.training.comm.failure import FailureMonitor, SubgroupFailures
 from relaxc.training.comm.process_groups import (
     Channels,
     CollectiveError,
+    Gloo,
     ProcessGroups,
     during_attach,
     find_interface,
@@ -44,7 +45,7 @@ from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.remedies import WORKER_PER_PROCESS
 from relaxc.training.setup.binding import bind_bucket, make_engine, make_programs
 from relaxc.training.setup.checks import AttachOptions, check_optimizers, check_sharding
-from relaxc.training.setup.consistency import compare_workers, confirm_success
+from relaxc.training.setup.consistency import compare_workers, confirm_success, need_of_gloo
 from relaxc.training.setup.hosts import connect_host, worker_hosts_obstacle
 from relaxc.training.setup.kernels import KernelFiles, large_block_warnings, load_kernels
 from relaxc.training.setup.memory_check import check_host_memory, check_memory
@@ -52,8 +53,10 @@ from relaxc.training.setup.scheduling import mixing_warnings, schedule_model, se
 from relaxc.units import format_bytes
 
 
-def join_workers(manifest: Manifest, options: AttachOptions, has_runtime: bool) -> ProcessGroups:
-    """Make the plan's own process groups with the members of the user's group.
+def join_workers(
+    manifest: Manifest, options: AttachOptions, has_runtime: bool, gloo: Gloo | None = None
+) -> ProcessGroups:
+    """Make the plan's own process groups with the members of the user's group. By default the plan decides on `gloo`.
 
     Raises ExchangeError: RX0600 if torch.distributed is not initialized, RX0602 if a worker doesn't arrive.
     """
@@ -64,7 +67,8 @@ def join_workers(manifest: Manifest, options: AttachOptions, has_runtime: bool) 
         find_interface(rendezvous, limit)
         if has_runtime:
             own_socket().start()
-    return make_groups(rendezvous, timeout, bool(manifest.programs), manifest.connections)
+    gloo = gloo or need_of_gloo(manifest, options)
+    return make_groups(rendezvous, timeout, bool(manifest.programs), manifest.connections, gloo=gloo)
 
 
 def summary(scheduled: ScheduledPlan, transport: TransportChoice) -> str:

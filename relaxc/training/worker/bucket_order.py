@@ -60,7 +60,7 @@ def connect_again(ended: ConnectedPlan, scheduled: ScheduledPlan, options: Attac
     checked, old = ended.checked, ended.connection
     if checked.device.type == "cuda":
         torch.cuda.empty_cache()  # NCCL allocates outside of torch's cache, which may fill the device.
-    groups = join_workers(scheduled.manifest, options, has_runtime=True)
+    groups = join_workers(scheduled.manifest, options, has_runtime=True, gloo=old.groups.gloo)
     with failing_together(groups):
         new = make_connection(checked, scheduled, options, groups, FailureMonitor(groups), old.window, old.transport)
     return ConnectedPlan(checked, scheduled, new)
