@@ -17,7 +17,7 @@ from torch.utils.checkpoint import checkpoint
 import relaxc
 
 ITERATIONS = 6
-HABITS = ["scaler", "side stream", "bucket views", "join", "recomputation", "sample", "checkpoint", "monitoring"]
+HABITS = ["scaler", "side stream", "recomputation", "sample", "checkpoint", "monitoring"]
 
 
 def make_model() -> nn.Module:
@@ -34,10 +34,8 @@ class Loop:
         self.scaler = torch.amp.GradScaler(device.type, 1024.0, growth_interval=2, enabled=habit in ("scaler", "fp16"))
         sample = (torch.ones(4, 6),)
         plan = relaxc.compile(spec, model=make_model(), sample=sample) if habit == "sample" else loops.plan(spec)
-        self.relaxed = plan.attach(
-            self.model, self.optimizer, transport=transport,
-            scaler=self.scaler if self.scaler.is_enabled() else None, gradient_as_bucket_view=habit == "bucket views",
-        )  # fmt: skip
+        scaler = self.scaler if self.scaler.is_enabled() else None
+        self.relaxed = plan.attach(self.model, self.optimizer, transport=transport, scaler=scaler)
 
     def step(self, iteration: int) -> None:
         x, y = (part.to(self.device, non_blocking=True) for part in loops.batch(dist.get_rank(), iteration))
@@ -53,9 +51,8 @@ class Loop:
             self.relaxed.metrics(), self.relaxed.stats()
 
     def run(self, iterations: range) -> None:
-        with self.relaxed.join() if self.habit == "join" else nullcontext():
-            for iteration in iterations[: -2 if self.habit == "join" and dist.get_rank() == 0 else None]:
-                self.step(iteration)
+        for iteration in iterations:
+            self.step(iteration)
 
     def finish(self) -> list[torch.Tensor]:
         self.relaxed.detach()
@@ -96,12 +93,52 @@ def compare_with_cpu(rank: int, workers: int, family: str, habit: str, folder: P
             loops.close(found, wanted, 0.01)  # the model's own arithmetic differs
 
 
-@pytest.mark.parametrize(
-    ("habit", "family"), [(h, f) for h in HABITS for f in gpu.FAMILIES if (h, f) != ("join", "asynchronous")]
-)
+@pytest.mark.parametrize("family", gpu.FAMILIES)
+@pytest.mark.parametrize("habit", HABITS)
 def test_a_loop_gives_the_weights_of_the_cpu(habit: str, family: str, pool: Pool, tmp_path: Path) -> None:
     pool.run(compare_with_cpu, 2, family, habit, tmp_path)
 
 
 def test_autocast_to_fp16_with_a_scaler(pool: Pool, tmp_path: Path) -> None:
     pool.run(compare_with_cpu, 2, "compressed", "fp16", tmp_path)
+
+
+def train_wrapper(family: str, habit: str, device: torch.device, **options: str) -> list[torch.Tensor]:
+    """Train with the plan as the communication hook of DDP. With join(), rank 0 has two batches less."""
+    rank = dist.get_rank()
+    model = relaxc.DistributedDataParallel(
+        make_model().to(device), gradient_as_bucket_view=habit == "bucket views", spec=gpu.FAMILIES[family], **options
+    )
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    with model.join() if habit == "join" else nullcontext():
+        for iteration in range(ITERATIONS - 2 * (habit == "join" and rank == 0)):
+            loops.loss(model, [part.to(device) for part in loops.batch(rank, iteration)]).backward()
+            optimizer.step()
+            optimizer.zero_grad(set_to_none=iteration % 2 == 0)
+    model.detach()
+    return [weight.cpu() for weight in loops.weights(model)]
+
+
+def compare_wrapper_with_cpu(_rank: int, _workers: int, family: str, habit: str) -> None:
+    wanted = train_wrapper(family, habit, torch.device("cpu"))
+    device = gpu.use_nccl()
+    for transport in ("gloo", "nccl"):
+        with torch.cuda.stream(torch.cuda.Stream()) if habit == "side stream" else nullcontext():
+            found = train_wrapper(family, habit, device, transport=transport)
+        loops.close(found, wanted, 0.0 if gpu.IS_STAND_IN else 0.01)
+
+
+@pytest.mark.parametrize(
+    ("habit", "family"),
+    [
+        *(
+            (habit, family)
+            for habit in ("bucket views", "side stream")
+            for family in ("compressed", "delayed", "diloco")
+        ),
+        *(("join", family) for family in ("exact", "compressed")),
+    ],
+)
+def test_the_wrapper_gives_the_weights_of_the_cpu(habit: str, family: str, pool: Pool) -> None:
+    gpu.needs_devices(2)
+    pool.run(compare_wrapper_with_cpu, 2, family, habit)

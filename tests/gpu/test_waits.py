@@ -42,7 +42,7 @@ def drop_a_result(rank: int, workers: int, polls: bool, wait: Wait | None) -> se
     values = torch.ones(4, device=gpu.use_device(rank))
     library = native.DeviceLibrary(None, values.device, b"", [])
     engine = native.Engine(native.Channel(dist.new_group()), rank, workers, 0, None, gpu.Callbacks(), device=library)
-    exchange = engine.make_exchange([native.Piece(0, sums=[values])])
+    exchange = engine.make_exchange([native.Piece(0, sum=values)])
     with removed(wait) as reached:
         engine.start(exchange, 0)
         if polls:
