@@ -28,17 +28,19 @@ NEWEST_FOR_CUDA_12 = "torch==2.10.0"
 """Later versions on PyPI are built for CUDA 13, which requires driver version 580 or later."""
 
 
-def torch_for_card() -> str:
+def wanted_torch() -> str:
     """Return pip's arguments for torch: the variable GPU_TORCH, or else the newest build that the driver supports."""
     if chosen := os.environ.get("GPU_TORCH"):
         return chosen
+    if not uses_card():
+        return NEWEST
     version = ctypes.c_int()
     ctypes.CDLL("libcuda.so.1").cuDriverGetVersion(ctypes.byref(version))
     return NEWEST if version.value >= 13_000 else NEWEST_FOR_CUDA_12
 
 
 def main(folder: Path) -> None:
-    torch = torch_for_card() if uses_card() else NEWEST
+    torch = wanted_torch()
     wanted, stamp = f"{torch} for a {'card' if uses_card() else 'stand-in'}", folder / "installed"
     if stamp.is_file() and stamp.read_text() == wanted:
         return
@@ -48,7 +50,7 @@ def main(folder: Path) -> None:
     if uses_card():
         install(folder, *torch.split())
     else:
-        install(folder, "--no-deps", torch)
+        install(folder, "--no-deps", *torch.split())
         install(folder, *libraries_for_stand_in(packages))
         replace_unused_libraries(packages / "torch" / "lib")
     (packages / "development.pth").write_text(sysconfig.get_path("purelib"))
