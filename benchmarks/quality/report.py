@@ -15,7 +15,6 @@ from benchmarks.support.results import Results
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 from relaxc.pipeline import read_spec, to_spec
-from relaxc.planner import measurements
 from relaxc.planner.measurements import ALONE, DDP, Measurement, Table, shipped
 
 RESULTS = Results(Path(__file__).with_name("results.jsonl"))
@@ -59,8 +58,7 @@ def baselines() -> str:
         f"an efficiency of {m.efficiency:.2f}."
         for m in shipped().of("accumulation")
     )
-    alone = measurements.measured(ALONE)
-    return f"For comparison, on other small tasks, 1 worker instead of 4 has an efficiency of {alone}.{accumulating}"
+    return f"For comparison, on another small task:{accumulating}"
 
 
 def under(columns: dict[str, dict[str, object]], specs: Sequence[str]) -> str:
