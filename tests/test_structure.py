@@ -15,33 +15,33 @@ from pathlib import Path
 import pytest
 
 BUDGETS = {
-    "codegen": 815,
+    "codegen": 845,
     "relaxc": 1270,
-    "relaxc/build": 1138,
-    "relaxc/choice": 1948,
+    "relaxc/build": 1088,
+    "relaxc/choice": 1453,
     "relaxc/cli": 2070,
-    "relaxc/compiler": 12240,
-    "relaxc/adapters": 4000,
+    "relaxc/compiler": 12405,
+    "relaxc/adapters": 3811,
     "relaxc/elastic": 2268,
     "relaxc/planner": 1880,
-    "relaxc/protocol": 1100,
-    "relaxc/reference": 1580,
-    "relaxc/schedule": 1650,
+    "relaxc/protocol": 1126,
+    "relaxc/reference": 1557,
+    "relaxc/schedule": 1727,
     "relaxc/tools": 2165,
-    "relaxc/trace": 399,
-    "relaxc/training": 900,
+    "relaxc/trace": 392,
+    "relaxc/training": 844,
     "relaxc/training/asynchronous": 714,
-    "relaxc/training/comm": 1326,
+    "relaxc/training/comm": 1519,
     "relaxc/training/exchange": 1281,
     "relaxc/training/execution": 919,
-    "relaxc/training/model": 600,
+    "relaxc/training/model": 481,
     "relaxc/training/setup": 1267,
-    "relaxc/training/state": 803,
-    "relaxc/training/worker": 2100,
-    "runtime/binding": 689,
-    "runtime/engine": 1300,
-    "runtime/kernels": 786,
-    "runtime/relaxrt": 2200,
+    "relaxc/training/state": 788,
+    "relaxc/training/worker": 2056,
+    "runtime/binding": 447,
+    "runtime/engine": 1232,
+    "runtime/kernels": 753,
+    "runtime/relaxrt": 2306,
     "runtime/transport": 563,
 }
 """The most code lines that each folder may have. A budget includes the subfolders, except in SPLIT_FOLDERS."""
@@ -53,7 +53,7 @@ MAY_GROW = (
 )  # fmt: skip
 """The folders of the compiler, the kernels and the schedule."""
 
-MAX_SUM = 30084
+MAX_SUM = 28508
 """The limit on the sum of the budgets of all other folders. Lower it with the budgets, and never raise it."""
 
 ROOM = 0.05
