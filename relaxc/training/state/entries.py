@@ -157,20 +157,21 @@ def _read(connection: Connection, bucket: BoundBucket, temporary: Version, param
     return values
 
 
-def replicated_values(scheduled: ScheduledPlan, connection: Connection) -> dict[str, torch.Tensor]:
-    """Return the weights and states that the plan keeps equal on all workers, by their names in messages.
+def replicated_values(scheduled: ScheduledPlan, connection: Connection) -> list[tuple[str, torch.Tensor]]:
+    """Return the weights and states that the plan keeps equal on all workers, each with its words for a message.
 
-    The tensors share the memory that holds the values now.
+    The tensors share the memory that holds the values now. A state is not named, since most states are the library's.
     """
     bodies, parameters = scheduled.manifest.bodies, scheduled.parameters
     weights = zip(parameters.parameters, parameters.local, scheduled.schedule.bodies, strict=True)
-    values = {f"parameter {p.name}": tensor for p, tensor, body in weights if bodies[body].replication == "replicated"}
-    states = {
-        f"state {entry.buffer.name} of {entry.parameter.name}": entry.unscaled()
-        for entry in entries(connection)
+    values = [(f"parameter {p.name}", held) for p, held, body in weights if bodies[body].replication == "replicated"]
+    states = [
+        (f"the algorithm's state for {entry.parameter.name}", entry.unscaled())
+        # The order of buckets may depend on the number of workers.
+        for entry in sorted(entries(connection), key=lambda entry: (entry.buffer.name, entry.parameter.name))
         if entry.buffer.kind == "state" and entry.buffer.name in bodies[entry.bucket.body].replicated_states
-    }
-    return values | dict(sorted(states.items()))  # the order of buckets may depend on the number of workers
+    ]
+    return values + states
 
 
 def majority(values: Sequence[T]) -> T:

@@ -151,7 +151,7 @@ class EqualReplicas:
         facts = {
             "iteration": [f"iteration {iteration}"],
             "settings": optimizer_settings(self._optimizers),
-            "values": list(map(str, checksums(list(values.values())).tolist())),
+            "values": list(map(str, checksums([tensor for _, tensor in values]).tolist())),
         }
         own = torch.tensor([crc32(repr(facts).encode())], dtype=torch.int64, device="cpu")
         rows = (own if sketch is None else torch.cat([own, sketch.view(torch.int64)])).repeat(groups.workers, 1)
@@ -207,7 +207,7 @@ class EqualReplicas:
                 "RX0605", f"the optimizers differ {both}",
                 "step schedulers alike on all workers; give ReduceLROnPlateau a loss that is averaged over them",
             )  # fmt: skip
-        name = list(replicated_values(self._scheduled, self._connection))[number]
+        name, _ = replicated_values(self._scheduled, self._connection)[number]
         raise ExchangeError(
             "RX0605",
             f"replicas differ {pending.moment}: {name} of rank {bad} differs from its value on "

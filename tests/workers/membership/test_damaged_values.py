@@ -201,7 +201,8 @@ def test_a_nan_that_the_loop_applies_ends_all_workers(pool: Pool) -> None:
 @pytest.mark.parametrize("family", ["diloco", "streaming"])
 def test_an_anchor_that_differs_is_an_error(pool: Pool, family: str) -> None:
     for message in pool.run(fixed_worker, 3, family, "bit"):
-        assert "RX0605: replicas differ after iteration 8: state anchor of " in message and "of rank 1" in message
+        assert "RX0605: replicas differ after iteration 8: the algorithm's state for " in message
+        assert "of rank 1" in message and "anchor" not in message
 
 
 def load_different_steps(rank: int, _workers: int, family: str) -> str:
