@@ -32,6 +32,8 @@ CODECS_BY_WIDTH: dict[float, tuple[str, tuple[tuple[str, Value], ...]]] = {
 
 MAX_FIELD_BITS = 8
 """The largest width of an integer field of a message."""
+MIN_BITS_FOR_AUTO_UNIT = 4
+"""With fewer bits, the `unit = auto` of `modulo` grows with its own rounding errors."""
 
 
 def rank_of(use: CodecUse) -> int:
@@ -110,7 +112,18 @@ def _by_name(
         report.error("RX0202", f"no codec `{truncated(name)}`", span, label, _codec_help(name, names.codecs))
         return None
     arguments = _arguments(definition, positional, keywords, e, names, report)
-    return None if arguments is None else CodecUse(definition, arguments, e.span)
+    if arguments is None:
+        return None
+    if name == "modulo" and name not in names.codecs and _has_growing_unit(dict(arguments)):
+        message = f"`unit = auto` needs at least {MIN_BITS_FOR_AUTO_UNIT} bits"
+        label = "the unit would grow with its own rounding errors, and the weights would diverge"
+        report.error("RX0201", message, e.span, label, "write modulo(4bit, unit = auto), or give the unit as a number")
+        return None
+    return CodecUse(definition, arguments, e.span)
+
+
+def _has_growing_unit(arguments: Mapping[str, Argument]) -> bool:
+    return arguments["unit"] == AUTO and arguments["bits"] in range(MIN_BITS_FOR_AUTO_UNIT)
 
 
 def _codec_help(name: str, defined: Mapping[str, tree.Codec]) -> str:
