@@ -11,6 +11,7 @@ from relaxc.compiler.ir.inference import type_of
 from relaxc.compiler.ir.program import (
     EXACT,
     After,
+    Apply,
     Assign,
     Body,
     Codec,
@@ -85,6 +86,14 @@ def _check_expression(typed: TypedBody, e: Expression, message_allowed: bool, re
             help_ = "use abs(x) for a number" if function == "norm" else f"did you mean {function}(x, over = workers)?"
             label = f"a {function} is over the elements of a tensor"
             report.error("RX0323", f"the {function} of a number", span_of(e), label, help_)
+        case Apply(function="min" | "max" as function, arguments=(value, Read("workers"))) if _is_tensor(typed, value):
+            label = "this compares each element with the number of workers, and exchanges nothing"
+            help_ = f"write {function}(x, over = workers), or {function}(workers, x) if you mean the number"
+            report.error("RX0107", f"`over =` is missing in this `{function}`", span_of(e), label, help_)
+
+
+def _is_tensor(typed: TypedBody, e: Expression) -> bool:
+    return type_of(e, typed.types).shape == Shape.TENSOR
 
 
 def _is_scalar(typed: TypedBody, e: Expression) -> bool:
