@@ -195,9 +195,16 @@ def print_selector(selector: object) -> str:
         case ("text" | "role", text):
             return str(text)
         case ("not", part):
-            return f"not {print_selector(part)}"
+            return f"not {_selector_part(part, ('and', 'or'))}"
+        case ("and", left, right):
+            return f"{_selector_part(left, ('or',))} and {_selector_part(right, ('or',))}"
         case (str(operator), left, right):
             return f"{print_selector(left)} {operator} {print_selector(right)}"
         case float(value) if value == int(value):
             return str(int(value))
     return str(selector)
+
+
+def _selector_part(part: object, weaker: tuple[str, ...]) -> str:
+    """The text of a part of a selector, in parentheses if its operator is one of the `weaker` operators."""
+    return f"({print_selector(part)})" if isinstance(part, tuple | list) and part[0] in weaker else print_selector(part)
