@@ -252,7 +252,7 @@ def _check_ready_pairs(value: Expression, async_blocks: AsyncBlocks, report: Col
                 "ready_pairs in a synchronous exchange",
                 span_of(e),
                 "workers are paired while training goes on",
-                "exchange asynchronously with delay(.., async), or use random_pairs",
+                "write `delay = async` in the statement or `after async` in the algorithm, or use random_pairs",
             )
 
 

@@ -557,7 +557,10 @@ def _keyword_as_name(item: ItemTokens, token: Token, accepted: set[str], span: S
     if "NAME" not in accepted or not token.text.isidentifier() or token.type == "NAME":
         return None
     label = Label(span, "a keyword can't be a name")
-    return Diagnostic("RX0003", f"`{token.text}` is a keyword", (label,), help="choose another name")
+    help_ = "choose another name"
+    if token.text == "for":
+        help_ += ", or write a selector before the clauses: relax gradients for embedding { compress = 8bit }"
+    return Diagnostic("RX0003", f"`{token.text}` is a keyword", (label,), help=help_)
 
 
 def _nothing_to_close(item: ItemTokens, token: Token, accepted: set[str], span: Span) -> Diagnostic | None:
