@@ -16,6 +16,7 @@ from torch.autograd.graph import get_gradient_edge
 from relaxc.adapters.adapter import Adapter
 from relaxc.adapters.fsdp.reductions import complete_sum, hook_sharded
 from relaxc.adapters.internals.callbacks import queue_last, unfrozen, weak_call
+from relaxc.adapters.internals.objects import never_compiled
 from relaxc.adapters.internals.sharded_parameter import (
     fsdp_groups,
     has_replicas,
@@ -143,6 +144,7 @@ def _refuse_compiled_autograd() -> None:
         )
 
 
+@never_compiled  # A script may compile a function that calls backward().
 def _call_if_defined(call: Callable[[], None], _outputs: Any, gradients: tuple[torch.Tensor | None, ...]) -> None:
     if gradients[0] is not None:  # A custom function may return None for a parameter, which then counts as unused.
         call()
@@ -163,6 +165,7 @@ class _EndOfPass:
     def queue(self) -> None:
         queue_last(self._end)  # after FSDP's own last callback
 
+    @never_compiled
     def _end(self) -> None:
         node: Any = torch._C._current_autograd_node()  # noqa: SLF001 - there is no public name
         if node is None:

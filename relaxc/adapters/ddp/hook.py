@@ -14,6 +14,7 @@ from torch.futures import Future
 
 from relaxc.adapters.adapter import Adapter
 from relaxc.adapters.internals.callbacks import NO_PASS, current_pass
+from relaxc.adapters.internals.objects import never_compiled
 from relaxc.training.model.parameters import Gradients
 
 
@@ -44,6 +45,7 @@ class DdpHook(Adapter):
     def no_sync(self) -> AbstractContextManager[None]:
         return self._wrapper.no_sync()  # type: ignore[no-any-return]
 
+    @never_compiled  # A script may compile a function that calls backward().
     def _run(self, bucket: GradBucket) -> Future[torch.Tensor]:
         if bucket.index() == 0:
             self.begin_exchange()

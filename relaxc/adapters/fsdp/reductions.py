@@ -13,6 +13,7 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from relaxc.adapters.internals.callbacks import NO_PASS, current_pass, queue_last, weak_call
+from relaxc.adapters.internals.objects import never_compiled
 from relaxc.adapters.internals.sharded_parameter import is_sharded, replicas_of
 
 
@@ -69,6 +70,7 @@ class _HookedReduction:
         self.is_running = False
         self.last_pass = NO_PASS
 
+    @never_compiled  # like the method that it replaces
     def __call__(self, *arguments: Any) -> None:
         is_replaced = any(replaces() for replaces in self.replacements.values())
         self.is_running, self.last_pass = True, current_pass()

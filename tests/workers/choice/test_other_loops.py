@@ -11,7 +11,17 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
-from choosing import FAST_LINK, SLOW_LINK, assert_equal_on_all_ranks, count, in_order, plans_of, train
+from choosing import (
+    FAST_LINK,
+    SLOW_LINK,
+    assert_equal_on_all_ranks,
+    count,
+    in_order,
+    plans_of,
+    reach,
+    train,
+    with_two_replicas,
+)
 from pool import Pool
 from pretended_hosts import on_host
 from simulated_link import simulated_link
@@ -186,6 +196,30 @@ def with_python_reducer(rank: int, workers: int) -> None:
 @pytest.mark.slow
 def test_a_compiled_exchange_of_ddp_stays_one_graph(pool: Pool) -> None:
     pool.run(with_python_reducer, 2)
+
+
+def with_compiled_backward(rank: int, workers: int, way: str) -> None:
+    torch._dynamo.reset()
+    torch._dynamo.utils.counters.clear()
+    with simulated_link("ab", SLOW_LINK) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp()) if way == "wrapper" else loops.mlp()
+        forward = reach(with_two_replicas(model)[0]) if way == "fully_shard" else model
+        optimizer = loops.sgd(model)
+        if way == "attach":
+            loops.plan("four_bits").attach(model, optimizer)
+        backward = torch.compile(lambda loss: loss.backward(), backend="eager")
+        for step in range(STEPS):
+            optimizer.zero_grad()
+            backward(loops.loss(forward, loops.batch(rank, step)))
+            optimizer.step()
+        assert way == "attach" or link.plan == "four_bits"
+    assert not torch._dynamo.utils.counters["stats"]["unique_graphs"]
+    assert_equal_on_all_ranks(model.parameters())
+
+
+@pytest.mark.parametrize("way", ["wrapper", "attach", pytest.param("fully_shard", marks=pytest.mark.slow)])
+def test_a_compiled_function_may_call_backward(pool: Pool, way: str) -> None:
+    pool.run(with_compiled_backward, 2, way)
 
 
 def without_optimizer(rank: int, workers: int) -> None:
