@@ -169,6 +169,11 @@ def test_a_process_keeps_its_sitecustomize_and_imports_no_torch(
     assert output.out == "own set()\n" and NO_EFFECT in output.err
 
 
+def test_the_constructor_of_ddp_keeps_its_signature() -> None:
+    program = "import inspect, torch; print(inspect.getfullargspec(torch.nn.parallel.DistributedDataParallel).args)"
+    assert "find_unused_parameters" in relaxc_run("allreduce", "-c", program)
+
+
 def test_the_workers_get_a_compiled_plan(capfd: pytest.CaptureFixture[str]) -> None:
     for _ in range(2):  # the second run finds the plan in the cache
         assert status(["run", "--spec", "four_bits", "--", "printenv", "RELAXC_SPEC"]) == 0

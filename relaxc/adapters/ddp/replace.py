@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import traceback
 from collections.abc import Iterator
@@ -33,6 +34,9 @@ START_WAIT = timedelta(minutes=1)
 
 def replace_ddp(_torch: object) -> None:
     """Overwrite the methods of torch's class. Called as soon as torch is imported."""
+    # Some libraries pass an argument, such as find_unused_parameters, only if the constructor's signature has it.
+    signature = inspect.signature(torch.nn.parallel.DistributedDataParallel.__init__)
+    DistributedDataParallel.__init__.__signature__ = signature  # type: ignore[attr-defined]
     # Binding the name to a subclass instead would change the meaning of `super(DistributedDataParallel, self)`.
     for name, value in vars(DistributedDataParallel).items():
         if name not in ("__module__", "__dict__", "__weakref__"):
