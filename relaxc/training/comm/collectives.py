@@ -218,7 +218,7 @@ def _integer_count(tensor: torch.Tensor) -> int:
 
 
 def _integers(tensor: torch.Tensor) -> torch.Tensor:
-    return flat_view(tensor.contiguous()).view(_integer_type(tensor))
+    return flat_view(tensor.resolve_conj().contiguous()).view(_integer_type(tensor))
 
 
 def encode(value: Any) -> torch.Tensor:

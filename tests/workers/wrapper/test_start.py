@@ -31,6 +31,16 @@ def test_a_worker_without_relaxc_is_named(pool: Pool) -> None:
     pool.run(one_worker_with_ddp, 2)
 
 
+def with_conjugate_buffer(_rank: int, _workers: int) -> None:
+    module = loops.mlp()
+    module.register_buffer("phases", torch.full((2,), 1j).conj())
+    assert relaxc.DistributedDataParallel(module).module.phases.tolist() == [-1j, -1j]
+
+
+def test_a_buffer_may_be_a_conjugate_view(pool: Pool) -> None:
+    pool.run(with_conjugate_buffer, 2)
+
+
 def restart(rank: int, workers: int) -> None:
     """Attach twice under the same keys. The second time, rank 1 comes after rank 0 has read the old key of rank 1."""
     store, socket = dist.distributed_c10d._get_default_store(), own_socket()
