@@ -78,6 +78,8 @@ class Chooser:
         self._policy = Policy()
         self.search = Search(device)
         self._trained: dict[weakref.ref[ChosenModel], _Trained] = {}
+        self._reported: list[weakref.ref[ChosenModel]] = []
+        """The models that the last report has covered. An idle model may train again before the report is read."""
         self._exchanges = self._steps = 0
         self._torch_bytes = 0.0
         """The bytes that the exchanges of the present step would have sent without a plan."""
@@ -189,6 +191,7 @@ class Chooser:
     def _exchange_reports(self) -> None:
         if self._next_read is None and self._steps >= self._next_report:
             self._reports.send(self._own_report())
+            self._reported = list(self._trained)
             is_urgent = self._policy.trial is not None  # A plan that is too slow must be left soon.
             self._next_read = self._steps + (0 if is_urgent else steps_until_read(self._last, self.search.is_active))
         if self._next_read is not None and self._steps >= self._next_read:
@@ -294,8 +297,9 @@ class Chooser:
     def _begin_trial(self, precision: Precision, times: TypicalStep) -> None:
         wanted, before = self.search.wanted, min(self.search.times or times, times)  # The build may slow the steps.
         self.search.stop()
-        for model in self._models:
-            model.agreed.add(precision)
+        for reference in self._reported:
+            if (model := reference()) is not None:
+                model.agreed.add(precision)
         if wanted is not None and wanted.candidate is not None:
             self._log.tries_coarser(wanted.candidate, before, self._steps)
             self._policy.try_coarser(wanted, before)

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from choosing import FAST_LINK, SLOW, SLOW_LINK, assert_equal_on_all_ranks, count, in_order, plan_of, plans_of, train
 from pool import Pool
 from pretended_hosts import on_host
-from simulated_link import simulated_link
+from simulated_link import _chooser, simulated_link
 from torch import nn
 from torch.distributed.algorithms.join import Join
 
@@ -96,6 +96,23 @@ def with_later_model(rank: int, workers: int, case: str) -> None:
 @SLOW
 def test_a_model_that_starts_later_gets_a_plan_too(pool: Pool, case: str) -> None:
     pool.run(with_later_model, 2, case)
+
+
+def with_waking_model(rank: int, workers: int) -> None:
+    with simulated_link("ab", SLOW_LINK, latency=1e-3) as link:
+        idle, busy = wrapped(), wrapped()
+        loops.backward(idle, rank, 0)
+        for step in range(STEPS):
+            loops.backward(busy, rank, step)
+            if _chooser().search.connecting and _chooser()._next_read is not None:
+                break  # The report under way says that the plan of `busy` has connected.
+        for model in (idle, busy, idle):
+            loops.backward(model, rank, 0)
+        assert (plan_of(busy), plan_of(idle)) == ("four_bits", "allreduce"), link.lines
+
+
+def test_a_model_switches_only_if_all_ranks_have_reported_its_connection(pool: Pool) -> None:
+    pool.run(with_waking_model, 2)
 
 
 def with_odd_rank(rank: int, workers: int, case: str, odd_rank: int) -> list[str]:
