@@ -241,7 +241,7 @@ def hand_over(_rank: int, _workers: int, wrap: Callable, hosts: str, name: str) 
     [
         (ddp, "ab", "four_bits", "nccl"),
         (ddp, "ab", "three_bits", "nccl"),
-        (fsdp, "aabb", "four_bits", "gloo"),
+        (fsdp, "aabb", "four_bits", "nccl"),
     ],
 )
 def test_the_run_hands_over_and_goes_back_with_equal_replicas(
