@@ -137,11 +137,12 @@ def test_the_build_of_torch_suits_the_driver(
     driver: int, variable: str, torch: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "path", [str(ROOT / "tests" / "gpu"), *sys.path])
-    torch_for_card = runpy.run_path(str(ROOT / "tests" / "gpu" / "environment.py"))["torch_for_card"]
+    wanted_torch = runpy.run_path(str(ROOT / "tests" / "gpu" / "environment.py"))["wanted_torch"]
     library = SimpleNamespace(cuDriverGetVersion=lambda reference: setattr(reference._obj, "value", driver))
     monkeypatch.setattr(ctypes, "CDLL", lambda _name: library)
     monkeypatch.setenv("GPU_TORCH", variable)
-    assert torch_for_card() == torch
+    monkeypatch.setenv("TEST_GPU", "card")
+    assert wanted_torch() == torch
 
 
 def test_without_a_gpu_the_check_offers_a_rehearsal(monkeypatch: pytest.MonkeyPatch) -> None:

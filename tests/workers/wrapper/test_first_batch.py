@@ -69,7 +69,7 @@ def bucket_order(model: Any) -> str:
 def sent_within_backward(rank: int, _workers: int, limit: float) -> bool:
     """Whether this worker has sent bytes before the gradient of the layer that the forward pass calls first."""
     with tracing(limit):
-        model, optimizer = wrap(Shuffled())
+        model, optimizer = wrap(Shuffled(), bucket_cap_mb=1)
         train(model, optimizer, rank)
     before, seen = model.relaxed.stats()["bytes_sent"], []
 
