@@ -35,6 +35,8 @@ class DdpHook(Adapter):
         self.fills_unused = False
         """Whether the hook itself writes the means to `.grad`. If DDP's reducer has a group of one process (models.py),
         DDP skips each parameter that this process has not used, although another process may have used it."""
+        self.on_joined: Callable[[], None] = lambda: None
+        """Called before each exchange that a process without a batch makes within join()."""
         self._wrapper: Any = weakref.proxy(wrapper)
         self._factor = 1.0
         self._in_flight: list[dist.Work | Future[torch.Tensor]] = []
@@ -48,6 +50,8 @@ class DdpHook(Adapter):
     @never_compiled  # A script may compile a function that calls backward().
     def _run(self, bucket: GradBucket) -> Future[torch.Tensor]:
         if bucket.index() == 0:
+            if current_pass() == NO_PASS:
+                self.on_joined()
             self.begin_exchange()
         self.order += bucket.parameters()
         result = Future[torch.Tensor]()

@@ -15,6 +15,7 @@ from relaxc.adapters.ddp.arguments import obstacle_of
 from relaxc.adapters.ddp.bucket_size import DDP_BUCKET_BYTES, MEBIBYTE, smaller_buckets
 from relaxc.adapters.ddp.hook import DdpHook
 from relaxc.adapters.ddp.weights import ignored_names, take_model
+from relaxc.adapters.internals.callbacks import weak_call
 from relaxc.adapters.internals.sharded_parameter import uses_fsdp
 from relaxc.adapters.loop.attacher import Attacher
 from relaxc.adapters.loop.model_calls import ModuleHook, outside_of_graph
@@ -139,6 +140,10 @@ class NamedDdpModel:
         self.attacher = Attacher(wrapper.module, plan, arguments, advises, hook)
         self._before_attach = MeanWithoutOptimizer(hook.parameters, hook.group)
         self._waits_in_each_pass = plan.manifest.only_compresses_gradients and arguments.get("membership") is None
+        hook.on_joined = weak_call(self._enter_join)
+        # The attach gives all ranks the buffers of rank 0. If rank 0 first evaluated alone, DDP's broadcast would wait
+        # for the other ranks, which wait for rank 0 in the attach.
+        wrapper.require_forward_param_sync = False
         wrapper.register_forward_pre_hook(ModuleHook(outside_of_graph, self._before_forward), with_kwargs=True)
 
     @property
@@ -170,15 +175,17 @@ class NamedDdpModel:
         changes_gradients = worker.connection.host or any(b.has_replicated_gradient for b in self.plan.manifest.bodies)
         self.hook.fills_unused = bool(changes_gradients) and not self._waits_in_each_pass
         if wrapper._join_config.enable:  # noqa: SLF001
-            self._refuse_join()
-            worker.checks.replicas.stop()  # A process without batches makes no steps, and its optimizer falls behind.
-            worker.steps_until_reorder = 0
+            self._enter_join()
         attachment.calls.before_model()
 
-    def _refuse_join(self) -> None:
+    def _enter_join(self) -> None:
+        """Stop the work that needs the steps of all processes. Raises ModelError (RX0457) unless the spec allows it."""
         if not self._waits_in_each_pass:
             raise ModelError(
                 "RX0457",
                 "join() needs a spec that only compresses gradients, and a run without a membership",
                 "give all workers the same number of batches, as DistributedSampler does, or take four_bits",
             )
+        if (worker := self.attacher.worker) is not None:
+            worker.checks.replicas.stop()
+            worker.steps_until_reorder = 0
