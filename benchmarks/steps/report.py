@@ -65,7 +65,7 @@ def _traced_and_untraced(reverse: bool) -> tuple[float, float]:
 def tracing() -> str:
     names = {False: "in the order of their use", True: "in the opposite order"}
     rows = ([name, *(f"{each:.2f} s" for each in _traced_and_untraced(reverse))] for reverse, name in names.items())
-    return table(["the layers are registered", "step with the trace", "step without it"], rows)
+    return table(["the layers are registered", "step with the trace", "step with the observed order"], rows)
 
 
 def overhead() -> str:
@@ -96,8 +96,8 @@ def targets() -> Iterator[Target]:
     (in_order, untraced), (reversed_order, untraced_reversed) = map(_traced_and_untraced, (False, True))
     bounds = {
         "`four_bits` at 10 Gbit/s and 25 ms: seconds of a step": (0.35, median(LINKS.one(delay="25ms")["four_bits"])),
-        "GPT-2: traced step relative to an untraced step": (1.02, in_order / untraced),
-        "layers out of order: traced step relative to an untraced step": (0.9, reversed_order / untraced_reversed),
+        "GPT-2: traced step relative to a step in the observed order": (1.02, in_order / untraced),
+        "layers out of order: untraced step relative to a traced step": (1.02, untraced_reversed / reversed_order),
         "`four_bits`: added processor time relative to DDP": (0.8, _added("four_bits") / _added("DDP")),
         **{
             f"{name}, where no plan pays: step relative to torch's": (1.01, row["relaxc"] / row["torch"])

@@ -1,4 +1,7 @@
-"""Measures a step of `four_bits` with and without the FX trace, on a link that the backward pass can nearly hide."""
+"""Measures a step of `four_bits` with the FX trace, and with the observed order that a run without a trace takes.
+
+The backward pass can nearly hide the exchange on this link. The timed steps come after the change of the order.
+"""
 
 from dataclasses import asdict
 from functools import partial
