@@ -316,7 +316,7 @@ def train(
         plan = relaxc.compile(spec, model=model)
     relaxed = plan.attach(model, optimizer)
     if broken:  # The kernels must get the NaN. `SharedSkips` would replace it by zeros, which test_skipped_steps tests.
-        relaxed._worker.skips._by_number.clear()
+        relaxed._worker._skips._by_number.clear()
     seen = []
     for iteration in range(ITERATIONS):
         model(rank, iteration, broken).backward()
