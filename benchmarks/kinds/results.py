@@ -14,7 +14,7 @@ from pathlib import Path
 from benchmarks.kinds.problems.problem import WORKERS
 from benchmarks.kinds.training import EXACT_STEPS, Run, train
 from benchmarks.quality.results import identity
-from benchmarks.support.results import Results, Row
+from benchmarks.support.results import Results, Row, commit_of
 
 FOLDER = Path(__file__).parent
 
@@ -64,7 +64,7 @@ class SavedRuns:
             "spec": short_name(run.spec),
             "seed": run.seed,
         }
-        row |= {"on_workers": task.on_workers}
+        row |= {"on_workers": task.on_workers, "commit": commit_of(FOLDER)}
         row |= {"loss": train(run), "seconds": round(_processor_seconds() - start, 1), "hash": _hash(run)}
         with self._path.open("a") as file:
             file.write(json.dumps(row) + "\n")

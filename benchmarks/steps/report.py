@@ -68,6 +68,10 @@ def tracing() -> str:
     return table(["the layers are registered", "step with the trace", "step with the observed order"], rows)
 
 
+def _overhead_by_script() -> dict[str, Row]:
+    return {name: row for name, row in OVERHEAD.one().items() if name != "commit"}
+
+
 def overhead() -> str:
     rows = (
         [
@@ -76,7 +80,7 @@ def overhead() -> str:
             f"{row['relaxc'] / row['torch']:.3f}",
             "yes" if row["same_bits"] else "no",
         ]
-        for name, row in OVERHEAD.one().items()
+        for name, row in _overhead_by_script().items()
     )
     return table(["script", "step without relaxc", "under `relaxc run`", "ratio", "same bits"], rows)
 
@@ -101,7 +105,7 @@ def targets() -> Iterator[Target]:
         "`four_bits`: added processor time relative to DDP": (0.8, _added("four_bits") / _added("DDP")),
         **{
             f"{name}, where no plan pays: step relative to torch's": (1.01, row["relaxc"] / row["torch"])
-            for name, row in OVERHEAD.one().items()
+            for name, row in _overhead_by_script().items()
         },
         **dict(_bounds_of_link_limit()),
     }

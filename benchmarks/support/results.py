@@ -2,13 +2,31 @@
 
 import argparse
 import json
+import subprocess
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 Row = dict[str, Any]
-"""The settings of a run together with its measured values."""
+"""The settings of a run together with its measured values, and the `commit` at which it was measured."""
+
+
+def commit_of(folder: Path) -> str | None:
+    """Return the commit of the checkout around `folder`, or None if git doesn't know it.
+
+    The suffix "-dirty" says that tracked files had changes. The files that benchmarks write don't count.
+    """
+
+    def git(*arguments: str) -> str:
+        return subprocess.check_output(["git", "-C", folder, *arguments], text=True, stderr=subprocess.DEVNULL).strip()
+
+    inputs = [":/", *(f":/!*.{suffix}" for suffix in ("jsonl", "md", "svg"))]
+    try:
+        changes = git("--no-optional-locks", "status", "--porcelain", "--untracked-files=no", "--", *inputs)
+        return git("rev-parse", "--short=8", "HEAD") + ("-dirty" if changes else "")
+    except (OSError, subprocess.CalledProcessError):
+        return None
 
 
 @dataclass(frozen=True)
@@ -49,7 +67,8 @@ class Results:
     def measure(self, run: Callable[[], Mapping[str, object]], **settings: object) -> Row:
         """Return the saved run with these settings. If there is none, call `run` first and save its values."""
         if not self.rows(**settings):
-            row = {**settings, **run()}
+            commit = commit_of(Path(__file__).parent)
+            row = {**settings, **run(), "commit": commit}
             with self.path.open("a") as file:
                 file.write(json.dumps(row) + "\n")
             print({name: value for name, value in row.items() if not isinstance(value, list)}, flush=True)

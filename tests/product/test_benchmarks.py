@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import re
+import subprocess
 import xml.etree.ElementTree as ET
 from pathlib import Path
 
@@ -11,7 +12,7 @@ import pytest
 
 from benchmarks import publish
 from benchmarks.support import plots
-from benchmarks.support.results import Results
+from benchmarks.support.results import Results, commit_of
 
 BENCHMARKS = publish.ROOT / "benchmarks"
 PUBLISH = "run `python -m benchmarks.publish` and commit what it writes"
@@ -90,7 +91,34 @@ def test_an_interrupted_benchmark_continues_with_the_next_run(tmp_path: Path) ->
     with pytest.raises(ZeroDivisionError):
         results.measure(lambda: {"seconds": 1 / 0}, workers=4)
     rows = [results.measure(lambda: {"seconds": 5}, workers=workers) for workers in (2, 4)]
-    assert rows == results.rows() == [{"workers": 2, "seconds": 1}, {"workers": 4, "seconds": 5}]
+    expected = [{"workers": 2, "seconds": 1}, {"workers": 4, "seconds": 5}]
+    assert rows == results.rows() == [row | {"commit": commit_of(BENCHMARKS)} for row in expected]
+
+
+def test_the_commit_of_a_result_is_marked_if_the_code_has_changes(tmp_path: Path) -> None:
+    def git(*arguments: str) -> str:
+        identity = ["-c", "user.name=Test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
+        return subprocess.check_output(["git", "-C", tmp_path, *identity, *arguments], text=True)
+
+    (folder := tmp_path / "benchmarks").mkdir()
+    assert commit_of(folder) is None
+    code, results = tmp_path / "code.py", folder / "results.jsonl"
+    code.touch()
+    results.touch()
+    git("init")
+    git("add", ".")
+    git("commit", "--message=Add the files")
+    head = git("rev-parse", "HEAD")[:8]
+    results.write_text("{}")
+    assert commit_of(folder) == head
+    code.write_text("pass")
+    assert commit_of(folder) == f"{head}-dirty"
+
+
+@pytest.mark.parametrize("name", ["kinds/results", "gpu/memory"])
+def test_the_results_in_the_readme_name_their_commit(name: str) -> None:
+    rows = Results(BENCHMARKS / f"{name}.jsonl").rows()
+    assert rows and all(row.get("commit") or row.get("added_in") for row in rows)
 
 
 def test_only_forgotten_runs_are_measured_again(tmp_path: Path) -> None:
