@@ -12,8 +12,7 @@ def targets_of(folder: str) -> list[Target]:
 def missed() -> str:
     targets = [target for folder in folders() for target in targets_of(folder)]
     rows = [(target.name, target.goal, f"{target.measured:.4g}") for target in targets if not target.reached]
-    summary = f"relaxc reaches {len(targets) - len(rows)} of the {len(targets)} targets of these benchmarks."
-    return f"{summary} It misses these:\n\n{table(['figure', 'target', 'measured'], rows)}" if rows else summary
+    return table(["figure", "target", "measured"], rows) if rows else "No target is missed."
 
 
 TEXTS = {"missed": missed}
