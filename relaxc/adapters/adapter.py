@@ -37,7 +37,7 @@ class Adapter:
     def __init__(self) -> None:
         self.worker: Averager | None = None
         self.watcher: ExchangeWatcher | None = None
-        self.exchanges = True
+        self.wants_exchange = True
         """Whether the next backward pass exchanges its gradients."""
         self.ended_exchanges = 0
         self.order: list[torch.Tensor] = []
@@ -46,7 +46,7 @@ class Adapter:
     @property
     def is_exchanging(self) -> bool:
         """Whether a backward pass would exchange now."""
-        return self.exchanges
+        return self.wants_exchange
 
     def begin_exchange(self) -> None:
         """Called before the first gradient of an exchange is handed over."""

@@ -73,7 +73,7 @@ class ParameterHooks(Adapter):
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Turn the exchange off for all backward passes within the block, even if `exchanges` is True."""
+        """Turn the exchange off for all backward passes within the block, even if `wants_exchange` is True."""
         before, self._is_blocked = self._is_blocked, True
         try:
             yield
@@ -82,7 +82,7 @@ class ParameterHooks(Adapter):
 
     @property
     def is_exchanging(self) -> bool:
-        return self.exchanges and not self._is_blocked
+        return self.wants_exchange and not self._is_blocked
 
     def _add(self, number: int) -> None:
         if not self.is_exchanging:

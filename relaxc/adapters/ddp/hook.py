@@ -63,7 +63,7 @@ class DdpHook(Adapter):
         else:
             self._send(bucket)
         if bucket.is_last():
-            self.exchanges = False  # until the next forward pass
+            self.wants_exchange = False  # until the next forward pass
             self.end_exchange(self._wait)
         return result
 

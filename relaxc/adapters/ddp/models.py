@@ -72,12 +72,12 @@ def wrap(
     group = _group_of(of_torch) if membership is None else group_of_this_process()
     # With find_unused_parameters, DDP's reducer itself all-reduces in each pass, and would wait for the slowest worker.
     # So the reducer gets a group of one process, unless the plan waits for all workers in each pass anyway.
-    is_alone = plan is not None and (membership is not None or not plan.manifest.only_compresses_gradients)
-    own: dict[str, Any] = {"process_group": group_of_this_process(), "device_mesh": None} if is_alone else {}
+    reduces_alone = plan is not None and (membership is not None or not plan.manifest.only_compresses_gradients)
+    overrides: dict[str, Any] = {"process_group": group_of_this_process(), "device_mesh": None} if reduces_alone else {}
     if (size := smaller_buckets(module, plan, of_torch)) is not None:
-        own["bucket_cap_mb"] = size / MEBIBYTE
+        overrides["bucket_cap_mb"] = size / MEBIBYTE
     # relaxc's own broadcast leaves out the tensors that are equal already, which saves minutes on a slow link.
-    construct(wrapper, module, **of_torch | own | {"init_sync": False})
+    construct(wrapper, module, **of_torch | overrides | {"init_sync": False})
     wrapper.process_group = group
     if size is not None:
         wrapper.bucket_bytes_cap = DDP_BUCKET_BYTES  # torch.compile cuts its graph at this size, as it does for DDP.
@@ -166,7 +166,7 @@ class NamedDdpModel:
     def _before_forward(self, wrapper: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         assert self.hook is not None
         if torch.is_grad_enabled():
-            self.hook.exchanges = wrapper.require_backward_grad_sync
+            self.hook.wants_exchange = wrapper.require_backward_grad_sync
             self.attacher.before_training_pass(args, kwargs)
         if (attachment := self.attacher.attachment) is None:
             self.hook.worker, self.hook.fills_unused = self._before_attach, not self._waits_in_each_pass

@@ -83,7 +83,7 @@ class FsdpModel(WatchedModel, ShardedPasses):
         setattr(owner, name, marked)
 
     def _set_sync(self, exchanges: bool) -> None:
-        self.hooks.exchanges, self.hooks.worker = exchanges, self.averager if exchanges else None
+        self.hooks.wants_exchange, self.hooks.worker = exchanges, self.averager if exchanges else None
 
     def _end_wait(self) -> None:
         if self.chooser is not None:

@@ -42,7 +42,7 @@ class ShardedModel(ShardedPasses):
 
     def _set_sync(self, exchanges: bool) -> None:
         if (attachment := self.attacher.attachment) is not None:
-            attachment.gradients.exchanges = exchanges
+            attachment.adapter.wants_exchange = exchanges
 
     def _before_step(self, optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
         if self.attacher.updates_model(optimizer):

@@ -59,10 +59,10 @@ def detach_others(module: nn.Module) -> None:
 
 
 class Attachment(NamedTuple):
-    """The objects that one attach creates. `gradients` is the adapter that hands the gradients to the worker."""
+    """The objects that one attach creates. `adapter` hands the gradients to the worker."""
 
     relaxed: AttachedPlan
-    gradients: Adapter
+    adapter: Adapter
     calls: ModelCalls
 
 
@@ -304,9 +304,9 @@ class Attacher:
             worker = self._start_worker(optimizers, scaler, trained)
             self._attachment = self._hook(worker)
         if not self._has_membership:  # Members have no common steps.
-            self._attachment.gradients.watcher = self._observer
-            observe_spec(self._attachment.gradients, worker, self._arguments.get("group"))
-            self._observer = self._attachment.gradients.watcher
+            self._attachment.adapter.watcher = self._observer
+            observe_spec(self._attachment.adapter, worker, self._arguments.get("group"))
+            self._observer = self._attachment.adapter.watcher
         note_attached(self.plan.folder)
         _trained_ids_by_plan[self._attachment.relaxed] = list(map(id, trained))
         self._module.__dict__[WRAPPER_KEY] = KeepAlive(self._attachment.relaxed)  # for a later wrapper to detach

@@ -32,8 +32,8 @@ from relaxc.training.worker.worker import Worker
 
 def attach_to_model(worker: Worker) -> AttachedPlan:
     """Let `worker` follow a loop that calls the bare model."""
-    gradients, _ = hook_bare_model(worker)
-    return AttachedPlan(worker, gradients.no_sync)
+    adapter, _ = hook_bare_model(worker)
+    return AttachedPlan(worker, adapter.no_sync)
 
 
 def hook_bare_model(worker: Worker) -> tuple[ParameterHooks, ModelCalls]:
@@ -43,10 +43,10 @@ def hook_bare_model(worker: Worker) -> tuple[ParameterHooks, ModelCalls]:
     weights.
     """
     model = worker.training.model
-    gradients = ParameterHooks(model, worker.checked.parameters)
-    gradients.worker, gradients.on_interrupted = worker, worker.abandon_pass
-    worker.on_close.callback(gradients.remove)
-    calls = hook_loop(worker, gradients)
+    adapter = ParameterHooks(model, worker.checked.parameters)
+    adapter.worker, adapter.on_interrupted = worker, worker.abandon_pass
+    worker.on_close.callback(adapter.remove)
+    calls = hook_loop(worker, adapter)
     handles = [model.register_forward_pre_hook(ModuleHook(calls.before_bare_model), prepend=True)]
     if _follows_all_steps(worker):  # A loop may call a submodule directly.
         owners = (m for m in model.modules() if m is not model and any(True for _ in m.parameters(recurse=False)))
@@ -55,18 +55,18 @@ def hook_bare_model(worker: Worker) -> tuple[ParameterHooks, ModelCalls]:
         ]
     for handle in handles:
         worker.on_close.callback(handle.remove)
-    return gradients, calls
+    return adapter, calls
 
 
-def hook_loop(worker: Worker, gradients: Adapter) -> ModelCalls:
+def hook_loop(worker: Worker, adapter: Adapter) -> ModelCalls:
     """Register the hooks for steps, saves and loads, and let the model keep `worker` alive.
 
     The caller must report each forward pass to the returned `ModelCalls`.
     """
     model, tensors = worker.training.model, worker.checked.parameters.tensors
-    calls = ModelCalls(worker, gradients)
+    calls = ModelCalls(worker, adapter)
     worker.on_close.callback(unregister, register(worker, model, tensors), model, tensors)
-    for handle in chain(_hook_modules(worker, calls, gradients), _hook_steps(worker, calls)):
+    for handle in chain(_hook_modules(worker, calls, adapter), _hook_steps(worker, calls)):
         worker.on_close.callback(handle.remove)
     for number, optimizer in enumerate(worker.training.optimizers):
         hook, slot = state_dict_hook_of(optimizer), slot_of(model, optimizer)
@@ -95,7 +95,7 @@ def _must_see_skips(worker: Worker, optimizer: Optimizer) -> bool:
     return _follows_all_steps(worker) and has_fused_unscaling(optimizer)
 
 
-def _hook_modules(worker: Worker, calls: ModelCalls, gradients: Adapter) -> Iterator[Any]:
+def _hook_modules(worker: Worker, calls: ModelCalls, adapter: Adapter) -> Iterator[Any]:
     """Register the hooks on the modules and the frozen parameters, and yield their handles."""
     parameters = worker.checked.parameters
     trained = set(map(id, parameters.tensors))
@@ -104,7 +104,7 @@ def _hook_modules(worker: Worker, calls: ModelCalls, gradients: Adapter) -> Iter
             yield module.register_load_state_dict_pre_hook(ModuleHook(outside_of_graph, calls.before_load, names))  # type: ignore[no-untyped-call]
         if worker.programs:
             yield module.register_state_dict_pre_hook(ModuleHook(outside_of_graph, calls.before_state_dict))  # type: ignore[no-untyped-call]
-    yield from (_refuse_unfrozen(n, p, worker, gradients) for n, p in parameters.frozen if p.is_floating_point())
+    yield from (_refuse_unfrozen(n, p, worker, adapter) for n, p in parameters.frozen if p.is_floating_point())
 
 
 def _hook_steps(worker: Worker, calls: ModelCalls) -> Iterator[Any]:
@@ -152,17 +152,17 @@ def _refuse_other_optimizers(worker: Worker, step_hooks: Sequence[StepHooks]) ->
     return watch_steps(_weak_event(refuse, worker))
 
 
-def _refuse_unfrozen(name: str, parameter: nn.Parameter, worker: Worker, gradients: Adapter) -> Any:
+def _refuse_unfrozen(name: str, parameter: nn.Parameter, worker: Worker, adapter: Adapter) -> Any:
     """Register a hook that refuses a gradient for a parameter that was frozen at attach, and so is not exchanged.
 
     A pass without an exchange may train it with another optimizer, as a linear probe does.
     """
 
-    adapter = weakref.proxy(gradients)
+    weak_adapter = weakref.proxy(adapter)
 
     def refuse(worker: Worker, tensor: torch.Tensor) -> None:
         optimized = (p for optimizer in worker.training.optimizers for p in parameters_of(optimizer))
-        if adapter.is_exchanging or any(p is tensor for p in optimized):
+        if weak_adapter.is_exchanging or any(p is tensor for p in optimized):
             message = f"parameter {name} was frozen when training began, and has a gradient now"
             raise ModelError("RX0410", message, begin_again(worker.training.model))
 

@@ -45,13 +45,13 @@ class ModuleHook(partial[None]):
 
 
 class ModelCalls:
-    """Tells `worker` of the calls of its model. The adapter `gradients` knows whether a backward pass exchanges."""
+    """Tells `worker` of the calls of its model. `adapter` knows whether a backward pass exchanges."""
 
-    def __init__(self, worker: Worker, gradients: Adapter) -> None:
+    def __init__(self, worker: Worker, adapter: Adapter) -> None:
         self.worker = worker
         self.trains_in_train_mode = False
         """Whether the model was in train() mode in the last step."""
-        self._gradients = gradients
+        self._adapter = adapter
         self._model = worker.training.model
         self._places = list(parameter_places(self._model, worker.checked.parameters.tensors))
         self._lacks_scaler = worker.training.scaler is None and _needs_scaler(worker.scheduled, worker.connection)
@@ -67,7 +67,7 @@ class ModelCalls:
         """Before a forward pass of a model without a wrapper. Raises ModelError (RX0403) if DDP calls the model."""
         flag = getattr(self._model, "require_backward_grad_sync", None)  # Scripts such as nanoGPT set it, as for DDP.
         if flag is not None and torch.is_grad_enabled():
-            outside_of_graph(setattr, self._gradients, "exchanges", bool(flag))
+            outside_of_graph(setattr, self._adapter, "wants_exchange", bool(flag))
         if not torch.compiler.is_compiling() and DistributedDataParallel._active_ddp_module is not None:  # noqa: SLF001
             message = "DistributedDataParallel calls this model, so each gradient is exchanged twice"
             raise ModelError("RX0403", message, USE_BARE_MODEL)
@@ -98,7 +98,7 @@ class ModelCalls:
                     "a step is captured in a CUDA graph, in whose replay no hook runs and nothing is exchanged",
                     "train without a graph",
                 )
-            refuse_replaced(self._model, self._places if self._gradients.is_exchanging else ())
+            refuse_replaced(self._model, self._places if self._adapter.is_exchanging else ())
         if self._lacks_scaler and _uses_fp16_autocast(self._model):
             advise(
                 f"fp16 autocast with residuals, delays, local steps or a membership: {name_the_scaler(self._model)}, "
