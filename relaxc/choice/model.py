@@ -20,7 +20,7 @@ from relaxc.manifest import ModelTrace, WeightUse
 from relaxc.planner.precisions import Candidate
 from relaxc.protocol.parameters import Parameter
 from relaxc.training.comm.failure import reason_of
-from relaxc.training.comm.process_groups import rendezvous_of
+from relaxc.training.comm.rendezvous import rendezvous_of
 from relaxc.training.model.parameters import ModelParameters
 from relaxc.training.model.training_objects import TrainingObjects
 from relaxc.training.plan import Plan

@@ -24,7 +24,7 @@ from relaxc.choice.times import SAMPLES, StepSample, TypicalStep, merge_samples,
 from relaxc.choice.traffic import StepSize, device_for
 from relaxc.training.comm.collectives import own_calls
 from relaxc.training.comm.failure import first_line
-from relaxc.training.comm.process_groups import Rendezvous, measure_latency, to_timedelta
+from relaxc.training.comm.rendezvous import Rendezvous, measure_latency, to_timedelta
 from relaxc.training.detection import Poller, machine
 
 ABSENT = "absent"

@@ -38,7 +38,7 @@ from relaxc.elastic.store import CurrentView, RunStore, StoreLostError, ViewStor
 from relaxc.errors import ExchangeError
 from relaxc.log import logger
 from relaxc.training.comm.group_addresses import lazy_gloo
-from relaxc.training.comm.process_groups import Rendezvous, to_timedelta
+from relaxc.training.comm.rendezvous import Rendezvous, to_timedelta
 from relaxc.training.detection import SILENT, Answer, FailureDetector, Poller, Tracker, ask, own_socket
 from relaxc.training.network_interface import use_interface
 from relaxc.training.setup.facts import Facts, hash_of

@@ -25,7 +25,8 @@ from relaxc.elastic.store import StaleViewError
 from relaxc.errors import ExchangeError, ModelError, RelaxError, WorkerLost
 from relaxc.log import advise
 from relaxc.training.comm.failure import first_line
-from relaxc.training.comm.process_groups import BACKEND_TIMEOUT_FACTOR, CollectiveError, make_groups, rendezvous_of
+from relaxc.training.comm.process_groups import BACKEND_TIMEOUT_FACTOR, CollectiveError, make_groups
+from relaxc.training.comm.rendezvous import rendezvous_of
 from relaxc.training.detection import Answer, FailureDetector, Lost, Poller, Process, Tracker, ask, own_socket
 
 SHORT_LIFE = 120.0

@@ -48,7 +48,7 @@ def replace_ddp(_torch: object) -> None:
 
 def _rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
     """Reach the store for init_process_group, and choose the network interface for the script's own Gloo groups."""
-    from relaxc.training.comm.process_groups import START, Rendezvous, find_interface, wait_for_start
+    from relaxc.training.comm.rendezvous import START, Rendezvous, find_interface, wait_for_start
 
     advise_of_new_torch(torch.__version__)
     for store, rank, workers in rendezvous(*args, **kwargs):

@@ -6,62 +6,50 @@ the number of groups in this process, which can differ between workers and repea
 
 from __future__ import annotations
 
-import hashlib
-import json
 import os
 import threading
 import time
-import timeit
 import zlib
-from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import Enum, auto
 from functools import partial
 from math import inf
-from typing import Any, NamedTuple, cast
-from weakref import WeakKeyDictionary, WeakSet
+from typing import Any, cast
+from weakref import WeakSet
 
 import msgspec
 import torch
 import torch.distributed as dist
 
-from relaxc.adapters.internals.distributed import HashStore, PrefixStore, Store, default_store, register_backend
+from relaxc.adapters.internals.distributed import HashStore, PrefixStore, Store, register_backend
 from relaxc.build import native
-from relaxc.errors import ExchangeError, WorkerLost
+from relaxc.errors import ExchangeError
 from relaxc.log import logger
 from relaxc.training.comm.group_addresses import (
-    CHECK_INTERVAL,
     UNREACHED,
     abort,
     connect,
-    raise_if_ending,
     read_keys,
     start_all_to_all,
     unreached_error,
 )
-from relaxc.training.comm.store_group import StoreGroup
-from relaxc.training.detection import FailureDetector, Process, Tracker, WaitLog, own_socket
-from relaxc.training.network_interface import route_to, use_interface
-
-DEFAULT_TIMEOUT = timedelta(minutes=5)
-POLL_INTERVAL = 0.02
-"""The seconds between two checks of the store."""
-SHORT_ROUND_TRIP = 0.02
-"""A round trip of fewer seconds is measured more often."""
-START = "init_process_group"
-"""The place at which the workers of `relaxc run` first wait for each other."""
-LACKS_RELAXC_RUN = (
-    ". Either it starts slowly, or it was started without `relaxc run`. Use `relaxc run` on every machine"
+from relaxc.training.comm.rendezvous import (
+    Rendezvous,
+    connection_lost,
+    during_attach,
+    first_line,
+    measure_latency,
+    meet,
+    to_timedelta,
+    wait_for_all,
+    withdrawing_after_error,
 )
-ABSENT = "absent"
-"""The key with the ranks that did not call attach in time. The first worker that gives up writes it."""
-ARRIVED = "arrived"
-"""The start of the key that each worker writes in `find_interface`."""
-REMOTE = "remote"
-"""The key with the address of any worker that is not on the store's host."""
+from relaxc.training.comm.store_group import StoreGroup
+from relaxc.training.detection import FailureDetector, Tracker
+
 GLOO_OUTCOME = "gloo"
 """The start of the key in which a worker says whether Gloo has connected, or that the worker needs Gloo."""
 BACKEND_TIMEOUT_FACTOR = 4
@@ -85,10 +73,6 @@ class Gloo(Enum):
 class CollectiveError(RuntimeError):
     """A collective call of torch.distributed has failed, most likely because another worker has failed."""
 
-
-_attach_counts: WeakKeyDictionary[Store, Counter[str]] = WeakKeyDictionary()
-"""The number of attaches for each store and group name. It is equal on all members, since attach is collective. It
-starts at 0 for a new store, as after `destroy_process_group` and `init_process_group`."""
 
 _groups: WeakSet[dist.ProcessGroup] = WeakSet()
 _kept_after_fork: list[dist.ProcessGroup] = []
@@ -276,82 +260,6 @@ def _unpack(raw: torch.Tensor, rank: int) -> Any:
         raise CollectiveError(f"rank {rank} has sent a malformed value: {error}") from error
 
 
-class Rendezvous(NamedTuple):
-    """Where the workers of one attach or view find each other, and this worker's place among them."""
-
-    store: Store
-    """No earlier attach has used its keys."""
-    rank: int
-    workers: int
-    latency: float | None = None
-    """The one-way delay to the store in seconds, if it has been measured already."""
-
-
-def rendezvous_of(group: dist.ProcessGroup | None) -> Rendezvous:
-    """Return a new rendezvous of the members of `group` (default: all processes), which must all call this.
-
-    Raises ExchangeError RX0600 if torch.distributed is not initialized or this process is not a member of `group`.
-    """
-    if not dist.is_available() or not dist.is_initialized():
-        raise ExchangeError(
-            "RX0600",
-            "torch.distributed is not initialized",
-            "start the script with torchrun, and call torch.distributed.init_process_group() first, unless "
-            "Trainer, accelerate or Lightning does so",
-        )
-    users_group = group if group is not None else dist.group.WORLD
-    rank, workers = dist.get_rank(group), dist.get_world_size(group)
-    if users_group is None or rank < 0:
-        raise ExchangeError("RX0600", "this process is not in the group", "attach only on the members of `group`")
-    store_of_script = default_store()
-    counts = _attach_counts.setdefault(store_of_script, Counter())
-    counts[users_group.group_name] += 1
-    store = PrefixStore(f"relaxc/{users_group.group_name}/{counts[users_group.group_name]}", store_of_script)
-    return Rendezvous(store, rank, workers)
-
-
-def find_interface(rendezvous: Rendezvous, limit: timedelta, place: str = "attach") -> None:
-    """Choose the network interface that leads to the store. All workers of `rendezvous` call this.
-
-    The store's own host has no such interface. For example, rank 1 reaches the store from 10.0.0.2, and writes this
-    address to the store. Rank 0, on the store's host, waits for the address and takes the interface that leads to it.
-    If all workers are on the store's host, Gloo's default stays. If the wait is long, the log says that the worker
-    waits in the function `place`.
-
-    Raises ExchangeError RX0602 if a worker does not call this within `limit`.
-    """
-    store, rank, workers, _ = rendezvous
-    inner = store
-    keys = [f"on the host of the store/{r}" for r in range(workers)]
-    while isinstance(inner, PrefixStore):
-        inner = inner.underlying_store
-    host = getattr(inner, "host", "")  # only a TCPStore has a host
-    own, is_remote = route_to(host)
-    with during_attach(rank):
-        if store.check([ABSENT]) and rank not in json.loads(store.get(ABSENT)):
-            store.delete_key(ABSENT)  # This rank was there when the key was written, so torchrun has restarted it.
-        store.set(f"{ARRIVED}/{rank}", "")
-        store.set(REMOTE if is_remote else keys[rank], own)
-        if not is_remote:
-            _wait_for_all(store, rank, limit, keys, lambda: [REMOTE] if store.check([REMOTE]) else keys, place)
-            host = store.get(REMOTE).decode() if store.check([REMOTE]) else ""
-    use_interface(host)
-
-
-def wait_for_start(rendezvous: Rendezvous, limit: timedelta) -> None:
-    """Wait until all workers have reached init_process_group under `relaxc run`, and log the missing workers.
-
-    A worker without `relaxc run` would later hang or crash in a collective call, with no hint of the cause.
-
-    Raises ExchangeError RX0602 if a worker does not call this within `limit`.
-    """
-    store, rank, workers, _ = rendezvous
-    keys = [f"started/{r}" for r in range(workers)]
-    with during_attach(rank):
-        store.set(keys[rank], "")
-    _wait_for_all(store, rank, limit, keys, place=START)
-
-
 def make_groups(
     rendezvous: Rendezvous,
     timeout: timedelta | float | None,
@@ -375,7 +283,7 @@ def make_groups(
     try:
         if detector is None:
             with withdrawing_after_error(rendezvous, limit):
-                store, processes = _meet(store, rank, workers, limit)
+                store, processes = meet(store, rank, workers, limit)
                 if gloo is Gloo.NEEDED:
                     store.set(f"{GLOO_OUTCOME}/{rank}", gloo.name)
             # A lost worker ends the run, so it may be silent for the whole timeout: it may have stopped in a debugger.
@@ -421,9 +329,9 @@ def make_groups(
 def _connect_gloo(place: Rendezvous, count: int, limit: timedelta, gloo: Gloo) -> list[dist.ProcessGroup]:
     """Return `count` Gloo groups. If all workers can do without Gloo, and one can't connect, all return no groups."""
     store, rank, workers, _ = place
-    wait_for_all = partial(_wait_for_all, store, rank, limit)
+    wait_for_keys = partial(wait_for_all, store, rank, limit)
     try_gloo = partial(
-        connect, [partial(_make_group, rank, workers, limit)] * count, store, rank, workers, wait_for_all
+        connect, [partial(_make_group, rank, workers, limit)] * count, store, rank, workers, wait_for_keys
     )
     if gloo is Gloo.ABSENT:
         return []
@@ -433,11 +341,11 @@ def _connect_gloo(place: Rendezvous, count: int, limit: timedelta, gloo: Gloo) -
     try:
         groups = try_gloo(min(OPTIONAL_GLOO_SECONDS, limit.total_seconds() / 2))
     except (RuntimeError, KeyError) as error:  # The KeyError means that another worker has no address.
-        failure = f"rank {rank}: {_reason(error)}"
+        failure = f"rank {rank}: {first_line(error)}"
         store.compare_set(UNREACHED, "", failure)  # The other workers then stop connecting.
     keys = [f"{GLOO_OUTCOME}/{r}" for r in range(workers)]
     store.set(keys[rank], "failed" if failure else "connected")
-    wait_for_all(keys)
+    wait_for_keys(keys)
     outcomes = {outcome.decode() for outcome in read_keys(store, keys)}
     if "failed" not in outcomes:
         return groups
@@ -446,144 +354,6 @@ def _connect_gloo(place: Rendezvous, count: int, limit: timedelta, gloo: Gloo) -
     if rank == 0:
         logger.info("Gloo can't connect the workers, so the plan uses NCCL alone (%s)", store.get(UNREACHED).decode())
     return []
-
-
-def withdraw(rendezvous: Rendezvous) -> None:
-    """Tell the workers that wait in `make_groups` that this worker won't come. They raise WorkerLost (RX0602)."""
-    with suppress(RuntimeError):  # The store may have ended with a lost worker.
-        rendezvous.store.set(ABSENT, json.dumps([rendezvous.rank]))
-
-
-@contextmanager
-def withdrawing_after_error(rendezvous: Rendezvous, limit: timedelta | None = None) -> Iterator[None]:
-    """Call `withdraw` if the block raises an error that the other workers don't get by themselves.
-
-    With a `limit`, first wait this long for all workers to reach `find_interface`, which clears an earlier withdrawal.
-    """
-    try:
-        yield
-    except Exception as error:
-        if not isinstance(error, ExchangeError):
-            if limit is not None:
-                with suppress(RuntimeError):
-                    keys = [f"{ARRIVED}/{r}" for r in range(rendezvous.workers)]
-                    rendezvous.store.set(keys[rendezvous.rank], "")
-                    _wait_for_all(rendezvous.store, rendezvous.rank, limit, keys)
-            withdraw(rendezvous)
-        raise
-
-
-def _meet(store: Store, rank: int, workers: int, limit: timedelta) -> tuple[Store, list[Process]]:
-    """Wait for all workers. Return a part of the store that no earlier start has used, and the workers' processes.
-
-    torchrun keeps its store when it restarts the workers, and its agents don't agree on the number of restarts. So a
-    key may still name an earlier process. Each worker confirms the processes that it reads, until all confirm the same:
-
-        Rank 0 restarts as process C. The key of rank 1 still names the old process B, so rank 0 confirms (C, B).
-        Rank 1 restarts as process D, and confirms (C, D).
-        Rank 0 reads the keys again, and confirms (C, D). Both ranks use the hash of (C, D) as their prefix.
-    """
-    keys = [f"process/{r}" for r in range(workers)]
-    store.set(keys[rank], msgspec.json.encode(own_socket().process).decode())
-    _wait_for_all(store, rank, limit, keys)
-    values: list[bytes] = []
-
-    def prefix() -> str:
-        return hashlib.sha256(b"".join(values)).hexdigest()[:16]
-
-    def confirm() -> list[str]:
-        values[:] = read_keys(store, keys)
-        store.set(f"{prefix()}/confirmed/{rank}", "")
-        return [f"{prefix()}/confirmed/{r}" for r in range(workers)]
-
-    _wait_for_all(store, rank, limit, confirm(), confirm)
-    return PrefixStore(prefix(), store), [msgspec.json.decode(value, type=Process) for value in values]
-
-
-def measure_latency(store: Store) -> float:
-    """Return half of the shortest of several round trips to the store, in seconds. A busy machine answers late."""
-    measure = partial(timeit.repeat, lambda: store.check([ABSENT]), number=1)
-    shortest = min(measure(repeat=2))
-    if shortest < SHORT_ROUND_TRIP:  # a late answer matters most here, and repeating is cheap
-        shortest = min(shortest, *measure(repeat=10))
-    return shortest / 2
-
-
-def to_timedelta(timeout: timedelta | float | None) -> timedelta:
-    """Return the user's `timeout`, or the default. Raises ExchangeError RX0600 if it is not positive."""
-    if timeout is None:
-        return DEFAULT_TIMEOUT
-    limit = timeout if isinstance(timeout, timedelta) else timedelta(seconds=timeout)
-    if limit <= timedelta(0):
-        raise ExchangeError("RX0600", f"a timeout of {limit.total_seconds():g} s", "give a positive number of seconds")
-    return limit
-
-
-def _wait_for_all(
-    store: Store,
-    rank: int,
-    limit: timedelta,
-    keys: list[str],
-    renew: Callable[[], list[str]] | None = None,
-    place: str = "attach",
-) -> None:
-    """Wait until each rank has written its key. Connecting would also wait, but its error would not name a rank.
-
-    If `renew` is given, it is called after each pause, and returns the keys to wait for from then on.
-    """
-    started = time.monotonic()
-    log = WaitLog(f"rank {rank}")
-    cause = LACKS_RELAXC_RUN if place == START else ""
-
-    def absent() -> list[int]:
-        return [r for r, key in enumerate(keys) if not store.check([key])]
-
-    with during_attach(rank):
-        while not store.check(keys):
-            raise_if_ending()
-            log.update(place, started, lambda: f"rank {', '.join(map(str, absent()))}{cause}")
-            missing = absent() if time.monotonic() - started > limit.total_seconds() else []
-            if time.monotonic() - started > CHECK_INTERVAL and store.check([ABSENT]):  # it costs a round trip
-                missing = json.loads(store.get(ABSENT))
-            elif missing:
-                store.set(ABSENT, json.dumps(missing))
-            if missing:
-                store.delete_key(keys[rank])  # or a worker that comes later would find all keys
-                raise _absence(rank, missing, limit)
-            time.sleep(POLL_INTERVAL)  # store.wait would ignore Ctrl-C
-            keys = renew() if renew else keys
-
-
-def _absence(rank: int, missing: Sequence[int], limit: timedelta) -> ExchangeError:
-    seconds = f"{limit.total_seconds():g} s"
-    reason = (
-        f"the other workers waited {seconds} for this one to begin training, and gave up"
-        if rank in missing
-        else f"rank {', '.join(map(str, missing))} did not begin training within {seconds}"
-    )
-    help = "check that every worker starts and trains, or raise the `timeout` of init_process_group"
-    return WorkerLost("RX0602", f"rank {rank}: {reason}", help)
-
-
-@contextmanager
-def during_attach(rank: int, failure: type[RuntimeError] = RuntimeError) -> Iterator[None]:
-    """Report a `failure` within the block as a lost connection."""
-    try:
-        yield
-    except ExchangeError:
-        raise
-    except failure as error:
-        raise connection_lost(rank, error) from error
-
-
-def connection_lost(rank: int, error: Exception) -> ExchangeError:
-    """Return the error for a RuntimeError of torch.distributed during attach."""
-    message = f"rank {rank}: the connection to another worker or to the store was lost during attach ({_reason(error)})"
-    return WorkerLost("RX0602", message, "restart the run")
-
-
-def _reason(error: Exception) -> str:
-    return (str(error).strip().splitlines() or ["no details"])[0][:160]
 
 
 def join_group(store: Store, name: str, rank: int, workers: int, limit: timedelta) -> dist.ProcessGroup:

@@ -26,7 +26,8 @@ from relaxc.schedule.transport import LONG_DELAY, OFFLOADED, nccl_drawback, nccl
 from relaxc.training.attach_results import CheckedModel, ScheduledPlan
 from relaxc.training.comm.collectives import checksum, tensors_of
 from relaxc.training.comm.failure import reason_of
-from relaxc.training.comm.process_groups import CollectiveError, Gloo, ProcessGroups, during_attach
+from relaxc.training.comm.process_groups import CollectiveError, Gloo, ProcessGroups
+from relaxc.training.comm.rendezvous import during_attach
 from relaxc.training.comm.transport import FAULT_TOLERANT, TransportChoice, Vote, choose_transport
 from relaxc.training.network_interface import interface_speed
 from relaxc.training.setup.checks import PASS_REPLICAS, AttachOptions, optimizer_facts, part_facts

@@ -11,15 +11,8 @@ from relaxc.schedule.buckets import Bucket, buckets_by_size
 from relaxc.schedule.hosts import Obstacle, Placement, plan_obstacle
 from relaxc.training.attach_results import CheckedModel, HostConnection, ScheduledPlan
 from relaxc.training.comm.failure import FailureMonitor, SubgroupFailures
-from relaxc.training.comm.process_groups import (
-    CollectiveError,
-    ProcessGroups,
-    Rendezvous,
-    during_attach,
-    gloo_channels,
-    make_groups,
-    withdraw,
-)
+from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups, gloo_channels, make_groups
+from relaxc.training.comm.rendezvous import Rendezvous, during_attach, withdraw
 from relaxc.training.comm.transport import nccl_channels
 from relaxc.training.exchange.host_mean import HostMean
 from relaxc.training.exchange.host_shares import HostShares

@@ -27,10 +27,12 @@ from relaxc.training.comm.process_groups import (
     CollectiveError,
     Gloo,
     ProcessGroups,
-    during_attach,
-    find_interface,
     gloo_channels,
     make_groups,
+)
+from relaxc.training.comm.rendezvous import (
+    during_attach,
+    find_interface,
     rendezvous_of,
     to_timedelta,
     withdrawing_after_error,

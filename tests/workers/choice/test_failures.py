@@ -35,7 +35,8 @@ from relaxc.choice import threads
 from relaxc.choice.check import BLOCK
 from relaxc.errors import ExchangeError
 from relaxc.training.comm import group_addresses
-from relaxc.training.comm.process_groups import Rendezvous, make_groups
+from relaxc.training.comm.process_groups import make_groups
+from relaxc.training.comm.rendezvous import Rendezvous
 from relaxc.training.worker.worker import Worker
 
 # --- the background

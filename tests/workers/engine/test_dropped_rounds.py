@@ -14,7 +14,8 @@ from waiting import HANG, until
 
 from relaxc.build import native
 from relaxc.schedule.transfers import ActionKind
-from relaxc.training.comm.process_groups import make_groups, rendezvous_of
+from relaxc.training.comm.process_groups import make_groups
+from relaxc.training.comm.rendezvous import rendezvous_of
 
 
 def start(engine: native.Engine, round: int, *actions: tuple[ActionKind, int]) -> tuple[Any, StorageWeakRef]:

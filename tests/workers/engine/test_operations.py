@@ -21,7 +21,8 @@ from relaxc.manifest import ExchangePlan, TransferPlan
 from relaxc.protocol.parameters import Parameter
 from relaxc.protocol.random_numbers import ALL_RANKS, message_key
 from relaxc.schedule.transfers import Action, Area, TransferSchedule, schedule_transfer
-from relaxc.training.comm.process_groups import make_groups, rendezvous_of
+from relaxc.training.comm.process_groups import make_groups
+from relaxc.training.comm.rendezvous import rendezvous_of
 from relaxc.training.exchange.messages import buffers_of, runtime_piece
 
 MEMBERS = [Parameter(0, "a", (1300,), "f32"), Parameter(1, "b", (7,), "f32"), Parameter(2, "c", (2100,), "f32")]

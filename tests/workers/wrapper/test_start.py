@@ -14,7 +14,7 @@ from waiting import until
 
 import relaxc
 from relaxc.errors import ExchangeError
-from relaxc.training.comm import process_groups
+from relaxc.training.comm import rendezvous
 from relaxc.training.detection import own_socket
 
 
@@ -44,7 +44,7 @@ def test_a_buffer_may_be_a_conjugate_view(pool: Pool) -> None:
 def restart(rank: int, workers: int) -> None:
     """Attach twice under the same keys. The second time, rank 1 comes after rank 0 has read the old key of rank 1."""
     store, socket = dist.distributed_c10d._get_default_store(), own_socket()
-    read_keys = process_groups.read_keys
+    read_keys = rendezvous.read_keys
 
     def read_and_tell(*arguments):
         values = read_keys(*arguments)
@@ -55,11 +55,11 @@ def restart(rank: int, workers: int) -> None:
         model = loops.mlp()
         optimizer = loops.sgd(model)
         if attempt:
-            process_groups._attach_counts[store][dist.group.WORLD.group_name] -= 1
+            rendezvous._attach_counts[store][dist.group.WORLD.group_name] -= 1
         if attempt and rank:
             until(lambda: store.check(["has read in attempt 1"]))
         process = socket.process._replace(name=f"{socket.process.name}{attempt}")
-        with patch.object(process_groups, "read_keys", read_and_tell), patch.object(socket, "_process", process):
+        with patch.object(rendezvous, "read_keys", read_and_tell), patch.object(socket, "_process", process):
             relaxed = loops.plan(loops.CODED).attach(model, optimizer)
             loops.step(model, optimizer, rank, 0)
             relaxed.detach()
@@ -73,20 +73,20 @@ def test_restarted_workers_ignore_the_keys_of_their_predecessors(pool: Pool) -> 
 def restart_after_a_timeout(rank: int, _workers: int) -> None:
     """Rank 1 misses the first attach. In the second one, it comes after rank 0 has looked for the verdict of the first."""
     store, model = dist.distributed_c10d._get_default_store(), loops.mlp()
-    plan, optimizer, log_wait = loops.plan(loops.CODED), loops.sgd(model), process_groups.WaitLog.update
+    plan, optimizer, log_wait = loops.plan(loops.CODED), loops.sgd(model), rendezvous.WaitLog.update
 
     def update(log, place, started, describe):
-        if time.monotonic() - started > 2 * process_groups.CHECK_INTERVAL:
+        if time.monotonic() - started > 2 * rendezvous.CHECK_INTERVAL:
             store.set("rank 0 waits on", "")
         log_wait(log, place, started, describe)
 
     if rank == 0:
         with pytest.raises(ExchangeError, match="rank 1 did not begin training"):
             plan.attach(model, optimizer, timeout=0.1)
-        process_groups._attach_counts[store][dist.group.WORLD.group_name] -= 1
+        rendezvous._attach_counts[store][dist.group.WORLD.group_name] -= 1
     else:
         until(lambda: store.check(["rank 0 waits on"]))
-    with patch.object(process_groups.WaitLog, "update", update):
+    with patch.object(rendezvous.WaitLog, "update", update):
         plan.attach(model, optimizer).detach()
 
 
