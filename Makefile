@@ -1,7 +1,7 @@
 # Each of these targets installs what it needs: `make demo`, `make check`, `make test`, `make test-all`, `make lint`, `make docs`,
 # `make bench`, `make bench-quality`, `make bench-kinds`, `make bench-gpu`. Benchmarks measure only the runs that their result files lack.
 # `make test-gpu` runs tests/gpu with a CUDA build of torch, which it keeps in $(GPU_VENV): on the machine's GPUs, or
-# on a software stand-in. `make test-gpu-quick` runs a part. `make gpu-check` tests and measures relaxc on GPUs for up to an hour,
+# on a software stand-in. `make test-gpu-quick` runs a part. `make gpu-check` tests and measures relaxc on GPUs for about an hour,
 # and writes a page with the results; `make gpu-check ARGS=--help` lists its options.
 # `make test-versions` tries other builds of torch, clang and aarch64. It keeps 12 GB of environments in $(ENVIRONMENTS), and needs
 # micromamba or conda, and on Debian: apt-get install clang g++-aarch64-linux-gnu qemu-user. It uses uv if that is installed.
@@ -71,7 +71,7 @@ bench-gpu: gpu-runtime
 	$(ON_GPU) -m benchmarks.gpu
 
 gpu-check: gpu-runtime $(DEEPSPEED)
-	$(ON_GPU) -m benchmarks.gpu.check $(ARGS)
+	$(ON_GPU) -m benchmarks.gpu.check --long $(ARGS)
 
 lint: $(VENV)/.dev
 	$(BIN)/ruff check .

@@ -1,6 +1,6 @@
 """Compares generated CUDA kernels with a copy of the same tensor on the same GPU.
 
-The speed and the bandwidth are relative to the copy, and are medians over rounds. `make gpu-check` runs this file with
+The speed and the bandwidth are relative to the copy, and are medians over rounds. The check of GPUs runs this file with
 two arguments: the number of elements in the tensor, and a JSON file for the results.
 """
 
@@ -35,7 +35,7 @@ Row = tuple[str, Codec, Kernel]
 
 def benchmark_rows() -> list[Row]:
     kernels = [KERNELS[name] for name in ("encode", "encode_with_feedback", "decode")]
-    codecs = ("bf16", "8bit", "absmax(8)", "4bit", "1bit")
+    codecs = ("bf16", "8bit", "fitted(4)", "fitted(3)")  # a run without a spec takes one of the last two
     return [(codec, lowered(codec), kernel) for codec in codecs for kernel in kernels]
 
 

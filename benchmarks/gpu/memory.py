@@ -9,12 +9,12 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
+import gpu
 import torch
 import torch.distributed as dist
 from gpu_memory import DDP, FULL_STEPS, added_bytes
 from torch.multiprocessing.spawn import spawn
 
-import gpu
 from benchmarks.support.results import Results, Row
 from relaxc import pipeline
 from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters

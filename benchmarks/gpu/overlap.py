@@ -8,12 +8,12 @@ import os
 from collections.abc import Callable
 from functools import partial
 
+import gpu
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as TorchDDP
 
-import gpu
 import relaxc
 from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import medians, seconds_of

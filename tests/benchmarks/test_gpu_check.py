@@ -1,17 +1,22 @@
-"""`make gpu-check`, as far as it can be tested without training. tests/gpu/test_rehearsal.py runs the whole check."""
+"""The check of GPUs, as far as it can be tested without training. tests/gpu/test_rehearsal.py runs the whole check."""
 
 from __future__ import annotations
 
 import ctypes
+import json
+import re
 import runpy
+import shlex
 import socket
+import subprocess
 import sys
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 import torch
 from ports import free_port
@@ -19,12 +24,12 @@ from waiting import HANG, until
 
 from benchmarks.fine_tuning.training import Step
 from benchmarks.gpu.check import check, fine_tuning, links
-from benchmarks.gpu.check.__main__ import main, parse_arguments, workload_of
-from benchmarks.gpu.check.findings import Comparison, Facts, Findings, Outcome, Training, Verdict
+from benchmarks.gpu.check.__main__ import groups_of, main, parse_arguments
+from benchmarks.gpu.check.findings import Comparison, Facts, Findings, Training, Verdict
 from benchmarks.gpu.check.machines import Machines
 from benchmarks.gpu.check.page import page
 from benchmarks.gpu.check.parts import Command, PartFailed, run_commands
-from benchmarks.gpu.check.workload import REAL, ROOT
+from benchmarks.gpu.check.workload import QUICK, ROOT
 from relaxc.choice.account import Account, PlanPeriod
 from relaxc.choice.timer import StepTimer
 from relaxc.choice.times import TypicalStep
@@ -33,12 +38,40 @@ from relaxc.tools.hosts import hosts
 ENDLESS = "import time; time.sleep(3600)"
 
 
+def notebook_lines() -> list[str]:
+    """The commands of the notebook, after the cell that clones the checkout."""
+    cells = json.loads((ROOT / "examples" / "gpu_check.ipynb").read_text())["cells"]
+    _clone, *others = (cell["source"] for cell in cells if cell["cell_type"] == "code")
+    return [line.strip().removeprefix("!") for source in others for line in source]
+
+
+@pytest.mark.parametrize("document", ["README.md", "docs/how-to/gpus.md"])
+def test_a_document_has_the_three_lines_of_the_notebook(document: str) -> None:
+    assert len(lines := notebook_lines()) == 3
+    assert "\n".join(["```sh", *lines, "```"]) in (ROOT / document).read_text()
+
+
+@pytest.mark.slow
+def test_the_first_line_keeps_the_installed_torch() -> None:
+    options = ("--dry-run", "--no-index", "--no-build-isolation", "--report=-")
+    command = [sys.executable, *shlex.split(notebook_lines()[0])[1:], *options]
+    report = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, timeout=HANG, check=True).stdout
+    assert [package["metadata"]["name"] for package in json.loads(report)["install"]] == ["relaxc"]
+
+
+def test_an_installed_package_does_not_hide_the_benchmarks(tmp_path: Path) -> None:
+    (tmp_path / "benchmarks").mkdir()
+    (tmp_path / "benchmarks" / "__init__.py").touch()
+    command = [sys.executable, "-c", "import benchmarks.gpu.check"]
+    subprocess.run(command, cwd=ROOT, env={"PYTHONPATH": str(tmp_path)}, timeout=HANG, check=True)
+
+
 def on_card() -> Findings:
-    return Findings(is_stand_in=False, is_rehearsal=False, facts=Facts(["L4"] * 2, {"torch": "2.16.0"}))
+    return Findings(is_stand_in=False, facts=Facts(["L4"] * 2, {"torch": "2.16.0"}))
 
 
 def test_a_part_that_fails_or_does_not_end_is_on_the_page_and_the_next_part_runs(tmp_path: Path) -> None:
-    checking = check.Check(Machines(on_card()), REAL, tmp_path, tmp_path)
+    checking = check.Check(Machines(on_card()), QUICK, tmp_path, tmp_path)
 
     def part(name: str, *programs: str, limit: float = HANG) -> None:
         commands = [Command([sys.executable, "-c", program]) for program in programs]
@@ -67,7 +100,6 @@ def test_the_page_has_the_steps_the_losses_the_memory_and_the_predicted_step() -
     assert lines[0] == "# relaxc on 2 x L4" and not any("real GPU" in line for line in lines)
     assert {
         "| `relaxc run` | 5 s | 4.00 | 4.1000 | 20 | 9 s | 3.5000 | 1.90 GB |",
-        "| `DDP` | 5.0000 | 4.0000 |  |",
         "| `relaxc run` | four_bits | 1 to 10 | 400 ms | 500 ms | 100 ms | 0 |",
         "| `8bit` | encode | 0.25 | 1.2 | 0.75 |",
         "| torch | 2.16.0 |",
@@ -81,38 +113,83 @@ def test_the_page_has_the_steps_the_losses_the_memory_and_the_predicted_step() -
     assert "without a real GPU" in lines[0] and "**No real GPU ran.**" in lines[3]
 
 
-def test_the_limits_of_all_parts_add_up_to_at_most_an_hour() -> None:
-    repeats = {"sanitizer": 2, "training": 2 * len(check.METHODS)}
-    assert sum(seconds * repeats.get(kind, 1) for kind, seconds in check.LIMITS.items()) <= 3600
+def test_the_limits_of_all_parts_add_up_to_at_most_70_minutes() -> None:
+    repeats = {"sanitizer": 2, "training": 6}
+    assert sum(seconds * repeats.get(kind, 1) for kind, seconds in check.LIMITS.items()) <= 70 * 60
+
+
+class Programs:
+    """Replaces the programs of the check on a machine with two slow GPUs. A run without a spec takes `plans`."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, plans: list[str], failing: str | None = None) -> None:
+        self.plans, self.failing = plans, failing
+        self.trainings: list[Command] = []
+        monkeypatch.delenv("TEST_GPU", raising=False)
+        monkeypatch.setattr(check, "in_background", lambda _command: nullcontext())
+        monkeypatch.setattr(check, "run_commands", self.run_module)
+        monkeypatch.setattr(fine_tuning, "run_commands", self.train)
+        monkeypatch.setattr(hosts, "_hold_namespaces", refuse_namespaces)
+
+    def run_module(self, commands: list[Command], _log: Path, _limit: float) -> str:
+        _python, _option, module, *arguments = commands[0].arguments
+        if module == self.failing:
+            raise PartFailed("g++ has crashed")
+        slow_kernel = {"codec": "8bit", "kernel": "encode", "milliseconds": 9, "speed": 0.1, "bandwidth": 0.05}
+        if result := {"facts": on_card().facts, "kernel_speed": [slow_kernel]}.get(module.rpartition(".")[2]):
+            Path(arguments[-1]).write_bytes(msgspec.json.encode(result))
+        return "ok self-test passed"
+
+    def train(self, commands: list[Command], log: Path, _limit: float) -> None:
+        self.trainings.append(commands[0])
+        if "relaxc" in commands[0].arguments:
+            account = Account(StepTimer(torch.device("cpu")), is_written=False)
+            for plan in self.plans:
+                account.begin(PlanPeriod(plan, steps=5))
+            log.with_suffix(".json").write_bytes(msgspec.json.encode(account.summary()))
+
+
+def refuse_namespaces(*_: object) -> None:
+    raise hosts.Unavailable("no namespaces: Operation not permitted")
+
+
+def checked(folder: Path, words: str, monkeypatch: pytest.MonkeyPatch) -> tuple[int, str]:
+    """Run the check with trainings whose loss falls, and return its exit status and its page."""
+    monkeypatch.setattr(fine_tuning, "steps_in", lambda _lines: [Step(0, 0.0, 0.3, 5.0), Step(10, 5.0, 1.9, 4.1)])
+    return main([f"--output={folder}", *words.split()]), (folder / check.PAGE).read_text()
 
 
 @pytest.mark.parametrize(
-    ("words", "own_link_seconds", "emulated_link_seconds"),
+    ("words", "plans", "named_specs"),
     [
-        ("", 150, 150),
-        ("--network 100Mbps,25ms", 150, 450),
-        ("--network 100Mbps --seconds 300", 300, 900),
-        ("--rehearse", 20, 20),
+        ("", ["torch's DDP", "three_bits"], []),
+        ("", ["torch's DDP"], ["four_bits"]),
+        ("--long", ["torch's DDP", "three_bits"], ["late_updates"] * 2),
     ],
 )
-def test_only_runs_on_a_slow_emulated_link_last_longer(
-    words: str, own_link_seconds: float, emulated_link_seconds: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_the_check_names_a_spec_if_it_is_long_or_if_the_default_stays_with_ddp(
+    words: str, plans: list[str], named_specs: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    durations, limits = [], []
+    Programs(monkeypatch, plans)
+    status, text = checked(tmp_path, words, monkeypatch)
+    assert (
+        status == 0 and "| DDP on TCP sockets | passed |" in text and "| relaxc run on TCP sockets | passed |" in text
+    )
+    assert re.findall(r"^\| relaxc run --spec (\w+) on ", text, re.MULTILINE) == named_specs
+    assert ("| tests |" in text) == ("No link could be emulated" in text) == (words == "--long")
 
-    def record_and_abort(commands: list[Command], _log: Path, limit: float) -> None:
-        durations.append(float(commands[0].arguments[-1].removeprefix("--seconds=")))
-        limits.append(limit)
-        raise PartFailed("the test stops the run before it trains")
 
-    monkeypatch.setattr(fine_tuning, "run_commands", record_and_abort)
-    monkeypatch.setattr(links, "hosts_or_loopback", lambda count, _link: hosts.loopback_hosts(count))
-    findings = on_card()
-    findings.outcomes.append(Outcome("model", Verdict.PASSED, 0, ""))
-    workload = workload_of(parse_arguments(words.split()))
-    check.Check(Machines(findings), workload, tmp_path, tmp_path)._fine_tune(runs_own_links=True, runs_slow_link=True)
-    assert durations == [own_link_seconds] * 3 + [emulated_link_seconds] * 3
-    assert all(limit > seconds for limit, seconds in zip(limits, durations, strict=True))
+def test_slow_kernels_get_no_verdict_and_a_failed_build_is_on_the_page(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    programs = Programs(monkeypatch, ["torch's DDP"], failing=check.BUILDS)
+    status, text = checked(tmp_path, "--seconds 7", monkeypatch)
+    assert status == 1 and "Parts: 6 passed, 1 failed, 0 skipped.\n" in text and "| g++ has crashed |" in text
+    assert "| kernels | passed |" in text and "| `8bit` | encode | 9 | 0.1 | 0.05 |" in text
+    assert [command.arguments[-1] for command in programs.trainings] == ["--seconds=7.0"] * 3
+
+
+def test_on_two_machines_the_quick_check_trains_over_their_link() -> None:
+    assert list(groups_of(parse_arguments(["--first=10.0.0.1"]))) == ["kernels", "own-links"]
 
 
 def test_an_interrupted_check_writes_its_page_and_keeps_the_earlier_one(
@@ -122,9 +199,9 @@ def test_an_interrupted_check_writes_its_page_and_keeps_the_earlier_one(
         raise KeyboardInterrupt
 
     monkeypatch.setattr(check, "run_commands", interrupt)
-    monkeypatch.setenv("STAND_IN_DEVICES", "2")  # `main` would otherwise set it for the later tests
+    monkeypatch.setattr(check, "in_background", lambda _command: nullcontext())
     (tmp_path / check.PAGE).write_text("the earlier results")
-    assert main(["--rehearse", f"--output={tmp_path}"]) == 130
+    assert main([f"--output={tmp_path}"]) == 130
     assert "has not run to its end" in (tmp_path / check.PAGE).read_text()
     assert [path.read_text() for path in tmp_path.glob("gpu-check-*.md")] == ["the earlier results"]
 
@@ -145,21 +222,12 @@ def test_the_build_of_torch_suits_the_driver(
     assert wanted_torch() == torch
 
 
-def test_without_a_gpu_the_check_offers_a_rehearsal(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("TEST_GPU", "stand-in")
-    with pytest.raises(SystemExit, match="ARGS=--rehearse"):
-        main([])
-
-
 @pytest.mark.parametrize(("gpus", "backend", "devices"), [(1, "gloo", ["0", "0"]), (8, "nccl", ["0", "1"])])
 def test_without_the_rights_for_a_link_the_workers_are_two_hosts_on_loopback(
     gpus: int, backend: str, devices: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(*_: object) -> None:
-        raise hosts.Unavailable("no namespaces: Operation not permitted")
-
-    monkeypatch.setattr(hosts, "_hold_namespaces", refuse)
-    with links.slow_link(gpus, hosts.Link(1000), is_stand_in=False) as placement:
+    monkeypatch.setattr(hosts, "_hold_namespaces", refuse_namespaces)
+    with links.sockets(gpus, hosts.Link(1000), is_stand_in=False) as placement:
         first, second = (command.environment for command in placement.commands([], ["train.py"]))
     assert placement.notes[0] == "**No link could be emulated** (no namespaces: Operation not permitted)."
     assert placement.backend == backend and [first["LOCAL_RANK"], second["LOCAL_RANK"]] == devices
@@ -181,7 +249,7 @@ def test_two_machines_exchange_their_findings_and_notice_a_loss(tmp_path: Path) 
     assert page(one.findings, is_complete=True).startswith("# relaxc on 4 x L4")
     other.close()
     with closing(one):
-        check.Check(one, REAL, tmp_path, tmp_path)._meet("meeting")
+        check.Check(one, QUICK, tmp_path, tmp_path)._meet("meeting")
     assert one.own.outcomes[0].verdict is Verdict.FAILED and "the other machine is lost" in one.own.outcomes[0].message
 
 

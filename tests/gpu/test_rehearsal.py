@@ -1,7 +1,8 @@
-"""`make gpu-check` works on the stand-in. Whether a run switches its plan in time depends on the clock, and isn't tested."""
+"""The check of GPUs works on the stand-in. Whether a run switches its plan depends on the clock, and isn't tested."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
@@ -13,47 +14,76 @@ import pytest
 from ports import free_port
 
 from benchmarks.gpu.check.check import PAGE
-from benchmarks.gpu.check.fine_tuning import METHODS
+from benchmarks.gpu.check.workload import ROOT
 
-pytestmark = gpu.only_stand_in  # On a card, the check itself runs this folder.
+pytestmark = gpu.only_stand_in  # On a card, the long check itself runs this folder.
+
+TWO_T4 = {"STAND_IN_DEVICES": "2", "STAND_IN_CAPABILITY": "75", "STAND_IN_NCCL_MBIT": "1"}
+"""At this rate the tiny model waits, so the default usually switches, and the check needs no third run."""
+INSTALL_NOTHING = {"PIP_DRY_RUN": "1", "PIP_NO_DEPS": "1", "PIP_NO_INDEX": "1", "PIP_NO_BUILD_ISOLATION": "0"}
+"""The environment of the tests must stay as it is. For pip, the value 0 turns the isolation of the build off."""
 
 
-def rehearse(folder: Path, *options: str, **variables: str) -> subprocess.Popen[bytes]:
-    command = [sys.executable, "-m", "benchmarks.gpu.check", "--rehearse", f"--output={folder}", *options]
-    return subprocess.Popen(command, env=os.environ | variables)
+def bundle_of_working_tree(folder: Path) -> Path:
+    git = ["git", f"--git-dir={folder / 'git'}", f"--work-tree={ROOT}", "-c", "user.name=test", "-c", "user.email=t@t"]
+    for words in ("init", "add --all", "commit --message=test", f"bundle create {folder / 'relaxc.bundle'} HEAD"):
+        subprocess.run([*git, *words.split()], cwd=ROOT, capture_output=True, check=True)
+    return folder / "relaxc.bundle"
 
 
-def page_of(check: subprocess.Popen[bytes], folder: Path, comparisons: int) -> str:
-    """Wait for the check, and return its page. Each comparison must have all methods."""
+def notebook_as_shell_script(source: Path) -> str:
+    """Translate the code cells of the notebook, in which a user has set SOURCE. Only `!` and `%cd` follow that line."""
+    cells = json.loads((ROOT / "examples" / "gpu_check.ipynb").read_text())["cells"]
+    setting, *lines = (line.strip() for cell in cells if cell["cell_type"] == "code" for line in cell["source"])
+    assert setting.startswith("SOURCE = ") and all(line.startswith(("!", "%cd ")) for line in lines)
+    return "\n".join(line[1:].format(SOURCE=source) for line in lines)
+
+
+def methods_in(page: str) -> list[str]:
+    """Return the methods that have trained, from the page of a complete rehearsal without a failure."""
+    assert "**No real GPU ran.**" in page and re.search(r" 0 failed, \d+ skipped\.\n", page), page
+    assert "| `relaxc run` | torch's DDP | 1 to " in page, page
+    return re.findall(r"^\| `(.+)` \|.* GB \|$", page, re.MULTILINE)
+
+
+def test_the_notebook_prints_a_page_on_two_t4(tmp_path: Path) -> None:
+    script = notebook_as_shell_script(bundle_of_working_tree(tmp_path))
+    variables = os.environ | TWO_T4 | INSTALL_NOTHING | {"HOME": str(tmp_path)}
+    done = subprocess.run(["bash", "-ec", script], env=variables, stdout=subprocess.PIPE, text=True, check=False)
+    assert done.returncode == 0, done.stdout
+    page = done.stdout
+    assert methods_in(page)[:2] == ["DDP", "relaxc run"]
+    assert re.search(r"^\| `relaxc run[^|]*` \| (four|three)_bits \| \d+ to ", page, re.MULTILINE), page
+    assert "TCP on loopback" in page and "NCCL may only use TCP" in page and "| `fitted(4)` | decode |" in page, page
+
+
+def start_check(folder: Path, *options: str, **variables: str) -> subprocess.Popen[bytes]:
+    """Start the check on a machine with a single GPU."""
+    command = [sys.executable, "-m", "benchmarks.gpu.check", f"--output={folder}", *options]
+    return subprocess.Popen(command, env=os.environ | {"STAND_IN_DEVICES": "1"} | variables)
+
+
+def page_of(check: subprocess.Popen[bytes], folder: Path) -> str:
     try:
-        status = check.wait()
+        check.wait()
     finally:
         check.kill()
-    page = (folder / PAGE).read_text()
-    assert status == 0 and "**No real GPU ran.**" in page and "has not run to its end" not in page, page
-    sections = page.split("## Fine-tuning on ")[1:]
-    assert len(sections) == comparisons, page
-    for section in sections:
-        assert tuple(re.findall(r"^\| `(.+)` \|.* GB \|$", section, re.MULTILINE)) == METHODS, section
-        assert "| `relaxc run` | torch's DDP | 1 to " in section, section
-    return page
-
-
-def test_the_whole_check_on_one_machine(tmp_path: Path) -> None:
-    page = page_of(rehearse(tmp_path), tmp_path, comparisons=2)
-    assert "Parts: 11 passed, 0 failed, 2 skipped." in page and "| `4bit` | encode |" in page, page
+    return (folder / PAGE).read_text()
 
 
 @pytest.mark.slow
-def test_two_workers_share_a_single_gpu(tmp_path: Path) -> None:
-    check = rehearse(tmp_path, "--only", "own-links", "slow-link", STAND_IN_DEVICES="1")
-    assert page_of(check, tmp_path, comparisons=2).count("take turns on the only GPU") == 2
+def test_the_long_check_on_a_single_gpu(tmp_path: Path) -> None:
+    check = start_check(tmp_path, "--long", "--only", "self-test", "tests", "sanitizer", "sockets")
+    page = page_of(check, tmp_path)
+    assert methods_in(page) == ["DDP", "relaxc run", "relaxc run --spec late_updates"]
+    assert "Parts: 8 passed, 0 failed, 2 skipped." in page and "take turns on the only GPU" in page, page
 
 
 @pytest.mark.slow
 def test_two_machines_write_the_same_page(tmp_path: Path) -> None:
     options = ("--first=127.0.0.1", f"--port={free_port()}", "--only", "own-links")
-    checks = {name: rehearse(tmp_path / name, *options, STAND_IN_DEVICES="1", RELAXC_HOST=name) for name in "ab"}
+    checks = {name: start_check(tmp_path / name, *options, RELAXC_HOST=name) for name in "ab"}
     for name, check in checks.items():
-        page = page_of(check, tmp_path / name, comparisons=1)
+        page = page_of(check, tmp_path / name)
+        assert methods_in(page) == ["DDP", "relaxc run", "relaxc run --spec four_bits"]
         assert "2 workers run on 2 machines" in page and "## Versions (machine 2)" in page, page

@@ -1,1 +1,1 @@
-"""`make gpu-check`: tests relaxc on GPUs, fine-tunes a model with and without it, and writes one Markdown page."""
+"""Checks relaxc on GPUs: fine-tunes a model with and without it, and writes one Markdown page."""

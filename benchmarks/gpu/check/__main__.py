@@ -1,12 +1,13 @@
-"""Tests relaxc on this machine's GPUs, times its kernels, and fine-tunes a model with DDP and under `relaxc run`.
+"""Times relaxc's kernels on this machine's GPUs, and fine-tunes a model with DDP and under `relaxc run`.
 
-The result is one Markdown page. A part that fails is reported there, and the other parts still run. With the default
-options the check takes at most an hour, plus any waits for a second machine. Its exit status is 1 if a part has failed.
+The result is one Markdown page. A part that fails is reported there, and the other parts still run. The exit status is
+then 1. The check is planned to take about five minutes, or about an hour with --long.
 """
 
 import argparse
 import os
 import sys
+from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,31 +16,31 @@ from benchmarks.gpu.check.check import GROUPS, PAGE, Check
 from benchmarks.gpu.check.facts import output_of
 from benchmarks.gpu.check.findings import Findings, Verdict
 from benchmarks.gpu.check.machines import Machines
-from benchmarks.gpu.check.workload import REAL, REHEARSAL, ROOT, SLOW_LINK_MBIT, Workload
+from benchmarks.gpu.check.workload import LONG, QUICK, ROOT, Workload
 from relaxc.errors import RelaxError
 from relaxc.tools.hosts.hosts import Link
 
-WITHOUT_GPU = "CUDA finds no GPU; see `nvidia-smi`. To try the check without a GPU: make gpu-check ARGS=--rehearse"
+ON_STAND_IN = "CUDA finds no GPU (see `nvidia-smi`), so this is a rehearsal with a tiny model on a software stand-in"
 
 
 def parse_arguments(words: list[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser("make gpu-check ARGS=...", description=__doc__)
+    parser = argparse.ArgumentParser("python -m benchmarks.gpu.check", description=__doc__)
+    parser.add_argument("--long", action="store_true", help="run all parts, and train longer (`make gpu-check`)")
     parser.add_argument("--first", metavar="ADDRESS", help="with two machines: the IP address of the first machine")
     parser.add_argument("--port", type=int, default=29500, help="with --first: the first of two ports to meet at")
-    parser.add_argument("--only", nargs="+", choices=GROUPS, default=GROUPS, help="run only these parts")
-    parser.add_argument("--model", help=f"a model on the Hugging Face Hub, or its folder (default: {REAL.model})")
-    parser.add_argument("--network", help=f"the emulated link (default: {REAL.network})")
+    parser.add_argument("--only", nargs="+", choices=GROUPS, help="run only these parts")
+    parser.add_argument("--model", help=f"a model on the Hugging Face Hub, or its folder (default: {QUICK.model})")
+    parser.add_argument("--network", help=f"emulate this link (default: none, or {LONG.network} with --long)")
     parser.add_argument(
         "--seconds",
         type=float,
-        help=f"the duration of each fine-tuning (default: {REAL.seconds}). Runs on an emulated link that is slower "
-        f"than {SLOW_LINK_MBIT} Mbit/s last longer",
+        help=f"the duration of each fine-tuning (default: {QUICK.seconds}, or {LONG.seconds} with --long)",
     )
-    parser.add_argument("--rehearse", action="store_true", help="use a tiny model and a few tests; needs no GPU")
     parser.add_argument("--output", type=Path, default=ROOT / "build" / "gpu-check", help="the folder for the results")
     arguments = parser.parse_args(words)
     try:
-        Link.parse(arguments.network or REAL.network)
+        if arguments.network:
+            Link.parse(arguments.network)
     except RelaxError as error:
         parser.error(error.message)
     if arguments.seconds is not None and arguments.seconds <= 0:
@@ -49,27 +50,29 @@ def parse_arguments(words: list[str]) -> argparse.Namespace:
     return arguments
 
 
-def workload_of(arguments: argparse.Namespace) -> Workload:
-    base = REHEARSAL if arguments.rehearse else REAL
-    network = arguments.network or base.network
-    time_factor = 1 if arguments.rehearse else max(1, SLOW_LINK_MBIT / Link.parse(network).megabits)
-    seconds, model = arguments.seconds or base.seconds, arguments.model or base.model
-    return replace(base, model=model, network=network, seconds=seconds, emulated_time_factor=time_factor)
+def groups_of(arguments: argparse.Namespace) -> Collection[str]:
+    quick = ("kernels", "own-links" if arguments.first else "sockets")
+    return arguments.only or (GROUPS if arguments.long else quick)
+
+
+def workload_of(arguments: argparse.Namespace, is_stand_in: bool) -> Workload:
+    workload = LONG if arguments.long else QUICK
+    given = {name: value for name in ("model", "network", "seconds") if (value := getattr(arguments, name))}
+    return replace(workload.for_stand_in() if is_stand_in else workload, **given)
 
 
 def main(words: list[str]) -> int:
     arguments = parse_arguments(words)
-    is_stand_in = os.environ.get("TEST_GPU") == "stand-in"  # tests/gpu/run.py sets the variable
-    if is_stand_in and not arguments.rehearse:
-        sys.exit(WITHOUT_GPU)
-    os.environ.setdefault("STAND_IN_DEVICES", "2")
-    workload = workload_of(arguments)
+    if is_stand_in := os.environ.get("TEST_GPU") == "stand-in":  # tests/gpu/run.py sets the variable
+        print(ON_STAND_IN)
+        os.environ.setdefault("STAND_IN_DEVICES", "2")
+    groups, workload = groups_of(arguments), workload_of(arguments, is_stand_in)
     arguments.output.mkdir(parents=True, exist_ok=True)
-    machines = Machines(Findings(is_stand_in, arguments.rehearse))
+    machines = Machines(Findings(is_stand_in))
 
     def connect(_log: Path) -> str:
-        commit, parts = output_of("git", "rev-parse", "HEAD")[:8], " ".join(sorted(arguments.only))
-        options = f"--only {parts} --network {workload.network} --seconds {workload.seconds:g}"
+        commit, parts = output_of("git", "rev-parse", "HEAD")[:8], " ".join(sorted(groups))
+        options = f"{'--long ' if arguments.long else ''}--only {parts} --seconds {workload.seconds:g}"
         machines.connect(arguments.first, arguments.port, f"commit {commit}, {options}")
         return f"this is machine {machines.rank + 1} of {machines.count}"
 
@@ -80,7 +83,7 @@ def main(words: list[str]) -> int:
         try:
             if arguments.first:
                 check.part("connection to the other machine", connect)
-            check.run(arguments.only)
+            check.run(groups)
         except KeyboardInterrupt:
             check.write_page(is_complete=False)
             print(f"\ninterrupted; the results so far are in {check.folder / PAGE}")

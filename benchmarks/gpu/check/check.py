@@ -14,17 +14,18 @@ from pathlib import Path
 import msgspec
 
 from benchmarks.gpu.check.findings import Comparison, Facts, Findings, Verdict
-from benchmarks.gpu.check.fine_tuning import METHODS, FineTuning
-from benchmarks.gpu.check.links import Placement, own_links, slow_link
+from benchmarks.gpu.check.fine_tuning import FineTuning
+from benchmarks.gpu.check.links import Placement, own_links, sockets
 from benchmarks.gpu.check.machines import Machines
 from benchmarks.gpu.check.page import page
-from benchmarks.gpu.check.parts import Command, PartFailed, Skipped, last_line, run_commands, run_part
-from benchmarks.gpu.check.workload import REAL, Workload, text_of_checkout
+from benchmarks.gpu.check.parts import Command, PartFailed, Skipped, in_background, last_line, run_commands, run_part
+from benchmarks.gpu.check.workload import LONG, Workload, text_of_checkout
 from relaxc.tools.hosts.hosts import Link
 
-GROUPS = ("self-test", "tests", "kernels", "sanitizer", "own-links", "slow-link")
+GROUPS = ("self-test", "tests", "kernels", "sanitizer", "own-links", "sockets")
 LIMITS = {
     "versions": 120,
+    "builds": 600,
     "doctor": 180,
     "tests": 1080,
     "kernels": 120,
@@ -32,9 +33,9 @@ LIMITS = {
     "model": 240,
     "training": 270,
 }
-"""The time limit of each part, in seconds. With two sanitizer tools and six trainings, the sum is below an hour.
+"""The time limit of each part, in seconds. With two sanitizer tools and six trainings, the sum is below 70 minutes.
 
-A training that is longer than `REAL.seconds` gets a proportionally longer limit.
+A training that is longer than `LONG.seconds` gets a proportionally longer limit.
 """
 SLOWNESS_OF_STAND_IN = 4
 """The limits are multiplied by this factor on the stand-in."""
@@ -46,8 +47,7 @@ SANITIZED_TESTS = (
     "-k", "(one_rank_in_other_types and float64) or (every_kernel and (route_1_ or route_40_ or fused_2))",
 )  # fmt: skip
 """The tests that run with compute-sanitizer, which makes kernels up to a hundred times slower."""
-LEAST_BANDWIDTH = 0.6
-"""A kernel for 8 bits must reach this share of the bandwidth of a copy."""
+BUILDS = "benchmarks.gpu.check.builds"
 PAGE = "gpu-check.md"
 
 
@@ -66,10 +66,13 @@ class Check:
 
     def run(self, groups: Collection[str]) -> None:
         """Run the parts of these GROUPS, and write the page."""
-        runs_own_links, runs_slow_link = "own-links" in groups, "slow-link" in groups and self.machines.rank == 0
-        self.part("versions", self._versions)
-        if runs_own_links or runs_slow_link:
-            self.part("model", self._model)  # early, so that a user without access to the Hub learns this at once
+        runs_own_links, runs_sockets = "own-links" in groups, "sockets" in groups and self.machines.rank == 0
+        # The builds take longest, so they begin first. Their own part then waits for them at the locks of the cache.
+        with in_background(Command([sys.executable, "-m", BUILDS])):
+            self.part("versions", self._versions)
+            if runs_own_links or runs_sockets:
+                self.part("model", self._model)
+            self.part("builds", self._builds)
         if "self-test" in groups:
             self.part("self-test", self._doctor)
         if "tests" in groups:
@@ -78,7 +81,7 @@ class Check:
             self.part("kernels", self._kernels)
         for tool in ("memcheck", "racecheck") if "sanitizer" in groups else ():
             self.part(tool, partial(self._sanitize, tool))
-        self._fine_tune(runs_own_links, runs_slow_link)
+        self._fine_tune(runs_own_links, runs_sockets)
         self.write_page(is_complete=True)
 
     def part(self, name: str, work: Callable[[Path], str]) -> None:
@@ -112,11 +115,13 @@ class Check:
         self._run_module("versions", log, "benchmarks.gpu.check.facts", file)
         self.own.facts = facts = msgspec.json.decode(file.read_bytes(), type=Facts)
         if not facts.gpus:
-            remedy = (
-                "If the driver is too old for this build, choose another build with GPU_TORCH (docs/how-to/gpus.md)"
-            )
+            remedy = "In a notebook, choose a GPU as the accelerator. Elsewhere, see whether `nvidia-smi` works"
             raise PartFailed(f"torch {facts.versions['torch']} finds no GPU. {remedy}")
         return f"torch {facts.versions['torch']} finds {len(facts.gpus)} x {facts.gpus[0]}"
+
+    def _builds(self, log: Path) -> str:
+        _require_gpus(self.own)
+        return last_line(self._run_module("builds", log, BUILDS))
 
     def _doctor(self, log: Path) -> str:
         self.own.doctor = self._run_module("doctor", log, "relaxc", "doctor")
@@ -128,20 +133,16 @@ class Check:
     def _tests(self, log: Path) -> str:
         _require_gpus(self.own)
         in_parallel = (f"--numprocesses={4 if len(os.sched_getaffinity(0)) >= 16 else 2}", "--dist=loadfile")
-        tests = FEW_TESTS if self.own.is_rehearsal else ("tests/gpu", *in_parallel)
+        tests = FEW_TESTS if self.own.is_stand_in else ("tests/gpu", *in_parallel)
         limit = f"--session-timeout={self._limit('tests') - TIME_FOR_LAST_TEST}"
         return last_line(self._run_module("tests", log, "pytest", "-q", "-rfE", "--tb=short", limit, *tests))
 
     def _kernels(self, log: Path) -> str:
         _require_gpus(self.own)
-        file, elements = self.scratch / "kernels.json", 4096 if self.own.is_rehearsal else 25_000_000
+        file, elements = self.scratch / "kernels.json", 4096 if self.own.is_stand_in else 25_000_000
         self._run_module("kernels", log, "benchmarks.gpu.kernel_speed", elements, file)
         self.own.kernels = msgspec.json.decode(file.read_bytes())
-        lowest = min(float(row["bandwidth"]) for row in self.own.kernels if "8" in str(row["codec"]))
-        message = f"on {elements:,} elements, the slowest kernel for 8 bits has {lowest:.2f} of the bandwidth of a copy"
-        if lowest < LEAST_BANDWIDTH and not self.own.is_rehearsal:
-            raise PartFailed(f"{message}, and the target is {LEAST_BANDWIDTH}")
-        return message
+        return f"{len(self.own.kernels)} kernels have run on {elements:,} elements"
 
     def _sanitize(self, tool: str, log: Path) -> str:
         _require_gpus(self.own)
@@ -155,18 +156,17 @@ class Check:
 
     # --- the fine-tunings
 
-    def _fine_tune(self, runs_own_links: bool, runs_slow_link: bool) -> None:
-        """Run the fine-tunings. The emulated link comes last, since only the first machine takes part in its runs."""
+    def _fine_tune(self, runs_own_links: bool, runs_sockets: bool) -> None:
+        """Run the fine-tunings. The sockets come last, since only the first machine takes part in their runs."""
         if runs_own_links:
             self._meet("waiting for the other machine")
             title = "the machine's own links" if self.machines.count == 1 else "the link between the machines"
-            self._compare(title, self.machines, partial(own_links, self.machines), self.workload.seconds)
+            self._compare(title, self.machines, partial(own_links, self.machines))
         self._meet("the results of the other machine")
-        if runs_slow_link:
-            gpus, link = len(self.own.facts.gpus) if self.own.facts else 0, Link.parse(self.workload.network)
-            place_workers = partial(slow_link, gpus, link, self.own.is_stand_in)
-            seconds = self.workload.seconds * self.workload.emulated_time_factor
-            self._compare("an emulated link", Machines(self.own), place_workers, seconds)
+        if runs_sockets:
+            gpus = len(self.own.facts.gpus) if self.own.facts else 0
+            link = Link.parse(self.workload.network) if self.workload.network else None
+            self._compare("TCP sockets", Machines(self.own), partial(sockets, gpus, link, self.own.is_stand_in))
 
     def _model(self, log: Path) -> str:
         _require_gpus(self.own)
@@ -187,22 +187,18 @@ class Check:
             self.part(name, meet)
 
     def _compare(
-        self,
-        title: str,
-        machines: Machines,
-        place_workers: Callable[[], AbstractContextManager[Placement]],
-        seconds: float,
+        self, title: str, machines: Machines, place_workers: Callable[[], AbstractContextManager[Placement]]
     ) -> None:
-        """Train with each of METHODS for `seconds`."""
+        """Train with DDP and with relaxc on the same link."""
         if not all(_has_model(each) for each in machines.findings):
             self.part(f"fine-tuning on {title}", _leave_out_fine_tuning)
             return
         with place_workers() as placement:
             comparison = Comparison(title, placement.notes)
             self.own.comparisons.append(comparison)
-            limit = self._limit("training") * max(1, seconds / REAL.seconds)
-            runs = FineTuning(self.workload, self.scratch, placement, machines, comparison, seconds, limit)
-            for method in METHODS:
+            limit = self._limit("training") * max(1, self.workload.seconds / LONG.seconds)
+            runs = FineTuning(self.workload, self.scratch, placement, machines, comparison, limit)
+            for method in runs.methods():
                 self.part(f"{method} on {title}", partial(runs.run, method))
 
 

@@ -14,6 +14,7 @@ import msgspec
 from benchmarks.gpu.check.findings import Facts
 from benchmarks.gpu.check.parts import COLOR
 from relaxc import __version__
+from relaxc.resources import usable_cores
 
 
 def output_of(*command: str) -> str:
@@ -33,6 +34,7 @@ def examine() -> Facts:
     versions = {
         "relaxc": __version__,
         "commit": output_of("git", "describe", "--always", "--dirty"),
+        "cores": str(usable_cores()),
         "Python": platform.python_version(),
         "torch": str(torch.__version__),
         "CUDA of torch": torch.version.cuda,

@@ -55,7 +55,6 @@ class Findings(msgspec.Struct):
     """The results of one machine, from which the page is written."""
 
     is_stand_in: bool
-    is_rehearsal: bool
     outcomes: list[Outcome] = []
     facts: Facts | None = None
     doctor: str = ""

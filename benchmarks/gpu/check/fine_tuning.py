@@ -2,6 +2,7 @@
 
 import math
 import sys
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -14,13 +15,14 @@ from benchmarks.gpu.check.machines import Machines
 from benchmarks.gpu.check.parts import PartFailed, TimedOut, read_log, run_commands
 from benchmarks.gpu.check.workload import ROOT, Workload
 from relaxc.choice.account import RunRecord
+from relaxc.planner.precisions import PRECISIONS
 from relaxc.units import format_bytes
 
-DDP = "DDP"
-METHODS = (DDP, "relaxc run", "relaxc run --spec late_updates")
+DDP, DEFAULT = "DDP", "relaxc run"
 ENVIRONMENT = {
     "PYTHONPATH": str(ROOT),  # without the settings of the tests
     "OMP_NUM_THREADS": "1",  # as under torchrun
+    "NCCL_DEBUG": "WARN",  # NCCL's errors don't name their cause
     "HF_HUB_OFFLINE": "1",
     "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # One worker's progress bar could split another's line in the log.
 }
@@ -30,7 +32,7 @@ ENVIRONMENT = {
 class FineTuning:
     """The runs of one comparison. `folder` contains the model and the training text.
 
-    Each run trains for `seconds`, and fails if it has not ended after `limit` seconds.
+    A run fails if it has not ended after `limit` seconds.
     """
 
     workload: Workload
@@ -38,13 +40,23 @@ class FineTuning:
     placement: Placement
     machines: Machines
     comparison: Comparison
-    seconds: float
     limit: float
 
-    def run(self, method: str, log: Path) -> str:
-        """Train with one of METHODS, and add the run to the comparison, even if it fails. Return a line on its loss.
+    def methods(self) -> Iterator[str]:
+        """Yield the method of each run, after the previous run has ended. At least one run has a plan."""
+        yield from (DDP, DEFAULT)
+        if self.workload.spec or not self._has_tried_plan():
+            yield f"{DEFAULT} --spec {self.workload.spec or PRECISIONS[0].spec}"
 
-        Raises PartFailed if the run fails, has bypassed the emulated link, or has not learned.
+    def _has_tried_plan(self) -> bool:
+        """Whether a run has switched to a plan. Two machines say no, since only the first one has the accounts."""
+        accounts = [each.account for each in self.comparison.trainings if each.account]
+        return self.machines.count == 1 and any(len(account.plans) > 1 for account in accounts)
+
+    def run(self, method: str, log: Path) -> str:
+        """Train with DDP or with a command of relaxc, and return a line on the loss. Even a failed run is recorded.
+
+        Raises PartFailed if the run fails, has bypassed the sockets, or has not learned.
         """
         self.machines.meet()
         report = log.with_suffix(".json")
@@ -69,15 +81,15 @@ class FineTuning:
         return [
             str(EXAMPLE), str(self.folder / "model"), str(self.folder / "text.txt"), *self.workload.options,
             f"--output={self.folder / 'trained'}", f"--backend={self.placement.backend}", "--evaluate-every=10",
-            f"--seconds={self.seconds}",
+            f"--seconds={self.workload.seconds}",
         ]  # fmt: skip
 
     def _check_traffic(self, sent: int, steps: int) -> None:
-        """Raise PartFailed if DDP has bypassed the link. In each step, a worker should send the size of the weights."""
+        """Raise PartFailed if DDP has bypassed the sockets. A worker should send the size of the weights in a step."""
         expected = steps * sum(path.stat().st_size for path in self.folder.glob("model/*.safetensors"))
         if sent < expected / 2:
-            message = f"only {format_bytes(sent)} of {format_bytes(expected)} have passed the emulated link"
-            self.comparison.notes.append(f"**These runs have bypassed the link:** {message}.")
+            message = f"only {format_bytes(sent)} of {format_bytes(expected)} have passed the network interface"
+            self.comparison.notes.append(f"**These runs have bypassed the sockets:** {message}.")
             raise PartFailed(message)
 
 

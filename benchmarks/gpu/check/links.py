@@ -1,4 +1,4 @@
-"""Places the workers of a fine-tuning: on the machines' own links, or on two emulated hosts."""
+"""Places the workers of a fine-tuning: on the machines' own links, or on two hosts that share a machine."""
 
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -13,7 +13,8 @@ from relaxc.tools.hosts.hosts import Hosts, Link, hosts_or_loopback, loopback_ho
 
 WITHOUT_P2P = {"NCCL_P2P_DISABLE": "1", "NCCL_IB_DISABLE": "1"}
 ONLY_SOCKETS = WITHOUT_P2P | {"NCCL_SHM_DISABLE": "1", "NCCL_MNNVL_ENABLE": "0", "NCCL_NET": "Socket"}
-"""Without these variables, NCCL would bypass an emulated link through NVLink, PCIe, shared memory or InfiniBand."""
+"""Without these variables, NCCL would bypass the sockets through NVLink, PCIe, shared memory or InfiniBand."""
+LOOPBACK = "The workers count as two hosts, and use TCP on loopback without a limit on its rate."
 ONE_GPU = "Two workers take turns on the only GPU. They use Gloo, since NCCL needs a GPU for each worker."
 
 
@@ -26,7 +27,7 @@ class Placement:
     """Returns this machine's commands. It takes a prefix such as `relaxc run --`, and the script with its arguments."""
     backend: str
     sent_bytes: Callable[[], int] | None = None
-    """Returns the bytes that the first host has sent over an emulated link."""
+    """Returns the bytes that the first host has sent through its sockets. On loopback, both hosts count."""
 
 
 @contextmanager
@@ -51,15 +52,15 @@ def own_links(machines: Machines) -> Iterator[Placement]:
 
 
 @contextmanager
-def slow_link(gpus: int, link: Link, is_stand_in: bool) -> Iterator[Placement]:
-    """Place a worker on each of two emulated hosts. If no host can be emulated, the workers use TCP on loopback."""
-    with hosts_or_loopback(2, link) as hosts:
-        notes = [ONE_GPU if gpus == 1 else "Each of two workers has its own GPU. NCCL may only use TCP."]
-        if hosts.link:
-            notes.insert(0, f"Two emulated hosts have a link of {link}.")
-        else:
+def sockets(gpus: int, link: Link | None, is_stand_in: bool) -> Iterator[Placement]:
+    """Place a worker on each of two hosts. They use TCP: on `link` if it can be emulated, and otherwise on loopback."""
+    with hosts_or_loopback(2, link) if link else loopback_hosts(2) as hosts:
+        notes = [
+            f"Two emulated hosts have a link of {link}." if hosts.link else LOOPBACK,
+            ONE_GPU if gpus == 1 else "Each of two workers has its own GPU. NCCL may only use TCP.",
+        ]
+        if hosts.reason:
             notes.insert(0, f"**No link could be emulated** ({hosts.reason}).")
-            notes.append("The workers count as two hosts, and use TCP on loopback without a limit on its rate.")
         # The NCCL of the stand-in uses no network, but can sleep for as long as its bytes would take.
         only_sleeps = is_stand_in and gpus > 1
         variables = {"STAND_IN_NCCL_MBIT": f"{link.megabits:.0f}"} if only_sleeps and hosts.link else {}
@@ -67,7 +68,7 @@ def slow_link(gpus: int, link: Link, is_stand_in: bool) -> Iterator[Placement]:
             notes,
             partial(_on_hosts, hosts, gpus, are_apart=True, **variables),
             "gloo" if gpus == 1 else "nccl",
-            (lambda: traffic_of(hosts, 0).sent) if hosts.link and not only_sleeps else None,
+            None if only_sleeps else lambda: traffic_of(hosts, 0).sent,
         )
 
 

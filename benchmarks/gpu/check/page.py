@@ -1,6 +1,5 @@
 """Turns the findings of one or two machines into a Markdown page."""
 
-import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
@@ -12,15 +11,14 @@ from relaxc.units import format_bytes, format_seconds
 
 STAND_IN = (
     "> [!WARNING]\n> **No real GPU ran.** This page is from the software stand-in for a GPU, which computes on the "
-    "CPU. Its times and speeds say nothing about a card."
+    "CPU. The model is tiny, and the times and speeds say nothing about a card."
 )
-REHEARSAL = "This is a rehearsal with a tiny model and a few tests. It only shows that the check works."
 ABOUT_TIMES = (
-    "The losses are on held-out text. The times include the steps before a switch, but neither the start nor the "
-    "evaluations. An evaluation follows each tenth step, and can hide the exchange of a plan with a delay."
+    "The losses are on held-out text. The times include the steps before a switch and the set-up of a plan, but no "
+    "evaluations. An evaluation follows each tenth step, and can hide the exchange of a plan with a delay. "
+    "A longer run approaches the ratio of the median steps."
 )
 LONGEST_MESSAGE = 300
-LOSS_COLUMNS = 8
 
 
 def page(machines: Sequence[Findings], is_complete: bool) -> str:
@@ -45,13 +43,11 @@ def _with_machine_number(name: str, rank: int, machines: Sequence[Findings]) -> 
 
 def _head(machines: Sequence[Findings]) -> Iterator[str]:
     if any(machine.is_stand_in for machine in machines):
-        yield "# relaxc without a real GPU: a rehearsal of `make gpu-check`"
+        yield "# relaxc without a real GPU: a rehearsal of the check"
         yield STAND_IN
     else:
         gpus = Counter(gpu for machine in machines if machine.facts for gpu in machine.facts.gpus)
         yield f"# relaxc on {' and '.join(f'{count} x {gpu}' for gpu, count in gpus.items()) or 'no GPU'}"
-    if any(machine.is_rehearsal for machine in machines):
-        yield REHEARSAL
 
 
 def _parts(outcomes: Sequence[tuple[str, Outcome]], is_complete: bool) -> Iterator[str]:
@@ -80,9 +76,8 @@ def _comparison(comparison: Comparison) -> Iterator[str]:
         return
     yield _totals(trainings)
     yield ABOUT_TIMES
-    yield _losses(trainings)
     if plans := [row for each in trainings for row in _plans(each)]:
-        yield table(["method", "plan", "steps", "predicted step", "measured step", "waiting", "sent in a step"], plans)
+        yield table(["method", "plan", "steps", "predicted step", "median step", "waiting", "sent in a step"], plans)
     yield from (_folded(f"The log of {each.method}", "\n".join(each.log)) for each in trainings if each.log)
 
 
@@ -108,18 +103,6 @@ def _totals(trainings: Sequence[Training]) -> str:
         rows.append([f"`{training.method}`", *at_common, *at_end, f"{last.peak_gigabytes:.2f} GB"])
     at_common = [f"time of {common} steps", "speed-up over DDP", f"loss at step {common}"]
     return table(["method", *at_common, "total steps", "total time", "last loss", "peak GPU memory"], rows)
-
-
-def _losses(trainings: Sequence[Training]) -> str:
-    """Return the losses at a few evenly spaced steps."""
-    evaluations = {each.method: _evaluations(each) for each in trainings}
-    numbers = list(max(evaluations.values(), key=len))
-    numbers = numbers[:: math.ceil(len(numbers) / LOSS_COLUMNS)]
-    rows = (
-        [f"`{method}`", *(_loss(steps[number].loss) if number in steps else "" for number in numbers)]
-        for method, steps in evaluations.items()
-    )
-    return table(["loss at step", *map(str, numbers)], rows)
 
 
 def _loss(loss: float | None) -> str:

@@ -4,7 +4,8 @@ import os
 import re
 import subprocess
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any
@@ -79,6 +80,17 @@ def run_commands(commands: Sequence[Command], log: Path, limit: float) -> str:
         for process in processes:
             kill_command(process)
     return read_log(log)
+
+
+@contextmanager
+def in_background(command: Command) -> Iterator[None]:
+    """Run the command until the context ends, and drop its output."""
+    with Path(os.devnull).open("w") as nowhere:
+        process = command.start(nowhere)
+    try:
+        yield
+    finally:
+        kill_command(process)
 
 
 def read_log(log: Path) -> str:

@@ -1,7 +1,7 @@
 """The model, the text and the length of the fine-tuning. `python -m ... MODEL FOLDER` puts a model into a folder."""
 
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from benchmarks.fine_tuning.study import MODEL
@@ -15,26 +15,29 @@ class Workload:
     """The settings of all fine-tunings.
 
     A run ends after a fixed time, since the rate of the link is unknown. So a run of relaxc can make more steps than
-    DDP, and has time to build and try its plans.
+    DDP, and has time to try its plans.
     """
 
-    model: str
-    network: str
-    """The emulated link."""
-    characters: int
-    """The maximum length of the text."""
     seconds: float
     """The training time of a run. The run ends at the first evaluation after this time."""
-    options: tuple[str, ...]
+    characters: int
+    """The maximum length of the text."""
+    network: str | None
+    """The emulated link between two workers. With None they use loopback, which needs no rights."""
+    spec: str | None
+    """A spec to train with, after DDP and the default."""
+    model: str = MODEL
+    options: tuple[str, ...] = ("--steps=1000", "--batch=4", "--length=256")
     """Further options of examples/fine_tune.py."""
-    emulated_time_factor: float = 1
-    """A run on the emulated link trains for this multiple of `seconds`."""
+
+    def for_stand_in(self) -> "Workload":
+        """Return a workload that is small enough for the software stand-in for a GPU."""
+        options = ("--steps=20", "--length=8", "--learning-rate=0.003")
+        return replace(self, characters=20_000, network=self.network and "1Mbps", model=TINY, options=options)
 
 
-REAL = Workload(MODEL, "1Gbps", 5_000_000, 150, ("--steps=1000", "--batch=4", "--length=256"))
-REHEARSAL = Workload(TINY, "1Mbps", 20_000, 20, ("--steps=100", "--length=8", "--learning-rate=0.003"))
-SLOW_LINK_MBIT = 300
-"""Below this rate, a run of DDP with the seconds of `REAL` may time out before its first evaluation."""
+QUICK = Workload(seconds=20, characters=1_000_000, network=None, spec=None)
+LONG = Workload(seconds=150, characters=5_000_000, network="1Gbps", spec="late_updates")
 
 
 def text_of_checkout(characters: int) -> str:
