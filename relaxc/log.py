@@ -1,4 +1,4 @@
-"""The logger `relaxc`, through which a run reports its events (docs/how-to/watch-a-run.md).
+"""The logger `relaxc`, through which a run reports its events (docs/how-to/troubleshooting.md).
 
 Under `relaxc run` the lines go to the stderr of the process, whatever the script does with `logging` or `sys.stderr`:
 the user has asked for relaxc on the command line, and the script's author knows nothing of it.

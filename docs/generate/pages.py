@@ -44,7 +44,7 @@ def help_of(*command: str) -> str:
 def codecs() -> str:
     """Return every codec of the library with its comment and its source."""
     intro = (
-        "Each codec is a file of the language. [Write a codec](../../how-to/write-your-own.md#write-a-codec) "
+        "Each codec is a file of the language. [Write a codec](../../tutorial-spec.md#write-a-codec) "
         "explains how to read them. `exact` is used by relaxc itself; in a spec write `compress = none`."
     )
     return "\n\n".join(["# The library of codecs", intro, *sections_of("specs/codecs")])

@@ -1,4 +1,4 @@
-"""Records `relaxed.metrics()` in three small runs on emulated hosts, for the figure of docs/how-to/watch-a-run.md.
+"""Records `relaxed.metrics()` in three small runs on emulated hosts, for the figure of docs/how-to/troubleshooting.md.
 
 `python -m docs.generate.watched_run` measures the runs that watched_run.jsonl lacks.
 """

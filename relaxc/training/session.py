@@ -169,8 +169,8 @@ class AttachedPlan:
     def metrics(self, reader: str = "") -> dict[str, float | str]:
         """Return figures that show whether the plan works, for the interval since the last call.
 
-        The method sends nothing and waits for nothing, so one worker may call it alone. The guide "Watch a run" defines
-        each figure.
+        The method sends nothing and waits for nothing, so one worker may call it alone. Each figure is defined in
+        the guide "Watch and fix a run".
 
         Args:
             reader: A name of your choice. Each reader has its own intervals, and the first one begins with attach.

@@ -43,6 +43,7 @@ ERRORS = (
 )  # its examples must fail; tests/unit/test_error_reference.py runs them
 WRITTEN = {path for path in (ROOT / "docs").rglob("*.md") if path.parent.name != "generated"}
 PAGES = [ROOT / "README.md", *sorted(WRITTEN - {ERRORS})]
+WORD_LIMITS = {"docs/reference/limits.md": 800, "ARCHITECTURE.md": 1500}
 READ_BY_USERS = ("README.md", "docs/**/*.md", "docs/**/*.svg", "specs/**/*.*", "relaxc/**/*.py", "benchmarks/**/*.md")
 
 
@@ -124,6 +125,23 @@ def test_readme_is_short() -> None:
     assert len(text.splitlines()) <= 120
     shown = re.sub(r"<!-- results: .*?<!-- end -->|\]\([^)]*\)", "", text, flags=re.DOTALL)
     assert not [line for line in shown.splitlines() if len(line) > 150]
+
+
+def words_of(page: str) -> int:
+    """Count the words that a reader sees, including code. Comments, link targets and the lines of tables aren't words."""
+    shown = re.sub(r"<!--.*?-->|(?<=\])\([^)]*\)|```\w*", "", (ROOT / page).read_text(), flags=re.DOTALL)
+    return sum(bool(re.search(r"\w", word)) for word in shown.split())
+
+
+@pytest.mark.parametrize(("page", "limit"), WORD_LIMITS.items())
+def test_a_page_is_within_its_limit_of_words(page: str, limit: int) -> None:
+    assert words_of(page) <= limit
+
+
+@pytest.mark.parametrize("page", ["tutorial", "how-to/several-machines", "how-to/internet", "how-to/failed-worker"])
+def test_the_commands_for_several_machines_use_the_default(page: str) -> None:
+    text = (ROOT / "docs" / f"{page}.md").read_text()
+    assert "relaxc run -- torchrun --nnodes" in text and "relaxc run --spec" not in text
 
 
 @pytest.mark.parametrize("pattern", READ_BY_USERS)

@@ -43,6 +43,41 @@ check with_firewall relaxc doctor --store $STORE
 """Run on machine 3 after the job."""
 OTHER_ADDRESS = "(: </dev/tcp/172.17.0.2/29500) 2>other_address || true"
 """Run on machine 1 after the job."""
+DDP_SCRIPT = """
+import torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+torch.manual_seed(dist.get_rank())
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(64, 64))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+for _ in range(5):
+    model(torch.randn(64)).square().mean().backward()
+    optimizer.step()
+print(f"result of {dist.get_world_size()} workers: {model.module.weight.sum().item()!r}", flush=True)
+dist.destroy_process_group()
+"""
+MEMBER_SCRIPT = """
+import os
+
+import torch
+
+import relaxc
+
+membership = relaxc.membership(os.environ["STORE"], min_workers=3)
+
+model = torch.nn.Linear(64, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+plan = relaxc.compile("relax updates { every = 10, compress = 4bit }")
+relaxed = plan.attach(model, optimizer, membership=membership)
+while relaxed.iterations < 100:
+    x = torch.randn(32, 64)
+    torch.nn.functional.mse_loss(model(x), x.sum(1, keepdim=True)).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+print(f"{membership.workers} workers, mean weight {model.weight.mean().item():.6f}")
+relaxed.detach()
+"""
+"""Runs on each machine after the job, with the store that the guide has started."""
 
 
 def script(machine: int) -> str:
@@ -53,6 +88,7 @@ def script(machine: int) -> str:
             lines += [WAIT_FOR_STORE] if "--store" in commands else []
             lines.append(f"{{\n{commands}}} >output{step}.{machine}")
         lines += [f"touch done{step}.{machine}", f"wait_for done{step}.{{1,2,3}}", COPY_KEYS]
+    lines.append(f"python member.py >member{machine}")
     return "\n".join([*lines, {1: OTHER_ADDRESS, 2: "", 3: MISTAKES}[machine]])
 
 
@@ -81,9 +117,12 @@ def run_machines(folder: Path, scripts: list[str]) -> dict[str, str]:
 def test_the_guide_ends_with_a_job_and_its_doctor_finds_the_usual_mistakes(tmp_path: Path) -> None:
     """This is one test, so that the machines are made only once if tests run in parallel."""
     skip_without("wg-quick", "wireguard-go")
-    (tmp_path / "train.py").write_text(re.findall(r"<!-- file: train.py -->\n```python\n(.*?)```", GUIDE, re.DOTALL)[0])
+    (tmp_path / "train.py").write_text(DDP_SCRIPT)
+    (tmp_path / "member.py").write_text(MEMBER_SCRIPT)
     outputs, last = run_machines(tmp_path, [script(machine) for machine in (1, 2, 3)]), len(COMMANDS) - 1
     (result,) = {outputs[f"output{last}.{machine}"] for machine in (1, 2, 3)}
+    assert result.startswith("result of 3 workers") and "steps 1 to " in outputs["machine1.log"]
+    (result,) = {outputs[f"member{machine}"] for machine in (1, 2, 3)}
     assert re.fullmatch(r"3 workers, mean weight [01]\.\d+\n", result) and float(result.split()[-1]) > 0.5
     shown = re.findall(r"```text\n(.*?)```", GUIDE, re.DOTALL)[0]
     assert outputs[f"output{last - 1}.2"].split() == shown.split()
@@ -115,19 +154,6 @@ N=$N COUNT=$COUNT OMP_NUM_THREADS=1 contained bash -eu container$N.sh
 """
 """Makes a machine a rented container. The last container has no open port at all."""
 LOGINS = "HOST=(- 198.51.100.{1,2}) PORT=(- 41022 41022) HOST1=198.51.100.1 PORT1=41022\n"
-DDP_SCRIPT = """
-import torch, torch.distributed as dist
-
-dist.init_process_group("gloo")
-torch.manual_seed(dist.get_rank())
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(64, 64))
-optimizer = torch.optim.SGD(model.parameters(), 0.01)
-for _ in range(5):
-    model(torch.randn(64)).square().mean().backward()
-    optimizer.step()
-print(f"result of {dist.get_world_size()} workers: {model.module.weight.sum().item()!r}", flush=True)
-dist.destroy_process_group()
-"""
 
 
 @pytest.mark.parametrize("count", [2, 3])
@@ -143,6 +169,7 @@ def test_containers_without_net_admin_train_over_ssh(count: int, tmp_path: Path)
             "each of more containers": count > 2,
         }  # fmt: skip
         commands = "".join(text for where, text in training_last if is_meant[where])
+        commands = commands.replace("relaxc run --", "relaxc run --spec four_bits --")  # Five steps make no switch.
         (tmp_path / f"container{number}.sh").write_text(LOGINS + commands)
     outputs = run_machines(tmp_path, [f"COUNT={count}{WAIT}{PROVIDER}" if n < count else "" for n in range(3)])
     results = [re.findall(r"result of .*", outputs[f"machine{n + 1}.log"]) for n in range(count)]

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[2]
 GUIDE = (ROOT / "docs" / "how-to" / "failed-worker.md").read_text()
 COMMAND = re.findall(r"<!-- not run: on three hosts -->\n```sh\n(.*?)```", GUIDE, re.DOTALL)[0]
-assert "--spec late_updates" in COMMAND
+assert "relaxc run -- " in COMMAND
 SCRIPT = Path(__file__).with_name("ddp_scripts") / "restarts.py"
 
 
@@ -37,9 +37,11 @@ def hosts() -> Iterator[Hosts]:
         pytest.skip(f"hosts cannot be made here: {error}")
 
 
-def start(hosts: Hosts, host: int, spec: str, folder: Path) -> subprocess.Popen[bytes]:
+def start(hosts: Hosts, host: int, spec: str | None, folder: Path) -> subprocess.Popen[bytes]:
     """The last host holds torchrun's rendezvous, and the first host gets rank 0."""
-    command = COMMAND.replace("late_updates", spec).replace("train.py", str(SCRIPT)).replace("HOST0", hosts.address(2))
+    command = COMMAND.replace("train.py", str(SCRIPT)).replace("HOST0", hosts.address(2))
+    if spec is not None:
+        command = command.replace("relaxc run --", f"relaxc run --spec {spec} --")
     environment = {
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "OMP_NUM_THREADS": "1",
         "PET_LOCAL_ADDR": hosts.address(host),  # the emulated hosts have one name
@@ -49,8 +51,8 @@ def start(hosts: Hosts, host: int, spec: str, folder: Path) -> subprocess.Popen[
         return hosts.spawn(host, ["bash", "-c", f"cd {folder}\n{command}"], env=environment, stdout=log, stderr=log)
 
 
-@pytest.mark.parametrize("spec", RECOMMENDED)
-def test_two_hosts_go_on_from_the_checkpoint_of_the_script(hosts: Hosts, spec: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("spec", [None, *RECOMMENDED])
+def test_two_hosts_go_on_from_the_checkpoint_of_the_script(hosts: Hosts, spec: str | None, tmp_path: Path) -> None:
     statuses = [process.wait(HANG) for process in [start(hosts, host, spec, tmp_path) for host in range(3)]]
     logs = [(tmp_path / f"host{host}.log").read_text() for host in range(3)]
     assert statuses == [-signal.SIGKILL, 0, 0], "\n".join(logs)
@@ -58,7 +60,7 @@ def test_two_hosts_go_on_from_the_checkpoint_of_the_script(hosts: Hosts, spec: s
     of_rank_0, *of_others = ({when: float(loss) for when, loss in report} for report in reports)
     for losses in of_others:  # They go on from the weights that rank 0 has saved.
         assert losses["0 with 3"] > of_rank_0["30 with 3"] == losses["30 with 2"] > losses["60 with 2"]
-    assert re.search(rf"attached {spec}\S* on 2 workers", logs[1])
+    assert re.search(rf"attached {spec}\S* on 2 workers" if spec else r"steps 1 to \d+: torch's DDP", logs[1])
 
 
 FAILS_ONCE = """

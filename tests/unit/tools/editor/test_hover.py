@@ -10,7 +10,7 @@ import pytest
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.tools.editor.analysis import diagnose, statement_costs
 
-GUIDE = Path(__file__).resolve().parents[4] / "docs" / "how-to" / "write-your-own.md"
+GUIDE = Path(__file__).resolve().parents[4] / "docs" / "how-to" / "install.md"
 
 
 def hover(text: str, word: str = "relax") -> str:
