@@ -43,7 +43,7 @@ ip netns exec router1 nft add rule ip nat in iifname outside udp dport 51820 dna
 python -c "
 import signal
 from relaxc.cli import reachability
-store = reachability.listen('', 29500), reachability.serve('', 29500)
+store = reachability.listen('0.0.0.0', 29500), reachability.serve('0.0.0.0', 29500)
 open('stranger', 'w').close()
 signal.pause()" &
 
