@@ -222,7 +222,7 @@ def _store(parser: ArgumentParser) -> None:
 
 def _demo(parser: ArgumentParser) -> None:
     parser.add_argument("--network", default="100Mbps", metavar="TEXT", help=f"{LINK_HELP} (default: 100Mbps)")
-    parser.add_argument("--steps", type=integer(1), metavar="N", help="steps of each run (default: 400)")
+    parser.add_argument("--steps", type=integer(1), metavar="N", help="steps of each run (default: 320)")
 
 
 def _doctor(parser: ArgumentParser) -> None:
@@ -348,8 +348,9 @@ GROUPS = {
         ),
         "demo": Command(
             "hosts:demo", _demo, "Train an unchanged script with and without `relaxc run`.",
-            "The script trains a small GPT with DistributedDataParallel on two emulated hosts, and the demo prints its "
-            "path. If this machine can't emulate hosts, the demo runs on loopback, and its times show no speed-up.",
+            "The script trains a small GPT with DistributedDataParallel on two emulated hosts, and then on one host "
+            "alone with the same global batch. The demo prints the script's path and both speed-ups. "
+            "If this machine can't emulate hosts, the demo runs on loopback, and its times show no speed-up.",
         ),
         "doctor": Command(
             "doctor:doctor", _doctor, "Check this machine for the tools that relaxc needs.",

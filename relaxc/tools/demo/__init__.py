@@ -1,1 +1,1 @@
-"""Implements `relaxc demo`: comparison.py runs the ordinary script train.py with and without `relaxc run`."""
+"""Implements `relaxc demo`: comparison.py runs the ordinary script train.py in three ways."""

@@ -1,4 +1,4 @@
-"""Runs train.py as it is and under `relaxc run`, and compares the lines that the two runs print."""
+"""Runs train.py with DDP, under `relaxc run` and on one host alone, and compares the lines that the runs print."""
 
 import json
 import os
@@ -53,7 +53,7 @@ class ScriptOutput(NamedTuple):
 
 
 def compare(network: str, steps: int | None) -> None:
-    """Run the script twice, and print the comparison. Raises CalledProcessError if a run fails."""
+    """Run the script three times, and print the comparison. Raises CalledProcessError if a run fails."""
     with TemporaryDirectory(prefix="relaxc-demo-") as folder:
         _compare(network, steps, Path(folder, "report.json"))
 
@@ -62,7 +62,7 @@ def _compare(network: str, steps: int | None, report: Path) -> None:
     with hosts_or_loopback(HOSTS, Link.parse(network)) as hosts:
         emulation_error = hosts.reason
     script = [str(SCRIPT), *(["--steps", str(steps)] if steps else [])]
-    print(f"The demo runs this script twice. It trains with DDP, and never mentions relaxc:\n{SCRIPT}")
+    print(f"The demo runs this script three times. It trains with DDP, and never mentions relaxc:\n{SCRIPT}")
     if emulation_error:
         print(f"\nThis machine can't emulate hosts: {emulation_error}.")
         print(f"Without a slow link relaxc may stay with DDP, so the second run has `--spec {SPEC_WITHOUT_LINKS}`.")
@@ -79,9 +79,11 @@ def _compare(network: str, steps: int | None, report: Path) -> None:
         if build.poll() != 0:
             build_runtime()  # waits for the build and shows its progress, or raises its error
     second = _train(relaxed)
+    print("\nThe last run is one host alone, with the same global batch.")
+    alone = _train(["torchrun", "--standalone", "--nproc-per-node", "1", *script])
     plans = [] if emulation_error else json.loads(report.read_bytes())["plans"]
     steps_before_switch = plans[1]["first_step"] if len(plans) > 1 else 0
-    print("", *summary(first, second, steps_before_switch, has_links=not emulation_error), sep="\n")
+    print("", *summary(first, second, alone, steps_before_switch, has_links=not emulation_error), sep="\n")
 
 
 @contextmanager
@@ -117,26 +119,37 @@ def _train(command: list[str]) -> ScriptOutput:
     return run
 
 
-def summary(plain: ScriptOutput, relaxed: ScriptOutput, steps_before_switch: int, has_links: bool) -> list[str]:
-    """Return a table and a conclusion. The runs are compared at the higher final loss, since both have reached it."""
-    runs = (plain.evaluations, relaxed.evaluations)
-    loss = max(run[-1].loss for run in runs)
-    seconds = [_seconds_to(loss, run) for run in runs]
+def summary(
+    plain: ScriptOutput, relaxed: ScriptOutput, alone: ScriptOutput, steps_before_switch: int, has_links: bool
+) -> list[str]:
+    """Return a table and a conclusion. The runs are compared at the highest final loss, since all have reached it."""
+    runs = (plain, relaxed, alone)
+    loss = max(run.evaluations[-1].loss for run in runs)
+    seconds = [_seconds_to(loss, run.evaluations) for run in runs]
     rows = {
-        "": ["DDP", "relaxc run"],
+        "": ["DDP", "relaxc run", "one host alone"],
         **_switch_rows(plain, relaxed, steps_before_switch),
-        "time of a step, at the end": [format_seconds(_last_step_seconds(run)) for run in (plain, relaxed)],
+        "time of a step, at the end": [format_seconds(_last_step_seconds(run)) for run in runs],
         f"time to a held-out loss of {loss:.3f}": [f"{value:.1f} s" for value in seconds],
-        "final held-out loss": [f"{run[-1].loss:.3f}" for run in runs],
+        "final held-out loss": [f"{run.evaluations[-1].loss:.3f}" for run in runs],
     }
     if not has_links:
         conclusion = "Without a slow link, the times say nothing about relaxc. The log shows the bytes that it saves."
     elif not steps_before_switch:
         conclusion = "The second run did not switch from DDP, because the link was too fast or the run was too short."
     else:
-        speed_up = seconds[0] / seconds[1]
-        conclusion = f"Under `relaxc run`, the script reached the same loss {speed_up:.1f} times as fast."
-    return [*(f"{title:34}{left:>10}{right:>14}" for title, (left, right) in rows.items()), "", conclusion]
+        conclusion = "\n".join(_speed_ups(*seconds))
+    lines = [f"{title:32}" + "".join(f"{cell:>16}" for cell in cells) for title, cells in rows.items()]
+    return [*lines, "", conclusion]
+
+
+def _speed_ups(plain: float, relaxed: float, alone: float) -> list[str]:
+    """Return the lines of the conclusion, given the seconds of the three runs."""
+    verdict = " So the second host did not pay here." if alone <= relaxed else ""
+    return [
+        f"Under `relaxc run`, the script reached the same loss {plain / relaxed:.1f} times as fast as with DDP,",
+        f"and {alone / relaxed:.1f} times as fast as on one host alone.{verdict}",
+    ]
 
 
 def _switch_rows(plain: ScriptOutput, relaxed: ScriptOutput, steps: int) -> dict[str, list[str]]:

@@ -18,7 +18,7 @@ CONTEXT = 32
 WIDTH = 128
 HEADS = 4
 LAYERS = 2
-BATCH = 8
+GLOBAL_BATCH = 48
 HELD_OUT_BATCH = 64
 LEARNING_RATE = 3e-3
 WARM_UP_STEPS = 20
@@ -63,11 +63,11 @@ def loss_of(model: nn.Module, batch: Tensor) -> Tensor:
 
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("--steps", type=int, default=400)
+    parser.add_argument("--steps", type=int, default=320)
     steps = parser.parse_args().steps
     dist.init_process_group("gloo")
 
-    torch.manual_seed(dist.get_rank())
+    torch.manual_seed(0)  # All ranks draw the same global batch, and each rank takes its part.
     files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
     held_out = draw(read_sequences(files[::10]), HELD_OUT_BATCH)
     training = read_sequences([file for index, file in enumerate(files) if index % 10])
@@ -80,7 +80,8 @@ def main() -> None:
     )
 
     for step in range(1, steps + 1):
-        loss_of(model, draw(training, BATCH)).backward()  # type: ignore[no-untyped-call]
+        batch = draw(training, GLOBAL_BATCH)[dist.get_rank() :: dist.get_world_size()]
+        loss_of(model, batch).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()
