@@ -1,4 +1,4 @@
-"""The tables and the plot of RESULTS.md. The README and the guides show the first table, `plans`."""
+"""The tables and the plot of RESULTS.md. The README shows `cost`, and the guide "Choose a spec" shows `plans`."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cache
@@ -26,6 +26,26 @@ NOT_MEASURED = "This has not been measured with the current specs."
 def _saved() -> SavedRuns:
     """Read the saved runs. A report never starts a run."""
     return SavedRuns(minutes=0)
+
+
+def cost() -> str:
+    """Return the README's sentences on the cost of the default and of the first recommended spec."""
+
+    def further_steps(spec: str) -> str:
+        found = measured(spec)
+        assert found is not None
+        return f"{1 / found.median - 1:.0%} more steps (at worst {1 / found.low - 1:.0%})".replace("%", " %")
+
+    *_, coarsest = DEFAULT
+    named, *_ = RECOMMENDED
+    harsh = max(loss_ratio(_saved(), task, coarsest, compared_seeds(_saved(), task, coarsest)) for task in HARSH)
+    return (
+        f"On [our mostly small tasks](benchmarks/kinds/RESULTS.md) ([results](benchmarks/kinds/results.jsonl)), the "
+        f"default's coarsest plan sends {100 * share_of_bytes(coarsest):.2g} % of DDP's bytes. This gain halves with "
+        f"gradients in 16 bits.\nThe same loss takes {further_steps(coarsest)}, and harsh tasks end with up to "
+        f"{harsh:.2f} times DDP's loss.\n[`--spec {named}`](docs/how-to/choose-a-spec.md) sends "
+        f"{100 * share_of_bytes(named):.2g} %, and takes {further_steps(named)}."
+    )
 
 
 def plans() -> str:
@@ -187,5 +207,7 @@ def draw_sizes(figure: Figure) -> None:
     axes.legend()
 
 
-TEXTS = {text.__name__: text for text in (plans, bars_of_plans, tasks, all_tasks, harsh_tasks, real_workers, sizes)}
+TEXTS = {
+    text.__name__: text for text in (cost, plans, bars_of_plans, tasks, all_tasks, harsh_tasks, real_workers, sizes)
+}
 PLOTS = {"efficiency_against_size": draw_sizes} if _points() else {}

@@ -11,7 +11,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "README.md").read_text()
 CODE_OR_TARGET = re.compile(r"```.*?```|`[^`]*`|<!--.*?-->|\]\([^)]*\)", re.DOTALL)
 FIGURE = re.compile(r"(?<![\w.-])\d[\d.,]*(?: [\w%]+)?|\b(?:half|twice|a (?:third|quarter|tenth)|\w+ times)\b")
-NOT_MEASURED = re.compile(r"Python 3\.\d+|PyTorch 2\.\d+(?: to 2\.\d+)?")
+NOT_MEASURED = re.compile(r"Python 3\.\d+|PyTorch 2\.\d+")
 
 
 def figures_by_hand(page: str) -> list[str]:
@@ -26,6 +26,11 @@ def test_no_figure_is_written_by_hand():
 def test_generated_figures_are_the_figures_of_the_result_files():
     assert {block["folder"] for block in BLOCK.finditer(PAGE)} <= set(folders())
     assert with_results(PAGE, folders()) == PAGE, "run python -m benchmarks.publish"
+
+
+def test_the_page_links_to_a_result_file_of_each_benchmark_that_it_quotes():
+    linked = re.findall(r"\]\(benchmarks/(\w+)/[\w/]+\.jsonl\)", PAGE)
+    assert {block["folder"] for block in BLOCK.finditer(PAGE)} <= set(linked)
 
 
 @pytest.mark.parametrize(

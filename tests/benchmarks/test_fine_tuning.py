@@ -13,7 +13,6 @@ from torchrun import GPT2, output_of, start
 
 from benchmarks.fine_tuning import report
 from benchmarks.fine_tuning.training import EXAMPLE, choice_in, steps_in
-from relaxc.units import format_seconds
 
 WORDS = [f"word{number}" for number in range(23)]
 LAUNCHER = f"""
@@ -75,13 +74,6 @@ def test_the_example_ends_at_the_first_evaluation_after_its_time(
 
 def test_only_the_docstring_of_the_example_mentions_relaxc() -> None:
     assert "relax" not in EXAMPLE.read_text().split('"""', 2)[2]
-
-
-def test_the_choice_is_read_from_a_log_as_the_readme_shows_it() -> None:
-    readme = (EXAMPLE.parents[1] / "README.md").read_text()
-    choice = choice_in(readme.replace("\n  ", " "))  # the README wraps long lines
-    assert f"`--spec {choice['plans'][0][1]}` repeats" in readme
-    assert f"computes for {format_seconds(choice['computing'])} " in readme
 
 
 def test_a_plan_counts_from_the_start_of_its_trial() -> None:

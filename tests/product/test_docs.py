@@ -43,7 +43,7 @@ ERRORS = (
 )  # its examples must fail; tests/unit/test_error_reference.py runs them
 WRITTEN = {path for path in (ROOT / "docs").rglob("*.md") if path.parent.name != "generated"}
 PAGES = [ROOT / "README.md", *sorted(WRITTEN - {ERRORS})]
-WORD_LIMITS = {"docs/reference/limits.md": 800, "ARCHITECTURE.md": 1500}
+WORD_LIMITS = {"README.md": 650, "docs/reference/limits.md": 800, "ARCHITECTURE.md": 1500}
 READ_BY_USERS = ("README.md", "docs/**/*.md", "docs/**/*.svg", "specs/**/*.*", "relaxc/**/*.py", "benchmarks/**/*.md")
 
 
@@ -117,14 +117,6 @@ def test_the_site_builds(tmp_path: Path) -> None:
     """The build must give no warning, for example about a broken link."""
     pytest.importorskip("sphinx")
     run(f"sphinx-build --fail-on-warning --quiet --conf-dir {ROOT}/docs {ROOT} {tmp_path}/site", tmp_path)
-
-
-def test_readme_is_short() -> None:
-    """Wide lines must not make up for the limit. The generated blocks and the targets of links have no width."""
-    text = (ROOT / "README.md").read_text()
-    assert len(text.splitlines()) <= 120
-    shown = re.sub(r"<!-- results: .*?<!-- end -->|\]\([^)]*\)", "", text, flags=re.DOTALL)
-    assert not [line for line in shown.splitlines() if len(line) > 150]
 
 
 def words_of(page: str) -> int:

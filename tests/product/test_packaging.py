@@ -151,13 +151,17 @@ model = torch.nn.Linear(64, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.05)
 loader = [(x, x.sum(1, keepdim=True)) for x in torch.randn(100, 64, 64)]
 loss_fn = torch.nn.functional.mse_loss
-{loop}
+{wrap}
+for x, y in loader:
+    loss_fn(model(x), y).backward()
+    optimizer.step()
+    optimizer.zero_grad()
 x, y = loader[0]
 assert loss_fn(model.module(x), y) < y.square().mean() / 10
 print(f"attached: {{model.is_attached}};", flush=True)
 dist.destroy_process_group()
 """
-"""The script around the loop of the README."""
+"""The script around the README's line that wraps the model."""
 
 
 @pytest.fixture(scope="module")
@@ -197,8 +201,8 @@ def test_the_commands_of_the_readme_run_in_a_clean_environment(installed: Path, 
             shell(block.text)
 
     (change,) = (block.text for block in readme if block.language == "diff")
-    (tmp_path / "train.py").write_text(SCRIPT.format(imports="", loop=version(change, "-")))
-    (tmp_path / "changed.py").write_text(SCRIPT.format(imports="import relaxc", loop=version(change, "+")))
+    (tmp_path / "train.py").write_text(SCRIPT.format(imports="", wrap=version(change, "-")))
+    (tmp_path / "changed.py").write_text(SCRIPT.format(imports="import relaxc", wrap=version(change, "+")))
     torchrun = f"torchrun --nproc-per-node 2 --master-port {free_port()}"
     assert "steps 1 to " in shell(f"relaxc run --report report.json -- {torchrun} train.py 2>&1")
     assert json.loads((tmp_path / "report.json").read_text())["version"] == __version__

@@ -1,4 +1,4 @@
-"""The claims of the README about plans and versions are true. test_docs.py runs its code blocks."""
+"""The claims of the README and of the table of plans are true. test_docs.py runs the code blocks of both pages."""
 
 from __future__ import annotations
 
@@ -11,16 +11,20 @@ import torch
 from pool import Pool
 
 import relaxc
+from relaxc.adapters.internals.versions import OLDEST_TORCH
 from relaxc.cli.main import status
 from relaxc.planner import ranking
+from relaxc.planner.precisions import PRECISIONS
+from relaxc.schedule.transport import nccl_drawback, nccl_obstacle
 
 ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()
+GUIDE = (ROOT / "docs" / "how-to" / "choose-a-spec.md").read_text()
 ROW = re.compile(
     r"^\| `(--spec )?(?P<spec>\w+)`[^|]+\| (?P<sends>[^|]+) \| (?P<percent>[\d.]+) % \|.*\| (?P<memory>[\d.]+) \|$",
     re.MULTILINE,
 )
-RECOMMENDED = {row["spec"]: row for row in ROW.finditer(README)}
+RECOMMENDED = {row["spec"]: row for row in ROW.finditer(GUIDE)}
 WORKERS = 4
 STEPS = 32
 """A multiple of the period of each recommended spec."""
@@ -70,8 +74,32 @@ def test_compile_writes_kernels_in_cpp_and_cuda_and_a_manifest(tmp_path: Path) -
     assert "__global__" in (tmp_path / "plan" / "kernels.cu").read_text()
 
 
-def test_the_versions_are_the_required_and_the_tested_ones() -> None:
+def test_the_versions_are_the_required_ones() -> None:
     python = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["requires-python"].removeprefix(">=")
-    oldest, newest = re.findall(r'"torch==(\d+\.\d+)', (ROOT / "tests" / "versions" / "environments.py").read_text())
-    assert f"Python {python} or newer, PyTorch {oldest} or newer" in README
-    assert f"PyTorch {oldest} to {newest}." in README
+    assert "Python {} or newer and PyTorch {}.{} or newer".format(python, *OLDEST_TORCH) in README
+
+
+def test_the_first_screen_has_the_command_the_result_and_the_warning() -> None:
+    first_screen = README.partition("\n## ")[0]
+    for part in (
+        "is a compiler",
+        "relaxc run -- torchrun --nnodes 2",
+        "results: fine_tuning.",
+        "not yet run on a real GPU",
+    ):
+        assert part in first_screen
+
+
+def test_the_commands_of_the_set_up_exist_and_ci_runs_the_tests() -> None:
+    targets = re.findall(r"^make (\S+)", README, re.MULTILINE)
+    assert targets == ["demo", "test"] and all(f"\n{name}:" in (ROOT / "Makefile").read_text() for name in targets)
+    if not (ROOT / ".ci").is_dir():
+        pytest.skip("needs a checkout")
+    assert "\nmake test " in (ROOT / ".ci" / "run").read_text()
+
+
+@pytest.mark.parametrize("spec", [*(plan.spec for plan in PRECISIONS), "late_updates"])
+def test_the_default_uses_nccl_at_a_low_latency_and_a_spec_with_a_delay_uses_gloo(spec: str) -> None:
+    manifest = ranking.manifest_of(spec)
+    assert not nccl_obstacle(manifest) and nccl_drawback(manifest, hosts=2, delay=0.025)
+    assert bool(nccl_drawback(manifest, hosts=2, delay=0.0002)) == (spec == "late_updates")

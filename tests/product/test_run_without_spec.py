@@ -68,7 +68,7 @@ def test_without_an_option_a_training_rounds_its_gradients_and_logs_the_lines_of
     assert re.findall(rf"{SWITCH} (\w+)", output) == ["three_bits"]
     assert output.count("times as fast") == 1
     assert status(["run", *shlex.split(re.findall("`(.*)` may reach a loss", output)[0]), "--", "true"]) == 0
-    for page in ("README.md", "docs/tutorial.md", "docs/how-to/run.md"):
+    for page in ("docs/tutorial.md", "docs/how-to/run.md"):
         patterns = documented_lines(page)
         assert len(patterns) >= 2 and not [pattern for pattern in patterns if not re.search(pattern, output)], page
 
