@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from relaxc.compiler.analysis.typecheck import CheckedProgram, check_program
-from relaxc.compiler.check.check import check, with_offer
+from relaxc.compiler.check.check import check, with_offer, with_offer_for_conflict
 from relaxc.compiler.ir.program import Assign, Encode, Every, Let, PhaseBlock, Program, flattened, subexpressions
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.spec import Spec
@@ -86,7 +86,10 @@ def to_spec(source: Source, settings: Mapping[str, str]) -> Spec:
 
 def to_checked(spec: Spec) -> CheckedProgram:
     """The program of a spec with its types, and the warnings about it. Raises SpecError if it can't work."""
-    return check_program(spec)
+    try:
+        return check_program(spec)
+    except SpecError as error:
+        raise SpecError(with_offer_for_conflict(each, spec) for each in error.diagnostics) from None
 
 
 def with_worker_counts(checked: CheckedProgram, workers: Sequence[int]) -> CheckedProgram:

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
-from itertools import product
+from collections.abc import Iterator, Mapping
+from itertools import chain, product
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
+from cases import short_or_full
 
 from relaxc import pipeline
 from relaxc.cli import main
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.numerics.functions import Array
-from relaxc.compiler.syntax.diagnostics import Diagnostic, SpecError
+from relaxc.compiler.spec import library
+from relaxc.compiler.syntax.diagnostics import Diagnostic, Severity, SpecError, render_text
 from relaxc.protocol.parameters import Parameter
 from relaxc.tools.simulate.tasks import LoadedTask
 from relaxc.tools.simulate.training import train
@@ -55,11 +57,12 @@ def compiled(text: str) -> CheckedProgram:
     return pipeline.to_accepted(pipeline.to_spec(pipeline.read_spec(text), {}), [WORKERS])
 
 
-def error_of(text: str) -> Diagnostic:
-    with pytest.raises(SpecError) as caught:
+def errors_of(text: str) -> list[Diagnostic]:
+    try:
         compiled(text)
-    (error,) = caught.value.diagnostics
-    return error
+    except SpecError as refusal:
+        return [each for each in refusal.diagnostics if each.severity is Severity.ERROR]
+    return []
 
 
 def remaining_loss(checked: CheckedProgram, iterations: int) -> float:
@@ -110,13 +113,44 @@ def test_further_lines_train(line: str) -> None:
         ("topology=ring, delay=2, every=1", "RX0373", "weights { topology = ring, delay = 2, every = 3 }"),
         ("relax weights { compress=8bit, delay=2, every=2 }", "RX0373", "weights { compress = 8bit, delay = 2, every = 3 }"),
         ("relax weights { delay=1, every=geometric(9) }", "RX0373", "weights { delay = 1, every = 2 }"),
+        ("compress=signs, topology=ring", "RX0372", "weights { compress = 4bit, topology = ring }"),
+        ("compress=qsgd, topology=ring, delay=2, every=1", "RX0373", "weights { compress = 4bit, topology = ring, delay = 2, every = 3 }"),
+        ("topology=ready_pairs(ring)", "RX0354", "weights { topology = random_pairs }"),
+        ("compress=lowrank(2), feedback=both", "RX0382", "gradients { compress = lowrank(2) }"),
+        ("compress=topk, route=all", "RX0356", "gradients { compress = topk }"),
+        ("relax weights for bias { compress = signs }  relax gradients", "RX0372", "weights for bias { compress = 4bit }"),
     ],
 )  # fmt: skip
 def test_a_line_without_a_meaning_gets_one_line_that_compiles(line: str, code: str, offer: str) -> None:
-    error = error_of(line)
+    (error,) = errors_of(line)
     assert error.code == code
     assert re.findall(r"`relax ([^`]*)`", str(error.help)) == [offer]
     compiled(f"relax {offer}")
+
+
+def bare_lines() -> Iterator[str]:
+    """Yield each codec with each kind of topology, delay and period, and each further clause with some of these."""
+    topologies = ("", "topology=ring", "topology=random_pairs", "topology=ready_pairs(ring)")
+    delays, periods = ("", "delay=2", "delay=async"), ("", "every=1", "every=4", "every=staggered(2)")
+    codecs = [f"compress={name}" for name in (*library.codecs(), "8bit", "3bit", "lowrank(2)")]
+    some_codecs = ("", "compress=topk", "compress=signs", "compress=lowrank(2)", "compress=modulo")
+    further = ("feedback=both", "feedback=capped", "route=all", "compensate=none", "gamma=0.4", "rate=0.5", "warmup=9")
+    combinations = product(codecs, topologies, delays, periods), product(some_codecs, topologies, delays, further)
+    return (", ".join(filter(None, clauses)) for clauses in chain(*combinations))
+
+
+def test_each_refusal_of_bare_clauses_offers_only_lines_that_compile() -> None:
+    for line in list(bare_lines())[:: short_or_full(47, 1)]:
+        for error in errors_of(line):
+            offers = re.findall(r"`(relax [^`]*)`", str(error.help))
+            assert offers and not any(map(errors_of, offers)), line
+            assert "specs/" not in render_text([error]), "the user has named no file"
+
+
+def test_an_offer_is_checked_with_the_settings_of_the_params() -> None:
+    source = pipeline.read_spec("param c = 8bit  compress=c, topology=ring")
+    with pytest.raises(SpecError, match=re.escape("`relax weights { compress = 4bit, topology = ring }`")):
+        pipeline.to_accepted(pipeline.to_spec(source, {"c": "signs"}))
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,8 @@ SEND_IT = "send it by mean, sum, mix or push, or compute with the value itself"
 
 LARGE_SIZES = (LARGE_FOR_THREAD_BLOCK + 1, 1 << 40)
 """The elements of the smallest large tensor, and of a very large one."""
-REMEDY = "`relaxc explain RX0384` shows the same codec with blocks; on a CPU, or with `offload=True`, nothing is slow"
+USE_BLOCKS = "use a codec `per block(4096)`: `relaxc explain RX0384` shows the same codec with blocks"
+REDUCE_BLOCKS = "only a codec can take the norm, min or max of each block: `relaxc explain RX0384` shows how"
 
 
 def check_encodings(typed: TypedBody, report: Collector) -> None:
@@ -194,23 +195,25 @@ def large_block_warnings(program: Program) -> tuple[Diagnostic, ...]:
     """
     report = Collector()
     for number, body in enumerate(program.bodies):
-        causes = list(dict.fromkeys(_whole_tensor_operations(body)))
-        if causes and body.span is not None and _may_govern_large(body, program.bodies[:number]):
-            message = f"on a GPU, one thread block works on a whole tensor for {' and '.join(causes)}"
+        remedies = dict(_whole_tensor_operations(body))
+        if remedies and body.span is not None and _may_govern_large(body, program.bodies[:number]):
+            message = f"on a GPU, one thread block works on a whole tensor for {' and '.join(remedies)}"
             label = f"slow for tensors with more than {LARGE_FOR_THREAD_BLOCK} elements"
-            report.warn("RX0384", message, body.span.first_line, label, f"use a codec `per block(4096)`: {REMEDY}")
+            helps = (*dict.fromkeys(remedies.values()), "on a CPU, or with `offload=True`, nothing is slow")
+            report.warn("RX0384", message, body.span.first_line, label, "; ".join(helps))
     return report.finish()
 
 
-def _whole_tensor_operations(body: Body) -> Iterator[str]:
+def _whole_tensor_operations(body: Body) -> Iterator[tuple[str, str]]:
+    """Yield the name of each function or codec that works on a whole tensor, and its remedy."""
     for statement in flattened(body.statements):
         if not isinstance(statement, Let | Assign):
             continue
         for e in subexpressions(statement.value):
             if isinstance(e, Reduce):
-                yield f"`{e.function}`"
+                yield f"`{e.function}`", REDUCE_BLOCKS
             elif isinstance(e, Exchange | Encode) and e.codec is not None and e.codec.layout.unit != "block":
-                yield f"`{e.codec.text.partition('(')[0]}`"
+                yield f"`{e.codec.text.partition('(')[0]}`", USE_BLOCKS
 
 
 def _may_govern_large(body: Body, earlier: Sequence[Body]) -> bool:

@@ -208,8 +208,9 @@ def check_body(body: Body, report: Collector) -> TypedBody:
 
 
 def _origin(use: Use) -> tuple[str, ...]:
-    """A note that names the file of the algorithm, if it isn't the user's own."""
-    return (f"in {use.definition.span.source.name}",) if use.is_from_library else ()
+    """A note that names the file of the algorithm, if the user has named an algorithm of the library."""
+    is_named = use.is_from_library and use.title.startswith("relax with")
+    return (f"in {use.definition.span.source.name}",) if is_named else ()
 
 
 def _without_repetitions(diagnostics: Iterable[Diagnostic]) -> list[Diagnostic]:

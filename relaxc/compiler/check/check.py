@@ -9,14 +9,14 @@ from dataclasses import replace
 from relaxc.compiler.analysis.typecheck import check_program
 from relaxc.compiler.check.algorithm_bodies import Definitions, check_body, collect_definitions
 from relaxc.compiler.check.codec_bodies import check_codec
-from relaxc.compiler.check.placement import ALL_KEYS
+from relaxc.compiler.check.placement import ALL_KEYS, conflicting_clause
 from relaxc.compiler.check.statements import StatementChecker
 from relaxc.compiler.spec.codecs import with_defaults
 from relaxc.compiler.spec.params import KEYS, param_values, read_cluster, read_params, warn_unused
 from relaxc.compiler.spec.spec import CodecUse, Spec, Use
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic, Label, Span, SpecError, did_you_mean, join_words
-from relaxc.compiler.syntax.parser import correct_items, intended_statement
+from relaxc.compiler.syntax.parser import correct_items, intended_statement, parse
 
 CAUTION_CODE = "RX0334"
 CAUTION_MARK = "Caution:"
@@ -108,6 +108,7 @@ def check(file: tree.File, settings: Mapping[str, str] | None = None) -> Spec:
         counts.get("workers"),
         counts.get("connections", 1),
         bandwidth,
+        settings or {},
     )
 
 
@@ -121,6 +122,15 @@ def with_offer(error: Diagnostic, settings: Mapping[str, str]) -> Diagnostic:
     return replace(error, help=_check_definitions(file, settings, Collector()).placement(statement).advice)
 
 
+def with_offer_for_conflict(error: Diagnostic, spec: Spec) -> Diagnostic:
+    """Offer a whole statement in the help of an error in the program, if a clause of the user has caused it."""
+    file = parse(spec.source)
+    for item in file.items:
+        if isinstance(item, tree.Relax) and conflicting_clause(error, item) is not None:
+            return replace(error, help=_check_definitions(file, spec.settings, Collector()).placement(item).advice)
+    return error
+
+
 def _check_definitions(file: tree.File, settings: Mapping[str, str], report: Collector) -> StatementChecker:
     """Check the params and the algorithms of a file, and return the checker for its statements."""
     definitions = collect_definitions(file, read_params(file, settings, report), report)
@@ -132,7 +142,8 @@ def _check_definitions(file: tree.File, settings: Mapping[str, str], report: Col
         if has_errors:  # The errors of the definitions would hide the errors of the statement.
             return None
         try:
-            check_program(check(replace(file, items=(*items, statement)), settings))
+            spec = check(replace(file, items=(*items, statement)), settings)
+            check_program(replace(spec, unused=(), codec_uses=()))  # Other definitions don't concern the statement.
         except SpecError as error:
             return error.diagnostics[0]
         return None

@@ -2,12 +2,13 @@
 
 Bare clauses stand for the statement that they fit best. A clause in the wrong statement is an error, and its help
 offers whole statements with the user's clauses: a statement that accepts the clause, and the user's statement without
-the clause. The compiler checks each offered statement, and the help names an error that remains.
+the clause. The compiler checks each offered statement, and replaces or drops each clause that conflicts with the
+others. Any other error, such as an unknown codec, remains, and the help names it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
@@ -20,7 +21,7 @@ from relaxc.compiler.spec.codecs import LOWRANK_DEFINITION, decodes_near
 from relaxc.compiler.spec.expression_reader import ValueReader, name_of
 from relaxc.compiler.spec.spec import Async, CodecUse, FileNames
 from relaxc.compiler.syntax import formatter, tree
-from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic, Label, Span, closest, join_words
+from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic, Label, Severity, Span, closest, join_words
 from relaxc.compiler.syntax.formatter import short_text
 
 PREFERENCE = ("gradients", "updates", "weights", "momentum")
@@ -28,13 +29,15 @@ PREFERENCE = ("gradients", "updates", "weights", "momentum")
 ALL_KEYS = frozenset({*params.KEYS, *(knob for knobs in KNOBS.values() for knob in knobs.parameters)})
 SYNONYMS = {"every": "period", "period": "every", "delay": "late", "late": "delay"}
 """`every` and `delay` are words of the language, so algorithms have other names for these parameters."""
+CONFLICT = "RX03"
+"""The first digits of the errors for clauses that are valid alone, but don't work together."""
 
 FirstError = Callable[[tree.Relax], Diagnostic | None]
 """Compiles a statement with the definitions of the user's file, and returns its first error."""
 
 
 class OfferedLine(NamedTuple):
-    """A statement whose clauses fit it, its text, and the keys of the user's clauses that it lacks or changes."""
+    """A statement that the help offers, with its text. `left_out` and `changed` are keys of the user's clauses."""
 
     statement: tree.Relax
     text: str
@@ -74,7 +77,7 @@ class ClausePlacement:
         `parameters` are the parameters of the algorithm of `relax with`.
         """
         if item.is_bare:
-            return min(cls(item, (), names, first_error).in_each_quantity(), key=ClausePlacement.misfit_key)
+            return min(cls(item, (), names, first_error).in_each_quantity(), key=ClausePlacement.misfit)
         knobs = KNOBS.get(item.quantity or "")
         return cls(item, knobs.names if knobs else parameters, names, first_error)
 
@@ -87,10 +90,11 @@ class ClausePlacement:
         statements = {quantity: replace(self.statement, quantity=quantity, algorithm=None) for quantity in PREFERENCE}
         return [replace(self, statement=item, keys=KNOBS[quantity].names) for quantity, item in statements.items()]
 
-    def misfit_key(self) -> tuple[bool, int, int]:
-        """Return whether the statement lacks a given `topology`, and count the keys and the values that it refuses.
+    def misfit(self) -> tuple[bool, int, int]:
+        """Return how badly the clauses fit the statement. The statement with the smallest result fits best.
 
-        A topology comes first, since no other clause says as much about the statement that the user means.
+        The result says whether the statement refuses a written `topology`, how many keys it refuses, and how many
+        values. The topology comes first, since no other clause says as much about the statement that the user means.
         """
         meant = [self._with_intended_key(clause) for clause in self.clauses]
         lacked = [clause.key for clause in meant if clause.key not in self.keys]
@@ -143,10 +147,23 @@ class ClausePlacement:
                 of_cluster[meant.key] = meant
             else:
                 left_out.append(clause.key)
-        statement = replace(self.statement, clauses=tuple(own.values()) or None)
+        statement = self._without_conflicts(own)
+        remaining = {clause.key: clause for clause in statement.clauses or ()}
+        left_out += [key for key in own if key not in remaining]
+        changed += [key for key, clause in remaining.items() if clause is not own[key]]
         cluster = f"{formatter.cluster(tuple(of_cluster.values()))} " if of_cluster else ""
         text = cluster + formatter.statement(statement)
         return OfferedLine(statement, text, tuple(dict.fromkeys(left_out)), tuple(dict.fromkeys(changed)))
+
+    def _without_conflicts(self, clauses: Mapping[str, tree.Clause]) -> tree.Relax:
+        """Return the statement with `clauses`, and replace or drop each clause that causes a conflict."""
+        statement = replace(self.statement, clauses=tuple(clauses.values()) or None)
+        error = self.first_error(statement)
+        if error is None or (clause := conflicting_clause(error, statement)) is None:
+            return statement
+        if (substitute := _substitute(clause)) is not None:
+            return self._without_conflicts({**clauses, clause.key: replace(clause, value=substitute)})
+        return self._without_conflicts({key: other for key, other in clauses.items() if other is not clause})
 
     # --- errors
 
@@ -170,9 +187,8 @@ class ClausePlacement:
             error = _error("RX0111", "gradients are exchanged in every iteration", span, "gradients have no `every`")
             return replace(error, notes=("a script can accumulate gradients with no_sync()",), help=self.advice)
         reason = KNOBS[quantity].lacks.get(key, "")
-        return _error(
-            "RX0101", f"`{key}` is not a knob of {quantity}", span, reason, self._help_for_key(clause, "knobs")
-        )
+        message = f"`{key}` is not a clause of `relax {quantity}`"
+        return _error("RX0101", message, span, reason, self._help_for_key(clause, "clauses"))
 
     def _help_for_key(self, clause: tree.Clause, noun: str) -> str:
         meant = self._with_intended_key(clause).key
@@ -235,6 +251,27 @@ class ClausePlacement:
     def _reader(self) -> ValueReader:
         """Return a reader that reports no errors. The arguments of the statement are checked later."""
         return ValueReader(self.names, {}, Collector())
+
+
+def conflicting_clause(error: Diagnostic, statement: tree.Relax) -> tree.Clause | None:
+    """Return the clause at which `error` reports a conflict, or None.
+
+    The result is always None for `relax with`, since only its algorithm knows what its clauses mean.
+    """
+    if statement.algorithm is not None or error.severity is not Severity.ERROR or not error.code.startswith(CONFLICT):
+        return None
+    return next((clause for clause in statement.clauses or () if error.labels[0].span in clause.span), None)
+
+
+def _substitute(clause: tree.Clause) -> tree.Expression | None:
+    """Return a codec or a topology that works with all other clauses, unless the clause already has this value."""
+    span = clause.value.span
+    substitutes: dict[str, tree.Expression] = {
+        "compress": tree.Quantity(span, 4.0, "bit"),
+        "topology": tree.Name(span, "random_pairs"),
+    }
+    value = substitutes.get(clause.key)
+    return None if value == clause.value else value
 
 
 def _error(code: str, message: str, span: Span, label: str = "", help: str | None = None) -> Diagnostic:

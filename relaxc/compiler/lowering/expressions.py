@@ -342,7 +342,7 @@ class Expressions:
                 self.report.error(
                     "RX0357",
                     f"feedback = capped with {codec.text}, which sends only some elements",
-                    self.span_of(e),
+                    self.span_of(knobs["feedback"]),
                     "the other elements wait in the residual, so the cap would discard most of each value",
                     "use feedback = auto, or a codec that sends all elements, such as 4bit",
                 )
@@ -369,7 +369,7 @@ class Expressions:
             self.report.error(
                 "RX0356",
                 f"the route {written} encodes sums again, which {codec.text} can't",
-                self.span_of(e),
+                self.span_of(knobs["route"]),
                 "a sum of its messages has more large elements than one of them",
                 "use route = gather, or leave it out",
             )
@@ -388,7 +388,7 @@ class Expressions:
             self.report.error(
                 "RX0382",
                 "`lowrank` with feedback = both",
-                self.span_of(e),
+                self.span_of(knobs["feedback"]),
                 "a low-rank exchange never encodes a sum again",
                 "use worker, or none",
             )
@@ -396,7 +396,7 @@ class Expressions:
             self.report.error(
                 "RX0382",
                 f"`lowrank` with feedback = {written}",
-                self.span_of(e),
+                self.span_of(knobs["feedback"]),
                 "a low-rank exchange sends most of a value only through its residual",
                 "use worker, or none",
             )
@@ -404,7 +404,7 @@ class Expressions:
             self.report.error(
                 "RX0382",
                 "`lowrank` with a route",
-                self.span_of(e),
+                self.span_of(knobs["route"]),
                 "a low-rank exchange always uses all-reduces",
                 "leave out the route",
             )

@@ -260,12 +260,7 @@ def _gamma(use: Use, gamma: Argument, lowered: Callable[[CodecUse], Codec | None
 
 def _span(use: Use, *arguments: Argument) -> Span:
     """The first of `arguments` that is written in the statement itself, or else the statement."""
-    statement = use.span
-    for argument in arguments:
-        span = argument.span
-        if span.source is statement.source and statement.start <= span.start and span.end <= statement.end:
-            return span
-    return statement.first_line
+    return next((argument.span for argument in arguments if argument.span in use.span), use.span.first_line)
 
 
 def _states(use: Use, expressions: Expressions) -> Iterator[State]:

@@ -248,7 +248,7 @@ def _default(
 ) -> Argument | None:
     if parameter.default is None:
         message = f"`{definition.name}` requires the argument `{parameter.name}`"
-        report.error("RX0107", message, e.span, help=f"write {parameter.name} = ...")
+        report.error("RX0107", message, e.span, help=f"write {definition.name}({parameter.name} = ...)")
         return None
     params = names.params if names.codecs.get(definition.name) is definition else {}
     value = fold(parameter.default, params, report)

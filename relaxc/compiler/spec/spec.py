@@ -143,3 +143,5 @@ class Spec:
     """TCP connections between two workers, as `cluster` says."""
     bandwidth: float | None = None
     """The bits per second of a link, as `cluster` says."""
+    settings: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
+    """The values that have replaced the file's values of params (`--set`)."""

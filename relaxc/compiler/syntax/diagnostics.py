@@ -70,6 +70,9 @@ class Span:
     start: int
     end: int
 
+    def __contains__(self, inner: Span) -> bool:
+        return inner.source is self.source and self.start <= inner.start and inner.end <= self.end
+
     @property
     def text(self) -> str:
         return self.source.text[self.start : self.end]

@@ -320,8 +320,8 @@ def large_block_warnings(manifest: Manifest, schedule: Schedule) -> Iterator[str
         if largest is not None and elements > LARGE_FOR_THREAD_BLOCK:
             yield (
                 f"[RX0384] `{body.statement}`: one thread block of the GPU works on {elements} elements of "
-                f"{largest.name}, which is slow (use a codec `per block(4096)`, as `relaxc explain RX0384` shows, or "
-                "use offload=True or `relaxc run --offload`)"
+                f"{largest.name}, which is slow (use offload=True or `relaxc run --offload`, or divide the tensor into "
+                "blocks, as `relaxc explain RX0384` shows)"
             )
 
 

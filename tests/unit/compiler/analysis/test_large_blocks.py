@@ -41,6 +41,16 @@ def test_whole_tensors_are_reported(spec: str, cause: str) -> None:
     assert at_attach(spec, 1 << 18) == []
 
 
+@pytest.mark.parametrize("function", ["norm", "min", "max"])
+def test_a_reduction_without_a_codec_gets_no_advice_to_change_the_codec(
+    function: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    spec = f"algorithm scaled() {{ grad = mean(grad / {function}(abs(grad)))  step }}  relax with scaled"
+    assert status(["check", spec]) == 0
+    for warning in (capsys.readouterr().err, *at_attach(spec, 1 << 20)):
+        assert "RX0384" in warning and "offload=True" in warning and "use a codec" not in warning
+
+
 def test_the_command_shows_the_warning(capsys: pytest.CaptureFixture[str]) -> None:
     assert status(["check", "terngrad"]) == 0
     assert "warning[RX0384]" in capsys.readouterr().err
