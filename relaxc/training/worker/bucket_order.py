@@ -30,7 +30,8 @@ def lacks_order(plan: ConnectedPlan, options: AttachOptions) -> bool:
     if options.is_fault_tolerant or manifest.has_asynchronous_exchanges or not checked.training.optimizers:
         return False
     in_backward = [*connection.gradients.buckets, *connection.programs.early_buckets]
-    kinds = {(bucket.body, bucket.dtype) for bucket in schedule.buckets}
+    # Parameters of different statements or types never share a bucket, so the order matters only within one kind.
+    kinds = {(bound.bucket.body, bound.bucket.dtype) for bound in in_backward}
     return schedule.workers > 1 and len(in_backward) > len(kinds)
 
 

@@ -14,6 +14,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from cases import some_of
+from families import FAMILIES
 from log_lines import logged
 from pool import Pool
 from same_members import end_view, same_members
@@ -125,6 +126,38 @@ def test_without_a_trace_the_buckets_take_the_observed_order_with_the_same_bits(
 ) -> None:
     (first, (line,)), (second, _) = pool.run(without_a_trace, 2, spec, wraps)
     assert first == second == "acb" and "the buckets follow the order of the gradients" in line
+
+
+def with_a_role(rank: int, _workers: int, family: str, order: str) -> str:
+    """Train the norm `n` with the spec of a family, and the matrices with the same spec or with `relax gradients`."""
+    statement = FAMILIES[family.removeprefix("partly ")]
+    words, brace, clauses = statement.partition("{")
+    spec = f"{words} for norm {brace}{clauses}\n{loops.EXACT if family.startswith('partly') else statement}"
+    layers = Shuffled(order)
+    layers.n = nn.LayerNorm(WIDTH)
+    with tracing():
+        model, optimizer = wrap(layers, spec)
+        train(model, optimizer, rank, range(5))
+    buckets = model.relaxed._worker.scheduled.schedule.buckets
+    assert {p.name for bucket in buckets if bucket.body == 0 for p in bucket.members} == {"n.weight", "n.bias"}
+    assert model.relaxed.stats()["steps"] == 5 and all(weight.isfinite().all() for weight in model.parameters())
+    found = bucket_order(model).replace("n", "")
+    model.detach()
+    return found
+
+
+ORDERS = {
+    **dict.fromkeys(("exact", "compressed", "delayed", "partly local"), ("acb", "acb")),
+    **dict.fromkeys(("local", "diloco", "gossip", "asynchronous"), ("bca", "cba")),
+}
+"""The order of the buckets with and without a trace. Buckets of weights follow the traced forward pass, or else
+keep their first order."""
+
+
+@pytest.mark.parametrize("family", some_of(ORDERS, "partly local"))
+def test_each_family_has_its_roles_and_its_order_with_and_without_a_trace(pool: Pool, family: str) -> None:
+    for calls, order in zip(("nbca", "nbc?a"), ORDERS[family], strict=True):
+        assert pool.run(with_a_role, 2, family, calls) == [order] * 2
 
 
 def on_two_hosts(rank: int, workers: int) -> str:
