@@ -120,3 +120,39 @@ def overflowing_cast(rank: int, workers: int) -> None:
 
 def test_a_cast_that_overflows(pool: Pool) -> None:
     pool.run(overflowing_cast, 2)
+
+
+TWO_ROUNDINGS = 1.15**2 - 1
+"""The largest relative error of a large element in a mean with `fitted`."""
+
+
+def extremes_of_type(rank: int, workers: int, dtype: torch.dtype) -> None:
+    """Each gradient is followed by an ordinary one, in which the capped residuals must stay small."""
+    limits, ones = torch.finfo(dtype), torch.ones(1, ELEMENTS, dtype=dtype)
+    ordinary = torch.linspace(0.5, 1.5, ELEMENTS).to(dtype) * ones
+    large, spike = min(limits.max / 2, 1e37), ordinary.clone()
+    spike[0, 5] = large
+    model = flat_model().to(dtype)
+    relaxed = loops.attach("three_bits", model)
+    gradients = {
+        "zeros": 0 * ones, "constant": -3.25 * ones, "spike": spike, "large": large * ones, "denormal": limits.tiny / 4 * ones,
+        "largest": limits.max * ones, "infinite": ordinary * (math.inf if rank else 1), "nan": ordinary * (1 if rank else math.nan),
+    }  # fmt: skip
+    for name, gradient in gradients.items():
+        found = given(model, gradient)
+        if name in ("infinite", "nan"):
+            assert found.isnan().all(), name
+        elif name != "largest":
+            error = (found.double() - gradient.double()).abs().max()
+            assert error <= TWO_ROUNDINGS * gradient.double().abs().max() + limits.tiny, (name, error)
+        found = given(model, ordinary)
+        # The residuals of the worker and of the owner may each double a value.
+        assert found.double().norm() <= 4 * (1 + TWO_ROUNDINGS) * ordinary.double().norm(), name
+        everyone = loops.everywhere([found.float()], workers)
+        loops.same(everyone[0], everyone[-1])
+    relaxed.detach()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+def test_the_default_takes_the_extremes_of_each_type(pool: Pool, dtype: torch.dtype) -> None:
+    pool.run(extremes_of_type, 3, dtype)

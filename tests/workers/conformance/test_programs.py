@@ -95,6 +95,13 @@ relax with r
     "randomk mix": "relax weights { compress = randomk(20%), every = 2, delay = 1 }",
     "gather": "algorithm g { step every 2 { weight = mean(weight, route = gather) } }\nrelax with g",
     "gather coded": "relax updates { every = 2, compress = 4bit, route = gather, rate = 0.7, momentum = 0.5 }",
+    "fitted": """
+codec twice() { per block(64)  send a: fitted(1) = dct(x, 8)  let first = idct(a, 8)  send b: fitted(7 / 3) = x - first
+  receive = idct(a, 8) + b }
+relax gradients for "in_brain" or numel < 20 { compress = fitted(8, block = 7), feedback = capped }
+relax updates for "large" { compress = twice, every = 2, delay = 1 }
+relax weights { compress = fitted(1.5, block = 4095) }
+""",
     "two bodies": """
 relax gradients for ndim < 2 { compress = 8bit }
 relax with choco { compress = 1bit, gamma = 0.3 }
@@ -426,6 +433,7 @@ BROKEN = (
     "choco",
     "d2",
     "ef_signsgd",
+    "fitted",
     "gradient_tracking",
     "momentum",
     "one_bit_adam",
