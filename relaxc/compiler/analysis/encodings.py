@@ -143,7 +143,7 @@ def _check_each_sent_once(typed: TypedBody, report: Collector) -> None:
                     f"sending the message {typed.body.mention(name)} twice is not built yet",
                     span_of(e),
                     NOT_BUILT,
-                    "encode the value again for the second exchange",
+                    "name the result with `let` to use it twice; for a different exchange, encode the value again",
                 )
 
 
