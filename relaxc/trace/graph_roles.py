@@ -23,27 +23,30 @@ PRODUCTS = {
     **dict.fromkeys(("addmm", "addmv", "baddbmm"), 0),
     **dict.fromkeys(("linear", "convolution", *(f"conv{kind}{n}d" for kind in ("", "_transpose") for n in "123")), 2),
 }
-"""The operations that multiply by a matrix, with the position of their bias."""
+"""The operations that multiply by a matrix. Each has the position of its argument for a bias, or None."""
 STATISTICS = ("std", "sqrt", "rsqrt", "norm", "linalg_vector_norm")
 """The operations that give the divisor of a normalization which a model computes itself."""
 
 
 @dataclass(frozen=True)
 class _Value:
+    """The facts about the result of a node that decide the roles."""
+
     parameters: frozenset[str] = frozenset()
     """The parameters from which the value is computed, if no activation takes part. An activation has none."""
     last_matrices: frozenset[str] = frozenset()
     """The matrices of the last layer that has computed this activation."""
     is_normalized: bool = False
-    """Whether the activation is a statistic, or was computed from one after the last layer."""
+    """Whether a norm or an operation of STATISTICS has taken part in this activation since the last layer."""
     scale: frozenset[str] = frozenset()
-    """The parameter by which the last operation has multiplied the activation. A normalization may follow."""
+    """The parameter by which the last operation has multiplied the activation. It is the scale of a norm if the
+    next operation divides by a statistic."""
 
 
 def read_roles(
     module: fx.GraphModule, weights: Mapping[fx.Node, str], shapes: Mapping[str, Sequence[int]]
 ) -> dict[str, tuple[str, ...]]:
-    """Return the roles of each parameter that a known operation uses. `weights` has the name of each such input."""
+    """Return the roles of each parameter that a known operation uses. `weights` names the nodes of the parameters."""
     reader = _RoleReader(shapes)
     outputs = reader.read(module, {node: _Value(frozenset([name])) for node, name in weights.items()})
     for name in _merged(outputs).last_matrices:
@@ -55,7 +58,7 @@ def read_roles(
 
 
 def _merged(values: Sequence[_Value]) -> _Value:
-    """Return the result of an operation that is no layer."""
+    """Return the result of an operation that only combines `values`, and gives no parameter a role."""
     if all(value.parameters for value in values):
         return _Value(frozenset().union(*(value.parameters for value in values)))
     last_matrices = frozenset().union(*(value.last_matrices for value in values))

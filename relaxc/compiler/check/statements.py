@@ -142,7 +142,7 @@ class StatementChecker:
         return knobs.implied_clauses({knobs.parameters[c.key]: c for c in item.clauses or ()}, self.definitions.names)
 
     def _with_complete_title(self, use: Use, item: tree.Relax) -> Use:
-        """Put all that the compiler has chosen into the title: the statement, the form of the codec and the period."""
+        """Write the compiler's choices into the title: the kind of statement, the form of the codec and the period."""
         clauses = {c.key: c for c in (*(item.clauses or ()), *self._implied_clauses(item).values())}
         period = next((a.value for a in use.arguments if isinstance(a.value, Period)), None)
         if period is not None and number_of(period.value) != 1:

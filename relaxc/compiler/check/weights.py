@@ -1,6 +1,6 @@
 """Chooses the algorithm of `relax weights`, the form of its codec and its period from the statement's clauses.
 
-A mix of compressed weights would keep the compression error for ever. There are two ways around that:
+A mix of compressed weights would keep the compression error for ever. There are two ways to avoid this error:
 
 - Workers send the compressed change of their weights (CHOCO-SGD). This works with each codec, but a receiver needs all
   earlier changes. So the neighbours must stay the same, and no message may be dropped.
@@ -26,14 +26,14 @@ from relaxc.compiler.syntax.formatter import short_text
 from relaxc.protocol.topology.registry import changes
 
 MODULO_WIDTHS = (4, 8)
-"""The bits of the codecs `4bit` and `8bit`, which can stand for `modulo`. With fewer bits, `unit = auto` grows with
-its own rounding errors."""
+"""The widths that can stand for `modulo`: `4bit` and `8bit`. With fewer bits, the automatic unit of `modulo` would
+grow with its own rounding errors."""
 CASTS = ("fp16", "bf16", "exact")
 """The codecs of the library that are precise enough for the weights themselves."""
 
 
 class Refusal(NamedTuple):
-    """The error for the value of a clause, and a value that would work in its place, if there is one."""
+    """The error for the value of a clause. `substitute` is a value that works in its place, or None."""
 
     error: Diagnostic
     substitute: tree.Expression | None = None

@@ -1,12 +1,14 @@
 """The definition of the field `fitted(bits)`: codes of variable length in a block of a fixed number of bytes.
 
 **Keys.** The *key* of an element is the exponent and the first 6 bits of the fraction of its magnitude in f32, as an
-integer. So 64 keys make an octave. The encoder sees only the keys and the signs.
+integer. So 64 keys make an *octave*, which is a factor of 2. The key of every second element is *raised* by 1, which
+breaks ties. The encoder sees only the keys and the signs.
 
 **Classes.** The encoder chooses a key as the *threshold* of a block. Elements below it have the class 0, and decode to
-0. The classes 1 to 4 follow, and are each one *step* wide. The threshold lies at 0.6 steps and not at half a step,
-since an element of class 0 costs the fewest bits. Each further class is an octave, and its elements have 2 to 5 *extra
-bits* for their place in it. So a large element costs a few more bits, and its neighbours keep their precision.
+0. All other elements are *sent*. The classes 1 to 4 have the same width, which is one *step*. Rounding to the nearest
+step would put the threshold at 0.5 steps. It lies at 0.6 steps, since an element of class 0 costs the fewest bits. Each
+further class is an octave, and its elements have 2 to 5 *extra bits* for their place in this octave. So a large element
+costs a few more bits, and its neighbours keep their precision.
 
 **The search.** A bisection finds a small threshold with which the block fits. It needs only a histogram of the keys.
 
@@ -14,7 +16,8 @@ bits* for their place in it. So a large element costs a few more bits, and its n
 
 1. The positions of the elements that are sent, or of the others if these are fewer (`_positions_to_bits`).
 2. For each element that is sent, whether it is negative.
-3. A string for each class c from 1 on, except the largest: whether each element of class c or above is above c.
+3. The classes, with one string for each class c from 1 on, except the largest. This string has a bit for each element
+   of class c or above, which is 1 if the element's class is above c.
 4. The extra bits of each element.
 
 Zeros fill the rest. If an element isn't finite, the threshold is infinite, and all elements decode to NaN.
@@ -49,8 +52,8 @@ STARTS = np.array([1, 1.6 / 0.6, 2.6 / 0.6, 3.6 / 0.6, 4.6 / 0.6], F32)
 USUAL_VALUES = np.array([3.05 / 0.6, 4.05 / 0.6], F32)
 """The values of the classes 3 and 4, in thresholds. They lie below the middle, as most elements of a class do."""
 MEAN_UNITS = 1024
-"""The classes 1 and 2 decode to the means of their elements. The unit of a mean is the threshold's power of two,
-divided by this number."""
+"""The classes 1 and 2 decode to the means of their elements. The header has each mean as an integer. This integer is
+MEAN_UNITS for the largest power of two that is not above the threshold."""
 
 
 class Header(NamedTuple):
@@ -73,7 +76,8 @@ def encode_block(values: Array, size: int) -> Array:
     if not np.isfinite(values).all():
         return _message(Header(INFINITE_KEY), [], size)
     unraised = np.minimum(_key_of(np.abs(values)), LARGEST_KEY)
-    keys, highest = unraised + _raise(np.arange(len(values))), int(unraised.max()) + 1
+    keys = unraised + _raise_at(np.arange(len(values)))
+    highest = int(unraised.max()) + 1  # No raised key is higher.
     threshold = _search(np.sort(keys), highest, 8 * (size - FITTED_HEADER_BYTES))
     starts = _starts(threshold, highest)
     is_sent = keys >= threshold
@@ -118,11 +122,11 @@ def _magnitude_of(key: int) -> np.float32:
     return np.int32(key << KEY_SHIFT).view(F32)
 
 
-def _raise(positions: Array) -> Array:
+def _raise_at(positions: Array) -> Array:
     """Return the number, 0 or 1, that is added to the key of each element.
 
-    A block may have more equal magnitudes than fit into its message. With equal keys, a threshold could only leave out
-    all of them, and none would ever be sent.
+    A block may have more elements of equal magnitude than fit into its message. If their keys were equal too, the
+    threshold would have to lie above all of them, and none would be sent. Now it can lie between the two halves.
     """
     return positions % 2
 
@@ -139,7 +143,7 @@ def _extra_bits(classes: Array) -> Array:
 
 
 def _mean(keys: Array, threshold: int) -> int:
-    """Return the mean magnitude of `keys`. The sum is of integers, so its order doesn't matter."""
+    """Return the mean magnitude of `keys`, as the header has it. It adds integers, so all targets get the same sum."""
     magnitudes = (OCTAVE + keys % OCTAVE) << (keys // OCTAVE - threshold // OCTAVE)
     return int(magnitudes.sum()) * (MEAN_UNITS // OCTAVE) // max(len(keys), 1)
 
@@ -148,11 +152,11 @@ def _magnitudes(header: Header, classes: Array, extra: Array, positions: Array) 
     """Return the magnitudes of the elements that are sent. An element in an octave gets the middle of its keys."""
     threshold = _magnitude_of(header.threshold)
     means = np.array([header.mean1, header.mean2], F32) / MEAN_UNITS * _magnitude_of(header.threshold & -OCTAVE)
-    of_steps = np.concatenate([means, USUAL_VALUES * threshold])[np.minimum(classes, FIRST_OCTAVE - 1) - 1]
-    starts = _key_of(STARTS * threshold)[-1] + (classes - FIRST_OCTAVE) * OCTAVE - _raise(positions)
+    in_steps = np.concatenate([means, USUAL_VALUES * threshold])[np.minimum(classes, FIRST_OCTAVE - 1) - 1]
+    starts = _key_of(STARTS * threshold)[-1] + (classes - FIRST_OCTAVE) * OCTAVE - _raise_at(positions)
     middles = (2 * extra + 1) << (KEY_SHIFT + OCTAVE_BITS - 1 - _extra_bits(classes))
     in_octaves: Array = ((starts << KEY_SHIFT) + middles).astype(np.int32).view(F32)
-    return np.asarray(np.where(classes < FIRST_OCTAVE, of_steps, in_octaves))
+    return np.asarray(np.where(classes < FIRST_OCTAVE, in_steps, in_octaves))
 
 
 # --- the search
@@ -172,7 +176,7 @@ def _search(ordered_keys: Array, highest: int, room: int) -> int:
 def _size(ordered_keys: Array, starts: Array) -> int:
     """Return the bits of the strings, if the classes begin at `starts`."""
     elements, classes = len(ordered_keys), np.arange(1, len(starts) + 1)
-    from_class = elements - np.searchsorted(ordered_keys, starts)
+    from_class = elements - np.searchsorted(ordered_keys, starts)  # the number of elements in each class or above
     sent = int(from_class[0])
     positions, _ = _position_code(min(sent, elements - sent), elements)
     extra = from_class @ (_extra_bits(classes) - _extra_bits(classes - 1))
@@ -190,11 +194,13 @@ def _position_code(count: int, elements: int) -> tuple[int, int]:
 
 
 def _positions_to_bits(is_sent: Array) -> Array:
-    """Return the Elias-Fano code for the number of unlisted elements before each listed element.
+    """Return the positions of the *listed* elements in an Elias-Fano code.
 
-    The *listed* elements are the elements that are sent, or the other elements if these are fewer.
+    The listed elements are the elements that are sent, or the other elements if these are fewer. Each listed element
+    has a number: the count of the unlisted elements before it.
+
     First comes bit 0 of each number, then bit 1, and so on for all low bits. Then comes a string in which bit
-    (number >> low bits) + j is 1 for number j. Without low bits, this string has a bit for each element of the block.
+    (number >> low bits) + j is 1 for the j-th number. Without low bits, this string is a mask of the listed elements.
     """
     positions = np.flatnonzero(is_sent if 2 * is_sent.sum() <= len(is_sent) else ~is_sent)
     ranks = np.arange(len(positions))

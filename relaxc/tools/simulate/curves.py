@@ -94,7 +94,7 @@ def _describe(curve: Curve) -> str:
         return f"{curve.name} diverges: its loss is not finite after {curve.diverged} iterations"
     start, end = curve.points[0].mean, curve.last
     verb = "goes" if end < start else "does not converge: it goes"
-    rose = f", up from {curve.lowest:.4g}" if curve.lowest < ROSE * min(start, end) else ""
+    rose = f", after a low of {curve.lowest:.4g}" if curve.lowest < ROSE * min(start, end) else ""
     return f"{curve.name}: the loss {verb} from {start:.4g} to {end:.4g}{rose}; workers end {curve.spread:.2g} apart"
 
 

@@ -141,7 +141,7 @@ def test_conclusions_name_the_faster_run() -> None:
 
 def test_conclusions_report_a_loss_that_does_not_converge() -> None:
     assert conclusions([curve("a", [1, 2])])[0].startswith("a: the loss does not converge: it goes from 1 to 2;")
-    assert "from 3 to 2, up from 1;" in conclusions([curve("a", [3, 1, 2])])[0]
+    assert "from 3 to 2, after a low of 1;" in conclusions([curve("a", [3, 1, 2])])[0]
     assert "up" not in conclusions([curve("a", [3, 1.9, 2])])[0]
     said = conclusions([curve("a", [1, float("nan")]), curve("e", [1, 0.5])])
     assert said[0] == "a diverges: its loss is not finite after 10 iterations" and len(said) == 2
