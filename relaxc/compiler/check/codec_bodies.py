@@ -292,7 +292,7 @@ class _CodecChecker:
                         "RX0232",
                         f"`{part.name}` is not a constant",
                         part.span,
-                        f"this is a {kind}",
+                        "its value is known only during training",
                         "use numbers and parameters of the codec",
                     )
         self.expression(e)
