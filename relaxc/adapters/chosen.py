@@ -25,7 +25,7 @@ from relaxc.errors import ModelError
 from relaxc.log import logger
 from relaxc.planner.measurements import DDP
 from relaxc.run_environment import note_attached
-from relaxc.training.model.parameters import read_parameters, shard_of
+from relaxc.training.model.parameters import ModelParameters, read_parameters, shard_of
 from relaxc.training.model.training_objects import parameters_of
 from relaxc.training.plan import Plan
 from relaxc.training.session import AttachedPlan
@@ -34,6 +34,7 @@ from relaxc.training.worker.worker import Worker
 AVERAGING_HOOKS = "torch.distributed.algorithms.ddp_comm_hooks.default_hooks"
 """The module of torch whose hooks only average the gradients, and have no state. A plan may replace these hooks."""
 TORCH_DDP = "torch's DDP"
+ONE_REPLICA = "the model has only one replica"
 
 
 def stay_with_torch(name: str, reason: str) -> PlanPeriod:
@@ -65,12 +66,37 @@ def observe_spec(adapter: Adapter, worker: Worker, group: Any, dtype: torch.dtyp
     adapter.watcher.follow(worker)
 
 
-def obstacle_of_group(replicas: int, processes: int) -> str:
-    """Return why the run can't choose a plan for a model with these numbers of replicas and processes, or ""."""
-    if replicas == 1:
-        return "the model has only one replica"
+def obstacle_of_ranks(processes: int) -> str:
+    """Return why the run can't choose a plan for a model that so many processes train together, or an empty string."""
     # Another group could choose another plan, and weights that both groups hold would then drift apart.
-    return "the model's group lacks some ranks. Give it a spec" if processes < dist.get_world_size() else ""
+    if processes == dist.get_world_size():
+        return ""
+    return (
+        f"only {processes} of the {dist.get_world_size()} ranks train this model together, and a run chooses a plan "
+        "only for all ranks. `--spec four_bits` trains the model with a plan"
+    )
+
+
+def obstacle_of_hook(hook: Callable[..., Any]) -> str:
+    """Return why a chosen plan can't replace a communication hook of the script, or an empty string."""
+    if _only_averages(hook):
+        return ""
+    return (
+        f"the script's communication hook {getattr(hook, '__name__', hook)} may have a state, or do more than average "
+        "the gradients. `--spec four_bits` replaces the hook"
+    )
+
+
+def _only_averages(hook: Callable[..., Any]) -> bool:
+    """Whether a hook is one of torch's hooks that only average. Each hook that it wraps must only average, too."""
+    inner = [cell.cell_contents for cell in getattr(hook, "__closure__", None) or ()]
+    return getattr(hook, "__module__", "") == AVERAGING_HOOKS and all(map(_only_averages, filter(callable, inner)))
+
+
+def dtype_of_hook(hook: Callable[..., Any]) -> torch.dtype | None:
+    """Return the dtype in which a communication hook sends the gradients, or None if it keeps their dtype."""
+    dtypes = {"fp16_compress": torch.float16, "bf16_compress": torch.bfloat16}
+    return next((dtype for name, dtype in dtypes.items() if getattr(hook, "__name__", "").startswith(name)), None)
 
 
 def has_plain_steps(weights: Sequence[nn.Parameter]) -> bool:
@@ -95,9 +121,11 @@ class ChosenDdpModel:
         self.hook = hook
         self.model: _DdpModel | None = None
         """None if no plan can train the model."""
-        if hook is not None and not (obstacle := obstacle_of_group(hook.group.size(), hook.group.size())):
-            try:
-                self.model = _DdpModel(wrapper, hook, arguments)
+        if hook is not None:
+            try:  # The parameters are read first, since the remedy for a group is a spec, which must suit them too.
+                parameters = read_parameters(wrapper.module, trained=hook.parameters)
+                obstacle = ONE_REPLICA if hook.group.size() == 1 else obstacle_of_ranks(hook.group.size())
+                self.model = None if obstacle else _DdpModel(wrapper, hook, parameters, arguments)
             except ModelError as error:
                 obstacle = error.message
         if obstacle:
@@ -137,33 +165,21 @@ def _options_of_worker(arguments: Mapping[str, Any]) -> dict[str, Any]:
 class _DdpModel(WatchedModel):
     name = TORCH_DDP
 
-    def __init__(self, wrapper: Any, hook: DdpHook, arguments: Mapping[str, Any]) -> None:
-        parameters = read_parameters(wrapper.module, trained=hook.parameters)
+    def __init__(self, wrapper: Any, hook: DdpHook, parameters: ModelParameters, arguments: Mapping[str, Any]) -> None:
         super().__init__(hook, parameters, hook.group, _options_of_worker(arguments), gradient_bytes(hook.parameters))
         self._wrapper = weakref.proxy(wrapper)
         if not wrapper.gradient_as_bucket_view:
-            self.memory_remedy = (
-                f"DDP's gradient_as_bucket_view=True frees a copy of the gradients, and {self.memory_remedy}"
-            )
+            self.memory_remedies.append("pass gradient_as_bucket_view=True to DDP")
 
     def note_script_hook(self, hook: Callable[..., Any]) -> None:
-        name = getattr(hook, "__name__", str(hook))
-        if not _only_averages(hook):
-            self.obstacle = (
-                f"the script's communication hook {name} may have a state, or do more than average the gradients. "
-                "`--spec four_bits` replaces the hook"
-            )
-        if name.startswith(("fp16_compress", "bf16_compress")):
-            self.gradient_bytes = gradient_bytes(self.parameters.tensors, torch.float16)
+        self.obstacle = obstacle_of_hook(hook) or self.obstacle
+        self.gradient_bytes = gradient_bytes(self.parameters.tensors, dtype_of_hook(hook))
+
+    def suits_named_spec(self) -> bool:
+        return bool(find_optimizers(self.parameters.tensors))
 
     def suits_local_steps(self) -> bool:
         return not self._wrapper._join_config.enable and has_plain_steps(self.parameters.tensors)  # noqa: SLF001
-
-
-def _only_averages(hook: Callable[..., Any]) -> bool:
-    """Whether a hook is one of torch's hooks that only average. Each hook that it wraps must only average, too."""
-    inner = [cell.cell_contents for cell in getattr(hook, "__closure__", None) or ()]
-    return getattr(hook, "__module__", "") == AVERAGING_HOOKS and all(map(_only_averages, filter(callable, inner)))
 
 
 # --- ZeRO

@@ -104,8 +104,8 @@ class ParameterHooks(Adapter):
         if (gradient := local_gradient(parameter)) is None:
             raise ModelError(
                 "RX0475",
-                f"the gradient of parameter {self._parameters.parameters[number].name} is None before it is exchanged: "
-                "a hook of backward() has used it up, as an optimizer that steps in a hook does",
+                f"the gradient of parameter {self._parameters.parameters[number].name} was set to None during "
+                "backward(), before it was exchanged. The script probably steps an optimizer in a hook",
                 "call optimizer.step() after backward(), with one optimizer for all layers",
             )
         self.worker.ready(parameter, gradient)

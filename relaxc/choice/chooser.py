@@ -248,8 +248,8 @@ class Chooser:
         policy, search = self._policy, self.search
         if (trial := policy.trial) is not None:
             if times.steps >= TRIAL_STEPS:
-                last = policy.kept
-                self._log.ends_trial(trial, times, last, is_kept := policy.end_trial(times))
+                last, may_name = policy.kept, all(model.suits_named_spec() for model in self._models)
+                self._log.ends_trial(trial, times, last, is_kept := policy.end_trial(times), may_name)
                 if is_kept:
                     self._suggest_local_steps(report, times)
         elif report.failure and search.precision is not None:
@@ -290,7 +290,7 @@ class Chooser:
             search.start(wanted, times, {parameter.dtype for model in self._models for parameter in model.sizes})
         elif report.missing_memory:
             search.stop()
-            self._log.lacks_memory(wanted.candidate, report.missing_memory, self._models[0].memory_remedy)
+            self._log.lacks_memory(wanted.candidate, report.missing_memory, self._models[0].memory_remedies)
         elif wanted.candidate.spec in report.built:
             search.connecting = wanted.candidate
 

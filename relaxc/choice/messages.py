@@ -60,8 +60,9 @@ class ChoiceLog:
         level = logging.WARNING if has_plan else logging.INFO
         self._decide(f"the run {verb} {self.torch_name}, since {reason}", level, stays=not has_plan, once=reason)
 
-    def lacks_memory(self, precision: Candidate, missing: int, remedy: str) -> None:
-        line = f"the run can't try {precision.spec}, which lacks {format_bytes(missing)} of memory. {remedy}"
+    def lacks_memory(self, precision: Candidate, missing: int, remedies: list[str]) -> None:
+        line = f"the run can't try {precision.spec}, which needs {format_bytes(missing)} more memory than is free"
+        line += f". To make room, {', or '.join(reversed(remedies))}"
         self._decide(line, logging.WARNING, stays=True, once="memory")
 
     def has_no_reports(self, reason: str) -> None:
@@ -79,12 +80,13 @@ class ChoiceLog:
     def tries_earlier(self, precision: Precision, times: TypicalStep, step: int) -> None:
         self._decide(f"step {step}: {times}, so the run tries {self.name_of(precision)} again")
 
-    def ends_trial(self, trial: Trial, times: TypicalStep, last: Precision, is_kept: bool) -> None:
+    def ends_trial(self, trial: Trial, times: TypicalStep, last: Precision, is_kept: bool, may_name: bool) -> None:
+        """Log the result of a trial. With `may_name`, the script could also train with the plan as a named spec."""
         name, last_name = self.name_of(trial.precision), self.name_of(last)
         now, before = format_seconds(times.step), format_seconds(trial.before.step)
         comparison = f"a step takes {now} with {name}, and took {before} with {last_name}"
         if is_kept:
-            option = "" if trial.precision is None else f". `--spec {name}` repeats this choice"
+            option = f". `--spec {name}` repeats this choice" if trial.precision is not None and may_name else ""
             self._decide(f"the run keeps {name}: {comparison}{option}", stays=True)
             return
         if times.step < trial.before.step and (efficiency := efficiency_of(trial.precision)) < 1:

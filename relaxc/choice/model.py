@@ -37,7 +37,6 @@ class ChosenModel:
 
     name: str
     """The name of torch's own exchange for the log, such as "torch's DDP"."""
-    memory_remedy = "`relaxc run --offload` keeps a plan in host memory"
 
     def __init__(
         self,
@@ -54,6 +53,10 @@ class ChosenModel:
         self.gradient_bytes = gradient_bytes
         self.obstacle = ""
         """Why no plan can train the model, or an empty string."""
+        self.memory_remedies = ["take a smaller batch"]
+        """The changes that leave more memory for a plan, as words for the log."""
+        if parameters.device.type != "cpu" and arguments.get("transport") != "nccl":  # NCCL can't send host memory.
+            self.memory_remedies.append("keep the plan in host memory with `relaxc run --offload`")
         self.precision: Precision = None
         """The plan that the next exchange runs."""
         self.agreed: set[Precision] = set()
@@ -61,6 +64,10 @@ class ChosenModel:
         self._workers: dict[Candidate, Future[Worker]] = {}
         self._needed_bytes: dict[str, int] = {}
         self._check: CheckedWorker | None = None
+
+    def suits_named_spec(self) -> bool:
+        """Whether a named spec could attach. Unlike a chosen plan, it may need to find the script's optimizer."""
+        return True
 
     def suits_local_steps(self) -> bool:
         """Whether the script could train this model with local steps. False if unsure."""

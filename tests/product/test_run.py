@@ -231,6 +231,7 @@ def test_what_is_not_reached_is_named_at_its_first_step() -> None:
     names = ["the old FullyShardedDataParallel", "DeepSpeed", "Megatron", "by hand"]
     for name, text in zip(names, output.split("next script")[1:], strict=True):
         assert "has no effect so far" in text and [other for other in names if other in text] == [name], output
+    assert all(name in output for name in ("fsdp_version: 2", "fsdp_config", "strategy=fsdp2", "ModelParallelStrategy"))
     assert NO_EFFECT in output
 
 

@@ -95,7 +95,7 @@ def test_without_the_option_the_log_has_its_gain_and_its_memory() -> None:
     """The model has 268,803 parameters. 4 ranks send 3/4 of their 4 bytes twice, and Adam needs 16 bytes."""
     log = run("--spec four_bits", "plain", "flat_and_wide")["flat_and_wide"]["log"]
     assert log.count("has no effect") == 1 and "With `--shards host`, each of the 2 hosts" in log, log
-    assert re.search(r"sends 0\.1\d MB per iteration instead of at least 1\.6\d* MB", log), log
+    assert re.search(r"sends 0\.1\d MB per step instead of at least 1\.6\d* MB", log), log
     assert re.search(r"needs 2\.[12]\d* MB instead of 1\.[01]\d* MB", log), log
 
 
@@ -104,10 +104,18 @@ def test_without_a_spec_the_advice_has_the_likely_plan_and_the_memory_of_all_mod
     found = run("", "plain", "flat_with_teacher", "flat")["flat_with_teacher"]
     assert re.search(r"needs 2\.[67]\d* MB instead of 1\.3\d* MB", found["log"]), found["log"]
     assert found["output"].count("has no effect") == 1
-    assert re.search(
-        r"sends 0\.1\d MB per iteration instead of at least 1\.6\d* MB\. This assumes four_bits", found["log"]
-    )
+    assert re.search(r"sends 0\.1\d MB per step instead of at least 1\.6\d* MB\. This assumes four_bits", found["log"])
     assert "has trained with a plan" in found["output"] and "the spec" not in found["output"], found["output"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "case", "remedy"),
+    [("", "flat_named_dimensions", "data_parallel_replicate_degree"), ("--spec adpsgd", "flat", "a synchronous spec")],
+)
+def test_the_log_does_not_advise_an_option_that_would_be_refused(options: str, case: str, remedy: str) -> None:
+    log = run(options, "plain", case)[case]["log"]
+    assert "has no effect" in log and remedy in log and "`--shards" not in log, log
 
 
 def test_only_one_shard_logs() -> None:

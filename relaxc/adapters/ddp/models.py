@@ -60,7 +60,7 @@ def wrap(
 ) -> WrappedModel:
     """Call torch's constructor `construct` for `wrapper`, and register the hook. Collective."""
     membership = of_attach.get("membership")
-    obstacle = obstacle_of(of_torch) or _obstacle_of_module(module)
+    obstacle = obstacle_of(of_torch) or obstacle_of_module(module)
     if plan is None and membership is not None:
         remedy = 'give one, such as spec="four_bits"; `relaxc tune` names the best spec for a network'
         raise ModelError("RX0457", "a run with a membership can't choose its plan, and the wrapper has no spec", remedy)
@@ -83,8 +83,7 @@ def wrap(
         wrapper.bucket_bytes_cap = DDP_BUCKET_BYTES  # torch.compile cuts its graph at this size, as it does for DDP.
     syncs_buffers = of_torch.get("broadcast_buffers") is not False
     take_model(module, group if of_torch.get("init_sync", True) and membership is None else None, syncs_buffers)
-    if getattr(wrapper, "_use_python_reducer", False):
-        obstacle = ModelError("RX0457", "torch.compile compiles DDP's exchange", 'set optimize_ddp to "ddp_optimizer"')
+    if (obstacle := obstacle_of_reducer(wrapper)) is not None:
         if plan is not None:
             raise obstacle
         return ChosenDdpModel(wrapper, None, of_attach, obstacle.message)
@@ -96,7 +95,19 @@ def wrap(
     return NamedDdpModel(wrapper, hook, plan, of_attach if membership else of_attach | {"group": group}, advises)
 
 
-def _obstacle_of_module(module: nn.Module) -> ModelError | None:
+def obstacle_of_reducer(wrapper: Any) -> ModelError | None:
+    """Return an error if the constructed wrapper would call no communication hook, or else None."""
+    if not getattr(wrapper, "_use_python_reducer", False):
+        return None
+    return ModelError(
+        "RX0457",
+        'with optimize_ddp="python_reducer", torch.compile puts the all-reduce into its graph, where no plan can run',
+        'set torch._dynamo.config.optimize_ddp = "ddp_optimizer", which is the default',
+    )
+
+
+def obstacle_of_module(module: nn.Module) -> ModelError | None:
+    """Return an error if some gradients of the module would not reach DDP's communication hook, or else None."""
     if uses_fsdp(module):
         return ModelError("RX0457", "the wrapper's model is sharded by fully_shard", "use `relaxc run` or plan.attach")
     if any(hasattr(parameter, "_in_backward_optimizers") for parameter in module.parameters()):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import os
-import traceback
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import timedelta
@@ -21,13 +20,11 @@ from relaxc.adapters.internals.distributed import PrefixStore
 from relaxc.adapters.internals.objects import never_compiled
 from relaxc.adapters.internals.versions import advise_of_new_torch
 from relaxc.adapters.loop.optimizers import skip_search_for_older_objects
+from relaxc.adapters.unreached import BY_HAND, unreached_library
 from relaxc.errors import ExchangeError
 from relaxc.log import advise
 from relaxc.run_environment import MARKER
-from relaxc.training.model.training_objects import parameters_of
 
-LIBRARIES = {"deepspeed": "DeepSpeed", "megatron": "Megatron"}
-"""The packages that exchange gradients themselves and call the optimizer's step, with their names."""
 START_WAIT = timedelta(minutes=1)
 """How long init_process_group waits for the addresses of the other workers, which send none without `relaxc run`."""
 
@@ -67,20 +64,5 @@ def _check_effect(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
         return
     # torch makes a step with a learning rate of 0 to create the optimizer's state for a checkpoint.
     if any(group.get("lr", 1) for group in optimizer.param_groups):
-        advise(
-            f"`relaxc run` has no effect so far: {_other_exchange(optimizer)}. The guide "
-            '"Migrate from other libraries" shows the smallest change'
-        )
-
-
-def _other_exchange(optimizer: Optimizer) -> str:
-    """Name the code that exchanges the gradients. Imports are no evidence: Trainer imports all installed libraries."""
-    for frame, _ in traceback.walk_stack(None):
-        if name := LIBRARIES.get(frame.f_globals.get("__name__", "").partition(".")[0]):
-            return f"the script trains with {name}"
-    if any(hasattr(p, "_is_flat_param") or hasattr(p, "_fsdp_flattened") for p in parameters_of(optimizer)):
-        return "the script trains with the old FullyShardedDataParallel"
-    return (
-        "no forward pass has used a plan, either through DistributedDataParallel or through the outermost module of "
-        "fully_shard. The script probably exchanges its gradients by hand"
-    )
+        reason, remedy = unreached_library(optimizer) or BY_HAND
+        advise(f"`relaxc run` has no effect so far: {reason}. To let it take effect, {remedy}")

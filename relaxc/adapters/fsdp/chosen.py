@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from relaxc.adapters.chosen import has_plain_steps, obstacle_of_group, stay_with_torch
+from relaxc.adapters.chosen import has_plain_steps, obstacle_of_ranks, stay_with_torch
 from relaxc.adapters.fsdp.passes import ShardedPasses
 from relaxc.adapters.internals.callbacks import is_capturing, weak_call
 from relaxc.adapters.internals.sharded_parameter import fsdp_groups, fsdp_policies, is_sharded
@@ -18,7 +18,7 @@ from relaxc.adapters.parameters import ParameterHooks, uses_compiled_autograd
 from relaxc.choice.traffic import gradient_bytes
 from relaxc.choice.watched_model import WatchedModel
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.training.model.parameters import ModelParameters, read_trained
+from relaxc.training.model.parameters import ModelParameters, read_parameters, read_trained
 from relaxc.training.setup.checks import check_meshes
 
 TORCH_FSDP = "torch's FSDP2"
@@ -27,21 +27,29 @@ HAS_GRADIENT_HOOKS = "hooks of the script use gradients during backward(), befor
 
 def choose_for_fsdp(module: Any, group: dist.ProcessGroup, arguments: Mapping[str, Any]) -> FsdpModel | None:
     """Hook the parameters of `module`, whose replicas `group` connects. Return None if no plan can train it."""
-    meshes = [p.device_mesh for p in module.parameters() if is_sharded(p)]
-    obstacle = obstacle_of_group(group.size(), max(mesh.size() for mesh in meshes))
     try:
-        parameters = read_trained(module, group)
-        check_meshes(module, parameters)
+        parameters, obstacle = read_sharded(module, group)
     except ModelError as error:
-        obstacle = obstacle or error.message
-    if not obstacle and any(p._post_accumulate_grad_hooks for p in parameters.tensors):  # noqa: SLF001
-        obstacle = HAS_GRADIENT_HOOKS
-    if not obstacle and uses_compiled_autograd():
-        obstacle = "compiled autograd doesn't run the hooks of a plan"
+        obstacle = error.message
     if obstacle:
         stay_with_torch(TORCH_FSDP, obstacle)
         return None
     return FsdpModel(module, parameters, group, arguments)
+
+
+def read_sharded(module: Any, group: dist.ProcessGroup | None) -> tuple[ModelParameters, str]:
+    """Return the parameters, and why the run can't choose a plan for them. Raises ModelError if no plan serves them.
+
+    `group` connects the replicas. It is None for a prediction, which doesn't have the replicas yet.
+    """
+    parameters = read_parameters(module) if group is None else read_trained(module, group)
+    check_meshes(module, parameters)
+    if any(p._post_accumulate_grad_hooks for p in parameters.tensors):  # noqa: SLF001
+        return parameters, HAS_GRADIENT_HOOKS
+    if uses_compiled_autograd():
+        return parameters, "compiled autograd doesn't run the hooks of a plan"
+    # This obstacle comes last, since its remedy is a spec, which the other obstacles would stop too.
+    return parameters, obstacle_of_ranks(max(p.device_mesh.size() for p in module.parameters() if is_sharded(p)))
 
 
 class FsdpModel(WatchedModel, ShardedPasses):
@@ -57,7 +65,7 @@ class FsdpModel(WatchedModel, ShardedPasses):
         self, module: nn.Module, parameters: ModelParameters, group: dist.ProcessGroup, arguments: Mapping[str, Any]
     ) -> None:
         policies = fsdp_policies(module)
-        size = sum(gradient_bytes([p], _reduce_dtype(policies.get(id(p)))) for p in parameters.tensors)
+        size = sum(gradient_bytes([p], reduce_dtype(policies.get(id(p)))) for p in parameters.tensors)
         self.hooks = ParameterHooks(module, parameters)
         ShardedPasses.__init__(self, module)
         WatchedModel.__init__(self, self.hooks, parameters, group, arguments, size)
@@ -112,5 +120,6 @@ class FsdpModel(WatchedModel, ShardedPasses):
         return has_plain_steps(self.parameters.tensors)
 
 
-def _reduce_dtype(policy: Any) -> torch.dtype | None:
+def reduce_dtype(policy: Any) -> torch.dtype | None:
+    """Return the dtype in which FSDP sends gradients under a `MixedPrecisionPolicy`, or None for their own dtype."""
     return None if policy is None else policy.reduce_dtype or policy.param_dtype

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache, wraps
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -26,10 +27,14 @@ from relaxc.run_environment import SHARDS
 from relaxc.units import format_bytes
 
 if TYPE_CHECKING:
+    from relaxc.manifest import Manifest
     from relaxc.protocol.parameters import Parameter
 
 LIKELY_SPEC = "four_bits"
 """The spec that a run without `--spec` chooses on a slow link."""
+
+HAS_DIMENSIONS = "--shards can't cut a mesh with dp_mesh_dims, on which the parameters lie"
+HAS_SOME_RANKS = "--shards can't cut this mesh, which has only some of the ranks"
 
 has_advised = False
 """Whether the log has said why the spec has no effect on a sharded model."""
@@ -64,7 +69,7 @@ def _flat(mesh: Any, dimensions: Any) -> Any:
     if dimensions is not None:
         if any(mesh[name].size() > 1 for name in dimensions.replicate_names):
             return None
-        raise ModelError("RX0490", "--shards can't cut a mesh with dp_mesh_dims, on which the parameters lie", OWN_MESH)
+        raise ModelError("RX0490", HAS_DIMENSIONS, OWN_MESH)
     if mesh is None:
         from torch.distributed.fsdp._fully_shard._fsdp_init import _init_default_fully_shard_mesh
 
@@ -78,12 +83,23 @@ def _flat(mesh: Any, dimensions: Any) -> Any:
 def _cut(mesh: Any, option: str) -> Any:
     """Return a mesh of replicas and shards with the ranks of `mesh`. Collective."""
     ranks, shards = mesh.size(), count_shards(mesh.get_group(), option)
-    # A mesh from `_unflatten` can be joined with a mesh of tensor parallelism.
-    if mesh.mesh_dim_names and hasattr(mesh, "_unflatten"):
+    if _can_unflatten(mesh):  # The result can be joined with a mesh of tensor parallelism.
         return mesh._unflatten(0, (ranks // shards, shards), NAMES)  # noqa: SLF001
     if ranks < dist.get_world_size():
-        raise ModelError("RX0490", "--shards can't cut this mesh, which has only some of the ranks", OWN_MESH)
+        raise ModelError("RX0490", HAS_SOME_RANKS, OWN_MESH)
     return type(mesh)(mesh.device_type, mesh.mesh.view(-1, shards), mesh_dim_names=NAMES)
+
+
+def _can_unflatten(mesh: Any) -> bool:
+    return bool(mesh.mesh_dim_names) and hasattr(mesh, "_unflatten")
+
+
+def obstacle_of_cut(fsdp_group: Any) -> str:
+    """Return why `--shards` would refuse the flat mesh of a group of FSDP's parameters, or an empty string."""
+    mesh = fsdp_group.mesh_info.mesh
+    if getattr(fsdp_group.mesh_info, "dp_mesh_dims", None) is not None:
+        return HAS_DIMENSIONS
+    return HAS_SOME_RANKS if mesh.size() < dist.get_world_size() and not _can_unflatten(mesh) else ""
 
 
 def count_shards(group: dist.ProcessGroup, option: str) -> int:
@@ -133,13 +149,37 @@ def advise_replicas(model: nn.Module, others: Sequence[nn.Module]) -> None:
     if has_advised:
         return
     ranks = getattr(next(iter(fsdp_groups(model).values())).mesh_info, "shard_process_group", None)
-    advise_one_replica(ranks, lambda shards: _costs_of_fsdp(model, others, ranks.size(), shards))  # type: ignore[union-attr]
+    advise_one_replica(
+        ranks,
+        lambda: _refuse_cut(model),
+        lambda shards: _costs_of_fsdp(model, others, ranks.size(), shards),  # type: ignore[union-attr]
+    )
 
 
-def advise_one_replica(ranks: dist.ProcessGroup | None, costs_of: Callable[[int], ReplicaCosts]) -> None:
+def _refuse_cut(model: nn.Module) -> None:
+    """Raise the ModelError that would end a run with `--shards`, or keep it from a plan."""
+    from relaxc.training.model.parameters import read_parameters
+    from relaxc.training.setup.checks import check_sharding
+
+    for obstacle in filter(None, map(obstacle_of_cut, fsdp_groups(model).values())):
+        raise ModelError("RX0490", obstacle, OWN_MESH)
+    check_sharding(_likely_manifest(), model, read_parameters(model))
+
+
+def _likely_manifest() -> Manifest:
+    from relaxc.planner.ranking import manifest_of
+
+    plan = plan_of(None, None)
+    return manifest_of(LIKELY_SPEC) if plan is None else plan.manifest
+
+
+def advise_one_replica(
+    ranks: dist.ProcessGroup | None, refuse: Callable[[], None], costs_of: Callable[[int], ReplicaCosts]
+) -> None:
     """Say that the spec has no effect on a model with one replica, and what `--shards` would change. Collective.
 
-    The model is sharded over `ranks`. `costs_of` returns the costs for a given number of ranks on each host.
+    The model is sharded over `ranks`. `refuse` raises the error that `--shards` would raise, and the advice then has
+    the remedy of this error. `costs_of` returns the costs for a given number of ranks on each host.
     """
     global has_advised  # noqa: PLW0603
     has_advised = True
@@ -148,28 +188,28 @@ def advise_one_replica(ranks: dist.ProcessGroup | None, costs_of: Callable[[int]
     if dist.get_rank() != 0:
         return
     remedy = "`--shards N` makes replicas of N ranks, each of which must have room for the model"
-    if shards is not None and shards < count:
-        try:
-            remedy = _gain_and_memory(costs_of(shards), count // shards, shards)
-        except (RelaxError, ValueError, IndexError) as error:
-            remedy = f"`--shards host` makes a replica on each host, but the spec can't serve these replicas: {error}"
+    try:
+        refuse()
+        if shards is not None and shards < count:
+            with suppress(ValueError, IndexError):  # Advice must not end a run, whatever the shapes of the model.
+                remedy = _gain_and_memory(costs_of(shards), count // shards, shards)
+    except RelaxError as error:
+        remedy = f"Replicas need a change first: {error.message}. Remedy: {error.help}"
     advise(f"`relaxc run` has no effect, since the model has one replica of {count} shards. {remedy}")
 
 
 def _gain_and_memory(costs: ReplicaCosts, hosts: int, shards: int) -> str:
     """Return the sentences of the advice that say how `--shards host` changes the traffic and the memory."""
-    from relaxc.planner.ranking import manifest_of
     from relaxc.schedule.mean_bytes import own_mean_bytes
     from relaxc.schedule.memory_use import count_memory
     from relaxc.schedule.plan_schedule import schedule_plan
 
-    plan = plan_of(None, None)
-    manifest = manifest_of(LIKELY_SPEC) if plan is None else plan.manifest
+    manifest = _likely_manifest()
     relaxed = shards * own_mean_bytes(schedule_plan(manifest, costs.parts, hosts, 0)).size
-    likely = "" if plan else f". This assumes {LIKELY_SPEC}, which the run may choose on a slow link"
+    likely = "" if plan_of(None, None) else f". This assumes {LIKELY_SPEC}, which the run may choose on a slow link"
     return (
         f"With `--shards host`, each of the {hosts} hosts holds a replica, and sends {format_bytes(relaxed)} per "
-        f"iteration instead of at least {format_bytes(costs.sent)}{likely}. A rank then needs "
+        f"step instead of at least {format_bytes(costs.sent)}{likely}. A rank then needs "
         f"{format_bytes(costs.memory_then)} instead of {format_bytes(costs.memory_now)} for its weights, gradients and "
         f"Adam's states, and {format_bytes(count_memory(manifest, costs.parts, hosts).total)} for the plan"
     )

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from relaxc.adapters.ddp.wrapper import plan_of
 from relaxc.adapters.fsdp import flat_mesh
 from relaxc.adapters.zero.internals import TESTED_VERSIONS
-from relaxc.adapters.zero.refusals import refuse_spec
+from relaxc.adapters.zero.refusals import refuse_shards, refuse_spec
 from relaxc.log import advise
 from relaxc.protocol.parameters import Parameter
 
@@ -37,15 +37,19 @@ def advise_replicas(engine: Any) -> None:
     with suppress(AttributeError):  # Advice must not end a run, whichever version of DeepSpeed it has.
         ranks = dist.get_world_size()
         if engine.zero_optimization() and engine.basic_optimizer is not None and 1 < ranks == engine.dp_world_size:
-            flat_mesh.advise_one_replica(dist.group.WORLD, partial(_costs, engine, ranks))
+            flat_mesh.advise_one_replica(dist.group.WORLD, partial(_refuse, engine), partial(_costs, engine, ranks))
+
+
+def _refuse(engine: Any) -> None:
+    refuse_shards(engine)
+    if (plan := plan_of(None, None)) is not None:
+        refuse_spec(plan.manifest)
 
 
 def _costs(engine: Any, ranks: int, shards: int) -> flat_mesh.ReplicaCosts:
     """Estimate the traffic and the memory of one replica of all `ranks`, and of replicas of `shards` ranks."""
     from relaxc.training.model.parameters import DTYPES
 
-    if (plan := plan_of(None, None)) is not None:
-        refuse_spec(plan.manifest)
     tensors = dict(engine.module.named_parameters())
     shapes = {name: tuple(getattr(tensor, "ds_shape", tensor.shape)) for name, tensor in tensors.items()}
     trained = [name for name, tensor in tensors.items() if tensor.requires_grad]

@@ -73,11 +73,7 @@ def _shard_within_replica(configure: Callable[..., None], engine: Any, *args: An
     """Let the engine broadcast its weights to all ranks, and then give it this replica's group for its optimizer."""
     configure(engine, *args, **kwargs)
     if engine.zero_optimization() and (groups := own_groups()) is not None:
-        internals.require(engine, internals.OF_ENGINE)
-        try:
-            refuse_engine(engine, groups.replica)
-        except AttributeError as error:
-            raise internals.version_error(f"has no `{error.name}`") from error
+        refuse_engine(engine, lambda group: group == groups.replica)
         engine.seq_data_parallel_group = groups.replica
         engine.seq_dp_world_size = groups.replica.size()  # A checkpoint records it as the number of its shards.
 

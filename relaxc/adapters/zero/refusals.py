@@ -15,14 +15,35 @@ from relaxc.manifest import Manifest
 OPTIMIZERS = ("DeepSpeedZeroOptimizer", "DeepSpeedZeroOptimizer_Stage3")
 
 
-def refuse_engine(engine: Any, replica: dist.ProcessGroup) -> None:
-    """Refuse an unsupported model or configuration with RX0495. It is called before the engine has an optimizer."""
+def refuse_shards(engine: Any) -> None:
+    """Raise the error that `--shards` would raise for a finished engine that has one replica (RX0492, RX0495)."""
+    import deepspeed
+
+    internals.require(deepspeed, internals.OF_PACKAGE)
+    refuse_engine(engine, lambda group: group.size() == dist.get_world_size())
+    _refuse_variant(engine.optimizer)
+
+
+def refuse_engine(engine: Any, is_replica: Callable[[dist.ProcessGroup], bool]) -> None:
+    """Refuse an unsupported model or configuration with RX0495, and another version of DeepSpeed with RX0492.
+
+    The engine needs no optimizer yet. `is_replica` says whether `zero.Init` may partition over a group.
+    """
+    internals.require(engine, internals.OF_ENGINE)
+    try:
+        _refuse_first(_features_of(engine, is_replica))
+    except AttributeError as error:
+        raise internals.version_error(f"has no `{error.name}`") from error
+
+
+def _features_of(engine: Any, is_replica: Callable[[dist.ProcessGroup], bool]) -> dict[str, Any]:
     config = engine._config  # noqa: SLF001 - the engine has no method for some of the settings
     zero = config.zero_config
     parameters = list(engine.module.parameters())
     offloads = [offload for offload in (zero.offload_optimizer, zero.offload_param) if offload is not None]
     quantizes = zero.zero_quantized_weights or zero.zero_quantized_gradients or zero.zero_quantized_nontrainable_weights
-    features = {
+    groups = [p.ds_process_group for p in parameters if hasattr(p, "ds_process_group")]
+    return {
         "a pipeline": engine.pipeline_parallelism,
         "DeepSpeed's layers of experts": engine.has_moe_layers,
         "sequence parallelism": engine.sequence_parallel_size > 1,
@@ -36,19 +57,22 @@ def refuse_engine(engine: Any, replica: dist.ProcessGroup) -> None:
         "a sum of the gradients instead of their mean": not engine.gradient_average,
         "a `writer` for checkpoints": config.checkpoint_config["writer"] is not None,
         "pipeline_loading_checkpoint": zero.pipeline_loading_checkpoint,
-        "a group of its own for zero.Init": any(getattr(p, "ds_process_group", replica) != replica for p in parameters),
+        "a group of its own for zero.Init": not all(map(is_replica, groups)),
     }
-    _refuse_first(features)
 
 
 def refuse_optimizer(engine: Any, replica: dist.ProcessGroup) -> None:
     """Refuse a variant of ZeRO's optimizer with RX0495, and an optimizer that ignores `replica` with RX0492."""
-    name = type(engine.optimizer).__name__
+    _refuse_variant(engine.optimizer)
+    if engine.optimizer.dp_process_group is not replica:
+        raise internals.version_error("doesn't partition over `seq_data_parallel_group`")
+
+
+def _refuse_variant(zero: Any) -> None:
+    name = type(zero).__name__
     _refuse_first(
         {"stage 1 with bf16 and grad_accum_dtype fp32": name == "BF16_Optimizer", name: name not in OPTIMIZERS}
     )
-    if engine.optimizer.dp_process_group is not replica:
-        raise internals.version_error("doesn't partition over `seq_data_parallel_group`")
 
 
 def _refuse_first(features: Mapping[str, Any]) -> None:
@@ -58,7 +82,7 @@ def _refuse_first(features: Mapping[str, Any]) -> None:
             raise ModelError(
                 "RX0495",
                 f"--shards can't make replicas of a DeepSpeed engine that uses {feature}",
-                "use plain ZeRO 1, 2 or 3 without this feature, or leave out --shards",
+                "use plain ZeRO 1, 2 or 3 without this feature, or train without relaxc",
             )
 
 

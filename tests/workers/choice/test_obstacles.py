@@ -90,7 +90,7 @@ def with_obstacle(rank: int, workers: int, obstacle: str) -> list[str]:
         ("powerSGD_hook", 2),
         pytest.param("fp16_compress_wrapper_hook", 2, marks=SLOW),
         ("only one replica", 1),
-        pytest.param("group lacks some ranks", 4, marks=SLOW),
+        pytest.param("only 2 of the 4 ranks", 4, marks=SLOW),
     ],
 )
 def test_a_script_that_no_plan_can_train_stays_with_torch(pool: Pool, obstacle: str, workers: int) -> None:
@@ -234,7 +234,8 @@ def with_little_memory(rank: int, workers: int, has_views: bool) -> list[str]:
 @pytest.mark.parametrize("has_views", [False, pytest.param(True, marks=SLOW)])
 def test_a_plan_must_fit_into_the_memory_of_each_worker(pool: Pool, has_views: bool) -> None:
     (line,) = pool.run(with_little_memory, 2, has_views)[0]
-    assert line.startswith("the run can't try four_bits, which lacks") and "--offload" in line
+    assert line.startswith("the run can't try four_bits, which needs") and "smaller batch" in line
+    assert "--offload" not in line, "the model is in host memory already"
     assert ("gradient_as_bucket_view" in line) != has_views
 
 
@@ -244,7 +245,7 @@ def with_nccl(rank: int, workers: int) -> None:
     with simulated_link("ab", SLOW_LINK) as link, free, nccl:
         model = relaxc.DistributedDataParallel(loops.mlp())
         assert set(train(model, loops.sgd(model), link, 12)) == {"allreduce"}
-    assert count("which lacks", link) == 1
+    assert count("more memory than is free", link) == 1
 
 
 def test_memory_is_reserved_for_nccl(pool: Pool) -> None:
