@@ -175,8 +175,8 @@ def _run(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--predict",
         metavar="NETWORK",
-        help="measure a few steps on this machine, end the command, and predict the recommended plans for this "
-        'network: "1Gbps, 200us"',
+        help="measure a few steps on this machine, end the command, and predict whether further machines pay "
+        'on this network: "1Gbps, 200us"',
     )
     parser.add_argument("--hosts", type=integer(2, MAX_WORKERS), metavar="N", help="the machines to predict for")
     add_command(parser, "the command that starts the workers, such as torchrun or accelerate launch")

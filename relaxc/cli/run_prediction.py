@@ -1,6 +1,6 @@
 """`relaxc run --predict`: measures a few steps of a script on this machine, and predicts them on several machines.
 
-relaxc/adapters/prediction.py measures the steps in the processes of the command.
+relaxc/adapters/prediction/ measures the steps in the processes of the command.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ from math import prod
 from pathlib import Path
 
 from relaxc.cli import predict as prediction
-from relaxc.cli.tune import print_paragraph, print_ranking
+from relaxc.cli.tune import print_paragraph
 from relaxc.errors import ModelError
 from relaxc.planner.network import BITS, LinearCost
 from relaxc.planner.network_text import describe_network, parse_measures, parse_network
 from relaxc.planner.profile.profile import Profile, with_shards
 from relaxc.planner.profile.script_profile import STEPS, ScriptProfile
 from relaxc.planner.ranking import Target, rank
+from relaxc.planner.verdict import Verdict
 from relaxc.run_environment import PREDICT
 from relaxc.supervisor import exit_status, kill_command, passing_signals, supervised
-from relaxc.units import format_seconds
 
 POLL_SECONDS = 0.1
 COPY_RATE = 100e9
@@ -43,7 +43,7 @@ def predict_run(
 
     Raises:
         ModelError: RX0440 if `network` is wrong, RX0442 if the shards don't fit a machine, and RX0491 if the script
-            can't be measured.
+            can't be measured, or a run would not reach it.
     """
     link = parse_network(network)  # Mistakes are reported before the script starts.
     if offload and link.offload is None:
@@ -55,16 +55,18 @@ def predict_run(
     if measured.profile is None:
         raise _failure(measured, status)
     per_machine = int(parse_measures(network).get("per_machine", measured.processes))
-    profile, option = measured.profile, ""
-    if measured.has_flat_mesh:
+    profile, options = measured.profile, ["--offload"] if offload else []
+    if measured.has_one_replica:
         profile = with_shards(profile, int(shards) if shards.isdecimal() else per_machine)
-        option = f" --shards {shards or 'host'}"
+        options += [] if measured.mesh_remedy else ["--shards", shards or "host"]
     of_replicas = prediction.with_machines_of(link, per_machine, profile.shards)
-    ranking = rank(Target(profile, of_replicas, hosts * of_replicas.per_machine))
+    ranking = rank(Target(profile, of_replicas, hosts * of_replicas.per_machine)).repeated(measured.exchanges)
+    verdict = Verdict(ranking, measured, tuple(options))
     print("\n")  # The script's last line may be unfinished, as with a progress bar.
-    print_paragraph(" ".join(_description(measured, profile)))
-    print(f"\nPredicted for {hosts} machines over {describe_network(replace(link, per_machine=per_machine))}:\n")
-    print_ranking(ranking.repeated(measured.exchanges), hosts, option + (" --offload" if offload else ""))
+    print_paragraph(verdict.answer())
+    print("", *verdict.table(), "", sep="\n")
+    basis = _basis(measured, profile, describe_network(replace(link, per_machine=per_machine)))
+    print_paragraph(" ".join([*verdict.notes(), *basis]))
     return 0
 
 
@@ -92,8 +94,7 @@ def _measure(command: list[str], environment: Mapping[str, str]) -> tuple[Script
 
 def _failure(measured: ScriptProfile, status: int) -> ModelError:
     if measured.refusal:
-        help = "`relaxc tune` predicts from a model and the seconds of its step"
-        return ModelError("RX0491", f"the script can't be measured: {measured.refusal}", help)
+        return ModelError("RX0491", measured.refusal, measured.remedy)
     if status:
         message = f"the command has failed with the status {status}, after {measured.steps} of {STEPS} steps"
         return ModelError("RX0491", message, "see that the command trains on this machine without `relaxc run`")
@@ -107,15 +108,11 @@ def _failure(measured: ScriptProfile, status: int) -> ModelError:
     )
 
 
-def _description(measured: ScriptProfile, profile: Profile) -> Iterator[str]:
+def _basis(measured: ScriptProfile, profile: Profile, network: str) -> Iterator[str]:
+    """Yield the sentences that say what was measured, and what the prediction assumes."""
     processes = "1 process" if measured.processes == 1 else f"{measured.processes} processes"
     elements = sum(prod(parameter.shape) for parameter in profile.parameters)
-    step = format_seconds(measured.exchanges * profile.iteration)
-    yield f"Measured with {processes} on {profile.device}: a step takes {step}, and trains {elements:,} parameters."
+    yield f"Measured: {elements:,} trained parameters, {processes} on {profile.device}."
     if measured.exchanges > 1:
         yield f"A step exchanges the gradients {measured.exchanges:.3g} times."
-    if profile.shards > 1:
-        yield f"Each replica has {profile.shards} shards within a machine, so DDP stands for torch's HSDP below."
-    if measured.has_hook:
-        yield "The prediction for DDP leaves out the script's communication hook."
-    yield "The prediction assumes that each further process has the same speed and the same batch size."
+    yield f"Assumed: {network}, and the same batch for each process."

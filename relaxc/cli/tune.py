@@ -46,12 +46,12 @@ def tune(
         for note in prediction.notes(profile):
             print(f"note: {note}")
     target = Target(profile, link, replicas)
-    print_ranking(rank(target), target.hosts)
+    _print_ranking(rank(target), target.hosts)
     return 0
 
 
-def print_ranking(ranking: Ranking, hosts: int, options: str = "") -> None:
-    """Print the table of the plans, the conclusions, and the commands that train, which have the `options`."""
+def _print_ranking(ranking: Ranking, hosts: int) -> None:
+    """Print the table of the plans, the conclusions, and the commands that train."""
     _print_table(ranking)
     print_paragraph(" ".join(_legend(ranking)))
     if ranking.alone.efficiency is not None:
@@ -59,11 +59,11 @@ def print_ranking(ranking: Ranking, hosts: int, options: str = "") -> None:
         print_paragraph(_gain_over_one_machine(ranking, hosts))
     print()
     print_paragraph(_choice_of_a_run(ranking))
-    print(f"\n    relaxc run{options} -- COMMAND")
+    print("\n    relaxc run -- COMMAND")
     if (faster := ranking.much_faster) is not None:
         print()
         print_paragraph(_offer(faster, ranking))
-        print(f"\n    relaxc run --spec {faster.spec}{options} -- COMMAND")
+        print(f"\n    relaxc run --spec {faster.spec} -- COMMAND")
 
 
 def _gain_over_one_machine(ranking: Ranking, hosts: int) -> str:

@@ -18,6 +18,6 @@ def test_a_script_on_a_gpu_is_measured(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("DEVICE", "cuda")
     assert status(["run", "--predict", "1Mbps", "--hosts", "2", "--offload", "--", sys.executable, str(SCRIPT)]) == 0
-    output = capsys.readouterr().out
-    assert "Measured with 1 process on cuda" in output and "with offload" in output
-    assert output.endswith("--offload -- COMMAND\n")
+    output = " ".join(capsys.readouterr().out.split())
+    assert "1 process on cuda" in output and "with offload" in output
+    assert "with `relaxc run --offload" in output

@@ -20,7 +20,7 @@ CHANGES = {
 }
 """Maps a module to the module and function in relaxc.adapters that patch it at the end of its import."""
 if "RELAXC_RUN_PREDICT" in os.environ:
-    CHANGES = {"torch": ("prediction", "measure_script")}
+    CHANGES = {"torch": ("prediction.recorder", "measure_script"), "deepspeed": ("prediction.recorder", "measure_zero")}
 
 
 class TorchFinder:

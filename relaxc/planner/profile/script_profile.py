@@ -23,12 +23,19 @@ class ScriptProfile(msgspec.Struct, frozen=True, kw_only=True):
     exchanges: float = 1.0
     """How often a step exchanges each gradient. Accumulation without no_sync() exchanges in each backward pass."""
     processes: int = 1
-    has_flat_mesh: bool = False
-    """Whether FSDP2 shards the model over all processes."""
-    has_hook: bool = False
-    """Whether the script has given DDP a communication hook."""
+    is_wrapped: bool = False
+    """Whether DDP, FSDP2 or ZeRO exchanges the gradients. A script with one process often has none of them."""
+    is_sharded: bool = False
+    """Whether the script uses FSDP2 or ZeRO."""
+    has_one_replica: bool = False
+    """Whether the model is sharded over all processes, so that several machines need `--shards`."""
+    mesh_remedy: str = ""
+    """How the script gets replicas if `--shards` can't cut its mesh."""
+    suits_local_steps: bool = False
     refusal: str = ""
-    """Why the script can't be measured."""
+    """Why the script gets no prediction."""
+    remedy: str = ""
+    """What the user can do about the `refusal`."""
 
     @property
     def is_final(self) -> bool:

@@ -10,9 +10,11 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.utils.checkpoint import checkpoint
 
 HABITS = os.environ.get("HABITS", "").split()
+WRAPPERS = []
 
 Path(f"{os.getpid()}.pid").touch()
 atexit.register(Path("saved").touch)
@@ -27,7 +29,7 @@ class Model(nn.Module):
 
     def __init__(self):
         super().__init__()
-        self.embed = nn.Embedding(50, 100)
+        self.embed = nn.Embedding(50, 100, sparse="sparse" in HABITS)
         self.frozen = nn.Linear(100, 100).requires_grad_(False)
         self.head = nn.Linear(100, 50, bias=False)
 
@@ -36,22 +38,52 @@ class Model(nn.Module):
         return (checkpoint(self.head, x, use_reentrant=True) if "checkpoint" in HABITS else self.head(x)).mean()
 
 
+def with_mesh_dims():
+    """Return a model that is sharded over a flat mesh as in torchtitan."""
+    from torch.distributed.fsdp import DataParallelMeshDims, fully_shard
+    from torch.distributed.tensor import DTensor, Shard, distribute_module
+
+    class OnMesh(nn.Linear):
+        def forward(self, tokens):
+            return super().forward(DTensor.from_local(tokens.float()[None], mesh, [Shard(0)])).to_local().mean()
+
+    mesh = dist.init_device_mesh("cpu", (dist.get_world_size(),), mesh_dim_names=("shard",))
+    return fully_shard(distribute_module(OnMesh(8, 1000), mesh), mesh=mesh, dp_mesh_dims=DataParallelMeshDims("shard"))
+
+
+class OwnOptimizer(torch.optim.SGD):
+    pass
+
+
 def make_model():
     model = Model().to(os.environ.get("DEVICE", "cpu"))
     if "fsdp" in HABITS:
-        from torch.distributed.fsdp import fully_shard
+        from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
-        fully_shard(model.head)
-        fully_shard(model)
-    elif dist.is_initialized():
+        policy = MixedPrecisionPolicy(reduce_dtype=torch.bfloat16 if "in_16_bits" in HABITS else None)
+        fully_shard(model.head, mp_policy=policy)
+        fully_shard(model, mp_policy=policy)
+    elif "fsdp1" in HABITS:
+        from torch.distributed.fsdp import FullyShardedDataParallel
+
+        model = FullyShardedDataParallel(model, device_id=torch.device("cpu"), use_orig_params=True)
+    elif "mesh_dims" in HABITS:
+        return with_mesh_dims()
+    elif "bypass" in HABITS:
+        WRAPPERS.append(nn.parallel.DistributedDataParallel(model))
+    elif dist.is_initialized() and "by_hand" not in HABITS:
         model = nn.parallel.DistributedDataParallel(model)
+        if "in_16_bits" in HABITS:
+            model.register_comm_hook(None, default_hooks.fp16_compress_hook)
+        elif "powersgd" in HABITS:
+            model.register_comm_hook(powerSGD_hook.PowerSGDState(None), powerSGD_hook.powerSGD_hook)
     return torch.compile(model, backend="aot_eager") if "compile" in HABITS else model
 
 
 models = [make_model() for _ in range(2 if "two_models" in HABITS else 1)]
 parameters = [parameter for model in models for parameter in model.parameters()]
 groups = [parameters[:1], parameters[1:]] if "two_optimizers" in HABITS else [parameters]
-optimizers = [torch.optim.SGD(group, lr=0.01) for group in groups]
+optimizers = [(OwnOptimizer if "own_optimizer" in HABITS else torch.optim.SGD)(group, lr=0.01) for group in groups]
 passes = 3 if "accumulate" in HABITS else 1
 for step in range(3) if "short" in HABITS else itertools.count():
     print(f"step {step}")
@@ -59,5 +91,8 @@ for step in range(3) if "short" in HABITS else itertools.count():
         with model.no_sync() if "no_sync" in HABITS and number < passes - 1 else nullcontext():
             model(torch.randint(50, (8,), device=parameters[0].device)).backward()
     for optimizer in [] if "never_steps" in HABITS else optimizers:
-        optimizer.step()
+        if "by_hand" in HABITS:
+            for parameter in filter(lambda parameter: parameter.requires_grad, parameters):
+                dist.all_reduce(parameter.grad)
+        exec("optimizer.step()", {"__name__": "megatron.core" if "megatron" in HABITS else "", "optimizer": optimizer})
         optimizer.zero_grad()

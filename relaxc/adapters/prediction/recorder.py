@@ -1,50 +1,50 @@
 """Measures the first steps of a script for `relaxc run --predict`, and then stops the script.
 
-The script runs with torch's own DDP or FSDP2, or with neither. Its optimizers name the trained parameters, and hooks on
-these parameters note when each gradient is ready. A gradient counts as exchanged in each backward pass in which DDP or
-FSDP2 exchanges it, and in the last pass before its optimizer's step.
+The script's optimizers name the trained parameters, and hooks on these parameters note when each gradient is ready.
+A gradient counts as exchanged in each backward pass in which DDP or FSDP2 exchanges it, and in the last pass before its
+optimizer's step. ZeRO's replicas exchange once in a step, after the last pass.
 """
 
 from __future__ import annotations
 
-import gc
 import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from functools import wraps
+from functools import cache, cached_property, wraps
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import torch
 import torch.distributed as dist
-from torch import nn
-from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from relaxc.adapters.internals.objects import never_compiled
-from relaxc.adapters.internals.sharded_parameter import fsdp_groups, is_sharded, part_of
+from relaxc.adapters.unreached import BY_HAND, Unreached, unreached_library
+from relaxc.adapters.zero.internals import wrap
+from relaxc.errors import ModelError
 from relaxc.manifest import ModelTrace, WeightUse
 from relaxc.planner.profile.profile import estimated_profile, with_shards
 from relaxc.planner.profile.script_profile import STEPS, TIMED_STEPS, ScriptProfile
-from relaxc.protocol.parameters import Parameter, plain_name
 from relaxc.run_environment import PREDICT
-from relaxc.trace.module_roles import roles_of
-from relaxc.training.model.parameters import DTYPES
 from relaxc.training.model.training_objects import parameters_of
+
+if TYPE_CHECKING:
+    from relaxc.adapters.prediction.models import TrainedModels
 
 RECENT_UPDATES = 16
 """An optimizer that has made none of this many updates has paused, and the measurement doesn't wait for it."""
 MAX_PASSES = 2048
 """A script that runs this many backward passes without a further step is refused, since it might run for days."""
+USE_TUNE = "`relaxc tune` predicts from a model and the seconds of its step"
 
 
 def measure_script(_torch: object) -> None:
     """Observe all backward passes and all steps of optimizers. Called as soon as torch is imported."""
-    recorder = _Recorder(Path(os.environ[PREDICT]))
+    recorder = _recorder()
     backward = torch.autograd.backward
 
     @wraps(backward)
@@ -53,6 +53,22 @@ def measure_script(_torch: object) -> None:
 
     torch.autograd.backward = recorded_backward
     register_optimizer_step_post_hook(recorder.after_update)
+
+
+def measure_zero(deepspeed: Any) -> None:
+    """Observe the steps of each engine that uses ZeRO. Called as soon as DeepSpeed is imported."""
+
+    def init_and_observe(init: Callable[..., None], engine: Any, *args: Any, **kwargs: Any) -> None:
+        init(engine, *args, **kwargs)
+        if engine.zero_optimization() and engine.basic_optimizer is not None:  # A reference model has no optimizer.
+            _recorder().observe_engine(engine)
+
+    wrap(deepspeed.DeepSpeedEngine, "__init__", init_and_observe)
+
+
+@cache
+def _recorder() -> _Recorder:
+    return _Recorder(Path(os.environ[PREDICT]))
 
 
 class _Moment:
@@ -94,71 +110,23 @@ class _Update(NamedTuple):
     passes: int
 
 
-class _TrainedModels:
-    """The parameters that the script trains, and the wrappers that exchange their gradients."""
-
-    def __init__(self, on_gradient: Callable[[torch.Tensor], None]) -> None:
-        self._on_gradient = on_gradient
-        self.tensors: dict[int, torch.Tensor] = {}
-        self.names: dict[int, str] = {}
-        self.roles: dict[int, tuple[str, ...]] = {}
-        self.wrappers: list[DistributedDataParallel] = []
-        self.fsdp_groups: dict[int, Any] = {}
-
-    @property
-    def device(self) -> torch.device:
-        return next((tensor.device for tensor in self.tensors.values()), torch.device("cpu"))
-
-    def add(self, optimizer: Optimizer) -> None:
-        """Add the parameters of an optimizer, and the other parameters that DDP exchanges together with them."""
-        tensors = parameters_of(optimizer)
-        own = set(map(id, tensors))
-        # isinstance() would read `__class__`, which makes lazy modules and proxies load or warn.
-        modules = [m for m in gc.get_objects() if issubclass(type(m), nn.Module) and "_modules" in vars(m)]
-        inner = {id(child) for module in modules for child in module.children()}
-        for model in (m for m in modules if id(m) not in inner and not own.isdisjoint(map(id, m.parameters()))):
-            self.names |= {id(tensor): plain_name(name) for name, tensor in model.named_parameters()}
-            self.roles |= dict(zip(map(id, model.parameters()), roles_of(model).values(), strict=True))
-            self.fsdp_groups |= fsdp_groups(model)
-        for module in modules:
-            if issubclass(type(module), DistributedDataParallel) and not own.isdisjoint(map(id, module.parameters())):
-                self.wrappers.append(module)
-                tensors += module.parameters()
-        for tensor in tensors:
-            if tensor.requires_grad and tensor.is_leaf and id(tensor) not in self.tensors:
-                self.tensors[id(tensor)] = tensor
-                tensor.register_post_accumulate_grad_hook(self._on_gradient)  # type: ignore[no-untyped-call]
-
-    def exchanged_in(self, backward: _BackwardPass) -> Iterator[int]:
-        """Yield the parameters whose gradients DDP or FSDP2 has exchanged in the pass that has just ended."""
-        yield from (key for key in backward.ready if key in self.fsdp_groups and self.fsdp_groups[key].all_reduce_grads)
-        for wrapper in self.wrappers:
-            keys = set(map(id, wrapper.parameters()))
-            # DDP sets this flag in each forward pass that prepares an exchange, and clears it in other passes.
-            if wrapper.require_forward_param_sync and not keys.isdisjoint(backward.ready):
-                yield from keys
-
-    def refusal(self) -> str:
-        """Return why no prediction can be made for these parameters, or an empty string."""
-        for key, tensor in self.tensors.items():
-            if hasattr(tensor, "_is_flat_param") or hasattr(tensor, "_fsdp_flattened"):
-                return "it trains with the old FullyShardedDataParallel, which `relaxc run` doesn't reach"
-            if tensor.dtype not in DTYPES:
-                return f"its parameter {self.names.get(key, 'without a name')} is {tensor.dtype}, which no plan sends"
-        return ""
-
-
 class _Recorder:
     """Records the passes and the updates, and reports to `path`."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._models = _TrainedModels(self._note_gradient)
         self._passes: list[_BackwardPass] = []
         self._running: _BackwardPass | None = None
-        self._updates: dict[Optimizer, list[_Update]] = {}
-        self._order: list[Optimizer] = []
+        self._updates: dict[object, list[_Update]] = {}
+        self._order: list[object] = []
         self._steps = self._passes_at_last_step = 0
+        self._is_in_zero_step = False
+
+    @cached_property
+    def _models(self) -> TrainedModels:
+        from relaxc.adapters.prediction.models import TrainedModels  # Only processes that train need the checks.
+
+        return TrainedModels(self._note_gradient)
 
     @never_compiled
     def run_backward(self, backward: Callable[[], None]) -> None:
@@ -172,25 +140,50 @@ class _Recorder:
         finally:
             self._running = None
         running.end = _Moment(self._models.device)
-        running.exchanged.update(self._models.exchanged_in(running))
+        running.exchanged.update(self._models.exchanged_after(running.ready))
         self._passes.append(running)
         if len(self._passes) - self._passes_at_last_step >= MAX_PASSES:
-            self._stop(ScriptProfile(refusal=f"it has run {MAX_PASSES} backward passes without a step of an optimizer"))
+            self._refuse(f"the script has run {MAX_PASSES} backward passes without a step of an optimizer", USE_TUNE)
 
     def _note_gradient(self, tensor: torch.Tensor) -> None:
         if self._running is not None:
             self._running.ready[id(tensor)] = _Moment(self._models.device)
 
+    def observe_engine(self, engine: Any) -> None:
+        """Count the steps of ZeRO's optimizer. It steps the script's optimizer once for each of its groups."""
+        with self._refusing():
+            keys = self._models.add_engine(engine)
+
+        def step(make_step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            self._is_in_zero_step = True
+            result = make_step(*args, **kwargs)
+            self._is_in_zero_step = False
+            if self._passes_since_update(engine):
+                end = _Moment(self._models.device)
+                self._passes.append(_BackwardPass(end, end, exchanged=keys))  # No computing hides this exchange.
+                self._count_update(engine)
+            return result
+
+        wrap(engine.optimizer, "step", step)
+
     @never_compiled
     def after_update(self, optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
+        # torch also makes a step without a backward pass, to create the optimizer's state for a checkpoint.
+        if self._is_in_zero_step or not (passes := self._passes_since_update(optimizer)):
+            return
+        if optimizer not in self._updates:
+            with self._refusing():
+                self._refuse_obstacle(unreached_library(optimizer) or self._models.add(optimizer))
+        _exchange_before_update(set(map(id, parameters_of(optimizer))), passes)
+        self._count_update(optimizer)
+
+    def _passes_since_update(self, optimizer: object) -> list[_BackwardPass]:
+        updates = self._updates.get(optimizer)
+        return self._passes[updates[-1].passes if updates else 0 :]
+
+    def _count_update(self, optimizer: object) -> None:
         """Note an update. With several optimizers, a step lasts from one update of the rarest optimizer to the next."""
         updates = self._updates.get(optimizer, [])
-        passes = self._passes[updates[-1].passes if updates else 0 :]
-        if not passes:  # For example, torch makes a step to create the optimizer's state for a checkpoint.
-            return
-        if not updates:
-            self._models.add(optimizer)
-        _exchange_before_update(set(map(id, parameters_of(optimizer))), passes)
         self._updates[optimizer] = [*updates, _Update(_Moment(self._models.device), len(self._passes))]
         self._order.append(optimizer)
         rarest = min((self._updates[recent] for recent in self._order[-RECENT_UPDATES:]), key=len)
@@ -206,12 +199,27 @@ class _Recorder:
         passes = [each for each in self._passes[first.passes : last.passes] if each.exchanged]
         processes = dist.get_world_size() if dist.is_initialized() else 1
         if int(os.environ.get("LOCAL_WORLD_SIZE", processes)) < processes:
-            return ScriptProfile(refusal="it runs on several machines, so its steps already include a network")
-        if refusal := self._models.refusal():
-            return ScriptProfile(refusal=refusal)
+            self._refuse("the script runs on several machines, so its steps include a network", "start it on one")
         if not passes:
-            return ScriptProfile(refusal="backward() gives no gradient to the parameters of its optimizers")
+            self._refuse("backward() gives no gradient to the parameters of the script's optimizers", USE_TUNE)
+        if processes > 1 and not self._models.are_wrapped:
+            self._refuse_obstacle(BY_HAND)
         return _profile_of(self._models, passes, last.end.since(first.end), processes)
+
+    @contextmanager
+    def _refusing(self) -> Iterator[None]:
+        """Report a ModelError, with which a run would end or stay with torch's own exchange."""
+        try:
+            yield
+        except ModelError as error:
+            self._refuse_obstacle(Unreached(error.message, error.help or ""))
+
+    def _refuse_obstacle(self, obstacle: Unreached | None) -> None:
+        if obstacle is not None:
+            self._refuse(f"`relaxc run` would not speed up this script: {obstacle.reason}", obstacle.remedy)
+
+    def _refuse(self, refusal: str, remedy: str) -> NoReturn:
+        self._stop(ScriptProfile(refusal=refusal, remedy=remedy))
 
     def _report(self, profile: ScriptProfile) -> None:
         if not dist.is_initialized() or dist.get_rank() == 0:
@@ -241,42 +249,31 @@ def _exchange_before_update(keys: set[int], passes: Sequence[_BackwardPass]) -> 
 
 
 def _profile_of(
-    models: _TrainedModels, passes: Sequence[_BackwardPass], seconds: float, processes: int
+    models: TrainedModels, passes: Sequence[_BackwardPass], seconds: float, processes: int
 ) -> ScriptProfile:
     """Make the profile of a step that has taken `seconds`, and has exchanged gradients in `passes`."""
     exchanged = [key for backward in passes for key in backward.exchanged]
-    parameters = {
-        # The number keeps the names of several models apart.
-        key: Parameter(
-            number,
-            f"{number}.{models.names.get(key, '')}",
-            tuple(tensor.shape),
-            DTYPES[tensor.dtype],
-            roles=models.roles.get(key, ()),
-        )
-        for number, (key, tensor) in enumerate(_only(models.tensors, set(exchanged)).items())
-    }
+    parameters = models.describe(set(exchanged))
     sent = sum(parameters[key].bytes for key in exchanged if key in parameters)
     exchanges = sent / sum(parameter.bytes for parameter in parameters.values())
     uses = {}
     for backward in passes:
-        for key, moment in _only(backward.ready, backward.exchanged).items():
-            share = min(moment.since(backward.start) / backward.seconds, 1.0)
+        for key in backward.exchanged & backward.ready.keys():
+            share = min(backward.ready[key].since(backward.start) / backward.seconds, 1.0)
             uses[parameters[key].name] = WeightUse(share, 1 - share)
     overlap = sum(backward.seconds for backward in passes) / exchanges
     profile = estimated_profile(
         list(parameters.values()), seconds / exchanges, models.device.type, ModelTrace(uses), overlap
     )
-    shards = max((part_of(tensor)[1] for tensor in models.tensors.values() if is_sharded(tensor)), default=1)
+    is_sharded = bool(models.fsdp_groups or models.engines)
     return ScriptProfile(
         steps=STEPS,
-        profile=with_shards(profile, shards),
+        profile=with_shards(profile, models.shards),
         exchanges=exchanges,
         processes=processes,
-        has_flat_mesh=bool(models.fsdp_groups) and shards == processes,
-        has_hook=any(wrapper._comm_hooks for wrapper in models.wrappers),  # noqa: SLF001 - it has no public getter
+        is_wrapped=models.are_wrapped,
+        is_sharded=is_sharded,
+        has_one_replica=is_sharded and models.shards == processes,
+        mesh_remedy=models.mesh_remedy,
+        suits_local_steps=models.suit_local_steps(),
     )
-
-
-def _only(values: dict[int, Any], keys: set[int]) -> dict[int, Any]:
-    return {key: value for key, value in values.items() if key in keys}
