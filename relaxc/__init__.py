@@ -47,6 +47,9 @@ def __getattr__(name: str) -> Any:
     if name in _MODULES:
         from importlib import import_module
 
+        if _MODULES[name] != "api":
+            # Under `relaxc run`, the import of torch imports modules of relaxc, which must not be half imported then.
+            import_module("torch")
         return getattr(import_module(f"relaxc.{_MODULES[name]}"), name)
     raise AttributeError(f"module 'relaxc' has no attribute {name!r}")
 

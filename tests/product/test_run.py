@@ -208,7 +208,7 @@ def test_signals_reach_the_command_and_its_status_is_returned() -> None:
 
 
 NOT_REACHED = """
-import relaxc.adapters.ddp.wrapper
+from relaxc import DistributedDataParallel  # A script may import it before torch.
 import torch, torch.distributed as dist
 from torch.distributed.fsdp import FullyShardedDataParallel
 
