@@ -170,7 +170,8 @@ class Chooser:
         self._memory.after_step()
         self.account.count_step(self._torch_bytes)
         self._torch_bytes = 0.0
-        if self._steps % SAMPLES == 0:
+        # The script may free its model soon after a switch, and the plan's counters of bytes are then gone.
+        if self._steps % SAMPLES == 0 or self._steps == self._first_step + 1:
             self.account.record()
 
     def _update(self, model: ChosenModel, trained: _Trained) -> None:

@@ -120,6 +120,23 @@ def test_the_account_counts_the_dtype_that_ddp_sends(pool: Pool, case: str, spec
     assert pool.run(bytes_of_ddp, 2, case, spec)[0] == size
 
 
+def account_soon_after_a_switch(rank: int, workers: int) -> Any:
+    """The account as it is if the script frees its model now. The plan's counters can then not be read again."""
+    with simulated_link("ab", SLOW_LINK) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        optimizer = loops.sgd(model)
+        for _ in range(40):
+            train(model, optimizer, link, 1)
+            if len((account := model_of(model).hook.watcher.chooser.account.summary()).plans) == 2:
+                break
+    return account
+
+
+def test_the_account_has_the_bytes_of_a_plan_from_its_first_step(pool: Pool) -> None:
+    with_ddp, with_plan = pool.run(account_soon_after_a_switch, 2)[0].plans
+    assert with_plan.steps == 1 and 0 < with_plan.bytes < with_ddp.bytes / with_ddp.steps
+
+
 def account_of_spec(rank: int, workers: int, spec: str) -> Any:
     with simulated_link("ab", SLOW_LINK) as link:
         model = relaxc.DistributedDataParallel(nn.Sequential(loops.mlp(width=1024)), spec=loops.plan(spec))
