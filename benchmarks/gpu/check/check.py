@@ -24,8 +24,8 @@ from relaxc.tools.hosts.hosts import Link
 
 GROUPS = ("self-test", "tests", "kernels", "sanitizer", "own-links", "sockets")
 LIMITS = {
-    "versions": 120,
-    "builds": 600,
+    "versions": 240,
+    "builds": 480,
     "doctor": 180,
     "tests": 1080,
     "kernels": 120,
