@@ -201,7 +201,8 @@ def test_architecture_names_classes_and_functions_that_exist() -> None:
 
 
 def test_migration_names_specs_that_exist() -> None:
-    rows = re.findall(r"^\|[^|\n]+\|([^|\n]+)\|$", (ROOT / "docs/how-to/migrate.md").read_text(), re.MULTILINE)[2:]
+    first_section = (ROOT / "docs/how-to/migrate.md").read_text().split("\n## ")[1]
+    rows = re.findall(r"^\|[^|\n]+\|([^|\n]+)\|$", first_section, re.MULTILINE)[2:]
     assert rows
     for row in rows:
         name, settings = re.search(r"`(?:relax )?(\w+)( \{[^}]*\})?`", row).groups()
