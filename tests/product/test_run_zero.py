@@ -228,10 +228,10 @@ def test_selectors_see_the_name_and_the_shape_of_a_parameter(tmp_path: Path) -> 
 @pytest.mark.parametrize("case", CHOICES[:2])
 def test_without_a_spec_the_run_tries_a_plan_and_goes_back_when_the_link_recovers(case: str) -> None:
     found = run("--shards host", *CHOICES, script="choice")[case]
-    assert (found["on_slow_link"], found["plan"]) == ("three_bits", "allreduce"), found["lines"]
+    assert (found["on_slow_link"], found["plan"]) == ("three_bits", "allreduce"), found["log"]
     assert found["plans"][0] == found["plans"][-1] == "torch's all-reduce" and "three_bits" in found["plans"]
     assert found["last"]["are_equal"] and found["last"]["losses"][-1] < 0.1
-    assert not any("--spec late_" in line for line in found["lines"]), "ZeRO refuses local steps"
+    assert "--spec late_" not in found["log"], "ZeRO refuses local steps"
     assert found["bytes"] == pytest.approx(found["elements"] * found["item_bytes"], rel=0.1), "both shards of the host"
 
 
@@ -246,8 +246,8 @@ def test_tensor_and_sequence_parallelism_are_refused(kind: str) -> None:
 @pytest.mark.slow
 def test_the_replicas_stay_equal_if_a_chosen_plan_returns_wrong_means() -> None:
     found = run("--shards host", *CHOICES, script="choice")[CHOICES[2]]
-    assert found["on_slow_link"] == "allreduce" and found["last"]["are_equal"], found["lines"]
-    assert "far from the exact mean" in found["lines"][-1]
+    assert found["on_slow_link"] == "allreduce" and found["last"]["are_equal"], found["log"]
+    assert "far from the exact mean" in found["log"]
 
 
 # --- refusals and advice

@@ -31,7 +31,7 @@ def choose(stage, words):
             engines.run_steps(engine, words, 10)
         last = engines.run_steps(engine, words, 10)
         return {
-            "on_slow_link": on_slow_link, "last": last, "plan": link.plan, "lines": link.lines,
+            "on_slow_link": on_slow_link, "last": last, "plan": link.plan,
             "plans": [plan.plan for plan in link.account().plans],
             "bytes": link.account().torch_bytes / link.account().steps,
             "elements": sum(getattr(p, "ds_numel", p.numel()) for p in engine.module.parameters() if p.requires_grad),
