@@ -7,6 +7,7 @@ This is an ordinary script for DistributedDataParallel. The second command train
 """
 
 import argparse
+import os
 import resource
 import time
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from accelerate import DDPCommunicationHookType
 from transformers import (
     AutoModelForCausalLM,
     AutoTokenizer,
@@ -34,6 +36,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--steps", type=int, default=36)
     parser.add_argument("--seconds", type=float, help="end at the first evaluation after this much time of training")
     parser.add_argument("--backend", choices=["nccl", "gloo"], help="default: nccl on GPUs, and gloo on CPUs")
+    parser.add_argument("--fp16-hook", action="store_true", help="let DDP send the gradients in fp16")
     parser.add_argument("--batch", type=int, default=2, help="sequences for each worker and step")
     parser.add_argument("--length", type=int, default=64, help="tokens in a sequence")
     parser.add_argument("--learning-rate", type=float, default=1e-4)
@@ -111,10 +114,11 @@ class Progress(TrainerCallback):
 def main() -> None:
     arguments = parse_arguments()
     on_cpu = not torch.cuda.is_available()
+    backend = arguments.backend or ("gloo" if on_cpu else "nccl")
     options = TrainingArguments(
         arguments.output, max_steps=arguments.steps, per_device_train_batch_size=arguments.batch,
         learning_rate=arguments.learning_rate, lr_scheduler_type="constant_with_warmup", warmup_steps=4,
-        use_cpu=on_cpu, ddp_backend=arguments.backend or ("gloo" if on_cpu else "nccl"),
+        use_cpu=on_cpu, ddp_backend=backend if "WORLD_SIZE" in os.environ else None,
         ddp_find_unused_parameters=False, save_strategy="no", logging_strategy="no", report_to=[], disable_tqdm=True,
     )  # fmt: skip
     tokenizer = AutoTokenizer.from_pretrained(arguments.model)
@@ -125,6 +129,8 @@ def main() -> None:
     progress = Progress(held_out, arguments.evaluate_every, arguments.seconds)
     training = [{"input_ids": row, "labels": row} for row in sequences[arguments.held_out :]]
     trainer = Trainer(model, options, default_data_collator, training, processing_class=tokenizer, callbacks=[progress])
+    if arguments.fp16_hook:
+        trainer.accelerator.ddp_handler.comm_hook = DDPCommunicationHookType.FP16
     progress.start_clock()
     trainer.train()
     trainer.save_model()

@@ -1,1 +1,1 @@
-"""Measures how soon a pretrained model reaches a held-out loss on a slow link, with DDP and under `relaxc run`."""
+"""Times the fine-tuning of a pretrained model on a slow link: under `relaxc run`, with DDP, and on one host alone."""

@@ -1,28 +1,33 @@
-"""The settings of the study, and its result file. The other settings are the defaults of examples/fine_tune.py."""
+"""The setting of the study, its methods and its result file."""
 
-from pathlib import Path
+from typing import NamedTuple
 
 from benchmarks.support.results import Results
 
 MODEL = "distilbert/distilgpt2"
-MBIT = 100
 HOSTS = 2
-DDP, DEFAULT = METHODS = "DDP", "relaxc run"
-"""DDP comes first, because its final held-out loss is the target of relaxc."""
-ESTIMATE = "estimate"
-"""The name of the result row that has the step times of DDP and of the plan of DEFAULT on the emulated accelerator."""
-STEPS = 36
-MOST_STEPS = 120
-"""A run that hasn't reached the target after `STEPS` steps goes on until it does, or until this step."""
-RESULTS = Results(Path(__file__).with_name("results.jsonl"))
+DEFAULT, LATE_UPDATES, ALONE, FP16_HOOK, DDP = METHODS = (
+    "relaxc run",
+    "relaxc run --spec late_updates",
+    "one host alone",
+    "DDP with the fp16 hook",
+    "DDP",
+)
+(RESULTS,) = Results.of_scripts(__file__, "results")
 
 
-def target_loss() -> float:
-    """Return the final held-out loss of DDP."""
-    return RESULTS.one(method=DDP)["losses"][-1][1]
+class Setting(NamedTuple):
+    """The values that all methods share. The other values are the defaults of examples/fine_tune.py."""
+
+    model: str
+    mbit: int
+    steps: int
+    global_batch: int
+    """The sequences of a step, on all hosts together."""
+    length: int
+    """The tokens of a sequence."""
+    held_out: int
+    """The sequences of the evaluation."""
 
 
-def default_switch() -> tuple[int, str]:
-    """Return the steps before the default's only switch, and its plan."""
-    ((steps, plan),) = RESULTS.one(method=DEFAULT)["plans"]
-    return steps, plan
+SETTING = Setting(MODEL, mbit=200, steps=24, global_batch=8, length=128, held_out=16)

@@ -1,5 +1,7 @@
 """Runs examples/fine_tune.py on emulated hosts, and collects its output."""
 
+import json
+import os
 import re
 import subprocess
 import sys
@@ -7,21 +9,20 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.fine_tuning.study import DDP, HOSTS, MBIT, MOST_STEPS, STEPS
+from benchmarks.fine_tuning.study import ALONE, DEFAULT, FP16_HOOK, HOSTS, LATE_UPDATES, Setting
 from benchmarks.support.results import Row
 from benchmarks.support.traffic import traffic_of
 from relaxc.tools.hosts.hosts import Hosts, Link, linked_hosts
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples" / "fine_tune.py"
 LINE = re.compile(r"step (\d+): ([\d.]+) s, peak memory ([\d.]+) GB(?:, held-out loss (\S+))?")
-COMPUTING = re.compile(r"relaxc: step \d+: a step computes for ([\d.]+) (m?s)")
-SWITCH = re.compile(r"relaxc: .*the run (?:switches|goes back) to (\w+)")
 ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "TOKENIZERS_PARALLELISM": "false",
     "LOCAL_WORLD_SIZE": "1",
     "PYTHONPATH": str(EXAMPLE.parents[1]),  # the workers import the relaxc whose plans are in the cache
     "HF_HUB_OFFLINE": "1",  # emulated hosts reach only each other
+    "HF_HUB_DISABLE_PROGRESS_BARS": "1",
 }
 
 
@@ -41,52 +42,50 @@ def steps_in(lines: Iterable[str]) -> Iterator[Step]:
             yield Step(int(found[1]), float(found[2]), float(found[3]), float(found[4]) if found[4] else None)
 
 
-def choice_in(log: str) -> Row:
-    """Return the facts about the choice in a run's log.
+def fine_tune(method: str, setting: Setting, model: str, text: Path) -> Row:
+    """Train the model in the folder `model` with one of METHODS. The run writes its files beside `text`.
 
-    `plans` has each plan that the run has switched to, with the number of steps before this switch. `computing` is
-    the shortest computation time of a step that the log names, since the first step includes the optimizer's set-up.
+    In the result, `seconds` has the time after each step, from step 0 on. `megabytes` is the traffic that host 0 has
+    sent, with all headers. Raises RuntimeError if the script fails.
     """
-    plans = []
-    for switch in SWITCH.finditer(log):
-        steps = steps_in(log[: switch.start()].splitlines())
-        plans.append([max((step.number for step in steps), default=0), switch[1]])
-    if not plans:
-        raise RuntimeError(f"relaxc has not switched to another plan. Its log was:\n{log}")
-    computing = min(float(value) / (1000 if unit == "ms" else 1) for value, unit in COMPUTING.findall(log))
-    return {"plans": plans, "computing": computing}
+    workers, account = 1 if method == ALONE else HOSTS, text.with_name("account.json")
+    has_relaxc = method in (DEFAULT, LATE_UPDATES)
+    command = [
+        *([sys.executable, "-m", *method.split(), f"--report={account}", "--"] if has_relaxc else []),
+        sys.executable, str(EXAMPLE), model, str(text), f"--output={text.with_name('trained')}",
+        f"--steps={setting.steps}", f"--batch={setting.global_batch // workers}", f"--length={setting.length}",
+        f"--held-out={setting.held_out}", f"--evaluate-every={setting.steps}",
+        *(["--fp16-hook"] if method == FP16_HOOK else []),
+    ]  # fmt: skip
+    with linked_hosts(HOSTS, Link(setting.mbit)) as hosts:
+        steps = list(steps_in(_output_of(command, hosts, workers)))
+        sent = traffic_of(hosts, 0).sent
+    plans = json.loads(account.read_bytes())["plans"] if has_relaxc else []
+    return {
+        "seconds": [step.seconds for step in steps],
+        "first_loss": steps[0].loss,
+        "last_loss": steps[-1].loss,
+        "megabytes": round(sent / 1e6, 2),
+        "peak_gigabytes": steps[-1].peak_gigabytes,
+        "plans": [[plan["plan"], plan["steps"]] for plan in plans],
+    }
 
 
-def fine_tune(method: str, model: str, text: Path, target: float) -> Row:
-    """Train with DDP or under `relaxc run`, for at least `STEPS` steps and until the loss falls to `target`.
-
-    The lists `seconds` and `megabytes` of the result have the totals after each step, from step 0 on. The megabytes
-    are the traffic that host 0 has sent, with all headers. Raises RuntimeError if the script ends too early.
-    """
-    launcher = [] if method == DDP else [sys.executable, "-m", *method.split(), "--"]
-    script = [str(EXAMPLE), model, str(text), "--steps", str(MOST_STEPS), "--output", str(text.parent / "model")]
-    row: Row = {"seconds": [], "megabytes": [], "losses": []}
-    log: list[str] = []
-    with linked_hosts(HOSTS, Link(MBIT)) as hosts:
-        for step in steps_in(_start(hosts, [*launcher, sys.executable, *script], log)):
-            row["seconds"].append(step.seconds)
-            row["megabytes"].append(round(traffic_of(hosts, 0).sent / 1e6, 1))
-            if step.loss is not None:
-                row["losses"].append([step.number, step.loss])
-                if step.number == MOST_STEPS or (step.number >= STEPS and step.loss <= target):
-                    choice = {} if method == DDP else choice_in("".join(log))
-                    return {**row, "peak_gigabytes": step.peak_gigabytes, **choice}
-    raise RuntimeError(f"the run with {method} failed; its error is printed above")
-
-
-def _start(hosts: Hosts, command: list[str], log: list[str]) -> Iterator[str]:
-    """Start the command on each host, and yield the lines that it prints on host 0. They are also added to `log`."""
-    port, captured = hosts.free_port(), {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+def _output_of(command: list[str], hosts: Hosts, workers: int) -> Iterator[str]:
+    """Run the command on the first `workers` hosts, each on its own core. Print and yield the lines of host 0."""
+    port, cores = hosts.free_port(), sorted(os.sched_getaffinity(0))
     first, *_ = [
-        hosts.spawn(rank, command, env=ENVIRONMENT | hosts.rendezvous(rank, port), **({} if rank else captured))
-        for rank in range(hosts.count)
+        hosts.spawn(
+            rank,
+            ["taskset", "--cpu-list", str(cores[rank]), *command],
+            env=ENVIRONMENT | (hosts.rendezvous(rank, port) if workers > 1 else {}),
+            stdout=None if rank else subprocess.PIPE,
+        )
+        for rank in range(workers)
     ]
-    for line in map(bytes.decode, first.stdout):
-        print(line, end="", flush=True)
-        log.append(line)
-        yield line
+    with first.stdout as output:
+        for line in map(bytes.decode, output):
+            print(line, end="", flush=True)
+            yield line
+    if first.wait():
+        raise RuntimeError("the fine-tuning has failed; its error is printed above")

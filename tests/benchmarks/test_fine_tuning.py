@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import runpy
 import sys
@@ -12,7 +13,9 @@ import torch
 from torchrun import GPT2, output_of, start
 
 from benchmarks.fine_tuning import report
-from benchmarks.fine_tuning.training import EXAMPLE, choice_in, steps_in
+from benchmarks.fine_tuning.study import ALONE, DDP, DEFAULT, FP16_HOOK, LATE_UPDATES, METHODS, SETTING
+from benchmarks.fine_tuning.training import EXAMPLE, fine_tune, steps_in
+from relaxc.tools.hosts.hosts import Link, hosts_or_loopback
 
 WORDS = [f"word{number}" for number in range(23)]
 LAUNCHER = f"""
@@ -76,17 +79,34 @@ def test_only_the_docstring_of_the_example_mentions_relaxc() -> None:
     assert "relax" not in EXAMPLE.read_text().split('"""', 2)[2]
 
 
-def test_a_plan_counts_from_the_start_of_its_trial() -> None:
-    def switch(step: int, computing: str, spec: str) -> str:
-        return (
-            f"step {step}: 1.0 s, peak memory 1.0 GB\nrelaxc: step {step}: a step computes for {computing} and "
-            f"waits for 3 s, so the run switches to {spec} for a trial\n"
-        )
+@pytest.mark.slow
+def test_one_host_alone_has_the_global_batch_and_the_hook_halves_the_bytes(tmp_path: Path) -> None:
+    pytest.importorskip("transformers")
+    with hosts_or_loopback(2, Link(100)) as trial:
+        if trial.link is None or len(os.sched_getaffinity(0)) < 2:
+            pytest.skip(trial.reason or "each host needs its own core")
+    save_tiny_model(model := tmp_path / "tiny")
+    (text := tmp_path / "text.txt").write_text(" ".join(WORDS * 40))
+    setting = SETTING._replace(steps=10, length=8)
+    alone, hook = (fine_tune(method, setting, str(model), text) for method in (ALONE, FP16_HOOK))
+    assert alone["last_loss"] == pytest.approx(hook["last_loss"], abs=0.005)
+    weights = (model / "model.safetensors").stat().st_size / 1e6
+    broadcast_and_steps = weights + setting.steps * weights / 2
+    assert alone["megabytes"] == 0 and hook["megabytes"] == pytest.approx(broadcast_and_steps, rel=0.2)
 
-    log = switch(3, "2 s", "three_bits") + switch(9, "500 ms", "late_updates")
-    assert choice_in(log) == {"plans": [[3, "three_bits"], [9, "late_updates"]], "computing": 0.5}
+
+def test_the_limits_of_one_host_alone_follow_from_the_times(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The default computes for 100 s, and adds 50 s. At half of the rate, its bytes take another 50 s.
+    runs = {ALONE: {"seconds": [200]}, DEFAULT: {"seconds": [150], "megabytes": 50 * SETTING.mbit / 8}}
+    monkeypatch.setattr(report, "run_of", runs.get)
+    assert (report.break_even_tokens(), report.break_even_mbit()) == (report.TOKENS / 2, SETTING.mbit / 2)
 
 
-def test_the_saved_runs_start_with_the_same_model_and_text() -> None:
-    ddp, *relaxed = report.runs()
-    assert all(ddp["losses"][0] == pytest.approx(row["losses"][0], abs=1e-3) for row in relaxed)
+def test_the_saved_runs_start_with_the_same_model_and_name_their_commit() -> None:
+    for run in map(report.run_of, METHODS):
+        assert run["first_loss"] == pytest.approx(report.run_of(DDP)["first_loss"], abs=1e-3)
+        assert run["commit"] and len(run["seconds"]) == SETTING.steps + 1
+
+
+def test_both_saved_runs_of_relaxc_beat_the_three_others() -> None:
+    assert max(map(report.seconds, (DEFAULT, LATE_UPDATES))) < min(map(report.seconds, (ALONE, FP16_HOOK, DDP)))
