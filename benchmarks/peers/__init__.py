@@ -1,1 +1,5 @@
-"""Compares relaxc with other libraries by the time to a loss: the step count multiplied by the step time."""
+"""Compares relaxc's time to a loss with the times of other libraries, each tuned with as many trials as relaxc's specs.
+
+`times` and `whole_run` read the clock, and need a quiet machine with emulated hosts. `steps` and `agreement` don't.
+torchft and hivemind are installed into build/peers, or into $PEER_ENVIRONMENTS if that is set.
+"""

@@ -9,7 +9,7 @@ import itertools
 import os
 import socket
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, Protocol
@@ -21,64 +21,70 @@ from torch.distributed.algorithms.ddp_comm_hooks import debugging_hooks, default
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
+from benchmarks.peers.settings import Setting
+
 TIMEOUT = timedelta(minutes=5)
-TRAINED_WIDTH = 48
-"""The width of the GPT that is trained. The ranks of PowerSGD are meant for this width."""
+EXACT_STEPS_OF_POWERSGD = 10
+WIDTH_OF_RANKS = 48
+"""With this width and a setting's rank, GPT-2 sends about the same share of its bytes as the trained models do."""
 LOW_RANK_BUCKET_MB, MOST_BUCKETS = 100, 5
 """PowerSGD makes three all-reduces for a bucket. The headers of their packets don't shrink with the model, so it gets
 larger buckets than DDP's 25 MB."""
 
 
 class Loop(Protocol):
-    """A training loop, real or emulated. The loop calls `module`, which is `model` or its wrapper."""
+    """A training loop, real or emulated. The loop calls `module`, which is `model` or its wrapper.
+
+    `scale` is the factor by which an emulated loop has scaled down its model. Buckets shrink by the same factor.
+    """
 
     model: nn.Module
     module: nn.Module
     optimizer: torch.optim.Optimizer
     parameters: list[nn.Parameter]
-
-
-def scale_of(loop: Loop) -> int:
-    """Return the factor by which an emulated loop has scaled down its model. Buckets shrink by the same factor."""
-    return getattr(loop, "scale", 1)
+    scale: int
 
 
 @contextmanager
-def alone(_loop: Loop) -> Iterator[None]:
+def alone(_loop: Loop, _setting: Setting) -> Iterator[None]:
     """Exchange nothing. All workers still compute, so each has the same share of the cores as in other runs."""
     yield
 
 
 def wrap(loop: Loop, bucket_mb: int = 25) -> DistributedDataParallel:
-    options = {"bucket_cap_mb": bucket_mb / scale_of(loop), "gradient_as_bucket_view": True, "init_sync": False}
+    options = {"bucket_cap_mb": bucket_mb / loop.scale, "gradient_as_bucket_view": True, "init_sync": False}
     loop.module = DistributedDataParallel(loop.model, **options)
     return loop.module
 
 
 @contextmanager
-def ddp(loop: Loop, fp16: bool = False) -> Iterator[None]:
-    wrapper = wrap(loop)
-    if fp16:
-        wrapper.register_comm_hook(None, default_hooks.fp16_compress_hook)
+def ddp(loop: Loop, _setting: Setting) -> Iterator[None]:
+    wrap(loop)
     yield
 
 
 @contextmanager
-def powersgd(loop: Loop, rank: int) -> Iterator[None]:
+def fp16_hook(loop: Loop, _setting: Setting) -> Iterator[None]:
+    wrap(loop).register_comm_hook(None, default_hooks.fp16_compress_hook)
+    yield
+
+
+@contextmanager
+def powersgd(loop: Loop, setting: Setting) -> Iterator[None]:
     """Train with PowerSGD. The model must fit into a single bucket."""
-    state = powerSGD_hook.PowerSGDState(None, rank, start_powerSGD_iter=10)
+    state = powerSGD_hook.PowerSGDState(None, setting.rank, start_powerSGD_iter=EXACT_STEPS_OF_POWERSGD)
     wrap(loop).register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     yield
 
 
 @contextmanager
-def powersgd_in_buckets(loop: Loop, rank: int) -> Iterator[None]:
+def powersgd_in_buckets(loop: Loop, setting: Setting) -> Iterator[None]:
     """Time PowerSGD without its uncompressed first steps. The rank grows with the width, to keep its share of bytes.
 
     Over Gloo the hook starts the all-reduces of several buckets in an order that differs between the workers. With a
     group for each bucket, the exchange can overlap the backward pass, as it does over NCCL.
     """
-    rank = rank * loop.parameters[0].shape[1] // TRAINED_WIDTH
+    rank = setting.rank * loop.parameters[0].shape[1] // WIDTH_OF_RANKS
     options = {"start_powerSGD_iter": 2, "batch_tensors_with_same_shape": True}
     states = [powerSGD_hook.PowerSGDState(dist.new_group(), rank, **options) for _ in range(MOST_BUCKETS)]
 
@@ -94,22 +100,20 @@ def powersgd_in_buckets(loop: Loop, rank: int) -> Iterator[None]:
 
 
 @contextmanager
-def post_local_sgd(loop: Loop, period: int) -> Iterator[None]:
-    """Average the weights after every `period` steps. There is no warm-up with DDP, which would lose time overall."""
+def post_local_sgd(loop: Loop, setting: Setting) -> Iterator[None]:
+    """Average the weights once in a period. There is no warm-up with DDP, which would lose time overall."""
     from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
     from torch.distributed.optim import PostLocalSGDOptimizer
 
     warnings.filterwarnings("ignore", "When period is 1")  # A period of 1 is used only for the step time.
-    loop.optimizer = PostLocalSGDOptimizer(loop.optimizer, PeriodicModelAverager(period, warmup_steps=period - 1))
+    averager = PeriodicModelAverager(setting.period, warmup_steps=setting.period - 1)
+    loop.optimizer = PostLocalSGDOptimizer(loop.optimizer, averager)
     yield
 
 
 @contextmanager
-def torchft(loop: Loop, period: int, fragments: int = 1, delay: int = 0) -> Iterator[None]:
-    """Train with torchft's DiLoCo, or with Streaming DiLoCo if there are several fragments. Quantization needs a GPU.
-
-    The paper's outer optimizer, with a rate of 0.7 and a momentum of 0.9, needed more steps in a trial on this task.
-    """
+def torchft(loop: Loop, setting: Setting) -> Iterator[None]:
+    """Train with torchft's DiLoCo, or with Streaming DiLoCo if there are several fragments."""
     os.environ["RUST_LOG"] = "error"
     from torchft import Manager, ProcessGroupGloo
     from torchft.coordination import LighthouseServer
@@ -128,13 +132,21 @@ def torchft(loop: Loop, period: int, fragments: int = 1, delay: int = 0) -> Iter
         init_sync=False, timeout=TIMEOUT, quorum_timeout=TIMEOUT, heartbeat_interval=timedelta(seconds=10),
     )  # fmt: skip
     manager.start_quorum()  # connects the workers before the clock starts
-    parts = divided(loop.parameters, fragments)
-    outer = [torch.optim.SGD(part, lr=1.0, momentum=0.5, nesterov=True) for part in parts]
-    options = {"pin_memory": False, "use_bucketization": True, "fragment_sync_delay": delay}
-    with DiLoCo(manager, parts, loop.optimizer, outer, period, **options):
+    parts = divided(loop.parameters, setting.fragments)
+    options = {"pin_memory": False, "use_bucketization": True}
+    options |= {"fragment_sync_delay": setting.delay, "fragment_update_alpha": setting.keep}
+    outer = [outer_optimizer(part, setting) for part in parts]
+    with DiLoCo(manager, parts, loop.optimizer, outer, setting.period, **options):
         yield
     dist.barrier()
     manager.shutdown(wait=False)
+
+
+def outer_optimizer(part: nn.ParameterList, setting: Setting) -> torch.optim.Optimizer:
+    optimizer, rounds = torch.optim.SGD(part, setting.outer_rate, setting.momentum, nesterov=True), itertools.count(1)
+    (group,) = optimizer.param_groups
+    optimizer.register_step_pre_hook(lambda *_: group.update(momentum=setting.outer_momentum(next(rounds))))
+    return optimizer
 
 
 def divided(parameters: list[nn.Parameter], count: int) -> list[nn.ParameterList]:
@@ -146,79 +158,62 @@ def divided(parameters: list[nn.Parameter], count: int) -> list[nn.ParameterList
     return parts
 
 
-def after_each_period(loop: Loop, period: int, change: Callable[[Tensor], Tensor]) -> None:
-    """Replace the vector of all weights by `change(weights)` after every `period` steps."""
-    steps = itertools.count(1)
-
-    def after_step(*_: object) -> None:
-        if next(steps) % period == 0:
-            vector_to_parameters(change(parameters_to_vector(loop.parameters).detach()), loop.parameters)
-
-    loop.optimizer.register_step_post_hook(after_step)
-
-
 @contextmanager
-def hivemind(loop: Loop, period: int) -> Iterator[None]:
-    """Average the weights in 16 bits with hivemind's DecentralizedAverager, and wait for the result."""
+def hivemind_averager(loop: Loop, class_name: str, **arguments: Any) -> Iterator[Any]:
+    """Start an averager of hivemind that sends 16 bits."""
     import hivemind
 
     listen = {"host_maddrs": [f"/ip4/{own_address()}/tcp/0"], "start": True}
     first = hivemind.DHT(**listen) if dist.get_rank() == 0 else None
     addresses = from_rank_0(first and [str(address) for address in first.get_visible_maddrs()])
     dht = first or hivemind.DHT(initial_peers=addresses, **listen)
-    averager = hivemind.DecentralizedAverager(
-        [parameters_to_vector(loop.parameters).detach()], dht, prefix="peers", start=True,
+    averager = getattr(hivemind.optim.state_averager, class_name)(
+        **arguments, dht=dht, prefix="peers", start=True,
         target_group_size=dist.get_world_size(), min_group_size=dist.get_world_size(),
         compression=hivemind.compression.Float16Compression(), allow_state_sharing=False,
         min_matchmaking_time=1.0, request_timeout=0.7,  # the defaults wait longer, for unknown peers
-        part_size_bytes=8 * 2**19 // scale_of(loop),  # with more parts, the CPU would be the bottleneck
+        part_size_bytes=8 * 2**19 // loop.scale,  # with more parts, the CPU would be the bottleneck
     )  # fmt: skip
-
-    def average(own: Tensor) -> Tensor:
-        with averager.get_tensors() as (weights,):
-            weights.copy_(own)
-        averager.step(timeout=TIMEOUT.seconds)
-        with averager.get_tensors() as (weights,):
-            return weights.clone()
-
-    after_each_period(loop, period, average)
-    yield
+    yield averager
     dist.barrier()
     averager.shutdown()
     dht.shutdown()
 
 
 @contextmanager
-def delta_rule(loop: Loop, period: int) -> Iterator[None]:
-    """Train as hivemind does with `delay_state_averaging` and `delta_rule_averaging`, but with a fixed delay.
+def hivemind(loop: Loop, setting: Setting) -> Iterator[None]:
+    """Train with hivemind's delta rule. The loop waits for each mean, so that it can apply it after a fixed delay."""
+    steps = itertools.count(1)
 
-    The weights are averaged during the next period. Each worker then adds the difference between the average and the
-    weights that it sent. The average comes from Gloo, since hivemind's search for a group would take most of the time.
-    """
-    difference = torch.zeros(())
+    def after_step(*_: object) -> None:
+        step = next(steps)
+        if (step - setting.delay) % setting.period == 0:
+            averager.step(apply_delayed_updates=True)
+        if step % setting.period == 0:
+            averager.step(averaging_round=True, delay_averaging=True, averaging_opts={"timeout": TIMEOUT.seconds})
+            averager.step(wait_for_delayed_updates=True, apply_delayed_updates=not setting.delay)
 
-    def change(weights: Tensor) -> Tensor:
-        nonlocal difference
-        weights = weights + difference
-        total = weights.clone()
-        dist.all_reduce(total)
-        difference = total / dist.get_world_size() - weights
-        return weights
-
-    after_each_period(loop, period, change)
-    yield
+    options = {"optimizer": loop.optimizer, "initialize_optimizer": False, "delta_rule_averaging": True}
+    with hivemind_averager(loop, "TrainingStateAverager", **options) as averager:
+        loop.optimizer.register_step_post_hook(after_step)
+        yield
 
 
 @contextmanager
-def horovod(loop: Loop) -> Iterator[None]:
-    """Send gradients in 16 bits. The fusion buffer shrinks with the model. A longer cycle time saves CPU time."""
-    os.environ.update(HOROVOD_FUSION_THRESHOLD=str(2**27 // scale_of(loop)), HOROVOD_CYCLE_TIME="5")
-    import horovod.torch as hvd
+def hivemind_in_one_tensor(loop: Loop, _setting: Setting) -> Iterator[None]:
+    """Time hivemind's average of the weights in each step. A single tensor needs the fewest messages."""
 
-    hvd.init()
-    loop.optimizer = hvd.DistributedOptimizer(loop.optimizer, loop.model.named_parameters(), hvd.Compression.fp16)
-    yield
-    hvd.shutdown()
+    def after_step(*_: object) -> None:
+        with averager.get_tensors() as (weights,):
+            weights.copy_(parameters_to_vector(loop.parameters).detach())
+        averager.step(timeout=TIMEOUT.seconds)
+        with averager.get_tensors() as (weights,):
+            vector_to_parameters(weights.clone(), loop.parameters)
+
+    tensors = [parameters_to_vector(loop.parameters).detach()]
+    with hivemind_averager(loop, "DecentralizedAverager", averaged_tensors=tensors) as averager:
+        loop.optimizer.register_step_post_hook(after_step)
+        yield
 
 
 def from_rank_0(value: object) -> Any:

@@ -1,159 +1,184 @@
 """The texts, the chart and the targets of docs/studies/peers.md."""
 
+import math
 from collections.abc import Iterator
 from functools import cache
-from statistics import mean
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from benchmarks.peers.settings import DDP, DEFAULT, NAMED, NETWORKS, RUNS, SEEDS, Network, libraries_on
-from benchmarks.peers.study import Result, Study
+from benchmarks.peers.settings import (
+    AGREEMENT,
+    CHECKED_NETWORK,
+    LIBRARIES,
+    NETWORKS,
+    ONE_HOST,
+    SEEDS,
+    STEPS,
+    TIMES,
+    TRIALS,
+    WHOLE_RUN,
+    Network,
+    Setting,
+)
+from benchmarks.peers.study import Result, Study, is_outdated, timed_step
 from benchmarks.support import plots
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 
-NEAR_COMPUTING, FROM_MBIT = 1.2, 1000
-"""On links of at least FROM_MBIT, relaxc should take at most NEAR_COMPUTING times as long as the computation alone."""
-TOLERANCE_PERCENT = 5
-"""The per cent by which two measurements of a step time may differ."""
-LONGEST_BAR = 4
+DEFAULT, NAMED, HOOK, DDP = "relaxc run", "relaxc run --spec", "DDP with the fp16 hook", "DDP"
+NOT_TIMED = "not timed yet"
 
 
 @cache
-def study(network: Network) -> Study:
-    return Study(network)
+def study() -> Study:
+    return Study(trains=False)
 
 
 @cache
 def results(network: Network) -> dict[str, Result]:
-    return study(network).results()
+    """Return the result of each row. The fp16 hook counts as exact, and so it has DDP's step count."""
+    return {
+        DEFAULT: study().of_spec(network.default, network),
+        NAMED: study().of_spec(network.named, network),
+        **{library.name: study().of_library(library, network) for library in (*LIBRARIES, ONE_HOST)},
+        HOOK: Result(Setting("fp16_hook"), (STEPS,), timed_step(network, "fp16_hook")),
+        DDP: Result(Setting("ddp"), (STEPS,), timed_step(network, "ddp")),
+    }
 
 
-def relative(result: Result, network: Network) -> float:
-    """Return a time to a loss as a multiple of the time that DDP would need without any exchange."""
-    return result.seconds / study(network).computing()
-
-
-def ratios(network: Network) -> dict[str, float]:
-    return {peer: relative(result, network) for peer, result in results(network).items()}
+def speed_ups(network: Network) -> dict[str, float]:
+    """Return DDP's time to the loss, divided by each row's time. A row without a step time has 0."""
+    return {name: results(network)[DDP].seconds / result.seconds for name, result in results(network).items()}
 
 
 def rival(network: Network) -> str:
     """Return the fastest library other than relaxc."""
-    return min(libraries_on(network), key=ratios(network).get)
+    return max((library.name for library in LIBRARIES), key=speed_ups(network).get)
 
 
-def format_ratio(ratio: float) -> str:
-    return f"{ratio:.2f}" if ratio < 10 else f"{ratio:.0f}"
+def format_speed_up(value: float) -> str:
+    return f"{value:.{2 if value < 3 else 1 if value < 30 else 0}f}" if value else NOT_TIMED
 
 
-def times() -> str:
-    """Return the time of each library on each network, with the lowest in bold."""
-    columns = [ratios(network) for network in NETWORKS.values()]
+def describe(setting: Setting | str) -> str:
+    if isinstance(setting, str):
+        return f"`{setting}`"
+    fields = {name: value for name, value in setting.changes().items() if name not in ("library", "overlap")}
+    fields |= {"delay": setting.delay} if setting.delay else {}
+    return ", ".join(f"{name.replace('_', ' ')} {value:g}" for name, value in fields.items())
 
-    def cell(peer: str, column: dict[str, float]) -> str:
-        return (
-            f"**{format_ratio(column[peer])}**" if column[peer] == min(column.values()) else format_ratio(column[peer])
-        )
 
-    header = ["time to a loss, relative to computing alone", *(network.name for network in NETWORKS.values())]
-    return table(header, ([peer, *(cell(peer, column) for column in columns)] for peer in columns[0]))
+def speed_up_table() -> str:
+    columns = [speed_ups(network) for network in NETWORKS]
+
+    def cell(name: str, column: dict[str, float]) -> str:
+        return ("**{}**" if column[name] == max(column.values()) else "{}").format(format_speed_up(column[name]))
+
+    header = ["speed-up over DDP", *(network.name for network in NETWORKS)]
+    text = table(header, ([name, *(cell(name, column) for column in columns)] for name in columns[0]))
+    if outdated := sorted({f"`{row['method']}`" for row in TIMES.rows() if is_outdated(row)}):
+        text += f"\n\nThe step times of {', '.join(outdated)} are from earlier versions of these specs."
+    return text
 
 
 def verdicts() -> str:
     def line(network: Network) -> str:
-        other = rival(network)
-        best = results(network)[other]
-        default, named = results(network)[DEFAULT], results(network)[NAMED]
-        return (
-            f"- **{network.name}:** the best other library is {other} ({best.setting.name}). `relaxc run` chooses "
-            f"{default.setting.name}, and takes {default.seconds / best.seconds:.2f} times as long. With "
-            f"`--spec {network.spec}`, relaxc takes {named.seconds / best.seconds:.2f} times as long."
-        )
+        of_row, other = speed_ups(network), rival(network)
+        rows = {"`relaxc run`": DEFAULT, f"`--spec {network.named}`": NAMED, "one host alone": ONE_HOST.name}
+        times = (f"{name} {of_row[other] / of_row[row]:.2f}" for name, row in rows.items() if of_row[row])
+        return f"- **{network.name}:** {other} is the best other library. Relative to its time: {', '.join(times)}."
 
-    return "\n".join(map(line, NETWORKS.values()))
-
-
-def difference(result: Result) -> float:
-    """Return by how many per cent the measurements of a step time differ."""
-    return 100 * (max(result.step) / min(result.step) - 1)
+    return "\n".join(map(line, NETWORKS))
 
 
 def details() -> str:
-    def line(network: Network, peer: str, result: Result) -> list[object]:
-        steps = ", ".join(f"{each:.0f}" for each in result.steps)
-        step = ", ".join(f"{each:.3g}" for each in result.step)
-        time = format_ratio(relative(result, network))
-        return [network.name, peer, result.setting.name, f"{result.rate_factor:g}", steps, step, time]
+    def line(network: Network, name: str, result: Result) -> list[object]:
+        counts = ", ".join(f"{each:.0f}" for each in result.counts)
+        step = f"{result.step:.3g}" if result.step < math.inf else NOT_TIMED
+        return [network.name, name, describe(result.setting), counts, step]
 
-    header = ["network", "library", "setting", "learning rate, relative to the base", f"steps with {len(SEEDS)} seeds"]
-    rows = (line(network, *each) for network in NETWORKS.values() for each in results(network).items())
-    return table([*header, f"seconds of a step in {len(RUNS)} runs", "time"], rows)
+    header = ["network", "row", "setting", f"step count with {len(SEEDS)} seeds", "seconds of a step"]
+    return table(header, (line(network, *each) for network in NETWORKS for each in results(network).items()))
 
 
-def settings() -> str:
-    """Return the figures by which the setting of each library was chosen."""
-
-    def line(network: Network, peer: str, result: Result) -> list[object]:
-        figures = f"{result.steps[0]:.0f}", f"{mean(result.step):.3g}", format_ratio(relative(result, network))
-        return [network.name, peer, result.setting.name, *figures]
-
-    several = [
-        (each, peer) for each in NETWORKS.values() for peer, tried in libraries_on(each).items() if len(tried) > 1
-    ]
-    rows = (line(network, peer, result) for network, peer in several for result in study(network).tried(peer))
-    return table(["network", "library", "setting", "steps with the first seed", "seconds of a step", "time"], rows)
-
-
-def first_steps() -> str:
-    """Return a table of the time that relaxc loses before its last switch."""
-
-    def line(network: Network) -> list[object]:
-        runs = study(network).choices()
-        plans = ", ".join(dict.fromkeys(f"`{row['chosen']}`" for row in runs))
-        return [network.name, plans, ", ".join(f"{row['added']:.0f}" for row in runs)]
-
-    return table(["network", "plan", "seconds that the earlier steps add"], map(line, NETWORKS.values()))
-
-
-def time_to_loss(figure: Figure) -> None:
-    figure.set_size_inches(9.6, 3.5)
-    for axes, network in zip(figure.subplots(1, len(NETWORKS), sharey=True), NETWORKS.values(), strict=True):
-        draw_bars(axes, network)
-    label = (
-        "time to a loss, as a multiple of computing alone (dashed line). Shorter is better. A pointed bar is truncated."
+def trials() -> str:
+    rows = (
+        [library.name, len(study().trials(library)), ", ".join(name.replace("_", " ") for name in library.values)]
+        for library in (*LIBRARIES, ONE_HOST)
     )
-    figure.supxlabel(label, fontsize=9.5)
+    return (
+        f"The history of our result files has {TRIALS} drafts and versions of `late_updates` and `late_signs`. "
+        f"Each library gets as many trials:\n\n{table(['library', 'trials', 'what the trials change'], rows)}"
+    )
+
+
+def agreement() -> str:
+    def line(setting: Setting, real: float, equivalent: float) -> list[str]:
+        (name,) = (library.name for library in LIBRARIES if library.first[0].library == setting.library)
+        return [name, describe(setting), f"{real:.4f}", f"{equivalent:.4f}"]
+
+    rows = (line(Setting(**row["setting"]), row["real"], row["equivalent"]) for row in AGREEMENT.rows())
+    return table(["library", "setting", "loss with the real library", "loss with the equivalent"], rows)
+
+
+def whole_run() -> str:
+    if not WHOLE_RUN.rows():
+        return "This check has not run yet, so the error of the estimate is unknown."
+    row = WHOLE_RUN.one(spec=CHECKED_NETWORK.named)
+    estimate = row["steps"] * row["step"]
+    return (
+        f"Without any exchange, a step computes for {1000 * row['computing']:.0f} ms. With this computing time and "
+        f"{row['mbit']:.1f} Mbit/s, a step of `{row['spec']}` takes {1000 * row['step']:.0f} ms on the emulated "
+        f"accelerator. So the estimate for {row['steps']} steps is {estimate:.1f} s. "
+        f"**The whole run took {row['seconds']:.1f} s, which is {row['seconds'] / estimate:.2f} times the estimate.** "
+        f"It ended with a loss of {row['loss']:.3f}, and DDP's loss after {STEPS} steps is {row['loss_of_ddp']:.3f}."
+    )
+
+
+def speed_up(figure: Figure) -> None:
+    figure.set_size_inches(9.6, 2.6)
+    for axes, network in zip(figure.subplots(1, len(NETWORKS), sharey=True), NETWORKS, strict=True):
+        draw_bars(axes, network)
+    figure.supxlabel("estimated speed-up over DDP (dashed line), to the same loss on 4 hosts", fontsize=9.5)
 
 
 def draw_bars(axes: Axes, network: Network) -> None:
-    values = ratios(network)
-    for row, (peer, value) in enumerate(values.items()):
-        colour = plots.RELAXC if peer in (DEFAULT, NAMED) else plots.BASELINE if peer == DDP else plots.PEER
-        end = min(value, LONGEST_BAR)
-        tip = end + (0.2 if value > LONGEST_BAR else 0)
-        axes.fill([0, end, tip, end, 0], [row + each for each in (-0.34, -0.34, 0, 0.34, 0.34)], color=colour, lw=0)
-        weight = "bold" if value == min(values.values()) else "normal"
-        axes.text(tip + 0.1, row, format_ratio(value), va="center", fontweight=weight)
+    of_row, other = speed_ups(network), rival(network)
+    bars = {
+        HOOK: (HOOK, "", plots.PEER),
+        ONE_HOST.name: (ONE_HOST.name, "", plots.PEER),
+        "best other library, tuned": (other, other, plots.BASELINE),
+        DEFAULT: (DEFAULT, network.default, plots.RELAXC),
+        NAMED: (NAMED, network.named, plots.RELAXC),
+    }
+    longest = max(of_row[row] for row, _, _ in bars.values())
+    for place, (row, note, colour) in enumerate(bars.values()):
+        axes.barh(place, of_row[row], 0.72, color=colour)
+        left = max(of_row[row], 1) + longest / 50  # The dashed line must not cross the label.
+        label = axes.text(left, place, format_speed_up(of_row[row]), va="center", weight="bold")
+        axes.annotate(note, (1, 0), (4, 2), xycoords=label, textcoords="offset points", fontsize=7.5)
     axes.axvline(1, color="black", linestyle="--", linewidth=0.7)
-    axes.set_yticks(range(len(values)), list(values))
-    axes.set(title=network.name, xlim=(0, 1.3 * LONGEST_BAR), xticks=[], ylim=(len(values) - 0.4, -0.6))
+    axes.set_yticks(range(len(bars)), list(bars))
+    axes.set_title(network.name, loc="left")
+    axes.set(xlim=(0, 1.9 * longest), xticks=[], ylim=(len(bars) - 0.4, -0.6))
     axes.spines["bottom"].set_visible(False)
     axes.tick_params(left=False)
 
 
 def targets() -> Iterator[Target]:
-    for network in NETWORKS.values():
-        name, own = f"GPT-2 at {network.name}, `--spec {network.spec}`", ratios(network)[NAMED]
-        of_rival, largest = own / ratios(network)[rival(network)], max(map(difference, results(network).values()))
-        yield Target(f"{name}: time to a loss relative to the best other library", 1, of_rival, at_most=True)
-        if network.cluster.mbit >= FROM_MBIT:
-            yield Target(f"{name}: time to a loss relative to computing alone", NEAR_COMPUTING, own, at_most=True)
-        yield Target(
-            f"{name}: largest difference between two runs of a step, in %", TOLERANCE_PERCENT, largest, at_most=True
-        )
+    for network in NETWORKS:
+        of_row = speed_ups(network)
+        name = f"GPT-2 at {network.name}: time to a loss of relaxc's faster row, relative to the best other library"
+        yield Target(name, 1, of_row[rival(network)] / max(of_row[DEFAULT], of_row[NAMED]), at_most=True)
 
 
-TEXTS = {"times": times, "verdicts": verdicts, "details": details, "settings": settings, "first_steps": first_steps}
-PLOTS = {"time_to_loss": time_to_loss}
+TEXTS = {
+    "speed_ups": speed_up_table,
+    "verdicts": verdicts,
+    "details": details,
+    "trials": trials,
+    "agreement": agreement,
+    "whole_run": whole_run,
+}
+PLOTS = {"speed_up": speed_up}

@@ -1,133 +1,158 @@
-"""Finds the best setting and learning rate of each library, and its time to a loss.
+"""Tunes each library on the tuning task, and finds its time to a loss on the test task.
 
-The same code measures and reports: a `Study` asks a function for each loss that it needs. `measured_loss` in steps.py
-trains if the loss is missing, and `saved_loss` only reads.
+The same code measures and reports. A `Study` trains each run that isn't saved, unless it may only read.
 """
 
+import hashlib
 import math
-from collections.abc import Callable
+import random
 from dataclasses import dataclass, replace
-from statistics import mean
+from functools import cached_property
+from statistics import fmean
 
+from benchmarks.kinds.efficiency import ddp_runs
+from benchmarks.kinds.problems.problem import WORKERS
+from benchmarks.kinds.rates import with_best_rate
+from benchmarks.kinds.results import SavedRuns
+from benchmarks.kinds.tasks import TASKS, Task
+from benchmarks.kinds.training import Run
+from benchmarks.peers import replicas
 from benchmarks.peers.settings import (
-    ALONE,
-    DEFAULT,
-    LOSSES,
-    NAMED,
-    RUNS,
+    NETWORKS,
+    OF_LIBRARIES,
+    OF_RELAXC,
     SEEDS,
+    STEPS,
+    TEST_TASK,
     TIMES,
-    WITHOUT_SPEC,
+    TUNING_TASK,
+    Library,
     Network,
     Setting,
-    libraries_on,
-    with_spec,
 )
 from benchmarks.quality.efficiency import steps_for
-from benchmarks.quality.training import DDP, STEPS, Run
+from benchmarks.quality.results import identity
 from benchmarks.support.results import Row
-
-THIRD_RATE_RATIO = 1.1
-"""If the step counts at 1 and 2 times the learning rate differ by more than this ratio, a third rate is tried."""
-DDP_RUN_LENGTHS = (STEPS // 4, STEPS // 2, STEPS)
-Loss = Callable[[Setting, Run], float | None]
-
-
-def key_of(run: Run) -> Row:
-    """Return the fields that identify a training in the result file."""
-    return {name: getattr(run, name) for name in ("spec", "workers", "batch_factor", "steps", "rate_factor", "seed")}
-
-
-def saved_loss(_setting: Setting, run: Run) -> float | None:
-    """Return the held-out loss of a training, or None if it diverged. Raises LookupError if none is saved."""
-    return LOSSES.one(**key_of(run))["loss"]
-
-
-def step_time(setting: Setting, network: Network, run: int) -> float:
-    """Return the mean seconds of a batch: its computation, plus its share of the time spent waiting for an exchange."""
-    row = TIMES.one(network=network.key, method=setting.timed.name, number=run)
-    if setting.period == 1 and not setting.hidden:
-        return row["step"]
-    computing = TIMES.one(network=network.key, method=ALONE, number=run)["step"]
-    return computing + max(0.0, row["step"] - (1 + setting.hidden) * computing) / setting.period
 
 
 @dataclass(frozen=True)
 class Result:
-    """The result of a setting. `steps` has the step count of each seed, and `step` the step time of each run."""
+    """A setting or a spec, with the step count of each seed and the seconds of a step."""
 
-    setting: Setting
-    rate_factor: float
-    steps: list[float]
-    step: list[float]
+    setting: Setting | str
+    counts: tuple[float, ...]
+    step: float
+
+    @property
+    def steps(self) -> float:
+        """The mean step count. Nothing counts as better than DDP."""
+        return max(STEPS, fmean(self.counts))
 
     @property
     def seconds(self) -> float:
-        return mean(self.steps) * mean(self.step)
+        return self.steps * self.step
+
+
+def program_hash(spec: str) -> str:
+    return hashlib.sha256(str(identity(spec, WORKERS)).encode()).hexdigest()[:12]
+
+
+def is_outdated(row: Row) -> bool:
+    """Return whether a saved step time is of a spec whose program has changed since."""
+    specs = {spec for network in NETWORKS for spec in (network.default, network.named)}
+    return row["method"] in specs and row.get("program") != program_hash(row["method"])
+
+
+def timed_name(setting: Setting) -> str:
+    """Return the name of a setting's method among the saved step times."""
+    return f"{setting.library}, rank {setting.rank}" if setting.rank else setting.library
+
+
+def timed_step(network: Network, method: str) -> float:
+    """Return the mean seconds of a step in the saved runs, or infinity if the method has none on this network."""
+    rows = TIMES.rows(network=network.key, method=method)
+    return fmean(row["step"] for row in rows) if rows else math.inf
+
+
+def step_time(network: Network, setting: Setting) -> float:
+    """Return the mean seconds of a batch: its computation, and its share of the wait for an exchange.
+
+    A library is timed with an exchange in each step. A delayed exchange is assumed to overlap perfectly.
+    """
+    computing = timed_step(network, "alone")
+    exchange = timed_step(network, timed_name(setting)) - computing
+    return computing + max(0.0, exchange - setting.fragments * setting.delay * computing) / setting.period
 
 
 class Study:
-    """The results on one network."""
+    """The trainings of the study. With `trains=False`, a missing run is an error."""
 
-    def __init__(self, network: Network, loss: Loss = saved_loss) -> None:
-        self.network, self._loss, self._known = network, loss, dict[Run, float | None]()
-        cluster = network.cluster
-        # A host that averages its gradients is one worker with a larger batch. DDP then needs twice the rate.
-        self._ddp = Run(
-            DDP, workers=cluster.hosts, batch_factor=cluster.per_host, rate_factor=min(cluster.per_host, 2.0)
-        )
+    def __init__(self, trains: bool) -> None:
+        self._trains, self._of_relaxc = trains, SavedRuns(OF_RELAXC.path, math.inf if trains else 0)
+        self._counts: dict[tuple[Task, Setting | str, int], float] = {}
+        self._trials: dict[Library, list[Setting]] = {}
 
-    def loss(self, setting: Setting, run: Run) -> float | None:
-        if run not in self._known:
-            self._known[run] = self._loss(setting, run)
-        return self._known[run]
+    @cached_property
+    def tuning_task(self) -> Task:
+        return with_best_rate(self._of_relaxc, replace(TASKS[TUNING_TASK], steps=STEPS))
 
-    def steps(self, setting: Setting, rate_factor: float, seed: int) -> float:
-        """Return the number of batches that a setting needs for DDP's loss after STEPS batches with the same seed."""
-        ddp = replace(self._ddp, seed=seed)
-        lengths = sorted({*DDP_RUN_LENGTHS, max(STEPS, setting.steps)})
-        scale = [(steps, self.loss(with_spec(DDP), replace(ddp, steps=steps))) for steps in lengths]
-        run = replace(ddp, spec=setting.trained.name, steps=setting.steps, rate_factor=rate_factor)
-        loss = self.loss(setting, replace(run, batch_factor=run.batch_factor * setting.accumulation))
-        return math.inf if loss is None else STEPS * setting.steps * setting.accumulation / steps_for(loss, scale)
+    @cached_property
+    def test_task(self) -> Task:
+        return with_best_rate(self._of_relaxc, replace(TASKS[TEST_TASK], steps=STEPS))
 
-    def steps_of_seeds(self, setting: Setting, rate_factor: float, seeds: tuple[int, ...] = SEEDS) -> list[float]:
-        """Return the batches for each seed. No setting counts as better than DDP."""
-        return [max(STEPS, self.steps(setting, rate_factor, seed)) for seed in seeds]
+    def loss(self, task: Task, setting: Setting | str, seed: int) -> float:
+        """Return the held-out loss of a setting or a spec, which is infinite if the training diverged."""
+        if isinstance(setting, str):
+            return self._of_relaxc.loss(Run(task, setting, seed))
+        key = {"task": task.name, "steps": task.steps, "rate": task.rate, "setting": setting.changes(), "seed": seed}
+        if self._trains:
+            OF_LIBRARIES.measure(lambda: {"loss": replicas.train(Run(task, seed=seed), setting)}, **key)
+        return OF_LIBRARIES.one(**key)["loss"] or math.inf
 
-    def best_rate(self, setting: Setting) -> float:
-        """Return the factor of the learning rate with which the first seed needs the fewest steps."""
-        once, twice = (self.steps(setting, factor, SEEDS[0]) for factor in (1.0, 2.0))
-        further = [4.0] if once > THIRD_RATE_RATIO * twice else [0.5] if twice > THIRD_RATE_RATIO * once else []
-        return min([1.0, 2.0, *further], key=lambda factor: self.steps(setting, factor, SEEDS[0]))
+    def count_for(self, loss: float, task: Task, seed: int) -> float:
+        """Return the steps to DDP's last loss for a training that has this loss after as many steps as DDP."""
+        scale = [(run.task.steps, self._of_relaxc.loss(run)) for run in ddp_runs(task, seed)]
+        efficiency = steps_for(loss, scale) / task.steps
+        return task.steps / efficiency if efficiency else math.inf
 
-    def result(self, setting: Setting, seeds: tuple[int, ...] = SEEDS) -> Result:
-        """Return the result of a setting at its best learning rate. relaxc leaves the script's rate, which is DDP's."""
-        step = [step_time(setting, self.network, run) for run in RUNS]
-        if setting.trained is None:
-            return Result(setting, self._ddp.rate_factor, [STEPS] * len(seeds), step)
-        factor = self._ddp.rate_factor if setting.timed.library == "relaxc" else self.best_rate(setting)
-        return Result(setting, factor, self.steps_of_seeds(setting, factor, seeds), step)
+    def count(self, task: Task, setting: Setting | str, seed: int = SEEDS[0]) -> float:
+        """Return the batches that each worker needs for DDP's last loss with the same seed."""
+        key = task, setting, seed
+        if key not in self._counts:
+            self._counts[key] = self.count_for(self.loss(*key), task, seed)
+        return self._counts[key]
 
-    def tried(self, peer: str) -> list[Result]:
-        """Return the result of each setting of a library with the first seed."""
-        return [self.result(setting, SEEDS[:1]) for setting in libraries_on(self.network)[peer]]
+    def trials(self, library: Library) -> list[Setting]:
+        """Return the settings that the tuning tries. The networks take turns, and each trial counts for all of them.
 
-    def choices(self) -> list[Row]:
-        """Return the runs of relaxc without a spec."""
-        return [TIMES.one(network=self.network.key, method=DEFAULT, number=run) for run in RUNS]
+        A trial is a random untried neighbour of the fastest setting on the network that still has such a neighbour.
+        """
+        tried = self._trials.setdefault(library, list(library.first))
+        while len(tried) < library.trials:
+            network = NETWORKS[len(tried) % len(NETWORKS)]
+            untried = (
+                [each for each in library.neighbours(best) if each not in tried and step_time(network, each) < math.inf]
+                for best in self._ranked(tried, network)
+            )
+            tried.append(random.Random(len(tried)).choice(next(filter(None, untried))))
+        return tried
 
-    def default_result(self) -> Result:
-        """Return the result without a spec. If the runs chose different plans, the higher step count is used."""
-        results = [self.result(replace(with_spec(row["chosen"]), timed=WITHOUT_SPEC)) for row in self.choices()]
-        return max(results, key=lambda result: result.seconds)
+    def _ranked(self, settings: list[Setting], network: Network) -> list[Setting]:
+        return sorted(settings, key=lambda each: self.count(self.tuning_task, each) * step_time(network, each))
 
-    def results(self) -> dict[str, Result]:
-        """Return the result of each library with its best setting and all seeds."""
-        best = {peer: min(self.tried(peer), key=lambda result: result.seconds) for peer in libraries_on(self.network)}
-        of_relaxc = {DEFAULT: self.default_result(), NAMED: self.result(with_spec(self.network.spec))}
-        return of_relaxc | {peer: self.result(result.setting) for peer, result in best.items()}
+    def of_library(self, library: Library, network: Network) -> Result:
+        """Return the result of the fastest trial on the test task.
 
-    def computing(self) -> float:
-        """Return the seconds that DDP's steps would take without any exchange."""
-        return STEPS * mean(TIMES.one(network=self.network.key, method=ALONE, number=run)["step"] for run in RUNS)
+        A tuned learning rate may not suit another task. So the library may keep DDP's rate, if the first seed does
+        better with it.
+        """
+        tuned = self._ranked(self.trials(library), network)[0]
+        setting = min(tuned, replace(tuned, rate=1.0), key=lambda each: self.count(self.test_task, each))
+        return Result(setting, self._counts_of_seeds(setting), step_time(network, setting))
+
+    def of_spec(self, spec: str, network: Network) -> Result:
+        """Return the result of relaxc, which keeps DDP's learning rate as an unchanged script does."""
+        return Result(spec, self._counts_of_seeds(spec), timed_step(network, spec))
+
+    def _counts_of_seeds(self, setting: Setting | str) -> tuple[float, ...]:
+        return tuple(self.count(self.test_task, setting, seed) for seed in SEEDS)

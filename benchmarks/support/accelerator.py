@@ -1,7 +1,4 @@
-"""Replaces the computation of a model by sleep, as if an accelerator did it, so that all workers fit on two cores.
-
-The study of peers imports this module in the environment of Horovod, which has Python 3.9, torch 2.1 and no relaxc.
-"""
+"""Replaces the computation of a model by sleep, as if an accelerator did it, so that all workers fit on two cores."""
 
 import time
 from collections.abc import Iterable, Sequence
@@ -10,11 +7,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from relaxc.planner.traffic import gpt2_parameters
+
 FORWARD_SHARE = 1 / 3
 QUEUE_SECONDS = 0.002
 """The host may be this far behind without stalling the accelerator. So a sleep that ends late doesn't add time."""
 DUMMY_ELEMENTS = 10**11
-CAN_EXPORT = hasattr(torch.library, "custom_op")
 Layers = Sequence[tuple[Sequence[Sequence[int]], float]]
 
 
@@ -48,7 +46,7 @@ class Layer(nn.Module):
         _LAYERS.append(self)
 
     def forward(self, loss: Tensor) -> Tensor:
-        if CAN_EXPORT and torch.compiler.is_compiling():
+        if torch.compiler.is_compiling():
             dummy = loss.detach().expand(int(self.share * DUMMY_ELEMENTS))
             return _operator(loss, list(self.parameters()), self.number, dummy)
         return _Passes.apply(self, loss, *self._parameters.values())
@@ -88,10 +86,9 @@ def _backward(ctx: Any, of_loss: Tensor) -> tuple[Tensor, list[Tensor], None, No
     return of_loss, [gradient.detach() for gradient in layer.gradients], None, None
 
 
-if CAN_EXPORT:
-    _operator = torch.library.custom_op("benchmarks::layer", _forward, mutates_args=())
-    _operator.register_fake(lambda loss, _weights, _number, _dummy: torch.empty_like(loss))
-    _operator.register_autograd(_backward, setup_context=lambda ctx, inputs, output: setattr(ctx, "number", inputs[2]))
+_operator = torch.library.custom_op("benchmarks::layer", _forward, mutates_args=())
+_operator.register_fake(lambda loss, _weights, _number, _dummy: torch.empty_like(loss))
+_operator.register_autograd(_backward, setup_context=lambda ctx, inputs, output: setattr(ctx, "number", inputs[2]))
 
 
 class Accelerated(nn.Module):
@@ -122,8 +119,6 @@ def gpt2(scale: int, seconds: float, reverse: bool = False) -> Accelerated:
 
 def gpt2_layers(scale: int, blocks: int = 12) -> Layers:
     """Return the layers of `gpt2`. With 6 blocks they are the layers of distilgpt2."""
-    from relaxc.planner.traffic import gpt2_parameters
-
     width = round(768 / scale**0.5)
     by_module: dict[str, list[tuple[int, ...]]] = {}
     for parameter in gpt2_parameters(blocks, width, 50257 * width // 768, 1024 * width // 768):

@@ -1,127 +1,155 @@
-"""The comparison with other libraries chooses fair settings, and computes its times correctly."""
+"""The comparison with other libraries tunes each library fairly, and computes its times correctly."""
 
 from __future__ import annotations
 
 import json
+import math
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from matplotlib.figure import Figure
 
-from benchmarks.peers import report, steps, study, times
+from benchmarks.kinds.tasks import TASKS, Task
+from benchmarks.peers import agreement, replicas, report, study, times, whole_run
 from benchmarks.peers.settings import (
-    ALONE,
-    DEFAULT,
-    NAMED,
+    AGREEMENT,
+    LIBRARIES,
     NETWORKS,
-    RUNS,
+    ONE_HOST,
+    OUR_OUTER_OPTIMIZER,
+    POST_LOCAL,
+    SEEDS,
+    STEPS,
+    TEST_TASK,
+    TORCHFT,
+    TRIALS,
+    TUNING_TASK,
+    Library,
+    Network,
     Setting,
-    accumulation,
-    diloco,
-    in_background,
-    libraries_on,
-    post_local,
-    powersgd,
-    with_spec,
 )
-from benchmarks.quality.results import hash_of
-from benchmarks.quality.training import Run
 from benchmarks.support.results import Results
+from relaxc.planner.network import network_from_rates
+from relaxc.planner.precisions import LOCAL_STEPS, best
+from relaxc.planner.profile.profile import estimated_profile
+from relaxc.planner.ranking import Target, rank
+from relaxc.planner.traffic import gpt2_parameters
 from relaxc.tools.hosts.hosts import Unavailable
 
-NETWORK = NETWORKS["1G"]
-LOSSES_OF_DDP = {250: 2.4, 500: 2.2, 1000: 2.0, 2000: 1.8}
-"""Each 0.2 of the loss doubles the steps."""
+NETWORK = NETWORKS[1]
 
 
 @pytest.fixture
 def six_seconds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Give each library a computing of 0.5 s and an exchange of 6 s."""
-    rows = {each.timed.name: {"step": 6.5} for settings in libraries_on(NETWORK).values() for each in settings}
-    rows |= {ALONE: {"step": 0.5}, DEFAULT: {"step": 1.0, "chosen": "three_bits"}, NETWORK.spec: {"step": 0.5}}
-    lines = [{"network": NETWORK.key, "method": name, "number": n, **row} for name, row in rows.items() for n in RUNS]
-    (tmp_path / "times.jsonl").write_text("\n".join(map(json.dumps, lines)))
+    """Give each library a computing time of 0.5 s and an exchange of 6 s."""
+    steps = {"alone": 0.5} | {study.timed_name(setting): 6.5 for library in LIBRARIES for setting in library.first}
+    rows = [{"network": each.key, "method": name, "step": step} for name, step in steps.items() for each in NETWORKS]
+    (tmp_path / "times.jsonl").write_text("\n".join(map(json.dumps, rows)))
     monkeypatch.setattr(study, "TIMES", Results(tmp_path / "times.jsonl"))
 
 
-def study_with(losses: dict[float, float | None], asked: list[Run] | None = None) -> study.Study:
-    """Return a study in which all settings other than DDP have these losses for the factors of the learning rate."""
+class InventedStudy(study.Study):
+    """A study in which longer periods need more steps, and each task has a best factor of the learning rate."""
 
-    def loss(_setting: Setting, run: Run) -> float | None:
-        if asked is not None:
-            asked.append(run)
-        return LOSSES_OF_DDP[run.steps] if (run.spec, run.batch_factor) == ("allreduce", 1) else losses[run.rate_factor]
+    tuning_task, test_task = TASKS[TUNING_TASK], TASKS[TEST_TASK]
 
-    return study.Study(NETWORK, loss)
+    def __init__(self, rate_of_tuning: float, rate_of_test: float) -> None:
+        super().__init__(trains=False)
+        self.best_rates = {TUNING_TASK: rate_of_tuning, TEST_TASK: rate_of_test}
+        self.trained: set[tuple[str, Setting, int]] = set()
+
+    def count(self, task: Task, setting: Setting, seed: int = 0) -> float:
+        self.trained.add((task.name, setting, seed))
+        return STEPS * (1 + setting.period / 48) * (1 + abs(math.log(setting.rate / self.best_rates[task.name])))
 
 
 @pytest.mark.usefixtures("six_seconds")
 @pytest.mark.parametrize(
     ("setting", "seconds"),
     [
-        (post_local(40), 0.65),
-        (accumulation(8, 250), 1.25),
-        (diloco(20, 4, 2), 0.6),
-        (in_background(64), 0.5),
-        (in_background(1), 6.0),
+        (Setting("post_local_sgd", 40), 0.65),
+        (Setting("fp16_hook", 8), 1.25),
+        (Setting("torchft", 20, fragments=4, overlap=0.5), 0.6),
+        (Setting("hivemind", 64, overlap=1.0), 0.5),
+        (Setting("hivemind", 1, overlap=1.0), 6.0),
+        (Setting("alone"), 0.5),
     ],
-    ids=["period", "accumulation", "partly hidden", "hidden", "in each step, partly hidden"],
+    ids=["period", "accumulation", "partly hidden", "hidden", "in each step, partly hidden", "alone"],
 )
 def test_the_steps_of_a_period_share_the_exchange_that_is_not_hidden(setting: Setting, seconds: float) -> None:
-    assert study.step_time(setting, NETWORK, run=1) == pytest.approx(seconds)
-
-
-@pytest.mark.parametrize(
-    ("losses", "best"),
-    [({1: 2.11, 2: 2.1}, 2), ({1: 2.2, 2: 2.1, 4: 2.05}, 4), ({0.5: 2.15, 1: 2.1, 2: None}, 1)],
-    ids=["close", "clearly better", "diverged"],
-)
-def test_a_third_rate_is_tried_only_beside_a_clearly_better_rate(losses: dict, best: float) -> None:
-    assert study_with(losses).best_rate(post_local(8)) == best
-
-
-def test_steps_count_batches_and_are_never_fewer_than_the_steps_of_ddp() -> None:
-    assert study_with({1: 2.2}).steps_of_seeds(accumulation(8, 250), 1) == pytest.approx([4000] * 3)
-    assert study_with({1: 1.9}).steps_of_seeds(post_local(8), 1) == [1000] * 3
+    assert study.step_time(NETWORK, setting) == pytest.approx(seconds)
 
 
 @pytest.mark.usefixtures("six_seconds")
-def test_only_the_best_setting_of_a_library_trains_with_all_seeds() -> None:
-    asked: list[Run] = []
-    results = study_with({1: 2.2, 2: 2.2}, asked).results()
-    assert results["post-local SGD"].setting == post_local(250)
-    assert {run.spec for run in asked if run.seed and "post-local" in run.spec} == {post_local(250).trained.name}
-    assert (results[DEFAULT].setting.name, results[DEFAULT].seconds) == ("`three_bits`", pytest.approx(2000))
-    assert (results[NAMED].setting, results[NAMED].seconds) == (with_spec(NETWORK.spec), pytest.approx(1000))
-    assert {run.rate_factor for run in asked if run.spec == NETWORK.spec} == {1}, "relaxc keeps the script's rate"
+@pytest.mark.parametrize("library", LIBRARIES, ids=lambda library: library.first[0].library)
+def test_a_library_gets_as_many_trials_as_our_specs_and_none_on_the_test_task(library: Library) -> None:
+    invented = InventedStudy(2.0, 2.0)
+    assert len(set(invented.trials(library))) == TRIALS
+    assert {task for task, _, _ in invented.trained} == {TUNING_TASK}
 
 
-def test_a_spec_is_trained_again_if_its_program_has_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    losses, found = iter([2.0, 3.0]), []
-    monkeypatch.setattr(steps, "LOSSES", Results(tmp_path / "steps.jsonl"))
-    monkeypatch.setattr(steps, "train", lambda *_: {"loss": next(losses)})
-    for text in ("compress = 4bit", "compress = 4bit", "compress = 2bit"):
-        monkeypatch.setattr(steps, "hash_of", lambda _, text=text: hash_of(Run(text)))
-        found.append(steps.measured_loss(with_spec("own"), Run("own")))
-    assert found == [2.0, 2.0, 3.0] and len(steps.LOSSES.rows()) == 1
+def test_torchft_tries_our_outer_optimizer() -> None:
+    assert any(OUR_OUTER_OPTIMIZER.items() <= setting.changes().items() for setting in TORCHFT.first)
 
 
-def test_the_saved_results_have_each_library_of_the_readme_on_each_network() -> None:
-    readme = (Path(__file__).parents[2] / "README.md").read_text()
-    for library in ("relaxc", "DDP", "Horovod", "post-local SGD", "torchft", "hivemind"):
-        assert library in readme
-        assert all(any(library in peer for peer in report.results(network)) for network in NETWORKS.values())
+@pytest.mark.usefixtures("six_seconds")
+@pytest.mark.parametrize(("rate_of_test", "rate"), [(2.8, 2.0), (1.0, 1.0)], ids=["tuned rate", "DDP's rate"])
+def test_the_best_trial_gets_its_step_count_from_the_test_task(rate_of_test: float, rate: float) -> None:
+    invented = InventedStudy(2.0, rate_of_test)
+    result = invented.of_library(POST_LOCAL, NETWORK)
+    assert result.setting == Setting("post_local_sgd", 24, rate)
+    assert result.counts == (invented.count(invented.test_task, result.setting),) * len(SEEDS)
+
+
+def test_nothing_needs_fewer_steps_than_ddp() -> None:
+    assert study.Result("late_updates", (STEPS - 30, STEPS + 10), 0.5).seconds == 0.5 * STEPS
+
+
+def test_the_time_of_a_changed_spec_is_outdated() -> None:
+    row = {"method": "three_bits", "program": study.program_hash("three_bits")}
+    assert not study.is_outdated(row) and not study.is_outdated({"method": "torchft"})
+    assert study.is_outdated(row | {"program": study.program_hash("four_bits")})
+
+
+def test_each_equivalent_agrees_with_its_library() -> None:
+    assert {row["setting"]["library"] for row in AGREEMENT.rows()} == {each.first[0].library for each in LIBRARIES}
+    for row in AGREEMENT.rows():
+        assert row["equivalent"] == pytest.approx(row["real"], rel=0.02), row["setting"]
+
+
+def test_the_chart_has_five_whole_bars_for_each_network() -> None:
+    report.speed_up(figure := Figure())
+    for axes, network in zip(figure.axes, NETWORKS, strict=True):
+        rows = (report.HOOK, ONE_HOST.name, report.rival(network), report.DEFAULT, report.NAMED)
+        widths = [bar.get_width() for bar in axes.patches]
+        assert widths == [report.speed_ups(network)[row] for row in rows]
+        assert axes.get_xlim()[0] == 0 and max(widths) < axes.get_xlim()[1]
 
 
 @pytest.mark.slow
-def test_the_libraries_that_come_with_torch_train() -> None:
-    for setting in (post_local(4), in_background(4), powersgd(2)):
-        assert steps.train(setting, Run(setting.trained.name, steps=40, workers=2))["loss"] < 3.2, setting.name
+@pytest.mark.parametrize("network", NETWORKS, ids=lambda network: network.key)
+def test_the_plans_of_relaxc_are_the_plans_that_tune_ranks_first(network: Network) -> None:
+    cluster = network.cluster
+    link = network_from_rates(1e6 * cluster.mbit, latency={"200us": 200e-6, "25ms": 0.025}[cluster.delay])
+    ranking = rank(Target(estimated_profile(gpt2_parameters(), cluster.seconds, device="cuda"), link, cluster.hosts))
+    assert ranking.without_spec.spec == network.default
+    assert best([ranking.plans[each.spec] for each in LOCAL_STEPS]).spec == network.named
 
 
 @pytest.mark.slow
-def test_a_library_is_timed_on_emulated_hosts() -> None:
+def test_the_equivalents_still_have_their_saved_losses() -> None:
+    for setting in agreement.SETTINGS:
+        saved = AGREEMENT.one(setting=setting.changes())["equivalent"]
+        assert replicas.train(agreement.RUN, setting) == pytest.approx(saved, rel=0.02), setting
+
+
+@pytest.mark.slow
+def test_the_timings_run_on_emulated_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(times, "TIMED_SECONDS", 0)
     try:
-        row = times.time_method(post_local(8).timed, NETWORKS["10G"])
+        assert times.time_library(NETWORKS[0], Setting("post_local_sgd")).keys() == {"step", "timed"}
+        row = whole_run.check(replace(TASKS[TEST_TASK], steps=16))
     except Unavailable as error:
         pytest.skip(str(error))
-    assert row.keys() == {"step", "timed"}
+    assert row.keys() == {"mbit", "steps", "computing", "step", "seconds", "loss"}

@@ -1,0 +1,74 @@
+"""Checks the product of a step count and a step time against the clock, in a whole run with local steps.
+
+The test task trains on emulated hosts, for as many steps as the study has counted. The workers compute and don't sleep.
+"""
+
+import copy
+import time
+from dataclasses import replace
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import relaxc
+from benchmarks.kinds.tasks import Task
+from benchmarks.kinds.training import Run
+from benchmarks.peers.agreement import RealLoop
+from benchmarks.peers.settings import CHECKED_NETWORK, WHOLE_RUN
+from benchmarks.peers.study import Study
+from benchmarks.peers.times import time_spec
+from benchmarks.steps.timing import Cluster, on_cluster, prepare
+from benchmarks.support.results import Row
+from benchmarks.support.timing import rounded
+from relaxc.planner.measurements import DDP
+from relaxc.planner.traffic import gpt2_parameters
+
+RESULTS = WHOLE_RUN
+EXTRA_PASSES = 16
+"""Each step also makes this many passes through a copy of the model, since the task's own step is too short to time."""
+
+
+def measure() -> None:
+    def row() -> Row:
+        study = Study(trains=True)
+        steps = round(study.of_spec(CHECKED_NETWORK.named, CHECKED_NETWORK).steps)
+        return check(replace(study.test_task, steps=steps)) | {"loss_of_ddp": study.loss(study.test_task, DDP, 0)}
+
+    RESULTS.measure(row, spec=CHECKED_NETWORK.named)
+
+
+def check(task: Task) -> Row:
+    """Return the estimated step time, and the seconds and the loss of the whole run."""
+    spec, like = CHECKED_NETWORK.named, CHECKED_NETWORK.cluster
+    prepare({}, 1)
+    short = replace(task, steps=task.steps // 8)
+    computing = _train(short, like, None)["seconds"] / short.steps
+    linear = [module for module in task.problem.model().modules() if isinstance(module, nn.Linear)]
+    layers = [([each.weight.shape, each.bias.shape], each.weight.numel()) for each in linear]
+    # On this link, an exchange takes as many steps as an exchange of GPT-2 takes on the network of the study.
+    size = sum(work for _, work in layers) / sum(parameter.elements for parameter in gpt2_parameters())
+    cluster = replace(like, mbit=rounded(like.mbit * size * like.seconds / computing), seconds=computing)
+    row = {"mbit": cluster.mbit, "steps": task.steps, "computing": rounded(computing)}
+    return row | {"step": time_spec(spec, cluster, layers, 1)} | _train(task, cluster, relaxc.compile(spec))
+
+
+def _train(task: Task, cluster: Cluster, plan: "relaxc.Plan | None") -> Row:
+    """Train with a plan, or without any exchange. The seconds include the start of the plan."""
+
+    def on_worker() -> Row:
+        loop = RealLoop(Run(task))
+        spare, batch = copy.deepcopy(loop.model), task.problem.batch(0, loop.model)
+        dist.barrier()
+        start = time.monotonic()
+        if plan is not None:
+            loop.module = relaxc.DistributedDataParallel(loop.model, spec=plan)
+        for step in range(task.steps):
+            for _ in range(EXTRA_PASSES):
+                torch.autograd.grad(spare(*batch), list(spare.parameters()))
+            loop.train_batch(step)
+        dist.barrier()
+        return {"seconds": rounded(time.monotonic() - start), "loss": round(task.problem.held_out_loss(loop.model), 5)}
+
+    task.problem.held_out()  # loads the data once, for all forked workers
+    return on_cluster(cluster, on_worker, 1)
