@@ -16,7 +16,7 @@ from benchmarks.support.results import Results, commit_of
 
 BENCHMARKS = publish.ROOT / "benchmarks"
 PUBLISH = "run `python -m benchmarks.publish` and commit what it writes"
-OTHER_LIBRARIES = {"torchft", "hivemind", "horovod"}
+OTHER_LIBRARIES = {"torchft", "hivemind"}
 """A worker of another library runs in an environment of its own."""
 
 
