@@ -24,6 +24,7 @@ from benchmarks.steps.timing import Cluster, on_cluster
 from benchmarks.support.accelerator import Accelerated, Layers, gpt2_layers
 from benchmarks.support.results import Row
 from benchmarks.support.timing import rounded
+from relaxc.manifest import ModelTrace
 from relaxc.planner.predict.programs import periods
 from relaxc.planner.ranking import manifest_of
 
@@ -99,6 +100,7 @@ def time_spec(spec: str, cluster: Cluster, layers: Layers, scale: int) -> float:
     def on_worker() -> Row:
         loop = EmulatedLoop(layers, cluster.seconds, scale)
         options = {"bucket_cap_mb": 25 / scale, "init_sync": False}
+        options["sample"] = ModelTrace(failure="the benchmark leaves the trace out")
         loop.module = relaxc.DistributedDataParallel(loop.model, spec=timing.scaled_plan(spec, scale), **options)
         steps = max(LEAST_STEPS, TIMED_SECONDS / timing.mean_seconds(loop.step, 2, period))
         return {"step": timing.mean_seconds(loop.step, 0, period * math.ceil(steps / period))}
