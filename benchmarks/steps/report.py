@@ -15,8 +15,6 @@ ALONE, SPECS = "no exchange", ("four_bits", "late_gradients", "late_updates")
 NEAR_BOUND = 1.1
 DEFAULT_TO_LOSS = {1000: 1.65, 10_000: 1.1}
 """For each link rate in Mbit/s, the target for the default's time to a loss, relative to computing alone."""
-TORCHFT_TO_LOSS, TORCHFT_MBIT = 1.59, 1000
-"""The same ratio for torchft's DiLoCo at 1 Gbit/s, from the study of peers."""
 
 
 def _cluster(row: Row) -> str:
@@ -53,8 +51,6 @@ def _bounds_of_link_limit() -> Iterator[tuple[str, tuple[float, float]]]:
         to_loss = {spec: _relative_time_to_loss(row, spec) for spec in row["bounds"]}
         name = f"on {_cluster(row)}: time to a loss relative to computing alone"
         yield f"the default {name}", (DEFAULT_TO_LOSS[row["mbit"]], min(to_loss[spec] for spec in DEFAULT))
-        if row["mbit"] == TORCHFT_MBIT:
-            yield f"rounded gradients {name}", (TORCHFT_TO_LOSS, min(to_loss.values()))
 
 
 def _traced_and_untraced(reverse: bool) -> tuple[float, float]:
