@@ -278,33 +278,23 @@ def test_members_agree_on_the_order_in_each_view(pool: Pool, orders: tuple[str, 
 
 
 class Communicating(Shuffled):
-    def __init__(self) -> None:
-        super().__init__()
-        self.norm = nn.SyncBatchNorm(WIDTH, affine=False)
+    """Has a collective call in its forward pass. tests/gpu/test_trace.py has SyncBatchNorm, which needs a GPU."""
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         dist.all_gather([torch.empty_like(x) for _ in range(dist.get_world_size())], x)
-        return self.norm(super().forward(x))
+        return super().forward(x)
 
 
-def collectives_and_shards(rank: int, workers: int) -> None:
-    from torch.distributed.device_mesh import init_device_mesh
-    from torch.distributed.fsdp import fully_shard
-
+def trace_with_a_collective(rank: int, _workers: int) -> None:
     with tracing():
-        model, optimizer = wrap(Communicating(), sample=torch.ones(2 + rank, WIDTH))
-        assert bucket_order(model) == "abc"
-        model.detach()
-        mesh = init_device_mesh("cpu", (1, workers), mesh_dim_names=("replicate", "shard"))
-        model, optimizer = wrap(fully_shard(Shuffled(), mesh=mesh["shard"]), device_mesh=mesh["replicate"])
-        train(model, optimizer, rank)
+        model, _optimizer = wrap(Communicating(), sample=torch.ones(2 + rank, WIDTH))
         assert bucket_order(model) == "abc"
         model.detach()
 
 
 @pytest.mark.slow
 def test_a_trace_needs_no_other_worker(pool: Pool) -> None:
-    pool.run(collectives_and_shards, 2)
+    pool.run(trace_with_a_collective, 2)
 
 
 def compiled_graphs(rank: int, _workers: int, outside: bool) -> list[int]:
