@@ -369,7 +369,8 @@ class Matchmaker:
 
 def store_lost(rank: int, state: str) -> ExchangeError:
     """Return the error for a lost store. `state` says whether its host has ended or does not answer."""
-    return ExchangeError("RX0604", f"rank {rank}: no peers can be found, since {STORE_HOST} {state}", LOST_WORKER_HELP)
+    help = f"if rank 0 has only finished first, end the script with dist.barrier(). Otherwise {LOST_WORKER_HELP}"
+    return ExchangeError("RX0604", f"rank {rank}: no peers can be found, since {STORE_HOST} {state}", help)
 
 
 def _rotate(ranks: list[int], round: int) -> list[int]:

@@ -50,4 +50,5 @@ for step in range(7):
 
 if dist.get_rank() == 0 and hasattr(model, "relaxed"):
     print(f"exchanges {model.relaxed.stats()['iterations']}", flush=True)
+dist.barrier()  # With an asynchronous spec, rank 0 could otherwise close the store while the other rank trains.
 dist.destroy_process_group()
