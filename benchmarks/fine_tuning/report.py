@@ -44,7 +44,7 @@ def headline() -> str:
     over_ddp, over_alone = (seconds(method) / seconds(DEFAULT) for method in (DDP, ALONE))
     return (
         f"Under `relaxc run`, an unchanged Trainer script fine-tunes {MODEL_NAME} on two emulated CPU hosts at "
-        f"{SETTING.mbit} Mbit/s **{over_ddp:.1f} times as fast as DDP**, and {over_alone:.1f} times as fast as one "
+        f"{SETTING.mbit} Mbit/s **{over_ddp:.1f} times as fast as DDP**, and {over_alone:.2f} times as fast as one "
         "host alone."
     )
 
