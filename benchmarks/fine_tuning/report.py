@@ -1,11 +1,13 @@
 """The headline of the README, and the figures of docs/studies/fine-tuning.md."""
 
+from collections.abc import Iterator
 from itertools import pairwise
 from statistics import median
 
-from benchmarks.fine_tuning.study import ALONE, DDP, DEFAULT, HOSTS, LATE_UPDATES, METHODS, RESULTS, SETTING
+from benchmarks.fine_tuning.study import ALONE, DDP, DEFAULT, FP16_HOOK, HOSTS, LATE_UPDATES, METHODS, RESULTS, SETTING
 from benchmarks.support import tables
 from benchmarks.support.results import Row
+from benchmarks.support.targets import Target
 
 MODEL_NAME = SETTING.model.split("/")[-1]
 TOKENS = SETTING.global_batch * SETTING.length
@@ -92,6 +94,12 @@ def break_even() -> str:
         f"step** at {SETTING.mbit} Mbit/s, or below about **{round(break_even_mbit(), -1):,.0f} Mbit/s** with "
         f"{TOKENS:,} tokens in a step."
     )
+
+
+def targets() -> Iterator[Target]:
+    for method in (DEFAULT, LATE_UPDATES):
+        name = f"fine-tuning: time of `{method}`, relative to the fastest run without relaxc"
+        yield Target(name, 1, seconds(method) / min(map(seconds, (ALONE, FP16_HOOK, DDP))), at_most=True)
 
 
 TEXTS = {text.__name__: text for text in (headline, table, details, break_even)}

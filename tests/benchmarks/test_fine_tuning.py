@@ -13,7 +13,7 @@ import torch
 from torchrun import GPT2, output_of, start
 
 from benchmarks.fine_tuning import report
-from benchmarks.fine_tuning.study import ALONE, DDP, DEFAULT, FP16_HOOK, LATE_UPDATES, METHODS, SETTING
+from benchmarks.fine_tuning.study import ALONE, DDP, DEFAULT, FP16_HOOK, METHODS, SETTING
 from benchmarks.fine_tuning.training import EXAMPLE, fine_tune, steps_in
 from relaxc.tools.hosts.hosts import Link, hosts_or_loopback
 
@@ -106,7 +106,3 @@ def test_the_saved_runs_start_with_the_same_model_and_name_their_commit() -> Non
     for run in map(report.run_of, METHODS):
         assert run["first_loss"] == pytest.approx(report.run_of(DDP)["first_loss"], abs=1e-3)
         assert run["commit"] and len(run["seconds"]) == SETTING.steps + 1
-
-
-def test_both_saved_runs_of_relaxc_beat_the_three_others() -> None:
-    assert max(map(report.seconds, (DEFAULT, LATE_UPDATES))) < min(map(report.seconds, (ALONE, FP16_HOOK, DDP)))
