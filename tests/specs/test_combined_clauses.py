@@ -1,11 +1,13 @@
-"""`compress`, `topology` and `delay` combine freely: each line compiles, and trains in the interpreter."""
+"""`compress`, `topology` and `delay` combine freely: each line compiles, and trains with `relaxc simulate`."""
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator, Mapping
 from itertools import chain, product
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import numpy as np
 import pytest
@@ -18,9 +20,6 @@ from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.numerics.functions import Array
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Severity, SpecError, render_text
-from relaxc.protocol.parameters import Parameter
-from relaxc.tools.simulate.tasks import LoadedTask
-from relaxc.tools.simulate.training import train
 
 WORKERS, SIZE = 4, 32
 MODULO = "compress = modulo(8bit, unit = auto)"
@@ -65,12 +64,19 @@ def errors_of(text: str) -> list[Diagnostic]:
     return []
 
 
-def remaining_loss(checked: CheckedProgram, iterations: int) -> float:
-    """Return the last loss as a share of the first."""
-    task = DividedTask()
-    loaded = LoadedTask(task, "divided", (Parameter(0, "x", (SIZE,), "f32"),), (task.weights()["x"],))
-    first, *_, last = train(checked.program, loaded, WORKERS, iterations, seed=0)
-    return last.loss / first.loss
+def divided_task(workers: int, seed: int) -> DividedTask:
+    return DividedTask()
+
+
+def remaining_loss(line: str, iterations: int) -> float:
+    """Train with `relaxc simulate`, and return the last loss as a share of the first."""
+    with TemporaryDirectory() as folder:
+        result = Path(folder, "curves.json")
+        options = [f"--task={__name__}:divided_task", f"--workers={WORKERS}", f"--iterations={iterations}"]
+        assert main.status(["simulate", line, *options, f"--output={result}"]) == 0
+        (curve,) = json.loads(result.read_text())["curves"]
+    first, *_, last = (loss for _, loss, _ in curve["seeds"][0])
+    return last / first
 
 
 @pytest.mark.parametrize("line", LINES)
@@ -80,11 +86,11 @@ def test_a_line_compiles_and_trains(line: str) -> None:
     assert not checked.warnings
     assert pipeline.to_manifest(checked, "line").bodies
     assert compiled(use.title).program == checked.program, "the printed statement must mean the same"
-    assert remaining_loss(checked, 160 if use.title.startswith("relax updates") else 50) < 0.1
+    assert remaining_loss(line, 160 if use.title.startswith("relax updates") else 50) < 0.1
 
 
 def test_the_task_needs_an_exchange() -> None:
-    assert remaining_loss(compiled("topology=ring, every=1000"), 160) > 0.5
+    assert remaining_loss("topology=ring, every=1000", 160) > 0.5
 
 
 @pytest.mark.parametrize(
@@ -100,7 +106,7 @@ def test_the_task_needs_an_exchange() -> None:
     ],
 )
 def test_further_lines_train(line: str) -> None:
-    assert remaining_loss(compiled(line), 100) < 0.1
+    assert remaining_loss(line, 100) < 0.1
 
 
 @pytest.mark.parametrize(
