@@ -20,6 +20,10 @@ pytestmark = gpu.only_stand_in
 SCALE = 64
 MODEL = gpt2_parameters(width=96, tokens=50257 // 8, positions=128)
 SIZES = ("first_bucket_bytes", "bucket_bytes", "coded_bucket_bytes", "piece_bytes")
+FIXED_LENGTH = """
+relax gradients for ndim < 2 { compress = 8bit, feedback = capped }
+relax gradients { compress = quadratic(3, block = 32), feedback = capped }
+"""
 
 
 def count(rank: int, _workers: int, spec: str) -> tuple[float, float]:
@@ -50,3 +54,10 @@ def test_a_step_has_at_most_100_launches_and_40_waits(pool: Pool, spec: str) -> 
     for launches, waits in pool.run(count, 4, spec):
         print(f"{spec}: {launches} launches, {waits} waits")
         assert 0 < launches <= 100 and 0 < waits <= 40
+
+
+@pytest.mark.parametrize("spec", ["four_bits", "three_bits"])
+def test_fitted_needs_no_more_launches_or_waits_than_codecs_of_fixed_length(pool: Pool, spec: str) -> None:
+    for fitted, fixed in zip(pool.run(count, 4, spec), pool.run(count, 4, FIXED_LENGTH), strict=True):
+        print(f"{spec}: {fitted} launches and waits, and {fixed} with a fixed length")
+        assert fitted[0] <= fixed[0] and fitted[1] <= fixed[1]
