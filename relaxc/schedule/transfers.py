@@ -504,6 +504,15 @@ def stays_encoded(transfer: TransferPlan, workers: int) -> bool:
     return messages * codec.layout.bytes_of(SAMPLE_ELEMENTS, 4) < 4 * SAMPLE_ELEMENTS
 
 
+def has_messages_per_version(transfer: TransferPlan, workers: int) -> bool:
+    """Return whether each delayed result in flight has its own messages, which is the case if that costs little memory.
+
+    Otherwise the training thread waits for the end of the last exchange before it starts the next one.
+    """
+    is_all_reduce = transfer.exchange.codec is None and not transfer.exchange.rank
+    return is_all_reduce or stays_encoded(transfer, workers)
+
+
 def reads_by_chunk(kernel: FusedKernelPlan, results: int, members: Sequence[Parameter]) -> bool:
     """Return whether a kernel runs on one decoded chunk at a time. `results` counts its encoded inputs."""
     is_elementwise = kernel.transfer is None and not kernel.writes_scalars

@@ -13,7 +13,7 @@ from relaxc.build import native
 from relaxc.manifest import Operand
 from relaxc.schedule.hosts import Placement, schedule_of_process
 from relaxc.schedule.routes import Peers
-from relaxc.schedule.transfers import Area, MessageCall, TransferSchedule, zero_copy_pieces
+from relaxc.schedule.transfers import Area, MessageCall, TransferSchedule, has_messages_per_version, zero_copy_pieces
 from relaxc.training.exchange.buffers import allocate, is_allocated, release
 from relaxc.training.exchange.kernel_calls import (
     BoundBucket,
@@ -333,8 +333,9 @@ class TransferCache:
         )
 
     def _storage(self, bucket: BoundBucket, number: int, version: int) -> MessageStorage:
-        """Return the storage of a transfer's messages. All versions share it, unless the results stay encoded."""
-        key = (bucket.number, number, version if number in bucket.memory.encoded else 0)
+        """Return the storage of a transfer's messages, which may be the same for all versions."""
+        is_own = has_messages_per_version(bucket.program.transfers[number], bucket.bucket.workers)
+        key = (bucket.number, number, version if is_own else 0)
         if key not in self._messages:
             self._messages[key] = MessageStorage(bucket.device, bucket.memory.on_demand)
         return self._messages[key]

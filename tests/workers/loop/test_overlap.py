@@ -12,12 +12,14 @@ import loops
 import pytest
 import sharded
 import torch
+import torch.distributed as dist
 from cases import one_in
 from pool import Pool
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 from waiting import drain, until
 
+import relaxc
 from relaxc.manifest import PathPlan
 from relaxc.training.session import AttachedPlan
 
@@ -87,6 +89,27 @@ def starts_in_backward(rank: int, _workers: int, name: str) -> None:
 def test_an_exchange_starts_before_the_first_layer_has_its_gradient(pool: Pool, name: str) -> None:
     """With one_bit_adam this holds only during the warm-up."""
     pool.run(starts_in_backward, 2, name)
+
+
+def runs_ahead(rank: int, _workers: int, spec: str) -> None:
+    """Rank 1 begins the two last steps only when rank 0 has ended them."""
+    model = Model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    relaxed = relaxc.compile(spec).attach(model, optimizer, timeout=30)
+    for t in range(STEPS + 2):
+        if rank == 1 and t == STEPS:
+            dist.barrier()
+        loss(model, rank, t).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    if rank == 0:
+        dist.barrier()
+    relaxed.detach()
+
+
+@pytest.mark.parametrize("codec", ["none", "4bit"])
+def test_a_delayed_exchange_starts_while_the_last_one_is_in_flight(pool: Pool, codec: str) -> None:
+    pool.run(runs_ahead, 2, f"relax gradients {{ compress = {codec}, delay = 2, compensate = none }}")
 
 
 @contextmanager
