@@ -29,15 +29,18 @@ def _name(method: str) -> str:
 def break_even_tokens() -> float:
     """Return the tokens of a step at which one host alone is as fast as the default.
 
-    The time of one host alone is proportional to the tokens. The hosts of the default share this time, and add a
-    fixed time for their exchanges.
+    The time of one host alone is assumed to be proportional to the tokens. Under `relaxc run`, the hosts divide this
+    time among them, and add a fixed time for their exchanges.
     """
     shared = seconds(ALONE) / HOSTS
     return TOKENS * (seconds(DEFAULT) - shared) / (seconds(ALONE) - shared)
 
 
 def break_even_mbit() -> float:
-    """Return the rate at which one host alone is as fast as the default, if the steps wait for all added link time."""
+    """Return the link rate in Mbit/s at which one host alone is as fast as the default.
+
+    This assumes that none of the additional time on a slower link overlaps with computing.
+    """
     megabits = 8 * run_of(DEFAULT)["megabytes"]
     return megabits / (megabits / SETTING.mbit + seconds(ALONE) - seconds(DEFAULT))
 

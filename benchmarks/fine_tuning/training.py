@@ -36,7 +36,7 @@ class Step(NamedTuple):
 
 
 def steps_in(lines: Iterable[str]) -> Iterator[Step]:
-    """Return the steps that the example reports in these lines."""
+    """Yield the steps that the example reports in these lines."""
     for line in lines:
         if found := LINE.match(line):
             yield Step(int(found[1]), float(found[2]), float(found[3]), float(found[4]) if found[4] else None)

@@ -26,9 +26,10 @@ from benchmarks.peers.settings import Setting
 TIMEOUT = timedelta(minutes=5)
 EXACT_STEPS_OF_POWERSGD = 10
 WIDTH_OF_RANKS = 48
-"""With this width and a setting's rank, GPT-2 sends about the same share of its bytes as the trained models do."""
+"""The width to which a setting's PowerSGD rank refers. A timed run scales the rank by its own width over this width, so
+that GPT-2 sends about the same share of its bytes as the trained models do."""
 LOW_RANK_BUCKET_MB, MOST_BUCKETS = 100, 5
-"""PowerSGD makes three all-reduces for a bucket. The headers of their packets don't shrink with the model, so it gets
+"""PowerSGD makes three all-reduces for a bucket. The packet headers don't shrink with the model, so PowerSGD gets
 larger buckets than DDP's 25 MB."""
 
 
@@ -182,7 +183,7 @@ def hivemind_averager(loop: Loop, class_name: str, **arguments: Any) -> Iterator
 
 @contextmanager
 def hivemind(loop: Loop, setting: Setting) -> Iterator[None]:
-    """Train with hivemind's delta rule. The loop waits for each mean, so that it can apply it after a fixed delay."""
+    """Train with hivemind's delta rule. The loop waits for each mean, so that the mean takes effect at a fixed step."""
     steps = itertools.count(1)
 
     def after_step(*_: object) -> None:

@@ -95,7 +95,7 @@ def fp16_hook(replicas: Replicas, setting: Setting) -> Update:
 
 
 def powersgd(replicas: Replicas, setting: Setting) -> Update:
-    """Each operation is linear in a worker's gradient and error, so their means are enough."""
+    """Return PowerSGD's update. It is linear in each worker's gradient and error, so it needs only their means."""
     errors = torch.zeros_like(replicas.weights[0])
     matrices = [error for error in replicas.split(errors).values() if error.ndim == 2]
     factors = [torch.randn(matrix.shape[1], setting.rank) for matrix in matrices]
@@ -129,7 +129,7 @@ def post_local_sgd(replicas: Replicas, setting: Setting) -> Update:
 
 
 def hivemind(replicas: Replicas, setting: Setting) -> Update:
-    """The delta rule: a worker adds the difference between the mean and the weights that it has sent."""
+    """Return the update of the delta rule: a worker adds the mean, and subtracts the weights that it has sent."""
     differences: dict[int, Tensor] = {}
 
     def update(batches: int) -> None:
@@ -143,7 +143,7 @@ def hivemind(replicas: Replicas, setting: Setting) -> Update:
 
 
 def torchft(replicas: Replicas, setting: Setting) -> Update:
-    """Streaming DiLoCo. A fragment is sent `delay` steps before the end of its turn."""
+    """Return the update of Streaming DiLoCo. A fragment is sent `delay` steps before the end of its turn."""
     sizes = [sum(map(torch.numel, part)) for part in divided(list(replicas.parameters.values()), setting.fragments)]
     fragments = replicas.weights.split(sizes, dim=1)
     anchors = [fragment[0].clone() for fragment in fragments]

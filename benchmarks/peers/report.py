@@ -84,9 +84,9 @@ def speed_up_table() -> str:
 
 def verdicts() -> str:
     def line(network: Network) -> str:
-        of_row, other = speed_ups(network), rival(network)
+        by_row, other = speed_ups(network), rival(network)
         rows = {"`relaxc run`": DEFAULT, f"`--spec {network.named}`": NAMED, "one host alone": ONE_HOST.name}
-        times = (f"{name} {of_row[other] / of_row[row]:.2f}" for name, row in rows.items() if of_row[row])
+        times = (f"{name} {by_row[other] / by_row[row]:.2f}" for name, row in rows.items() if by_row[row])
         return f"- **{network.name}:** {other} is the best other library. Relative to its time: {', '.join(times)}."
 
     return "\n".join(map(line, NETWORKS))
@@ -144,7 +144,7 @@ def speed_up(figure: Figure) -> None:
 
 
 def draw_bars(axes: Axes, network: Network) -> None:
-    of_row, other = speed_ups(network), rival(network)
+    by_row, other = speed_ups(network), rival(network)
     bars = {
         HOOK: (HOOK, "", plots.PEER),
         ONE_HOST.name: (ONE_HOST.name, "", plots.PEER),
@@ -152,11 +152,11 @@ def draw_bars(axes: Axes, network: Network) -> None:
         DEFAULT: (DEFAULT, network.default, plots.RELAXC),
         NAMED: (NAMED, network.named, plots.RELAXC),
     }
-    longest = max(of_row[row] for row, _, _ in bars.values())
+    longest = max(by_row[row] for row, _, _ in bars.values())
     for place, (row, note, colour) in enumerate(bars.values()):
-        axes.barh(place, of_row[row], 0.72, color=colour)
-        left = max(of_row[row], 1) + longest / 50  # The dashed line must not cross the label.
-        label = axes.text(left, place, format_speed_up(of_row[row]), va="center", weight="bold")
+        axes.barh(place, by_row[row], 0.72, color=colour)
+        left = max(by_row[row], 1) + longest / 50  # The dashed line must not cross the label.
+        label = axes.text(left, place, format_speed_up(by_row[row]), va="center", weight="bold")
         axes.annotate(note, (1, 0), (4, 2), xycoords=label, textcoords="offset points", fontsize=7.5)
     axes.axvline(1, color="black", linestyle="--", linewidth=0.7)
     axes.set_yticks(range(len(bars)), list(bars))
@@ -168,9 +168,9 @@ def draw_bars(axes: Axes, network: Network) -> None:
 
 def targets() -> Iterator[Target]:
     for network in NETWORKS:
-        of_row = speed_ups(network)
+        by_row = speed_ups(network)
         name = f"GPT-2 at {network.name}: time to a loss of relaxc's faster row, relative to the best other library"
-        yield Target(name, 1, of_row[rival(network)] / max(of_row[DEFAULT], of_row[NAMED]), at_most=True)
+        yield Target(name, 1, by_row[rival(network)] / max(by_row[DEFAULT], by_row[NAMED]), at_most=True)
 
 
 TEXTS = {

@@ -12,7 +12,7 @@ OF_RELAXC, OF_LIBRARIES, AGREEMENT = Results.of_scripts(__file__, "relaxc", "lib
 TIMES, WHOLE_RUN = Results.of_scripts(__file__, "times", "whole_run")
 RUNS, SEEDS = (1, 2), (0, 1, 2)
 TUNING_TASK, TEST_TASK, STEPS = "flow_small", "contrastive", 960
-"""Two tasks of benchmarks/kinds. They train longer than there, since a short run would harm long periods."""
+"""Two tasks of benchmarks/kinds. This study trains them longer, since a short run would be unfair to long periods."""
 TRIALS = 38
 """The variants of `late_updates` and `late_signs` in the git history of results.jsonl: 14 drafts and 13 versions in
 benchmarks/quality, and 11 drafts in benchmarks/kinds."""
@@ -102,7 +102,7 @@ class Setting:
 
 @dataclass(frozen=True)
 class Library:
-    """What the tuning tries.
+    """A library, with the settings that its tuning may try.
 
     Attributes:
         name: The name in tables.

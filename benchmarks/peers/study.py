@@ -1,6 +1,6 @@
 """Tunes each library on the tuning task, and finds its time to a loss on the test task.
 
-The same code measures and reports. A `Study` trains each run that isn't saved, unless it may only read.
+The same code measures and reports. With `trains=True`, a `Study` trains each run that isn't saved.
 """
 
 import hashlib
@@ -45,7 +45,7 @@ class Result:
 
     @property
     def steps(self) -> float:
-        """The mean step count. Nothing counts as better than DDP."""
+        """The mean step count, but at least DDP's step count."""
         return max(STEPS, fmean(self.counts))
 
     @property
@@ -110,7 +110,7 @@ class Study:
         return OF_LIBRARIES.one(**key)["loss"] or math.inf
 
     def count_for(self, loss: float, task: Task, seed: int) -> float:
-        """Return the steps to DDP's last loss for a training that has this loss after as many steps as DDP."""
+        """Return the steps that a training needs for DDP's last loss, if it reaches `loss` in `task.steps` steps."""
         scale = [(run.task.steps, self._of_relaxc.loss(run)) for run in ddp_runs(task, seed)]
         efficiency = steps_for(loss, scale) / task.steps
         return task.steps / efficiency if efficiency else math.inf
@@ -125,7 +125,8 @@ class Study:
     def trials(self, library: Library) -> list[Setting]:
         """Return the settings that the tuning tries. The networks take turns, and each trial counts for all of them.
 
-        A trial is a random untried neighbour of the fastest setting on the network that still has such a neighbour.
+        A trial is a random untried neighbour of a tried setting. Of the settings that still have such a neighbour, the
+        fastest setting on the current network is used.
         """
         tried = self._trials.setdefault(library, list(library.first))
         while len(tried) < library.trials:

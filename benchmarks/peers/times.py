@@ -1,7 +1,7 @@
 """Measures the step time of each library, with GPT-2's shapes on the emulated accelerator.
 
-benchmarks/steps/timing.py says how the model and the link are scaled down. Another library exchanges in each step, and
-`step_time` of study.py calculates its time for a longer period.
+benchmarks/steps/timing.py says how the model and the link are scaled down. Each library other than relaxc is timed with
+an exchange in each step, and `step_time` of study.py calculates its step time for a longer period.
 """
 
 import json
@@ -34,7 +34,7 @@ TIMED = (
     Setting("torchft", outer_rate=1.0, momentum=0.5),
 )
 FOR_TIMING = {"powersgd": "powersgd_in_buckets", "hivemind": "hivemind_in_one_tensor"}
-"""The functions of libraries.py that differ from the functions for training."""
+"""By library, the function of libraries.py that is timed in place of the function for training."""
 TIMED_SECONDS, LEAST_STEPS = 10, 3
 LOW_RANK_SCALE = 64
 """The scale for PowerSGD up to 1 Gbit/s. With a smaller model, the headers of its packets would outweigh the data."""

@@ -1,4 +1,4 @@
-"""Checks the product of a step count and a step time against the clock, in a whole run with local steps.
+"""Compares the estimated time, a step count times a step time, with the measured time of a whole run with local steps.
 
 The test task trains on emulated hosts, for as many steps as the study has counted. The workers compute and don't sleep.
 """
@@ -40,15 +40,15 @@ def measure() -> None:
 
 def check(task: Task) -> Row:
     """Return the estimated step time, and the seconds and the loss of the whole run."""
-    spec, like = CHECKED_NETWORK.named, CHECKED_NETWORK.cluster
+    spec, original = CHECKED_NETWORK.named, CHECKED_NETWORK.cluster
     prepare({}, 1)
     short = replace(task, steps=task.steps // 8)
-    computing = _train(short, like, None)["seconds"] / short.steps
+    computing = _train(short, original, None)["seconds"] / short.steps
     linear = [module for module in task.problem.model().modules() if isinstance(module, nn.Linear)]
     layers = [([each.weight.shape, each.bias.shape], each.weight.numel()) for each in linear]
     # On this link, an exchange takes as many steps as an exchange of GPT-2 takes on the network of the study.
     size = sum(work for _, work in layers) / sum(parameter.elements for parameter in gpt2_parameters())
-    cluster = replace(like, mbit=rounded(like.mbit * size * like.seconds / computing), seconds=computing)
+    cluster = replace(original, mbit=rounded(original.mbit * size * original.seconds / computing), seconds=computing)
     row = {"mbit": cluster.mbit, "steps": task.steps, "computing": rounded(computing)}
     return row | {"step": time_spec(spec, cluster, layers, 1)} | _train(task, cluster, relaxc.compile(spec))
 

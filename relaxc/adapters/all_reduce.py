@@ -15,7 +15,7 @@ BUCKET_BYTES = 250 << 20
 
 
 class AllReduce:
-    """An `Averager` over the script's `group`. It sends the gradients in `dtype`, by default in their own dtypes."""
+    """Averages gradients over the script's `group`. It sends them in `dtype`, by default in their own dtypes."""
 
     def __init__(
         self, parameters: Sequence[torch.Tensor], group: dist.ProcessGroup, dtype: torch.dtype | None = None

@@ -67,7 +67,7 @@ def observe_spec(adapter: Adapter, worker: Worker, group: Any, dtype: torch.dtyp
 
 
 def obstacle_of_ranks(processes: int) -> str:
-    """Return why the run can't choose a plan for a model that so many processes train together, or an empty string."""
+    """Return why the run can't choose a plan for a model that `processes` ranks train together, or an empty string."""
     # Another group could choose another plan, and weights that both groups hold would then drift apart.
     if processes == dist.get_world_size():
         return ""
@@ -115,14 +115,15 @@ def has_plain_steps(weights: Sequence[nn.Parameter]) -> bool:
 
 
 class ChosenDdpModel:
-    """A wrapper without a spec. `hook` is None if the wrapper is torch's own, and `obstacle` then says why."""
+    """The `WrappedModel` of a wrapper without a spec. If relaxc has no `hook` on the wrapper, `obstacle` says why."""
 
     def __init__(self, wrapper: Any, hook: DdpHook | None, arguments: Mapping[str, Any], obstacle: str) -> None:
         self.hook = hook
         self.model: _DdpModel | None = None
         """None if no plan can train the model."""
         if hook is not None:
-            try:  # The parameters are read first, since the remedy for a group is a spec, which must suit them too.
+            # The parameters are checked first: `obstacle_of_ranks` suggests a spec, which would refuse them too.
+            try:
                 parameters = read_parameters(wrapper.module, trained=hook.parameters)
                 obstacle = ONE_REPLICA if hook.group.size() == 1 else obstacle_of_ranks(hook.group.size())
                 self.model = None if obstacle else _DdpModel(wrapper, hook, parameters, arguments)
@@ -207,6 +208,7 @@ class ChosenPlan:
         self._adapter = adapter
         self._workers = workers
         self._asked: dict[int, int] = {}
+        """For each period, the iteration in which `every` has last returned True."""
 
     def __getattr__(self, name: str) -> Any:
         if name not in ("record", "no_sync"):

@@ -49,6 +49,7 @@ class ParameterHooks(Adapter):
         """The nodes that accumulate the gradients. Without a reference, autograd frees such a node with its hooks."""
         groups = fsdp_groups(model)
         self._of_fsdp = {id(p) for p in parameters.tensors if has_replicas(groups.get(id(p)), parameters.worker_ranks)}
+        """The ids of the parameters for which a plan replaces FSDP's all-reduce between the replicas."""
         with unfrozen(parameters.tensors):
             for number, parameter in enumerate(parameters.tensors):
                 self._hook(parameter, partial(weak_call(self._add), number), groups.get(id(parameter)))
@@ -119,7 +120,7 @@ class ParameterHooks(Adapter):
             return
         for number, parameter in enumerate(self._parameters.tensors):
             if number not in ready and parameter.requires_grad and parameter.grad is not None:
-                self._hand_over(number)  # the gradient of an earlier micro-batch
+                self._hand_over(number)  # Its gradient is from an earlier micro-batch.
         for tensor, mean in self.worker.finish():
             if tensor.requires_grad and (tensor.grad is not None or id(tensor) not in self._of_fsdp):
                 set_local_gradient(tensor, mean)

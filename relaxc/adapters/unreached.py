@@ -1,4 +1,4 @@
-"""Recognizes the libraries whose exchange `relaxc run` doesn't reach, and says how a script gets within reach."""
+"""Recognizes the libraries on whose exchange `relaxc run` has no effect, and says what the user can change."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ LIBRARIES = {
 
 
 def unreached_library(optimizer: Optimizer) -> Unreached | None:
-    """Return the obstacle if such a library makes the present step of `optimizer`.
+    """Return the obstacle if FSDP1 or one of LIBRARIES makes the current step of `optimizer`.
 
-    Imports are no evidence, since Trainer imports all installed libraries.
+    This function reads the call stack and not the imported modules, since Trainer imports all installed libraries.
     """
     for frame, _ in traceback.walk_stack(None):
         if obstacle := LIBRARIES.get(frame.f_globals.get("__name__", "").partition(".")[0]):

@@ -84,7 +84,7 @@ class PlanPeriod:
 
 
 class Account:
-    """Adds up the periods of a run. Only an account that `is_written` appears in the log and in the report."""
+    """Adds up the periods of a run. With `is_written`, it writes the log lines and the report at the process's exit."""
 
     def __init__(self, timer: StepTimer, is_written: bool) -> None:
         self._timer = timer
@@ -103,8 +103,8 @@ class Account:
             last = self._periods[-1]
             if last.is_torch and period.is_torch:
                 return
-            of_last = last.times[-1].step if last.is_torch and last.times else last.torch_step
-            period.torch_step = period.torch_step or of_last
+            last_torch_step = last.times[-1].step if last.is_torch and last.times else last.torch_step
+            period.torch_step = period.torch_step or last_torch_step
         self._periods.append(period)
 
     def count_bytes_of(self, workers: Iterable[Worker]) -> None:
@@ -123,7 +123,7 @@ class Account:
         self._counted_steps += 1
 
     def record(self) -> None:
-        """Enter the timer's recent samples, and the bytes that the workers have sent."""
+        """Add the timer's recent samples and the bytes that the workers have sent to the current period."""
         if self._periods and (times := typical_step(self._timer.samples())) is not None:
             self._periods[-1].times.append(times)
         if self._earlier_bytes and self._counted_steps:
@@ -158,7 +158,7 @@ class Account:
 
 
 def _sent_bytes(worker: Worker) -> float:
-    """Return the bytes of this shard that have left this host, or on a single machine this process."""
+    """Return the bytes that this host has sent for the worker's shard. On one machine, only this process counts."""
     stats = worker.metrics.stats()
     return stats.get("host_bytes", stats["bytes_sent"])
 
@@ -191,8 +191,8 @@ def describe(record: RunRecord) -> list[str]:
         return []
     lines = [_describe_plan(plan) for plan in record.plans]
     if record.bytes != record.torch_bytes:
-        sent, of_torch = format_bytes(record.bytes), format_bytes(record.torch_bytes)
-        total = f"{record.steps} steps have sent {sent} instead of {of_torch}"
+        sent, by_torch = format_bytes(record.bytes), format_bytes(record.torch_bytes)
+        total = f"{record.steps} steps have sent {sent} instead of {by_torch}"
         if (saved := record.saved_seconds) is not None:
             total += f", and have {'saved' if saved >= 0 else 'lost'} about {format_seconds(abs(saved))}"
         lines.append(total)

@@ -47,10 +47,10 @@ class BuildResult(msgspec.Struct, frozen=True):
 
 
 class PlanBuild:
-    """Starts to build the kernels of `spec` for `device`, and the runtime if the cache lacks it. Nothing waits.
+    """Starts to build the kernels of `spec` for `device`, and the runtime if the cache lacks it. No method blocks.
 
-    `spec` is the name of a spec of the library. If several processes of a machine build the
-    same spec, only one of them does the work. The build ends when this object is deleted.
+    `spec` is the name of a spec of the library. If several processes of a machine build the same spec, only one of
+    them does the work. The build ends when this object is deleted.
 
     The plan fits only parameters of `dtypes`, since each dtype adds to the time of the build. It has the same hash
     as the plan for all dtypes. `BackgroundCall` describes `is_idle`.
@@ -114,8 +114,8 @@ def build(request: BuildRequest) -> BuildResult:
             kernels = only_for_dtypes((folder / SOURCE).read_text(), manifest, request.dtypes)
             shutil.copy(build_kernels(kernels), folder / LIBRARY)
 
-    # `compile_plan` must check the spec to find its key. The key here needs no such work, so the other processes of the
-    # machine only wait for the lock.
+    # `compile_plan` has a cache too, but must check the spec to compute its cache key. This key needs no check, so the
+    # other processes of the machine only wait for the lock.
     compiler = find()
     key = cache.key_of([cache.fingerprint(), repr(request), compiler.version, str(compiler.cpu)])
     folder = cache.get_or_build("chosen", key, write, what="the plan", report=cache.on_stderr)

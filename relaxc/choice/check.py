@@ -41,7 +41,7 @@ class CheckedWorker:
         self._peaks: list[torch.Tensor] = []
         self._means: dict[int, torch.Tensor] = {}
         self._allowed_error = self._allowed_peak = 0.0
-        """The highest limits so far, since the residual of a large gradient may arrive with a later and smaller one."""
+        """The highest limits so far, since the residual of a large gradient may be sent with a later, smaller one."""
 
     @torch.no_grad()
     def ready(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
@@ -50,7 +50,7 @@ class CheckedWorker:
             self._means[number] = gradient
             if number in self._rows:
                 self._samples[number] = _sample(gradient).clone()
-            self._peaks.append(LARGEST_GROWTH * _peak(gradient))  # It is infinite if rounding could overflow.
+            self._peaks.append(LARGEST_GROWTH * _peak(gradient))  # This is inf if rounding could overflow.
         self._worker.ready(parameter, gradient)
 
     def finish(self) -> Gradients:
@@ -61,8 +61,8 @@ class CheckedWorker:
     @torch.no_grad()
     def discard_wrong_means(self) -> bool:
         """If the last exchange has given any process a wrong mean, zero all means and return True. Collective."""
-        everybody = self._group if self._group.size() == dist.get_world_size() else None
-        is_wrong = bool(_reduce(torch.tensor([float(self._is_wrong())]), dist.ReduceOp.MAX, everybody, self._device))
+        whole_group = self._group if self._group.size() == dist.get_world_size() else None
+        is_wrong = bool(_reduce(torch.tensor([float(self._is_wrong())]), dist.ReduceOp.MAX, whole_group, self._device))
         for mean in self._means.values() if is_wrong else ():
             mean.detach().zero_()
         self._samples, self._peaks, self._means = {}, [], {}

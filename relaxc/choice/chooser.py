@@ -1,6 +1,6 @@
 """Chooses the plan of a run without a spec, for all models of a process together.
 
-The processes act after a given number of exchanges, since all of them count the same number. Each process times its
+All processes count the same exchanges, so this count tells them when to act together. Each process times its
 steps, and sends a report from time to time (reports.py). All processes read the same merged report after the same
 exchange, so their copies of the `Policy` (policy.py) make the same decision:
 
@@ -56,13 +56,13 @@ def chooser_for(model: ChosenModel) -> Chooser:
 
 
 @dataclass
-class _Trained:
-    """The counters of a trained model. They outlive it, since each process may free it at another time."""
+class _ModelCounters:
+    """The counters of a trained model. They outlive the model, since each process may free it at a different time."""
 
     last_exchange: int = 0
     exchanges_in_step: int = 0
     exchanges_without_plan: int = 0
-    """The exchanges in a row in which the model has lacked the policy's plan. It may have been idle at the switch."""
+    """The consecutive exchanges without the policy's plan. A model lacks this plan if it was idle at the switch."""
 
 
 class Chooser:
@@ -77,7 +77,7 @@ class Chooser:
         self._log = ChoiceLog(model.name, self.account)
         self._policy = Policy()
         self.search = Search(device)
-        self._trained: dict[weakref.ref[ChosenModel], _Trained] = {}
+        self._trained: dict[weakref.ref[ChosenModel], _ModelCounters] = {}
         self._reported: list[weakref.ref[ChosenModel]] = []
         """The models that the last report has covered. An idle model may train again before the report is read."""
         self._exchanges = self._steps = 0
@@ -153,12 +153,13 @@ class Chooser:
         if ends_step and self._steps > self._first_step:
             self.timer.begin_sample(self._workers)
 
-    def _count_exchange(self, model: ChosenModel) -> _Trained:
+    def _count_exchange(self, model: ChosenModel) -> _ModelCounters:
         self._exchanges += 1
-        if model.adapter.ended_exchanges == 1:  # The earlier models count again from their next exchanges on.
+        # A new model restarts the choice. Each earlier model counts as trained again from its next exchange on.
+        if model.adapter.ended_exchanges == 1:
             self._trained.clear()
             self.restart(model)
-        trained = self._trained.setdefault(weakref.ref(model), _Trained())
+        trained = self._trained.setdefault(weakref.ref(model), _ModelCounters())
         trained.last_exchange = self._exchanges
         trained.exchanges_in_step += 1
         self._trained = {k: v for k, v in self._trained.items() if self._exchanges - v.last_exchange < IDLE_EXCHANGES}
@@ -170,12 +171,12 @@ class Chooser:
         self._memory.after_step()
         self.account.count_step(self._torch_bytes)
         self._torch_bytes = 0.0
-        # The script may free its model soon after a switch, and the plan's counters of bytes are then gone.
+        # The script may free its model soon after a switch, and the plan's byte counters are then gone.
         if self._steps % SAMPLES == 0 or self._steps == self._first_step + 1:
             self.account.record()
 
-    def _update(self, model: ChosenModel, trained: _Trained) -> None:
-        """Give a model the policy's plan. The exchange of another model may still be in flight."""
+    def _update(self, model: ChosenModel, trained: _ModelCounters) -> None:
+        """Give only this model the policy's plan, since the exchange of another model may still be in flight."""
         policy, search = self._policy, self.search
         model.close_plans(but={policy.precision, policy.kept, search.connecting})
         if search.connecting is not None:
@@ -274,11 +275,11 @@ class Chooser:
         self.search.stop()
         if (earlier := self._policy.earlier) is None:
             self._begin_trial(None, times)
-        elif not (was_searching or report.missing_memory):  # A search would have measured the memory of its own plan.
+        elif not (was_searching or report.missing_memory):  # During a search, `missing_memory` is about another plan.
             self.search.connecting = earlier
 
     def _prepare_coarser(self, report: StepReport, times: TypicalStep) -> None:
-        """Build the plan that the formula picks, and then connect it. Otherwise say why the run stays."""
+        """Build the coarser plan that the policy wants, and then connect it. Otherwise log why no trial follows."""
         search = self.search
         is_new = search.is_stale(times)
         wanted = self._policy.wanted(self._workload(report, times), times) if is_new else search.wanted
@@ -325,7 +326,7 @@ class Chooser:
         return workload.with_measured_wait(workload.exchange_bytes(self._policy.kept), times.waiting)
 
     def _suggest_local_steps(self, report: StepReport, times: TypicalStep) -> None:
-        """Name a spec with local steps, if it is much faster than any plan that the run may take."""
+        """Suggest a spec with local steps in the log, if it is much faster than any plan that the run may take."""
         if len(report.machines) == 1 or not self._log.may_suggest:
             return
         workload = self._workload(report, times)

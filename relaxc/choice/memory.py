@@ -13,7 +13,7 @@ from relaxc.schedule.memory_use import count_memory
 from relaxc.training.setup import memory_check
 
 MARGIN = 1.25
-"""A plan gets this many times its counted bytes, since torch's allocator rounds up, and leaves gaps."""
+"""The factor on the counted bytes of a plan, since torch's allocator rounds up and leaves gaps."""
 LOCAL_STEPS_BYTES = 12
 """The memory that must be free for each element of the model, so that the log suggests local steps."""
 NCCL_RESERVE, NCCL_RESERVE_OF_SHARED_HOST = 500_000_000, 3_200_000_000

@@ -1,4 +1,4 @@
-"""The lines of the log about the choice. Rank 0 writes them."""
+"""Logs the decisions of a run without a spec. Only rank 0 writes the lines."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ class ChoiceLog:
         self.torch_name = torch_name
         self._account = account
         self._is_first_process = dist.get_rank() == 0
-        self._said: set[str] = set()
+        self._logged_topics: set[str] = set()
         self._has_tried = False
         self.may_suggest = self._is_first_process
-        """Whether this process may still name a spec with local steps."""
+        """Whether this process may still suggest a spec with local steps."""
         self.reason = ""
         """The last line that has explained a decision."""
 
@@ -33,9 +33,9 @@ class ChoiceLog:
 
     def _say(self, line: str, level: int = logging.INFO, once: str = "") -> None:
         """Log a line on rank 0. If `once` names a topic, only the first line of this topic is logged."""
-        if self._is_first_process and once not in self._said:
+        if self._is_first_process and once not in self._logged_topics:
             logger.log(level, "%s", line)
-        self._said |= {once} - {""}
+        self._logged_topics |= {once} - {""}
 
     def _decide(self, line: str, level: int = logging.INFO, stays: bool = False, once: str = "") -> None:
         """Log a decision. With `stays`, no switch follows, so the account gets the line for the current plan."""
@@ -51,7 +51,7 @@ class ChoiceLog:
             self._decide(f"{times}, so the run stays with {self.torch_name}", stays=True)
 
     def stays_while_slow(self, times: TypicalStep) -> None:
-        if not self._has_tried:  # After a trial, the log has given the true reason.
+        if not self._has_tried:  # After a trial, the log already has a measured reason.
             line = f"{times}, but fewer bits would hardly shorten the step, so the run stays with {self.torch_name}"
             self._decide(line, stays=True, once="no gain")
 

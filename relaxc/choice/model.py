@@ -1,4 +1,4 @@
-"""One model of a run without a spec: it connects plans, and assigns the worker of its adapter."""
+"""Connects the plans of one model in a run without a spec, and assigns the worker of the model's adapter."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ from relaxc.training.worker.worker import Worker
 
 
 class ChosenModel:
-    """The plans of `adapter`. The adapter averages the gradients of `parameters` over `group`.
+    """Connects, switches and closes the plans of `adapter`, which averages the gradients of `parameters` over `group`.
 
     `arguments` are keyword arguments of `start_worker`. `gradient_bytes` is the size of this process's gradients,
-    in the dtypes in which torch sends them. The model puts nothing on the script's module or optimizer.
+    in the dtypes in which torch sends them. This class registers no hook on the script's module or optimizer.
     """
 
     name: str
@@ -108,7 +108,7 @@ class ChosenModel:
         return f"a plan can't connect: {reason_of(error)}" if isinstance(error, Exception) else ""
 
     def connect(self, precision: Candidate, plan: Plan) -> None:
-        """Begin to connect a plan, unless that has begun. All processes call this method after the same exchange."""
+        """Begin to connect a plan, if it hasn't begun to connect. All processes call this after the same exchange."""
         if precision not in self._workers:
             options = self.arguments | {"group": self.group, "rendezvous": rendezvous_of(self.group)}
             start = partial(_start, plan, self.parameters, sample=self._observed_order(), **options)
@@ -138,7 +138,7 @@ class ChosenModel:
         return self._check or self.worker_of(self.precision)
 
     def close_plans(self, but: Collection[Precision] = ()) -> None:
-        """Close the plans that the run doesn't need, in the background. The plan of the last exchange stays."""
+        """Close all plans in the background, except for the model's current plan and the plans in `but`."""
         for precision in self._workers.keys() - {self.precision, *but}:
             self.agreed.discard(precision)
             threads.in_background(partial(_close, self._workers.pop(precision)))

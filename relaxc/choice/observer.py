@@ -20,7 +20,7 @@ from relaxc.training.worker.worker import Worker
 
 
 class Observer:
-    """An `ExchangeWatcher` for which each exchange is a step. Without a plan, an exchange would send `torch_bytes`."""
+    """Times an adapter's exchanges, and counts each as a step. Without a plan, an exchange would send `torch_bytes`."""
 
     def __init__(self, period: PlanPeriod, device: torch.device, torch_bytes: float) -> None:
         self.timer = StepTimer(device)
@@ -28,7 +28,7 @@ class Observer:
         self.account.begin(period)
         self._torch_bytes = torch_bytes
         self._workers = weakref.WeakSet[Worker]()
-        self._steps, self._stride = 0, 1
+        self._steps, self._span = 0, 1
 
     def follow(self, worker: Worker) -> None:
         """Time the steps of a named spec from now on. A spec gets a new worker whenever it restarts."""
@@ -36,7 +36,7 @@ class Observer:
         self.timer.restart()
         self._workers = weakref.WeakSet([worker])
         self.account.count_bytes_of([worker])
-        self._steps, self._stride = 0, span_of(worker.scheduled.manifest, worker.scheduled.schedule.workers)
+        self._steps, self._span = 0, span_of(worker.scheduled.manifest, worker.scheduled.schedule.workers)
         for optimizer in worker.training.optimizers if worker.programs else ():
             for handle in self._mark_waits(optimizer):
                 worker.on_close.callback(handle.remove)
@@ -57,10 +57,10 @@ class Observer:
             return
         self.timer.end_wait()
         self.account.count_step(self._torch_bytes)
-        if self._steps % self._stride == 0:
-            self.timer.end_sample(self._steps, self._stride, list(self._workers))
+        if self._steps % self._span == 0:
+            self.timer.end_sample(self._steps, self._span, list(self._workers))
             self.timer.begin_sample(list(self._workers))
-        if self._steps % (SAMPLES * self._stride) == 0:
+        if self._steps % (SAMPLES * self._span) == 0:
             self.account.record()
         self._steps += 1
 

@@ -3,8 +3,8 @@
 The run remembers the plans that it has kept, with torch's own exchange first. A *trial* measures the whole step of
 another plan:
 
-    a coarser plan    It is tried if the formula predicts a gain, and kept if the measured gain exceeds its cost in
-                      efficiency. Otherwise it is *barred* until the run is notably slower than it was in the trial.
+    a coarser plan    It is tried if `Workload.estimate` predicts a gain, and kept if the measured gain exceeds its cost
+                      in efficiency. Otherwise it is *barred* until the run is notably slower than it was in the trial.
     the earlier plan  This is the plan that the run has kept before the current one. It is tried when the link has
                       recovered, or after many steps that hardly wait. It is kept unless it is notably slower.
 
@@ -38,8 +38,8 @@ STEPS_BEFORE_RETURN = 16
 """The run tries the earlier plan only after this many steps. The number doubles with each such trial, so that the run
 doesn't alternate between two plans."""
 STEPS_BEFORE_RETRY = 1000
-"""A run that hardly waits tries the earlier plan again, after as much time as this many steps of that plan take. These
-trials take about 1 % of the time, and find a recovery that the measurements have missed."""
+"""A run that hardly waits tries the earlier plan again after the duration of this many steps of the earlier plan. These
+trials take about 1 % of the time, and detect a recovery of the link that the measurements have missed."""
 
 Precision = Candidate | None
 """One of PRECISIONS, or None for torch's own exchange."""
@@ -141,7 +141,8 @@ class Policy:
         return judge(trial, times)
 
     def _judge_coarser(self, trial: Trial, times: TypicalStep) -> bool:
-        # A cache may have become warm during the trial. So the plan's gain counts only up to the earlier wait.
+        # The computing may have become faster during the trial, for example through a warm cache. So the plan gets
+        # credit for at most the time that a step has waited before the trial.
         to_beat = min(trial.before.step, times.computing + trial.before.waiting) / efficiency_of(self.kept)
         time_to_loss = times.step / efficiency_of(trial.precision)
         if (1 + TOLERANCE) * time_to_loss <= to_beat:
@@ -160,6 +161,6 @@ class Policy:
 
 
 def waits_notably(times: TypicalStep) -> bool:
-    """Whether the steps wait so long that a plan may pay. The longer the waits are, the fewer samples prove it."""
+    """Whether the steps wait so long that a plan may be faster. The longer the waits, the fewer samples are needed."""
     needed = 1 if times.waiting > LONG_WAIT else 2 if times.waiting > times.computing else SAMPLES
     return times.steps >= needed and times.slowdown > NOTABLE_FACTOR

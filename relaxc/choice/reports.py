@@ -29,10 +29,10 @@ from relaxc.training.detection import Poller, machine
 
 ABSENT = "absent"
 FIRST_PAUSE, LONGEST_PAUSE = 0.002, 0.1
-"""The seconds between two looks into the store. The pause doubles after each look."""
+"""The seconds between two polls of the store. The pause doubles after each poll."""
 SECONDS_BETWEEN_REPORTS, SECONDS_WHILE_SEARCHING = 1.0, 0.1
 SECONDS_PER_PROCESS = 0.01
-"""Rank 0 merges all reports, so a run with many processes reports less often."""
+"""The shortest time between two reports, for each process of the run, since rank 0 must merge all reports."""
 ROUND_TRIPS, POLLING_SECONDS = 4, 0.01
 """On an idle link, a round of reports takes up to ROUND_TRIPS round trips to the store, plus POLLING_SECONDS.
 Two round trips would suffice if all processes sent at the same time, and polled at the right moment."""
@@ -46,7 +46,7 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The measurements and findings of one process, or after `merge` of all processes."""
 
     rank: int = 0
-    """The rank also makes all reports differ, since a FileStore may drop the second of two equal texts."""
+    """The rank also makes each report unique, since a FileStore may drop the second of two equal texts."""
     samples: list[StepSample] = []
     machines: dict[str, int] = {}
     """The number of processes on each machine."""
@@ -141,7 +141,7 @@ class ReportRound:
             self._error = f"the store doesn't answer: {first_line(str(error))}"
         if self.merged is not None or self._error:
             self.seconds = time.monotonic() - self._start
-            self._place = None  # It would keep the store open.
+            self._place = None  # This reference would keep the store open.
             self._has_ended.set()
             self._poller.stop()
         self._pause = min(2 * self._pause, LONGEST_PAUSE)
@@ -188,7 +188,7 @@ class Reports:
         self._rounds = 0
         self._timeout = to_timedelta(timeout_of(None))
         self._recent: deque[ReportRound] = deque(maxlen=4)
-        """Another process may wait for a round that this process doesn't read, so the round must go on."""
+        """Keeps the last rounds running, since another process may wait for a round that this process doesn't read."""
         self._latency = measure_latency(self._store())
 
     def _store(self) -> PrefixStore:

@@ -1,4 +1,4 @@
-"""Builds the plan that the run wants to try in the background, while the run trains on."""
+"""Builds the plan for the next trial in the background, while training continues."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SLOWER_FACTOR = 3
 class Search:
     """Runs the builds of this process.
 
-    `wanted` is the plan that the run waits for, and `times` has the step times for which the formula has picked it.
+    `wanted` is the plan that the run waits for, and `times` has the step times for which the policy has picked it.
     Both are None while the run wants no plan.
     """
 
@@ -44,9 +44,9 @@ class Search:
         return self.precision is not None
 
     def start(self, wanted: Estimate, times: TypicalStep, dtypes: set[str]) -> None:
-        """Build a plan for parameters of `dtypes`, unless that has begun. End any other build that still runs."""
+        """Build a plan for parameters of `dtypes`, unless its build has begun. End any other running build."""
         assert wanted.candidate is not None
-        if self.wanted is None:  # During a search, its own processes keep the cores busy.
+        if self.wanted is None:  # During a search, the builds themselves would make the cores look busy.
             self._is_idle = self._cores.are_enough()
         self.wanted, self.times = wanted, times
         spec = wanted.candidate.spec
@@ -64,7 +64,7 @@ class Search:
         self._builds = {spec: build for spec, build in self._builds.items() if build.is_ready}
 
     def is_stale(self, times: TypicalStep) -> bool:
-        """Whether the formula must pick a plan: no plan is wanted, or the times have changed since the pick.
+        """Whether the policy must pick a plan: no plan is wanted, or the times have changed since the pick.
 
         The limit for longer waits is wider than the limit for shorter waits, since the builds themselves slow the
         steps. On a link with a long latency, the first steps wait for the first report, which looks like computing.

@@ -40,7 +40,10 @@ def in_background(call: Callable[[], T]) -> Future[T]:
 
 @atexit.register
 def _wait_at_exit() -> None:
-    """Python ends a daemon thread that returns from a call of C++ during the exit, and this can abort the process."""
+    """Wait for the background thread.
+
+    Python ends a daemon thread that returns from a call of C++ during the exit, and this can abort the process.
+    """
     for thread in _threads:
         thread.join(EXIT_TIMEOUT)
         if thread.is_alive():

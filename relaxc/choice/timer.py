@@ -24,8 +24,8 @@ class _Marks:
     """The marks of a sample, whose events the accelerator may not have reached yet."""
 
     start: Mark
-    of_plans: tuple[float, float] | None
-    """The result of `_engine_seconds` at the start, and after the end its growth. None without a plan."""
+    engine_seconds: tuple[float, float] | None
+    """The result of `_engine_seconds` at the start. `end_sample` replaces it by its increase. None without a plan."""
     waits: list[Mark] = field(default_factory=list)
     """The beginning and the end of each wait, in turn."""
     first_gradient: Mark = None
@@ -41,14 +41,14 @@ class _Marks:
 class StepTimer:
     """Takes a `StepSample` from each call of `begin_sample` to the next call of `end_sample`.
 
-    The host runs ahead of an accelerator, so its clock says little. The timer records events on the training stream
+    The host runs ahead of an accelerator, so its clock is misleading. The timer records events on the training stream
     instead, and reads them some steps later, when the accelerator has reached them.
     """
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._current: _Marks | None = None
-        self._depth = 0
+        self._open_waits = 0
         self._pending: deque[_Marks] = deque()
         self._samples: deque[StepSample] = deque(maxlen=SAMPLES)
 
@@ -66,15 +66,15 @@ class StepTimer:
     def begin_sample(self, workers: Sequence[Worker]) -> None:
         """Begin a sample, unless one has begun. `workers` run the plans of its steps."""
         if self._current is None:
-            self._current, self._depth = _Marks(self._mark(), _engine_seconds(workers) if workers else None), 0
+            self._current, self._open_waits = _Marks(self._mark(), _engine_seconds(workers) if workers else None), 0
 
     def end_sample(self, number: int, steps: int, workers: Sequence[Worker]) -> None:
         """End the sample that has begun, if there is one. It covers `steps` steps."""
         if (marks := self._current) is not None:
             marks.end, marks.number, marks.steps = self._mark(), number, steps
-            if marks.of_plans is not None:
+            if marks.engine_seconds is not None:
                 exposed, in_flight = _engine_seconds(workers)
-                marks.of_plans = exposed - marks.of_plans[0], in_flight - marks.of_plans[1]
+                marks.engine_seconds = exposed - marks.engine_seconds[0], in_flight - marks.engine_seconds[1]
             self._pending.append(marks)
             self._current = None
 
@@ -88,8 +88,9 @@ class StepTimer:
         waits = list(map(self._seconds, marks.waits[::2], marks.waits[1::2]))
         exchanging = 0.0 if marks.first_gradient is None else self._seconds(marks.first_gradient, marks.end)
         overlap, in_flight = max(exchanging - sum(waits), 0.0), 0.0
-        if marks.of_plans is not None:  # The marks also enclose a plan's kernels. Its engines count only true waits.
-            exposed, in_flight = marks.of_plans
+        # The marks of a wait also enclose the plan's kernels, while the engines count only the wait for messages.
+        if marks.engine_seconds is not None:
+            exposed, in_flight = marks.engine_seconds
             waits = [exposed if self._device.type == "cpu" else min(exposed, sum(waits))]
         return StepSample(marks.number, marks.steps, self._seconds(marks.start, marks.end), waits, in_flight, overlap)
 
@@ -102,15 +103,15 @@ class StepTimer:
     def begin_wait(self, *_: Any) -> None:
         """Mark the beginning of a wait. Waits may overlap, and then count once."""
         if self._current is not None and self.is_running:
-            self._depth += 1
-            if self._depth == 1:
+            self._open_waits += 1
+            if self._open_waits == 1:
                 self._current.waits.append(self._mark())
 
     @never_compiled
     def end_wait(self, *_: Any) -> None:
-        if self._current is not None and self._depth:
-            self._depth -= 1
-            if not self._depth:
+        if self._current is not None and self._open_waits:
+            self._open_waits -= 1
+            if not self._open_waits:
                 self._current.waits.append(self._mark())
 
     def _mark(self) -> Mark:

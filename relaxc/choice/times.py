@@ -15,7 +15,7 @@ SAMPLES = 8
 
 
 class StepSample(msgspec.Struct, frozen=True, array_like=True):
-    """The totals of one step. With a plan that has a period or a delay, the totals of a few steps."""
+    """The total times of one step, or of a few steps if the plan has a period or a delay."""
 
     number: int
     """All processes give this number to their samples of the same steps."""

@@ -1,4 +1,4 @@
-"""Counts the bytes of an exchange without a plan, and turns them into the input of the formula."""
+"""Counts the bytes of an exchange without a plan, and collects the sizes from which `Workload` predicts a step."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ class ReplicaLayout:
 def find_layout(group: dist.ProcessGroup, device: torch.device, shards: int) -> ReplicaLayout:
     """Find the hosts of the replicas of `group`. Each replica has `shards` processes. Collective for this group."""
     own = crc32(machine().encode())
-    (of_group,) = Replicas(group, device_for(group, device)).gather([own])
+    (group_hosts,) = Replicas(group, device_for(group, device)).gather([own])
     if shards > 1 and shards * group.size() == dist.get_world_size():
-        (of_all,) = Replicas(None, device_for(None, device)).gather([own])
-        shards = max(of_all.count(own) // of_group.count(own), 1)
-    hosts = len(set(of_group))
+        (all_hosts,) = Replicas(None, device_for(None, device)).gather([own])
+        shards = max(all_hosts.count(own) // group_hosts.count(own), 1)
+    hosts = len(set(group_hosts))
     has_nccl = f"{device.type}:nccl" in dist.get_backend_config(group)
-    shares_host, placement = of_group.count(own) > 1, Placement.named(of_group, group.rank())
+    shares_host, placement = group_hosts.count(own) > 1, Placement.named(group_hosts, group.rank())
     return ReplicaLayout(group.size(), hosts if hosts > 1 else group.size(), shards, has_nccl, shares_host, placement)
 
 
@@ -76,8 +76,7 @@ class StepSize(msgspec.Struct, frozen=True):
 
 
 def merge_alike(parameters: Iterable[Parameter]) -> Sequence[Parameter]:
-    """Return one parameter for all matrices with the same dtype and roles, and likewise for all vectors, so that a
-    report stays short."""
+    """Merge the matrices, and the vectors, that have the same dtype and roles, so that a report stays short."""
     elements = Counter[tuple[int, str, tuple[str, ...]]]()
     for parameter in parameters:
         elements[2 if len(parameter.full_shape) > 1 else 1, parameter.dtype, parameter.roles] += parameter.elements

@@ -22,7 +22,7 @@ from relaxc.run_environment import ATTACH, LOG_LEVEL, MARKER, REPORT, SHARDS, SO
 from relaxc.supervisor import exit_status, passing_signals, supervised
 
 STARTUP = PACKAGE / "adapters" / "startup"
-"""The folder with the sitecustomize.py that replaces torch's class."""
+"""The folder with the sitecustomize.py that patches torch and DeepSpeed in the processes of the command."""
 
 NOTHING_ATTACHED = (
     "relaxc: no process on this machine has trained with a plan\n"
@@ -45,11 +45,11 @@ def run(
     report: Path | None = None,
     **attach_arguments: object,
 ) -> int:
-    """Compile the spec, run the command, and return its exit status. The other options are for attach.
+    """Compile the spec, run the command, and return its exit status. `attach_arguments` go to `Plan.attach`.
 
-    Without a spec, the workers choose the plan themselves. With the network `predict`, the
-    command runs only for a few steps, which are then predicted for `hosts` machines. Rank 0 writes the account of the
-    run into the file `report`.
+    Without a spec, the workers choose the plan themselves. Rank 0 writes the account of the run into the file `report`.
+    If `predict` describes a network, the command runs only for a few steps, and relaxc predicts the step time on
+    `hosts` machines with this network.
 
     Raises:
         UsageError: The options contradict each other, or `spec` names no spec.
@@ -122,13 +122,16 @@ def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
 
 
 def _only_submits_job(command: list[str]) -> bool:
-    """Whether the workers start after the command has ended, or on other machines, so that the marker says nothing."""
+    """Whether the workers start after the command has ended, or on other machines.
+
+    The marker file then can't show whether a worker has attached a plan.
+    """
     name = Path(command[0]).name
     return name in ("sbatch", "ray") or (name == "srun" and "SLURMD_NODENAME" not in os.environ)
 
 
 def _run(command: list[str], environment: Mapping[str, str]) -> int:
-    """Run the command as a child, and pass signals on to it. After an exec, no process could check the marker."""
+    """Run the command as a child, and forward signals to it. An exec would leave no process to check the marker."""
 
     def start() -> list[subprocess.Popen[bytes]]:
         return [subprocess.Popen(supervised(command), env=environment, close_fds=False)]

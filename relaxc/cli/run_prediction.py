@@ -43,7 +43,7 @@ def predict_run(
 
     Raises:
         ModelError: RX0440 if `network` is wrong, RX0442 if the shards don't fit a machine, and RX0491 if the script
-            can't be measured, or a run would not reach it.
+            can't be measured, or `relaxc run` would have no effect on it.
     """
     link = parse_network(network)  # Mistakes are reported before the script starts.
     if offload and link.offload is None:
@@ -59,8 +59,8 @@ def predict_run(
     if measured.has_one_replica:
         profile = with_shards(profile, int(shards) if shards.isdecimal() else per_machine)
         options += [] if measured.mesh_remedy else ["--shards", shards or "host"]
-    of_replicas = prediction.with_machines_of(link, per_machine, profile.shards)
-    ranking = rank(Target(profile, of_replicas, hosts * of_replicas.per_machine)).repeated(measured.exchanges)
+    replica_network = prediction.with_machines_of(link, per_machine, profile.shards)
+    ranking = rank(Target(profile, replica_network, hosts * replica_network.per_machine)).repeated(measured.exchanges)
     verdict = Verdict(ranking, measured, tuple(options))
     print("\n")  # The script's last line may be unfinished, as with a progress bar.
     print_paragraph(verdict.answer())
@@ -86,7 +86,7 @@ def _measure(command: list[str], environment: Mapping[str, str]) -> tuple[Script
             while supervisor.poll() is None and not ScriptProfile.read(path).is_final:
                 with suppress(subprocess.TimeoutExpired):
                     supervisor.wait(POLL_SECONDS)
-            kill_command(supervisor)  # On any other signal, frameworks save a checkpoint or print a traceback.
+            kill_command(supervisor)  # On any signal but SIGKILL, frameworks save a checkpoint or print a traceback.
             status = exit_status(supervisor.wait())
         measured = ScriptProfile.read(path)
     return None if signals and not measured.is_final else measured, status

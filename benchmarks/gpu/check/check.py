@@ -67,7 +67,7 @@ class Check:
     def run(self, groups: Collection[str]) -> None:
         """Run the parts of these GROUPS, and write the page."""
         runs_own_links, runs_sockets = "own-links" in groups, "sockets" in groups and self.machines.rank == 0
-        # The builds take longest, so they begin first. Their own part then waits for them at the locks of the cache.
+        # The builds take longest, so they begin first. The part "builds" then waits at the locks of the cache.
         with in_background(Command([sys.executable, "-m", BUILDS])):
             self.part("versions", self._versions)
             if runs_own_links or runs_sockets:
@@ -93,7 +93,7 @@ class Check:
         self.write_page(is_complete=False)
 
     def keep_earlier_page(self) -> None:
-        """Add the modification time to the file name of the previous page, so that this check keeps it."""
+        """Add the modification time to the file name of the previous page, so that the new page doesn't replace it."""
         if (earlier := self.folder / PAGE).exists():
             written = time.strftime("%Y%m%d-%H%M%S", time.localtime(earlier.stat().st_mtime))
             print(f"renamed the previous page to {earlier.rename(earlier.with_stem(f'{earlier.stem}-{written}'))}")

@@ -49,7 +49,7 @@ class FineTuning:
             yield f"{DEFAULT} --spec {self.workload.spec or PRECISIONS[0].spec}"
 
     def _has_tried_plan(self) -> bool:
-        """Whether a run has switched to a plan. Two machines say no, since only the first one has the accounts."""
+        """Whether a run has switched to a plan. False with two machines, since only the first one has the accounts."""
         accounts = [each.account for each in self.comparison.trainings if each.account]
         return self.machines.count == 1 and any(len(account.plans) > 1 for account in accounts)
 

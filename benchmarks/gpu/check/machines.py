@@ -77,7 +77,10 @@ class Machines:
 
 
 def _listen(meeting_point: tuple[str, int]) -> AbstractContextManager[socket.socket | None]:
-    """Return a listener, or None if this machine has to connect. Print which, so that the user sees if none listens."""
+    """Return a context with a listening socket, or with None if this machine has to connect.
+
+    The role is printed, so that the user can see if neither machine listens.
+    """
     address, port = meeting_point
     try:
         listener = socket.create_server((socket.gethostbyname(address), port))

@@ -55,7 +55,7 @@ def run_part(name: str, work: Callable[[Path], str], folder: Path) -> Outcome:
         verdict, message = Verdict.PASSED, work(log)
     except Skipped as reason:
         verdict, message = Verdict.SKIPPED, str(reason)
-    except Exception as error:  # noqa: BLE001 - the other parts must run, whatever has gone wrong
+    except Exception as error:  # noqa: BLE001 - the other parts must run after any error
         verdict, message = Verdict.FAILED, str(error) if isinstance(error, PartFailed) else repr(error)
         output = read_log(log)[-KEPT_OUTPUT:]
     return Outcome(name, verdict, time.monotonic() - start, message, output)

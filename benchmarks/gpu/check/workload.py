@@ -23,7 +23,7 @@ class Workload:
     characters: int
     """The maximum length of the text."""
     network: str | None
-    """The emulated link between two workers. With None they use loopback, which needs no rights."""
+    """The emulated link between two workers. With None they use loopback, which needs no privileges."""
     spec: str | None
     """A spec to train with, after DDP and the default."""
     model: str = MODEL

@@ -63,7 +63,7 @@ class CutModels:
             )
 
     def before_step(self, step: int) -> None:
-        """Repair replicas that have come to differ. Raises ModelError (RX0496) if they differ twice in a row."""
+        """Make the replicas equal if they differ. Raises ModelError (RX0496) if they differ twice in a row."""
         if not is_compared(step):
             return
         # With local steps, a running average of the weights differs by design.

@@ -36,7 +36,7 @@ CopiesOf = Callable[[Any], Copies | None]
 
 
 def note_read(caller: FrameType, copies_of: CopiesOf, owner: Any) -> None:
-    """Warn of a read if `caller` belongs to the script."""
+    """Warn that a local part is read, if `caller` belongs to the script."""
     traced = TracingContext.extract_stack()  # torch.compile calls `to_local` on behalf of the line that it traces.
     if not (traced or _is_script(caller)) or not dist.is_initialized() or (copies := copies_of(owner)) is None:
         return

@@ -1,4 +1,4 @@
-"""Sorts the arguments of `relaxc.DistributedDataParallel`, and finds the features of DDP that no plan can serve."""
+"""Splits the arguments of `relaxc.DistributedDataParallel`, and finds the features of DDP that no plan can serve."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ def sort_arguments(
     from relaxc.training.setup.checks import process_group
 
     names = inspect.signature(relaxc.Plan.attach).parameters.keys() - {"self", "model"}
-    of_attach = {name: value for name, value in kwargs.items() if name in names}
+    attach_args = {name: value for name, value in kwargs.items() if name in names}
     bound = inspect.signature(ddp_init).bind(None, None, *args, **{k: v for k, v in kwargs.items() if k not in names})
-    of_torch = dict(list(bound.arguments.items())[2:])
-    if (group := of_attach.pop("group", None)) is not None:
-        if of_torch.get("process_group") is not None or of_torch.get("device_mesh") is not None:
+    ddp_args = dict(list(bound.arguments.items())[2:])
+    if (group := attach_args.pop("group", None)) is not None:
+        if ddp_args.get("process_group") is not None or ddp_args.get("device_mesh") is not None:
             message = "the wrapper got more than one of process_group, device_mesh and group"
             raise ModelError("RX0457", message, "pass one")
-        of_torch["process_group"] = process_group(group)
-    return of_torch, of_attach
+        ddp_args["process_group"] = process_group(group)
+    return ddp_args, attach_args
 
 
-def obstacle_of(of_torch: Mapping[str, Any]) -> ModelError | None:
+def obstacle_of(ddp_args: Mapping[str, Any]) -> ModelError | None:
     """Return an error if an argument keeps some gradients from DDP's communication hook, or else None."""
     remedies = {
         "mixed_precision": "use torch.autocast, and the spec `bf16` for gradients in 16 bits",
@@ -41,5 +41,5 @@ def obstacle_of(of_torch: Mapping[str, Any]) -> ModelError | None:
         "skip_all_reduce_unused_params": "leave it out",
         "require_manual_backward_finalization": "leave it out",
     }
-    name = next((name for name in remedies if of_torch.get(name)), None)
+    name = next((name for name in remedies if ddp_args.get(name)), None)
     return None if name is None else ModelError("RX0457", f"no plan can serve DDP's argument {name}", remedies[name])

@@ -19,17 +19,17 @@ MEBIBYTE = 1 << 20
 DDP_BUCKET_BYTES = 25 * MEBIBYTE
 SMALLEST_BYTES = 4 * MEBIBYTE
 BUCKETS = 16
-"""A run without a spec divides a small model into this many buckets. Each has at least SMALLEST_BYTES."""
+"""A run without a spec divides a small model into this many buckets. Each bucket has at least SMALLEST_BYTES."""
 
 
-def smaller_buckets(module: nn.Module, plan: Plan | None, of_torch: Mapping[str, Any]) -> int | None:
+def smaller_buckets(module: nn.Module, plan: Plan | None, ddp_args: Mapping[str, Any]) -> int | None:
     """Return the bytes of a bucket, or None for DDP's own size. `plan` is None in a run without a spec."""
-    if of_torch.get("bucket_cap_mb") or of_torch.get("bucket_cap_mb_list"):
+    if ddp_args.get("bucket_cap_mb") or ddp_args.get("bucket_cap_mb_list"):
         return None
     if plan is not None:
         return plan.manifest.coded_bucket_bytes if plan.manifest.compresses else None
-    # A switch can't change the size, so it is chosen now. Another size changes the order of torch's additions. A run on
-    # one host therefore keeps DDP's size, and matches DDP bit for bit.
+    # A later switch to a plan can't change the size, so the size is chosen now. A run on one host keeps DDP's size to
+    # match DDP bit for bit, since another size would change the order of torch's additions.
     if int(os.environ.get("LOCAL_WORLD_SIZE", dist.get_world_size())) == dist.get_world_size():
         return None
     total = sum(parameter.nbytes for parameter in module.parameters() if parameter.requires_grad)

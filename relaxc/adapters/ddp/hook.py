@@ -19,7 +19,7 @@ from relaxc.training.model.parameters import Gradients
 
 
 class DdpHook(Adapter):
-    """The only communication hook of a wrapper, whose gradients the processes of `group` average.
+    """Averages the gradients of a wrapper over `group`, as the only communication hook that DDP calls.
 
     DDP calls the hook for each bucket in order, and reads no result before the last call has returned. So the last call
     waits for all means. Within join(), a process without a batch makes the same calls with zeros.
@@ -41,7 +41,7 @@ class DdpHook(Adapter):
         self._factor = 1.0
         self._in_flight: list[dist.Work | Future[torch.Tensor]] = []
         self._gradients: Gradients = []
-        # The garbage collector can't see references in DDP's reducer, so a strong one could keep the model alive.
+        # The garbage collector can't see references in DDP's reducer, so a strong reference could leak the model.
         dist._register_comm_hook(wrapper.reducer, weakref.proxy(self), DdpHook._run)  # type: ignore[attr-defined]  # noqa: SLF001
 
     def no_sync(self) -> AbstractContextManager[None]:
@@ -96,7 +96,8 @@ class DdpHook(Adapter):
         for work in in_flight:
             work.wait()
         if self.worker is not None:
-            results = dict(self.worker.finish())  # such as the zeros of a step that a membership leaves out
+            # Some results are not in DDP's buckets, such as the zeros of a step that a membership leaves out.
+            results = dict(self.worker.finish())
             for parameter, gradient in gradients if results else ():
                 gradient.copy_(results.get(parameter, gradient))
         if self.fills_unused and (self._wrapper.find_unused_parameters or self._wrapper.static_graph):

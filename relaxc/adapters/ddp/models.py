@@ -1,4 +1,4 @@
-"""Constructs torch's DistributedDataParallel, and gives it a hook with a named spec or with the run's choice."""
+"""Constructs torch's DistributedDataParallel, and gives it a hook that runs a named spec or a chosen plan."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from relaxc.training.session import AttachedPlan
 
 
 class WrappedModel(Protocol):
-    """The object behind the methods that `relaxc.DistributedDataParallel` adds to torch's class."""
+    """Implements the methods that `relaxc.DistributedDataParallel` adds to torch's class."""
 
     hook: DdpHook | None
     """None if no plan can train the model. The wrapper is then torch's DDP without any change."""
@@ -53,46 +53,46 @@ def wrap(
     wrapper: Any,
     construct: Callable[..., None],
     module: nn.Module,
-    of_torch: dict[str, Any],
+    ddp_args: dict[str, Any],
     plan: Plan | None,
-    of_attach: dict[str, Any],
+    attach_args: dict[str, Any],
     advises: bool,
 ) -> WrappedModel:
     """Call torch's constructor `construct` for `wrapper`, and register the hook. Collective."""
-    membership = of_attach.get("membership")
-    obstacle = obstacle_of(of_torch) or obstacle_of_module(module)
+    membership = attach_args.get("membership")
+    obstacle = obstacle_of(ddp_args) or obstacle_of_module(module)
     if plan is None and membership is not None:
         remedy = 'give one, such as spec="four_bits"; `relaxc tune` names the best spec for a network'
         raise ModelError("RX0457", "a run with a membership can't choose its plan, and the wrapper has no spec", remedy)
     if obstacle is not None:
         if plan is not None:
             raise obstacle
-        construct(wrapper, module, **of_torch)
-        return ChosenDdpModel(wrapper, None, of_attach, obstacle.message)
-    group = _group_of(of_torch) if membership is None else group_of_this_process()
+        construct(wrapper, module, **ddp_args)
+        return ChosenDdpModel(wrapper, None, attach_args, obstacle.message)
+    group = _group_of(ddp_args) if membership is None else group_of_this_process()
     # With find_unused_parameters, DDP's reducer itself all-reduces in each pass, and would wait for the slowest worker.
     # So the reducer gets a group of one process, unless the plan waits for all workers in each pass anyway.
     reduces_alone = plan is not None and (membership is not None or not plan.manifest.only_compresses_gradients)
     overrides: dict[str, Any] = {"process_group": group_of_this_process(), "device_mesh": None} if reduces_alone else {}
-    if (size := smaller_buckets(module, plan, of_torch)) is not None:
+    if (size := smaller_buckets(module, plan, ddp_args)) is not None:
         overrides["bucket_cap_mb"] = size / MEBIBYTE
     # relaxc's own broadcast leaves out the tensors that are equal already, which saves minutes on a slow link.
-    construct(wrapper, module, **of_torch | overrides | {"init_sync": False})
+    construct(wrapper, module, **ddp_args | overrides | {"init_sync": False})
     wrapper.process_group = group
     if size is not None:
         wrapper.bucket_bytes_cap = DDP_BUCKET_BYTES  # torch.compile cuts its graph at this size, as it does for DDP.
-    syncs_buffers = of_torch.get("broadcast_buffers") is not False
-    take_model(module, group if of_torch.get("init_sync", True) and membership is None else None, syncs_buffers)
+    syncs_buffers = ddp_args.get("broadcast_buffers") is not False
+    take_model(module, group if ddp_args.get("init_sync", True) and membership is None else None, syncs_buffers)
     if (obstacle := obstacle_of_reducer(wrapper)) is not None:
         if plan is not None:
             raise obstacle
-        return ChosenDdpModel(wrapper, None, of_attach, obstacle.message)
+        return ChosenDdpModel(wrapper, None, attach_args, obstacle.message)
     hook = DdpHook(wrapper, group)
     if plan is None:
-        return ChosenDdpModel(wrapper, hook, of_attach, "")
+        return ChosenDdpModel(wrapper, hook, attach_args, "")
     if membership is not None or not plan.manifest.keeps_replicas_equal:
         wrapper.broadcast_buffers = False
-    return NamedDdpModel(wrapper, hook, plan, of_attach if membership else of_attach | {"group": group}, advises)
+    return NamedDdpModel(wrapper, hook, plan, attach_args if membership else attach_args | {"group": group}, advises)
 
 
 def obstacle_of_reducer(wrapper: Any) -> ModelError | None:
@@ -118,7 +118,7 @@ def obstacle_of_module(module: nn.Module) -> ModelError | None:
     return None
 
 
-def _group_of(of_torch: Mapping[str, Any]) -> dist.ProcessGroup:
+def _group_of(ddp_args: Mapping[str, Any]) -> dist.ProcessGroup:
     if not dist.is_initialized():
         raise ExchangeError(
             "RX0600",
@@ -126,8 +126,8 @@ def _group_of(of_torch: Mapping[str, Any]) -> dist.ProcessGroup:
             "start the script with torchrun, and call init_process_group before you wrap the model, unless "
             "Trainer, accelerate or Lightning does so",
         )
-    mesh = of_torch.get("device_mesh")
-    return of_torch.get("process_group") or (dist.group.WORLD if mesh is None else mesh.get_group(0))  # type: ignore[return-value]
+    mesh = ddp_args.get("device_mesh")
+    return ddp_args.get("process_group") or (dist.group.WORLD if mesh is None else mesh.get_group(0))  # type: ignore[return-value]
 
 
 class MeanWithoutOptimizer(AllReduce):
@@ -190,7 +190,10 @@ class NamedDdpModel:
         attachment.calls.before_model()
 
     def _enter_join(self) -> None:
-        """Stop the work that needs the steps of all processes. Raises ModelError (RX0457) unless the spec allows it."""
+        """Stop the checksums and the reordering of buckets, since both need the steps of all processes.
+
+        Raises ModelError (RX0457) if the spec or a membership doesn't allow join().
+        """
         if not self._waits_in_each_pass:
             raise ModelError(
                 "RX0457",

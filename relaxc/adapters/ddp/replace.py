@@ -26,7 +26,7 @@ from relaxc.log import advise
 from relaxc.run_environment import MARKER
 
 START_WAIT = timedelta(minutes=1)
-"""How long init_process_group waits for the addresses of the other workers, which send none without `relaxc run`."""
+"""How long init_process_group waits for the addresses of the other workers, which only `relaxc run` sends."""
 
 
 def replace_ddp(_torch: object) -> None:
@@ -44,7 +44,7 @@ def replace_ddp(_torch: object) -> None:
 
 
 def _rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
-    """Reach the store for init_process_group, and choose the network interface for the script's own Gloo groups."""
+    """Connect to the store for init_process_group, and choose the network interface for the script's Gloo groups."""
     from relaxc.training.comm.rendezvous import START, Rendezvous, find_interface, wait_for_start
 
     advise_of_new_torch(torch.__version__)
@@ -59,7 +59,7 @@ def _rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
 
 @never_compiled
 def _check_effect(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
-    """Warn of a step without the plan. `relaxc run` itself can warn only when the command ends, perhaps after days."""
+    """Warn if a step runs without a plan. `relaxc run` itself warns only when the command ends, perhaps after days."""
     if MARKER not in os.environ or not dist.is_initialized() or dist.get_rank() != 0 or flat_mesh.has_advised:
         return
     # torch makes a step with a learning rate of 0 to create the optimizer's state for a checkpoint.

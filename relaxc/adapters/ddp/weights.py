@@ -34,7 +34,7 @@ def take_model(module: nn.Module, group: dist.ProcessGroup | None, with_buffers:
 
 
 def _refuse_workers_with_ddp(module: nn.Module, group: dist.ProcessGroup) -> None:
-    """Raises ExchangeError (RX0601) if a worker wraps its model in torch's class."""
+    """Raise ExchangeError (RX0601) if another worker wraps its model in torch's DDP without relaxc."""
     # DDP begins with an all-gather of the number of parameters. Gloo aborts if the ranks make different calls, so
     # relaxc makes the same call, and sends -1.
     (numbers,) = Replicas(group, next(module.parameters()).device).gather([-1])

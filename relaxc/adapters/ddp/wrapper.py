@@ -54,7 +54,7 @@ class DistributedDataParallel(TorchDDP):
             A folder is loaded, or with `settings` compiled again. Default: the spec of `relaxc run`.
             Without any spec, the run chooses among plans that only round the gradients.
         settings: Values for the params of the spec.
-        advise: Warn once if the workers have different weights.
+        advise: Warn once if the spec gives each worker its own weights.
         **kwargs: The keyword arguments of DDP and of `Plan.attach`. DDP broadcasts buffers only if the spec keeps the
             weights of all workers equal, and there is no membership.
 
@@ -84,8 +84,8 @@ class DistributedDataParallel(TorchDDP):
 
         advise_of_new_torch(torch.__version__)
         plan, kwargs = plan_of(spec, settings), json.loads(os.environ.get(ATTACH, "{}")) | kwargs
-        of_torch, of_attach = sort_arguments(_TORCH["__init__"], args, kwargs)
-        vars(self)[MODEL_KEY] = KeepAlive(wrap(self, _TORCH["__init__"], module, of_torch, plan, of_attach, advise))
+        ddp_args, attach_args = sort_arguments(_TORCH["__init__"], args, kwargs)
+        vars(self)[MODEL_KEY] = KeepAlive(wrap(self, _TORCH["__init__"], module, ddp_args, plan, attach_args, advise))
         advise_unused_shards("a model of DistributedDataParallel")
 
     @property
@@ -138,7 +138,7 @@ class DistributedDataParallel(TorchDDP):
 
         Args:
             optimizer: The optimizer or optimizers, if the wrapper should not look for them.
-            **arguments: Arguments of `Plan.attach` whose values didn't exist at the wrap, such as `state=[scheduler]`.
+            **arguments: Arguments of `Plan.attach` that are created after the wrapper, such as `state=[scheduler]`.
 
         Returns:
             The same object as `relaxed`.

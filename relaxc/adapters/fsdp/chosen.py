@@ -77,7 +77,7 @@ class FsdpModel(WatchedModel, ShardedPasses):
                 self._mark_calls(fsdp_group.post_backward, "reduce")
 
     def _mark_calls(self, owner: Any, name: str) -> None:
-        """Let each call of a method count as a wait."""
+        """Wrap a method, so that the timer counts each call as a wait for the exchange."""
         method, begin, end = getattr(owner, name), weak_call(self.before_wait), weak_call(self._end_wait)
 
         @wraps(method)
@@ -102,7 +102,7 @@ class FsdpModel(WatchedModel, ShardedPasses):
             worker.abandon_pass()
 
     def has_new_parameters(self, module: nn.Module) -> bool:
-        """Whether `module` is the outermost one, and has an unfrozen parameter that no plan of this model averages."""
+        """Whether `module` is the outermost module, and the script has unfrozen a parameter that no plan averages."""
         return module is self._outermost() and any(parameter.requires_grad for _, parameter in self.parameters.frozen)
 
     def remove(self) -> None:

@@ -1,7 +1,7 @@
 """Lets `relaxc run` reach `fully_shard` and `replicate`, which change a model in place and have no wrapper.
 
 The script keeps its mesh, its DTensors and its settings. A plan takes the place of FSDP's all-reduce between the
-replicas. The call of the outermost module attaches a named spec, or lets the run choose one.
+replicas. The call of the outermost module attaches a named spec, or lets the run choose a plan.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 _outermost: weakref.WeakKeyDictionary[nn.Module, Callable[[nn.Module], None]] = weakref.WeakKeyDictionary()
 """The outermost modules that have not trained yet, each with the function that prepares its training."""
 _chosen: weakref.WeakKeyDictionary[nn.Module, FsdpModel] = weakref.WeakKeyDictionary()
-"""The modules of `fully_shard` whose plan the run chooses, each with the object of its outermost module."""
+"""The modules of `fully_shard` whose plan the run chooses, each with the `FsdpModel` of its outermost module."""
 _in_forward: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 """The wrappers of `replicate` whose forward pass is running."""
 
@@ -146,7 +146,7 @@ def _begin_call(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]
 
 
 def _prepare_sharded(module: Any) -> None:
-    """Give an outermost module its `ShardedModel`, if the module has an optimizer and several replicas."""
+    """Give an outermost module its `ShardedPasses`, if the module has an optimizer and several replicas."""
     # After an evaluation, gathered weights hide the sharded parameters. A model that doesn't train must keep them.
     if not find_optimizers([p for p in (*module.parameters(), *sharded_parameters(module)) if p.requires_grad]):
         return

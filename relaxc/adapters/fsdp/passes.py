@@ -1,4 +1,4 @@
-"""Tells a backward pass of a whole model of FSDP2 from a pass of only a part of it."""
+"""Distinguishes a backward pass through a whole FSDP2 model from a pass through only a part of the model."""
 
 from __future__ import annotations
 
@@ -61,6 +61,6 @@ class ShardedPasses(ABC):
 
 
 def expose_plan(module: nn.Module, relaxed: Any) -> None:
-    """Give the model the attribute `relaxed` of the wrapper, unless the model has its own attribute of this name."""
+    """Set `module.relaxed`, as relaxc's DDP wrapper has it, unless the model has its own attribute of this name."""
     if isinstance(getattr(module, "relaxed", relaxed), type(relaxed)):
         vars(module)["relaxed"] = relaxed

@@ -16,7 +16,7 @@ NO_PASS = -1
 def weak_call(method: Callable[..., Any]) -> Callable[..., Any]:
     """Return a function that calls `method` through a weak reference.
 
-    The garbage collector can't see references held by C++ hooks, so a strong one would keep the model alive.
+    The garbage collector can't see references held by C++ hooks, so a strong reference would keep the model alive.
     """
     reference = weakref.WeakMethod(method)
 

@@ -46,7 +46,7 @@ _trained_ids_by_plan: weakref.WeakKeyDictionary[AttachedPlan, list[int]] = weakr
 """The plans that wrappers have attached, with the ids of their parameters. A plan may outlive its wrapper."""
 
 NEW_OPTIMIZER = "the constructor of an optimizer or a GradScaler"
-"""The call that an error names if only some workers restart."""
+"""The cause of a restart, for the error that is raised if only some workers restart."""
 NO_BATCH = ModelTrace(failure="the plan was attached before the first batch, and the wrapper got no `sample=`")
 
 
@@ -303,7 +303,7 @@ class Attacher:
         with torch.inference_mode(False):
             worker = self._start_worker(optimizers, scaler, trained)
             self._attachment = self._hook(worker)
-        if not self._has_membership:  # Members have no common steps.
+        if not self._has_membership:  # The workers of a membership have no common steps to time.
             self._attachment.adapter.watcher = self._observer
             observe_spec(self._attachment.adapter, worker, self._arguments.get("group"))
             self._observer = self._attachment.adapter.watcher

@@ -45,7 +45,7 @@ class ModuleHook(partial[None]):
 
 
 class ModelCalls:
-    """Tells `worker` of the calls of its model. `adapter` knows whether a backward pass exchanges."""
+    """Reports the calls of a model to its `worker`. `adapter` knows whether a backward pass exchanges."""
 
     def __init__(self, worker: Worker, adapter: Adapter) -> None:
         self.worker = worker
@@ -89,7 +89,7 @@ class ModelCalls:
             self._start_forward(False)
 
     def _check_forward(self) -> None:
-        """Raises ModelError (RX0413) if a parameter was replaced, ExchangeError (RX0631) in the capture of a graph."""
+        """Refuse a replaced parameter (ModelError RX0413), and the capture of a CUDA graph (ExchangeError RX0631)."""
         own_socket().record_event(self.worker.progress.iterations)
         if torch.is_grad_enabled():
             if is_capturing():

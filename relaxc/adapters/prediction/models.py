@@ -31,13 +31,14 @@ from relaxc.trace.module_roles import roles_of
 from relaxc.training.model.parameters import DTYPES, read_parameters
 from relaxc.training.model.training_objects import parameters_of
 
-REACHED_SHARE = 0.9
-"""A wrapper must exchange this share of the elements. The rest may be outside of the model, as a loss's scale is."""
+EXCHANGED_SHARE = 0.9
+"""The share of the trained elements that DDP, FSDP2 or ZeRO must exchange. The other elements may be outside of the
+model, such as a learned scale of the loss."""
 PREDICT_A_SPEC = "`relaxc explain SPEC` predicts a named spec"
 
 
 class TrainedModels:
-    """The parameters that the script trains, by their ids, and the wrappers that exchange their gradients."""
+    """Collects the trained parameters by their ids, and the DDP, FSDP2 or ZeRO that exchanges their gradients."""
 
     def __init__(self, on_gradient: Callable[[torch.Tensor], None]) -> None:
         self._on_gradient = on_gradient
@@ -49,9 +50,9 @@ class TrainedModels:
         self._names: dict[int, str] = {}
         self._roles: dict[int, tuple[str, ...]] = {}
         self._dtypes: dict[int, torch.dtype | None] = {}
-        """The dtypes in which a wrapper sends the gradients. None stands for the dtype of the parameter."""
-        self._reached: set[int] = set()
-        """The parameters whose gradients a wrapper exchanges."""
+        """The dtypes in which the gradients are sent without a plan. None stands for the dtype of the parameter."""
+        self._exchanged: set[int] = set()
+        """The ids of the parameters whose gradients DDP, FSDP2 or ZeRO exchanges."""
 
     @property
     def device(self) -> torch.device:
@@ -67,7 +68,7 @@ class TrainedModels:
         modules = _modules_with(set(map(id, tensors)) - self.tensors.keys())
         wrappers = [module for module in modules if isinstance(module, DistributedDataParallel)]
         sharded = _outermost([module for module in modules if hasattr(module, "_get_fsdp_state")])
-        # The model of an earlier optimizer has passed the checks, and now has the hooks of this class.
+        # The model of an earlier optimizer is not checked again, since the check would refuse the hooks of this class.
         unchecked = [module for module in sharded if self.fsdp_groups.keys().isdisjoint(fsdp_groups(module))]
         if reason := next(filter(None, [*map(_obstacle_of_ddp, wrappers), *map(_obstacle_of_fsdp, unchecked)]), ""):
             return Unreached(reason, PREDICT_A_SPEC)
@@ -77,11 +78,12 @@ class TrainedModels:
             self._dtypes |= {key: reduce_dtype(policy) for key, policy in fsdp_policies(model).items()}
             if not wrappers and not sharded:
                 read_parameters(model)
-        self._reached.update(self.fsdp_groups)
+        self._exchanged.update(self.fsdp_groups)
         for wrapper in wrappers:
             self.wrappers.append(wrapper)
             tensors += wrapper.parameters()
-            wrapper.require_forward_param_sync = False  # It stays False if the script calls only the inner module.
+            # `exchanged_after` reads this flag, which stays False if the script calls only the inner module.
+            wrapper.require_forward_param_sync = False
             for hook in _hooks_of(wrapper):
                 self._dtypes |= dict.fromkeys(map(id, wrapper.parameters()), dtype_of_hook(hook))
         for tensor in tensors:
@@ -95,14 +97,14 @@ class TrainedModels:
         return None
 
     def add_engine(self, engine: Any) -> set[int]:
-        """Add the parameters that ZeRO trains, and return them. Raises ModelError if `--shards` would refuse it."""
+        """Add the parameters of a ZeRO engine, and return their ids. Raises ModelError if `--shards` refuses it."""
         refuse_shards(engine)
         trained = {id(tensor): tensor for tensor in engine.module.parameters() if tensor.requires_grad}
         self.engines.append(engine)
         self._name_parameters(engine.module)
         self.tensors |= trained
         self._dtypes |= dict.fromkeys(trained, engine.communication_data_type)
-        self._reached.update(trained)
+        self._exchanged.update(trained)
         return set(trained)
 
     def _name_parameters(self, model: nn.Module) -> None:
@@ -110,17 +112,20 @@ class TrainedModels:
         self._roles |= dict(zip(map(id, model.parameters()), roles_of(model).values(), strict=True))
 
     def exchanged_after(self, ready: Collection[int]) -> Iterator[int]:
-        """Yield the parameters that DDP or FSDP2 has exchanged in the last pass, which has computed `ready`."""
+        """Yield the ids of the parameters that DDP or FSDP2 has exchanged in the last backward pass.
+
+        `ready` has the ids of the parameters that have got a gradient in this pass.
+        """
         yield from (key for key in ready if key in self.fsdp_groups and self.fsdp_groups[key].all_reduce_grads)
         for wrapper in self.wrappers:
             keys = set(map(id, wrapper.parameters()))
             # DDP sets this flag in each forward pass that prepares an exchange, and clears it in other passes.
             if wrapper.require_forward_param_sync and not keys.isdisjoint(ready):
-                self._reached |= keys
+                self._exchanged |= keys
                 yield from keys
 
     def describe(self, keys: Collection[int]) -> dict[int, Parameter]:
-        """Describe the whole parameters of `keys`, in the dtypes in which their gradients are sent without a plan."""
+        """Describe the parameters with the ids `keys`: their unsharded shapes, and their dtypes in torch's exchange."""
         tensors = {key: tensor for key, tensor in self.tensors.items() if key in keys}
         return {
             # The number keeps the names of several models apart.
@@ -138,7 +143,7 @@ class TrainedModels:
     def are_wrapped(self) -> bool:
         """Whether DDP, FSDP2 or ZeRO has exchanged nearly all gradients."""
         elements = {key: prod(_whole_shape(tensor)) for key, tensor in self.tensors.items()}
-        return sum(elements.get(key, 0) for key in self._reached) >= REACHED_SHARE * sum(elements.values())
+        return sum(elements.get(key, 0) for key in self._exchanged) >= EXCHANGED_SHARE * sum(elements.values())
 
     @property
     def shards(self) -> int:
@@ -148,7 +153,7 @@ class TrainedModels:
 
     @property
     def mesh_remedy(self) -> str:
-        """How the script gets replicas if `--shards` would refuse its mesh, or an empty string."""
+        """The advice for a script whose mesh `--shards` would refuse, or an empty string."""
         return OWN_MESH if any(map(obstacle_of_cut, self.fsdp_groups.values())) else ""
 
     def suit_local_steps(self) -> bool:
@@ -157,7 +162,7 @@ class TrainedModels:
 
 
 def _modules_with(keys: set[int]) -> list[nn.Module]:
-    """Return all modules of this process that have some of these parameters."""
+    """Return all modules of this process that have a parameter whose id is in `keys`."""
     # isinstance() would read `__class__`, which makes lazy modules and proxies load or warn.
     modules = [m for m in gc.get_objects() if issubclass(type(m), nn.Module) and "_modules" in vars(m)]
     return [module for module in modules if not keys.isdisjoint(map(id, module.parameters()))]

@@ -1,8 +1,10 @@
 """Measures the first steps of a script for `relaxc run --predict`, and then stops the script.
 
-The script's optimizers name the trained parameters, and hooks on these parameters note when each gradient is ready.
-A gradient counts as exchanged in each backward pass in which DDP or FSDP2 exchanges it, and in the last pass before its
-optimizer's step. ZeRO's replicas exchange once in a step, after the last pass.
+The trained parameters are taken from the script's optimizers. Hooks on them record when each gradient is ready.
+A gradient counts as exchanged in each backward pass in which DDP or FSDP2 exchanges it. If neither does, it counts as
+exchanged in its last pass before its optimizer's update. ZeRO's replicas exchange once in a step, after the last pass.
+
+An *update* is one call of `optimizer.step()`. With several optimizers, a *step* of the script has several updates.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ if TYPE_CHECKING:
     from relaxc.adapters.prediction.models import TrainedModels
 
 RECENT_UPDATES = 16
-"""An optimizer that has made none of this many updates has paused, and the measurement doesn't wait for it."""
+"""An optimizer counts as paused if it has made none of the last RECENT_UPDATES updates. No step waits for it."""
 MAX_PASSES = 2048
 """A script that runs this many backward passes without a further step is refused, since it might run for days."""
 USE_TUNE = "`relaxc tune` predicts from a model and the seconds of its step"
@@ -72,7 +74,7 @@ def _recorder() -> _Recorder:
 
 
 class _Moment:
-    """The time at which a device has done the work that it has got so far. Taking it doesn't synchronize the device."""
+    """The time at which a device finishes the work that is queued so far. The constructor doesn't wait for a GPU."""
 
     def __init__(self, device: torch.device) -> None:
         self._seconds = time.perf_counter()
@@ -111,14 +113,14 @@ class _Update(NamedTuple):
 
 
 class _Recorder:
-    """Records the passes and the updates, and reports to `path`."""
+    """Records the backward passes and the updates, and writes a `ScriptProfile` to the file `path`."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._passes: list[_BackwardPass] = []
         self._running: _BackwardPass | None = None
         self._updates: dict[object, list[_Update]] = {}
-        self._order: list[object] = []
+        self._update_order: list[object] = []
         self._steps = self._passes_at_last_step = 0
         self._is_in_zero_step = False
 
@@ -150,7 +152,7 @@ class _Recorder:
             self._running.ready[id(tensor)] = _Moment(self._models.device)
 
     def observe_engine(self, engine: Any) -> None:
-        """Count the steps of ZeRO's optimizer. It steps the script's optimizer once for each of its groups."""
+        """Count each step of ZeRO's optimizer as one update, though it steps the script's optimizer for each group."""
         with self._refusing():
             keys = self._models.add_engine(engine)
 
@@ -160,7 +162,7 @@ class _Recorder:
             self._is_in_zero_step = False
             if self._passes_since_update(engine):
                 end = _Moment(self._models.device)
-                self._passes.append(_BackwardPass(end, end, exchanged=keys))  # No computing hides this exchange.
+                self._passes.append(_BackwardPass(end, end, exchanged=keys))  # The exchange overlaps nothing.
                 self._count_update(engine)
             return result
 
@@ -174,7 +176,7 @@ class _Recorder:
         if optimizer not in self._updates:
             with self._refusing():
                 self._refuse_obstacle(unreached_library(optimizer) or self._models.add(optimizer))
-        _exchange_before_update(set(map(id, parameters_of(optimizer))), passes)
+        _mark_unexchanged(set(map(id, parameters_of(optimizer))), passes)
         self._count_update(optimizer)
 
     def _passes_since_update(self, optimizer: object) -> list[_BackwardPass]:
@@ -182,15 +184,18 @@ class _Recorder:
         return self._passes[updates[-1].passes if updates else 0 :]
 
     def _count_update(self, optimizer: object) -> None:
-        """Note an update. With several optimizers, a step lasts from one update of the rarest optimizer to the next."""
+        """Record an update, and stop the script after STEPS steps.
+
+        With several optimizers, a step lasts from one update of the least frequent optimizer to its next update.
+        """
         updates = self._updates.get(optimizer, [])
         self._updates[optimizer] = [*updates, _Update(_Moment(self._models.device), len(self._passes))]
-        self._order.append(optimizer)
-        rarest = min((self._updates[recent] for recent in self._order[-RECENT_UPDATES:]), key=len)
-        if len(rarest) >= STEPS:
-            self._stop(self._measurement(rarest[-TIMED_STEPS - 1 :]))
-        if len(rarest) > self._steps:
-            self._steps, self._passes_at_last_step = len(rarest), len(self._passes)
+        self._update_order.append(optimizer)
+        least_frequent = min((self._updates[recent] for recent in self._update_order[-RECENT_UPDATES:]), key=len)
+        if len(least_frequent) >= STEPS:
+            self._stop(self._measurement(least_frequent[-TIMED_STEPS - 1 :]))
+        if len(least_frequent) > self._steps:
+            self._steps, self._passes_at_last_step = len(least_frequent), len(self._passes)
             self._report(ScriptProfile(steps=self._steps))
 
     def _measurement(self, updates: Sequence[_Update]) -> ScriptProfile:
@@ -208,7 +213,7 @@ class _Recorder:
 
     @contextmanager
     def _refusing(self) -> Iterator[None]:
-        """Report a ModelError, with which a run would end or stay with torch's own exchange."""
+        """Turn a ModelError into a refusal, since a run would fail with this error or stay with torch's exchange."""
         try:
             yield
         except ModelError as error:
@@ -226,7 +231,7 @@ class _Recorder:
             profile.write(self._path)
 
     def _stop(self, profile: ScriptProfile) -> NoReturn:
-        """Report, and wait until `relaxc run` kills this process.
+        """Write `profile`, and wait until `relaxc run` kills this process.
 
         A script that ended by itself would save its model, and its launcher would go on or report a failure.
         """
@@ -239,13 +244,16 @@ class _Recorder:
         os._exit(0)  # `relaxc run` has ended, and could not reach this process.
 
 
-def _exchange_before_update(keys: set[int], passes: Sequence[_BackwardPass]) -> None:
-    """Mark the gradients that no wrapper has exchanged as exchanged in their last pass, as by DDP with no_sync()."""
-    reaching = [backward for backward in reversed(passes) if not keys.isdisjoint(backward.ready)]
-    if reaching:
+def _mark_unexchanged(keys: set[int], passes: Sequence[_BackwardPass]) -> None:
+    """Mark each gradient of `keys` that no pass has exchanged as exchanged in its last pass.
+
+    DDP exchanges in the same pass if the script accumulates gradients with no_sync().
+    """
+    latest_first = [backward for backward in reversed(passes) if not keys.isdisjoint(backward.ready)]
+    if latest_first:
         for key in keys.difference(*(backward.exchanged for backward in passes)):
             # DDP also sends a parameter that has got no gradient.
-            next((backward for backward in reaching if key in backward.ready), reaching[0]).exchanged.add(key)
+            next((backward for backward in latest_first if key in backward.ready), latest_first[0]).exchanged.add(key)
 
 
 def _profile_of(

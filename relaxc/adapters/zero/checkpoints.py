@@ -1,6 +1,6 @@
 """Lets one replica write DeepSpeed's checkpoints, and checks that all replicas can load a checkpoint.
 
-The replicas are equal, so a checkpoint is the same as that of a run with only the ranks of one replica.
+The replicas are equal, so a checkpoint equals the checkpoint of a run with only the ranks of one replica.
 """
 
 from __future__ import annotations

@@ -45,9 +45,9 @@ class Countdown:
 
 
 class BackwardPass:
-    """Gives the kernels access to the gradients of a pass, from `add` until `close`, as `grad` of each source.
+    """Gives the kernels the gradients of a pass. From `add` until `close`, each gradient is the `grad` of its source.
 
-    A gradient first gets its mean within the host, if the host is one worker. It then goes to the gradient exchange, or
+    If the host is one worker, a gradient is first averaged within the host. It then goes to the gradient exchange, or
     to a program whose first exchange overlaps with the pass.
     """
 
@@ -65,6 +65,7 @@ class BackwardPass:
         self._of_host = Countdown([] if host is None else host.mean.buckets)
         self._of_gradients = Countdown(bucket.sources for bucket in connection.gradients.buckets)
         self._of_programs = Countdown(bucket.sources for bucket in connection.programs.early_buckets)
+        """The countdowns for the buckets of the host mean, of the gradient exchange, and of the programs."""
         self._given: dict[int, torch.Tensor] = {}
         """The gradients of this pass, by the numbers of their parameters."""
         self.order: list[int] = []
@@ -117,8 +118,8 @@ class BackwardPass:
     def _send(self, numbers: Iterable[int]) -> None:
         """Count the complete gradients `numbers`, and send each bucket that has all its gradients.
 
-        The mean within a host yields the numbers between its own messages. So all ranks launch their messages in the
-        same order, as NCCL requires.
+        With a host mean, `numbers` is lazy, and the host mean sends its own messages between two numbers. So all ranks
+        launch their messages in the same order, as NCCL requires.
         """
         gradients, programs = self._connection.gradients, self._connection.programs
         for number in numbers:

@@ -1,4 +1,4 @@
-"""The block of `AttachedPlan.consensus`."""
+"""Implements the context manager `AttachedPlan.consensus`."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ Tensors = Mapping[str, torch.Tensor]
 
 
 class Consensus:
-    """Computes the average of the replicas, and puts values into the model for a while.
+    """Computes the average of the replicas, and puts it into the model for the duration of a block.
 
     All copies are in host memory. Only persistent buffers count, since the others are caches. The buffers are equal on
     all workers at attach, so they can differ later only if a worker has changed them.
@@ -56,10 +56,10 @@ class Consensus:
         self._equal_tensors.clear()
 
     def collective_call(self) -> str | None:
-        """Return the name of the call for the lines about long waits, or None if the replicas are known to be equal.
+        """Return the name of the call for log lines about long waits, or None if the replicas are known to be equal.
 
-        Nothing is sent, so workers that run the same code must decide alike. Therefore a replaced buffer always counts
-        as changed: the new tensor may have the old values on rank 0, and other values on rank 1.
+        This method sends nothing, but all workers that run the same code must get the same result. So a replaced buffer
+        always counts as changed: the new tensor may have the old values on rank 0, and other values on rank 1.
         """
         if self._weights:
             return "consensus()"
@@ -165,7 +165,7 @@ def _describe(tensors: list[torch.Tensor | None]) -> torch.Tensor:
 
 
 def _differing(names: list[str], replicas: torch.Tensor) -> Iterator[str]:
-    """Yield the tensors whose values differ. `replicas` has the result of `_describe` for each worker."""
+    """Yield the names of the differing tensors. `replicas` has the result of `_describe` for each worker."""
     for name, (layout, values) in zip(names, (replicas != replicas[0]).any(0).tolist(), strict=True):
         if layout:
             advise(f"the shape of buffer {name} differs between workers, so consensus() leaves it as it is")

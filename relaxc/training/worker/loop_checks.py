@@ -25,7 +25,7 @@ class LoopChecks:
         self._finite_values = FiniteValues(training, checked.parameters.local) if watches_rounds else None
 
     def before_first_pass(self) -> None:
-        """Before the first training pass since a step or a load."""
+        """Compare the loaded values, before the first training pass since a step or a load."""
         if self.resumed.expected:
             self.resumed.compare()
         self.replicas.compare_after_load()
@@ -41,14 +41,14 @@ class LoopChecks:
             check.post_update()
 
     def before_programs_end(self, number: int) -> None:
-        """Before the programs end a step that was made or skipped."""
+        """Run the checks that are due before the programs end a step that was made or skipped."""
         programs = self._connection.programs.for_optimizer(number)
         self.replicas.note_exchange(programs)
         if self._finite_values is not None and programs is not None:
             self._finite_values.check_round(programs, self._connection)
 
     def end_step(self, number: int) -> None:
-        """After the programs have ended a step that was made or skipped."""
+        """Run the checks that are due after the programs have ended a step that was made or skipped."""
         if number == len(self.steps) - 1:
             self.replicas.end_iteration()
 

@@ -40,7 +40,10 @@ class RunMetrics:
         self._intervals = Intervals(self.stats())
 
     def continue_with(self, plan: ConnectedPlan, keeps_state: bool) -> None:
-        """Keep the counters that begin at 0 in the connection of `plan`. With `keeps_state`, the passes count on."""
+        """Save the totals so far, and go on with the connection of `plan`, whose counters begin at 0.
+
+        With `keeps_state`, the new connection continues the count of the backward passes itself.
+        """
         stats = self.stats()
         names = [*COUNTERS, "staleness"]
         if self._plan.connection.programs or not keeps_state:

@@ -30,7 +30,7 @@ from relaxc.training.remedies import begin_again, name_the_scaler
 WATCHED_ITERATIONS = 20
 """This many iterations are checked, since the first steps of a warm-up may change nothing."""
 STEPS_WITH_COPY = 3
-"""A state that equals the weights after this many steps is a copy. An average of the weights equals them only once."""
+"""A state that equals the weights after this many steps is a copy. A running average equals them only once."""
 AVERAGES = {"ax"}
 """States that equal the weights until their averaging begins, and that no step reads. ASGD has one."""
 SAMPLE = 256
@@ -90,7 +90,7 @@ class StepChecks:
             )
 
     def state_loaded(self) -> None:
-        """Follow the count of backward passes, which a load may have lowered."""
+        """Update the count of backward passes, which a load may have lowered."""
         self._passes = min(self._passes, self._gradients.passes)
 
     def _refuse_converted(self) -> None:
@@ -152,7 +152,7 @@ def group_sizes(*optimizers: torch.optim.Optimizer) -> list[int]:
 
 
 class GatheredWeights:
-    """Finds an optimizer that communicates, and turns gradients that differ between workers into equal weights.
+    """Detects an optimizer that exchanges weights itself, so that different gradients give all workers equal weights.
 
     `sources` are the parameters of the optimizer whose gradients differ between workers, by name.
     """
@@ -303,9 +303,8 @@ def first_checks(
             sources = {p.name: bucket.sources[p.number] for bucket in local for p in bucket.members}
             checks[number].append(GatheredWeights(optimizers[number], sources, workers, connection))
         if written := [source for b in buckets if b.program.writes_weights for source in b.sources.values()]:
-            checks[number].append(
-                MasterWeights(optimizers[number], written[-1].parameter)
-            )  # its gradient is the densest
+            # The last parameter is watched, since its gradient is the densest.
+            checks[number].append(MasterWeights(optimizers[number], written[-1].parameter))
     if scheduled.manifest.exchanges_seldom:
         checks[len(optimizers) - 1].append(BlockingCalls(workers, programs))
     return checks

@@ -47,7 +47,7 @@ class PendingComparison:
     """Checksums that are in flight."""
 
     moment: str
-    """When they were computed, for messages."""
+    """When the checksums were computed, as words for errors and log lines."""
     facts: dict[str, list[str]]
     """The values from which this worker's checksum was computed, by their kind."""
     rows: torch.Tensor
@@ -94,7 +94,7 @@ class EqualReplicas:
         self._period = 0
 
     def compare_after_load(self) -> None:
-        """Compare the replicas after a load. It waits for a training forward, since loads may come in any order."""
+        """Compare the replicas after a load. Called at the next training pass, since loads may come in any order."""
         if self.was_loaded:
             self.was_loaded = False
             self.compare_now("after a checkpoint was loaded")

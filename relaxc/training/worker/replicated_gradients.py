@@ -18,7 +18,7 @@ from relaxc.training.model.training_objects import TrainingObjects
 class ReplicatedGradients:
     """Makes the workers agree on overflows and on the replicated gradients before a step.
 
-    `active` is False if all gradients are replicated, or none. No step needs a message then.
+    `active` is False if all gradients are replicated, or if all are local. No step needs a message then.
     """
 
     def __init__(self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection) -> None:

@@ -1,6 +1,7 @@
 """Saves the state of a plan with the optimizers, and restarts the plan when the script has loaded something.
 
-The entry of each optimizer (state/in_optimizer.py) has `plan`, the hash of the plan, and the fields of `Progress`.
+The entry of each optimizer (state/in_optimizer.py) has `plan`, the hash of the plan, and `iterations` and `asked` from
+`Progress`.
 Between two steps, the first optimizer's entry also has:
 
     state       this worker's `State`, with the weights that differ between the workers
@@ -92,7 +93,7 @@ def _entry_without_state(worker: Worker) -> dict[str, Any]:
 
 
 def _read_state(worker: Worker) -> dict[str, Any]:
-    """Return the state, or nothing if the plan has no complete state now. It neither sends nor raises."""
+    """Return the state, or nothing if the plan has no complete state now. This sends nothing and raises no error."""
     is_usable = not (worker.connection.is_stopped or worker.connection.failures.has_failed or worker.loads.weights)
     if not (is_usable and _is_between_steps(worker)):
         return {}

@@ -111,7 +111,10 @@ class OptimizerSkips:
         """How many more iterations get NaN."""
 
     def after_backward(self, accumulates: bool) -> None:
-        """`accumulates` says that neither a step nor a skip has followed the previous pass."""
+        """Set local gradients to zero if they aren't finite, or to NaN if a report asks for a skip.
+
+        `accumulates` says that neither a step nor a skip has followed the previous pass.
+        """
         if not accumulates:
             self._is_bad, self._has_nan = None, False
         if self._has_nan or not (gradients := self._local_gradients()):
@@ -134,7 +137,7 @@ class OptimizerSkips:
         return [torch.view_as_real(gradient) if gradient.is_complex() else gradient for gradient in real]
 
     def end_step(self, iteration: int, is_skipped: bool) -> None:
-        """Before the programs end a step that was made or skipped."""
+        """Record a step that was made or skipped, and exchange the reports if due. The programs end the step later."""
         self._read_last_step()
         is_bad, self._is_bad = self._is_bad, None
         if is_bad is not None and (self._has_nan or not is_skipped):

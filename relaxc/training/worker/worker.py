@@ -2,8 +2,8 @@
 
     worker.ready(parameter, gradient)    sends each bucket that is now complete
     worker.finish()                      the gradients now hold their means
-    worker.before_step(optimizer)        only for a plan that does more than round gradients
-    worker.after_step(optimizer)
+    worker.before_step(number)           only for a plan that does more than round gradients
+    worker.after_step(number)            `number` is the number of the optimizer
 
 A `Worker` lasts from attach to detach. Each change of its state ends with `restart`:
 
@@ -118,7 +118,7 @@ class Worker:
         state: State | None = None,
         recovery: Recovery | None = None,
     ) -> None:
-        """Start `plan` from `state`, or else from the weights."""
+        """Start `plan` from `state`, or from the model's weights if `state` is None."""
         self.options = options
         self.progress = progress
         self.recovery = recovery
