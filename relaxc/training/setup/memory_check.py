@@ -11,6 +11,7 @@ import torch
 from relaxc.errors import ModelError
 from relaxc.schedule.memory_use import bucket_operands, count_memory
 from relaxc.schedule.plan_schedule import Schedule, ScheduledBucket
+from relaxc.schedule.transfers import has_messages_per_version
 from relaxc.training.attach_results import ScheduledPlan
 from relaxc.training.exchange.buffers import make_memory
 from relaxc.training.setup.hosts import host_buckets
@@ -40,7 +41,9 @@ def host_bytes(bucket: ScheduledBucket) -> int:
     """Return the bytes of a bucket's states, residuals, buffers and messages, and of its copies in pinned memory."""
     memory = make_memory(bucket, torch.device("meta"))
     kept = sum(named.flat.tensor.nbytes for named in memory.named())
-    messages = sum(sum(piece.areas) for transfer in bucket.first_round for piece in transfer.pieces)
+    versions = [t.copies if has_messages_per_version(t, bucket.workers) else 1 for t in bucket.program.transfers]
+    transfers = zip(versions, bucket.first_round, strict=True)
+    messages = sum(count * sum(piece.areas) for count, transfer in transfers for piece in transfer.pieces)
     pinned = 1 << (sum(p.bytes for p in bucket.members) - 1).bit_length()  # torch rounds up to a power of two
     return kept + messages + pinned * len(bucket_operands(bucket))
 

@@ -39,3 +39,12 @@ def test_buffers_and_pinned_copies_count() -> None:
     check(2_000_000)  # a buffer of 8 MB, and 2 ** 23 pinned bytes
     with pytest.raises(ModelError, match=r"RX0425: with offload the plan needs 25\S* MB of host memory"):
         check(2_100_000)
+
+
+def test_the_messages_of_each_delayed_exchange_count() -> None:
+    def needed(delay: int) -> int:
+        manifest = manifest_of(f"relax gradients {{ compress = 4bit, delay = {delay}, compensate = none }}")
+        schedule = schedule_plan(manifest, [Parameter(0, "weight", (1000,), "f32")], 2, 0)
+        return sum(map(memory_check.host_bytes, schedule.buckets))
+
+    assert needed(2) - needed(1) >= 4000 + 2 * 500  # a buffer, and the messages of both workers
