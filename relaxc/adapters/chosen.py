@@ -29,10 +29,13 @@ from relaxc.training.model.parameters import ModelParameters, read_parameters, s
 from relaxc.training.model.training_objects import parameters_of
 from relaxc.training.plan import Plan
 from relaxc.training.session import AttachedPlan
+from relaxc.training.setup.checks import trains_torchscript
 from relaxc.training.worker.worker import Worker
 
 AVERAGING_HOOKS = "torch.distributed.algorithms.ddp_comm_hooks.default_hooks"
 """The module of torch whose hooks only average the gradients, and have no state. A plan may replace these hooks."""
+STEPPING_HOOKS = (".optimizer_overlap_hooks", ".ddp_zero_hook")
+"""The modules of torch whose hooks update the weights. Without its hook, such a script would not train."""
 TORCH_DDP = "torch's DDP"
 ONE_REPLICA = "the model has only one replica"
 
@@ -81,6 +84,8 @@ def obstacle_of_hook(hook: Callable[..., Any]) -> str:
     """Return why a chosen plan can't replace a communication hook of the script, or an empty string."""
     if _only_averages(hook):
         return ""
+    if steps_optimizer(hook):
+        return "the script's communication hook steps the optimizer within backward()"
     return (
         f"the script's communication hook {getattr(hook, '__name__', hook)} may have a state, or do more than average "
         "the gradients. `--spec four_bits` replaces the hook"
@@ -89,8 +94,19 @@ def obstacle_of_hook(hook: Callable[..., Any]) -> str:
 
 def _only_averages(hook: Callable[..., Any]) -> bool:
     """Whether a hook is one of torch's hooks that only average. Each hook that it wraps must only average, too."""
-    inner = [cell.cell_contents for cell in getattr(hook, "__closure__", None) or ()]
-    return getattr(hook, "__module__", "") == AVERAGING_HOOKS and all(map(_only_averages, filter(callable, inner)))
+    return getattr(hook, "__module__", "") == AVERAGING_HOOKS and all(map(_only_averages, _wrapped_hooks(hook)))
+
+
+def steps_optimizer(hook: Callable[..., Any]) -> bool:
+    """Whether a hook is one of torch's hooks that update the weights, or one of torch's wrappers around it."""
+    module = str(getattr(hook, "__module__", ""))
+    if module == AVERAGING_HOOKS:
+        return any(map(steps_optimizer, _wrapped_hooks(hook)))
+    return module.endswith(STEPPING_HOOKS)
+
+
+def _wrapped_hooks(hook: Callable[..., Any]) -> list[Callable[..., Any]]:
+    return [cell.cell_contents for cell in getattr(hook, "__closure__", None) or () if callable(cell.cell_contents)]
 
 
 def dtype_of_hook(hook: Callable[..., Any]) -> torch.dtype | None:
@@ -177,10 +193,11 @@ class _DdpModel(WatchedModel):
         self.gradient_bytes = gradient_bytes(self.parameters.tensors, dtype_of_hook(hook))
 
     def suits_named_spec(self) -> bool:
-        return bool(find_optimizers(self.parameters.tensors))
+        return bool(find_optimizers(self.parameters.tensors)) and not trains_torchscript(self._wrapper.module)
 
     def suits_local_steps(self) -> bool:
-        return not self._wrapper._join_config.enable and has_plain_steps(self.parameters.tensors)  # noqa: SLF001
+        has_join = self._wrapper._join_config.enable  # noqa: SLF001
+        return not has_join and self.suits_named_spec() and has_plain_steps(self.parameters.tensors)
 
 
 # --- ZeRO

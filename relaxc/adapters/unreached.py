@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from torch.optim.optimizer import Optimizer
 
+from relaxc.training.model.parameters import is_attached
 from relaxc.training.model.training_objects import parameters_of
 
 
@@ -27,6 +28,7 @@ BY_HAND = Unreached(
     "probably exchanges its gradients by hand",
     "delete the script's own exchange, and call the model through DistributedDataParallel",
 )
+OWN_SPEC = Unreached("the script names a spec itself", "wrap the model in DistributedDataParallel without a spec")
 LIBRARIES = {
     "deepspeed": Unreached(
         "the script trains with DeepSpeed, but ZeRO doesn't shard its model over all ranks",
@@ -38,10 +40,12 @@ LIBRARIES = {
 
 
 def unreached_library(optimizer: Optimizer) -> Unreached | None:
-    """Return the obstacle if FSDP1 or one of LIBRARIES makes the current step of `optimizer`.
+    """Return the obstacle if FSDP1 or one of LIBRARIES makes the current step of `optimizer`, or it has a plan.
 
     This function reads the call stack and not the imported modules, since Trainer imports all installed libraries.
     """
+    if any(map(is_attached, parameters_of(optimizer))):
+        return OWN_SPEC
     for frame, _ in traceback.walk_stack(None):
         if obstacle := LIBRARIES.get(frame.f_globals.get("__name__", "").partition(".")[0]):
             return obstacle

@@ -136,8 +136,9 @@ def test_a_mesh_that_shards_cannot_cut_gets_the_setting_for_replicas() -> None:
 
 
 @pytest.mark.slow
-def test_local_steps_are_not_offered_to_an_optimizer_that_may_refuse_them() -> None:
-    assert commands_of(predict(SCRIPT, habits="own_optimizer")) == [""]
+@pytest.mark.parametrize("habits", ["own_optimizer", "scripted"])
+def test_local_steps_are_not_offered_to_a_script_that_may_refuse_them(habits: str) -> None:
+    assert commands_of(predict(SCRIPT, habits=habits)) == [""]
 
 
 @pytest.mark.slow
@@ -165,6 +166,7 @@ def test_zero_is_predicted_with_a_replica_on_each_machine(habits: str) -> None:
         ("bypass", "exchanges its gradients by hand"),
         ("fsdp1", r"FSDP1\) = help: .*fsdp_version: 2"),
         ("megatron", "Megatron"),
+        ("own_spec", "names a spec itself"),
         ("powersgd", "communication hook powerSGD_hook"),
         ("sparse", "sparse gradients"),
         ("0", "DeepSpeed, but ZeRO doesn't shard"),

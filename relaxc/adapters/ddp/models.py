@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import nn
 
 from relaxc.adapters.all_reduce import AllReduce
-from relaxc.adapters.chosen import ChosenDdpModel
+from relaxc.adapters.chosen import ChosenDdpModel, steps_optimizer
 from relaxc.adapters.ddp.arguments import obstacle_of
 from relaxc.adapters.ddp.bucket_size import DDP_BUCKET_BYTES, MEBIBYTE, smaller_buckets
 from relaxc.adapters.ddp.hook import DdpHook
@@ -172,6 +172,9 @@ class NamedDdpModel:
         self.attacher.detach()
 
     def note_script_hook(self, hook: Callable[..., Any]) -> None:
+        if steps_optimizer(hook):
+            message = "the communication hook steps the optimizer within backward(), but a spec replaces this hook"
+            raise ModelError("RX0475", message, "call optimizer.step() after backward()")
         advise(f"relaxc's spec replaces the communication hook {getattr(hook, '__name__', hook)}")
 
     def _before_forward(self, wrapper: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:

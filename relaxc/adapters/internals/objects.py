@@ -41,7 +41,8 @@ def is_compiled(model: nn.Module) -> bool:
 
 def persistent_buffer_names(module: nn.Module) -> list[str]:
     """Return the names of the module's own saved buffers. `named_buffers()` leaves out a buffer that is still None."""
-    return [name for name in module._buffers if name not in module._non_persistent_buffers_set]
+    buffers = dict(module._buffers.items())  # The dictionary of a module of TorchScript is not iterable.
+    return [name for name in buffers if name not in module._non_persistent_buffers_set]
 
 
 def has_step_hooks(optimizer: Any) -> bool:

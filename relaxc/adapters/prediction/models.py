@@ -30,6 +30,7 @@ from relaxc.protocol.parameters import Parameter, plain_name
 from relaxc.trace.module_roles import roles_of
 from relaxc.training.model.parameters import DTYPES, read_parameters
 from relaxc.training.model.training_objects import parameters_of
+from relaxc.training.setup.checks import trains_torchscript
 
 EXCHANGED_SHARE = 0.9
 """The share of the trained elements that DDP, FSDP2 or ZeRO must exchange. The other elements may be outside of the
@@ -53,6 +54,7 @@ class TrainedModels:
         """The dtypes in which the gradients are sent without a plan. None stands for the dtype of the parameter."""
         self._exchanged: set[int] = set()
         """The ids of the parameters whose gradients DDP, FSDP2 or ZeRO exchanges."""
+        self._has_torchscript = False
 
     @property
     def device(self) -> torch.device:
@@ -74,6 +76,7 @@ class TrainedModels:
             return Unreached(reason, PREDICT_A_SPEC)
         for model in _outermost(modules):
             self._name_parameters(model)
+            self._has_torchscript |= trains_torchscript(model)
             self.fsdp_groups |= fsdp_groups(model)
             self._dtypes |= {key: reduce_dtype(policy) for key, policy in fsdp_policies(model).items()}
             if not wrappers and not sharded:
@@ -158,7 +161,7 @@ class TrainedModels:
 
     def suit_local_steps(self) -> bool:
         has_join = any(wrapper._join_config.enable for wrapper in self.wrappers)  # noqa: SLF001
-        return not self.engines and not has_join and has_plain_steps(list(self.tensors.values()))
+        return not (self.engines or has_join or self._has_torchscript) and has_plain_steps(list(self.tensors.values()))
 
 
 def _modules_with(keys: set[int]) -> list[nn.Module]:

@@ -74,12 +74,20 @@ def training_objects(model: Any, optimizer: Any, scaler: Any = None, state: Sequ
     optimizers = tuple(optimizer) if isinstance(optimizer, Iterable) and not is_single else (optimizer,)
     if not isinstance(model, nn.Module):
         raise ExchangeError("RX0607", f"the model is a {type(model).__name__}", "call attach(model, optimizer)")
+    if trains_torchscript(model):
+        message = "the model trains a module of TorchScript, which can't have the hooks of a named spec"
+        raise ExchangeError("RX0607", message, "leave out torch.jit, or train without a spec")
     if not optimizers or not all(isinstance(o, torch.optim.Optimizer) for o in optimizers):
         raise ExchangeError("RX0607", "the optimizer is not a torch.optim.Optimizer", "pass one, or a list of them")
     optimizers = tuple(map(_unwrapped, optimizers))
     if scaler is not None and not all(hasattr(scaler, name) for name in ("get_scale", "is_enabled", "step", "update")):
         raise ExchangeError("RX0607", "the scaler is not a GradScaler", "pass the GradScaler in use, or leave it out")
     return TrainingObjects(model, optimizers, scaler, tuple(state))
+
+
+def trains_torchscript(model: nn.Module) -> bool:
+    scripted = (module for module in model.modules() if isinstance(module, torch.jit.ScriptModule))
+    return any(parameter.requires_grad for module in scripted for parameter in module.parameters())
 
 
 def bits_per_second(bandwidth: str | float) -> float:

@@ -69,6 +69,12 @@ def make_model():
         model = FullyShardedDataParallel(model, device_id=torch.device("cpu"), use_orig_params=True)
     elif "mesh_dims" in HABITS:
         return with_mesh_dims()
+    elif "own_spec" in HABITS:
+        import relaxc
+
+        model = relaxc.DistributedDataParallel(model, spec="allreduce")
+    elif "scripted" in HABITS:
+        model.head = torch.jit.script(model.head)
     elif "bypass" in HABITS:
         WRAPPERS.append(nn.parallel.DistributedDataParallel(model))
     elif dist.is_initialized() and "by_hand" not in HABITS:

@@ -406,6 +406,12 @@ def refusals(_rank: int, _workers: int) -> None:
     loops.refused("RX0458", lambda: model.relaxed)
     with warned("spec replaces the communication hook allreduce_hook"):
         model.register_comm_hook(None, allreduce_hook)
+    loops.refused("RX0475", lambda: wrap(loops.mlp(), "allreduce")._register_fused_optim(torch.optim.SGD, 0.1))
+    scripted = wrap(nn.Sequential(torch.jit.script(nn.Linear(2, 2))), "allreduce")
+    assert "TorchScript" in loops.refused("RX0607", lambda: scripted.attach(loops.sgd(scripted)))
+    model = wrap(nn.Sequential(loops.mlp(), torch.jit.script(nn.Tanh())), "allreduce")
+    train(model, loops.sgd(model), 0, range(1))
+    model.detach()
     model = wrap(loops.mlp(), "late_updates")
     with pytest.raises(ModelError, match="RX0457: join"), model.join():
         train(model, loops.sgd(model), 0, range(1))
