@@ -261,6 +261,7 @@ class ChosenPlan:
         pass
 
     def stats(self) -> dict[str, Any]:
+        """Return the totals of the current plan, which has made `steps` of the run's `iterations`."""
         counters = {"iterations": self.iterations, "steps": self.iterations, "workers": self._workers}
         if (model := self._model) is None:
             return counters

@@ -158,8 +158,10 @@ class _Recorder:
 
         def step(make_step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
             self._is_in_zero_step = True
-            result = make_step(*args, **kwargs)
-            self._is_in_zero_step = False
+            try:
+                result = make_step(*args, **kwargs)
+            finally:
+                self._is_in_zero_step = False
             if self._passes_since_update(engine):
                 end = _Moment(self._models.device)
                 self._passes.append(_BackwardPass(end, end, exchanged=keys))  # The exchange overlaps nothing.
