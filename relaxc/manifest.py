@@ -327,6 +327,10 @@ class ProgramPlan(msgspec.Struct, frozen=True):
         """Return whether a path starts a synchronous exchange."""
         return any(not self.transfers[number].asynchronous for number in path.numbers_of(OperationKind.START))
 
+    def blocks(self, path: PathPlan) -> bool:
+        """Return whether a path starts an exchange without a delay, so that its own iteration waits for the result."""
+        return any(self.transfers[number].after < 0 for number in path.numbers_of(OperationKind.START))
+
     @property
     def writes_weights(self) -> bool:
         return any(WEIGHT in kernel.writes for kernel in self.fused_kernels)
@@ -503,10 +507,10 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
         return any(t.asynchronous for program in self.programs for t in program.transfers)
 
     @property
-    def exchanges_seldom(self) -> bool:
-        """Whether each body has iterations in which it starts no synchronous exchange."""
+    def has_steps_without_blocking(self) -> bool:
+        """Whether each body has iterations in which it starts only delayed exchanges, or none."""
         programs = [body.program if body.gradient is None else None for body in self.bodies]
-        return all(p is not None and not all(map(p.starts_exchange, p.paths)) for p in programs)
+        return all(p is not None and not all(map(p.blocks, p.paths)) for p in programs)
 
 
 def encode(manifest: Manifest) -> bytes:

@@ -260,17 +260,17 @@ class BlockingCalls:
         self._groups = programs.lockstep_groups
         self._calls: int | None = None
         self._in_a_row = 0
-        self._had_local_step = False
-        """Whether the plan has started no exchange in some step. With `staggered`, each step may start one."""
+        self._had_nonblocking_step = False
+        """Whether some step has had no blocking exchange. With `staggered`, each step may have one."""
 
     def pre_update(self) -> None:
-        if not any(group.starts_exchange for group in self._groups):
-            self._had_local_step = True
+        if not any(group.program.blocks(group.path) for group in self._groups):
+            self._had_nonblocking_step = True
 
     def post_update(self) -> None:
         before, self._calls = self._calls, count_user_calls(self._workers)
         self._in_a_row = self._in_a_row + 1 if before is not None and before < self._calls else 0
-        if self._in_a_row >= CALLS_IN_A_ROW and self._had_local_step and dist.get_rank(self._workers) == 0:
+        if self._in_a_row >= CALLS_IN_A_ROW and self._had_nonblocking_step and dist.get_rank(self._workers) == 0:
             advise(
                 "this loop makes a collective call of torch.distributed in every iteration, so each step waits for "
                 "the slowest worker and for the network, which the plan avoids. Reduce losses and metrics less "
@@ -305,6 +305,6 @@ def first_checks(
         if written := [source for b in buckets if b.program.writes_weights for source in b.sources.values()]:
             # The last parameter is watched, since its gradient is the densest.
             checks[number].append(MasterWeights(optimizers[number], written[-1].parameter))
-    if scheduled.manifest.exchanges_seldom:
+    if scheduled.manifest.has_steps_without_blocking:
         checks[len(optimizers) - 1].append(BlockingCalls(workers, programs))
     return checks

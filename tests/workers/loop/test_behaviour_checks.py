@@ -29,7 +29,7 @@ each_family = pytest.mark.parametrize("family", FAMILIES)
 
 
 def attach(family: str, model: nn.Module, optimizer: torch.optim.Optimizer) -> Any:
-    return loops.plan(FAMILIES[family]).attach(model, optimizer)
+    return loops.plan(FAMILIES.get(family, family)).attach(model, optimizer)
 
 
 def adam(model: nn.Module, lr: float = 0.01) -> torch.optim.Adam:
@@ -194,10 +194,10 @@ def reducing(rank: int, workers: int, family: str) -> list[str]:
     return with_habit(rank, family, lambda _model: dist.all_reduce(torch.ones(1)))
 
 
-@each_family
-def test_a_collective_call_in_each_step_of_a_plan_that_exchanges_seldom(pool: Pool, family: str) -> None:
+@pytest.mark.parametrize("family", [*FAMILIES, "late_updates"])
+def test_a_collective_call_in_each_step_of_a_plan_that_need_not_wait(pool: Pool, family: str) -> None:
     first, second = pool.run(reducing, 2, family)
-    assert ["dispatch_batches" in text for text in first] == [True] * (family in {"local", "diloco", "asynchronous"})
+    assert ["dispatch_batches" in text for text in first] == [True] * (family not in {"exact", "compressed", "gossip"})
     assert not second
 
 
