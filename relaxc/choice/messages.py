@@ -86,7 +86,7 @@ class ChoiceLog:
         now, before = format_seconds(times.step), format_seconds(trial.before.step)
         comparison = f"a step takes {now} with {name}, and took {before} with {last_name}"
         if is_kept:
-            option = f". `--spec {name}` repeats this choice" if trial.precision is not None and may_name else ""
+            option = f". Add `--spec {name}` to repeat this choice" if trial.precision is not None and may_name else ""
             self._decide(f"the run keeps {name}: {comparison}{option}", stays=True)
             return
         if times.step < trial.before.step and (efficiency := efficiency_of(trial.precision)) < 1:

@@ -79,6 +79,8 @@ class _OtherProgram(Action):
         namespace.command = words[len(assignments) :]
         if not namespace.command:
             parser.error("the command is missing: write it at the end, after --, and without quotes")
+        if namespace.command[0].startswith("-"):
+            parser.error(f"{namespace.command[0]} is no command: write the options of relaxc before --")
 
 
 def _check_quotes(namespace: Namespace, words: list[str]) -> None:
@@ -183,7 +185,11 @@ def _run(parser: ArgumentParser) -> None:
 
 
 def _shards(text: str) -> str:
-    return text if text in ("", "host") else str(integer(1)(text))
+    if text in ("", "host"):
+        return text
+    if not text.isdecimal() or int(text) < 1:
+        raise ArgumentTypeError(f"takes `host` or a number from 1 up, not {text}")
+    return str(int(text))
 
 
 def _compile(parser: ArgumentParser) -> None:

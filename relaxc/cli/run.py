@@ -26,10 +26,9 @@ STARTUP = PACKAGE / "adapters" / "startup"
 
 NOTHING_ATTACHED = (
     "relaxc: no process on this machine has trained with a plan\n"
-    "  = help: unless the workers ran on other machines, `relaxc run` had no effect. Start several workers, for "
-    "example with torchrun, and let the command keep PYTHONPATH. `relaxc run` reaches only forward passes through "
-    "DistributedDataParallel, or through a model of fully_shard or ZeRO that has replicas (see --shards), in a script "
-    "that names no spec itself.\n"
+    "  = help: unless the workers ran on other machines, `relaxc run` had no effect. Any warning above has the cause. "
+    "A run needs several workers, which keep PYTHONPATH and name no spec themselves. It reaches "
+    "DistributedDataParallel, and fully_shard or ZeRO with replicas. `--shards host` gives replicas to a flat mesh.\n"
 )
 
 

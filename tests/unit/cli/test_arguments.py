@@ -162,6 +162,17 @@ def test_variables_alone_are_no_command(capsys: pytest.CaptureFixture[str]) -> N
     assert "the command is missing: write it at the end, after --, and without quotes" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [
+        ("-- --shards host true", "write the options of relaxc before --"),
+        ("--shards hosts -- true", "`host` or a number"),
+    ],
+)
+def test_a_misplaced_or_misspelled_option(words: str, error: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert status(["run", *words.split()]) == 2 and error in capsys.readouterr().err
+
+
 def test_a_spec_that_is_given_as_text_has_the_same_name_as_in_python() -> None:
     """The log prints the statements of a spec with this name."""
     assert status(["run", "--spec", TEXT, "--", "sh", "-c", 'cp -r "$RELAXC_SPEC" of_run']) == 0

@@ -25,7 +25,9 @@ SWITCH = (
     r"step \d+: a step computes for 100 ms and waits for .*, so the run switches to (\w+) for a trial: "
     r"gradients are sent in \d bits"
 )
-KEEPS = r"the run keeps (\w+): a step takes .* with \1, and took .* with torch's DDP. `--spec \1` repeats this choice"
+KEEPS = (
+    r"the run keeps (\w+): a step takes .* with \1, and took .* with torch's DDP. Add `--spec \1` to repeat this choice"
+)
 SUGGESTION = r"`--spec late_\w+` may reach a loss [\d.]+ times as fast: each worker steps alone, .*"
 
 
