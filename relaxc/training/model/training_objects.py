@@ -154,7 +154,7 @@ def find_groups(
             raise ModelError(
                 "RX0414",
                 f"parameter {parameter.name} is in no optimizer, whose step its program needs",
-                "give it to the model's optimizer, or freeze it",
+                "give it to the model's optimizer, or freeze it. Two optimizers must not share a parameter",
             )
         offsets = stagger_offsets(program, before[parameter.number], total, workers)
         groups.append(OptimizerGroup(*positions.get(id(tensor), (-1, -1)), offsets))
