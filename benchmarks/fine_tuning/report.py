@@ -95,8 +95,19 @@ def break_even() -> str:
     return (
         f"One host alone is faster than `relaxc run` below about **{round(break_even_tokens(), -1):,.0f} tokens in a "
         f"step** at {SETTING.mbit} Mbit/s, or below about **{round(break_even_mbit(), -1):,.0f} Mbit/s** with "
-        f"{TOKENS:,} tokens in a step."
+        f"{TOKENS:,} tokens in a step.{''.join(_other_batches())}"
     )
+
+
+def _other_batches() -> Iterator[str]:
+    """Yield a sentence for each other batch in the result file, since its runs check the derived limit."""
+    for batch in sorted({row["global_batch"] for row in RESULTS.rows()} - {SETTING.global_batch}):
+        setting = SETTING._replace(global_batch=batch)._asdict()
+        default, alone = (RESULTS.one(method=method, **setting)["seconds"][-1] for method in (DEFAULT, ALONE))
+        yield (
+            f"\n\nIn runs with {batch * SETTING.length:,} tokens in a step, `relaxc run` took {default:.0f} s, and one "
+            f"host alone took {alone:.0f} s."
+        )
 
 
 def targets() -> Iterator[Target]:

@@ -38,13 +38,15 @@ def cost() -> str:
 
     *_, coarsest = DEFAULT
     named, *_ = RECOMMENDED
-    harsh = max(loss_ratio(_saved(), task, coarsest, compared_seeds(_saved(), task, coarsest)) for task in HARSH)
+    saved = _saved()
+    harsh = max(loss_ratio(saved, task, spec, compared_seeds(saved, task, spec)) for task in HARSH for spec in DEFAULT)
     return (
-        f"On [our mostly small tasks](benchmarks/kinds/RESULTS.md) ([results](benchmarks/kinds/results.jsonl)), the "
-        f"default's coarsest plan sends {100 * share_of_bytes(coarsest):.2g} % of DDP's bytes. This gain halves with "
-        f"gradients in 16 bits.\nThe same loss takes {further_steps(coarsest)}, and harsh tasks end with up to "
-        f"{harsh:.2f} times DDP's loss.\n[`--spec {named}`](docs/how-to/choose-a-spec.md) sends "
-        f"{100 * share_of_bytes(named):.2g} %, and takes {further_steps(named)}."
+        f"For GPT-2, the default sends as little as {100 * share_of_bytes(coarsest):.2g} % of DDP's bytes. This gain "
+        "halves with gradients in 16 bits.\nOn [our mostly small tasks](benchmarks/kinds/RESULTS.md) "
+        f"([results](benchmarks/kinds/results.jsonl)) with {WORKERS} workers, the same loss takes a median of "
+        f"{further_steps(coarsest)}, and harsh tasks end with up to {harsh:.2f} times DDP's loss.\n"
+        f"[`--spec {named}`](docs/how-to/choose-a-spec.md) sends {100 * share_of_bytes(named):.2g} %, and takes "
+        f"{further_steps(named)}."
     )
 
 
@@ -70,7 +72,8 @@ def plans() -> str:
 With data by site, each worker has a different distribution of data. More workers lower the efficiency of the plans in
 which each worker steps with its own gradient.
 
-² The bytes per parameter that the plan adds on a GPU. DDP adds 4, and weights, gradients and AdamW take 16.
+² The bytes per parameter that the plan adds on a GPU, on top of the 4 bytes of DDP's buckets.
+Weights, gradients and AdamW take 16.
 With {GPUS_OF_A_HOST} GPUs in each machine, a default plan adds {of_share:.1f}."""
 
 

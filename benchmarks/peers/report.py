@@ -133,6 +133,9 @@ def whole_run() -> str:
         f"accelerator. So the estimate for {row['steps']} steps is {estimate:.1f} s. "
         f"**The whole run took {row['seconds']:.1f} s, which is {row['seconds'] / estimate:.2f} times the estimate.** "
         f"It ended with a loss of {row['loss']:.3f}, and DDP's loss after {STEPS} steps is {row['loss_of_ddp']:.3f}."
+        f"\n\nA worker used {1000 * row['processor_step']:.0f} ms of processor time in a step, and "
+        f"{1000 * row['processor_computing']:.0f} ms without any exchange. The four workers keep both cores busy, so "
+        "this time lengthens the step. In the estimate it overlaps with the emulated accelerator, for each library."
     )
 
 

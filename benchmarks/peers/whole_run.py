@@ -43,13 +43,15 @@ def check(task: Task) -> Row:
     spec, original = CHECKED_NETWORK.named, CHECKED_NETWORK.cluster
     prepare({}, 1)
     short = replace(task, steps=task.steps // 8)
-    computing = _train(short, original, None)["seconds"] / short.steps
+    alone = _train(short, original, None)
+    computing = alone["seconds"] / short.steps
     linear = [module for module in task.problem.model().modules() if isinstance(module, nn.Linear)]
     layers = [([each.weight.shape, each.bias.shape], each.weight.numel()) for each in linear]
     # On this link, an exchange takes as many steps as an exchange of GPT-2 takes on the network of the study.
     size = sum(work for _, work in layers) / sum(parameter.elements for parameter in gpt2_parameters())
     cluster = replace(original, mbit=rounded(original.mbit * size * original.seconds / computing), seconds=computing)
     row = {"mbit": cluster.mbit, "steps": task.steps, "computing": rounded(computing)}
+    row["processor_computing"] = alone["processor_step"]
     return row | {"step": time_spec(spec, cluster, layers, 1)} | _train(task, cluster, relaxc.compile(spec))
 
 
@@ -60,7 +62,7 @@ def _train(task: Task, cluster: Cluster, plan: "relaxc.Plan | None") -> Row:
         loop = RealLoop(Run(task))
         spare, batch = copy.deepcopy(loop.model), task.problem.batch(0, loop.model)
         dist.barrier()
-        start = time.monotonic()
+        start, processor_start = time.monotonic(), time.process_time()
         if plan is not None:
             loop.module = relaxc.DistributedDataParallel(loop.model, spec=plan)
         for step in range(task.steps):
@@ -68,7 +70,11 @@ def _train(task: Task, cluster: Cluster, plan: "relaxc.Plan | None") -> Row:
                 torch.autograd.grad(spare(*batch), list(spare.parameters()))
             loop.train_batch(step)
         dist.barrier()
-        return {"seconds": rounded(time.monotonic() - start), "loss": round(task.problem.held_out_loss(loop.model), 5)}
+        return {
+            "seconds": rounded(time.monotonic() - start),
+            "processor_step": rounded((time.process_time() - processor_start) / task.steps),
+            "loss": round(task.problem.held_out_loss(loop.model), 5),
+        }
 
     task.problem.held_out()  # loads the data once, for all forked workers
     return on_cluster(cluster, on_worker, 1)

@@ -26,8 +26,8 @@ with a ★: [`relaxc tune`](../../how-to/choose-a-spec.md) compares them for you
 
 - **Bytes** are the bytes that a worker sends after any warm-up, as a share of DDP's bytes. `≤` marks a spec whose
   period changes during the run, which is counted as if it exchanged in every step.
-- **Memory** is the GPU memory that the plan adds, in bytes per parameter of GPT-2 with {workers} workers. DDP adds 4,
-  and weights, gradients and AdamW take 16.
+- **Memory** is the GPU memory that the plan adds, in bytes per parameter of GPT-2 with {workers} workers. It comes
+  on top of the 4 bytes of DDP's buckets. Weights, gradients and AdamW take 16.
 - **Efficiency** is the number of steps that DDP needs for the same held-out loss, divided by the steps taken. Higher
   is better, and one worker alone has {alone:.2f}.
 
