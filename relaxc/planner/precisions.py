@@ -40,24 +40,31 @@ class Candidate(NamedTuple):
     change: str
     """How training with this spec differs from training with DDP, as words for the log."""
     matrix_bits: float
+    embedding_bits: float
     vector_bits: float
     """The bits for a parameter with fewer than two dimensions."""
     has_local_steps: bool = False
     """Whether the spec exchanges once in a step, during the computing of the next step."""
 
     def bytes_of(self, parameter: Parameter) -> float:
-        return parameter.elements * (self.matrix_bits if len(parameter.full_shape) > 1 else self.vector_bits) / 8
+        of_matrix = self.embedding_bits if "embedding" in parameter.roles else self.matrix_bits
+        return parameter.elements * (of_matrix if len(parameter.full_shape) > 1 else self.vector_bits) / 8
 
 
 PRECISIONS = (
-    Candidate("four_bits", "gradients are sent in 4 bits", 4.02, 8.02),
-    Candidate("three_bits", "gradients are sent in 3 bits", 3.02, 8.02),
+    Candidate("four_bits", "gradients are sent in 4 bits", 4.02, 4.02, 8.02),
+    Candidate("three_bits", "gradients are sent in 3 bits", 3.02, 3.02, 8.02),
+    Candidate("two_bits", "gradients are sent in about 2 bits", 2.52, 1.52, 8.02),
 )
 """The plans that a run may choose, from the finest to the coarsest. They only round gradients."""
 
 LOCAL_STEPS = (
-    Candidate("late_updates", "each worker steps alone, and the updates are averaged in 2 bits", 1.25, 1.25, True),
-    Candidate("late_signs", "each worker steps alone, and the updates are averaged in 1 bit", 0.254, 0.254, True),
+    Candidate(
+        "late_updates", "each worker steps alone, and the updates are averaged in 2 bits", 1.25, 1.25, 1.25, True
+    ),
+    Candidate(
+        "late_signs", "each worker steps alone, and the updates are averaged in 1 bit", 0.254, 0.254, 0.254, True
+    ),
 )
 """The specs that the log may suggest. A run takes them only if the user names them."""
 
@@ -88,7 +95,7 @@ class Workload:
         ...     parameters=parameters, torch_bytes=750e6, hosts=4, computing=0.5, kernel_seconds=5e-11, rate=1e9
         ... )
         >>> best([workload.estimate(each) for each in (None, *PRECISIONS)]).candidate.spec
-        'three_bits'
+        'two_bits'
     """
 
     parameters: Sequence[Parameter]

@@ -140,7 +140,7 @@ def rank(target: Target) -> Ranking:
         >>> profile = estimated_profile(parameters, seconds=0.5, device="cuda")
         >>> network = network_from_rates(1e9, latency=200e-6, per_machine=4)
         >>> rank(Target(profile, network, workers=8)).without_spec.spec
-        'three_bits'
+        'two_bits'
     """
     plans = {spec: predict_plan(spec, manifest_of(spec), target) for spec in (DDP, *RECOMMENDED)}
     of_one_host = efficiency_of(ALONE, target.hosts) if target.hosts > 1 else None

@@ -240,7 +240,7 @@ def hand_over(_rank: int, _workers: int, wrap: Callable, hosts: str, name: str) 
     ("wrap", "hosts", "name", "used"),
     [
         (ddp, "ab", "four_bits", "nccl"),
-        (ddp, "ab", "three_bits", "nccl"),
+        (ddp, "ab", "two_bits", "nccl"),
         (fsdp, "aabb", "four_bits", "nccl"),
     ],
 )

@@ -26,7 +26,7 @@ SCRIPTS = Path(__file__).with_name("ddp_scripts")
 SWITCH, KEEPS = "the run switches to", "the run keeps"
 ROOT = Path(__file__).resolve().parents[2]
 VALUE = re.compile(
-    r"\d[\d.]*(?: m?s\b| Mbit/s| steps?| bits?)?|(?<=switches to )\w+|(?<=--spec )\w+|four_bits|three_bits|\.\.\."
+    r"\d[\d.]*(?: m?s\b| Mbit/s| steps?| bits?)?|(?<=switches to )\w+|(?<=--spec )\w+|four_bits|three_bits|two_bits|\.\.\."
 )
 
 
@@ -65,7 +65,7 @@ def run_on_hosts(
 
 def test_without_an_option_a_training_rounds_its_gradients_and_logs_the_lines_of_the_documents() -> None:
     output = run_on_hosts([], ["until_lines.py", SWITCH, KEEPS, "times as fast", "of the time"], link="5Mbps, 1ms")
-    assert re.findall(rf"{SWITCH} (\w+)", output) == ["three_bits"]
+    assert re.findall(rf"{SWITCH} (\w+)", output) == ["two_bits"]
     assert output.count("times as fast") == 1
     assert status(["run", *shlex.split(re.findall("`(.*)` may reach a loss", output)[0]), "--", "true"]) == 0
     for page in ("docs/tutorial.md", "docs/how-to/run.md"):

@@ -17,6 +17,7 @@ BY_SPEC = {
     FOUR_BITS: (1.0, 0.9),
     "four_bits": (1.0, 1.0),
     "three_bits": (0.98, 0.98),
+    "two_bits": (0.9, 0.9),
     DELAYED: (0.5, 0.7),
     "late_gradients": (0.9, 1.0),
     "late_updates": (0.8, 1.0),

@@ -33,7 +33,7 @@ COMPUTING = 0.1
 TORCH = "allreduce"
 """The name of torch's own exchange in the tests."""
 BOTH_PLANS = ("four_bits", "three_bits")
-SHARES = {TORCH: 1.0, "four_bits": 0.14, "three_bits": 0.11}
+SHARES = {TORCH: 1.0, "four_bits": 0.14, "three_bits": 0.11, "two_bits": 0.07}
 """The wait of a plan as a share of DDP's wait."""
 
 

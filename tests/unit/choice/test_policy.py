@@ -12,7 +12,7 @@ from relaxc.choice.times import SAMPLES, TypicalStep
 from relaxc.planner.precisions import PRECISIONS, Candidate, Estimate, Workload
 from relaxc.protocol.parameters import Parameter
 
-FOUR_BITS, THREE_BITS = PRECISIONS
+FOUR_BITS, THREE_BITS, TWO_BITS = PRECISIONS
 MATRIX = Parameter(0, "weight", (1000, 1000), "f32")
 
 
@@ -48,7 +48,7 @@ def test_the_longer_the_waits_the_fewer_steps_prove_them(waiting: float, steps: 
 
 
 def test_the_finest_plan_near_the_best_one_is_wanted_if_it_gains_notably() -> None:
-    assert [wanted(Policy(), times(waiting)) for waiting in (0.16, 1.0, 100.0)] == [None, FOUR_BITS, THREE_BITS]
+    assert [wanted(Policy(), times(waiting)) for waiting in (0.16, 1.0, 100.0)] == [None, FOUR_BITS, TWO_BITS]
 
 
 @pytest.mark.parametrize(("efficiency", "is_kept"), [(1.0, True), (0.7, False)])
@@ -67,15 +67,16 @@ def test_a_cache_that_becomes_warm_during_a_trial_is_no_gain_of_the_plan() -> No
 
 def test_a_plan_that_has_failed_its_trial_is_barred_until_the_run_is_slower_than_this_plan() -> None:
     policy = Policy()
-    for tried in (THREE_BITS, FOUR_BITS):
+    for tried in (TWO_BITS, THREE_BITS, FOUR_BITS):
         assert wanted(policy, SLOW) == tried and not keeps(policy, tried, SLOW, times(200.0))
-    assert [wanted(policy, times(waiting)) for waiting in (100.0, 210.0, 300.0)] == [None, None, THREE_BITS]
+    assert [wanted(policy, times(waiting)) for waiting in (100.0, 210.0, 300.0)] == [None, None, TWO_BITS]
 
 
 def test_a_plan_that_is_ruled_out_is_never_tried_again() -> None:
     policy = Policy()
     assert keeps(policy, FOUR_BITS, SLOW, times(14.0)) and keeps(policy, THREE_BITS, times(14.0), times(11.0))
     policy.rule_out(THREE_BITS)
+    policy.rule_out(TWO_BITS)
     assert policy.precision == FOUR_BITS and wanted(policy, times(1000.0)) is None
 
 

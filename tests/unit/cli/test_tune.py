@@ -47,7 +47,7 @@ def test_the_recommended_specs_stand_beside_ddp_and_one_machine(tune: Tune) -> N
     rows = rows_of(tune("--network", "20Mbps, 1ms"))
     assert rows.pop("plan") == ["time to a loss", "step", "efficiency", "bytes", "memory"]
     local_steps = ["late_updates", "late_signs", "late_moments"]
-    assert list(rows) == ["DDP", "four_bits", "three_bits", *local_steps, "one machine alone"]
+    assert list(rows) == ["DDP", "four_bits", "three_bits", "two_bits", *local_steps, "one machine alone"]
     assert rows["late_signs"][2] == "0.75 (0.70 to 0.80)"
     assert (rows["DDP"][0], rows["DDP"][3]) == ("1.000", "100 %")
 

@@ -39,7 +39,7 @@ def test_the_formula_has_the_bytes_of_the_spec(candidate: Candidate, parameter: 
 
 @pytest.mark.parametrize(
     ("rate", "plan", "has_suggestion"),
-    [(100e9, None, False), (500e6, "four_bits", False), (60e6, "three_bits", False), (10e6, "three_bits", True)],
+    [(100e9, None, False), (500e6, "four_bits", False), (60e6, "three_bits", False), (10e6, "two_bits", True)],
 )
 def test_a_slower_link_gets_fewer_bits(
     monkeypatch: pytest.MonkeyPatch, rate: float, plan: str | None, has_suggestion: bool
@@ -58,9 +58,11 @@ def test_the_bytes_for_gpt2(spec: str, share: float) -> None:
     assert 0.98 * share < sent / ddp_bytes(gpt2, 4) <= share
 
 
-@pytest.mark.parametrize(("times", "wanted"), [((1.0, 0.98), 0), ((1.0, 0.965), 1), ((1.0, 1.2), 0)])
+@pytest.mark.parametrize(
+    ("times", "wanted"), [((1.0, 0.98, 0.975), 0), ((1.0, 0.99, 0.965), 2), ((1.0, 0.9, 0.89), 1), ((1.0, 1.2, 0.9), 2)]
+)
 def test_a_coarser_plan_must_be_clearly_faster(times: tuple[float, ...], wanted: int) -> None:
-    efficiencies = (1.0, 0.9)
+    efficiencies = (1.0, 0.9, 0.8)
     estimates = [Estimate(p, 0.0, time * e, e) for p, time, e in zip(PRECISIONS, times, efficiencies, strict=True)]
     assert best(estimates).candidate == PRECISIONS[wanted]
 

@@ -35,8 +35,8 @@ def target(network: str, seconds: float = 0.5, workers: int = 4) -> Target:
     [
         ("400Gbps, 5us", "allreduce", None),
         ("10Gbps", "four_bits", None),
-        ("1Gbps", "three_bits", "late_updates"),
-        ("100Mbps, 25ms", "three_bits", "late_signs"),
+        ("1Gbps", "two_bits", "late_updates"),
+        ("100Mbps, 25ms", "two_bits", "late_signs"),
     ],
 )
 def test_a_slower_link_needs_a_coarser_plan(

@@ -199,7 +199,7 @@ def with_hard_gradients(rank: int, workers: int, name: str, case: str) -> None:
         assert in_order(plans_of(make_step, link, 16)) == [TORCH, name], link.lines
 
 
-@pytest.mark.parametrize("name", ["four_bits", "three_bits"])
+@pytest.mark.parametrize("name", ["four_bits", "two_bits"])
 @pytest.mark.parametrize("case", ["overflow", "embedding", "spikes", "opposite", "zeros", "heavy tails"])
 def test_rounding_errors_and_overflows_are_no_faults(pool: Pool, name: str, case: str) -> None:
     pool.run(with_hard_gradients, 2, name, case)
