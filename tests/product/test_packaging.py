@@ -1,7 +1,7 @@
 """The package as users get it: sdist, wheel and editable install, each in a fresh environment of its own.
 
 The environments borrow this one's dependencies through a .pth file, so that nothing is downloaded. One slow test
-installs the wheel and the sdist with their declared dependencies only, and runs the commands of the README.
+installs the sdist with its declared dependencies only, and runs the commands of the README.
 """
 
 from __future__ import annotations
@@ -164,22 +164,15 @@ dist.destroy_process_group()
 """The script around the README's line that wraps the model."""
 
 
-@pytest.fixture(scope="module")
-def clean_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """An environment that sees no other packages. Its tests share the dependencies, since torch is large."""
+@pytest.fixture
+def installed(dist: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """An environment with the package and its declared dependencies only. pip builds the wheel from the sdist."""
     venv = tmp_path_factory.mktemp("clean")
     run(sys.executable, "-m", "venv", "--without-pip", venv, cwd=venv)
+    pip = (sys.executable, "-m", "pip", "--quiet", "--python", venv / "bin" / "python")
+    run(*pip, "install", "--no-compile", "--constraint", ROOT / "constraints.txt", only(dist, "*.tar.gz"), cwd=dist)
     yield venv
     shutil.rmtree(venv)  # pytest keeps its last folders
-
-
-@pytest.fixture(params=["*.whl", "*.tar.gz"], ids=["wheel", "sdist"])
-def installed(request: pytest.FixtureRequest, dist: Path, clean_environment: Path) -> Iterator[Path]:
-    """The clean environment, with the package and its declared dependencies only. They are downloaded."""
-    pip = (sys.executable, "-m", "pip", "--quiet", "--python", clean_environment / "bin" / "python")
-    run(*pip, "install", "--no-compile", "--constraint", ROOT / "constraints.txt", only(dist, request.param), cwd=dist)
-    yield clean_environment
-    run(*pip, "uninstall", "--yes", "relaxc", cwd=dist)
 
 
 @pytest.mark.slow
