@@ -4,7 +4,18 @@ from collections.abc import Iterator
 from itertools import pairwise
 from statistics import median
 
-from benchmarks.fine_tuning.study import ALONE, DDP, DEFAULT, FP16_HOOK, HOSTS, LATE_UPDATES, METHODS, RESULTS, SETTING
+from benchmarks.fine_tuning.study import (
+    ALONE,
+    DDP,
+    DEFAULT,
+    FP16_HOOK,
+    HOSTS,
+    LATE_UPDATES,
+    METHODS,
+    RESULTS,
+    SETTING,
+    Setting,
+)
 from benchmarks.support import tables
 from benchmarks.support.results import Row
 from benchmarks.support.targets import Target
@@ -95,19 +106,22 @@ def break_even() -> str:
     return (
         f"One host alone is faster than `relaxc run` below about **{round(break_even_tokens(), -1):,.0f} tokens in a "
         f"step** at {SETTING.mbit} Mbit/s, or below about **{round(break_even_mbit(), -1):,.0f} Mbit/s** with "
-        f"{TOKENS:,} tokens in a step.{''.join(_other_batches())}"
+        f"{TOKENS:,} tokens in a step."
     )
 
 
-def _other_batches() -> Iterator[str]:
-    """Yield a sentence for each other batch in the result file, since its runs check the derived limit."""
-    for batch in sorted({row["global_batch"] for row in RESULTS.rows()} - {SETTING.global_batch}):
-        setting = SETTING._replace(global_batch=batch)._asdict()
-        default, alone = (RESULTS.one(method=method, **setting)["seconds"][-1] for method in (DEFAULT, ALONE))
-        yield (
-            f"\n\nIn runs with {batch * SETTING.length:,} tokens in a step, `relaxc run` took {default:.0f} s, and one "
-            f"host alone took {alone:.0f} s."
-        )
+def other_settings() -> str:
+    """Return a table with the seconds of the methods in each other setting of the result file."""
+
+    def cells(setting: Setting) -> list[str]:
+        times = (RESULTS.one(method=method, **setting._asdict())["seconds"][-1] for method in METHODS)
+        return [
+            f"{setting.global_batch * setting.length:,} tokens, {setting.mbit} Mbit/s",
+            *map("{:.0f} s".format, times),
+        ]
+
+    settings = {Setting(*(row[name] for name in Setting._fields)) for row in RESULTS.rows()} - {SETTING}
+    return tables.table(["step and link", *map(_name, METHODS)], map(cells, sorted(settings)))
 
 
 def targets() -> Iterator[Target]:
@@ -116,5 +130,5 @@ def targets() -> Iterator[Target]:
         yield Target(name, 1, seconds(method) / min(map(seconds, (ALONE, FP16_HOOK, DDP))), at_most=True)
 
 
-TEXTS = {text.__name__: text for text in (headline, table, details, break_even)}
+TEXTS = {text.__name__: text for text in (headline, table, details, break_even, other_settings)}
 PLOTS = {}

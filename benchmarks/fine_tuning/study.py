@@ -30,4 +30,4 @@ class Setting(NamedTuple):
     """The sequences of the evaluation."""
 
 
-SETTING = Setting(MODEL, mbit=200, steps=24, global_batch=16, length=128, held_out=16)
+SETTING = Setting(MODEL, mbit=120, steps=24, global_batch=16, length=128, held_out=16)
