@@ -33,7 +33,8 @@ TRIAL_STEPS = 6
 LONG_WAIT = 3.0
 """If a step waits for more seconds than this, one sample is enough to pick a plan."""
 RECOVERY_FACTOR = 2
-"""The link has recovered if the time of an exchange has fallen by this factor since the plan was kept."""
+"""The link has recovered if the time of an exchange and the wait have both fallen by this factor since the plan was
+kept. The time alone is not enough, since it varies much if the exchange is short."""
 STEPS_BEFORE_RETURN = 16
 """The run tries the earlier plan only after this many steps. The number doubles with each such trial, so that the run
 doesn't alternate between two plans."""
@@ -50,8 +51,8 @@ class KeptPlan:
     """A plan that the run has kept."""
 
     precision: Precision
-    link: float = 0.0
-    """`TypicalStep.link` when the plan was last found to be faster than the earlier plan."""
+    times: TypicalStep | None = None
+    """The times when the plan was last found to be faster than the earlier plan. None for torch's own exchange."""
     gain: float = 1.0
     """The step time of the earlier plan, divided by the step time of this plan."""
 
@@ -119,10 +120,11 @@ class Policy:
     def should_try_earlier(self, times: TypicalStep, steps: int) -> bool:
         """Whether the run should try the earlier plan. It has had its present plan for `steps` steps."""
         kept = self._kept[-1]
-        if kept.precision is None or steps < self._steps_before_return:
+        if kept.times is None or steps < self._steps_before_return:
             return False
         is_retry_due = times.slowdown <= NOTABLE_FACTOR and steps >= STEPS_BEFORE_RETRY * kept.gain
-        return RECOVERY_FACTOR * times.link < kept.link or is_retry_due
+        waits_less = RECOVERY_FACTOR * times.waiting < kept.times.waiting or times.slowdown <= 1 + TOLERANCE
+        return (waits_less and RECOVERY_FACTOR * times.link < kept.times.link) or is_retry_due
 
     # --- trials
 
@@ -146,7 +148,7 @@ class Policy:
         to_beat = min(trial.before.step, times.computing + trial.before.waiting) / efficiency_of(self.kept)
         time_to_loss = times.step / efficiency_of(trial.precision)
         if (1 + TOLERANCE) * time_to_loss <= to_beat:
-            self._kept.append(KeptPlan(trial.precision, times.link, trial.before.step / times.step))
+            self._kept.append(KeptPlan(trial.precision, times, trial.before.step / times.step))
             return True
         self._barred[trial.precision] = max(time_to_loss, self.time_to_loss(trial.before))
         return False
@@ -155,7 +157,7 @@ class Policy:
         if times.step / efficiency_of(trial.precision) <= NOTABLE_FACTOR * self.time_to_loss(trial.before):
             self._kept.pop()
             return True
-        self._kept[-1].link = trial.before.link
+        self._kept[-1].times = trial.before
         self._kept[-1].gain = times.step / trial.before.step
         return False
 

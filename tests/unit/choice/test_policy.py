@@ -92,6 +92,12 @@ def test_the_run_returns_plan_by_plan_when_its_link_recovers() -> None:
     assert not policy.should_try_earlier(times(0.0), 10**6)
 
 
+def test_a_shorter_exchange_with_the_same_wait_is_no_recovery() -> None:
+    policy = Policy()
+    assert keeps(policy, TWO_BITS, SLOW, times(0.2)._replace(link=0.8))
+    assert not policy.should_try_earlier(times(0.15)._replace(link=0.3), 100)
+
+
 def test_a_return_that_is_slower_is_undone_and_is_retried_only_rarely() -> None:
     policy = Policy()
     assert keeps(policy, FOUR_BITS, SLOW, times(1.0))
