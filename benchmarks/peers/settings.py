@@ -45,9 +45,7 @@ class Network:
 NETWORKS = (
     Network("10G", "10 Gbit/s", Cluster(4, 10_000, "200us", COMPUTE_SECONDS), 256, (2, 4), "four_bits", "late_updates"),
     Network("1G", "1 Gbit/s", Cluster(4, 1000, "200us", COMPUTE_SECONDS), 256, (1, 2, 4), "two_bits", "late_updates"),
-    Network(
-        "100M", "100 Mbit/s, 25 ms", Cluster(4, 100, "25ms", COMPUTE_SECONDS), 64, (1,), "two_bits", "late_signs"
-    ),
+    Network("100M", "100 Mbit/s, 25 ms", Cluster(4, 100, "25ms", COMPUTE_SECONDS), 64, (1,), "two_bits", "late_signs"),
 )
 CHECKED_NETWORK = NETWORKS[1]
 """whole_run.py checks the estimate for the named spec of this network."""
