@@ -107,7 +107,7 @@ def test_nothing_needs_fewer_steps_than_ddp() -> None:
 
 
 def test_the_time_of_a_changed_spec_is_outdated() -> None:
-    row = {"method": "three_bits", "program": study.program_hash("three_bits")}
+    row = {"method": "two_bits", "program": study.program_hash("two_bits")}
     assert not study.is_outdated(row) and not study.is_outdated({"method": "torchft"})
     assert study.is_outdated(row | {"program": study.program_hash("four_bits")})
 
