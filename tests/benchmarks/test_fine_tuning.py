@@ -40,7 +40,7 @@ def save_tiny_model(folder: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_example_reports_the_loss_of_the_saved_model_and_gets_no_warning(
+def test_the_example_reports_the_loss_of_the_saved_model_and_gets_only_the_usual_advice(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     transformers = pytest.importorskip("transformers")
@@ -52,7 +52,8 @@ def test_the_example_reports_the_loss_of_the_saved_model_and_gets_no_warning(
         start("-m", "relaxc", "run", "--spec=late_updates", "--", sys.executable, "-c", LAUNCHER, *script)
     )
     account = re.findall(r"relaxc: (?:steps 1 to 10: late_updates|10 steps have sent )", output)
-    assert account and output.count("relaxc: ") == 2 + len(account) and "relaxc: attached" in output, output
+    assert account and output.count("relaxc: ") == 4 + len(account) and "relaxc: attached" in output, output
+    assert "relaxed.consensus()" in output and "average_tokens_across_devices=False" in output, output
     assert "relaxc: the buckets follow the FX graph" in output, output
     losses = {step.number: step.loss for step in steps_in(output.splitlines()) if step.loss is not None}
     assert list(losses) == [0, 4, 8, 10] and losses[10] < losses[0] - 0.5, output

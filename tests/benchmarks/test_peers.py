@@ -152,4 +152,13 @@ def test_the_timings_run_on_emulated_hosts(monkeypatch: pytest.MonkeyPatch) -> N
         row = whole_run.check(replace(TASKS[TEST_TASK], steps=16))
     except Unavailable as error:
         pytest.skip(str(error))
-    assert row.keys() == {"mbit", "steps", "computing", "step", "seconds", "loss"}
+    assert row.keys() == {
+        "mbit",
+        "steps",
+        "computing",
+        "step",
+        "seconds",
+        "loss",
+        "processor_computing",
+        "processor_step",
+    }
