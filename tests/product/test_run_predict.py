@@ -120,7 +120,8 @@ def test_each_exchange_of_ddp_counts(habits: str, exchanges: str) -> None:
 
 @pytest.mark.slow
 def test_a_flat_mesh_becomes_a_replica_on_each_machine_and_each_command_trains() -> None:
-    output = with_two_processes("fsdp accumulate two_optimizers")
+    habits, slow_link = "fsdp accumulate two_optimizers", ("--predict", "1kbps")  # Local steps pay on any machine.
+    output = predict(LAUNCH, SCRIPT, "torch._dynamo", habits=habits, options=slow_link)
     assert "10,000 trained parameters, 2 processes on cpu. A step exchanges the gradients 3 times" in output
     default, local = commands_of(output)
     assert default == "--shards host" and local.startswith("--shards host --spec late_")
