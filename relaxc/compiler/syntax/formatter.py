@@ -344,7 +344,7 @@ def _is_spaced(source: Source, start: int) -> bool:
     """Whether the old text has a blank line before offset `start`."""
     text = source.text
     stop = start
-    while stop and text[stop - 1] in " \t\r\n":
+    while stop > 0 and text[stop - 1] in " \t\r\n":
         stop -= 1
     return text.count("\n", stop, start) > 1
 
