@@ -7,6 +7,7 @@ This is an ordinary script for DistributedDataParallel. The second command train
 """
 
 import argparse
+import gc
 import os
 import resource
 import time
@@ -111,8 +112,7 @@ class Progress(TrainerCallback):
     on_train_begin = on_step_end
 
 
-def main() -> None:
-    arguments = parse_arguments()
+def train(arguments: argparse.Namespace) -> None:
     on_cpu = not torch.cuda.is_available()
     backend = arguments.backend or ("gloo" if on_cpu else "nccl")
     options = TrainingArguments(
@@ -134,7 +134,13 @@ def main() -> None:
     progress.start_clock()
     trainer.train()
     trainer.save_model()
-    trainer.accelerator.end_training()
+
+
+def main() -> None:
+    train(parse_arguments())
+    gc.collect()  # frees the model, since PyTorch 2.13 can hang if DDP outlives its Gloo group
+    if dist.is_initialized():
+        dist.destroy_process_group()
 
 
 if __name__ == "__main__":

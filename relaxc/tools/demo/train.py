@@ -61,12 +61,7 @@ def loss_of(model: nn.Module, batch: Tensor) -> Tensor:
     return nn.functional.cross_entropy(model(batch[:, :-1]).flatten(0, 1), batch[:, 1:].flatten())
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--steps", type=int, default=320)
-    steps = parser.parse_args().steps
-    dist.init_process_group("gloo")
-
+def train(steps: int) -> None:
     torch.manual_seed(0)  # All ranks draw the same global batch, and each rank takes its part.
     files = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
     held_out = draw(read_sequences(files[::10]), HELD_OUT_BATCH)
@@ -91,6 +86,14 @@ def main() -> None:
                 with torch.no_grad():
                     line += f"  held-out loss {loss_of(model.module, held_out):.3f}"
             print(line, flush=True)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--steps", type=int, default=320)
+    steps = parser.parse_args().steps
+    dist.init_process_group("gloo")
+    train(steps)  # The model is freed here, since PyTorch 2.13 can hang if DDP outlives its Gloo group.
     dist.destroy_process_group()
 
 
