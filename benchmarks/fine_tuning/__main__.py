@@ -17,9 +17,7 @@ from benchmarks.fine_tuning.training import fine_tune
 from benchmarks.publish import publish
 from benchmarks.quality.data import DICTIONARY, read
 from benchmarks.support.results import Row, parse_arguments
-from relaxc.build.runtime_library import torch_flags
-from relaxc.choice.builds import BuildRequest, build
-from relaxc.planner.precisions import PRECISIONS
+from relaxc.choice.builds import build_all_precisions
 
 
 def dictionary_text() -> str:
@@ -31,8 +29,7 @@ def dictionary_text() -> str:
 def compile_plans() -> None:
     """Put the runtime and the kernels into the cache, so that no timed run waits for the compiler."""
     relaxc.compile("late_updates")
-    for precision in PRECISIONS:  # A run without a spec has its own builds, which cover only the model's dtype.
-        build(BuildRequest(precision.spec, dtypes=("f32",), architectures=(), torch=torch_flags()))
+    build_all_precisions()
 
 
 def measure(method: str) -> Row:

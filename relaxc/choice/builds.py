@@ -22,6 +22,7 @@ from relaxc.build.plan_directory import MANIFEST
 from relaxc.build.runtime_library import TorchFlags, build_runtime, import_torch, torch_flags
 from relaxc.errors import BuildError
 from relaxc.manifest import decode
+from relaxc.planner.precisions import PRECISIONS
 from relaxc.protocol.parameters import ITEM_BYTES
 
 if TYPE_CHECKING:
@@ -120,3 +121,12 @@ def build(request: BuildRequest) -> BuildResult:
     key = cache.key_of([cache.fingerprint(), repr(request), compiler.version, str(compiler.cpu)])
     folder = cache.get_or_build("chosen", key, write, what="the plan", report=cache.on_stderr)
     return BuildResult(str(folder), str(build_runtime(torch=request.torch)))
+
+
+def build_all_precisions() -> None:
+    """Build the runtime, and each plan that a run without a spec may choose for a model in f32 on CPUs.
+
+    Call this before a timed run, which would otherwise stay with DDP until the compiler has finished.
+    """
+    for precision in PRECISIONS:
+        build(BuildRequest(precision.spec, dtypes=("f32",), architectures=(), torch=torch_flags()))
