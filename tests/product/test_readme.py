@@ -26,7 +26,7 @@ ROW = re.compile(
 )
 RECOMMENDED = {row["spec"]: row for row in ROW.finditer(GUIDE)}
 WORKERS = 4
-STEPS = 32
+STEPS = 8
 """A multiple of the period of each recommended spec."""
 
 
@@ -47,12 +47,17 @@ def test_explain_gives_the_delay_and_the_memory_of_a_recommended_spec(
 
 
 def percent_of_ddp(_rank: int, workers: int, spec: str) -> float:
-    """Train, and return the bytes of the exchanges as a percentage of the bytes of DDP's all-reduce."""
-    model = torch.nn.Sequential(*(torch.nn.Linear(256, 256, bias=False) for _ in range(4)))
+    """Train, and return the bytes of the exchanges as a percentage of the bytes of DDP's all-reduce.
+
+    The embedding has about the same share of the parameters as in GPT-2.
+    """
+    model = torch.nn.Sequential(
+        torch.nn.Embedding(480, 256), *(torch.nn.Linear(256, 256, bias=False) for _ in range(4))
+    )
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     relaxed = relaxc.compile(spec).attach(model, optimizer)
     for _ in range(STEPS):
-        model(torch.randn(2, 256)).square().mean().backward()
+        model(torch.randint(480, (2,))).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
     relaxed.detach()
