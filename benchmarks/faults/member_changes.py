@@ -29,7 +29,6 @@ SPEC, WORKERS = "four_bits", (4, 16)
 PORT, ROUND_TRIP, STEP = 29500, 0.1, 0.1
 """The last two are seconds."""
 PROCESSES = multiprocessing.get_context("forkserver")  # imports torch once, instead of once for each worker
-PROCESSES.set_forkserver_preload([__name__, "torch._dynamo", "relaxc.training.plan"])
 
 
 class Forward(NamedTuple):
@@ -85,6 +84,8 @@ class Run:
         self._hosts, self._plan, self.workers = hosts, plan, hosts.count - 1
         self._reader, self._writer = PROCESSES.Pipe(duplex=False)  # a row is short enough to be written atomically
         self.processes: list[BaseProcess] = []
+        # A process has only one fork server, so an import of this module must not configure it.
+        PROCESSES.set_forkserver_preload([__name__, "torch._dynamo", "relaxc.training.plan"])
         self._spawn(hold_store, hosts.namespaces[-1])
 
     def _spawn(self, function: Callable[..., None], *arguments: Any) -> None:

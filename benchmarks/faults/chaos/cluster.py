@@ -26,7 +26,6 @@ PORT = 29500
 RESTART_AFTER = 1.0
 """Seconds until a member that has ended starts again."""
 PROCESSES = multiprocessing.get_context("forkserver")  # imports torch once, instead of once for each restart
-PROCESSES.set_forkserver_preload([__name__, "torch._dynamo"])
 
 
 @dataclass(frozen=True)
@@ -172,6 +171,7 @@ class Cluster:
 
 
 def _started(function: Callable[..., None], *arguments: Any) -> BaseProcess:
+    PROCESSES.set_forkserver_preload([__name__, "torch._dynamo"])  # not on import: a process has only one fork server
     process = PROCESSES.Process(target=function, args=arguments, daemon=True)
     process.start()
     return process
