@@ -31,7 +31,7 @@ LOOPS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", list(LOOPS))
-def test_an_example_under_torchrun(name: str) -> None:
+def test_an_example_trains(name: str) -> None:
     assert_trained(torchrun(EXAMPLES / name, "--steps", "40", *LOOPS[name], imports=["sklearn.datasets"]))
 
 

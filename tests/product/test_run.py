@@ -27,7 +27,7 @@ from relaxc.build.plan_directory import read_plan
 from relaxc.cli.main import status
 
 SCRIPTS = Path(__file__).with_name("ddp_scripts")
-IMPORTS = {"gpt": ["torch._dynamo"], "with_trainer": ["transformers.trainer"], "with_lightning": ["lightning"]}
+IMPORTS = {"gpt": ["torch.export._trace"], "with_trainer": ["transformers.trainer"], "with_lightning": ["lightning"]}
 STEPS = 7
 DILOCO = "relax with diloco { period = 2 }"
 FROM_FX = "the buckets follow the FX graph of the model"
@@ -71,6 +71,7 @@ def test_allreduce_gives_the_losses_of_ddp(name: str) -> None:
     check_against_ddp(name, forked("allreduce", SCRIPTS / f"{name}.py"))
 
 
+@pytest.mark.slow
 def test_the_schedules_of_gpt2_llama_and_resnet_come_from_fx_graphs() -> None:
     models = [f"transformers.models.{name}.modeling_{name}" for name in ("gpt2", "llama", "resnet")]
     output = relaxc_run("allreduce", SCRIPTS / "launch.py", SCRIPTS / "three_models.py", *models)
@@ -125,7 +126,7 @@ def test_each_family_trains_on_two_hosts_with_a_trace(family: str, monkeypatch: 
     if family == "delayed":  # It needs a step after each pass outside of no_sync().
         monkeypatch.setenv("NO_SYNC", "1")
     options = ["--spec", FAMILIES[family], "--worker-per", "host" if family == "exact" else "auto"]
-    command = [sys.executable, SCRIPTS / "launch.py", SCRIPTS / "two_hosts.py", "torch._dynamo"]
+    command = [sys.executable, SCRIPTS / "launch.py", SCRIPTS / "two_hosts.py", "torch.export._trace"]
     output = output_of(start("-m", "relaxc", "run", *options, "--", *map(str, command)))
     ranks = [torch.load(f"rank{rank}.pt") for rank in range(4)]
     assert f"{FROM_FX}, which reads 8 weights" in output and losses(output)[-1] < losses(output)[0], output

@@ -21,7 +21,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from cases import all_cases
 from waiting import HANG
 
 FORK_SERVER = mp.get_context("forkserver")
@@ -123,8 +122,7 @@ def serve(connection: Any, folder: Path) -> None:
     import torch
 
     torch.set_num_threads(1)
-    if not all_cases():  # a trace takes 0.1 s, and hundreds of tests wrap a model
-        os.environ["RELAXC_TRACE_SECONDS"] = "0"
+    os.environ["RELAXC_TRACE_SECONDS"] = "0"  # A trace takes 0.1 s, and thousands of tests wrap a model.
     while True:
         try:
             task = connection.recv()

@@ -13,10 +13,14 @@ from relaxc.pipeline import manifest_of
 MODULES = (
     "loops",
     "numpy.testing",
+    "relaxc.adapters.ddp.models",
+    "relaxc.planner.ranking",
     "relaxc.reference.interpreter",
     "torch._dynamo",  # for torch.optim
     "torch.distributed.checkpoint",
     "torch.distributed.fsdp",
+    "torch.distributed.optim",
+    "torch.export._trace",
 )
 
 for module in MODULES:

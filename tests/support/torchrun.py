@@ -13,7 +13,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
-from cases import all_cases
 from pool import FORK_SERVER
 from ports import free_port
 from waiting import HANG
@@ -46,13 +45,10 @@ def output_of(process: subprocess.Popen[str]) -> str:
 def torchrun(script: Path, *arguments: str, workers: int = 2, imports: Sequence[str] = ()) -> str:
     """Run the script on all workers in the current folder, and return what they printed.
 
-    `make test-all` uses torchrun itself. Most of its time goes into imports, so `make test` forks the workers, with the
-    environment variables of torchrun, from a process that has imported torch and the modules `imports`.
+    Most of torchrun's time goes into imports. So this function forks the workers, with the environment variables of
+    torchrun, from a process that has imported torch and the modules `imports`.
     """
     command = [str(script), *arguments]
-    if all_cases():
-        options = [f"--nproc-per-node={workers}", f"--master-port={free_port()}"]
-        return output_of(start("-m", "torch.distributed.run", *options, *command))
     with tempfile.NamedTemporaryFile("r") as log:
         launcher = FORK_SERVER.Process(target=_launch, args=(command, workers, imports, free_port(), log.name))
         launcher.start()
