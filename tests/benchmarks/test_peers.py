@@ -118,6 +118,7 @@ def test_each_equivalent_agrees_with_its_library() -> None:
         assert row["equivalent"] == pytest.approx(row["real"], rel=0.02), row["setting"]
 
 
+@pytest.mark.slow
 def test_the_chart_has_five_whole_bars_for_each_network() -> None:
     report.speed_up(figure := Figure())
     for axes, network in zip(figure.axes, NETWORKS, strict=True):

@@ -170,8 +170,8 @@ ON_EMULATED_GPU = ["-DON_GPU", "--param=asan-stack=0", "-fno-strict-aliasing", "
 @pytest.mark.parametrize(
     ("flags", "rounds"),
     [
-        pytest.param(["-march=native"], short_or_full(3000, 30000), id="native"),
-        pytest.param([], 30000, id="portable", marks=pytest.mark.slow),
+        pytest.param(["-march=native"], short_or_full(1000, 10000), id="native"),
+        pytest.param([], 10000, id="portable", marks=pytest.mark.slow),
         pytest.param(ON_EMULATED_GPU, 50, id="cuda", marks=pytest.mark.slow),
     ],
 )

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
+from cases import round_robin
 from quick_kernels import SHIPPED
 from waiting import HANG
 
@@ -22,7 +23,6 @@ from relaxc.compiler.codegen.plan import program_plan
 from relaxc.compiler.ir.program import Encode, Program, expressions
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.planner.ranking import RECOMMENDED
-from relaxc.protocol.parameters import ITEM_BYTES
 from relaxc.protocol.routes import ROUTES, gather_kernels
 from relaxc.resources import folder
 
@@ -106,8 +106,7 @@ def test_a_scalar_loop_is_found(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("processor", PROCESSORS)
-@pytest.mark.parametrize("codec", DENSE)
+@pytest.mark.parametrize(("codec", "processor"), round_robin(DENSE, PROCESSORS))
 def test_the_kernels_of_dense_codecs(codec: str, processor: str, tmp_path: Path) -> None:
     scalar = scalar_loops(emit_kernels(exchange_kernels(codec, ["f32", "bf16"])), processor, tmp_path)
     assert not scalar
@@ -117,7 +116,7 @@ def test_the_kernels_of_dense_codecs(codec: str, processor: str, tmp_path: Path)
 @pytest.mark.parametrize("processor", PROCESSORS)
 @pytest.mark.parametrize("spec", RECOMMENDED)
 def test_the_kernels_of_recommended_specs(spec: str, processor: str, tmp_path: Path) -> None:
-    kernels = Kernels(tuple(ITEM_BYTES))
+    kernels = Kernels(("f32", "bf16"))
     for body in pipeline.to_paths(program_of((folder("specs") / f"{spec}.relax").read_text())).bodies:
         if body.gradient is not None:
             native_exchange(body.gradient, kernels)

@@ -131,6 +131,7 @@ def test_a_model_that_ddp_still_exchanges_is_refused(pool: Pool) -> None:
 # --- a plan for another machine
 
 
+@pytest.mark.slow
 def test_a_plan_needs_only_instructions_that_a_compiler_emits(tmp_path: Path) -> None:
     (tmp_path / "a.relax").write_text(SPEC)
     assert relaxc_cli("compile", str(tmp_path / "a.relax"), "-o", str(tmp_path / "plan")).returncode == 0

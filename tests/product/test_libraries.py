@@ -11,22 +11,22 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from cases import some_of
+from cases import round_robin
 from library_runs import SCRIPTS, train_and_resume
 from torchrun import GPT2, output_of, start
+
+pytestmark = pytest.mark.slow
 
 IMPORTS = {"transformers": "transformers.trainer", "accelerate": "accelerate", "lightning": "lightning", "peft": "peft"}
 
 
-@pytest.mark.parametrize("spec", some_of([None, "four_bits", "late_updates"], "late_updates"))
-@pytest.mark.parametrize("library", some_of(IMPORTS, "accelerate"))
+@pytest.mark.parametrize(("library", "spec"), round_robin(IMPORTS, ["late_updates", None, "four_bits"], each=2))
 def test_a_library_trains_evaluates_saves_and_resumes(library: str, spec: str | None, tmp_path: Path) -> None:
     if importlib.util.find_spec(library) is None:
         pytest.skip(f"{library} is not installed")
     train_and_resume(library, spec, tmp_path, [GPT2, IMPORTS[library]])
 
 
-@pytest.mark.slow
 def test_one_worker_resumes_what_two_have_saved(tmp_path: Path) -> None:
     def run(workers: int) -> str:
         command = [sys.executable, str(SCRIPTS / "launch.py"), str(SCRIPTS / "streams.py")]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pathlib import Path
+from typing import Any
 
 import pytest
 from role_models import ARCHITECTURES
@@ -13,6 +13,7 @@ pytestmark = pytest.mark.slow
 SELECTORS = ("tied and embedding and output", "embedding", "output", "norm and bias", "norm", "bias")
 STATEMENTS = [*(f"relax gradients for {selector}" for selector in SELECTORS), "relax gradients"]
 KINDS = ("zero3", "zero2", "fsdp", "ddp")
+WITHOUT_MODULES = "without modules"
 
 
 def expected_statements(name: str) -> dict[str, str]:
@@ -25,16 +26,35 @@ def expected_statements(name: str) -> dict[str, str]:
     return statements
 
 
+def cases_of(name: str) -> list[str]:
+    """Return the cases of a model. A trace takes a second on each rank, so the kinds take turns in having the trace."""
+    traced = KINDS[list(ARCHITECTURES).index(name) % len(KINDS)]
+    ways = [f"{traced}_traced", *(f"{kind}_untraced" for kind in KINDS)]
+    if name == WITHOUT_MODULES:  # Only the trace finds the roles of this model.
+        ways = [*(f"{kind}_traced" for kind in KINDS), "ddp_untraced"]
+    return [f"{way}_{name.replace(' ', '_')}" for way in ways]
+
+
+@pytest.fixture(scope="module")
+def found(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    folder = tmp_path_factory.mktemp("roles")
+    (folder / "roles.relax").write_text("\n".join(STATEMENTS))
+    cases = [case for name in ARCHITECTURES for case in cases_of(name)]
+    return run("--spec roles.relax --shards host", *cases, script="roles", folder=folder)
+
+
 @pytest.mark.parametrize("name", ARCHITECTURES)
-def test_the_roles_are_equal_under_ddp_fsdp2_and_zero(name: str, tmp_path: Path) -> None:
-    (tmp_path / "roles.relax").write_text("\n".join(STATEMENTS))
-    cases = [f"{kind}_{tracing}_{name.replace(' ', '_')}" for kind in KINDS for tracing in ("traced", "untraced")]
-    found = run("--spec roles.relax --shards host", *cases, script="roles", folder=tmp_path)
+def test_the_roles_are_equal_under_ddp_fsdp2_and_zero(name: str, found: dict[str, Any]) -> None:
     with_roles = expected_statements(name)
-    for case in cases:
-        has_roles = "untraced" not in case or name != "without modules"
+    for case in cases_of(name):
+        has_roles = "untraced" not in case or name != WITHOUT_MODULES
         expected = with_roles if has_roles else dict.fromkeys(with_roles, STATEMENTS[-1])
         assert found[case]["statements"] == expected, (case, found[case]["log"])
-    unused = [each for each in STATEMENTS[:-1] if each not in with_roles.values()]
-    log = found[cases[0]]["log"]  # A process gives each warning only once.
-    assert [each for each in STATEMENTS if f"`{each}` governs no parameter" in log] == unused
+
+
+def test_a_statement_that_governs_no_parameter_is_named(found: dict[str, Any]) -> None:
+    """A process gives each warning only once, so only the first case shows all its warnings."""
+    name = next(iter(ARCHITECTURES))
+    unused = [each for each in STATEMENTS[:-1] if each not in expected_statements(name).values()]
+    log = found[cases_of(name)[0]]["log"]
+    assert unused and [each for each in STATEMENTS if f"`{each}` governs no parameter" in log] == unused

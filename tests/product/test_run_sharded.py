@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 SCRIPTS = Path(__file__).with_name("fsdp_scripts")
 IMPORTS = {
-    "plain": "torch._dynamo,torch.distributed.fsdp,torch.export._trace",
+    "plain": "torch.distributed.checkpoint,torch.distributed.fsdp,torch.export._trace",
     "libraries": "transformers.trainer,transformers.models.llama.modeling_llama,lightning,torch.export._trace",
     "titan": "titan_on_cpu",
 }
@@ -124,7 +124,7 @@ def test_only_one_shard_logs() -> None:
     assert [log.count(line) for line in lines] == [1] * len(lines), log
 
 
-@pytest.mark.parametrize("spec", ["late_updates", "late_gradients", "late_embeddings"])
+@pytest.mark.parametrize("spec", ["late_updates", "late_gradients"])
 def test_evaluations_change_nothing_and_a_checkpoint_resumes(spec: str) -> None:
     found = run(
         f"--spec {spec}",

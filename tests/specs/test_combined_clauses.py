@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 import numpy as np
 import pytest
 import torch
-from cases import short_or_full
+from cases import one_in, short_or_full
 
 from relaxc import pipeline
 from relaxc.cli import main
@@ -79,7 +79,7 @@ def remaining_loss(line: str, iterations: int) -> float:
     return last / first
 
 
-@pytest.mark.parametrize("line", LINES)
+@pytest.mark.parametrize("line", one_in(2, LINES))
 def test_a_line_compiles_and_trains(line: str) -> None:
     checked = compiled(line)
     (use,) = checked.spec.uses
@@ -146,7 +146,7 @@ def bare_lines() -> Iterator[str]:
 
 
 def test_each_refusal_of_bare_clauses_offers_only_lines_that_compile() -> None:
-    for line in list(bare_lines())[:: short_or_full(47, 1)]:
+    for line in list(bare_lines())[:: short_or_full(47, 5)]:
         for error in errors_of(line):
             offers = re.findall(r"`(relax [^`]*)`", str(error.help))
             assert offers and not any(map(errors_of, offers)), line

@@ -7,6 +7,7 @@ from itertools import pairwise
 
 import pytest
 import torch
+from cases import pairs, short_or_full
 from pool import Pool
 
 import relaxc
@@ -35,10 +36,11 @@ def decayed(rank: int, workers: int, spec: str, kind: str) -> list[float]:
     return [weight.mean().item() for weight in model]
 
 
-@pytest.mark.parametrize(("spec", "error"), [("late_updates", 0.01), ("late_rounds", 0.05)])
-@pytest.mark.parametrize("optimizer", ["AdamW", "SGD"])
+@pytest.mark.parametrize(
+    ("spec", "error", "optimizer"), pairs([("late_updates", 0.01), ("late_rounds", 0.05)], ["AdamW", "SGD"])
+)
 def test_the_weights_decay_as_with_ddp(pool: Pool, optimizer: str, spec: str, error: float) -> None:
-    for used, unused in pool.run(decayed, 4, spec, optimizer):
+    for used, unused in pool.run(decayed, short_or_full(2, 4), spec, optimizer):
         assert (used, unused) == (pytest.approx((1 - RATE * DECAY) ** STEPS, abs=error), pytest.approx(1, abs=1e-5))
 
 

@@ -79,7 +79,12 @@ def same(pool: Pool, spec: str, of: Any, settings: dict[str, Any], workers: int)
 
 
 @pytest.mark.parametrize(
-    ("name", "workers"), [*pairs(some_of(SYNCHRONOUS, *COMMON), (4, 2)), *pairs(some_of(sorted(FIVE), "dpsgd"), (5,))]
+    ("name", "workers"),
+    [
+        *pairs(COMMON, (4, 2)),
+        *pairs(some_of(sorted({*SYNCHRONOUS} - {*COMMON})), (4,)),
+        *pairs(some_of(sorted(FIVE), "dpsgd"), (5,)),
+    ],
 )
 def test_a_spec_equals_its_reference(pool: Pool, name: str, workers: int) -> None:
     of = reference(name)

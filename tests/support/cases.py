@@ -20,10 +20,14 @@ def all_cases() -> bool:
 
 
 def pairs(rows: Iterable[Any], columns: Sequence[Any], each: int = 1) -> list[tuple[Any, ...]]:
-    """Give each row the next `each` columns, round-robin, or all columns under --all. A case is one flat tuple."""
+    """Like `round_robin`, but under --all give each row all columns."""
+    return round_robin(rows, columns, len(columns) if all_cases() else each)
+
+
+def round_robin(rows: Iterable[Any], columns: Sequence[Any], each: int = 1) -> list[tuple[Any, ...]]:
+    """Give each row the next `each` columns, also under --all. A case is one flat tuple."""
     turns = itertools.cycle(columns)
-    times = len(columns) if all_cases() else each
-    return [(*_values(row), *_values(next(turns))) for row in rows for _ in range(times)]
+    return [(*_values(row), *_values(next(turns))) for row in rows for _ in range(each)]
 
 
 def _values(case: Any) -> tuple[Any, ...]:

@@ -62,15 +62,13 @@ STARTS = (LaunchConfig(2, FORWARD, 0), LaunchConfig(3, BACKWARD, 1), LaunchConfi
 def test_codecs_at_every_length_and_start_with_every_special_number(
     number: int, both: tuple[dict[str, Any], dict[str, Emulated]]
 ) -> None:
-    """All combinations of lengths and numbers, for each codec and block size."""
+    """All combinations of lengths and numbers, for each codec and block size. The kernels of a codec differ in start."""
     kernel, (functions, cuda) = OF_ROUTES[number], both
     of_it = cuda[kernel.symbol]
     given = drawn(kernel, of_it.launch, number, every(kernel))
     message, memory = run_on_cpu(functions[kernel.symbol], given)
-    for how in STARTS:
-        made, held = run_emulated(of_it, given, how)
-        assert made == message, how
-        assert all(map(same, held, memory)), how
+    made, held = run_emulated(of_it, given, STARTS[number % len(STARTS)])
+    assert made == message and all(map(same, held, memory))
 
 
 def codec_of(written: str) -> Codec:

@@ -12,7 +12,7 @@ from typing import Any
 
 import nvcc
 import pytest
-from cases import pairs
+from cases import round_robin
 from nvrtc_of_torch import check_compiling_without_torch
 from waiting import HANG
 
@@ -80,7 +80,7 @@ def compiled(source: str, architecture: str, log: Path) -> Compiled:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "architecture"), pairs(list(SAMPLE), kernels.ARCHITECTURES))
+@pytest.mark.parametrize(("name", "architecture"), round_robin(SAMPLE, kernels.ARCHITECTURES))
 def test_every_kernel_compiles_without_spills(
     name: str, architecture: str, sources: dict[str, str], symbols: dict[str, set[str]], tmp_path: Path
 ) -> None:

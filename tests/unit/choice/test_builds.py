@@ -30,7 +30,7 @@ def test_two_builds_give_one_plan_with_its_kernels_and_the_runtime(request: pyte
     assert all(file is not None and file.is_relative_to(cache) for file in (first.library, first.runtime))
 
 
-@pytest.mark.parametrize("spec", ["four_bits", pytest.param("three_bits", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("spec", ["bf16", pytest.param("three_bits", marks=pytest.mark.slow)])
 def test_only_the_kernels_of_the_given_dtypes_are_compiled(spec: str) -> None:
     build = PlanBuild(spec, CPU, ["bf16"])
     until(lambda: build.is_ready or build.error)

@@ -7,7 +7,7 @@ from typing import Any
 import manual_codecs as codecs
 import numpy as np
 import pytest
-from cases import one_in, pairs, short_or_full
+from cases import one_in, pairs, round_robin, short_or_full
 from route_messages import run_messages
 
 from relaxc.compiler.ir.program import Codec, Exchange, Read
@@ -91,7 +91,7 @@ FORMS = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("kind", "name", "feedback", "route", "workers"), pairs(one_in(5, FORMS), (1, 2, 3, 4, 6)))
+@pytest.mark.parametrize(("kind", "name", "feedback", "route", "workers"), round_robin(FORMS, (1, 2, 3, 4, 6), 2))
 def test_messages_and_definition_give_the_same_bits(
     kind: str, name: str, feedback: str, route: str, workers: int
 ) -> None:

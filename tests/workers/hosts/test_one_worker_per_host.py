@@ -106,7 +106,8 @@ def test_a_host_has_the_bits_and_the_bytes_of_one_worker(pool: Pool, spec: str, 
 @pytest.mark.parametrize(
     ("spec", "hosts"),
     [
-        ("four_bits", "aaaabb"), pytest.param("three_bits", "aaaabbbb", marks=slow),
+        ("four_bits", "aabb"), pytest.param("four_bits", "aaaabb", marks=slow),
+        pytest.param("three_bits", "aaaabbbb", marks=slow),
         pytest.param("four_bits", "abcabc", marks=slow), pytest.param("late_gradients", "aabb", marks=slow),
     ],
 )  # fmt: skip

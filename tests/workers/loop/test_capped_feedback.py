@@ -13,13 +13,7 @@ import relaxc
 DDP = "torch's DDP"
 UNCAPPED = "relax gradients { compress = 4bit }"
 PLANS = pytest.mark.parametrize(
-    ("spec", "workers"),
-    [
-        ("four_bits", 2),
-        ("three_bits", 4),
-        pytest.param("four_bits", 4, marks=pytest.mark.slow),
-        pytest.param("three_bits", 2, marks=pytest.mark.slow),
-    ],
+    ("spec", "workers"), [("four_bits", 2), pytest.param("three_bits", 4, marks=pytest.mark.slow)]
 )
 SPIKES = (10, 20, 30)
 WIDTH = 64

@@ -101,7 +101,7 @@ def trained(rank: int, workers: int, spec: str, kind: str) -> list[list[float]]:
         ("relax gradients { compress = 4bit }", "scaled"),
         ("relax gradients { compress = 1bit }", "closure"),
         ("relax updates { every = 3, compress = 4bit }", "closure"),
-        ("relax gradients", "compiled"),
+        pytest.param("relax gradients", "compiled", marks=pytest.mark.slow),
         ("relax updates { every = 3, compress = 4bit }", "plain"),
         ("relax momentum { warmup = 3 }", "plain"),
     ],

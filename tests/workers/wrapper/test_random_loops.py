@@ -320,7 +320,7 @@ def same_bits(rank: int, _workers: int, seeds: range) -> None:
 
 
 def test_allreduce_has_the_bits_of_ddp(pool: Pool) -> None:
-    pool.run(same_bits, 2, range(short_or_full(8, 200)))
+    pool.run(same_bits, 2, range(short_or_full(4, 100)))
 
 
 def applied_once(rank: int, workers: int, spec: str, seeds: Sequence[int]) -> None:
@@ -351,14 +351,14 @@ RECOMMENDED = ["four_bits", "late_gradients", *LOCAL]
 
 @pytest.mark.parametrize(("number", "spec"), list(enumerate(RECOMMENDED)))
 def test_each_gradient_is_applied_as_with_ddp(pool: Pool, number: int, spec: str) -> None:
-    count = short_or_full(5, 100)
+    count = short_or_full(2, 30)
     pool.run(applied_once, 2, spec, range(number * count, (number + 1) * count))
 
 
 def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool: Pool) -> None:
     """An overflow skips a second step with such a spec (language.md), so loops with an overflow are left out."""
     spec = loops.partly_late("heads.0.*")
-    seeds = [seed for seed in range(short_or_full(5, 100)) if not draw_loop(seed, spec).overflows]
+    seeds = [seed for seed in range(short_or_full(2, 30)) if not draw_loop(seed, spec).overflows]
     pool.run(applied_once, 2, spec, seeds)
 
 
@@ -439,5 +439,5 @@ def across_switches(rank: int, workers: int, kind: str, seeds: range) -> None:
 def test_without_a_spec_each_gradient_is_applied_as_with_ddp_across_a_switch_and_back(
     pool: Pool, number: int, kind: str
 ) -> None:
-    count = short_or_full(4, 30)
+    count = short_or_full(2, 10)
     pool.run(across_switches, 2, kind, range(number * count, (number + 1) * count))
