@@ -198,9 +198,15 @@ class FailureLog:
     def _end_deadlock(self, deadlock: Deadlock) -> None:
         """Make the waits of the plan fail on all workers. A wait of the script can't raise the error, so log it too."""
         logger.error("%s; %s", deadlock.description, deadlock.help)
-        self.loop.deadlock = deadlock
         self._unwritten += [deadlock, FailureReport(self._rank, deadlock.description)]
-        # A call such as consensus() waits within Gloo, where it reads no reports.
+        self._record_deadlock(deadlock)
+
+    def _record_deadlock(self, deadlock: Deadlock) -> None:
+        """Record a deadlock that any worker has found, and end this worker's wait in a call such as consensus().
+
+        Such a call waits within Gloo, where it reads no reports.
+        """
+        self.loop.deadlock = deadlock
         if self._detector.call:
             self._abort()
 
@@ -212,7 +218,7 @@ class FailureLog:
             if isinstance(record, Lost) and ranks[record.by] not in lost:
                 lost.setdefault(ranks[record.member], record.reason)
             elif isinstance(record, Deadlock):
-                self.loop.deadlock = record
+                self._record_deadlock(record)
             elif isinstance(record, Finished):
                 self._finished.setdefault(record.rank, (record.steps, time.monotonic()))
                 self._store_ends |= record.ends_store and record.rank != self._rank
