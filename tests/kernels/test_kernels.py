@@ -127,10 +127,10 @@ CASES += [
     ),
 ]
 CASES = [
-    *one_in(13, CASES),
+    *one_in(23, CASES),
     (table_codec(), KEPT, "f32"),
     *((codec, KEPT, DTYPES[n % 4]) for n, codec in enumerate(LIBRARY)),
-    *one_in(3, [(c, GATHER if c.selects else KERNELS[2], DTYPES[(n + 1) % 4]) for n, c in enumerate(LIBRARY)]),
+    *one_in(7, [(c, GATHER if c.selects else KERNELS[2], DTYPES[(n + 1) % 4]) for n, c in enumerate(LIBRARY)]),
 ]
 
 

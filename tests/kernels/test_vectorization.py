@@ -95,6 +95,7 @@ def test_the_kernels_of_4bit(is_capped: bool, tmp_path: Path) -> None:
     assert not scalar_loops(emit_kernels(exchange_kernels("4bit", ["f32"], is_capped)), PROCESSORS[0], tmp_path)
 
 
+@pytest.mark.slow
 def test_the_kernels_of_fitted(tmp_path: Path) -> None:
     assert not scalar_loops(emit_kernels(exchange_kernels("fitted", ["f32"], is_capped=True)), PROCESSORS[0], tmp_path)
 

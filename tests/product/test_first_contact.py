@@ -161,6 +161,7 @@ def test_many_names_in_one_selector_do_not_count_as_nesting(tmp_path: Path) -> N
     assert relaxc_cli("check", str(tmp_path / "a.relax")).returncode == 0
 
 
+@pytest.mark.slow
 def test_replacing_a_plan_keeps_files_that_are_not_its_own(tmp_path: Path) -> None:
     (tmp_path / "a.relax").write_text(SPEC)
     command = ("compile", str(tmp_path / "a.relax"), "-o", str(tmp_path / "plan"))

@@ -170,6 +170,7 @@ def test_a_process_keeps_its_sitecustomize_and_imports_no_torch(
     assert output.out == "own set()\n" and NO_EFFECT in output.err
 
 
+@pytest.mark.slow
 def test_the_constructor_of_ddp_keeps_its_signature() -> None:
     program = "import inspect, torch; print(inspect.getfullargspec(torch.nn.parallel.DistributedDataParallel).args)"
     assert "find_unused_parameters" in relaxc_run("allreduce", "-c", program)

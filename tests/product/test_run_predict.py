@@ -65,6 +65,7 @@ def step_of_torch(output: str) -> float:
     return of_torch - alone
 
 
+@pytest.mark.slow
 def test_one_process_without_a_wrapper_gets_an_answer_with_its_condition() -> None:
     output = predict(SCRIPT, habits="accumulate two_models two_optimizers checkpoint")
     assert re.search(r"step 6 2 machines would ", output)

@@ -7,7 +7,6 @@ from itertools import pairwise
 
 import pytest
 import torch
-from cases import pairs, short_or_full
 from pool import Pool
 
 import relaxc
@@ -36,11 +35,11 @@ def decayed(rank: int, workers: int, spec: str, kind: str) -> list[float]:
     return [weight.mean().item() for weight in model]
 
 
-@pytest.mark.parametrize(
-    ("spec", "error", "optimizer"), pairs([("late_updates", 0.01), ("late_rounds", 0.05)], ["AdamW", "SGD"])
-)
+@pytest.mark.slow
+@pytest.mark.parametrize(("spec", "error"), [("late_updates", 0.01), ("late_rounds", 0.05)])
+@pytest.mark.parametrize("optimizer", ["AdamW", "SGD"])
 def test_the_weights_decay_as_with_ddp(pool: Pool, optimizer: str, spec: str, error: float) -> None:
-    for used, unused in pool.run(decayed, short_or_full(2, 4), spec, optimizer):
+    for used, unused in pool.run(decayed, 4, spec, optimizer):
         assert (used, unused) == (pytest.approx((1 - RATE * DECAY) ** STEPS, abs=error), pytest.approx(1, abs=1e-5))
 
 
@@ -93,6 +92,7 @@ def test_a_shared_second_moment_lets_the_larger_gradient_win(pool: Pool, spec: s
     assert pool.run(with_sites, 2, spec)[0] == pytest.approx(share_of_ddp, abs=0.2)
 
 
+@pytest.mark.slow
 def test_an_optimizer_needs_no_weight_decay(pool: Pool) -> None:
     assert pool.run(decayed, 2, "late_updates", "Rprop") == [[1, 1]] * 2
 

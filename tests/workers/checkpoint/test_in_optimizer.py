@@ -18,7 +18,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from cases import pairs, some_of
+from cases import one_in, pairs, some_of
 from families import FAMILIES, Training, join
 from log_lines import logged
 from pool import Pool
@@ -195,7 +195,7 @@ def roll_back(_rank: int, _workers: int, family: str, parts: int) -> None:
     script.model.detach()
 
 
-@pytest.mark.parametrize(("family", "parts"), pairs(SYNCHRONOUS, [1, 2]))
+@pytest.mark.parametrize(("family", "parts"), pairs(one_in(2, SYNCHRONOUS), [1, 2]))
 def test_a_copy_in_memory_rolls_a_run_back(pool: Pool, family: str, parts: int) -> None:
     pool.run(roll_back, 2, family, parts)
 

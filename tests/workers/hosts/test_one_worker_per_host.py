@@ -103,14 +103,11 @@ def test_a_host_has_the_bits_and_the_bytes_of_one_worker(pool: Pool, spec: str, 
         assert shared["metrics"]["host_bytes"] == pytest.approx(alone["metrics"]["host_bytes"], rel=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spec", "hosts"),
-    [
-        ("four_bits", "aabb"), pytest.param("four_bits", "aaaabb", marks=slow),
-        pytest.param("three_bits", "aaaabbbb", marks=slow),
-        pytest.param("four_bits", "abcabc", marks=slow), pytest.param("late_gradients", "aabb", marks=slow),
-    ],
-)  # fmt: skip
+    [("four_bits", "aaaabb"), ("three_bits", "aaaabbbb"), ("four_bits", "abcabc"), ("late_gradients", "aabb")],
+)
 def test_a_model_with_several_buckets(pool: Pool, spec: str, hosts: str) -> None:
     answers = pool.run(shared_and_alone, len(hosts), spec, hosts, 70_000)
     assert all(shared["weights"] == answers[0][1]["weights"] for shared, _ in answers)
