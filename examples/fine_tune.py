@@ -7,7 +7,6 @@ This is an ordinary script for DistributedDataParallel. The second command train
 """
 
 import argparse
-import gc
 import os
 import resource
 import time
@@ -137,8 +136,8 @@ def train(arguments: argparse.Namespace) -> None:
 
 
 def main() -> None:
+    # PyTorch 2.13 can hang if DDP outlives its Gloo group, so the model is local to train().
     train(parse_arguments())
-    gc.collect()  # frees the model, since PyTorch 2.13 can hang if DDP outlives its Gloo group
     if dist.is_initialized():
         dist.destroy_process_group()
 

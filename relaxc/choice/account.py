@@ -126,6 +126,10 @@ class Account:
         """Add the timer's recent samples and the bytes that the workers have sent to the current period."""
         if self._periods and (times := typical_step(self._timer.samples())) is not None:
             self._periods[-1].times.append(times)
+        self.record_bytes()
+
+    def record_bytes(self) -> None:
+        """Update the bytes of the current period. If the script has freed its model, the last value stays."""
         if self._earlier_bytes and self._counted_steps:
             sent = sum(_sent_bytes(worker) - earlier for worker, earlier in self._earlier_bytes.items())
             self._periods[-1].bytes_per_step = self._periods[-1].shards * sent / self._counted_steps

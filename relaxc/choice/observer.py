@@ -60,6 +60,7 @@ class Observer:
         if self._steps % self._span == 0:
             self.timer.end_sample(self._steps, self._span, list(self._workers))
             self.timer.begin_sample(list(self._workers))
+            self.account.record_bytes()
         if self._steps % (SAMPLES * self._span) == 0:
             self.account.record()
         self._steps += 1

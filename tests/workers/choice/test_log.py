@@ -157,6 +157,23 @@ def test_a_named_spec_has_an_account_too(pool: Pool, spec: str) -> None:
     assert 0 < account.bytes < account.torch_bytes / 2 and account.saved_seconds is None
 
 
+def bytes_before_and_after_last_record(_rank: int, _workers: int) -> tuple[int, int]:
+    with simulated_link("ab", SLOW_LINK) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp(width=1024), spec=loops.plan("late_updates"))
+        train(model, loops.sgd(model, lr=0.01), link, 21)
+        account = model_of(model).hook.watcher.account
+        before = account.summary().bytes
+        account.record()
+        model.detach()
+    return before, account.summary().bytes
+
+
+def test_the_account_has_its_bytes_if_the_model_is_freed_before_the_exit(pool: Pool) -> None:
+    """The account then can't read the worker's counters at the exit."""
+    before_exit, at_exit = pool.run(bytes_before_and_after_last_record, 2)[0]
+    assert before_exit == pytest.approx(at_exit, rel=0.25)
+
+
 def test_under_nccl_a_host_counts_as_one_worker_of_ddp() -> None:
     assert [ReplicaLayout(16, 2, 1, has_nccl).torch_bytes(800) for has_nccl in (True, False)] == [800, 1500]
 
