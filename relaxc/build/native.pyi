@@ -5,7 +5,7 @@ from typing import Literal, Protocol, TypeAlias, overload, type_check_only
 
 import torch
 from torch import Tensor
-from torch.distributed import ProcessGroup
+from torch.distributed import ProcessGroup, Work
 
 from relaxc.kinds import ActionKind
 
@@ -26,6 +26,11 @@ class Channel:
         self, group: ProcessGroup | None = None, device_group: ProcessGroup | None = None, timeout: float = 0.0,
         more_groups: Sequence[ProcessGroup] = ..., window: int = 0,
     ) -> None: ...  # fmt: skip
+
+class AbortableWaiter:
+    def __init__(self) -> None: ...
+    def wait(self, work: Work, group: ProcessGroup) -> None: ...
+    def abort(self) -> None: ...
 
 class GradientSource:
     # A parameter, or this worker's part of it: `local` is the part, and `offset` its position in the whole parameter.

@@ -179,6 +179,7 @@ class Handover:
             copied = copy_state(training, scheduled.parameters, state, behind)
             self._sender = StateSender(copied, behind, groups, training, progress)
             self._sender.start()
+            membership.current.state_sender = self._sender
         training.set_settings(common)
         self._common = common
         self._state = None if groups.rank in behind else state

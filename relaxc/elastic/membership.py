@@ -441,6 +441,8 @@ class Membership:
         self._end.stop()
         if os.getpid() == self._pid:  # a forked child must not break its parent's connections
             self.current.abort()  # `lazy_gloo` says why
+            if (sender := self.current.state_sender) is not None:
+                sender.join(EXIT_TIMEOUT)  # A thread that returns from C++ while Python exits aborts the process.
 
     def close(self, reason: str = LEFT) -> None:
         """Leave the run. The others continue without this worker. `relaxed.detach()` calls this method.

@@ -235,7 +235,7 @@ def _join_members(manifest: Manifest, membership: Membership, timeout: timedelta
         membership.rendezvous, timeout, bool(manifest.programs), manifest.connections, membership.detector
     )
     store = ViewStore(membership.current, "asynchronous", groups.timeout.total_seconds(), for_connecting=False)
-    return replace(groups, matching_store=store)
+    return replace(groups.with_waiter(), matching_store=store)
 
 
 def _with_trace(checked: CheckedModel, trace: ModelTrace) -> CheckedModel:

@@ -262,6 +262,8 @@ class CurrentView:
         """How many iterations of the run this worker has begun. 0 until its first iteration in this view."""
         self.abort_connections: Callable[[], None] | None = None
         """Set while a plan has connections to the members. Any thread may call the function."""
+        self.state_sender: threading.Thread | None = None
+        """The thread that sends this worker's state to new members, if this worker is the donor."""
 
     def abort(self) -> None:
         """End the view on this worker, and make all waits for its members fail."""

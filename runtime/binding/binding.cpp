@@ -18,6 +18,7 @@
 #include "engine/exchange_queue.h"
 #include "kernels/device_call.h"
 #include "kernels/library.h"
+#include "transport/c10d_transport.h"
 #include "transport/channel.h"
 
 namespace py = pybind11;
@@ -181,6 +182,13 @@ void define_channel(py::module_& module) {
            py::arg("more_groups") = std::vector<c10::intrusive_ptr<c10d::ProcessGroup>>(), py::arg("window") = 0);
 }
 
+void define_waiter(py::module_& module) {
+  py::class_<AbortableWaiter>(module, "AbortableWaiter")
+      .def(py::init<>())
+      .def("wait", &AbortableWaiter::wait, py::arg("work"), py::arg("group"), py::call_guard<py::gil_scoped_release>())
+      .def("abort", &AbortableWaiter::abort);
+}
+
 void define_sources(py::module_& module) {
   py::class_<GradientSource, std::shared_ptr<GradientSource>>(module, "GradientSource")
       .def(py::init([](at::Tensor parameter, at::Tensor local, int64_t offset) {
@@ -294,6 +302,7 @@ void define_engine(py::module_& module) {
 PYBIND11_MODULE(relaxc_runtime, module) {
   module.doc() = "relaxc's runtime: runs the kernels and exchanges of a plan over c10d process groups";
   define_channel(module);
+  define_waiter(module);
   define_sources(module);
   define_schedule(module);
   define_devices(module);

@@ -6,11 +6,12 @@
 #include <torch/csrc/distributed/c10d/Work.hpp>
 
 #include <chrono>
+#include <functional>
 #include <future>
 #include <list>
 #include <mutex>
 #include <stdexcept>
-#include <thread>
+#include <system_error>
 #include <utility>
 #include <vector>
 
@@ -26,21 +27,27 @@ class Message final : public Request {
   }
   void abort() override { work_->abort(); }
 
-  // Only wait() tells whether a Gloo message has ended, and a wait that times out closes all connections. So a second
-  // thread aborts the wait if it doesn't return within a millisecond. The message itself stays in flight.
-  bool has_ended() override {
-    if (has_ended_) return true;
-    std::promise<void> returned;
-    std::thread aborter([this, waiting = returned.get_future()] {
-      if (waiting.wait_for(std::chrono::milliseconds(1)) == std::future_status::timeout) work_->abort();
+  // Waits for the message. Returns false if `should_abort` returns true first; the message then stays in flight.
+  // Gloo closes all connections when a wait times out. So a second thread polls `should_abort` and aborts the wait.
+  bool wait_unless(int poll_ms, const std::function<bool()>& should_abort) {
+    std::future<void> aborter;
+    std::promise<void> returned;  // Declared last, so that its destructor wakes the thread before `aborter` joins it.
+    aborter = std::async(std::launch::async, [&, waiting = returned.get_future()] {
+      while (waiting.wait_for(std::chrono::milliseconds(poll_ms)) == std::future_status::timeout)
+        if (should_abort()) return work_->abort();
     });
+    return work_->wait();
+  }
+
+  // Only a wait tells whether a Gloo message has ended, so this function waits for a millisecond.
+  bool has_ended() override {
     try {
-      has_ended_ = work_->wait();
+      has_ended_ = has_ended_ || wait_unless(1, [] { return true; });
+    } catch (const std::system_error&) {
+      return false;  // No thread could start, so the message may still be in flight.
     } catch (const std::exception&) {
       has_ended_ = true;
     }
-    returned.set_value();
-    aborter.join();
     return has_ended_;
   }
 
@@ -130,6 +137,18 @@ class C10dTransport final : public Transport {
 std::unique_ptr<Transport> c10d_transport(c10::intrusive_ptr<c10d::ProcessGroup> group) {
   AbandonedGroups::of_process().release_completed();  // each change of members makes new transports
   return std::make_unique<C10dTransport>(std::move(group));
+}
+
+void AbortableWaiter::wait(c10::intrusive_ptr<c10d::Work> work, c10::intrusive_ptr<c10d::ProcessGroup> group) const {
+  constexpr int poll_ms = 100;
+  if (c10d::isP2POp(work->retrieveOpType())) {
+    if (!Message(std::move(work)).wait_unless(poll_ms, [this] { return aborted_.load(); }))
+      throw std::runtime_error("aborted");
+    return;
+  }
+  Collective collective(std::move(work), std::move(group));
+  while (!collective.wait(poll_ms))
+    if (aborted_) throw std::runtime_error("aborted");
 }
 
 }  // namespace relaxc

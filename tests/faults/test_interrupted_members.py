@@ -9,11 +9,12 @@ import os
 import re
 from contextlib import nullcontext
 from pathlib import Path
-from signal import SIGCONT, SIGKILL, SIGSTOP
+from signal import SIGCONT, SIGINT, SIGKILL, SIGSTOP
 
 import numpy as np
 import pytest
 from member_runs import SILENT, Run, logs
+from worker_processes import NEVER
 
 
 @pytest.mark.parametrize("signal", [SIGSTOP, SIGKILL])
@@ -28,6 +29,20 @@ def test_a_member_fails_while_another_one_joins(run: Run, place: str, signal: in
     assert run.ends_with_equal_weights(*healthy, newcomer)
     attached = newcomer.event("attached")
     assert attached["of_membership"] == attached["iteration"] > 0  # ElasticBatchSampler begins there
+
+
+@pytest.mark.slow
+def test_a_donor_can_exit_while_it_sends_to_a_stopped_newcomer(run: Run) -> None:
+    patches = {"relaxc.elastic.membership.EXIT_TIMEOUT": NEVER}
+    run.job |= {"spec": "exact", "buffer_elements": 1 << 22, "shuts_down": True, "patches": patches}
+    healthy = [run.start(), run.start()]
+    run.until_members(*healthy)
+    newcomer = run.start(stops_in_large_message=True)
+    run.until(lambda: newcomer.events("fault"))
+    [donor] = [worker for worker in healthy if "sending the state of the run to rank 2" in worker.stderr]
+    os.kill(donor.pid, SIGINT)
+    run.processes.wait([donor])
+    assert not donor.aborted(), donor.stderr
 
 
 @pytest.mark.parametrize(("place", "spec"), [("step", "exact"), ("every", "updates"), ("consensus", "updates")])

@@ -12,7 +12,7 @@ import time
 import zlib
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from enum import Enum, auto
 from functools import partial
@@ -147,6 +147,12 @@ class ProcessGroups:
     traffic: ControlTraffic = field(default_factory=ControlTraffic)
     gloo: Gloo = Gloo.NEEDED
     """NEEDED or ABSENT, alike on all workers. Further groups of these workers are made with this value."""
+    waiter: native.AbortableWaiter | None = None
+    """In a fault-tolerant run, it lets `abort` interrupt a partly written send. Gloo would wait until the timeout."""
+
+    def with_waiter(self) -> ProcessGroups:
+        """Return these groups with a `waiter`. It needs the C++ runtime, and starts a thread for each wait."""
+        return replace(self, waiter=native.AbortableWaiter())
 
     def close(self) -> None:
         """Close the connections, if nothing else uses the groups. Other objects may still refer to this one."""
@@ -158,6 +164,8 @@ class ProcessGroups:
 
         Any thread may call this method, also after `close`.
         """
+        if self.waiter is not None:
+            self.waiter.abort()
         try:
             groups: list[dist.ProcessGroup | StoreGroup | None]
             groups = [self.control, self.gradients, self.programs, *self.more_gradients, *self.more_programs]
@@ -242,7 +250,11 @@ class ProcessGroups:
         start = time.perf_counter()
         try:
             with self.detector.waiting() if peer is None else self.detector.waiting("a handover of state", [peer]):
-                call(*args).wait()
+                work = call(*args)
+                if self.waiter is None:
+                    work.wait()
+                else:
+                    self.waiter.wait(work, self.control)
         except ExchangeError:
             raise
         except RuntimeError as error:

@@ -66,6 +66,20 @@ def send_once(what, armed):
     handover_messages.send_object = send_object
 
 
+def stop_in_large_message(log):
+    """As a new member, stop when the first large message of the state begins. It exceeds the sockets' buffers."""
+    from relaxc.elastic import handover_messages
+
+    def receive(tensor, rank, groups):
+        if tensor.nbytes == handover_messages.MESSAGE_BYTES:
+            _message = groups.control.recv([tensor], rank, collectives.BYTES_TAG)
+            log("fault")
+            signal.raise_signal(signal.SIGSTOP)
+        return collectives.receive(tensor, rank, groups)
+
+    handover_messages.receive = receive
+
+
 def set_up_process(job):
     """Enter the namespaces of a host, and set variables of the environment and constants of relaxc."""
     os.environ.update(job.get("environment", {}), LOCAL_RANK=job["name"])
@@ -107,14 +121,23 @@ def log_announced_leave(membership, log):
     log("announced")
 
 
-def member(job, log):
-    """Train until the test ends the run. After `pauses_at` iterations, wait until the members change."""
-    set_up_process(job)
-    membership = control.join_run(job, log, min_workers=2)
+def make_model(job):
     torch.manual_seed(zlib.crc32(job["name"].encode()))
     model = nn.Sequential(*(nn.Linear(50, 50) for _ in range(3)))
     if job.get("every"):  # consensus() exchanges nothing unless something differs between the workers
         model.append(nn.BatchNorm1d(50, affine=False))
+    if "buffer_elements" in job:
+        model.register_buffer("large", torch.randn(job["buffer_elements"]))
+    return model
+
+
+def member(job, log):
+    """Train until the test ends the run. After `pauses_at` iterations, wait until the members change."""
+    set_up_process(job)
+    membership = control.join_run(job, log, min_workers=2)
+    model = make_model(job)
+    if job.get("stops_in_large_message"):
+        stop_in_large_message(log)
     plan, optimizer, state = differing(job.get("differs"), job["plan"], model)
     if "resumes" in job:
         loops.load(Path(job["resumes"]), model, optimizer)
