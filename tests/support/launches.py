@@ -44,7 +44,8 @@ def results_in(output: str) -> dict[str, Any]:
     """Return the result of each case, with the `log` before it and the whole `output`."""
     found = re.findall(r"(.*?)^case (\w+) ([^\n]*)$", output, re.MULTILINE | re.DOTALL)
     assert found, output
-    return {name: {**json.loads(result), "log": log, "output": output} for log, name, result in found}
+    decode = json.JSONDecoder().raw_decode  # Another process may print between a result and its line break.
+    return {name: {**decode(result)[0], "log": log, "output": output} for log, name, result in found}
 
 
 def lines_in(text: str, words: str) -> list[str]:

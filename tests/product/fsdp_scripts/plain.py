@@ -476,6 +476,6 @@ for name in sys.argv[1:]:
         result = {"error": str(error)}
     result = result if isinstance(result, dict) else report(result)
     if RANK == 0:
-        print(f"case {name} {json.dumps(result)}", flush=True)
+        print(f"\ncase {name} {json.dumps(result)}", flush=True)
 dist.barrier()
 dist.destroy_process_group()
