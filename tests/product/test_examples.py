@@ -77,7 +77,8 @@ def test_torchrun_brings_back_a_sharded_replica(monkeypatch: pytest.MonkeyPatch)
 def test_a_sharded_replica_finishes_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
     store = serve(0)
     monkeypatch.setenv("STORE", f"127.0.0.1:{store.port}")
-    assert_trained(torchrun(EXAMPLES / "fsdp2_membership.py", "--steps", "40"))
+    launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    assert_trained(output_of(start(*launcher, str(EXAMPLES / "fsdp2_membership.py"), "--steps", "40")))
 
 
 @pytest.mark.slow
