@@ -20,7 +20,9 @@ pytestmark = pytest.mark.slow
 IMPORTS = {"transformers": "transformers.trainer", "accelerate": "accelerate", "lightning": "lightning", "peft": "peft"}
 
 
-@pytest.mark.parametrize(("library", "spec"), round_robin(IMPORTS, ["late_updates", None, "four_bits"], each=2))
+@pytest.mark.parametrize(
+    ("library", "spec"), [*round_robin(IMPORTS, ["late_updates"]), *round_robin(IMPORTS, [None, "four_bits"])]
+)
 def test_a_library_trains_evaluates_saves_and_resumes(library: str, spec: str | None, tmp_path: Path) -> None:
     if importlib.util.find_spec(library) is None:
         pytest.skip(f"{library} is not installed")

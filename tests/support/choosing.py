@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterable
+import os
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 
 import loops
 import pytest
@@ -73,3 +76,10 @@ def reach(module: nn.Module) -> Callable[..., Any]:
 
     composable._outermost[module] = composable._prepare_sharded
     return lambda *inputs: composable._call_method(module, module, *inputs)
+
+
+@contextmanager
+def failing_trace() -> Iterator[None]:
+    """Turn tracing on, since the pool turns it off, and fail if a model is traced."""
+    with patch.dict(os.environ, RELAXC_TRACE_SECONDS="60"), patch("os.fork", side_effect=AssertionError("a trace")):
+        yield

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import copy
 from typing import Any
-from unittest.mock import patch
 
 import loops
 import torch
-from choosing import FAST_LINK, SLOW_LINK, count, in_order, train
+from choosing import FAST_LINK, SLOW_LINK, count, failing_trace, in_order, train
 from pool import Pool
 from simulated_link import TORCH, simulated_link
 from torch import nn
@@ -46,7 +45,7 @@ def save_and_resume(rank: int, workers: int) -> None:
             assert set(train(model, optimizer, link, 12)) == {TORCH}
             found.append(loops.weights(model))
     loops.same(*found)
-    with simulated_link("ab", SLOW_LINK) as link, patch("os.fork", side_effect=AssertionError("a trace")):
+    with simulated_link("ab", SLOW_LINK) as link, failing_trace():
         model, optimizer = start()
         load(model, optimizer, saved)
         assert in_order(train(model, optimizer, link, 12)) == [TORCH, "four_bits"]

@@ -18,6 +18,7 @@ from choosing import (
     SLOW,
     SLOW_LINK,
     assert_equal_on_all_ranks,
+    failing_trace,
     in_order,
     plans_of,
     reach,
@@ -264,7 +265,7 @@ class Backwards(nn.Sequential):
 
 
 def with_observed_order(rank: int, workers: int) -> list[str]:
-    with simulated_link("ab", SLOW_LINK), patch("os.fork", side_effect=AssertionError("a trace")):
+    with simulated_link("ab", SLOW_LINK), failing_trace():
         model = relaxc.DistributedDataParallel(Backwards(nn.Linear(64, 64, bias=False), nn.Linear(64, 64, bias=False)))
         optimizer = loops.sgd(model)
         while not model.is_attached:
