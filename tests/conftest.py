@@ -28,7 +28,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--update-golden", action="store_true", help="rewrite the expected texts; read the diff before you commit"
     )
-    parser.addoption("--all", action="store_true", help="run every case of the large products of parameters")
+    parser.addoption("--all", action="store_true", help="also run the slow tests, and more cases of the others")
 
 
 def pytest_configure(config: pytest.Config) -> None:

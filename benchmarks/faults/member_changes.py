@@ -84,7 +84,7 @@ class Run:
         self._hosts, self._plan, self.workers = hosts, plan, hosts.count - 1
         self._reader, self._writer = PROCESSES.Pipe(duplex=False)  # a row is short enough to be written atomically
         self.processes: list[BaseProcess] = []
-        # A process has only one fork server, so an import of this module must not configure it.
+        # A process has only one fork server. If an import set this, it would replace the preloads of the tests.
         PROCESSES.set_forkserver_preload([__name__, "torch._dynamo", "relaxc.training.plan"])
         self._spawn(hold_store, hosts.namespaces[-1])
 

@@ -17,7 +17,7 @@ from benchmarks.fine_tuning.training import fine_tune
 from benchmarks.publish import publish
 from benchmarks.quality.data import DICTIONARY, read
 from benchmarks.support.results import Row, parse_arguments
-from relaxc.choice.builds import build_all_precisions
+from relaxc.choice.builds import build_default_plans
 
 
 def dictionary_text() -> str:
@@ -29,7 +29,7 @@ def dictionary_text() -> str:
 def compile_plans() -> None:
     """Put the runtime and the kernels into the cache, so that no timed run waits for the compiler."""
     relaxc.compile("late_updates")
-    build_all_precisions()
+    build_default_plans()
 
 
 def measure(method: str) -> Row:

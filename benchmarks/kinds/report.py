@@ -62,7 +62,14 @@ def plans() -> str:
         efficiencies = [measured(spec, by_site) or "not measured" for by_site in (False, True)]
         return [f"{100 * share_of_bytes(spec):.2g} %", *efficiencies]
 
-    header = ["plan", "what changes", "share of DDP's bytes for GPT-2", "efficiency¹", "with data by site¹", "memory²"]
+    header = [
+        "plan",
+        "what changes",
+        "bytes relative to DDP, for GPT-2",
+        "efficiency¹",
+        "with data by site¹",
+        "memory²",
+    ]
     rows = [row(spec, change) for spec, change in (DEFAULT | RECOMMENDED).items()]
     of_share = max(bytes_per_parameter(manifest_of(s), gpt2_parameters(), WORKERS, GPUS_OF_A_HOST)[-1] for s in DEFAULT)
     rows.append(["one host alone", "one worker trains on its own batches, without the others", *figures(ALONE), ""])

@@ -123,10 +123,10 @@ def build(request: BuildRequest) -> BuildResult:
     return BuildResult(str(folder), str(build_runtime(torch=request.torch)))
 
 
-def build_all_precisions() -> None:
+def build_default_plans() -> None:
     """Build the runtime, and each plan that a run without a spec may choose for a model in f32 on CPUs.
 
-    Call this before a timed run, which would otherwise stay with DDP until the compiler has finished.
+    The build runs in this process. Call it before a timed run, which would otherwise stay with DDP during the build.
     """
     for precision in PRECISIONS:
         build(BuildRequest(precision.spec, dtypes=("f32",), architectures=(), torch=torch_flags()))

@@ -27,7 +27,7 @@ def expected_statements(name: str) -> dict[str, str]:
 
 
 def cases_of(name: str) -> list[str]:
-    """Return the cases of a model. A trace takes a second on each rank, so the kinds take turns in having the trace."""
+    """Return the cases of a model. Tracing takes a second on each rank, so only one of KINDS traces the model."""
     traced = KINDS[list(ARCHITECTURES).index(name) % len(KINDS)]
     ways = [f"{traced}_traced", *(f"{kind}_untraced" for kind in KINDS)]
     if name == WITHOUT_MODULES:  # Only the trace finds the roles of this model.
@@ -36,7 +36,7 @@ def cases_of(name: str) -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def found(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+def results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     folder = tmp_path_factory.mktemp("roles")
     (folder / "roles.relax").write_text("\n".join(STATEMENTS))
     cases = [case for name in ARCHITECTURES for case in cases_of(name)]
@@ -44,17 +44,17 @@ def found(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", ARCHITECTURES)
-def test_the_roles_are_equal_under_ddp_fsdp2_and_zero(name: str, found: dict[str, Any]) -> None:
+def test_the_roles_are_equal_under_ddp_fsdp2_and_zero(name: str, results: dict[str, Any]) -> None:
     with_roles = expected_statements(name)
     for case in cases_of(name):
         has_roles = "untraced" not in case or name != WITHOUT_MODULES
         expected = with_roles if has_roles else dict.fromkeys(with_roles, STATEMENTS[-1])
-        assert found[case]["statements"] == expected, (case, found[case]["log"])
+        assert results[case]["statements"] == expected, (case, results[case]["log"])
 
 
-def test_a_statement_that_governs_no_parameter_is_named(found: dict[str, Any]) -> None:
+def test_a_statement_that_governs_no_parameter_is_named(results: dict[str, Any]) -> None:
     """A process gives each warning only once, so only the first case shows all its warnings."""
     name = next(iter(ARCHITECTURES))
     unused = [each for each in STATEMENTS[:-1] if each not in expected_statements(name).values()]
-    log = found[cases_of(name)[0]]["log"]
+    log = results[cases_of(name)[0]]["log"]
     assert unused and [each for each in STATEMENTS if f"`{each}` governs no parameter" in log] == unused

@@ -145,7 +145,7 @@ def bare_lines() -> Iterator[str]:
     return (", ".join(filter(None, clauses)) for clauses in chain(*combinations))
 
 
-def test_each_refusal_of_bare_clauses_offers_only_lines_that_compile() -> None:
+def test_a_refusal_of_bare_clauses_offers_only_lines_that_compile() -> None:
     for line in list(bare_lines())[:: short_or_full(47, 5)]:
         for error in errors_of(line):
             offers = re.findall(r"`(relax [^`]*)`", str(error.help))

@@ -1,6 +1,7 @@
 """Choice of test cases: `make test` runs a part of each large product of parameters, `make test-all` runs all of it.
 
 In the part, the values of a parameter take turns, so that each of them is still tested with many of the others.
+Only `round_robin` gives both targets the same part.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ def pairs(rows: Iterable[Any], columns: Sequence[Any], each: int = 1) -> list[tu
 
 
 def round_robin(rows: Iterable[Any], columns: Sequence[Any], each: int = 1) -> list[tuple[Any, ...]]:
-    """Give each row the next `each` columns, also under --all. A case is one flat tuple."""
+    """Pair each row with `each` columns, cycling through them. --all adds no cases. A case is one flat tuple."""
     turns = itertools.cycle(columns)
     return [(*_values(row), *_values(next(turns))) for row in rows for _ in range(each)]
 

@@ -1,4 +1,4 @@
-"""Starts scripts of workers as users do."""
+"""Starts scripts in new processes, or in forked workers with the environment variables of torchrun."""
 
 from __future__ import annotations
 

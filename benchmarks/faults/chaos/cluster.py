@@ -171,7 +171,8 @@ class Cluster:
 
 
 def _started(function: Callable[..., None], *arguments: Any) -> BaseProcess:
-    PROCESSES.set_forkserver_preload([__name__, "torch._dynamo"])  # not on import: a process has only one fork server
+    # A process has only one fork server. If an import set this, it would replace the modules that the tests preload.
+    PROCESSES.set_forkserver_preload([__name__, "torch._dynamo"])
     process = PROCESSES.Process(target=function, args=arguments, daemon=True)
     process.start()
     return process

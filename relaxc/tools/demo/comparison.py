@@ -14,7 +14,7 @@ from statistics import mean
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from relaxc.choice.builds import build_all_precisions
+from relaxc.choice.builds import build_default_plans
 from relaxc.supervisor import supervised
 from relaxc.tools.hosts.hosts import Link, hosts_or_loopback, loopback_hosts
 from relaxc.units import format_seconds
@@ -32,7 +32,7 @@ PROGRAMS = {
 """The command that runs for each printed program name. `make demo` activates no environment, so PATH may lack them."""
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
 """Each worker gets one thread, and c10d doesn't warn that it can't look up the name of an emulated host."""
-BUILD = [sys.executable, "-c", "from relaxc.choice.builds import build_all_precisions; build_all_precisions()"]
+BUILD = [sys.executable, "-c", "from relaxc.choice.builds import build_default_plans; build_default_plans()"]
 NICENESS = 10
 STEPS_TO_AVERAGE = 40
 
@@ -63,7 +63,7 @@ def _compare(network: str, steps: int | None, report: Path) -> None:
         emulation_error = hosts.reason
     script = [str(SCRIPT), *(["--steps", str(steps)] if steps else [])]
     print(f"The demo runs this script three times. It trains with DDP, and never mentions relaxc:\n{SCRIPT}")
-    print("relaxc compiles its runtime and kernels once, before its own run. The times below don't include this.")
+    print("relaxc compiles its runtime and kernels before the second run. The times don't include the compilation.")
     if emulation_error:
         print(f"\nThis machine can't emulate hosts: {emulation_error}.")
         print(f"Without a slow link relaxc may stay with DDP, so the second run has `--spec {SPEC_WITHOUT_LINKS}`.")
@@ -73,12 +73,12 @@ def _compare(network: str, steps: int | None, report: Path) -> None:
         on_hosts = ["relaxc", "hosts", "--network", network, "--"]
         plain = [*on_hosts, "python", *script]
         relaxed = [*on_hosts, "relaxc", "run", "--report", str(report), "--", "python", *script]
-    with loopback_hosts(1) as background:  # The compiler works while the first run waits for the link.
+    with loopback_hosts(1) as background:  # The plans are built while the first run waits for the link.
         build = background.spawn(0, supervised(BUILD), stderr=subprocess.DEVNULL)
         with _low_priority(build.pid):
             first = _train(plain)
         if build.poll() != 0:
-            build_all_precisions()  # waits for the build and shows its progress, or raises its error
+            build_default_plans()  # waits for the build and shows its progress, or raises its error
     second = _train(relaxed)
     print("\nThe last run is one host alone, with the same global batch.")
     alone = _train(["torchrun", "--standalone", "--nproc-per-node", "1", *script])

@@ -93,7 +93,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=320)
     steps = parser.parse_args().steps
     dist.init_process_group("gloo")
-    train(steps)  # The model is freed here, since PyTorch 2.13 can hang if DDP outlives its Gloo group.
+    train(steps)  # PyTorch 2.13 can hang if DDP outlives its Gloo group, so the model is local to train().
     dist.destroy_process_group()
 
 

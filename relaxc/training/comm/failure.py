@@ -202,9 +202,9 @@ class FailureLog:
         self._record_deadlock(deadlock)
 
     def _record_deadlock(self, deadlock: Deadlock) -> None:
-        """Record a deadlock that any worker has found, and end this worker's wait in a call such as consensus().
+        """Record a deadlock that this or another worker has found, and abort a call such as consensus().
 
-        Such a call waits within Gloo, where it reads no reports.
+        Such a call blocks in Gloo, so it can't check for the reports of other workers.
         """
         self.loop.deadlock = deadlock
         if self._detector.call:

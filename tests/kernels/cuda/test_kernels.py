@@ -59,10 +59,10 @@ STARTS = (LaunchConfig(2, FORWARD, 0), LaunchConfig(3, BACKWARD, 1), LaunchConfi
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", range(len(OF_ROUTES)), ids=[k.symbol for k in OF_ROUTES])
-def test_codecs_at_every_length_and_start_with_every_special_number(
+def test_codecs_at_every_length_with_every_special_number(
     number: int, both: tuple[dict[str, Any], dict[str, Emulated]]
 ) -> None:
-    """All combinations of lengths and numbers, for each codec and block size. The kernels of a codec differ in start."""
+    """All combinations of lengths and numbers, for each codec and block size. The kernels cycle through STARTS."""
     kernel, (functions, cuda) = OF_ROUTES[number], both
     of_it = cuda[kernel.symbol]
     given = drawn(kernel, of_it.launch, number, every(kernel))

@@ -1,5 +1,5 @@
-"""NVRTC compiles generated kernels of every kind for all architectures, without a GPU: no spills, no local memory, no
-contraction, and IEEE division and square root."""
+"""NVRTC compiles generated kernels of every kind without a GPU, each spec for one of the default architectures: no
+spills, no local memory, no contraction, and IEEE division and square root."""
 
 from __future__ import annotations
 

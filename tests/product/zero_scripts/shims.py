@@ -5,7 +5,7 @@ import sys
 import warnings
 
 import deepspeed
-import deepspeed.runtime.zero.muon.muon_optimizer  # takes a second, which each forked rank would otherwise pay
+import deepspeed.runtime.zero.muon.muon_optimizer  # This import is slow, so it precedes the fork of the ranks.
 
 # It would compile an extension for all-reduces through shared memory, which assumes that all ranks are on one host.
 sys.modules["deepspeed.comm.torch"].build_shm_op = lambda: None

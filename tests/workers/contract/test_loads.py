@@ -166,14 +166,14 @@ def test_a_load_on_one_worker_alone_is_an_error(pool: Pool, spec: str, averages_
     assert "rank 0 has called load_state_dict() after 6 steps, and rank 1 has trained on without this call" in error
 
 
-def load_on_rank_0_and_search_on_rank_1(rank: int, workers: int) -> None:
+def load_on_rank_0_and_detect_deadlock_on_rank_1(rank: int, workers: int) -> None:
     with patch.object(deadlock, "_deadlock_between", return_value=None) if rank == 0 else nullcontext():
         load_on_rank_0(rank, workers, "late_updates", averages_loss=False)
 
 
 def test_the_worker_that_has_loaded_stops_waiting_if_another_worker_finds_the_deadlock(pool: Pool) -> None:
-    """The process of rank 1 stays alive after its error, so its connections stay open."""
-    answers = pool.answers(load_on_rank_0_and_search_on_rank_1, 2)
+    """Rank 1 keeps its connections open after its error, so only its report can end the wait of rank 0."""
+    answers = pool.answers(load_on_rank_0_and_detect_deadlock_on_rank_1, 2)
     pool.close()
     for is_good, (_, error) in answers:
         assert not is_good and "rank 0 has called load_state_dict() after 6 steps" in error
