@@ -13,6 +13,7 @@ from signal import SIGCONT, SIGINT, SIGKILL, SIGSTOP
 
 import numpy as np
 import pytest
+from families import FAMILIES
 from member_runs import SILENT, Run, logs
 from worker_processes import NEVER
 
@@ -31,15 +32,19 @@ def test_a_member_fails_while_another_one_joins(run: Run, place: str, signal: in
     assert attached["of_membership"] == attached["iteration"] > 0  # ElasticBatchSampler begins there
 
 
+@pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.slow
-def test_a_donor_can_exit_while_it_sends_to_a_stopped_newcomer(run: Run) -> None:
+def test_a_donor_can_exit_while_it_sends_to_a_stopped_newcomer(run: Run, family: str) -> None:
     patches = {"relaxc.elastic.membership.EXIT_TIMEOUT": NEVER}
-    run.job |= {"spec": "exact", "buffer_elements": 1 << 22, "shuts_down": True, "patches": patches}
+    run.job |= {"spec": FAMILIES[family], "buffer_elements": 1 << 22, "shuts_down": True, "patches": patches}
     healthy = [run.start(), run.start()]
     run.until_members(*healthy)
     newcomer = run.start(stops_in_large_message=True)
     run.until(lambda: newcomer.events("fault"))
-    [donor] = [worker for worker in healthy if "sending the state of the run to rank 2" in worker.stderr]
+    [donor] = [
+        worker for worker in healthy if re.search(r"sending the state of the run to rank (\d, )?2", worker.stderr)
+    ]
+    run.limit(*healthy, silent=SILENT)  # A donor in a Gloo call sees the signal only when the newcomer is excluded.
     os.kill(donor.pid, SIGINT)
     run.processes.wait([donor])
     assert not donor.aborted(), donor.stderr
