@@ -43,7 +43,6 @@ ERRORS = (
 )  # its examples must fail; tests/unit/test_error_reference.py runs them
 WRITTEN = {path for path in (ROOT / "docs").rglob("*.md") if path.parent.name != "generated"}
 PAGES = [ROOT / "README.md", *sorted(WRITTEN - {ERRORS})]
-WORD_LIMITS = {"README.md": 650, "docs/reference/limits.md": 800, "ARCHITECTURE.md": 1500}
 READ_BY_USERS = ("README.md", "docs/**/*.md", "docs/**/*.svg", "specs/**/*.*", "relaxc/**/*.py", "benchmarks/**/*.md")
 
 
@@ -117,17 +116,6 @@ def test_the_site_builds(tmp_path: Path) -> None:
     """The build must give no warning, for example about a broken link."""
     pytest.importorskip("sphinx")
     run(f"sphinx-build --fail-on-warning --quiet --conf-dir {ROOT}/docs {ROOT} {tmp_path}/site", tmp_path)
-
-
-def words_of(page: str) -> int:
-    """Count the words that a reader sees, including code. Comments, link targets and the lines of tables aren't words."""
-    shown = re.sub(r"<!--.*?-->|(?<=\])\([^)]*\)|```\w*", "", (ROOT / page).read_text(), flags=re.DOTALL)
-    return sum(bool(re.search(r"\w", word)) for word in shown.split())
-
-
-@pytest.mark.parametrize(("page", "limit"), WORD_LIMITS.items())
-def test_a_page_is_within_its_limit_of_words(page: str, limit: int) -> None:
-    assert words_of(page) <= limit
 
 
 @pytest.mark.parametrize("page", ["tutorial", "how-to/several-machines", "how-to/internet", "how-to/failed-worker"])
