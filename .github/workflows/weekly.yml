@@ -1,0 +1,26 @@
+name: Weekly
+
+on:
+  schedule:
+    - cron: "17 3 * * 0" # Sundays
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  all-tests:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11" # constraints.txt pins the packages for this version
+      - name: Make room for two builds of torch
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - name: Allow the user namespaces that emulated hosts need
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - run: .ci/run --all

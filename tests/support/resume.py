@@ -1,0 +1,90 @@
+"""A plugin of pytest that lets an interrupted run go on: `--resume=FILE` leaves out the tests that have passed.
+
+The file's first line is a hash of the working tree, and each further line is a test that has passed with this tree.
+pytest's own `--stepwise` stops at the first failure, doesn't work with xdist, and saves nothing if it is killed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import subprocess
+import sys
+import uuid
+from pathlib import Path
+
+import pytest
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    text = "note each test that passes in FILE, and leave out the noted tests unless the working tree has changed"
+    parser.addoption("--resume", type=Path, metavar="FILE", help=text)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if hasattr(config, "workerinput"):  # a process of xdist, whose reports go to the main process
+        config.pluginmanager.register(Selection(config.workerinput.get("passed_tests", [])))
+    elif path := config.getoption("--resume"):
+        record = Record(path, fingerprint(config))
+        config.pluginmanager.register(record)
+        config.pluginmanager.register(Selection(record.earlier))
+
+
+def fingerprint(config: pytest.Config) -> str:
+    """Return a hash of the files that git doesn't ignore, and of the settings that change what a test does."""
+    listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    names = subprocess.run(listing, cwd=config.rootpath, capture_output=True, text=True, check=False).stdout
+    if not names:
+        return uuid.uuid4().hex  # Outside of a checkout a change can't be seen, so each run starts anew.
+    digest = hashlib.sha256(repr((sys.prefix, config.getoption("--all", False), os.environ.get("TEST_GPU"))).encode())
+    for name in sorted(names.split("\0")):
+        if (path := config.rootpath / name).is_file():
+            digest.update(name.encode() + hashlib.sha256(path.read_bytes()).digest())
+    return digest.hexdigest()
+
+
+class Selection:
+    """Leaves out the tests that have passed."""
+
+    def __init__(self, passed: list[str]) -> None:
+        self._passed = set(passed)
+
+    def pytest_collection_modifyitems(self, items: list[pytest.Item]) -> None:
+        items[:] = [item for item in items if item.nodeid not in self._passed]
+
+
+class Record:
+    """Appends each test to the file as soon as it has passed, so that a killed run loses nothing."""
+
+    def __init__(self, path: Path, tree: str) -> None:
+        lines = path.read_text().splitlines() if path.exists() else []
+        if lines[:1] != [tree]:
+            lines = [tree]
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(f"{tree}\n")
+        self._path, self.earlier = path, lines[1:]
+        self._not_passed: set[str] = set()
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_configure_node(self, node) -> None:
+        """Give all processes of xdist the same list, also a process that replaces a crashed one."""
+        node.workerinput["passed_tests"] = self.earlier
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if not report.passed:
+            self._not_passed.add(report.nodeid)
+        elif report.when == "teardown" and report.nodeid not in self._not_passed:
+            with self._path.open("a") as file:
+                file.write(f"{report.nodeid}\n")
+
+    def pytest_report_header(self) -> list[str]:
+        text = f"skipping {len(self.earlier)} tests that have passed with this tree; delete {self._path} to run them"
+        return [text] if self.earlier else []
+
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        if self.earlier:
+            terminalreporter.write_line(f"{len(self.earlier)} further tests have passed in earlier runs")
+
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        if self.earlier and session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+            session.exitstatus = pytest.ExitCode.OK
