@@ -63,7 +63,8 @@ ARCHITECTURES = {
         "GPT2LMHeadModel",
         {"vocab_size": 50, "n_embd": 16, "n_layer": 2, "n_head": 2, "bos_token_id": 1, "eos_token_id": 1},
         TEXT,
-        {"embedding": "*.wte.* *.wpe.*", "output": "*.wte.*", "tied": "*.wte.*", "norm": "*.ln_*", "bias": "*.bias"},
+        {"embedding": "*.wte.* *.wpe.*", "output": "*.wte.*", "tied": "*.wte.*", "norm": "*.ln_*", "bias": "*.bias"}
+        | {"transposed": "*.c_*.weight"},
     ),
     "llama": Architecture(
         "LlamaForCausalLM",
@@ -96,6 +97,9 @@ ARCHITECTURES = {
         {"output": "classifier.1.weight", "norm": "*.normalization.*", "bias": "*.bias"},
     ),
     "without modules": Architecture(
-        "", {}, TEXT, {"embedding": "a b", "output": "a", "tied": "a", "norm": "c d g", "bias": "d f"}
+        "",
+        {},
+        TEXT,
+        {"embedding": "a b", "output": "a", "tied": "a", "norm": "c d g", "bias": "d f", "transposed": "e"},
     ),
 }

@@ -16,7 +16,7 @@ from relaxc.trace.graph import Sample, as_sample
 from relaxc.trace.module_roles import roles_of
 from relaxc.trace.tracer import trace_model
 
-ROLES = ("embedding", "output", "norm", "bias", "tied")
+ROLES = ("embedding", "output", "norm", "bias", "tied", "transposed")
 OF_LIBRARY = [name for name, each in ARCHITECTURES.items() if each.class_name]
 
 
@@ -104,7 +104,24 @@ def test_the_operations_decide(use: str) -> None:
     model = Calls(forward)
     trace = trace_model(model, lambda: Sample((torch.ones(2, 16),)))
     assert not trace.failure
-    assert {name: " ".join(found) for name, found in roles_of(model, trace).items() if found} == roles
+    found = {name: [role for role in of if role != "transposed"] for name, of in roles_of(model, trace).items()}
+    assert {name: " ".join(of) for name, of in found.items() if of} == roles
+
+
+ORIENTATIONS: dict[str, Callable[[Any, torch.Tensor], Any]] = {
+    "@": lambda p, x: x @ p.m @ p.n.T,
+    "weights on the left": lambda p, x: p.n @ (p.m.t() @ x.T),
+    "linear": lambda p, x: functional.linear(functional.linear(x, p.m.transpose(0, -1)), p.n),
+    "addmm": lambda p, x: torch.addmm(p.v, torch.addmm(p.v, x, p.m), p.n.permute(1, 0)),
+    "copies and scales": lambda p, x: x @ p.m.T.contiguous().mT @ (p.n.T.contiguous() * p.s),
+}
+
+
+@pytest.mark.parametrize("use", ORIENTATIONS)
+def test_a_matrix_whose_first_dimension_counts_its_inputs_is_transposed(use: str) -> None:
+    model = Calls(ORIENTATIONS[use])
+    trace = trace_model(model, lambda: Sample((torch.ones(2, 16),)))
+    assert [name for name, roles in roles_of(model, trace).items() if "transposed" in roles] == ["m"]
 
 
 class Misleading(nn.Module):
@@ -123,4 +140,5 @@ def test_the_graph_comes_before_the_classes_which_decide_for_unknown_operations(
     model = Misleading()
     roles = roles_of(model, trace_model(model, lambda: Sample((torch.ones(2, 4),))))
     found = {name: found for name, found in roles.items() if found}
-    assert found == {"head.weight": ("output",), "lstm.bias_ih_l0": ("bias",), "lstm.bias_hh_l0": ("bias",)}
+    biases = {"lstm.bias_ih_l0": ("bias",), "lstm.bias_hh_l0": ("bias",)}
+    assert found == {"head.weight": ("output",), "embedding.weight": ("transposed",), **biases}
