@@ -227,7 +227,7 @@ def test_without_the_rights_for_a_link_the_workers_are_two_hosts_on_loopback(
     gpus: int, backend: str, devices: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hosts, "_hold_namespaces", refuse_namespaces)
-    with links.sockets(gpus, hosts.Link(1000), is_stand_in=False) as placement:
+    with links.sockets(gpus, hosts.Link(1000)) as placement:
         first, second = (command.environment for command in placement.commands([], ["train.py"]))
     assert placement.notes[0] == "**No link could be emulated** (no namespaces: Operation not permitted)."
     assert placement.backend == backend and [first["LOCAL_RANK"], second["LOCAL_RANK"]] == devices

@@ -16,6 +16,11 @@ def pytest_collection_finish() -> None:
     build_runtime()
 
 
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("mock_nccl") and gpu.IS_STAND_IN and os.environ["TEST_NCCL"] == "real":
+        pytest.skip("needs TEST_NCCL=mock")
+
+
 @pytest.fixture(scope="session", autouse=True)
 def _prepare(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Give each process of xdist its own file of reports, before the pool starts."""

@@ -24,6 +24,8 @@ from versions.environments import NEWEST
 
 UNUSED_FUNCTIONS = ("cublas", "cudnn", "cufft", "curand", "cusparse", "cuFile", "nvshmem")
 UNUSED_LIBRARIES = tuple(f"lib{prefix.lower()}" for prefix in UNUSED_FUNCTIONS)
+COMPONENTS = "cccl,crt,cudart,cuobjdump,cupti,nvrtc"
+"""The parts of the CUDA toolkit for the stand-in. cuobjdump extracts the PTX of NCCL."""
 NEWEST_FOR_CUDA_12 = "torch==2.10.0"
 """Later versions on PyPI are built for CUDA 13, which requires driver version 580 or later."""
 
@@ -41,7 +43,7 @@ def wanted_torch() -> str:
 
 def main(folder: Path) -> None:
     torch = wanted_torch()
-    wanted, stamp = f"{torch} for a {'card' if uses_card() else 'stand-in'}", folder / "installed"
+    wanted, stamp = f"{torch} for a {'card' if uses_card() else f'stand-in ({COMPONENTS})'}", folder / "installed"
     if stamp.is_file() and stamp.read_text() == wanted:
         return
     print(f"installing {wanted} into {folder}; this happens once", flush=True)
@@ -63,10 +65,10 @@ def install(folder: Path, *arguments: str) -> None:
 
 
 def libraries_for_stand_in(packages: Path) -> list[str]:
-    """The requirements for NVRTC, for the headers of the stand-in, and for what torch calls when it is imported."""
+    """The requirements for NVRTC and NCCL, for the headers of the stand-in, and for what torch calls when it is imported."""
     (torch,) = importlib.metadata.distributions(name="torch", path=[str(packages)])
     kept = [line for line in torch.requires or [] if line.startswith(("cuda-toolkit", "nvidia-nccl"))]
-    return [re.sub(r"\[.*\]", "[cccl,crt,cudart,cupti,nvrtc]", line) for line in kept]
+    return [re.sub(r"\[.*\]", f"[{COMPONENTS}]", line) for line in kept]
 
 
 def replace_unused_libraries(folder: Path) -> None:

@@ -148,6 +148,7 @@ def time_torchs_steps(rank: int, _workers: int, wrap: Callable) -> list[StepSamp
 
 
 @gpu.only_stand_in
+@pytest.mark.mock_nccl
 @pytest.mark.parametrize("wrap", [ddp, fsdp])
 def test_the_events_give_the_step_and_the_wait_of_the_gpu(pool: Pool, wrap: Callable) -> None:
     samples = merge_samples(pool.run(time_torchs_steps, 2, wrap))
@@ -175,6 +176,7 @@ def time_steps_of_plan(rank: int, _workers: int) -> list[StepSample]:
 
 
 @gpu.only_stand_in
+@pytest.mark.mock_nccl
 def test_under_a_plan_only_the_pause_of_the_gpu_counts_as_waiting(pool: Pool) -> None:
     for samples in pool.run(time_steps_of_plan, 2):
         assert min(sum(sample.waits) for sample in samples) > 0.999 * EXCHANGE

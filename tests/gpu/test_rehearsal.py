@@ -18,8 +18,7 @@ from benchmarks.gpu.check.workload import ROOT
 
 pytestmark = gpu.only_stand_in  # On a card, the long check itself runs this folder.
 
-TWO_T4 = {"STAND_IN_DEVICES": "2", "STAND_IN_CAPABILITY": "75", "STAND_IN_NCCL_MBIT": "1"}
-"""At this rate the tiny model waits, so the default usually switches, and the check needs no third run."""
+TWO_T4 = {"STAND_IN_DEVICES": "2", "STAND_IN_CAPABILITY": "75"}
 INSTALL_NOTHING = {"PIP_DRY_RUN": "1", "PIP_NO_DEPS": "1", "PIP_NO_INDEX": "1", "PIP_NO_BUILD_ISOLATION": "0"}
 """The environment of the tests must stay as it is. For pip, the value 0 turns the isolation of the build off."""
 

@@ -190,9 +190,10 @@ def among_own_collectives(rank: int, _workers: int, spec: str) -> list[bytes]:
     return weights
 
 
+@pytest.mark.mock_nccl
 @pytest.mark.parametrize("family", FAMILIES)
 def test_nccl_launches_in_one_order_with_the_collectives_of_the_loop(pool: Pool, family: str) -> None:
-    """The stand-in reports launches whose order differs between ranks. A sum of two values has the same bits in any
+    """The mock NCCL reports launches whose order differs between ranks. A sum of two values has the same bits in any
     order."""
     gpu.needs_devices(2)
     for over_nccl, over_gloo in pool.run(among_own_collectives, 2, FAMILIES[family]):

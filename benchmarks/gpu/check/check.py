@@ -166,7 +166,7 @@ class Check:
         if runs_sockets:
             gpus = len(self.own.facts.gpus) if self.own.facts else 0
             link = Link.parse(self.workload.network) if self.workload.network else None
-            self._compare("TCP sockets", Machines(self.own), partial(sockets, gpus, link, self.own.is_stand_in))
+            self._compare("TCP sockets", Machines(self.own), partial(sockets, gpus, link))
 
     def _model(self, log: Path) -> str:
         _require_gpus(self.own)

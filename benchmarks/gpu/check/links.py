@@ -1,5 +1,6 @@
 """Places the workers of a fine-tuning: on the machines' own links, or on two hosts that share a machine."""
 
+import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -36,7 +37,7 @@ def own_links(machines: Machines) -> Iterator[Placement]:
     facts = [each.facts for each in machines.findings if each.facts]
     gpus = sum(len(each.gpus) for each in facts)
     if machines.count > 1:
-        # The stand-ins of two machines report the same GPUs, and the stand-in's NCCL refuses duplicate GPUs.
+        # The stand-ins of two machines report the same GPUs, and NCCL refuses duplicate GPUs.
         backend = "Gloo" if machines.own.is_stand_in else "NCCL"
         commands = partial(_with_torchrun, machines, machines.address, machines.port)
         yield Placement(
@@ -52,7 +53,7 @@ def own_links(machines: Machines) -> Iterator[Placement]:
 
 
 @contextmanager
-def sockets(gpus: int, link: Link | None, is_stand_in: bool) -> Iterator[Placement]:
+def sockets(gpus: int, link: Link | None) -> Iterator[Placement]:
     """Place a worker on each of two hosts. They use TCP: on `link` if it can be emulated, and otherwise on loopback."""
     with hosts_or_loopback(2, link) if link else loopback_hosts(2) as hosts:
         notes = [
@@ -61,8 +62,8 @@ def sockets(gpus: int, link: Link | None, is_stand_in: bool) -> Iterator[Placeme
         ]
         if hosts.reason:
             notes.insert(0, f"**No link could be emulated** ({hosts.reason}).")
-        # The NCCL of the stand-in uses no network, but can sleep for as long as its bytes would take.
-        only_sleeps = is_stand_in and gpus > 1
+        # The mock NCCL of the stand-in uses no network, but can sleep for as long as its bytes would take.
+        only_sleeps = os.environ.get("TEST_NCCL") == "mock" and gpus > 1
         variables = {"STAND_IN_NCCL_MBIT": f"{link.megabits:.0f}"} if only_sleeps and hosts.link else {}
         yield Placement(
             notes,
