@@ -16,9 +16,10 @@ MARGIN = 1.25
 """The factor on the counted bytes of a plan, since torch's allocator rounds up and leaves gaps."""
 LOCAL_STEPS_BYTES = 12
 """The memory that must be free for each element of the model, so that the log suggests local steps."""
-NCCL_RESERVE, NCCL_RESERVE_OF_SHARED_HOST = 500_000_000, 3_200_000_000
-"""The memory that stays free for a plan's NCCL communicators, which allocate outside of torch. Users report 0.5 to
-1.6 GB for each communicator, depending on the GPUs that it connects. A host with several GPUs needs two of them."""
+NCCL_RESERVE, NCCL_RESERVE_OF_DIRECT_LINK = 500_000_000, 3_200_000_000
+"""The memory that stays free for a plan's NCCL communicators, which allocate outside of torch. Users report up to
+1.6 GB for each communicator between GPUs with a direct link, and a host with several GPUs needs two communicators.
+Without such a link, NCCL keeps its buffers in the memory of the host."""
 
 
 def needed_bytes(manifest: Manifest, parameters: Sequence[Parameter], layout: ReplicaLayout, has_shares: bool) -> int:
@@ -30,7 +31,7 @@ def needed_bytes(manifest: Manifest, parameters: Sequence[Parameter], layout: Re
         counted = count_memory(manifest, parameters, hosts.count, hosts.number, hosts).total
     else:
         counted = count_memory(manifest, parameters, layout.replicas).total
-    reserve = NCCL_RESERVE_OF_SHARED_HOST if layout.shares_host else NCCL_RESERVE
+    reserve = NCCL_RESERVE_OF_DIRECT_LINK if layout.has_direct_link else NCCL_RESERVE
     return round(MARGIN * counted) + layout.has_nccl * reserve
 
 

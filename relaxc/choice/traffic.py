@@ -28,8 +28,8 @@ class ReplicaLayout:
     shards: int
     """The number of this host's processes that send different shards."""
     has_nccl: bool
-    shares_host: bool = False
-    """Whether another replica runs on this host."""
+    has_direct_link: bool = False
+    """Whether another replica runs on this host, and NCCL may reach its GPU through NVLink or PCIe peer-to-peer."""
     placement: Placement | None = None
     """The host of each replica."""
 
@@ -51,8 +51,15 @@ def find_layout(group: dist.ProcessGroup, device: torch.device, shards: int) -> 
         shards = max(all_hosts.count(own) // group_hosts.count(own), 1)
     hosts = len(set(group_hosts))
     has_nccl = f"{device.type}:nccl" in dist.get_backend_config(group)
-    shares_host, placement = group_hosts.count(own) > 1, Placement.named(group_hosts, group.rank())
-    return ReplicaLayout(group.size(), hosts if hosts > 1 else group.size(), shards, has_nccl, shares_host, placement)
+    is_direct = has_nccl and group_hosts.count(own) > 1 and _may_have_direct_link(device.index or 0)
+    placement = Placement.named(group_hosts, group.rank())
+    return ReplicaLayout(group.size(), hosts if hosts > 1 else group.size(), shards, has_nccl, is_direct, placement)
+
+
+def _may_have_direct_link(gpu: int) -> bool:
+    """Return whether a GPU can access the memory of another GPU. A process that sees only one GPU assumes so."""
+    others = [index for index in range(torch.cuda.device_count()) if index != gpu]
+    return not others or any(torch.cuda.can_device_access_peer(gpu, other) for other in others)
 
 
 def device_for(group: dist.ProcessGroup | None, preferred: torch.device) -> torch.device:
