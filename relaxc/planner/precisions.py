@@ -30,7 +30,8 @@ CPU_KERNEL_SECONDS = 5e-9
 """The time for which the kernels of one exchange take a core, for each element. They encode the element with feedback,
 average the owner's share, and decode the mean. The three widths of `fitted` were measured at 4 to 7 ns."""
 GPU_KERNEL_SECONDS = 5e-11
-"""The same for a GPU. It is an estimate: twice the time in which a recent card moves the kernels' bytes."""
+"""The same for a GPU. It is an estimate for a recent card, and the trial corrects it. The kernels' instructions set
+this time, not their bytes: about 900 for each element."""
 
 
 class Candidate(NamedTuple):
