@@ -13,7 +13,16 @@ from relaxc import pipeline
 from relaxc.build import cache
 from relaxc.build.cache import fingerprint, on_stderr
 from relaxc.build.compiler import KERNEL_FLAGS, find
-from relaxc.build.kernels import CUDA_SOURCE, LIBRARY, SOURCE, Targets, build_cubin, build_kernels, cubin_name
+from relaxc.build.kernels import (
+    CUDA_SOURCE,
+    LIBRARY,
+    SOURCE,
+    Targets,
+    build_cubin,
+    build_kernels,
+    cubin_name,
+    cuda_for_dtypes,
+)
 from relaxc.build.plan_directory import MANIFEST, write_plan
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.check.check import cautions_of
@@ -172,7 +181,8 @@ def _compile(sources: PlanSources, targets: Targets, folder: Path) -> Manifest:
     if targets.cpu:
         shutil.copy(build_kernels(sources.kernels), folder / LIBRARY)
     for architecture in targets.architectures:
-        shutil.copy(build_cubin(sources.cuda, architecture), folder / cubin_name(architecture))
+        cuda = cuda_for_dtypes(sources.cuda, sources.manifest, targets.gpu_dtypes)
+        shutil.copy(build_cubin(cuda, architecture), folder / cubin_name(architecture))
     cpu = str(find().cpu) if targets.cpu else ""
     return msgspec.structs.replace(sources.manifest, cpu=cpu, architectures=targets.architectures)
 

@@ -17,6 +17,7 @@ from relaxc.build.compiler import KERNEL_FLAGS, compile_file, find
 from relaxc.build.nvrtc import Compiled, Nvrtc
 from relaxc.errors import BuildError
 from relaxc.manifest import Manifest
+from relaxc.protocol.parameters import ITEM_BYTES
 
 LIBRARY_KIND = "kernels"
 SOURCE = "kernels.cpp"
@@ -25,6 +26,10 @@ KERNEL_PARAMETERS = "const relaxrt_segment*, int64_t, const relaxrt_call*, int64
 
 CUBIN_KIND = "cubins"
 CUDA_SOURCE = "kernels.cu"
+CUDA_KERNEL = re.compile(
+    r'^extern "C" __global__ [^\n]* (?P<symbol>\w+)\(relaxrt_cuda_call .*?^}$', re.MULTILINE | re.DOTALL
+)
+"""The definition of a kernel, as codegen/kernels.cu.j2 writes it."""
 CUBIN = "kernels.cubin"
 PTX = "kernels.ptx"
 """The assembly from which the cubin was made. It is beside the cubin in the cache."""
@@ -72,10 +77,20 @@ def only_for_dtypes(source: str, plan: Manifest, dtypes: Collection[str]) -> str
 
     The other kernels are first declared static, so the compiler drops them before it optimizes them.
     """
-    kernels = [kernel for body in plan.bodies for kernel in body.kernels]
-    unused = {kernel.symbol for kernel in kernels} - {kernel.symbol for kernel in kernels if kernel.dtype in dtypes}
+    unused = _unused_symbols(plan, dtypes)
     declarations = "".join(f"static void {symbol}({KERNEL_PARAMETERS});\n" for symbol in sorted(unused))
     return f'#include "relaxrt/abi.h"\nextern "C" {{\n{declarations}}}\n{source}'
+
+
+def cuda_for_dtypes(source: str, plan: Manifest, dtypes: Collection[str]) -> str:
+    """Return the CUDA source of a plan with only the kernels for parameters of `dtypes`."""
+    unused = _unused_symbols(plan, dtypes)
+    return CUDA_KERNEL.sub(lambda kernel: "" if kernel["symbol"] in unused else kernel[0], source)
+
+
+def _unused_symbols(plan: Manifest, dtypes: Collection[str]) -> set[str]:
+    kernels = [kernel for body in plan.bodies for kernel in body.kernels]
+    return {kernel.symbol for kernel in kernels} - {kernel.symbol for kernel in kernels if kernel.dtype in dtypes}
 
 
 def headers(runtime: Path) -> list[bytes]:
@@ -85,7 +100,7 @@ def headers(runtime: Path) -> list[bytes]:
 
 
 def build_cubin(source: str, architecture: str, major: int | None = None) -> Path:
-    """Compile generated kernels for one architecture, such as sm_80, in about 0.1 s. The result is cached.
+    """Compile generated kernels for one architecture, such as sm_80. The result is cached.
 
     `source` may include headers of relaxrt/ only. `major` is the CUDA version of the driver, which guides the choice
     of NVRTC. Returns the path of the cubin in the cache; the compiler's LOG is in the same folder. Raises
@@ -147,22 +162,28 @@ Capability = tuple[int, int]
 """The compute capability of a GPU: (8, 0) for sm_80."""
 
 
-def usable_cubin(folder: Path, plan: Manifest, capability: Capability, major: int | None = None) -> Path:
+def usable_cubin(
+    folder: Path, plan: Manifest, dtypes: Collection[str], capability: Capability, major: int | None = None
+) -> Path:
     """Return the plan's cubin for a GPU of this capability. If the plan has none, call `rebuilt_cubin`."""
     architecture = newest_compatible(plan.architectures, capability)
     if architecture is not None:
         return folder / cubin_name(architecture)
-    return rebuilt_cubin(folder, plan, capability, major)
+    return rebuilt_cubin(folder, plan, dtypes, capability, major)
 
 
-def rebuilt_cubin(folder: Path, plan: Manifest, capability: Capability, major: int | None = None) -> Path:
-    """Build a cubin from the source in the plan's `folder`, if possible for a driver of CUDA version `major`.
+def rebuilt_cubin(
+    folder: Path, plan: Manifest, dtypes: Collection[str], capability: Capability, major: int | None = None
+) -> Path:
+    """Build a cubin for parameters of `dtypes` from the source in the plan's `folder`.
 
-    Raises BuildError RX0534 if there is no NVRTC, and as `build_cubin`.
+    If possible, the cubin suits a driver of CUDA version `major`. Raises BuildError RX0534 if there is no NVRTC,
+    and as `build_cubin`.
     """
     architecture = "sm_{}{}".format(*capability)
+    source = cuda_for_dtypes((folder / CUDA_SOURCE).read_text(), plan, dtypes)
     try:
-        return build_cubin((folder / CUDA_SOURCE).read_text(), architecture, major=major)
+        return build_cubin(source, architecture, major=major)
     except BuildError as error:
         if error.code != "RX0530":
             raise
@@ -187,6 +208,8 @@ class Targets:
 
     cpu: bool = True
     architectures: tuple[str, ...] = ()
+    gpu_dtypes: tuple[str, ...] = tuple(ITEM_BYTES)
+    """The cubins have kernels only for parameters of these dtypes."""
 
 
 def targets_of(names: Iterable[str], architectures: Iterable[str] | None = None) -> Targets:

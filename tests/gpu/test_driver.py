@@ -30,7 +30,7 @@ def refusal(**settings: int) -> RelaxError:
     """The error of loading a plan's kernels."""
     plan = plan_of(SPECS["bytegrad"], SHAPES)
     with gpu.settings(**settings), pytest.raises(RelaxError) as caught:
-        device_library(plan.folder, plan.manifest, torch.device("cuda", 0))
+        device_library(plan.folder, plan.manifest, ["f32"], torch.device("cuda", 0))
     return caught.value
 
 
@@ -63,7 +63,7 @@ def test_without_nvrtc_the_error_of_the_driver_is_reported() -> None:
     )
     no_nvrtc = patch.object(nvrtc, "_candidates", lambda: iter(()))
     with no_nvrtc, gpu.settings(load_error=NO_BINARY_FOR_GPU), pytest.raises(RelaxError, match="RX0536"):
-        device_library(plan.folder, plan.manifest, torch.device("cuda", 0))
+        device_library(plan.folder, plan.manifest, ["f32"], torch.device("cuda", 0))
 
 
 def test_no_memory_for_the_kernels() -> None:

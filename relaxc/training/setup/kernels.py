@@ -49,8 +49,10 @@ F64_MESSAGE_SHARE = 0.25
 REPORT = "please report it, with the output of `relaxc doctor`"
 
 
-def device_library(folder: Path | None, plan: Manifest, device: torch.device) -> native.DeviceLibrary:
-    """Return the runtime's DeviceLibrary, which is empty for a plan without kernels.
+def device_library(
+    folder: Path | None, plan: Manifest, dtypes: Collection[str], device: torch.device
+) -> native.DeviceLibrary:
+    """Load the kernels for parameters of `dtypes` on a GPU. The result is empty for a plan without kernels.
 
     Raises BuildError: RX0535 if there is no driver, RX0536 if it loads neither the plan's kernels nor rebuilt ones, and
     the errors of `usable_cubin`.
@@ -58,9 +60,8 @@ def device_library(folder: Path | None, plan: Manifest, device: torch.device) ->
     if not plan.launches:
         return native.DeviceLibrary(None, device, b"", [])
     driver = _driver()
-    launches = [native.LaunchPlan(**_launch(launch)) for launch in plan.launches]
     assert folder is not None, "a plan without its files"
-    return _load(driver, torch.device("cuda", device.index or 0), launches, folder, plan)
+    return _load(driver, torch.device("cuda", device.index or 0), folder, plan, dtypes)
 
 
 def _driver() -> native.Driver:
@@ -71,7 +72,7 @@ def _driver() -> native.Driver:
 
 
 def _load(
-    driver: native.Driver, device: torch.device, launches: list[native.LaunchPlan], folder: Path, plan: Manifest
+    driver: native.Driver, device: torch.device, folder: Path, plan: Manifest, dtypes: Collection[str]
 ) -> native.DeviceLibrary:
     """Load the plan's own cubin. If it has none for this GPU, or the driver refuses it, build one for the driver."""
     try:
@@ -80,14 +81,15 @@ def _load(
         raise refusal(error, driver.version) from error
 
     def load(image: Path) -> native.DeviceLibrary:
+        launches = [native.LaunchPlan(**_launch(launch)) for launch in plan.launches]
         return native.DeviceLibrary(driver, device, image.read_bytes(), launches)
 
     try:
-        return load(usable_cubin(folder, plan, capability, driver.version // 1000))
+        return load(usable_cubin(folder, plan, dtypes, capability, driver.version // 1000))
     except native.DriverError as error:
         refused = error
     try:
-        return load(rebuilt_cubin(folder, plan, capability, driver.version // 1000))
+        return load(rebuilt_cubin(folder, plan, dtypes, capability, driver.version // 1000))
     except native.DriverError as error:
         raise refusal(error, driver.version) from error
     except BuildError as error:  # there is no NVRTC: report why the driver refuses the plan's own cubin
@@ -260,7 +262,7 @@ class KernelFiles:
             kind = "a GPU of AMD (ROCm)" if device.type == "cuda" else f"the device {device.type}"
             message = f"the model is on {kind}, and relaxc has kernels only for NVIDIA's GPUs and for CPUs"
             raise BuildError("RX0597", message, "offload serves any accelerator: offload=True, relaxc run --offload")
-        loaded = device_library(self.folder, self.manifest, device)
+        loaded = device_library(self.folder, self.manifest, dtypes, device)
         try:
             library = self.for_cpu()
         except BuildError as error:

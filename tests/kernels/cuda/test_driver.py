@@ -79,11 +79,23 @@ def test_the_newest_fitting_cubin_is_chosen(
 def test_kernels_for_a_newer_gpu_are_compiled_and_cached(monkeypatch: pytest.MonkeyPatch) -> None:
     plan = compiled(Targets(False, ("sm_80",)))
     assert plan.folder is not None
-    assert cuda_kernels.usable_cubin(plan.folder, plan.manifest, (8, 6)) == plan.folder / "kernels.sm_80.cubin"
-    made = cuda_kernels.usable_cubin(plan.folder, plan.manifest, (12, 0))
+    assert cuda_kernels.usable_cubin(plan.folder, plan.manifest, ["f32"], (8, 6)) == plan.folder / "kernels.sm_80.cubin"
+    made = cuda_kernels.usable_cubin(plan.folder, plan.manifest, ["f32"], (12, 0))
     assert made.parent.parent.name == cuda_kernels.CUBIN_KIND
     monkeypatch.setattr(nvrtc, "compile_source", None)
-    assert cuda_kernels.usable_cubin(plan.folder, plan.manifest, (12, 0)) == made
+    assert cuda_kernels.usable_cubin(plan.folder, plan.manifest, ["f32"], (12, 0)) == made
+
+
+def test_a_cubin_has_only_the_kernels_of_the_dtypes_that_are_asked_for() -> None:
+    """The plan is for no particular model. One cubin is built with the plan, and one for a newer GPU afterwards."""
+    checked = pipeline.to_checked(pipeline.to_spec(Source("<text>", "relax gradients { compress = bf16 }"), {}))
+    plan = open_plan(plan_builder.build(checked, {}, "text", None, targets=Targets(False, ("sm_80",), ("f16",))))
+    assert plan.folder is not None
+    kernels = [kernel for body in plan.manifest.bodies for kernel in body.kernels]
+    for capability in ((8, 0), (9, 0)):
+        cubin = cuda_kernels.usable_cubin(plan.folder, plan.manifest, ["f16"], capability).read_bytes()
+        found = {kernel.symbol for kernel in kernels if kernel.symbol.encode() + b"\0" in cubin}
+        assert found == {kernel.symbol for kernel in kernels if kernel.dtype == "f16"}
 
 
 def test_without_nvrtc_kernels_for_another_gpu_are_missing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -91,7 +103,7 @@ def test_without_nvrtc_kernels_for_another_gpu_are_missing(monkeypatch: pytest.M
     monkeypatch.setattr(nvrtc, "_candidates", lambda: iter(()))
     for plan, others in zip(plans, ["CPUs", "sm_80"], strict=True):
         assert plan.folder is not None
-        error = refused(lambda plan=plan: cuda_kernels.usable_cubin(plan.folder, plan.manifest, (12, 0)))
+        error = refused(lambda plan=plan: cuda_kernels.usable_cubin(plan.folder, plan.manifest, ["f32"], (12, 0)))
         assert error.code == "RX0534"
         assert error.message == (
             f"the plan has kernels for {others}, not for sm_120, and NVRTC, which compiles them, was not found"
@@ -121,7 +133,7 @@ def test_a_plan_for_gpus_serves_a_model_on_the_cpu(monkeypatch: pytest.MonkeyPat
 @pytest.mark.skipif(ctypes.util.find_library("cuda") is not None, reason="this machine has a driver")
 def test_without_a_driver() -> None:
     plan = compiled(Targets())
-    error = refused(lambda: devices.device_library(plan.folder, plan.manifest, CUDA0))
+    error = refused(lambda: devices.device_library(plan.folder, plan.manifest, ["f32"], CUDA0))
     assert error.code == "RX0535"
     assert error.message.startswith("the model is on a GPU, and CUDA's driver can't be loaded: libcuda.so.1")
     assert error.help == devices.UPDATE
@@ -183,5 +195,5 @@ def test_a_plan_without_kernels_for_a_device() -> None:
     """An uncompressed mean uses the streams of the device but no kernels, so no driver is needed."""
     plan = relaxc.compile("relax gradients", model=nn.Linear(2, 2))
     assert not plan.manifest.launches
-    assert devices.device_library(plan.folder, plan.manifest, torch.device("cpu")) is not None
+    assert devices.device_library(plan.folder, plan.manifest, ["f32"], torch.device("cpu")) is not None
     assert msgspec.to_builtins(plan.manifest)["architectures"] == ()
