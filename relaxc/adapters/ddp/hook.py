@@ -38,6 +38,9 @@ class DdpHook(Adapter):
         self.on_joined: Callable[[], None] = lambda: None
         """Called before each exchange that a process without a batch makes within join()."""
         self._wrapper: Any = weakref.proxy(wrapper)
+        self._missing = 0
+        """The number of parameters that the current exchange still lacks. A bucket's own `index()` and `is_last()`
+        can't tell: in the first pass of a static graph, each bucket has the index 0."""
         self._factor = 1.0
         self._in_flight: list[dist.Work | Future[torch.Tensor]] = []
         self._gradients: Gradients = []
@@ -49,11 +52,11 @@ class DdpHook(Adapter):
 
     @never_compiled  # A script may compile a function that calls backward().
     def _run(self, bucket: GradBucket) -> Future[torch.Tensor]:
-        if bucket.index() == 0:
-            if current_pass() == NO_PASS:
-                self.on_joined()
-            self.begin_exchange()
-        self.order += bucket.parameters()
+        if not self._missing:
+            self._begin(bucket.buffer().device)
+        parameters = bucket.parameters()
+        self.order += parameters
+        self._missing -= len(parameters)
         result = Future[torch.Tensor]()
         result.set_result(bucket.buffer())
         if self.worker is None and self.script_hook is not None:
@@ -62,16 +65,21 @@ class DdpHook(Adapter):
             self._in_flight.append(result)
         else:
             self._send(bucket)
-        if bucket.is_last():
+        if not self._missing:
             self.wants_exchange = False  # until the next forward pass
             self.end_exchange(self._wait)
         return result
 
+    def _begin(self, device: torch.device) -> None:
+        if current_pass() == NO_PASS:
+            self.on_joined()
+        self.begin_exchange()
+        self._missing = len(self.parameters)
+        self._factor = self._factor_of_join(device)
+
     def _send(self, bucket: GradBucket) -> None:
         # An all-reduce gives a sparse tensor new memory. If the tensor were detached, DDP would not see the result.
         buffer = bucket.buffer() if bucket.buffer().is_sparse else bucket.buffer().detach()
-        if bucket.index() == 0:
-            self._factor = self._factor_of_join(buffer.device)
         if self.worker is None:
             buffer.mul_(self._factor / self.group.size())  # DDP rounds in this way if it has no hook.
             self._in_flight.append(dist.all_reduce(buffer, group=self.group, async_op=True))

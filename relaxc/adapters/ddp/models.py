@@ -81,7 +81,7 @@ def wrap(
     wrapper.process_group = group
     if size is not None:
         wrapper.bucket_bytes_cap = DDP_BUCKET_BYTES  # torch.compile cuts its graph at this size, as it does for DDP.
-    syncs_buffers = ddp_args.get("broadcast_buffers") is not False
+    syncs_buffers = ddp_args.get("broadcast_buffers") is not False or ddp_args.get("forward_sync_buffers") is not None
     take_model(module, group if ddp_args.get("init_sync", True) and membership is None else None, syncs_buffers)
     if (obstacle := obstacle_of_reducer(wrapper)) is not None:
         if plan is not None:
@@ -112,7 +112,8 @@ def obstacle_of_module(module: nn.Module) -> ModelError | None:
         return ModelError("RX0457", "the wrapper's model is sharded by fully_shard", "use `relaxc run` or plan.attach")
     if any(hasattr(parameter, "_in_backward_optimizers") for parameter in module.parameters()):
         return ModelError("RX0457", "DDP steps the optimizers within backward()", "call optimizer.step() after it")
-    if ignored := ignored_names(module) & dict(module.named_parameters()).keys():
+    # DDP's reducer knows a parameter of the outermost module as ".weight".
+    if ignored := {name.removeprefix(".") for name in ignored_names(module)} & dict(module.named_parameters()).keys():
         message = f"DDP is told to ignore parameter {min(ignored)}, but a plan serves all parameters of its model"
         return ModelError("RX0457", message, "wrap only the modules whose parameters all workers share")
     return None
