@@ -72,4 +72,4 @@ def span_of(manifest: Manifest, workers: int) -> int:
     If a program has several periods, its shortest period is assumed to exchange the parameters.
     """
     period = max((min(periods(program, workers), default=1) for program in manifest.programs), default=1)
-    return period * (1 + math.ceil(max(body.staleness for body in manifest.bodies) / period))
+    return period * (1 + math.ceil(manifest.longest_delay / period))

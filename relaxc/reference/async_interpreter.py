@@ -127,7 +127,7 @@ class AsyncInterpreter:
         if status == DROP:
             del scope.store.in_flight[after.block, worker]
             return False
-        reached_limit = bool(after.max_staleness) and now - start.since >= after.max_staleness
+        reached_limit = after.max_staleness is not None and now - start.since >= after.max_staleness
         return status == APPLY or (status == WAIT and reached_limit and complete)
 
     def _peers(self, start: AsyncRound) -> Peers | None:

@@ -16,9 +16,6 @@ from relaxc.manifest import ControlPlan, OperationPlan, PathPlan, ProgramPlan, p
 from relaxc.protocol.random_numbers import geometric
 from relaxc.protocol.scalar_expressions import evaluate
 
-ASYNC = -1
-"""The delay of an `after async` (compiler/ir/program.py)."""
-
 
 class StartedRound(Protocol):
     @property
@@ -41,8 +38,8 @@ class AsyncBlock(Protocol):
     def is_idle(self) -> bool:
         """Whether a new exchange may start."""
 
-    def poll_arrival(self, t: int, max_staleness: int) -> bool:
-        """Whether a result is applied in iteration t. If `max_staleness` is not 0, wait for an exchange of that age."""
+    def poll_arrival(self, t: int, max_staleness: int | None) -> bool:
+        """Whether a result is applied in iteration t. With a `max_staleness`, wait for an exchange of that age."""
 
     def start_round(self, t: int, rounds: Mapping[int, int]) -> int:
         """Start an exchange in iteration t and return its number."""
@@ -120,7 +117,7 @@ class Control:
         evaluation.rounds = dict(flow.rounds)
         evaluation.applied_rounds = dict(flow.applied_rounds)
         for step, value in zip(predicates_of(self.plan), flow.predicate_values, strict=True):
-            if step.delay == ASYNC:
+            if step.asynchronous:
                 evaluation.evaluate(step)
             else:
                 evaluation.blocks.append(step.block)
@@ -154,9 +151,9 @@ class _ControlEvaluation:
             return
         self.blocks.append(step.block)
         match step.kind:
-            case ControlKind.APPLY | ControlKind.START if step.delay == ASYNC and self._defers_async:
+            case ControlKind.APPLY | ControlKind.START if step.asynchronous and self._defers_async:
                 self.values.append(False)
-            case ControlKind.APPLY if step.delay == ASYNC:
+            case ControlKind.APPLY if step.asynchronous:
                 self.values.append(self._applies_async(step))
             case ControlKind.APPLY:
                 self.values.append(self._applies_delayed(step, starts=parent_runs))
@@ -198,6 +195,7 @@ class _ControlEvaluation:
         return is_due
 
     def _applies_delayed(self, after: ControlPlan, starts: bool) -> bool:
+        assert after.delay is not None
         queue = self._counts.queues.setdefault(after.block, [])
         if starts:
             queue.append(DelayedEntry(self._t + after.delay, {**self.rounds, after.block: self._parent_round(after)}))

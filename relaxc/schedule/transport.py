@@ -35,7 +35,7 @@ def nccl_obstacle(manifest: Manifest, is_sharded: bool = False) -> str:
 
 def nccl_drawback(manifest: Manifest, hosts: int, delay: float) -> str:
     """Return why Gloo is better although NCCL would work, or "". `delay` is the link's one-way delay in seconds."""
-    if hosts > 1 and any(body.staleness for body in manifest.bodies):
+    if hosts > 1 and manifest.longest_delay:
         # NCCL's kernels run until their bytes have arrived, and torch.cuda.synchronize() waits for all kernels.
         return "torch.cuda.synchronize() would wait for the plan's delayed exchanges over NCCL"
     return f"the link has a latency of {1e3 * delay:.0f} ms" if delay > LONG_DELAY else ""

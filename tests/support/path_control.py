@@ -34,13 +34,13 @@ class AsyncBlock:
         self.in_flight: Started | None = None
         self.applying: Started | None = None
 
-    def poll_arrival(self, t: int, most: int) -> bool:
+    def poll_arrival(self, t: int, most: int | None) -> bool:
         self.applying = None
         if self.in_flight is None:
             return False
         work = self.in_flight.work
         status = self._arrivals.status(work, t, self._is_sent(work))
-        overdue = 0 < most <= t - work.since
+        overdue = most is not None and t - work.since >= most
         if status == APPLY or (overdue and status != DROP):
             self.applying = self.in_flight
         if status in (APPLY, DROP) or overdue:

@@ -24,7 +24,6 @@ from relaxc.compiler.ir.paths import (
     expressions,
 )
 from relaxc.compiler.ir.program import (
-    ASYNC,
     Apply,
     Assign,
     Body,
@@ -509,7 +508,7 @@ class _Numbers(dict[str, float]):
         self.run, self.worker, self.made = run, run.w, dict(path.numbers)
         for number in run.flow.applied_rounds:
             predicate = predicates_of(run.body.control)[number]
-            applying = run.store.blocks[run.w][predicate.block].applying if predicate.delay == ASYNC else None
+            applying = run.store.blocks[run.w][predicate.block].applying if predicate.asynchronous else None
             started = run.owner.iteration - predicate.delay if applying is None else applying.work.since
             self.update(run.store.captured[run.w].pop((predicate.block, started), {}))
 

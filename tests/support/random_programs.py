@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from path_runner import PathRunner
 
 from relaxc.compiler.ir.program import (
-    ASYNC,
     After,
     Apply,
     Assign,
@@ -223,8 +222,8 @@ class Writer:
         if self.pick(True, False, False):
             body.insert(0, Let(f"z{self.lets}", self.alone(inner)))
             body.append(Assign("a", Read(f"z{self.lets}")))
-        most = self.pick(0, 2, 3) if top and self.bounded else 0
-        return [*made, After(self.block(), ASYNC, tuple(body), None, most)]
+        most = self.pick(None, 2, 3) if top and self.bounded else None
+        return [*made, After(self.block(), None, tuple(body), None, most)]
 
     def placed(self, names: dict[str, str]) -> list[Statement]:
         """Return an asynchronous exchange and its `after async`, at the top level or inside `every` or `phase`."""

@@ -229,7 +229,7 @@ class _Iterations(NamedTuple):
 def _simulated_iterations(manifest: Manifest, workers: int) -> _Iterations:
     """How many iterations a prediction simulates. The counted iterations include each exchange of a period."""
     all_periods = [period for program in manifest.programs for period in periods(program, workers)]
-    delays = [max(control.delay, 0) for program in manifest.programs for control in program.control]
+    delays = [control.delay or 0 for program in manifest.programs for control in program.control]
     period = min(max(all_periods, default=1), MAX_PERIOD)
     # the first exchange of a period does not wait for an earlier one, so a whole period belongs to the warm-up
     first_period = period if period > 1 else 0

@@ -140,15 +140,15 @@ class AsyncExchange:
 
     # --- called by control flow in each iteration
 
-    def poll_arrival(self, t: int, max_staleness: int) -> bool:
-        """Return whether iteration `t` applies the round in flight. Wait for it at `max_staleness` (0: never)."""
+    def poll_arrival(self, t: int, max_staleness: int | None) -> bool:
+        """Return whether iteration `t` applies the round in flight. Wait for it at `max_staleness`, if any."""
         self.matchmaker.check()
         self.applying = None
         work = self.in_flight
         if work is None:
             return False
         is_pending = work.status in (Status.WAITING_FOR_PEERS, Status.IN_FLIGHT)
-        if max_staleness and t - work.t >= max_staleness and is_pending:
+        if max_staleness is not None and t - work.t >= max_staleness and is_pending:
             started = time.monotonic()
             try:
                 self._wait_at_staleness_limit(work)

@@ -17,7 +17,6 @@ from relaxc.protocol.scalar_expressions import evaluate, folded, names
 from relaxc.protocol.topology.mixing import self_weight
 from relaxc.protocol.topology.topology import from_plain
 from relaxc.schedule.control_flow import (
-    ASYNC,
     BlockCounters,
     Control,
     DelayedEntry,
@@ -38,7 +37,7 @@ def arrivals_can_wait_for_step(program: ProgramPlan) -> bool:
     They may if no other predicate and no operation before the step depends on them.
     """
     predicates = predicates_of(program.control)
-    asynchronous = {n for n, predicate in enumerate(predicates) if predicate.delay == ASYNC}
+    asynchronous = {n for n, predicate in enumerate(predicates) if predicate.asynchronous}
     if not asynchronous or any(c.parent in asynchronous for c in program.control):
         return False
     operations: dict[Any, Any] = {}
@@ -247,8 +246,8 @@ class LockstepGroup:
         captured: dict[str, float] = {}
         for number in self.flow.applied_rounds:
             predicate = self._predicates[number]
-            asynchronous = predicate.delay == ASYNC
-            started = self.async_exchanges[predicate.block].applied_from if asynchronous else self.t - predicate.delay
+            delay = predicate.delay
+            started = self.async_exchanges[predicate.block].applied_from if delay is None else self.t - delay
             captured |= self.captured_scalars.pop((predicate.block, started), {})
         return captured
 

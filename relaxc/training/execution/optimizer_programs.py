@@ -200,7 +200,7 @@ class OptimizerPrograms:
         for group in self.lockstep_groups:
             for exchange in group.async_exchanges.values():
                 exchange.undo_iteration_start()
-                if exchange.poll_arrival(group.t, 0):
+                if exchange.poll_arrival(group.t, None):
                     group.start_async_apply(exchange)
                     for stage in Stage:
                         self.executor.run_stage([group], stage)

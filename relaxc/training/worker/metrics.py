@@ -104,7 +104,7 @@ def stats_of(scheduled: ScheduledPlan, connection: Connection, steps: int) -> di
         "exchanges": gradient_exchanges,
         "steps": steps,
         "iterations": steps if programs else connection.gradients.passes,
-        "staleness": max((body.staleness for body in scheduled.manifest.bodies), default=0),
+        "staleness": scheduled.manifest.longest_delay,
         "predicted_bytes_per_iteration": schedule.sent_bytes,
         "predicted_bytes": schedule.sent_bytes * gradient_exchanges,
         "buckets": len(schedule.gradient_buckets),
@@ -178,7 +178,7 @@ def _staleness(grown: Totals, scheduled: ScheduledPlan) -> float | None:
     """Return the mean age of the asynchronous results that were applied, or else the largest delay of the spec."""
     if "applied" in grown:
         return _ratio(grown["summed_staleness"], grown["applied"])
-    return max(scheduled.manifest.bodies[body].staleness for body in scheduled.schedule.bodies)
+    return max(scheduled.manifest.bodies[body].staleness or 0 for body in scheduled.schedule.bodies)
 
 
 PHRASES = {

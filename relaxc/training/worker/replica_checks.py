@@ -125,7 +125,7 @@ class EqualReplicas:
         iteration, self._due = self._due, None
         if iteration is not None:
             self.finish()
-            delay = max(0, *(body.staleness for body in self._scheduled.manifest.bodies))
+            delay = self._scheduled.manifest.longest_delay
             self._send(f"after iteration {iteration}", iteration, delay, self._sketch)
         if self._pending is not None:
             self._pending.remaining -= 1

@@ -51,7 +51,7 @@ def prepare_new_start(worker: Worker, call: str) -> None:
 def _count_restart(worker: Worker, call: str) -> None:
     progress = worker.progress
     delay = max(
-        (body.staleness for body in worker.scheduled.manifest.bodies if body.has_replicated_gradient), default=0
+        (body.staleness or 0 for body in worker.scheduled.manifest.bodies if body.has_replicated_gradient), default=0
     )
     if steps := progress.iterations - progress.restarted_at:
         progress.early_restarts = progress.early_restarts + 1 if 0 < steps <= delay else 0

@@ -86,7 +86,7 @@ class OptimizerSkips:
         self._tag = tag
         self._groups = connection.groups if connection.host is None else connection.host.matching
         """Connects one process of each worker. None on a follower."""
-        self._period = max(SHORTEST_PERIOD, *(body.staleness for body in scheduled.manifest.bodies))
+        self._period = max(SHORTEST_PERIOD, scheduled.manifest.longest_delay)
         self._interval = 0
         """`t // period` at the last report. The first exchange of each interval has a report."""
         self._messages: list[dist.Work] = []

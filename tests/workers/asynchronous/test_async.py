@@ -203,7 +203,7 @@ def applies_late(rank: int, workers: int) -> int:
     weights, optimizer, relaxed = start(rank, IN_STEP)
     (exchange,) = relaxed._programs.async_exchanges.exchanges
 
-    def poll_arrival(t: int, most: int) -> bool:
+    def poll_arrival(t: int, most: int | None) -> bool:
         young = exchange.in_flight is not None and t - exchange.in_flight.t < 2
         exchange.applying = None
         return False if young else AsyncExchange.poll_arrival(exchange, t, most)

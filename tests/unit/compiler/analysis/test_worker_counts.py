@@ -12,7 +12,7 @@ from relaxc.cli import main
 from relaxc.compiler.analysis.mixing import check_asynchronous_sums
 from relaxc.compiler.analysis.summary import type_body
 from relaxc.compiler.analysis.worker_counts import check_worker_counts, idle_workers
-from relaxc.compiler.ir.program import ASYNC, After, Body
+from relaxc.compiler.ir.program import After, Body
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic, Source, SpecError
 from relaxc.protocol.topology.registry import Edges, metropolis
@@ -204,7 +204,7 @@ def _late(body: Body) -> Body:
 
 def _turned(statement: object) -> object:
     if isinstance(statement, After):
-        return replace(statement, delay=ASYNC)
+        return replace(statement, delay=None)
     inner = getattr(statement, "body", None)
     return statement if inner is None else replace(statement, body=tuple(map(_turned, inner)))  # type: ignore[type-var]
 
