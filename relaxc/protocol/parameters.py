@@ -53,6 +53,12 @@ class Parameter:
         return self.shape if self.unsharded_shape is None else self.unsharded_shape
 
     @property
+    def full_sides(self) -> tuple[int, int]:
+        """The rows (outputs) and the columns (inputs) of the whole parameter as a matrix."""
+        first, others = prod(self.full_shape[:1]), prod(self.full_shape[1:])
+        return (others, first) if "transposed" in self.roles else (first, others)
+
+    @property
     def bytes(self) -> int:
         return self.elements * ITEM_BYTES[self.dtype]
 
@@ -122,6 +128,10 @@ def _value(side: Any, parameter: Parameter) -> Any:
             return len(parameter.full_shape)
         case "numel":
             return parameter.full_elements
+        case "rows":
+            return parameter.full_sides[0]
+        case "columns":
+            return parameter.full_sides[1]
         case "dtype":
             return parameter.dtype
         case ("text", text):

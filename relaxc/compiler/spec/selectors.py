@@ -1,7 +1,7 @@
 """Checks the selector after `for` and normalizes it.
 
 The result combines these tests with `and`, `or` and `not`: a String, which tests the name; the Name of a role; a
-comparison of Name("ndim") or Name("numel") with a Number; `==` or `!=` of Name("dtype") and the Name of a dtype. The
+comparison of a size, such as Name("ndim"), with a Number; `==` or `!=` of Name("dtype") and the Name of a dtype. The
 field is always on the left.
 """
 
@@ -20,6 +20,8 @@ EXAMPLES = {
     "name": 'write the name in quotes: "*.norm.*"',
     "ndim": "write a test such as ndim < 2",
     "numel": "write a test such as numel > 4096",
+    "rows": "write a test such as rows < 32",
+    "columns": "write a test such as columns < 32",
     "dtype": "write a test such as dtype == bf16",
 }
 LONG_DTYPES = {

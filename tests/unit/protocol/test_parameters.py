@@ -32,3 +32,18 @@ def test_the_first_matching_selector_governs() -> None:
     other = Parameter(1, "head.weight", (8, 8), "f32")
     assert assign([("<", "ndim", 2), ("name", "*weight")], [WEIGHT, other]) == [0, 1]
     assert assign([("<", "ndim", 2)], [WEIGHT, other]) == [0, None]
+
+
+@pytest.mark.parametrize(
+    ("parameter", "rows", "columns"),
+    [
+        (WEIGHT, 64, 1),
+        (Parameter(0, "convolution", (16, 3, 5, 5), "f32"), 16, 75),
+        (Parameter(0, "conv1d", (8, 24), "f32", roles=("transposed",)), 24, 8),
+        (Parameter(0, "shard", (2, 24), "f32", unsharded_shape=(8, 24)), 8, 24),
+    ],
+)
+def test_rows_and_columns_are_the_outputs_and_inputs_of_the_whole_parameter(
+    parameter: Parameter, rows: int, columns: int
+) -> None:
+    assert matches(("and", ("==", "rows", rows), ("==", "columns", columns)), parameter)
