@@ -4,7 +4,7 @@ It can be stopped at any time, and continues where it stopped. It completes one 
 """
 
 from benchmarks.kinds.command import measure, parser_of, runs_within, tasks_named
-from benchmarks.kinds.specs import SPECS, WITHOUT_CURES
+from benchmarks.kinds.specs import ONLY_ON_HARSH_TASKS, SPECS
 from benchmarks.kinds.tasks import HARSH
 
 
@@ -17,7 +17,8 @@ def main() -> None:
     with runs_within(arguments.minutes) as saved:
         for seeds in range(1, arguments.seeds + 1):
             for task in (task for task in tasks if task in HARSH):
-                measure(saved, task, WITHOUT_CURES, seeds)
+                for spec in ONLY_ON_HARSH_TASKS:
+                    measure(saved, task, spec, seeds)
             for spec in arguments.specs:
                 for task in tasks:
                     measure(saved, task, spec, seeds)

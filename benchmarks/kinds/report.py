@@ -11,7 +11,7 @@ from benchmarks.kinds.bars import bars
 from benchmarks.kinds.efficiency import efficiency, saved_seeds, share_of_bytes
 from benchmarks.kinds.loss_ratios import compared_seeds, loss_ratio
 from benchmarks.kinds.results import OutOfTimeError, SavedRuns
-from benchmarks.kinds.specs import DEFAULT, RECOMMENDED, SPECS, WITHOUT_CURES
+from benchmarks.kinds.specs import DEFAULT, ONLY_ON_HARSH_TASKS, RECOMMENDED, SPECS
 from benchmarks.kinds.tasks import HARSH, ORDINARY, TASKS, Task
 from benchmarks.kinds.training import Run
 from benchmarks.support.tables import table
@@ -163,7 +163,7 @@ def all_tasks() -> str:
 
 
 def harsh_tasks() -> str:
-    return loss_ratio_table(_saved(), HARSH, {spec: spec for spec in (WITHOUT_CURES, *SPECS)})
+    return loss_ratio_table(_saved(), HARSH, {spec: spec for spec in (*ONLY_ON_HARSH_TASKS, *SPECS)})
 
 
 def real_workers() -> str:

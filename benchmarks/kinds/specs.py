@@ -14,5 +14,8 @@ RECOMMENDED = {
 """The specs that the guides recommend for `--spec`."""
 OTHERS = ("bf16", "late_embeddings", "late_gradients", "late_rounds_4", "late_rounds")
 SPECS = (*DEFAULT, *RECOMMENDED, *OTHERS, ALONE)
-WITHOUT_CURES = "compress = 3bit"
+WITHOUT_CURES = "compress = quadratic(3)"
 """A spec with levels of a fixed length and without a cap on its residual. It shows the faults on the harsh tasks."""
+PLAIN_WIDTHS = ("compress = 4bit", "compress = 3bit", "compress = 2bit")
+"""The shortest specs that a user can write. They must pass the harsh tasks too."""
+ONLY_ON_HARSH_TASKS = (WITHOUT_CURES, *PLAIN_WIDTHS)

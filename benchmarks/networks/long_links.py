@@ -18,10 +18,10 @@ NETWORKS = ("200Mbps, 25ms", "200Mbps, 25ms, 0.02%")
 SPECS = {
     "DDP": DDP,
     "8 connections": "cluster { connections = 8 }\nrelax gradients",
-    "4bit": "relax gradients { compress = 4bit }",
+    "quadratic": "relax gradients { compress = quadratic }",
 }
 WARM_UP, TIMED = 2, 6
-STEP_FACTORS = {"4bit": 7}
+STEP_FACTORS = {"quadratic": 7}
 """A method with fewer bytes makes more steps, so that each method loses about the same number of packets."""
 
 

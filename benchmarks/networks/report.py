@@ -16,7 +16,7 @@ def long_links() -> str:
     rows = [
         (
             f"{100 * Link.parse(row['network']).loss:g} %",
-            *(f"{row[way]:.2f} s" for way in ("DDP", "8 connections", "4bit")),
+            *(f"{row[way]:.2f} s" for way in ("DDP", "8 connections", "quadratic")),
         )
         for row in LONG_LINKS.rows()
     ]
@@ -49,18 +49,18 @@ def sharded_memory() -> str:
 
 def targets() -> Iterator[Target]:
     clean, lossy = LONG_LINKS.rows()
-    share_if_clean, share_if_lossy = (row["4bit"] / row["DDP"] for row in (clean, lossy))
-    yield Target("`4bit` on a long link: step relative to DDP", 0.3, share_if_clean, True)
+    share_if_clean, share_if_lossy = (row["quadratic"] / row["DDP"] for row in (clean, lossy))
+    yield Target("`quadratic` on a long link: step relative to DDP", 0.3, share_if_clean, True)
     # Lost packets lower the rate of both connections alike, so a share below the share of the bytes would be luck.
     # A user needs to know that the gain of compression remains.
-    yield Target("`4bit`: speed-up over DDP with lost packets / without", 1, share_if_clean / share_if_lossy)
+    yield Target("`quadratic`: speed-up over DDP with lost packets / without", 1, share_if_clean / share_if_lossy)
     yield Target("8 connections with lost packets: speed-up over DDP", 2, lossy["DDP"] / lossy["8 connections"])
     yield from sharded_targets()
 
 
 def sharded_targets() -> Iterator[Target]:
     seconds = SHARDED.one()["seconds"]
-    bounds = {EXACT: 1.05, f"{EXACT} {{ compress = 8bit }}": 0.45, f"{EXACT} {{ compress = 4bit }}": 0.35}
+    bounds = {EXACT: 1.05, f"{EXACT} {{ compress = 8bit }}": 0.45, f"{EXACT} {{ compress = quadratic }}": 0.35}
     for spec, bound in bounds.items():
         yield Target(f"`{spec}`, sharded: step relative to HSDP", bound, seconds[spec] / seconds[HSDP], True)
     updates = "relax updates { every = 10, compress = 4bit }"

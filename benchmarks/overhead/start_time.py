@@ -17,7 +17,7 @@ from benchmarks.support.workers import on_workers
 
 RESULTS = Results.beside(__file__)
 HOSTS, NETWORK, LAYERS, WIDTH, ROUNDS = 2, "200Mbps, 20ms", 185, 150, 3
-SPEC = "relax gradients { compress = 4bit }"
+SPEC = "relax gradients { compress = quadratic }"
 
 
 def start_seconds(plan: relaxc.Plan, weights: str) -> Row:

@@ -18,7 +18,7 @@ ONLY_IN_KINDS = ("three_bits", "two_bits", "late_moments")
 """The specs of the library that only benchmarks/kinds measures."""
 
 DELAY = "relax gradients { delay = 1 }"
-FOUR_BITS = "relax gradients { compress = 4bit }"
+FOUR_BITS = "relax gradients { compress = quadratic }"
 UPDATES = "relax updates"
 RING = "compress=8bit, topology=ring, delay=2"
 STATEMENTS = ("relax gradients { compress = 8bit }", FOUR_BITS, DELAY, UPDATES, RING)

@@ -24,7 +24,7 @@ def make_model() -> Any:
 
 
 def other_spec(model: Any) -> Any:
-    return model, "relax gradients { compress = 4bit }", {}
+    return model, "relax gradients { compress = quadratic }", {}
 
 
 def extra_parameter(model: Any) -> Any:

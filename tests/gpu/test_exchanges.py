@@ -73,7 +73,7 @@ def test_one_rank_in_other_types(dtype: str, pool: Pool) -> None:
 def typed(rank: int, workers: int, dtype: str, device: str) -> bytes:
     model = model_of(LARGE).to(device, getattr(torch, dtype))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
-    spec = "relax gradients { compress = 4bit, feedback = worker }"
+    spec = "relax gradients { compress = quadratic, feedback = worker }"
     relaxed = relaxc.compile(spec).attach(model, optimizer)
     made = b""
     for iteration in range(2):

@@ -27,7 +27,7 @@ BLOCK = 512
 """The bytes to which torch rounds each allocation on the device."""
 FAMILIES = {
     "exact": "relax gradients",
-    "compressed": "relax gradients for ndim < 2\nrelax gradients { compress = 4bit }",
+    "compressed": "relax gradients for ndim < 2\nrelax gradients { compress = quadratic }",
     "delayed": "relax gradients { compress = 4bit, delay = 1 }",
     "local steps": "relax weights { every = 2 }",
     "DiLoCo": "relax updates { every = 2, compress = 4bit, delay = 1 }",

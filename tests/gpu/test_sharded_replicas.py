@@ -52,7 +52,7 @@ def join_late(rank: int, _workers: int, spec: str, address: str, ports: list[int
     return [p.to_local().tolist() for p in model.parameters()]
 
 
-@pytest.mark.parametrize("spec", ["relax gradients { compress = 4bit }", "relax updates { every = 2 }"])
+@pytest.mark.parametrize("spec", ["relax gradients { compress = quadratic }", "relax updates { every = 2 }"])
 def test_a_replica_receives_the_state_shard_by_shard(pool: Pool, spec: str) -> None:
     gpu.needs_devices(4)
     store = serve(0)

@@ -18,7 +18,7 @@ from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
 
-CODECS = ["8bit", "4bit", "2bit", "1bit", "bf16", "fp16", "minmax(8, block = 5)", "absmax(4, block = 3)",
+CODECS = ["8bit", "quadratic", "two_means(64)", "1bit", "bf16", "fp16", "minmax(8, block = 5)", "absmax(4, block = 3)",
           "minmax(4, block = 16, rounding = stochastic)", "randomk(25%)"]  # fmt: skip
 SELECTING = ["topk(20%)", "topk(7)", "dct(3, 2)"]
 FORM = "relax gradients {{ compress = {}, feedback = {}, route = {}, delay = {}, compensate = none }}".format

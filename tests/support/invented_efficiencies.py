@@ -8,7 +8,7 @@ import pytest
 
 from relaxc.planner import measurements
 
-FOUR_BITS = "relax gradients { compress = 4bit }"
+FOUR_BITS = "relax gradients { compress = quadratic }"
 DELAYED = "relax gradients { delay = 1 }"
 BY_SPEC = {
     "alone": (0.36, 0.36),

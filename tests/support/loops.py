@@ -38,7 +38,8 @@ relax gradients { compress = absmax(8, block = 8, rounding = stochastic), feedba
 
 def partly_late(names: str) -> str:
     """Return `late_embeddings` for a model without an embedding: the parameters with these names have the delay."""
-    return f'relax gradients for "{names}" {{ compress = 4bit, delay = 1 }}\nrelax gradients {{ compress = 4bit }}'
+    late = f'relax gradients for "{names}" {{ compress = quadratic, delay = 1 }}'
+    return f"{late}\nrelax gradients {{ compress = quadratic }}"
 
 
 @functools.cache

@@ -113,7 +113,7 @@ def compare_with_unsharded(_rank: int, workers: int, device: str) -> None:
         if is_sharded:
             shard(model, mesh["shard"])
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        plan = loops.plan("relax gradients for ndim < 2\nrelax gradients { compress = 4bit }")
+        plan = loops.plan("relax gradients for ndim < 2\nrelax gradients { compress = quadratic }")
         relaxed = plan.attach(model, optimizer, group=mesh["replicate"])
         for iteration in range(3):
             optimizer.zero_grad()

@@ -11,8 +11,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from relaxc.compiler.check.weights import WeightClauses
+from relaxc.compiler.spec.builtins import FITTED
 from relaxc.compiler.spec.expression_reader import ValueReader
-from relaxc.compiler.spec.spec import Async, FileNames
+from relaxc.compiler.spec.params import fold, number_node
+from relaxc.compiler.spec.spec import Async, Feedback, FileNames
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Collector
 
@@ -20,6 +22,9 @@ Clauses = Mapping[str, tree.Clause]
 """The clauses of a statement by the name of the parameter that they set."""
 COMPENSATED_DELAY = "gradients_late"
 """The algorithm of `relax gradients` with a delay and weight prediction."""
+FITTED_WIDTHS = (2, 3, 4)
+"""The widths that stand for `fitted` in `relax gradients`. With so few bits, levels of a fixed length round the
+neighbours of a large element to 0 (see the stress tests in benchmarks/kinds/RESULTS.md)."""
 
 
 @dataclass(frozen=True)
@@ -78,6 +83,21 @@ def _gradients(clauses: Clauses, names: FileNames) -> str:
     return COMPENSATED_DELAY if is_compensated else "gradients"
 
 
+def _implied_by_width(clauses: Clauses, names: FileNames) -> Clauses:
+    """Without a delay, let `3bit` stand for `fitted(3)`, and `feedback = auto` beside it for `capped`."""
+    compress, feedback = clauses.get("compress"), clauses.get("feedback")
+    if compress is None or _delay(clauses, names) != 0:
+        return {}
+    width, span = fold(compress.value, names.params, Collector()), compress.value.span
+    if not isinstance(width, tree.Quantity) or width.unit != "bit" or width.value not in FITTED_WIDTHS:
+        return {}
+    codec = tree.Call(span, FITTED, (number_node(width.value, span),), ())
+    implied = {"compress": tree.Clause(span, "compress", span, codec)}
+    if feedback is None or ValueReader(names, {}, Collector()).feedback(feedback.value) is Feedback.AUTO:
+        implied["feedback"] = tree.Clause(span, "feedback", span, tree.Name(span, Feedback.CAPPED.value))
+    return implied
+
+
 def _without_delay(clauses: Clauses, names: FileNames) -> str | None:
     return "there is no delay to compensate for" if _delay(clauses, names) == 0 else None
 
@@ -116,6 +136,7 @@ KNOBS = {
         _gradients,
         {"topology": NO_TOPOLOGY},
         switches={"compensate": Switch(("auto", "none"), _without_delay)},
+        implied_clauses=_implied_by_width,
     ),
     "weights": Knobs(
         {"topology": "topology", "every": "period", "delay": "late", "compress": "compress", "gamma": "gamma"},

@@ -76,7 +76,7 @@ def codec_of(written: str) -> Codec:
     return next(e.codec for e in exchanges(to_program(spec).bodies[0].statements) if e.codec)
 
 
-@pytest.mark.parametrize("written", ["4bit", "2bit", "minmax(8, block = 100)"])
+@pytest.mark.parametrize("written", ["quadratic", "two_means(64)", "minmax(8, block = 100)"])
 def test_all_threads_of_a_thread_block_have_elements(written: str, tmp_path: Path) -> None:
     """The kernel is changed to store the number of the thread in place of each decoded element."""
     source, (launch,) = emit_cuda([build_kernel("spread", codec_of(written), ROUTES[2], "f32")])
@@ -89,7 +89,7 @@ def test_all_threads_of_a_thread_block_have_elements(written: str, tmp_path: Pat
 
 @pytest.mark.parametrize(
     ("written", "feedback"),
-    [("4bit", {"is_capped": True}), ("2bit", {}), ("mxfp4", {}), ("nf4", {}), ("", {})],
+    [("quadratic", {"is_capped": True}), ("two_means(64)", {}), ("mxfp4", {}), ("nf4", {}), ("", {})],
 )
 def test_library_codecs_with_short_blocks(written: str, feedback: dict[str, Any], tmp_path: Path) -> None:
     codec = codec_of(written) if written else table_codec()

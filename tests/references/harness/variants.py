@@ -30,8 +30,8 @@ ARGUMENTS = {
     "rising momentum": Variant(
         "relax updates { every = 2, rate = 0.7, momentum = 0.9, ramp = 0.5 }", "diloco", {"period": 2, "ramp": 0.5}
     ),
-    "4bit worker": Variant(
-        "relax gradients { compress = 4bit, feedback = worker, route = all }", "double_squeeze", SQUEEZED
+    "quadratic worker": Variant(
+        "relax gradients { compress = quadratic, feedback = worker, route = all }", "double_squeeze", SQUEEZED
     ),
     "capped signs": Variant(
         "relax gradients { compress = 1bit, feedback = capped, route = all }", "double_squeeze", {"cap_block": 2048}

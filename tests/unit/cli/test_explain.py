@@ -51,8 +51,8 @@ def test_other_settings_have_no_measured_efficiency(capsys: pytest.CaptureFixtur
 
 
 def test_the_cap_is_explained() -> None:
-    assert "this residual is capped" in explained("compress = 4bit, feedback = capped")
-    assert "capped" not in explained("compress = 4bit")
+    assert "this residual is capped" in explained("compress = 4bit")
+    assert "capped" not in explained("compress = 4bit, feedback = both")
 
 
 def test_replication_is_explained() -> None:

@@ -50,7 +50,7 @@ HTML = ["--html", "report.html"]
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (tmp_path / "toy_to_predict.py").write_text(MODEL)
-    (tmp_path / "s.relax").write_text("relax gradients { compress = 4bit }\n")
+    (tmp_path / "s.relax").write_text("relax gradients { compress = quadratic }\n")
     monkeypatch.chdir(tmp_path)
     invent(monkeypatch)
     ticks = SimpleNamespace(perf_counter=itertools.count(0, 1e-5).__next__)  # the choices depend on the measured times
@@ -213,9 +213,9 @@ def test_compile_refuses_a_plan_that_attach_would_refuse(folder: Path, capsys: p
 
 
 def test_compile_names_statements_without_parameters(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (folder / "s.relax").write_text('relax gradients for "embed" { compress = 4bit }\nrelax gradients\n')
+    (folder / "s.relax").write_text('relax gradients for "embed" { compress = 8bit }\nrelax gradients\n')
     assert status("compile", "s.relax", *ON[:2], "-o", "plan") == 0
-    expected = 'warning: `relax gradients for "embed" { compress = 4bit }` governs no parameter of the model\n'
+    expected = 'warning: `relax gradients for "embed" { compress = 8bit }` governs no parameter of the model\n'
     assert capsys.readouterr().err.endswith(expected)
 
 

@@ -91,7 +91,7 @@ UNEVEN = {
     "mixed numbers": "algorithm a() { state m = 1  step  m = mix(m * 2, star)  weight += 0.01 * m } relax with a",
     "dither": "relax gradients { compress = absmax(4, rounding = stochastic), feedback = worker }",
     "capped": "relax gradients { compress = 1bit, feedback = capped }",
-    "gathered": "relax gradients { compress = 4bit, route = gather, feedback = worker }",
+    "gathered": "relax gradients { compress = quadratic, route = gather, feedback = worker }",
     "near": "algorithm a() { step let q = encode(weight, modulo(8))  weight += mix(q, star) - decode(q) } relax with a",
     "late": "relax gradients { compress = 8bit, delay = 2, feedback = both }",
     "random": "relax weights { topology = random_pairs, every = geometric(2) }",

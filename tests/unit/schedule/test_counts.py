@@ -40,7 +40,7 @@ def test_a_step_has_few_launches_copies_and_waits(spec: str, period: int, worker
 
 @pytest.mark.parametrize("spec", ["four_bits", "three_bits", "two_bits"])
 def test_the_plans_with_fitted_launch_no_more_often_than_a_plan_with_fixed_levels(spec: str) -> None:
-    fixed = "relax gradients for ndim < 2 { compress = 8bit }\nrelax gradients { compress = 3bit }"
+    fixed = "relax gradients for ndim < 2 { compress = 8bit }\nrelax gradients { compress = quadratic(3) }"
     of_spec, of_fixed = (counts_of(schedule_plan(manifest_of(each), GPT2, 4, 1)) for each in (spec, fixed))
     assert of_spec[ActionKind.RUN] <= of_fixed[ActionKind.RUN]
 
@@ -54,7 +54,7 @@ def test_a_round_trip_of_50_ms_holds_most_pieces() -> None:
 @pytest.mark.parametrize(("workers", "shards"), [(8, 1), (256, 1), (32, 8)])
 def test_buckets_grow_with_workers_and_shards_so_that_messages_stay_large(workers: int, shards: int) -> None:
     model = [replace(p, shape=(p.shape[0] // shards, *p.shape[1:]), unsharded_shape=p.shape) for p in GPT2]
-    schedule = schedule_plan(manifest_of("relax gradients { compress = 4bit }"), model, workers, 0)
+    schedule = schedule_plan(manifest_of("relax gradients { compress = quadratic }"), model, workers, 0)
     assert schedule.sent_bytes / counts_of(schedule)[ActionKind.SEND] > 48_000
 
 

@@ -52,7 +52,7 @@ def test_a_spec_needs_at_most_two_bytes_beside_its_states_and_values_in_flight(n
     [
         ("relax gradients", 2, 0, 4),
         ("relax gradients { compress = bf16 }", 4, 0, 0),  # messages of pieces are used again
-        ("relax gradients { compress = 4bit }", 4, 2 + 0.5, 0),
+        ("relax gradients { compress = quadratic }", 4, 2 + 0.5, 0),
         ("relax gradients { compress = topk(1%) }", 4, 4, 0),
         # Two exchanges, in each of which the results replace the contributions of all chunks but one.
         ("relax gradients { compress = 4bit, delay = 1, compensate = none, route = all }", 2, 2 + 1, 2 * 1.5 * CODE),

@@ -203,7 +203,7 @@ def test_a_tensor_that_is_too_large_to_be_one_block(spec: str) -> None:
         scheduling._refuse_large(manifest, read, [0])  # type: ignore[arg-type]
 
     fit(spec, 2**31 - 2**13)
-    fit("relax gradients { compress = 4bit }", 2**33)
+    fit("relax gradients { compress = quadratic }", 2**33)
     with pytest.raises(ModelError, match="RX0416: parameter w has 2,147,483,656 elements"):
         fit(spec, 2**31 + 8)
 

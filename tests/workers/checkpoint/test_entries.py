@@ -12,7 +12,7 @@ from relaxc.training.state.entries import entries
 
 pytestmark = pytest.mark.slow
 
-GRADIENTS = "relax gradients { compress = 4bit, feedback = both }"
+GRADIENTS = "relax gradients { compress = quadratic, feedback = both }"
 DOUBLED = """
 algorithm doubled() {
     grad = mean(2 * grad, compress = 4bit, feedback = both)

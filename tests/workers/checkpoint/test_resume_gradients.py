@@ -12,7 +12,7 @@ from cases import pairs
 from pool import Pool
 from torch import nn
 
-BOTH_FEEDBACKS = "relax gradients { compress = 4bit, feedback = both }"
+BOTH_FEEDBACKS = "relax gradients { compress = quadratic, feedback = both }"
 
 
 def kit(seed: int = 0) -> tuple[nn.Module, torch.optim.Optimizer]:

@@ -12,7 +12,7 @@ from cases import pairs
 from pool import Pool
 
 SPECS = {
-    "all": "relax gradients { compress = 2bit, feedback = both }",
+    "all": "relax gradients { compress = two_means(64), feedback = both }",
     "late": "relax gradients { compress = 4bit, feedback = both, delay = 1, compensate = none }",
 }
 State = dict[str, Any]

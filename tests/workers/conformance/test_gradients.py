@@ -50,7 +50,7 @@ LIBRARY = [
 ]
 """Specs that exchange gradients only."""
 VARIANTS = {
-    "2bit": "relax gradients { compress = 2bit }",
+    "two_means": "relax gradients { compress = two_means(64) }",
     "minmax8 worker": "relax gradients { compress = minmax(8, block = 1000), feedback = worker }",
     "absmax stochastic": "relax gradients { compress = absmax(4, block = 64, rounding = stochastic), feedback = both }",
     "absmax8": "relax gradients { compress = absmax(8, block = 7) }",
@@ -65,10 +65,10 @@ VARIANTS = {
     "randomk worker": "relax gradients { compress = randomk(2%), feedback = worker, delay = 2, compensate = none }",
     "randomk gather": "relax gradients { compress = randomk(5%), route = gather }",
     "dct": "relax gradients { compress = dct(16, 9) }",
-    "4bit gather": "relax gradients { compress = 4bit, route = gather }",
+    "quadratic gather": "relax gradients { compress = quadratic, route = gather }",
     "bf16 gather": "relax gradients { compress = bf16, route = gather, delay = 1, compensate = none }",
     "two bodies": 'relax gradients for "matrix" { compress = 8bit, delay = 1, compensate = none }\n'
-    "relax gradients for ndim < 2 { compress = bf16 }\nrelax gradients { compress = 2bit }",
+    "relax gradients for ndim < 2 { compress = bf16 }\nrelax gradients { compress = two_means(64) }",
     "capped cast": "relax gradients { compress = bf16, feedback = capped }",
     "capped late": "relax gradients { compress = 1bit, feedback = capped, delay = 1, compensate = none }",
     "capped gather": "relax gradients { compress = minmax(3, block = 7), feedback = capped, route = gather }",

@@ -14,8 +14,8 @@ from torch import nn
 pytestmark = pytest.mark.slow
 
 SPECS = [
-    loops.EXACT, loops.CODED, "relax gradients { compress = 4bit, feedback = both }",
-    "relax gradients { compress = 2bit, feedback = worker }", "relax gradients { compress = 1bit, feedback = both }",
+    loops.EXACT, loops.CODED, "relax gradients { compress = quadratic, feedback = both }",
+    "relax gradients { compress = two_means(64), feedback = worker }", "relax gradients { compress = 1bit, feedback = both }",
     "relax gradients { compress = absmax(4, block = 64, rounding = stochastic), feedback = both }",
     "relax gradients { compress = bf16 }",
 ]  # fmt: skip
@@ -93,7 +93,7 @@ def plain_values(rank: int, workers: int, spec: str) -> None:
         found = given(model, gradient)
         assert torch.isfinite(found).all(), name
         if name in ("zeros", "constant") and "stochastic" not in spec:
-            scale_in_bf16 = "4bit" in spec or "2bit" in spec
+            scale_in_bf16 = "quadratic" in spec or "two_means" in spec
             torch.testing.assert_close(found, gradient, rtol=2**-7 if scale_in_bf16 else 1e-6, atol=0)
         if name == "outlier":
             assert (found - gradient)[0, 1000:].abs().max() < 1e-4, "the outlier affects other blocks than its own"

@@ -17,7 +17,7 @@ from torch import nn
 
 FAMILIES = {
     "exact": "relax gradients",
-    "compressed": "relax gradients { compress = 4bit }",
+    "compressed": "relax gradients { compress = quadratic }",
     "delayed": "relax gradients { delay = 1 }",
     "local": "relax with local_sgd { period = 4 }",
     "diloco": "relax with diloco { period = 4, momentum = 0.5 }",

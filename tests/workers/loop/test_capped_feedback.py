@@ -11,7 +11,7 @@ from torch import nn
 import relaxc
 
 DDP = "torch's DDP"
-UNCAPPED = "relax gradients { compress = 4bit }"
+UNCAPPED = "relax gradients { compress = quadratic }"
 PLANS = pytest.mark.parametrize(
     ("spec", "workers"), [("four_bits", 2), pytest.param("three_bits", 4, marks=pytest.mark.slow)]
 )

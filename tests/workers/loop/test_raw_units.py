@@ -13,7 +13,7 @@ import relaxc
 pytestmark = pytest.mark.slow
 
 DDP = "torch's DDP"
-ONE_SCALE = "relax gradients { compress = 3bit, feedback = capped }"
+ONE_SCALE = "relax gradients { compress = quadratic(3), feedback = capped }"
 WIDTH = 128
 
 
@@ -39,7 +39,8 @@ def held_out_loss(rank: int, _workers: int, spec: str) -> float:
 
 
 @pytest.mark.parametrize(
-    ("spec", "lowest", "highest"), [("three_bits", 0, 1.3), ("two_bits", 0, 1.5), (ONE_SCALE, 2, torch.inf)]
+    ("spec", "lowest", "highest"),
+    [("three_bits", 0, 1.3), ("compress=3bit", 0, 1.3), ("two_bits", 0, 1.5), (ONE_SCALE, 2, torch.inf)],
 )
 def test_the_loss_with_inputs_in_raw_units(pool: Pool, spec: str, lowest: float, highest: float) -> None:
     assert lowest < pool.run(held_out_loss, 2, spec)[0] / pool.run(held_out_loss, 2, DDP)[0] < highest

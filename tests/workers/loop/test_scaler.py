@@ -10,7 +10,7 @@ from pool import Pool
 from torch import nn
 
 SPECS = [
-    loops.EXACT, loops.CODED, "relax gradients { compress = 4bit, feedback = both }",
+    loops.EXACT, loops.CODED, "relax gradients { compress = quadratic, feedback = both }",
     "relax gradients { compress = 1bit, feedback = both }", "relax gradients { compress = fp16, feedback = both }",
 ]  # fmt: skip
 

@@ -12,7 +12,7 @@ from torch import nn
 import relaxc
 
 SPECS = [
-    loops.EXACT, loops.CODED, "relax gradients { compress = 4bit, feedback = both }",
+    loops.EXACT, loops.CODED, "relax gradients { compress = quadratic, feedback = both }",
     "relax gradients { delay = 1, compensate = none }",
     "relax gradients { compress = 8bit, feedback = both, delay = 1, compensate = none }",
 ]  # fmt: skip

@@ -98,7 +98,7 @@ def trained(rank: int, workers: int, spec: str, kind: str) -> list[list[float]]:
     ("spec", "kind"),
     [
         ("relax gradients { compress = 8bit, feedback = both }", "plain"),
-        ("relax gradients { compress = 4bit }", "scaled"),
+        ("relax gradients { compress = quadratic }", "scaled"),
         ("relax gradients { compress = 1bit }", "closure"),
         ("relax updates { every = 3, compress = 4bit }", "closure"),
         pytest.param("relax gradients", "compiled", marks=pytest.mark.slow),

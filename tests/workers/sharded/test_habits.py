@@ -53,7 +53,7 @@ def both_ways(rank: int, workers: int, spec: str) -> None:
 @pytest.mark.parametrize(
     "spec",
     [
-        "relax gradients { compress = 4bit }",
+        "relax gradients { compress = quadratic }",
         "relax gradients { delay = 1 }",
         "relax with diloco { period = 2 }",
         "relax with dpsgd",

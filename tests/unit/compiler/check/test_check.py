@@ -37,8 +37,6 @@ def test_defaults() -> None:
     ("written", "full"),
     [
         ("8bit", "minmax(bits = 8, block = 512, rounding = nearest)"),
-        ("4bit", "quadratic(bits = 4, block = 32)"),
-        ("2bit", "two_means(block = 64)"),
         ("1bit", "onebit(block = 2048)"),
         ("fp16", "fp16"),
         ("bf16", "bf16"),
@@ -54,6 +52,23 @@ def test_defaults() -> None:
 )
 def test_codecs(written: str, full: str) -> None:
     assert str(arguments_of_gradients(f"compress = {written}")["compress"]) == full
+
+
+@pytest.mark.parametrize(
+    ("clauses", "codec", "feedback"),
+    [
+        ("compress = 2bit", "fitted(bits = 2, block = 4096)", Feedback.CAPPED),
+        ("compress = 3bit, delay = 0", "fitted(bits = 3, block = 4096)", Feedback.CAPPED),
+        ("compress = 4bit, feedback = auto", "fitted(bits = 4, block = 4096)", Feedback.CAPPED),
+        ("compress = 4bit, feedback = worker", "fitted(bits = 4, block = 4096)", Feedback.WORKER),
+        ("compress = 2bit, delay = 1", "two_means(block = 64)", Feedback.AUTO),
+        ("compress = 3bit, delay = 1, compensate = none", "quadratic(bits = 3, block = 32)", Feedback.AUTO),
+        ("compress = 4bit, delay = 2", "quadratic(bits = 4, block = 32)", Feedback.AUTO),
+    ],
+)
+def test_without_a_delay_a_width_stands_for_fitted(clauses: str, codec: str, feedback: Feedback) -> None:
+    arguments = arguments_of_gradients(clauses)
+    assert (str(arguments["compress"]), arguments["feedback"]) == (codec, feedback)
 
 
 def test_full_precision() -> None:

@@ -1,4 +1,4 @@
-"""What 4bit and 2bit keep of gradients, and fp8 and mxfp4 against other implementations of their formats."""
+"""What quadratic and two_means keep of gradients, and fp8 and mxfp4 against other implementations of their formats."""
 
 from __future__ import annotations
 
@@ -84,22 +84,24 @@ def test_queries_and_keys_learn_beside_values_with_4bit(width: int, least: float
         moved = moved_by_adam(with_error_feedback(written, gradients))[:, : 2 * width]
         return float((moved * exact).sum() / exact.square().sum())
 
-    assert progress("4bit") > least
+    assert progress("quadratic") > least
     assert progress("minmax(4, 512)") < 0.8
 
 
 @pytest.mark.parametrize("values", ["heavy tails", "gradients"])
 def test_2bit_keeps_more_than_it_loses_and_more_than_1bit(values: str) -> None:
     x = HEAVY_TAILED if values == "heavy tails" else fused_gradients(96)
-    assert lost_share("2bit", x) < 0.3 and 0.5 < lost_share("1bit", x) < lost_share("minmax(2)", x)
+    assert lost_share("two_means(64)", x) < 0.3 and 0.5 < lost_share("1bit", x) < lost_share("minmax(2)", x)
 
 
 def test_2bit_is_as_good_as_the_best_four_levels_for_normal_values() -> None:
     """The quantizer of Lloyd and Max loses 0.1175."""
-    assert lost_share("2bit", torch.randn(2**16, generator=torch.Generator().manual_seed(0))) < 0.125
+    assert lost_share("two_means(64)", torch.randn(2**16, generator=torch.Generator().manual_seed(0))) < 0.125
 
 
-@pytest.mark.parametrize(("written", "bits"), [("4bit", 4.5), ("2bit", 2.5), ("fp8", 8.0625), ("mxfp4", 4.25)])
+@pytest.mark.parametrize(
+    ("written", "bits"), [("quadratic", 4.5), ("two_means(64)", 2.5), ("fp8", 8.0625), ("mxfp4", 4.25)]
+)
 def test_bits_for_an_element_and_the_same_result_at_each_scale(written: str, bits: float) -> None:
     assert 8 * codec(written).layout.bytes_of(1024) == 1024 * bits
     for scale in (2.0**-80, 2.0**80):
@@ -107,7 +109,7 @@ def test_bits_for_an_element_and_the_same_result_at_each_scale(written: str, bit
     assert not round_trip(written, torch.zeros(100)).any()
 
 
-@pytest.mark.parametrize("written", ["4bit", "2bit", "fp8", "mxfp4"])
+@pytest.mark.parametrize("written", ["quadratic", "two_means(64)", "fp8", "mxfp4"])
 @pytest.mark.parametrize("overflow", [torch.inf, -torch.inf, torch.nan])
 def test_an_overflow_reaches_the_receiver(written: str, overflow: float) -> None:
     assert not round_trip(written, torch.tensor([1.0, overflow, 0.0])).isfinite().all()

@@ -254,7 +254,7 @@ def test_the_prediction_does_not_depend_on_memory_addresses(monkeypatch: pytest.
     sizes = [16384, 256, 256, 256, 65536, 256, 2560, 10]
     ready = [0.00539, 0.00537, 0.00528, 0.00529, 0.00521, 0.00519, 0.0003, 0.00029]
     profile = profile_of(sizes, 0.0064, 0.0054, 0.0003, ready)
-    small = replace_buckets(manifest_of("relax gradients { compress = 4bit }"), 1024)
+    small = replace_buckets(manifest_of("relax gradients { compress = quadratic }"), 1024)
     network = Network(LinearCost(0.0, 8e-7))
     found = predict(small, profile, network, 5, cores=1).iteration
     monkeypatch.setattr(machine, "id", lambda of: 0, raising=False)

@@ -54,7 +54,7 @@ def test_workers_of_a_ring_are_as_far_apart_as_the_fixed_point_says() -> None:
     assert last.spread == pytest.approx(np.sqrt(((x - x.mean(axis=1, keepdims=True)) ** 2).mean()), rel=1e-3)
 
 
-@pytest.mark.parametrize("text", [EXACT, "relax gradients { compress = 4bit }", RING])
+@pytest.mark.parametrize("text", [EXACT, "relax gradients { compress = quadratic }", RING])
 def test_a_thousand_workers(text: str) -> None:
     """The loss falls with every spec, and only the workers of a ring end with different weights."""
     looks = trained(text, workers=1024, iterations=12)
