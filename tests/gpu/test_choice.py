@@ -16,6 +16,7 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
+from choosing import in_order
 from pool import Pool
 from pretended_hosts import on_host
 from simulated_link import Link, simulated_link
@@ -279,6 +280,26 @@ def test_the_plan_is_built_for_the_gpu_and_ddp_goes_on_if_nccl_fails(pool: Pool,
     (tensors, lines), (others, _) = pool.run(switch_with_real_build, 2, fails)
     loops.same(tensors, others)
     assert any("out of memory" in line for line in lines) == fails, lines
+
+
+def with_late_rank(rank: int, _workers: int) -> list[torch.Tensor]:
+    """While rank 0 still loads its batch, the GPU of rank 1 already waits in DDP's next all-reduce."""
+    device = gpu.use_nccl()
+    with simulated_link("ab", SLOW, computing={"four_bits": 2 * SLOW}) as link:
+        training, plans = Training(ddp(loops.mlp(), device), device), []
+        for _ in range(16):
+            time.sleep(0.4 if rank == 0 else 0)
+            torch.cuda.synchronize()
+            training.launch()
+            plans.append(link.plan)
+    assert in_order(plans) == ["allreduce", "four_bits", "allreduce"], link.lines
+    return training.tensors()
+
+
+def test_a_plan_connects_and_closes_while_a_late_rank_calls_synchronize(pool: Pool) -> None:
+    """A launch outside of the script's order would wait for rank 1, and `synchronize()` would wait for that launch."""
+    gpu.needs_devices(2)
+    loops.same(*pool.run(with_late_rank, 2))
 
 
 def on_side_stream(_rank: int, _workers: int, trains_on_it: bool) -> tuple[str, list[str]]:

@@ -94,6 +94,11 @@ def test_a_worker_that_ends_delivers_the_round_that_rank_0_saves(tmp_path: Path)
     assert "state" in torch.load(file, weights_only=True)["relaxc"]
 
 
+def test_a_run_goes_on_with_ddp_if_the_ports_of_a_plan_are_blocked() -> None:
+    output = run_on_hosts([], ["blocked_ports.py"])
+    assert "the run stays with torch's DDP, since a plan can't connect: rank 0 can't connect to rank 1" in output
+
+
 HELD_COMPILER = """#!/bin/sh
 case "$*" in
     *unit.cpp*) touch {folder}/compiles object.o; until [ -e {folder}/go ]; do sleep 0.1; done ;;

@@ -1,13 +1,12 @@
 """Lets a run without a spec choose its plan from invented times, since no test may depend on a clock.
 
-The policy, the formula, the reports and the switches are the real ones. The builds run in the test's own processes, and
-a step waits for each connection, so the steps of all switches are the same in each run.
+The policy, the formula, the reports and the switches are the real ones. The builds run in the test's own processes, so
+the steps of all switches are the same in each run.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from concurrent.futures import wait as wait_for
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from types import SimpleNamespace
@@ -21,8 +20,9 @@ import torch.distributed as dist
 from invented_efficiencies import invent
 from log_lines import logged
 from pretended_hosts import on_host
+from waiting import HANG
 
-from relaxc.choice import chooser, policy, search, threads
+from relaxc.choice import chooser, policy, search
 from relaxc.choice.account import Account, RunRecord
 from relaxc.choice.timer import StepTimer
 from relaxc.planner.precisions import PRECISIONS, Candidate
@@ -48,7 +48,8 @@ class Link:
     plans: Sequence[str] = ("four_bits",)
     """The plans that the run may choose. They are read only at the start, as `latency` is."""
     latency: float = 50e-6
-    waits_for_threads: bool = True
+    connect_seconds: float = HANG
+    """The limit for each wait of a plan that connects."""
     build_errors: dict[str, str] = field(default_factory=dict)
     builds: list[str] = field(default_factory=list)
     """The plans that this process has begun to build."""
@@ -75,7 +76,7 @@ def _chooser() -> chooser.Chooser:
 @contextmanager
 def simulated_link(hosts: str, wait: float, **changes: Any) -> Iterator[Link]:
     """Put this process on its pretended host, and give its steps the times of a `Link` with these `changes`."""
-    link, read, in_background = Link(wait, **changes), StepTimer._read, threads.in_background
+    link, read = Link(wait, **changes), StepTimer._read
 
     def read_invented(timer: StepTimer, ended: Any) -> Any:
         sample = read(timer, ended)
@@ -83,10 +84,6 @@ def simulated_link(hosts: str, wait: float, **changes: Any) -> Iterator[Link]:
         seconds = sample.steps * link.computing.get(link.plan, COMPUTING) + waited
         overlap = sample.steps * BACKWARD_SHARE * COMPUTING
         return msgspec.structs.replace(sample, seconds=seconds, waits=[waited], in_flight=waited, overlap=overlap)
-
-    def run_and_wait(call: Any) -> Any:
-        wait_for([result := in_background(call)])
-        return result
 
     def build(spec: str, _device: Any, dtypes: Any, *_: Any, **__: Any) -> Any:
         link.builds.append(spec)
@@ -103,7 +100,6 @@ def simulated_link(hosts: str, wait: float, **changes: Any) -> Iterator[Link]:
         stack.enter_context(patch.object(Account, "_write"))
         stack.enter_context(patch("relaxc.choice.reports.measure_latency", return_value=link.latency))
         stack.enter_context(patch("relaxc.choice.reports.time", SimpleNamespace(monotonic=lambda: 0.0)))
-        if link.waits_for_threads:
-            stack.enter_context(patch.object(threads, "in_background", run_and_wait))
+        stack.enter_context(patch.object(chooser, "CONNECT_SECONDS", link.connect_seconds))
         link.lines = stack.enter_context(logged())
         yield link

@@ -35,9 +35,6 @@ UNREACHED = "unreached"
 UNUSED_TAG = 2**31 - 1
 """No worker sends a message with this tag."""
 
-process_is_ending = threading.Event()
-"""Set at the exit of a process in which a thread still connects. The thread then gives up its waits."""
-
 Addresses = list[tuple[str, bytes] | None]
 """The key and the address of one worker in each group. A single worker has no address."""
 
@@ -120,7 +117,6 @@ def connect(
     end = time.monotonic() + seconds
     try:
         while wait(groups, CHECK_INTERVAL).not_done:
-            raise_if_ending()
             if time.monotonic() > end:
                 raise RuntimeError(f"no connection within {seconds:g} s")  # noqa: TRY301
             if store.check([UNREACHED]):  # the store of a view raises an exception when the view has ended
@@ -132,11 +128,6 @@ def connect(
         later.start()
         groups.clear()
         raise
-
-
-def raise_if_ending() -> None:
-    if process_is_ending.is_set():
-        raise RuntimeError("the process is ending")
 
 
 def unreached_error(message: str) -> ExchangeError:

@@ -38,6 +38,7 @@ from relaxc.training.comm.group_addresses import (
 )
 from relaxc.training.comm.rendezvous import (
     Rendezvous,
+    at_most,
     connection_lost,
     during_attach,
     first_line,
@@ -147,6 +148,8 @@ class ProcessGroups:
     traffic: ControlTraffic = field(default_factory=ControlTraffic)
     gloo: Gloo = Gloo.NEEDED
     """NEEDED or ABSENT, alike on all workers. Further groups of these workers are made with this value."""
+    connect_seconds: float = inf
+    """The limit for each wait while further groups of these workers connect, if it is shorter than `timeout`."""
     waiter: native.AbortableWaiter | None = None
     """In a fault-tolerant run, it lets `abort` interrupt a partly written send. Gloo would wait until the timeout."""
 
@@ -279,23 +282,26 @@ def make_groups(
     connections: int = 1,
     detector: FailureDetector | None = None,
     gloo: Gloo = Gloo.NEEDED,
+    connect_seconds: float = inf,
 ) -> ProcessGroups:
     """Make the process groups of a plan. All workers of `rendezvous` call this.
 
     `timeout`, in seconds or as a timedelta, limits every later wait for another worker. `programs` tells whether the
     plan has programs, and `connections` over how many TCP connections it spreads a message. `detector` is the
     failure detector of a membership's view; other runs get a new one. `gloo` says whether NCCL may do without Gloo.
+    `connect_seconds` is a shorter limit for each wait until the groups are connected.
 
     Raises ExchangeError RX0602 if a worker does not call this within the timeout, or can't be reached.
     """
     store, rank, workers, latency = rendezvous
     limit = to_timedelta(timeout)
+    to_arrive = at_most(limit, connect_seconds)
     count = 1 + connections * (2 if programs else 1)
     is_view = detector is not None
     try:
         if detector is None:
-            with withdrawing_after_error(rendezvous, limit):
-                store, processes = meet(store, rank, workers, limit)
+            with withdrawing_after_error(rendezvous, to_arrive):
+                store, processes = meet(store, rank, workers, to_arrive)
                 if gloo is Gloo.NEEDED:
                     store.set(f"{GLOO_OUTCOME}/{rank}", gloo.name)
             # A lost worker ends the run, so it may be silent for the whole timeout: it may have stopped in a debugger.
@@ -306,7 +312,7 @@ def make_groups(
             nullcontext() if is_view else withdrawing_after_error(rendezvous._replace(store=store)),
         ):
             latency = measure_latency(store) if latency is None else latency
-            made = _connect_gloo(Rendezvous(store, rank, workers), count, limit, gloo)
+            made = _connect_gloo(Rendezvous(store, rank, workers), count, limit, gloo, connect_seconds)
     except ExchangeError:
         raise
     except RuntimeError as error:
@@ -316,42 +322,46 @@ def make_groups(
                 store.set(UNREACHED, message)
             raise unreached_error(message) from error
         raise connection_lost(rank, error) from error
+    groups = partial(
+        ProcessGroups,
+        store=store,
+        rank=rank,
+        workers=workers,
+        timeout=limit,
+        latency=latency,
+        detector=detector,
+        connect_seconds=connect_seconds,
+    )
     if not made:
         detector.silent = inf  # The liveness sockets have Gloo's addresses, so no worker may ever answer.
         control = cast("dist.ProcessGroup", StoreGroup(PrefixStore("control", store), rank, workers, limit))
-        return ProcessGroups(None, None, control, store, rank, workers, limit, latency, detector, gloo=Gloo.ABSENT)
+        return groups(None, None, control, gloo=Gloo.ABSENT)
     control, *exchange = made
     gradients, *more_gradients = exchange[:connections]
     of_programs = exchange[connections:]
-    return ProcessGroups(
-        gradients,
-        next(iter(of_programs), None),
-        control,
-        store,
-        rank,
-        workers,
-        limit,
-        latency,
-        detector,
-        more_gradients,
-        of_programs[1:],
-    )
+    first_of_programs = next(iter(of_programs), None)
+    return groups(gradients, first_of_programs, control, more_gradients=more_gradients, more_programs=of_programs[1:])
 
 
-def _connect_gloo(place: Rendezvous, count: int, limit: timedelta, gloo: Gloo) -> list[dist.ProcessGroup]:
-    """Return `count` Gloo groups. If all workers can do without Gloo, and one can't connect, all return no groups."""
+def _connect_gloo(
+    place: Rendezvous, count: int, limit: timedelta, gloo: Gloo, seconds: float
+) -> list[dist.ProcessGroup]:
+    """Return `count` Gloo groups. If all workers can do without Gloo, and one can't connect, all return no groups.
+
+    `limit` is the timeout of the groups, and `seconds` limits each wait for their connections.
+    """
     store, rank, workers, _ = place
-    wait_for_keys = partial(wait_for_all, store, rank, limit)
+    wait_for_keys = partial(wait_for_all, store, rank, at_most(limit, seconds))
     try_gloo = partial(
         connect, [partial(_make_group, rank, workers, limit)] * count, store, rank, workers, wait_for_keys
     )
     if gloo is Gloo.ABSENT:
         return []
     if gloo is Gloo.NEEDED:
-        return try_gloo()
+        return try_gloo(seconds)
     groups, failure = [], ""
     try:
-        groups = try_gloo(min(OPTIONAL_GLOO_SECONDS, limit.total_seconds() / 2))
+        groups = try_gloo(min(OPTIONAL_GLOO_SECONDS, limit.total_seconds() / 2, seconds / 2))
     except (RuntimeError, KeyError) as error:  # The KeyError means that another worker has no address.
         failure = f"rank {rank}: {first_line(error)}"
         store.compare_set(UNREACHED, "", failure)  # The other workers then stop connecting.

@@ -19,11 +19,7 @@ import torch.distributed as dist
 
 from relaxc.adapters.internals.distributed import PrefixStore, Store, default_store
 from relaxc.errors import ExchangeError, WorkerLost
-from relaxc.training.comm.group_addresses import (
-    CHECK_INTERVAL,
-    raise_if_ending,
-    read_keys,
-)
+from relaxc.training.comm.group_addresses import CHECK_INTERVAL, read_keys
 from relaxc.training.detection import Process, WaitLog, own_socket
 from relaxc.training.network_interface import route_to, use_interface
 
@@ -196,6 +192,11 @@ def to_timedelta(timeout: timedelta | float | None) -> timedelta:
     return limit
 
 
+def at_most(limit: timedelta, seconds: float) -> timedelta:
+    """Return the shorter of two limits. `seconds` may be infinite."""
+    return timedelta(seconds=min(limit.total_seconds(), seconds))
+
+
 def wait_for_all(
     store: Store,
     rank: int,
@@ -217,7 +218,6 @@ def wait_for_all(
 
     with during_attach(rank):
         while not store.check(keys):
-            raise_if_ending()
             log.update(place, started, lambda: f"rank {', '.join(map(str, absent()))}{cause}")
             missing = absent() if time.monotonic() - started > limit.total_seconds() else []
             if time.monotonic() - started > CHECK_INTERVAL and store.check([ABSENT]):  # it costs a round trip

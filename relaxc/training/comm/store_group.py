@@ -11,7 +11,7 @@ from datetime import timedelta
 import torch
 
 from relaxc.adapters.internals.distributed import Store
-from relaxc.training.comm.group_addresses import raise_if_ending, read_keys
+from relaxc.training.comm.group_addresses import read_keys
 
 PART_BYTES = 1 << 22
 """A message is cut into parts of this size, since a TCPStore refuses a value of more than 8 MB."""
@@ -97,7 +97,6 @@ class StoreGroup:
     def _wait_for(self, keys: list[str]) -> None:
         end, pause = time.monotonic() + self._timeout, FIRST_PAUSE
         while not self._store.check(keys):  # store.wait would block the other threads that use the store
-            raise_if_ending()
             if self._store.check([ABORTED]):
                 raise RuntimeError("a worker has given up the control messages")
             if time.monotonic() > end:

@@ -22,7 +22,7 @@ from relaxc.errors import ExchangeError
 from relaxc.schedule.plan_schedule import Schedule
 from relaxc.schedule.transport import NCCL_SUITS
 from relaxc.training.comm.failure import first_line
-from relaxc.training.comm.group_addresses import environment, raise_if_ending
+from relaxc.training.comm.group_addresses import environment
 from relaxc.training.comm.process_groups import BACKEND_TIMEOUT_FACTOR, Channels, ProcessGroups
 from relaxc.training.network_interface import REACH_EACH_OTHER
 
@@ -184,10 +184,9 @@ def _connect(name: str, groups: ProcessGroups, device: torch.device) -> dist.Pro
 
 def _wait_until(condition: Callable[[], bool], groups: ProcessGroups) -> None:
     """Wait until `condition` holds. Raises RuntimeError if a worker fails or is lost, or at the timeout."""
-    seconds = groups.timeout.total_seconds()
+    seconds = min(groups.timeout.total_seconds(), groups.connect_seconds)
     end = time.monotonic() + seconds
     while not condition():
-        raise_if_ending()
         if verdicts := groups.detector.take_verdicts():
             rank = [process.name for process in groups.detector.processes].index(verdicts[0].member)
             raise RuntimeError(f"rank {rank} is lost: {verdicts[0].reason}")

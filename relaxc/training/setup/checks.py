@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from math import inf
 from typing import Any
 
 import torch
@@ -26,7 +27,6 @@ from relaxc.protocol.topology.registry import has_dynamic_pairs
 from relaxc.protocol.topology.topology import from_plain
 from relaxc.protocol.weight_prediction import momentum_warnings
 from relaxc.training.comm.collectives import checksums
-from relaxc.training.comm.rendezvous import Rendezvous
 from relaxc.training.model.parameters import ModelParameters, is_plain, plain_parts
 from relaxc.training.model.training_objects import TrainingObjects, inner_optimizers, optimizer_settings, parameters_of
 
@@ -57,8 +57,8 @@ class AttachOptions:
     bandwidth: float | None = None
     """The bits per second of the link, if the user or the plan gives them."""
     trace: ModelTrace | None = None
-    rendezvous: Rendezvous | None = None
-    """Where the workers meet. A plan that starts in another thread gets it from the thread that trains."""
+    connect_seconds: float = inf
+    """A shorter limit than `timeout` for each wait while the plan connects, for a run that can do without the plan."""
 
     def __post_init__(self) -> None:
         if type(self.check_every) is not int or self.check_every < 0:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from relaxc.adapters.internals.distributed import PrefixStore
 from relaxc.build import native
@@ -74,15 +75,16 @@ def connect_host(
     of_host = Rendezvous(PrefixStore(f"host/{hosts.number}", groups.store), hosts.position, len(hosts.local), 0.0)
     of_matching = Rendezvous(PrefixStore(f"matching/{hosts.position}", groups.store), hosts.number, hosts.count, 0.0)
     has_local_values = scheduled.has_local_gradients or scheduled.weights_with("local", "runs")
+    make = partial(make_groups, detector=groups.detector, gloo=groups.gloo, connect_seconds=groups.connect_seconds)
     try:
-        local = make_groups(of_host, groups.timeout, detector=groups.detector, gloo=groups.gloo)
+        local = make(of_host, groups.timeout)
         with during_attach(groups.rank, CollectiveError):
             takes_nccl = local.workers > 1 and all(local.gather(prefers_nccl_within_host(checked, options)))
         channels = nccl_channels(None, local, checked.device) if takes_nccl else gloo_channels(local, window=0)
         matching = None
         if hosts.matching if shares else (hosts.position == 0 and has_local_values):
             connections = scheduled.manifest.connections if shares else 1
-            matching = make_groups(of_matching, groups.timeout, False, connections, groups.detector, groups.gloo)
+            matching = make(of_matching, groups.timeout, connections=connections)
     except Exception:
         withdraw(of_host)
         withdraw(of_matching)

@@ -31,6 +31,7 @@ from relaxc.training.comm.process_groups import (
     make_groups,
 )
 from relaxc.training.comm.rendezvous import (
+    at_most,
     during_attach,
     find_interface,
     rendezvous_of,
@@ -62,15 +63,16 @@ def join_workers(
 
     Raises ExchangeError: RX0600 if torch.distributed is not initialized, RX0602 if a worker doesn't arrive.
     """
-    rendezvous = options.rendezvous or rendezvous_of(options.group)
+    rendezvous = rendezvous_of(options.group)
     timeout = options.timeout if options.timeout is not None else timeout_of(options.group)
-    limit = to_timedelta(timeout)
+    limit = at_most(to_timedelta(timeout), options.connect_seconds)
     with withdrawing_after_error(rendezvous, limit):
         find_interface(rendezvous, limit)
         if has_runtime:
             own_socket().start()
     gloo = gloo or need_of_gloo(manifest, options)
-    return make_groups(rendezvous, timeout, bool(manifest.programs), manifest.connections, gloo=gloo)
+    has_programs, seconds = bool(manifest.programs), options.connect_seconds
+    return make_groups(rendezvous, timeout, has_programs, manifest.connections, gloo=gloo, connect_seconds=seconds)
 
 
 def summary(scheduled: ScheduledPlan, transport: TransportChoice) -> str:

@@ -1,8 +1,7 @@
-"""No step waits for a switch, no step uses a wrong mean, and a failed exchange raises an error as with DDP."""
+"""A failed connection leaves the run with DDP, no step uses a wrong mean, and a failed exchange raises an error."""
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from contextlib import nullcontext
 from typing import Any
@@ -26,75 +25,45 @@ from choosing import (
 from pool import Pool
 from simulated_link import BOTH_PLANS, TORCH, simulated_link
 from torch import nn
-from waiting import HANG, repeat_until_all, until
+from waiting import HANG, until
 
 import relaxc
 from relaxc.adapters.internals.sharded_parameter import local_part
 from relaxc.choice import model as chosen
-from relaxc.choice import threads
 from relaxc.choice.check import BLOCK
 from relaxc.errors import ExchangeError
-from relaxc.training.comm import group_addresses
-from relaxc.training.comm.process_groups import make_groups
-from relaxc.training.comm.rendezvous import Rendezvous
 from relaxc.training.worker.worker import Worker
 
-# --- the background
+# --- connections
 
 
-def held_until(event: threading.Event, call: Callable[..., Any]) -> Callable[..., Any]:
-    def held(*args: Any, **kwargs: Any) -> Any:
-        assert threading.current_thread() is not threading.main_thread() and event.wait(HANG)
-        return call(*args, **kwargs)
-
-    return held
-
-
-def with_slow_connections(rank: int, workers: int) -> None:
-    may_connect, may_close = threading.Event(), threading.Event()
-    with (
-        simulated_link("ab", SLOW_LINK, waits_for_threads=False) as link,
-        patch.object(chosen, "start_worker", side_effect=held_until(may_connect, chosen.start_worker)) as start,
-        patch.object(Worker, "close", held_until(may_close, Worker.close)),
-    ):
+def with_plan_and_return(rank: int, workers: int) -> None:
+    with simulated_link("ab", SLOW_LINK, computing={"four_bits": 2 * SLOW_LINK}) as link:
         model = relaxc.DistributedDataParallel(loops.mlp())
         optimizer = loops.sgd(model)
-        if rank == 0:
-            may_connect.set()
-        assert set(train(model, optimizer, link, 20)) == {TORCH}
-        until(lambda: start.called)
-        may_connect.set()
-        repeat_until_all(lambda: train(model, optimizer, link, 1), lambda: model.is_attached)
+        with patch.object(chosen, "start_worker", side_effect=chosen.start_worker) as start:
+            until(lambda: train(model, optimizer, link, 1) and start.called)
+        assert model.is_attached
         connection = model.relaxed._model.worker_of(model.relaxed._model.precision).connection
-        link.computing["four_bits"] = 2 * SLOW_LINK
-        assert in_order(train(model, optimizer, link, 20)) == ["four_bits", TORCH]
-        assert not connection.is_stopped
-        may_close.set()
-        until(lambda: connection.is_stopped)
+        until(lambda: train(model, optimizer, link, 1) == [TORCH])
+        train(model, optimizer, link, 1)
+        assert connection.is_stopped
     assert_equal_on_all_ranks(model.parameters())
 
 
-def test_no_step_waits_while_a_plan_connects_or_closes(pool: Pool) -> None:
-    pool.run(with_slow_connections, 2)
-
-
-def test_the_exit_ends_a_wait_for_a_worker_that_never_connects() -> None:
-    ending, alone = threading.Event(), Rendezvous(dist.HashStore(), 0, 2)
-    with patch.object(threads, "process_is_ending", ending), patch.object(group_addresses, "process_is_ending", ending):
-        stuck, later = threads.in_background(lambda: make_groups(alone, HANG)), threads.in_background(lambda: "closed")
-        with patch.object(threads, "EXIT_TIMEOUT", 0.01):
-            threads._wait_at_exit()
-        assert "the process is ending" in str(stuck.exception(HANG)) and later.result(HANG) == "closed"
+def test_a_plan_connects_in_the_step_of_its_switch_and_closes_in_the_step_after_the_return(pool: Pool) -> None:
+    pool.run(with_plan_and_return, 2)
 
 
 def failing(rank: int, function: str) -> Any:
-    """Let a function of relaxc/training/ fail on the last rank."""
+    """Let a function of relaxc fail on the last rank."""
     is_last = rank == dist.get_world_size() - 1
-    return patch(f"relaxc.training.{function}", side_effect=MemoryError("no room")) if is_last else nullcontext()
+    return patch(f"relaxc.{function}", side_effect=MemoryError("no room")) if is_last else nullcontext()
 
 
-def with_failing_start(rank: int, workers: int, function: str) -> list[str]:
-    with simulated_link("ab", 10 * SLOW_LINK, plans=BOTH_PLANS) as link, failing(rank, function):
+def with_failing_start(rank: int, workers: int, function: str, seconds: float) -> list[str]:
+    link_of_run = simulated_link("ab", 10 * SLOW_LINK, plans=BOTH_PLANS, connect_seconds=seconds)
+    with link_of_run as link, failing(rank, function):
         model, plain = relaxc.DistributedDataParallel(loops.mlp()), nn.parallel.DistributedDataParallel(loops.mlp())
         for each in (model, plain):
             assert set(train(each, loops.sgd(each), link, 30)) == {TORCH}
@@ -104,10 +73,17 @@ def with_failing_start(rank: int, workers: int, function: str) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    "function", ["comm.process_groups.connect", pytest.param("setup.steps.make_engine", marks=SLOW)]
+    ("function", "seconds"),
+    [
+        ("choice.model.start_worker", 0.1),
+        ("training.comm.process_groups.connect", HANG),
+        ("training.comm.group_addresses._open_connections", 0.5),
+        pytest.param("training.setup.steps.make_engine", HANG, marks=SLOW),
+    ],
 )
-def test_a_failure_to_connect_ends_the_choice_with_one_line(pool: Pool, function: str) -> None:
-    (line,) = pool.run(with_failing_start, 2, function)[0]
+def test_a_failure_to_connect_ends_the_choice_with_one_line(pool: Pool, function: str, seconds: float) -> None:
+    """In the cases with a short limit, rank 0 gets no message about the failure of rank 1."""
+    (line,) = pool.run(with_failing_start, 2, function, seconds)[0]
     assert line.startswith("the run stays with torch's DDP, since a plan can't connect: ")
 
 
@@ -117,7 +93,7 @@ def with_failing_second_plan(rank: int, workers: int) -> list[str]:
         optimizer = loops.sgd(model)
         plans = train(model, optimizer, link, 30)
         link.wait = 10 * SLOW_LINK
-        with failing(rank, "setup.steps.make_engine"):
+        with failing(rank, "training.setup.steps.make_engine"):
             plans += train(model, optimizer, link, 40)
         assert in_order(plans) == [TORCH, "four_bits"] and model.is_attached, link.lines
     assert_equal_on_all_ranks(model.parameters())

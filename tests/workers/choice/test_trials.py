@@ -253,8 +253,8 @@ def with_long_wait(rank: int, workers: int) -> int:
     return 1 + plans.count("allreduce")
 
 
-def test_with_long_waits_one_build_leads_to_a_switch_within_four_steps(pool: Pool) -> None:
-    assert max(pool.run(with_long_wait, 2)) <= 4
+def test_with_long_waits_one_build_leads_to_a_switch_after_two_steps(pool: Pool) -> None:
+    assert pool.run(with_long_wait, 2) == [2, 2]
 
 
 class Backwards(nn.Sequential):
