@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from launches import READ, launch, lines_in
+from launches import RULE, launch
 
 pytestmark = pytest.mark.slow
 
@@ -206,21 +206,16 @@ def test_replicas_that_come_to_differ_are_repaired_once_and_then_refused() -> No
 
 @pytest.mark.usefixtures("of_torch")
 @pytest.mark.parametrize("options", [*EXACT, "--shards 1"])
-def test_a_sum_of_local_parts_gets_a_warning_whose_remedy_is_right(options: str) -> None:
+def test_the_log_states_the_rule_for_sums_of_local_shards_once(options: str) -> None:
     over_all, replicas = cut(options, "norm_over_all"), 4 // int(options.split()[1])
-    (line,) = lines_in(over_all["log"], READ)
-    assert "p.grad.to_local()" in line and f"{replicas} ranks have each part" in over_all["log"]
+    (line,) = [line for line in over_all["output"].splitlines() if RULE in line]
+    assert f"has made {replicas} replicas" in line and "the last dimension of `parameter.device_mesh`" in line
     assert over_all["ratios"] == pytest.approx([replicas] * 3, rel=1e-5)
     assert cut(options, "norm_over_last")["ratios"] == pytest.approx([1] * 3, rel=1e-5)
 
 
-def test_each_line_that_reads_a_part_is_named() -> None:
-    found = run("--shards 2", "plain", "without_reads", "reads", "compiled_reads")
-    assert "error" not in found["without_reads"] and READ not in found["without_reads"]["log"]
-    public, private = lines_in(found["reads"]["log"], READ)
-    assert "to_local()" in public and "_local_tensor" in private
-    public, private = lines_in(found["compiled_reads"]["log"], READ)
-    assert "to_local()" in public and "def private" in private
+def test_a_compiled_model_and_optimizer_train_with_shards() -> None:
+    assert "error" not in run("--shards 2", "plain", "compiled_step")["compiled_step"]
 
 
 @pytest.mark.parametrize("options", EXACT)
@@ -280,7 +275,7 @@ def code_base(script: str, spec: str | None) -> dict[str, Any]:
 def test_a_code_base_has_the_bits_of_hsdp_with_allreduce(script: str, case: str, steps: int) -> None:
     found = code_base(script, "allreduce")[case]
     assert found["exchanges"] == steps and found["bits"] == code_base(script, None)[case]["bits"], found["log"]
-    assert FROM_FX in found["log"] and READ not in found["log"], found["log"]
+    assert FROM_FX in found["log"], found["log"]
 
 
 @pytest.mark.parametrize(("spec", "share"), [("allreduce", 1.02), ("four_bits", 0.16), ("late_updates", 0.05)])

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from launches import READ, lines_in, results_in
+from launches import RULE, results_in
 from ports import free_port
 from torchrun import output_of, start
 from zero_runs import DEEPSPEED, SCRIPTS, assert_same_training, run, with_deepspeed
@@ -28,10 +28,6 @@ AGAINST_DEEPSPEED = (
     "train_2_robin", "train_2_aligned", "train_3_subgroups",
 )  # fmt: skip
 READS = ("read_1", "read_2", "read_3", "read_2_offload")
-SUMS = (
-    "combine_3_tensor", "combine_3_master3", "combine_2_master2", "combine_1_groups",
-    "combine_2_state", "combine_3_inner", "combine_2_saved",
-)  # fmt: skip
 SAVES = ("save_1_adam", "save_2_adam", "save_3_bf16_frozen", "save_2_local", "save_3_local")
 REFUSED = {
     "pipeline_1": "a pipeline",
@@ -44,8 +40,7 @@ COUNTS = tuple(f"count_{stage}_wide_adam{dtype}" for stage in (1, 2, 3) for dtyp
 LAUNCHES = (
     AGAINST_DEEPSPEED[:14],
     AGAINST_DEEPSPEED[14:],
-    ("load_3", *READS),
-    (*SUMS, "combine_3_tensor_replica", "combine_3_count"),
+    ("load_3", *READS, "combine_3"),
     (*SAVES, *REFUSED, "noise_2", "noise_2_late", "older_3"),
 )
 """The cases that share their processes. One launch with all cases could exceed HANG on a busy machine."""
@@ -77,7 +72,7 @@ def test_each_stage_shards_within_a_host_and_trains_as_one_process_does(case: st
     found = run(EXACT, *QUICK)
     assert found[case]["shards"] == 2 and found[case]["log"].count("attached allreduce") == 1, found[case]["log"]
     assert_same_training(found[case], found["alone_0"])
-    assert READ not in found[case]["output"]
+    assert found[case]["output"].count(f"{RULE} `engine.optimizer.dp_process_group`") == 1
 
 
 def test_a_checkpoint_has_one_writer_for_each_file_and_resumes() -> None:
@@ -131,18 +126,9 @@ def test_the_script_reads_the_gradient_of_all_replicas(case: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", SUMS)
-def test_each_way_to_read_partitions_gets_a_warning(case: str) -> None:
-    lines = lines_in(with_allreduce(case)["log"], READ)
-    assert any(f'"{case.split("_")[2]}": lambda' in line for line in lines), lines
-
-
-@pytest.mark.slow
-def test_a_sum_within_a_replica_is_right_and_a_count_gets_a_warning() -> None:
-    within = with_allreduce("combine_3_tensor_replica")
-    assert within["total"] == pytest.approx(within["whole"], rel=1e-5)
-    (line,) = lines_in(with_allreduce("combine_3_count")["log"], READ)
-    assert "ds_tensor.numel()" in line
+def test_a_sum_of_partitions_over_the_group_that_the_log_names_is_right() -> None:
+    found = with_allreduce("combine_3")
+    assert found["total"] == pytest.approx(found["whole"], rel=1e-5)
 
 
 @pytest.mark.slow
@@ -191,7 +177,6 @@ def test_trainer_loads_trains_evaluates_saves_and_resumes() -> None:
     found, expected = (run(options, "full", "resumed", "lora", script="libraries") for options in (EXACT, None))
     for case in ("full", "lora"):
         assert "attached allreduce" in found[case]["log"] and "no effect" not in found[case]["output"]
-        assert READ not in found[case]["output"]
         assert_same_training(found[case], expected[case], 1e-4)
         assert found[case]["losses"] == pytest.approx(expected[case]["losses"], rel=1e-4)
         assert found[case]["saved"] == pytest.approx(expected[case]["saved"], rel=1e-4)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import linecache
 import re
 import sys
 from collections.abc import Sequence
@@ -18,8 +17,8 @@ from torchrun import ROOT, output_of, start
 from relaxc.tools.hosts.hosts import Link, Unavailable, linked_hosts
 
 LAUNCH = ROOT / "tests" / "product" / "fsdp_scripts" / "launch.py"
-READ = "takes a rank's part of a tensor"
-"""The warning about a line that reads a local part."""
+RULE = "If the script sums or counts local shards, it must do so over"
+"""The line of the log with the rule of `--shards`."""
 
 
 def launch(
@@ -46,8 +45,3 @@ def results_in(output: str) -> dict[str, Any]:
     assert found, output
     decode = json.JSONDecoder().raw_decode  # Another process may print between a result and its line break.
     return {name: {**decode(result)[0], "log": log, "output": output} for log, name, result in found}
-
-
-def lines_in(text: str, words: str) -> list[str]:
-    """Return the lines of source code that `text` names directly before these `words`."""
-    return [linecache.getline(file, int(line)) for file, line in re.findall(rf"(\S+):(\d+) {words}", text)]

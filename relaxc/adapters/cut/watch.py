@@ -1,4 +1,4 @@
-"""Patches FSDP, DTensor and the optimizers, so that the script's calls run the checks of each cut mesh."""
+"""Patches FSDP and the optimizers, so that the script's calls run the checks of each cut mesh."""
 
 from __future__ import annotations
 
@@ -14,14 +14,11 @@ from torch.optim import Optimizer
 
 from relaxc.adapters.cut.equal_replicas import CutModels
 from relaxc.adapters.cut.loads import move_state
-from relaxc.adapters.cut.local_parts import Copies, watch_attribute, watch_method
-from relaxc.adapters.cut.meshes import NAMES, Cut, is_cut
+from relaxc.adapters.cut.meshes import Cut, is_cut
 from relaxc.adapters.internals.objects import never_compiled
 from relaxc.adapters.internals.sharded_parameter import sharded_parameters
 from relaxc.adapters.loop.step_watchers import watch_steps
 from relaxc.training.model.training_objects import parameters_of
-
-REMEDY = "sum over the last dimension of `parameter.device_mesh`, or use `full_tensor()` or `clip_grad_norm_`"
 
 
 class MeshWatch:
@@ -68,10 +65,8 @@ def _watches_of(weights: Sequence[Any]) -> list[MeshWatch]:
 @cache
 def _change_torch() -> None:
     watch_steps(_before_step)
-    watch_attribute(DTensor, "_local_tensor", _copies_of)
     FSDPState._lazy_init = _with_first_pass(FSDPState._lazy_init)  # type: ignore[method-assign, assignment]  # noqa: SLF001
     Optimizer.load_state_dict = _with_moved_states(Optimizer.load_state_dict)  # type: ignore[method-assign]
-    watch_method(DTensor, "to_local", _copies_of)
 
 
 def _before_step(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
@@ -104,11 +99,3 @@ def _with_moved_states(load_state_dict: Callable[..., None]) -> Callable[..., No
         load_state_dict(optimizer, state_dict)
 
     return never_compiled(replaced)
-
-
-def _copies_of(tensor: DTensor) -> Copies | None:
-    """Return the copies of a tensor's local part, or None unless a cut mesh divides this tensor."""
-    mesh: Any = tensor.device_mesh
-    if mesh not in _watches or tensor.placements[mesh.mesh_dim_names.index(NAMES[1])].is_replicate():
-        return None
-    return Copies(_watches[mesh].cut.peers.size(), REMEDY)

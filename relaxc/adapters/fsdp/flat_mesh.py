@@ -1,7 +1,7 @@
 """Cuts a *flat* mesh, which has one replica, into several replicas for `relaxc run --shards`.
 
 This is not the default, because each rank then holds more of the model. Without the option, the log says what it
-would change. relaxc/adapters/zero/ uses `count_shards` and `advise_one_replica` for DeepSpeed's ZeRO too.
+would change. relaxc/adapters/zero/ uses `count_shards`, `log_replicas` and `advise_one_replica` for ZeRO too.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from relaxc.adapters.ddp.wrapper import advise_unused_shards, plan_of
 from relaxc.adapters.internals.sharded_parameter import fsdp_groups, fsdp_policies, local_part, sharded_parameters
 from relaxc.adapters.loop.optimizers import find_optimizers
 from relaxc.errors import ModelError, RelaxError
-from relaxc.log import advise
+from relaxc.log import advise, logger
 from relaxc.run_environment import SHARDS
 from relaxc.units import format_bytes
 
@@ -58,10 +58,24 @@ def with_replicas(fully_shard: Callable[..., Any]) -> Callable[..., Any]:
         if mesh.size(0) > 1:
             from relaxc.adapters.cut.watch import watch_modules  # It imports FSDP, which imports this module.
 
+            log_replicas(mesh.size(0), mesh.size(1), "the last dimension of `parameter.device_mesh`")
             watch_modules([module] if isinstance(module, nn.Module) else module, Cut(flat, mesh))
         return sharded
 
     return replaced
+
+
+@cache
+def log_replicas(replicas: int, shards: int, group: str) -> None:
+    """Log once what `--shards` has made, and its rule for the script. `group` names the ranks of one replica."""
+    if dist.get_rank() == 0:
+        logger.info(
+            "--shards has made %d replicas of %s. If the script sums or counts local shards, it must do so over %s, "
+            "and not over all ranks",
+            replicas,
+            "1 shard" if shards == 1 else f"{shards} shards",
+            group,
+        )
 
 
 def _flat(mesh: Any, dimensions: Any) -> Any:

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from relaxc.adapters.zero import advice, checkpoints, internals, launcher, reads
+from relaxc.adapters.zero import advice, checkpoints, internals, launcher
 from relaxc.adapters.zero.refusals import refuse_engine, refuse_local_part, refuse_optimizer
 from relaxc.adapters.zero.replicas import WorldBroadcasts, own_groups
 from relaxc.errors import ModelError
@@ -64,7 +64,6 @@ def _partition_within_replica(init: Callable[..., None], *args: Any, **kwargs: A
     groups = own_groups() if options.get("enabled", True) else None
     if groups is not None and (group is None or group.size() == dist.get_world_size()):
         group = groups.replica
-        reads.watch_parameters()
     options["data_parallel_group"] = group
     init(*call.args, **call.kwargs)
 
@@ -87,13 +86,11 @@ def _init_with_exchange(init: Callable[..., None], engine: Any, *args: Any, **kw
         advice.advise_replicas(engine)
         return
     engine.seq_data_parallel_group = engine.data_parallel_group  # Only the optimizer keeps the replica's group.
-    reads.watch_parameters()
     checkpoints.adapt_to_replicas(engine, groups.replica.size())
     if engine.basic_optimizer is not None:  # A reference model has no optimizer.
         refuse_optimizer(engine, groups.replica)
         advice.advise_of_version()
         ZeroExchange(engine, groups)
-        reads.watch_optimizer(engine)
 
 
 def _after_exchange(access: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

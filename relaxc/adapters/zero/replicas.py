@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from relaxc.adapters.fsdp.flat_mesh import count_shards
+from relaxc.adapters.fsdp.flat_mesh import count_shards, log_replicas
 from relaxc.run_environment import SHARDS
 
 
@@ -39,6 +39,7 @@ def _make_groups(world: dist.ProcessGroup) -> Groups | None:
     ranks, shards = world.size(), count_shards(world, os.environ[SHARDS])
     if shards == ranks:
         return None
+    log_replicas(ranks // shards, shards, "`engine.optimizer.dp_process_group`")
     return Groups(dist.new_subgroups(shards)[0], make_peers(shards))  # type: ignore[no-untyped-call]
 
 

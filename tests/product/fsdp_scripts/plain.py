@@ -356,37 +356,10 @@ def own_norm(group_of):
     return {"ratios": ratios}
 
 
-def reads():
-    model = train(make(None))
-    model.head.weight.to_local()
-    model.head.weight._local_tensor.sum()
-    return model
-
-
-def without_reads():
-    """Use only DTensors, also in compiled code."""
-
-    def passes(model, step):
-        clipped(model, step)
-        total = torch.compile(lambda gradient: gradient.square().sum(), backend="aot_eager")(model.head.weight.grad)
-        total.full_tensor() + model.head.bias.grad.norm().full_tensor()
-
+def compiled_step():
     optimizer = torch.optim.AdamW((model := make(None, width=4)).head.parameters())
     optimizer.step = torch.compile(optimizer.step, backend="eager")
-    return train(torch.compile(model, backend="eager"), passes, range(2), optimizer)
-
-
-def compiled_reads():
-    def public(gradient):
-        return gradient.to_local().square().sum()
-
-    def private(gradient):
-        return gradient._local_tensor.square().sum()
-
-    ordinary(model := make(None), 0)
-    for function in (public, private):
-        torch.compile(function, backend="aot_eager", fullgraph=True)(model.head.weight.grad)
-    return model
+    return train(torch.compile(model, backend="eager"), clipped, range(2), optimizer)
 
 
 def distributed(load):
@@ -458,9 +431,7 @@ CASES = {
     "noise_always": lambda: with_noise(range(8)),
     "norm_over_all": lambda: own_norm(lambda mesh: None),
     "norm_over_last": lambda: own_norm(lambda mesh: mesh.get_group(mesh.ndim - 1)),
-    "reads": reads,
-    "without_reads": without_reads,
-    "compiled_reads": compiled_reads,
+    "compiled_step": compiled_step,
     "distributed": lambda: distributed(load=True),
     "assigned": lambda: distributed(load=False),
     "save_by_rank": lambda: files_of_ranks(resumes=False),

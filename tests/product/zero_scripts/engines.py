@@ -198,25 +198,11 @@ def part(stage, words):
     return run_steps(engine, words, before_step=lambda: safe_get_local_grad(engine.module.gain))
 
 
-PARTITIONS = {
-    "tensor": lambda engine: [p.ds_tensor for p in engine.parameters()],
-    "master2": lambda engine: engine.optimizer.single_partition_of_fp32_groups,
-    "master3": lambda engine: engine.optimizer.fp32_partitioned_groups_flat,
-    "groups": lambda engine: [p for group in engine.optimizer.param_groups for p in group["params"]],
-    "state": lambda engine: [state["momentum_buffer"] for state in engine.optimizer.state.values()],
-    "saved": lambda engine: engine.optimizer.state_dict()["single_partition_of_fp32_groups"],
-    "inner": lambda engine: [state["momentum_buffer"] for state in engine.basic_optimizer.state.values()],
-}
-
-
 def combine(stage, words):
-    """Sum the squares of the partitions once, over all ranks or within a "replica". With "count", sum their sizes."""
-    run_steps(engine := start(stage, []), [], 1)
-    if "count" in words:
-        total = torch.tensor(sum(p.ds_tensor.numel() for p in engine.parameters()))
-    else:
-        total = sum(part.detach().square().sum() for part in PARTITIONS[words[0]](engine))
-    deepspeed.comm.all_reduce(total, group=engine.optimizer.dp_process_group if "replica" in words else None)
+    """Sum the squares of the partitions within a replica."""
+    run_steps(engine := start(stage, words), words, 1)
+    total = sum(p.ds_tensor.detach().square().sum() for p in engine.parameters())
+    deepspeed.comm.all_reduce(total, group=engine.optimizer.dp_process_group)
     return {"total": total.item(), "whole": sum(w.square().sum().item() for w in weights_of(engine.module).values())}
 
 
