@@ -16,8 +16,9 @@ def rule(
     owner_remembers: bool = True,
     route: str = "all",
     cap_block: int = 0,
+    holds_zeros: bool = False,
 ) -> Iterator[None]:
-    squeeze = Squeeze(code, owner_remembers, route, cap_block)
+    squeeze = Squeeze(code, owner_remembers, route, cap_block, holds_zeros)
     while True:
         step_with(team, squeeze.mean([w.gradient for w in team]))
         yield

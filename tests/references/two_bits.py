@@ -17,4 +17,4 @@ SHAPES = MATRICES
 
 def rule(team: Team, given: Given) -> Iterator[None]:
     code = partial(fitted, bits=8 if team[0].weight.ndim < 2 else 2.5)
-    return double_squeeze.rule(team, given, code, route="auto", cap_block=BLOCK)
+    return double_squeeze.rule(team, given, code, route="auto", cap_block=BLOCK, holds_zeros=True)

@@ -30,11 +30,19 @@ def drawn_mean(code: Drawing, values: list[Tensor], given: Given, iteration: int
 
 class Squeeze:
     """DoubleSqueeze (Tang et al. 2019): contributions and mean are encoded, each with error feedback. With `cap_block`,
-    the remembered error of each so many elements is shortened to the length of the new value."""
+    the remembered error of each so many elements is shortened to the length of the new value. With `holds_zeros`, the
+    remembered error of an element waits while its value is 0."""
 
-    def __init__(self, code: Code, owner_remembers: bool = True, route: str = "all", cap_block: int = 0) -> None:
+    def __init__(
+        self,
+        code: Code,
+        owner_remembers: bool = True,
+        route: str = "all",
+        cap_block: int = 0,
+        holds_zeros: bool = False,
+    ) -> None:
         self.code, self.owner_remembers, self.route = code, owner_remembers, route
-        self.cap_block = cap_block
+        self.cap_block, self.holds_zeros = cap_block, holds_zeros
         self.lost: dict[int | str, Tensor] = {}
 
     def mean(self, values: list[Tensor]) -> Tensor:
@@ -45,10 +53,12 @@ class Squeeze:
 
     def _sent(self, sender: int | str, value: Tensor) -> Tensor:
         lost = self.lost.get(sender, torch.zeros_like(value))
-        allowed = self._allowed_share(lost, value) if self.cap_block else torch.ones_like(value)
+        allowed = (value != 0).to(value.dtype) if self.holds_zeros else torch.ones_like(value)
+        if self.cap_block:
+            allowed *= self._allowed_share(allowed * lost, value)
         wanted = value + allowed * lost
         sent = self.code(wanted)
-        self.lost[sender] = torch.where(allowed == 0, lost, wanted - sent)
+        self.lost[sender] = torch.where((wanted if self.holds_zeros else allowed) == 0, lost, wanted - sent)
         return sent
 
     def _allowed_share(self, lost: Tensor, value: Tensor) -> Tensor:

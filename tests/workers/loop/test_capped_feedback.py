@@ -125,3 +125,51 @@ def test_an_unused_row_keeps_its_residual(pool: Pool, spec: str, workers: int) -
 def test_the_residual_of_a_spike_is_capped_when_its_row_is_used_again(pool: Pool, spec: str, workers: int) -> None:
     ordinary, _, *later = pool.run(row_gradients, workers, spec, (1, 1e6, 0, 0, 1, 1))[0]
     assert all(mean.norm() < 4 * ordinary.norm() for mean in later)
+
+
+def pruned_weights(rank: int, _workers: int, spec: str) -> torch.Tensor:
+    """Train, prune half of a layer, and go on with a masked gradient and a new Adam. Return the pruned weights."""
+    torch.manual_seed(0)
+    layer = nn.Linear(2 * WIDTH, 2 * WIDTH)
+    is_kept = torch.rand_like(layer.weight) > 0.5
+    optimizer = torch.optim.Adam(layer.parameters())
+    relaxed = loops.plan(spec).attach(layer, optimizer)
+    torch.manual_seed(1 + rank)
+    for step in range(10):
+        if step == 5:
+            layer.weight.data *= is_kept
+            layer.weight.register_hook(lambda gradient: gradient * is_kept)
+            optimizer.state.clear()
+        x = torch.randn(32, 2 * WIDTH)
+        (layer(x) - x).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    relaxed.detach()
+    return layer.weight.detach()[~is_kept]
+
+
+@PLANS
+def test_pruned_weights_get_no_residual(pool: Pool, spec: str, workers: int) -> None:
+    """With 4 workers, the owners of the chunks have residuals too."""
+    assert not pool.run(pruned_weights, workers, spec)[0].any()
+
+
+def mean_of_masked_gradients(rank: int, _workers: int) -> float:
+    """Return the largest mean over time among the elements whose gradient is always 0."""
+    layer = nn.Linear(WIDTH, WIDTH, bias=False)
+    relaxed = loops.attach("relax gradients { compress = 1bit, feedback = capped }", layer)
+    is_kept, total = torch.arange(WIDTH) % 8 != 0, torch.zeros(WIDTH, WIDTH)
+    torch.manual_seed(rank)
+    for _ in range(50):
+        layer.zero_grad()
+        (layer.weight * torch.randn(WIDTH, WIDTH) * is_kept).sum().backward()
+        total += layer.weight.grad
+        loops.idle_step(relaxed)
+    relaxed.detach()
+    return total[:, ~is_kept].abs().max().item() / 50
+
+
+@pytest.mark.slow
+def test_a_codec_without_zero_has_feedback_for_its_zeros(pool: Pool) -> None:
+    """Without feedback, each zero would be sent as about 0.8 in each step."""
+    assert pool.run(mean_of_masked_gradients, 2)[0] < 0.2
