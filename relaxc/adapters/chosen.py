@@ -17,7 +17,7 @@ from relaxc.adapters.ddp.hook import DdpHook
 from relaxc.adapters.internals.sharded_parameter import local_part
 from relaxc.adapters.loop.optimizers import find_optimizers
 from relaxc.choice.account import PlanPeriod
-from relaxc.choice.observer import Observer
+from relaxc.choice.observer import ObservedModel
 from relaxc.choice.times import typical_step
 from relaxc.choice.traffic import find_layout, gradient_bytes
 from relaxc.choice.watched_model import WatchedModel
@@ -48,25 +48,24 @@ def stay_with_torch(name: str, reason: str) -> PlanPeriod:
     return PlanPeriod(name, reason, is_torch=True)
 
 
-def only_observe(adapter: Adapter, period: PlanPeriod, tensors: Sequence[torch.Tensor], group: Any) -> Observer:
+def only_observe(adapter: Adapter, period: PlanPeriod, tensors: Sequence[torch.Tensor], group: Any) -> None:
     """Keep the account of a model that no plan can train. Collective for `group`."""
     device = local_part(tensors[0]).device
     torch_bytes = find_layout(group, device, shards=1).torch_bytes(gradient_bytes(tensors))
-    adapter.watcher = observer = Observer(period, device, torch_bytes)
-    return observer
+    adapter.watcher = ObservedModel(period, device, torch_bytes)
 
 
 def observe_spec(adapter: Adapter, worker: Worker, group: Any, dtype: torch.dtype | None = None) -> None:
     """Keep the account of a named spec. Without a plan, torch would send in `dtype`. The first call is collective."""
-    if not isinstance(adapter.watcher, Observer):
+    if not isinstance(adapter.watcher, ObservedModel):
         parameters = worker.checked.parameters
         layout = find_layout(cast("Any", group or dist.group.WORLD), parameters.device, shard_of(parameters)[1])
-        name = worker.scheduled.manifest.spec.removesuffix(".relax")
+        name = worker.scheduled.manifest.title.removesuffix(".relax")
         period = PlanPeriod(name, "the user has given it", shards=layout.shards)
-        adapter.watcher = Observer(
+        adapter.watcher = ObservedModel(
             period, parameters.device, layout.torch_bytes(gradient_bytes(parameters.tensors, dtype))
         )
-    adapter.watcher.follow(worker)
+    adapter.watcher.observer.follow(worker)
 
 
 def obstacle_of_ranks(processes: int) -> str:

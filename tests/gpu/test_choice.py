@@ -171,7 +171,7 @@ def time_steps_of_plan(rank: int, _workers: int) -> list[StepSample]:
                 hold.enter_context(gpu.held_back())
                 training.launch()
         torch.cuda.synchronize()
-        samples = model_of(training.model).hook.watcher.timer.samples()
+        samples = model_of(training.model).hook.watcher.observer.timer.samples()
         training.model.detach()
     return samples[-3:]
 

@@ -271,6 +271,36 @@ def test_a_script_with_unusual_habits_gets_advice_that_it_can_follow() -> None:
     assert "replaced after training began" in output and "help: wrap the model in" in output, output
 
 
+TWO_WRAPPERS = """
+import torch, torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+dist.init_process_group("gloo")
+model = nn.Sequential(*(DistributedDataParallel(nn.Linear(size, 64, bias=False)) for size in (8, 64)))
+optimizer = torch.optim.SGD(model.parameters())
+for _ in range(3):
+    for _ in range(2):
+        model(torch.ones(8)).sum().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+dist.barrier()
+"""
+
+
+@pytest.mark.slow
+def test_two_wrappers_that_accumulate_have_one_account_of_their_exchanges() -> None:
+    Path("train.py").write_text(TWO_WRAPPERS)
+    options = ["--spec", "compress=8bit", "--report", "report.json"]
+    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "train.py"]
+    output = output_of(start("-m", "relaxc", "run", *options, "--", *command))
+    assert re.findall(r"relaxc: (\w+ 1 to \d+: [^,]*)", output) == [
+        "exchanges 1 to 6: `relax gradients { compress = 8bit }`"
+    ], output
+    assert "the optimizer has stepped after 3 of these 6 exchanges" in output
+    assert json.loads(Path("report.json").read_text())["torch_bytes"] == 6 * 4 * (8 + 64) * 64
+
+
 ENDS_LATE = """
 import os, sys, time, torch, torch.distributed as dist
 import relaxc

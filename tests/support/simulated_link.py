@@ -22,8 +22,8 @@ from log_lines import logged
 from pretended_hosts import on_host
 from waiting import HANG
 
-from relaxc.choice import chooser, policy, search
-from relaxc.choice.account import Account, RunRecord
+from relaxc.choice import chooser, observer, policy, search
+from relaxc.choice.account import RunRecord
 from relaxc.choice.timer import StepTimer
 from relaxc.planner.precisions import PRECISIONS, Candidate
 from relaxc.planner.profile.profile import BACKWARD_SHARE
@@ -97,7 +97,8 @@ def simulated_link(hosts: str, wait: float, **changes: Any) -> Iterator[Link]:
         stack.enter_context(patch.object(StepTimer, "_read", read_invented))
         stack.enter_context(patch.object(search, "PlanBuild", build))
         stack.enter_context(patch.object(policy, "PRECISIONS", tuple(p for p in PRECISIONS if p.spec in link.plans)))
-        stack.enter_context(patch.object(Account, "_write"))
+        stack.enter_context(patch.dict(observer._observers, clear=True))
+        stack.enter_context(patch("relaxc.choice.account._written_accounts"))
         stack.enter_context(patch("relaxc.choice.reports.measure_latency", return_value=link.latency))
         stack.enter_context(patch("relaxc.choice.reports.time", SimpleNamespace(monotonic=lambda: 0.0)))
         stack.enter_context(patch.object(chooser, "CONNECT_SECONDS", link.connect_seconds))

@@ -21,6 +21,7 @@ from relaxc.adapters.internals.objects import never_compiled
 from relaxc.adapters.internals.versions import advise_of_new_torch
 from relaxc.adapters.loop.optimizers import skip_search_for_older_objects
 from relaxc.adapters.unreached import BY_HAND, unreached_library
+from relaxc.choice.account import note_optimizer_step
 from relaxc.errors import ExchangeError
 from relaxc.log import advise
 from relaxc.run_environment import MARKER
@@ -40,7 +41,7 @@ def replace_ddp(_torch: object) -> None:
             setattr(torch.nn.parallel.DistributedDataParallel, name, value)
     dist.distributed_c10d.rendezvous = _rendezvous  # type: ignore[attr-defined]
     skip_search_for_older_objects()
-    register_optimizer_step_post_hook(_check_effect)  # A step with a closure may attach the plan.
+    register_optimizer_step_post_hook(_after_step)  # A step with a closure may attach the plan.
 
 
 def _rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
@@ -58,7 +59,12 @@ def _rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
 
 
 @never_compiled
-def _check_effect(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
+def _after_step(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
+    note_optimizer_step()
+    _check_effect(optimizer)
+
+
+def _check_effect(optimizer: Optimizer) -> None:
     """Warn if a step runs without a plan. `relaxc run` itself warns only when the command ends, perhaps after days."""
     if MARKER not in os.environ or not dist.is_initialized() or dist.get_rank() != 0 or flat_mesh.has_advised:
         return

@@ -80,8 +80,7 @@ def summary(scheduled: ScheduledPlan, transport: TransportChoice) -> str:
     manifest = scheduled.manifest
     hosts = scheduled.hosts
     workers = scheduled.schedule.workers
-    has_file = not manifest.spec.startswith("<")
-    spec = manifest.spec if has_file else f"`{'; '.join(body.statement for body in manifest.bodies)}`"
+    spec = manifest.title
     if workers == 1:
         return f"attached {spec} on 1 worker, which sends nothing"
     processes = len(hosts.by_rank)

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 from log_lines import logged
 
-from relaxc.choice.account import Account, PlanPeriod, describe
+from relaxc.choice.account import Account, PlanPeriod, _write, describe
 from relaxc.choice.times import StepSample
 from relaxc.run_environment import REPORT
 
@@ -62,11 +62,37 @@ def test_a_run_without_steps_of_torch_claims_no_saved_time() -> None:
 def test_the_report_has_the_figures_of_the_last_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(REPORT, str(file := tmp_path / "report.json"))
     with logged() as lines:
-        (account := with_plan(1.0))._write()
+        _write([account := with_plan(1.0)])
     report = json.loads(file.read_text())
     assert lines == describe(account.summary())
     assert [report[key] for key in ("steps", "bytes", "torch_bytes", "saved_seconds")] == [50, 15e6, 50e6, 40]
     assert [(plan["first_step"], plan["reason"]) for plan in report["plans"]] == [(0, ""), (10, "it is faster")]
+
+
+def test_the_report_has_all_accounts_of_a_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(REPORT, str(file := tmp_path / "report.json"))
+    add(named := new_account(), PlanPeriod("given"), 50, 1.0, 0.1, DDP_BYTES // 10)
+    _write([with_plan(1.0), named])
+    report = json.loads(file.read_text())
+    assert [report[key] for key in ("steps", "bytes", "torch_bytes", "saved_seconds")] == [50, 20e6, 100e6, None]
+    assert [plan["plan"] for plan in report["plans"]] == ["torch's DDP", "a_plan", "given"]
+
+
+def test_a_run_that_ends_in_its_first_step_has_no_last_lines() -> None:
+    add(account := new_account(), PlanPeriod("given"), 1, 1.0, 0.1)
+    assert describe(account.summary()) == []
+
+
+@pytest.mark.parametrize(("passes", "unit"), [(1, "steps"), (2, "exchanges")])
+def test_the_passes_of_an_accumulation_are_not_called_steps(passes: int, unit: str) -> None:
+    (account := new_account()).begin(PlanPeriod("torch's DDP", is_torch=True))
+    for _ in range(5):
+        for _ in range(passes):
+            account.count_step(DDP_BYTES)
+        for _optimizer in range(2):
+            account.count_optimizer_step()
+    assert account.summary().optimizer_steps == 5
+    assert describe(account.summary())[0] == f"{unit} 1 to {5 * passes}: torch's DDP"
 
 
 def test_a_forked_worker_writes_its_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -80,5 +106,5 @@ def test_a_forked_worker_writes_its_report(tmp_path: Path, monkeypatch: pytest.M
 def test_a_report_that_cannot_be_written_is_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(REPORT, str(tmp_path / "absent" / "report.json"))
     with logged() as lines:
-        with_plan(1.0)._write()
+        _write([with_plan(1.0)])
     assert lines[-1].startswith("the report can't be written")

@@ -105,7 +105,7 @@ def bytes_of_ddp(rank: int, workers: int, case: str, spec: str | None) -> float:
             model(torch.ones(6, dtype=dtype)).sum().backward()
             optimizer.step()
         watcher = model_of(model).hook.watcher
-        return (watcher if spec else watcher.chooser).account.summary().torch_bytes / 10 / ELEMENTS
+        return (watcher.observer if spec else watcher.chooser).account.summary().torch_bytes / 10 / ELEMENTS
 
 
 @pytest.mark.parametrize(
@@ -144,7 +144,7 @@ def account_of_spec(rank: int, workers: int, spec: str) -> Any:
         model = relaxc.DistributedDataParallel(nn.Sequential(loops.mlp(width=1024)), spec=loops.plan(spec))
         for _ in range(2):  # The second optimizer restarts the plan.
             train(model, loops.sgd(model, lr=0.01), link, 12)
-        (account := model_of(model).hook.watcher.account).record()
+        (account := model_of(model).hook.watcher.observer.account).record()
         model.detach()
     return account.summary()
 
@@ -157,11 +157,50 @@ def test_a_named_spec_has_an_account_too(pool: Pool, spec: str) -> None:
     assert 0 < account.bytes < account.torch_bytes / 2 and account.saved_seconds is None
 
 
+def bytes_across_a_restart(_rank: int, _workers: int) -> tuple[int, int]:
+    """Return the bytes of the account, and the bytes that the plan's counters have added in the same steps."""
+    with simulated_link("ab", SLOW_LINK) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp(width=1024), spec=loops.plan("four_bits"))
+        train(model, loops.sgd(model, lr=0.01), link, 12)
+        account = model_of(model).hook.watcher.observer.account
+        before = account.summary().bytes, model.relaxed.stats()["host_bytes"]
+        train(model, loops.sgd(model, lr=0.01), link, 12)
+        after = account.summary().bytes, model.relaxed.stats()["host_bytes"]
+        model.detach()
+    return after[0] - before[0], after[1] - before[1]
+
+
+def test_a_restart_counts_no_bytes_twice(pool: Pool) -> None:
+    in_account, counted = pool.run(bytes_across_a_restart, 2)[0]
+    assert in_account == pytest.approx(counted, rel=0.01)
+
+
+def account_of_wrappers(_rank: int, _workers: int, spec: str, together: bool) -> Any:
+    """Train two wrappers for 6 steps, together or one after the other."""
+    with simulated_link("ab", SLOW_LINK) as link:
+        models = [relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan(spec)) for _ in range(2)]
+        for group in [models] if together else [models[:1], models[1:]]:
+            optimizer = loops.sgd(nn.ModuleList(group), lr=0.01)
+            train(lambda inputs, group=group: sum(model(inputs) for model in group), optimizer, link, 6)
+        (account := model_of(models[0]).hook.watcher.observer.account).record()
+        for model in models:
+            model.detach()
+    return account.summary()
+
+
+@pytest.mark.parametrize("together", [True, False])
+@pytest.mark.parametrize("spec", ["four_bits", pytest.param("late_updates", marks=SLOW)])
+def test_wrappers_with_the_same_spec_share_an_account(pool: Pool, spec: str, together: bool) -> None:
+    account = pool.run(account_of_wrappers, 2, spec, together)[0]
+    assert [(plan.plan, plan.steps) for plan in account.plans] == [(spec, 6 if together else 12)]
+    assert account.torch_bytes == 12 * 4 * ELEMENTS and account.bytes > 0
+
+
 def bytes_before_and_after_last_record(_rank: int, _workers: int) -> tuple[int, int]:
     with simulated_link("ab", SLOW_LINK) as link:
         model = relaxc.DistributedDataParallel(loops.mlp(width=1024), spec=loops.plan("late_updates"))
         train(model, loops.sgd(model, lr=0.01), link, 21)
-        account = model_of(model).hook.watcher.account
+        account = model_of(model).hook.watcher.observer.account
         before = account.summary().bytes
         account.record()
         model.detach()

@@ -29,7 +29,6 @@ from torch import nn
 
 import relaxc
 from relaxc.choice import chooser
-from relaxc.choice.account import Account
 from relaxc.choice.timer import StepTimer
 
 STEPS = 20
@@ -235,7 +234,11 @@ def test_a_loop_without_an_optimizer_gets_a_plan_too(pool: Pool) -> None:
 def with_pauses(rank: int, workers: int) -> Any:
     """Only the passes move the clock: 1 s each, and a step has three. An evaluation takes 100 s."""
     now = [0.0]
-    with on_host("ab", rank), patch.dict(chooser._choosers, clear=True), patch.object(Account, "_write"):
+    with (
+        on_host("ab", rank),
+        patch.dict(chooser._choosers, clear=True),
+        patch("relaxc.choice.account._written_accounts"),
+    ):
         model = relaxc.DistributedDataParallel(loops.mlp())
         model.module[0].register_forward_hook(lambda *_: now.append(now[-1] + (1 if torch.is_grad_enabled() else 100)))
         with patch.object(StepTimer, "_mark", lambda _: now[-1]):
