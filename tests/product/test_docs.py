@@ -12,6 +12,7 @@ An HTML comment before a block changes that. `<!-- file: NAME -->` saves the blo
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
@@ -109,6 +110,19 @@ def test_the_blocks_of_a_page_run(page: Path, tmp_path: Path, pool: Pool, capsys
             fragments.append(version(block.text, "+") if block.language == "diff" else block.text)
     if fragments:
         pool.run(run_fragments, 2, fragments, str(tmp_path))
+
+
+@pytest.mark.slow
+def test_the_algorithm_of_the_tutorial_converges_in_its_simulation(tmp_path: Path) -> None:
+    page = list(blocks(ROOT / "docs" / "tutorial-spec.md"))
+    *_, algorithm = (block for block in page if block.file == "gentle.relax")
+    (command,) = (block.text.split() for block in page if block.text.startswith("relaxc simulate"))
+    save(algorithm, tmp_path / "gentle.relax")
+    with chdir(tmp_path):
+        assert status([*command[1:], "-o", "losses.json"]) == 0
+    curves = json.loads((tmp_path / "losses.json").read_text())["curves"]
+    own, of_allreduce = (curve["seeds"][0][-1][1] for curve in curves)
+    assert own < 5 * of_allreduce
 
 
 @pytest.mark.slow

@@ -59,16 +59,16 @@ def axes(series: Sequence[Series], width: int, height: int) -> Axes:
 
 
 def cells(series: Sequence[Series], frame: Axes) -> list[list[int | None]]:
-    """The number of the series at each character. Later series are drawn over earlier ones."""
-    grid: list[list[int | None]] = [[None] * frame.width for _ in range(frame.height)]
+    """The number of the series at each character. Series that lie on each other take turns, so that none is hidden."""
+    grid: list[list[list[int]]] = [[[] for _ in range(frame.width)] for _ in range(frame.height)]
     for index, one in enumerate(series):
+        places = {(frame.row(y), frame.column(x)) for x, y in one.points}
         for column in range(frame.width):
-            y = interpolate(one.points, frame.x_at(column))
-            if y is not None:
-                grid[frame.row(y)][column] = index
-        for x, y in one.points:
-            grid[frame.row(y)][frame.column(x)] = index
-    return grid
+            if (y := interpolate(one.points, frame.x_at(column))) is not None:
+                places.add((frame.row(y), column))
+        for row, column in places:
+            grid[row][column].append(index)
+    return [[here[column % len(here)] if here else None for column, here in enumerate(line)] for line in grid]
 
 
 def x_labels(frame: Axes, count: int = 5) -> str:

@@ -15,9 +15,9 @@ def test_a_falling_line() -> None:
     assert drawn([Series("a", [(0, 2), (4, 0)])], width=5, height=3) == ["00...", "..0..", "...00"]
 
 
-def test_a_later_series_is_on_top_and_ends_where_its_points_end() -> None:
+def test_series_on_each_other_take_turns_and_end_where_their_points_end() -> None:
     two = [Series("a", [(0, 1), (4, 1)]), Series("b", [(0, 1), (2, 1)]), Series("c", [(0, 0), (4, 0)])]
-    assert drawn(two, width=5, height=2) == ["11100", "22222"]
+    assert drawn(two, width=5, height=2) == ["01000", "22222"]
 
 
 @pytest.mark.parametrize(("x", "y"), [(0, 4.0), (1, 3.0), (2, 2.0), (3, 2.0), (4, 2.0), (5, None), (-1, None)])
@@ -39,4 +39,4 @@ def test_a_chart_has_axis_labels_and_a_legend() -> None:
     assert lines[-2].strip() == "seconds"
     assert lines[-3].split() == ["0", "10", "20", "30", "40"]
     assert lines[-3].index("40") == 9 + 40  # under the last column
-    assert lines[1].startswith("  2.000 │+") and lines[-5].startswith("  0.000 │")
+    assert lines[1].startswith("  2.000 │o") and lines[-5].startswith("  0.000 │")
