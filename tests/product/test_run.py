@@ -317,14 +317,16 @@ if sys.argv[3] == "destroys":
     dist.destroy_process_group()
 while rank and not os.path.exists("ended"):
     time.sleep(0.1)
-time.sleep(rank)  # time for two more reads of the store
+time.sleep(3 * rank)  # time for another read of the store
 """
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["destroys", "exits"])
 def test_a_worker_that_outlives_the_store_ends_without_a_trace(end: str) -> None:
-    port, script = str(free_port()), f"import relaxc.training.comm.failure as f; f.ANNOUNCE_TIMEOUT = 10{ENDS_LATE}"
+    """The second worker reads the store rarely, as on a busy machine. The first one waits until it has left."""
+    patience = f"import relaxc.training.comm.failure as f; f.ANNOUNCE_TIMEOUT, f.POLL_INTERVAL = {2 * HANG}, 2"
+    port, script = str(free_port()), patience + ENDS_LATE
     first, second = (start("-c", script, rank, port, end) for rank in "01")
     assert "Traceback" not in output_of(first)
     Path("ended").touch()

@@ -42,8 +42,8 @@ REPORT_TIMEOUT = 5.0
 """Seconds to wait for the reports of workers whose process has not ended. A healthy worker has reported by then."""
 READ_TIMEOUT = 0.5
 """Seconds to wait until the others have read all reports, too. The store may end with this process."""
-ANNOUNCE_TIMEOUT = 1.0
-"""The longest time in seconds for which the store's host waits at its exit until the other workers have finished."""
+ANNOUNCE_TIMEOUT = 5.0
+"""The longest time in seconds for which the store's host waits at its exit until the others have left the store."""
 IDLE_AFTER = 0.5
 """Seconds without a call of `raise_if_failed` after which a worker counts as idle. A waiting worker calls it often."""
 DELIVERY_TIMEOUT = 60.0
@@ -114,17 +114,24 @@ class FailureLog:
         self._hosts_store = dist.is_initialized() and dist.get_rank() == 0 and not has_agent
         self._store_ends = False
         """Whether the store's host is about to exit. torch prints a stack trace for each use of a closed store."""
+        self._is_leaving = self._closes_store = False
+        """Whether this worker needs the store no longer, and whether the store ends with this process."""
+        self._left = 0
+        """The number of workers that have left the store, including this one. It is 0 until this worker has left."""
 
     def stop(self) -> None:
         """Write the last records, since this process may end now, and end the thread."""
         succeeded = not hasattr(sys, "last_value")  # Python sets it if an exception ends the process
         is_ending = not threading.main_thread().is_alive() or not dist.is_initialized()
-        ends_store = succeeded and self._hosts_store and is_ending
+        self._closes_store = succeeded and self._hosts_store and is_ending
         if succeeded and not self._store_ends:
-            self._unwritten.append(Finished(self._rank, self.loop.position.iteration, ends_store))
+            self._unwritten.append(Finished(self._rank, self.loop.position.iteration, self._closes_store))
         self._wait_until(lambda: not self._unwritten, 1.0, pause=0.001)
-        if ends_store:  # The others must read the record while the store exists.
-            self._wait_until(lambda: self._finished.keys() >= set(self._detector.others), ANNOUNCE_TIMEOUT)
+        self._is_leaving = succeeded and not self._unwritten
+        if self._closes_store:  # The store must exist until each worker has made its last call.
+            self._wait_until(lambda: self._left > len(self._detector.others), ANNOUNCE_TIMEOUT)
+        elif self._is_leaving:
+            self._wait_until(lambda: self._left > 0, 1.0, pause=0.001)
         self.poller.stop()
 
     @property
@@ -174,7 +181,10 @@ class FailureLog:
     def _poll(self) -> float:
         self._unwritten += self._detector.take_verdicts()
         written = list(self._unwritten)
-        if self._store_ends and not (written or self.reports or time.monotonic() - self.last_wait < IDLE_AFTER):
+        is_idle = not (written or self.reports or time.monotonic() - self.last_wait < IDLE_AFTER)
+        if self._is_leaving or (self._store_ends and is_idle):
+            if self._closes_store or not self._left:
+                self._left = self._store.add("left", 0 if self._left else 1)
             return POLL_INTERVAL
         if written:
             self._store.append("log", msgspec.json.Encoder().encode_lines(written).decode())
