@@ -13,7 +13,8 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from typing import Any
 
@@ -33,7 +34,8 @@ class _VisibleByDefault(logging.LoggerAdapter[logging.Logger]):
         elif self._shows(level):
             handler = logging.StreamHandler(sys.stderr)  # a new one each time, since an application may replace stderr
             handler.setFormatter(logging.Formatter("%(name)s: %(message)s"))
-            handler.handle(self.logger.makeRecord(self.logger.name, level, "", 0, msg, args, None))
+            with _without_progress_bars():
+                handler.handle(self.logger.makeRecord(self.logger.name, level, "", 0, msg, args, None))
 
     def _shows(self, level: int) -> bool:
         """Whether a line of `level` goes to stderr. The root logger's default, WARNING, counts as not set."""
@@ -44,8 +46,20 @@ class _VisibleByDefault(logging.LoggerAdapter[logging.Logger]):
 
 def _write_to_stderr(line: str) -> None:
     """Write a line with a single call, so that the lines of several processes don't mix."""
-    with suppress(OSError):  # A closed terminal must not end the training.
+    with suppress(OSError), _without_progress_bars():  # A closed terminal must not end the training.
         os.write(STDERR, line.encode(errors="backslashreplace"))
+
+
+@contextmanager
+def _without_progress_bars() -> Iterator[None]:
+    """Clear the bars of tqdm while the block writes a line, which would otherwise begin at the end of a bar."""
+    with ExitStack() as stack:
+        if tqdm := getattr(sys.modules.get("tqdm"), "tqdm", None):
+            with suppress(RuntimeError, OSError, ValueError):  # Another thread may close a bar, or its file.
+                # Creating tqdm's lock would fix the start method of multiprocessing.
+                stack.enter_context(tqdm.external_write_mode(sys.stderr, nolock=True))
+                sys.stdout.flush()  # Lightning's bar is on stdout.
+        yield
 
 
 logger = _VisibleByDefault(logging.getLogger("relaxc"))

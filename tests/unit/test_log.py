@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import re
 import subprocess
 import sys
 
 import pytest
 
 from relaxc.cli.main import status
+from relaxc.run_environment import LOG_LEVEL
 
 LINES = """
 from relaxc.log import logger
@@ -62,6 +65,13 @@ def test_relaxc_run_has_an_option_for_the_level(
     level: str, lines: list[str], capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert output_of_run(["--log-level", level], "", capfd) == ("", [f"relaxc: {line}" for line in lines])
+
+
+@pytest.mark.parametrize("variables", [{}, {LOG_LEVEL: "20"}])
+def test_a_line_does_not_begin_within_a_progress_bar(variables: dict[str, str]) -> None:
+    script = f"import tqdm\nbar = tqdm.tqdm(total=2){LINES}"
+    result = subprocess.run([sys.executable, "-c", script], env=os.environ | variables, capture_output=True, check=True)
+    assert re.findall(rb"\r(relaxc: .*)\n", result.stderr) == [b"relaxc: joined 1", b"relaxc: lost"]
 
 
 def test_a_closed_stderr_does_not_end_the_script(capfd: pytest.CaptureFixture[str]) -> None:
