@@ -16,6 +16,7 @@ from typing import Any
 
 NAMED = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_][\w.]*")
 """The form `package.module:name`."""
+SENTENCE_END = re.compile(r"(?<!\be\.g)(?<!\bi\.e)(?<!\bvs)\. ")
 
 
 def import_object(option: str) -> Any:
@@ -31,7 +32,7 @@ def import_object(option: str) -> Any:
 
 def describe(error: BaseException) -> str:
     """One line about an exception: its type, the first sentence of its message, and the user's line."""
-    message = next(iter(str(error).strip().splitlines()), "").split(". ")[0].strip().rstrip(".")
+    message = SENTENCE_END.split(next(iter(str(error).strip().splitlines()), ""))[0].strip().rstrip(".")
     kind = type(error).__name__
     return (f"{kind}: {shorten(message, 200, placeholder=' ...')}" if message else kind) + user_line(error)
 

@@ -181,7 +181,7 @@ def _runtime(torch: Mapping[str, Any] | str) -> Iterator[Finding]:
         yield Finding("runtime", Level.OK, str(torch["runtime"]))
     else:
         detail = f"not built for torch {torch['version']} yet"
-        yield Finding("runtime", Level.WARN, detail, "nothing: the first attach builds it, which takes about a minute")
+        yield Finding("runtime", Level.WARN, detail, "the first run with a plan builds it, which takes a minute or two")
 
 
 # --- files, packages and the demo
@@ -195,7 +195,8 @@ def _cache() -> Finding:
         return Finding("cache", Level.MISSING, error.message, error.help or cache.SET_CACHE)
     if warnings:
         return Finding("cache", Level.WARN, warnings[0], cache.SET_CACHE)
-    return Finding("cache", Level.OK, f"{root}, {format_bytes(_size(root))}, may be deleted at any time")
+    content = f"{format_bytes(size)}, may be deleted at any time" if (size := _size(root)) else "empty"
+    return Finding("cache", Level.OK, f"{root}, {content}")
 
 
 def _size(root: Path) -> int:

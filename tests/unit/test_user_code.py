@@ -64,6 +64,7 @@ def test_the_cause_of_an_exception_is_searched_too() -> None:
 
 def test_a_description_is_one_sentence() -> None:
     assert describe(ValueError("first. second\nthird")) == "ValueError: first"
+    assert describe(ValueError("a Tensor (e.g. x). second")) == "ValueError: a Tensor (e.g. x)"
     assert describe(KeyError()) == "KeyError"
     long = describe(ValueError(" ".join(itertools.repeat("word", 100))))
     assert len(long) < 220 and long.endswith(" ...")

@@ -9,6 +9,7 @@ wait for all workers in each iteration, and so lose the gain of local steps.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -273,10 +274,17 @@ class BlockingCalls:
         if self._in_a_row >= CALLS_IN_A_ROW and self._had_nonblocking_step and dist.get_rank(self._workers) == 0:
             advise(
                 "this loop makes a collective call of torch.distributed in every iteration, so each step waits for "
-                "the slowest worker and for the network, which the plan avoids. Reduce losses and metrics less "
-                "often, and don't use SyncBatchNorm. With a streamed data set, give Trainer or accelerate "
-                "dispatch_batches=False. Trainer also needs average_tokens_across_devices=False"
+                f"the slowest worker and for the network, which the plan avoids. {_remedy_of_blocking_calls()}"
             )
+
+
+def _remedy_of_blocking_calls() -> str:
+    if "lightning" in sys.modules or "pytorch_lightning" in sys.modules:
+        return "Lightning makes such a call to look for SIGTERM, and has no setting that turns it off"
+    return (
+        "Reduce losses and metrics less often, and don't use SyncBatchNorm. With a streamed data set, give Trainer or "
+        "accelerate dispatch_batches=False. Trainer also needs average_tokens_across_devices=False"
+    )
 
 
 def first_checks(

@@ -56,4 +56,4 @@ def test_the_table_is_printed() -> None:
     )
     assert done.returncode == 0, done.stderr
     assert "python" in done.stdout
-    assert "runtime: nothing: the first attach builds it" in done.stdout
+    assert "runtime: the first run with a plan builds it" in done.stdout and "empty" in done.stdout

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import loops
 import pytest
@@ -14,6 +16,8 @@ import torch.distributed.checkpoint as dcp
 from log_lines import warned
 from pool import Pool
 from torch import nn
+
+from relaxc.training.worker import misuse
 
 FAMILIES = {
     "exact": "relax gradients",
@@ -199,6 +203,16 @@ def test_a_collective_call_in_each_step_of_a_plan_that_need_not_wait(pool: Pool,
     first, second = pool.run(reducing, 2, family)
     assert ["dispatch_batches" in text for text in first] == [True] * (family not in {"exact", "compressed", "gossip"})
     assert not second
+
+
+def reducing_in_lightning(rank: int, workers: int) -> list[str]:
+    with patch.object(misuse, "sys", SimpleNamespace(modules={"lightning": None})):
+        return reducing(rank, workers, "late_updates")
+
+
+def test_a_script_of_lightning_gets_no_settings_of_trainer(pool: Pool) -> None:
+    (text,) = pool.run(reducing_in_lightning, 2)[0]
+    assert "Lightning makes such a call" in text and "dispatch_batches" not in text
 
 
 # --- checkpoints that keep one replica
