@@ -44,7 +44,7 @@ def test_the_variables_of_the_library_are_not_named(name: str) -> None:
     file = library.spec(name)
     assert file is not None
     (algorithm,) = [item for item in file.items if isinstance(item, tree.Algorithm) and item.name == name]
-    for parameter, kind in parameter_kinds(algorithm).items():
+    for parameter, kind in parameter_kinds(algorithm, {}).items():
         for value in UNSUITABLE.get(kind, ()):
             message = messages(f"relax with {name} {{ {parameter} = {value} }}")
             assert names_in(message).isdisjoint(variables(algorithm.body)), message

@@ -149,6 +149,7 @@ REDUCE: dict[str, Callable[[Array], Array]] = {
     "min": lambda rows: rows.min(axis=1, keepdims=True, initial=np.inf) + rows.dtype.type(0),
     "max": lambda rows: rows.max(axis=1, keepdims=True, initial=-np.inf) + rows.dtype.type(0),
     "sum": ordered_sum,
+    "dot": ordered_sum,
     "mean": lambda rows: ordered_sum(rows) / rows.dtype.type(rows.shape[1]),
     "norm": norm,
 }

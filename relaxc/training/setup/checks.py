@@ -164,8 +164,8 @@ def _check_program(program: ProgramPlan, name: str) -> None:
     if any(kernel.computes_norm for kernel in program.fused_kernels):
         raise ModelError(
             "RX0426",
-            f"the spec uses the norm, min or max of each parameter, and this worker has only a part of {name}",
-            "use a spec without norm(x), min(x) and max(x), or clip with torch.nn.utils.clip_grad_norm_",
+            f"the spec uses the norm, dot, min or max of each parameter, and this worker has only a part of {name}",
+            "use a spec without norm, dot, min(x) and max(x), or clip with torch.nn.utils.clip_grad_norm_",
         )
     topologies = [t.exchange.topology for t in program.transfers if t.exchange.kind == ExchangeKind.MIX]
     if any(t.asynchronous for t in program.transfers) or any(has_dynamic_pairs(from_plain(t)) for t in topologies):

@@ -596,6 +596,12 @@ def test_weights_and_gradients_are_kept_in_their_own_type_and_states_are_not() -
     assert i.weights[0][0].tolist() == [third[0], round_to(np.array([2 / 3], np.float32), "bf16")[0]]
 
 
+def test_dot_is_the_sum_of_the_elements_of_a_product() -> None:
+    i = simple(algorithm("state a = 0  state b = 0  a = dot(grad, weight)  b = dot(grad, 1)  weight -= a * b"), 1)
+    i.iterate([[np.array([3.0, 4.0])]])
+    assert i.states(0, 0) == {"a": 11, "b": 7}
+
+
 def test_a_norm_is_a_parameter_scalar() -> None:
     i = simple(algorithm("state size = 0  size = 0.5 * size + norm(grad)  weight -= grad / size"), 1)
     for _ in range(2):

@@ -116,6 +116,16 @@ algorithm n { state size = 0  step
   weight = mix(weight / (1 + size * 1e-3), ring) }
 relax with n
 """,
+    "dot": """
+algorithm d { state along = 0  along = dot(grad, weight) / (1 + abs(dot(weight, 1)))  step
+  weight = mix(weight * (1 + 1e-3 * along / (1 + abs(along))), ring) }
+relax with d
+""",
+    "overwritten": """
+algorithm o { state anchor = weight  step
+  every 3 { let drift = mean(anchor - weight, compress = topk(10%, signs))  after 2 { anchor -= drift  weight = anchor } } }
+relax with o
+""",
     "numbers": """
 algorithm numbers { state rates = 0  state gap = 1  state rounds = 0  step
   rates += lr

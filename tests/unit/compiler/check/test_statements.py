@@ -203,6 +203,9 @@ def test_an_error_in_a_body_with_several_uses_is_reported_once() -> None:
         ("weight *= own(p)", "topology"),
         ("grad = mean(grad, compress = p)", "codec"),
         ("grad = mean(grad, compress = qsgd(p))", "number"),
+        ("grad = mean(grad, compress = topk(1%, p))", "codec"),
+        ("grad = mean(grad, compress = topk(values = p))", "codec"),
+        ("grad = mean(grad, compress = topk(p, signs))", "number"),
         ("grad = mean(grad, feedback = p)", "feedback"),
         ("grad = mean(grad, route = p)", "route"),
         ("let q = encode(grad, p)", "codec"),
@@ -211,4 +214,4 @@ def test_an_error_in_a_body_with_several_uses_is_reported_once() -> None:
 def test_kinds_of_parameters(body: str, kind: str) -> None:
     (definition,) = parse(Source("t.relax", f"algorithm a(p) {{ {body} }}")).items
     assert isinstance(definition, tree.Algorithm)
-    assert parameter_kinds(definition) == {"p": kind}
+    assert parameter_kinds(definition, {}) == {"p": kind}

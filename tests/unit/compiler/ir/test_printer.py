@@ -23,6 +23,7 @@ WRITTEN = [
     "-(-weight)", "not weight < grad", "not weight < grad and grad < lr", "(weight or grad) and lr",
     "weight == (grad == lr)", "where(weight >= 0, 1, -1)", "1e-08 * weight", "0.1 + weight", "2.5e+20 * weight",
     "(weight < grad) + 1", "norm(grad) * clamp(weight, -1, 1)", "optimizer.eps * weight", "own(lazy(ring)) * weight",
+    "dot(grad + lr, weight * grad)", "dot(grad, 1)",
 ]  # fmt: skip
 
 
@@ -47,7 +48,7 @@ UNARY = ["neg", "not", "sqrt", "abs", "floor"]
 
 def grown(parts: st.SearchStrategy[Expression]) -> st.SearchStrategy[Expression]:
     """Larger expressions of `parts`. None has only constants as operands, since those would be folded."""
-    two = st.tuples(st.sampled_from(sorted(PRECEDENCE)), NAMES, parts, st.booleans()).map(
+    two = st.tuples(st.sampled_from(sorted(PRECEDENCE.keys() - {"@"})), NAMES, parts, st.booleans()).map(
         lambda made: Apply(made[0], (made[1], made[2]) if made[3] else (made[2], made[1]))
     )
     one = st.tuples(st.sampled_from(UNARY), parts.filter(lambda e: not isinstance(e, Constant))).map(

@@ -201,6 +201,14 @@ def test_capped_feedback_leaves_the_route_open_and_is_printed(route: str, feedba
         assert (found.feedback, found.is_capped, found.has_open_route) == (feedback, True, route == "auto")
 
 
+@pytest.mark.parametrize(
+    ("parameters", "codec"), [("", "topk(1%, signs)"), ("inner = signs", "topk(1%, values = inner)")]
+)
+def test_a_codec_in_an_algorithm_can_take_another_codec(parameters: str, codec: str) -> None:
+    (of_clause,) = program("relax gradients { compress = topk(1%, signs) }").bodies
+    assert body_of(f"grad = mean(grad, compress = {codec})  step", parameters).statements == of_clause.statements
+
+
 def test_topologies_are_plain_data() -> None:
     body = body_of(
         "step weight = mix(weight, topology) * own(lazy(topology))", "topology = ring", "{ topology = torus }"
