@@ -21,7 +21,7 @@ NOTABLE_FACTOR = 1.15
 MUCH_FASTER = 1.25
 """Local steps are suggested if they reach a loss this many times as fast as the best other plan."""
 LAST_BYTES_SHARE = 1 / 3
-"""The share of an exchange that can't overlap with the backward pass, since its gradients are computed last."""
+"""The smallest share of an exchange that can't overlap with the backward pass, since its gradients come last."""
 LATENCIES = 2
 """The one-way latencies that an exchange takes after its last gradient: one to reduce it, and one to gather it."""
 FASTEST_LINK = 400e9
@@ -133,14 +133,20 @@ class Workload:
         if candidate is not None and candidate.has_local_steps:
             step = max(self.computing + kernels, transfer + latency)
             return Estimate(candidate, sent, step, efficiency_of(candidate))
-        waiting = max(transfer - self._overlap, LAST_BYTES_SHARE * transfer) + latency
+        waiting = max(transfer - self._overlap, self._last_share(candidate) * transfer) + latency
         return Estimate(candidate, sent, self.computing + kernels + waiting, efficiency_of(candidate))
 
-    def with_measured_wait(self, sent: float, waiting: float) -> Workload:
-        """Return this workload with the rate at which exchanges of `sent` bytes make a step wait `waiting` seconds."""
-        for_bytes = waiting - LATENCIES * self.latency
-        transfer = min(for_bytes + self._overlap, for_bytes / LAST_BYTES_SHARE)
+    def with_measured_wait(self, candidate: Candidate | None, waiting: float) -> Workload:
+        """Return this workload with the rate at which a step with `candidate` waits for `waiting` seconds."""
+        sent, for_bytes = self.exchange_bytes(candidate), waiting - LATENCIES * self.latency
+        transfer = min(for_bytes + self._overlap, for_bytes / self._last_share(candidate))
         return replace(self, rate=min(8 * sent / transfer, FASTEST_LINK) if min(transfer, sent) > 0 else FASTEST_LINK)
+
+    def _last_share(self, candidate: Candidate | None) -> float:
+        """Return the share of the bytes that leave after the backward pass, whose last gradient is the embedding's."""
+        sizes = [(each.bytes if candidate is None else candidate.bytes_of(each), each) for each in self.parameters]
+        of_embeddings = sum(size for size, parameter in sizes if "embedding" in parameter.roles)
+        return max(LAST_BYTES_SHARE, of_embeddings / max(sum(size for size, _ in sizes), 1))
 
     @property
     def _overlap(self) -> float:

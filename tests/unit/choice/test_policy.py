@@ -38,7 +38,7 @@ def wanted(policy: Policy, now: TypicalStep) -> Candidate | None:
     workload = Workload(
         parameters=[MATRIX], torch_bytes=MATRIX.bytes, hosts=2, computing=now.computing, kernel_seconds=0.0
     )
-    estimate = policy.wanted(workload.with_measured_wait(workload.exchange_bytes(policy.kept), now.waiting), now)
+    estimate = policy.wanted(workload.with_measured_wait(policy.kept, now.waiting), now)
     return estimate and estimate.candidate
 
 

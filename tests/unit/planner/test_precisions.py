@@ -87,4 +87,15 @@ def test_the_measured_steps_of_a_plan_already_include_the_kernels() -> None:
 def test_the_measured_wait_gives_the_rate_of_the_link(changes: dict, rate: float) -> None:
     workload = replace(WORKLOAD, **changes)
     waiting = replace(workload, rate=rate).estimate(None).step - workload.computing
-    assert workload.with_measured_wait(workload.torch_bytes, waiting).rate == pytest.approx(rate)
+    assert workload.with_measured_wait(None, waiting).rate == pytest.approx(rate)
+
+
+@pytest.mark.parametrize("candidate", [None, *PRECISIONS], ids=lambda candidate: candidate and candidate.spec)
+def test_no_computing_hides_the_bytes_of_an_embedding(candidate: Candidate | None) -> None:
+    table = replace(EMBEDDING, shape=(4 * MATRIX.elements, 1))
+    workload = replace(WORKLOAD, parameters=[MATRIX], computing=1e3, latency=0.0, kernel_seconds=0.0, rate=1e9)
+    alone = replace(workload, parameters=[table], torch_bytes=table.bytes)
+    workload = replace(workload, parameters=[MATRIX, table], torch_bytes=MATRIX.bytes + table.bytes)
+    waiting = workload.estimate(candidate).step - workload.computing
+    assert waiting == pytest.approx(8 * alone.exchange_bytes(candidate) / workload.rate)
+    assert workload.with_measured_wait(candidate, waiting).rate == pytest.approx(workload.rate)
