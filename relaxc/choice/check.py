@@ -40,6 +40,8 @@ class CheckedWorker:
         self._samples: dict[int, torch.Tensor] = {}
         self._peaks: list[torch.Tensor] = []
         self._means: dict[int, torch.Tensor] = {}
+        self.has_checked = False
+        """Whether any exchange had only finite gradients, so that its means could be checked."""
         self._allowed_error = self._allowed_peak = 0.0
         """The highest limits so far, since the residual of a large gradient may be sent with a later, smaller one."""
 
@@ -70,17 +72,19 @@ class CheckedWorker:
 
     def _is_wrong(self) -> bool:
         workers = self._group.size()
-        own = self._table(self._samples)
+        own = self._table(self._samples).nan_to_num(0.0, 0.0, 0.0)
         shares = torch.cat([own.flatten(), (self._limits * own).norm().reshape(1) / workers**0.5]) / workers
         sums = _reduce(shares.float(), dist.ReduceOp.SUM, self._group, self._device)
         exact, noise = sums[:-1], sums[-1]
         own_peak = _largest(self._peaks).nan_to_num(torch.inf, torch.inf)
         peak = _reduce(own_peak, dist.ReduceOp.MAX, self._group, self._device)
-        if not peak.isfinite():  # A GradScaler lets gradients overflow, and the script then skips the step.
-            return False
         # If the workers' gradients cancel each other, the mean is small, but their rounding errors remain.
         self._allowed_error = max(self._allowed_error, float((self._limits * exact.view_as(own)).norm()), float(noise))
-        self._allowed_peak = max(self._allowed_peak, float(peak))
+        # A step that isn't finite raises the limits too, since its finite blocks keep their residuals.
+        self._allowed_peak = max(self._allowed_peak, float(peak.nan_to_num()))
+        if not peak.isfinite():  # A GradScaler lets gradients overflow, and the script then skips the step.
+            return False
+        self.has_checked = True
         means = self._table({number: _sample(mean) for number, mean in self._means.items() if number in self._rows})
         error = float((means.flatten() - exact).norm())
         largest = float(_largest(list(map(_peak, self._means.values()))))

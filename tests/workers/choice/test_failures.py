@@ -29,6 +29,7 @@ from waiting import HANG, until
 
 import relaxc
 from relaxc.adapters.internals.sharded_parameter import local_part
+from relaxc.choice import chooser
 from relaxc.choice import model as chosen
 from relaxc.choice.check import BLOCK
 from relaxc.errors import ExchangeError
@@ -179,6 +180,46 @@ def with_hard_gradients(rank: int, workers: int, name: str, case: str) -> None:
 @pytest.mark.parametrize("case", ["overflow", "embedding", "spikes", "opposite", "zeros", "heavy tails"])
 def test_rounding_errors_and_overflows_are_no_faults(pool: Pool, name: str, case: str) -> None:
     pool.run(with_hard_gradients, 2, name, case)
+
+
+def with_spike_that_is_not_finite(rank: int, workers: int) -> None:
+    """The spike's residual is far larger than the next gradient."""
+    with simulated_link("ab", SLOW_LINK) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp(width=256))
+        optimizer = loops.sgd(model, lr=0.0)
+        until(lambda: train(model, optimizer, link, 1) == ["four_bits"])
+        train(model, optimizer, link, 1)
+        not_finite = (0 * model.module[-1].bias).sqrt().sum()
+        (1e4 * loops.loss(model, loops.batch(rank, 0)) + not_finite).backward()
+        optimizer.zero_grad()
+        assert set(train(model, optimizer, link, 10)) == {"four_bits"}, link.lines
+
+
+def test_the_residual_of_a_spike_that_is_not_finite_is_no_fault(pool: Pool) -> None:
+    pool.run(with_spike_that_is_not_finite, 2)
+
+
+def with_nan_in_each_step(rank: int, workers: int) -> list[str]:
+    with simulated_link("ab", SLOW_LINK) as link, patch.object(chooser, "PAUSE_AFTER_UNCHECKED", 20):
+        model = relaxc.DistributedDataParallel(nn.Linear(64, 64, bias=False))
+        inputs = torch.ones(64)
+
+        def make_step(_step: int) -> None:
+            model.zero_grad()
+            model(inputs).sum().backward()
+
+        inputs[0] = torch.nan if rank else 1
+        assert in_order(plans_of(make_step, link, 25)) == [TORCH, "four_bits", TORCH], link.lines
+        assert torch.equal(model.module.weight.grad[:, 1:], torch.ones(64, 63))
+        inputs[0] = 1
+        assert in_order(plans_of(make_step, link, 25)) == [TORCH, "four_bits"], link.lines
+    return link.lines
+
+
+def test_a_trial_without_a_checked_step_keeps_no_plan_and_is_repeated_later(pool: Pool) -> None:
+    lines = pool.run(with_nan_in_each_step, 2)[0]
+    assert lines[1].startswith("the run goes back to torch's DDP for at least 20 steps") and "--spec bf16" in lines[1]
+    assert lines[3].startswith("the run keeps four_bits")
 
 
 # --- a failed exchange
