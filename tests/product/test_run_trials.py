@@ -8,7 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from torchrun import output_of, start
+import torch.distributed as dist
+from torchrun import output_of, start, torchrun
 
 SCRIPTS = Path(__file__).with_name("ddp_scripts")
 
@@ -49,6 +50,11 @@ def test_a_run_ends_with_its_account_and_writes_it_into_the_report(
     report = json.loads(file.read_text())
     assert [(plan["plan"], plan["steps"]) for plan in report["plans"]] == [("torch's DDP", 6)]
     assert report["bytes"] == report["torch_bytes"] == 6 * 4 * (64 * 64 + 64)
+
+
+@pytest.mark.skipif(not hasattr(dist.Store, "clone"), reason="this torch can't clone a store")
+def test_a_thread_that_waits_in_the_scripts_store_holds_up_no_step() -> None:
+    assert "trained" in torchrun(SCRIPTS / "waiting_thread.py")
 
 
 @pytest.mark.slow

@@ -150,6 +150,8 @@ class ProcessGroups:
     """NEEDED or ABSENT, alike on all workers. Further groups of these workers are made with this value."""
     connect_seconds: float = inf
     """The limit for each wait while further groups of these workers connect, if it is shorter than `timeout`."""
+    script_store: Store | None = None
+    """See `Rendezvous.script_store`."""
     waiter: native.AbortableWaiter | None = None
     """In a fault-tolerant run, it lets `abort` interrupt a partly written send. Gloo would wait until the timeout."""
 
@@ -293,7 +295,7 @@ def make_groups(
 
     Raises ExchangeError RX0602 if a worker does not call this within the timeout, or can't be reached.
     """
-    store, rank, workers, latency = rendezvous
+    store, rank, workers, latency, script_store = rendezvous
     limit = to_timedelta(timeout)
     to_arrive = at_most(limit, connect_seconds)
     count = 1 + connections * (2 if programs else 1)
@@ -331,6 +333,7 @@ def make_groups(
         latency=latency,
         detector=detector,
         connect_seconds=connect_seconds,
+        script_store=script_store,
     )
     if not made:
         detector.silent = inf  # The liveness sockets have Gloo's addresses, so no worker may ever answer.
@@ -350,7 +353,7 @@ def _connect_gloo(
 
     `limit` is the timeout of the groups, and `seconds` limits each wait for their connections.
     """
-    store, rank, workers, _ = place
+    store, rank, workers, *_ = place
     wait_for_keys = partial(wait_for_all, store, rank, at_most(limit, seconds))
     try_gloo = partial(
         connect, [partial(_make_group, rank, workers, limit)] * count, store, rank, workers, wait_for_keys

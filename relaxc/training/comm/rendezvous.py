@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import socket
 import time
 import timeit
 from collections import Counter
@@ -17,7 +18,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 import torch.distributed as dist
 
-from relaxc.adapters.internals.distributed import PrefixStore, Store, default_store
+from relaxc.adapters.internals.distributed import PrefixStore, Store, TCPStore, default_store
 from relaxc.errors import ExchangeError, WorkerLost
 from relaxc.training.comm.group_addresses import CHECK_INTERVAL, read_keys
 from relaxc.training.detection import Process, WaitLog, own_socket
@@ -28,6 +29,8 @@ POLL_INTERVAL = 0.02
 """The seconds between two checks of the store."""
 SHORT_ROUND_TRIP = 0.02
 """A round trip of fewer seconds is measured more often."""
+ANSWER_SECONDS = 5.0
+"""The time in which the server of a store must accept a further client."""
 START = "init_process_group"
 """The place at which the workers of `relaxc run` first wait for each other."""
 LACKS_RELAXC_RUN = (
@@ -43,6 +46,7 @@ REMOTE = "remote"
 _attach_counts: WeakKeyDictionary[Store, Counter[str]] = WeakKeyDictionary()
 """The number of attaches for each store and group name. It is equal on all members, since attach is collective. It
 starts at 0 for a new store, as after `destroy_process_group` and `init_process_group`."""
+_own_clients: WeakKeyDictionary[Store, Store] = WeakKeyDictionary()
 
 
 class Rendezvous(NamedTuple):
@@ -54,6 +58,8 @@ class Rendezvous(NamedTuple):
     workers: int
     latency: float | None = None
     """The one-way delay to the store in seconds, if it has been measured already."""
+    script_store: Store | None = None
+    """The script's own client of the store. On the store's host, this reference keeps the server running."""
 
 
 def rendezvous_of(group: dist.ProcessGroup | None) -> Rendezvous:
@@ -75,8 +81,35 @@ def rendezvous_of(group: dist.ProcessGroup | None) -> Rendezvous:
     store_of_script = default_store()
     counts = _attach_counts.setdefault(store_of_script, Counter())
     counts[users_group.group_name] += 1
-    store = PrefixStore(f"relaxc/{users_group.group_name}/{counts[users_group.group_name]}", store_of_script)
-    return Rendezvous(store, rank, workers)
+    prefix = f"relaxc/{users_group.group_name}/{counts[users_group.group_name]}"
+    return Rendezvous(PrefixStore(prefix, own_client(store_of_script)), rank, workers, script_store=store_of_script)
+
+
+def own_client(store: Store) -> Store:
+    """Return relaxc's own client of the script's store, or the script's client if there can be no other.
+
+    A client of a TCPStore serves one call at a time, so a thread of the script that waits for a key blocks all others.
+    """
+    if store not in _own_clients and hasattr(store, "clone") and _accepts_clients(_innermost(store)):  # from torch 2.8
+        _own_clients[store] = store.clone()
+    return _own_clients.get(store, store)
+
+
+def _accepts_clients(store: Store) -> bool:
+    """Whether `store` is a TCPStore whose server answers. Otherwise a new client would try until its timeout."""
+    if not isinstance(store, TCPStore):
+        return False
+    try:
+        socket.create_connection((store.host, store.port), ANSWER_SECONDS).close()
+    except OSError:
+        return False
+    return True
+
+
+def _innermost(store: Store) -> Store:
+    while isinstance(store, PrefixStore):
+        store = store.underlying_store
+    return store
 
 
 def find_interface(rendezvous: Rendezvous, limit: timedelta, place: str = "attach") -> None:
@@ -89,12 +122,9 @@ def find_interface(rendezvous: Rendezvous, limit: timedelta, place: str = "attac
 
     Raises ExchangeError RX0602 if a worker does not call this within `limit`.
     """
-    store, rank, workers, _ = rendezvous
-    inner = store
+    store, rank, workers, *_ = rendezvous
     keys = [f"on the host of the store/{r}" for r in range(workers)]
-    while isinstance(inner, PrefixStore):
-        inner = inner.underlying_store
-    host = getattr(inner, "host", "")  # only a TCPStore has a host
+    host = getattr(_innermost(store), "host", "")  # only a TCPStore has a host
     own, is_remote = route_to(host)
     with during_attach(rank):
         if store.check([ABSENT]) and rank not in json.loads(store.get(ABSENT)):
@@ -114,7 +144,7 @@ def wait_for_start(rendezvous: Rendezvous, limit: timedelta) -> None:
 
     Raises ExchangeError RX0602 if a worker does not call this within `limit`.
     """
-    store, rank, workers, _ = rendezvous
+    store, rank, workers, *_ = rendezvous
     keys = [f"started/{r}" for r in range(workers)]
     with during_attach(rank):
         store.set(keys[rank], "")
