@@ -12,7 +12,7 @@ import msgspec
 from relaxc import pipeline
 from relaxc.build import cache
 from relaxc.build.cache import fingerprint, on_stderr
-from relaxc.build.compiler import KERNEL_FLAGS, find
+from relaxc.build.compiler import KERNEL_FLAGS, cpu_from_system, find
 from relaxc.build.kernels import (
     CUDA_SOURCE,
     LIBRARY,
@@ -20,6 +20,7 @@ from relaxc.build.kernels import (
     Targets,
     build_cubin,
     build_kernels,
+    cpu_of,
     cubin_name,
     cuda_for_dtypes,
 )
@@ -113,8 +114,8 @@ def build(
     `parameters` are a model's parameters, if the plan is for one model. `trace` gives the order of its buckets.
     `targets` are the processors that kernels are compiled for (default: this one).
 
-    Raises SpecError, ModelError (RX0401) if no statement governs one of the parameters, and BuildError (RX05) if there
-    is no working compiler.
+    Raises SpecError, ModelError (RX0401) if no statement governs one of the parameters, and BuildError (RX05) if the
+    cache lacks the kernels and there is no working compiler.
     """
     compiled_for = targets or Targets()
 
@@ -140,8 +141,8 @@ def _identity(
     yield from cautions_of(checked.spec)
     try:
         compiler = find()
-    except BuildError as error:
-        yield error.message  # a plan without kernels needs no compiler
+    except BuildError:  # The plan may have no kernels, or the cache may have them.
+        yield str(cpu_from_system())
     else:
         yield from (compiler.version, str(compiler.cpu), *KERNEL_FLAGS)
 
@@ -178,12 +179,14 @@ def _compile(sources: PlanSources, targets: Targets, folder: Path) -> Manifest:
     """
     (folder / SOURCE).write_text(sources.kernels)
     (folder / CUDA_SOURCE).write_text(sources.cuda)
+    cpu = ""
     if targets.cpu:
-        shutil.copy(build_kernels(sources.kernels), folder / LIBRARY)
+        library = build_kernels(sources.kernels)
+        shutil.copy(library, folder / LIBRARY)
+        cpu = cpu_of(library)
     for architecture in targets.architectures:
         cuda = cuda_for_dtypes(sources.cuda, sources.manifest, targets.gpu_dtypes)
         shutil.copy(build_cubin(cuda, architecture), folder / cubin_name(architecture))
-    cpu = str(find().cpu) if targets.cpu else ""
     return msgspec.structs.replace(sources.manifest, cpu=cpu, architectures=targets.architectures)
 
 

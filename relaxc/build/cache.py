@@ -130,10 +130,10 @@ def lookup(kind: str, key: str) -> Path | None:
     return next((entry for entry in entries if is_complete(entry, LISTING)), None)
 
 
-def find_prefix(kind: str, prefix: str) -> Path | None:
-    """The folder of an intact entry whose key starts with `prefix`, or None."""
+def find_prefix(kind: str, prefix: str, fits: Callable[[Path], bool] = lambda _: True) -> Path | None:
+    """The folder of an intact entry whose key starts with `prefix` and that `fits` accepts, or None."""
     entries = (entry for root in _trusted_roots() for entry in sorted((root / kind).glob(f"{prefix}*")))
-    return next((entry for entry in entries if is_complete(entry, LISTING)), None)
+    return next((entry for entry in entries if is_complete(entry, LISTING) and fits(entry)), None)
 
 
 def get_or_build(kind: str, key: str, build: Build, *, what: str, report: Report, status: Status | None = None) -> Path:

@@ -13,7 +13,7 @@ from pathlib import Path
 from relaxc import resources
 from relaxc.build import cache, nvrtc
 from relaxc.build.cache import on_stderr
-from relaxc.build.compiler import KERNEL_FLAGS, compile_file, find
+from relaxc.build.compiler import KERNEL_FLAGS, compile_file, find, missing_flags
 from relaxc.build.nvrtc import Compiled, Nvrtc
 from relaxc.errors import BuildError
 from relaxc.manifest import Manifest
@@ -22,6 +22,8 @@ from relaxc.protocol.parameters import ITEM_BYTES
 LIBRARY_KIND = "kernels"
 SOURCE = "kernels.cpp"
 LIBRARY = "kernels.so"
+CPU = "cpu.txt"
+"""The processor that a library was compiled for. The file is beside the library in the cache."""
 KERNEL_PARAMETERS = "const relaxrt_segment*, int64_t, const relaxrt_call*, int64_t, int64_t"
 
 CUBIN_KIND = "cubins"
@@ -49,22 +51,44 @@ TARGET_NAMES = ("cpu", "cuda")
 
 
 def build_kernels(source: str) -> Path:
-    """Compile generated kernels for this machine's processor, in less than a second. The result is cached.
+    """Compile generated kernels for this machine's processor. The result is cached, and then needs no compiler.
 
     `source` may include headers of relaxrt/ only. Returns the path of the library in the cache. Raises BuildError:
-    RX0501 if there is no compiler, RX0503 if it fails, RX0504 and RX0505 from the cache.
+    RX0501 if a compiler is needed and missing, RX0503 if it fails, RX0504 and RX0505 from the cache.
     """
-    compiler = find()
+    try:
+        compiler = find()
+    except BuildError:
+        if library := find_cached_kernels(source):
+            return library
+        raise
     runtime = resources.folder("runtime")
     flags = [*KERNEL_FLAGS, *compiler.extra_kernel_flags]
-    key = cache.key_of([_code(source), *headers(runtime), *flags, compiler.version, str(compiler.cpu)])
+    key = f"{_identity(source)}-{cache.key_of([*flags, compiler.version, str(compiler.cpu)])}"
 
     def build(folder: Path) -> None:
         (folder / SOURCE).write_text(source)
+        (folder / CPU).write_text(str(compiler.cpu))
         arguments = [*flags, f"-I{runtime}", SOURCE, "-o", LIBRARY]
         compile_file(compiler, arguments, folder, cache.log_path(folder, key))
 
     return cache.get_or_build(LIBRARY_KIND, key, build, what="these kernels", report=on_stderr) / LIBRARY
+
+
+def find_cached_kernels(source: str) -> Path | None:
+    """Return a cached library of `source` that this processor can run, whichever compiler built it, or None."""
+    entry = cache.find_prefix(LIBRARY_KIND, _identity(source), lambda each: not missing_flags(cpu_of(each / LIBRARY)))
+    return entry / LIBRARY if entry else None
+
+
+def cpu_of(library: Path) -> str:
+    """Return the processor that a library in the cache was compiled for, as a manifest names it."""
+    return library.with_name(CPU).read_text()
+
+
+def _identity(source: str) -> str:
+    """Return a hash of all that the results of the kernels depend on."""
+    return cache.key_of([_code(source), *headers(resources.folder("runtime")), *KERNEL_FLAGS])
 
 
 def _code(source: str) -> str:

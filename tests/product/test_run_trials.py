@@ -42,6 +42,7 @@ def test_a_run_ends_with_its_account_and_writes_it_into_the_report(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CXX", "false")  # On a busy machine, the run could otherwise switch.
+    monkeypatch.setenv("RELAXC_CACHE", str(tmp_path / "cache"))
     launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", str(SCRIPTS / "short.py")]
     options = ["--report", str(file := tmp_path / "report.json")]
     output = output_of(start("-m", "relaxc", "run", *options, "--", sys.executable, *launcher))

@@ -46,6 +46,19 @@ def test_the_entry_depends_on_cpu_and_compiler(root: Path, monkeypatch: pytest.M
         assert kernels.build_kernels(SOURCE) != library
 
 
+def test_without_a_compiler_the_cache_serves_the_libraries_that_this_cpu_can_run(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    library, for_other_cpu = kernels.build_kernels(SOURCE), SOURCE + "\n"
+    with monkeypatch.context() as patches:
+        patches.setattr(kernels, "find", lambda: replace(compiler.find(), cpu=Cpu("x86_64", frozenset({"avx99"}))))
+        kernels.build_kernels(for_other_cpu)
+    monkeypatch.setenv("CXX", "false")
+    assert kernels.build_kernels(SOURCE) == library
+    with pytest.raises(BuildError, match="RX0501"):
+        kernels.build_kernels(for_other_cpu)
+
+
 def test_the_entry_depends_on_the_headers(root: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     library = kernels.build_kernels(SOURCE)
     copy = tmp_path / "runtime"

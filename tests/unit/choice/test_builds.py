@@ -17,11 +17,17 @@ from relaxc.choice.builds import PlanBuild
 CPU = torch.device("cpu")
 
 
-@pytest.mark.slow
-def test_two_builds_give_one_plan_with_its_kernels_and_the_runtime(request: pytest.FixtureRequest) -> None:
+@pytest.fixture
+def cache(request: pytest.FixtureRequest) -> Path:
+    """A cache that has only the runtime."""
     runtime = build_runtime().parent
     cache: Path = request.getfixturevalue("own_cache")
     shutil.copytree(runtime, cache / "runtime" / runtime.name)
+    return cache
+
+
+@pytest.mark.slow
+def test_two_builds_give_one_plan_with_its_kernels_and_the_runtime(cache: Path) -> None:
     builds = [PlanBuild("bf16", CPU, ["f32"]) for _ in range(2)]
     until(lambda: all(build.is_ready or build.error for build in builds))
     assert [build.error for build in builds] == ["", ""]
@@ -31,7 +37,7 @@ def test_two_builds_give_one_plan_with_its_kernels_and_the_runtime(request: pyte
 
 
 @pytest.mark.parametrize("spec", ["bf16", pytest.param("three_bits", marks=pytest.mark.slow)])
-def test_only_the_kernels_of_the_given_dtypes_are_compiled(spec: str) -> None:
+def test_only_the_kernels_of_the_given_dtypes_are_compiled(spec: str, cache: Path) -> None:
     build = PlanBuild(spec, CPU, ["bf16"])
     until(lambda: build.is_ready or build.error)
     assert build.plan is not None, build.error
@@ -42,7 +48,17 @@ def test_only_the_kernels_of_the_given_dtypes_are_compiled(spec: str) -> None:
     assert compiled == {kernel.symbol for kernel in kernels if kernel.dtype == "bf16"}
 
 
-def test_a_missing_compiler_is_an_error(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> None:
+def test_a_plan_in_the_cache_is_ready_at_once_without_a_compiler(monkeypatch: pytest.MonkeyPatch) -> None:
+    first = PlanBuild("bf16", CPU, ["f32"])
+    until(lambda: first.is_ready or first.error)
+    monkeypatch.setenv("CXX", "false")
+    monkeypatch.setattr("relaxc.choice.builds.BackgroundCall", None)
+    assert PlanBuild("bf16", CPU, ["f32"]).plan == first.plan is not None
+
+
+def test_a_missing_compiler_is_an_error(
+    cache: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
     monkeypatch.setenv("PATH", "")
     monkeypatch.delenv("CXX", raising=False)
     build = PlanBuild("bf16", CPU)
