@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import socket
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -19,6 +20,8 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
 import relaxc
 from relaxc.adapters.ddp.wrapper import model_of
+from relaxc.choice import search
+from relaxc.choice.account import describe
 from relaxc.choice.traffic import ReplicaLayout
 
 SWITCH = (
@@ -84,6 +87,25 @@ def without_compiler(rank: int, workers: int) -> list[str]:
 def test_a_host_without_a_compiler_is_named_once(pool: Pool) -> None:
     line = "the run stays with torch's DDP, since host node1 can't build a plan: no C++ compiler was found"
     assert pool.run(without_compiler, 2) == [[line], []]
+
+
+def with_slow_build(rank: int, workers: int) -> tuple[list[str], list[str], list[str]]:
+    """Only rank 1 lacks the plan. Return the log, and the summaries during the build and after it."""
+    with simulated_link("ab", 10 * SLOW_LINK) as link:
+        build = SimpleNamespace(is_ready=rank == 0, error="", dtypes={"f32"}, plan=loops.plan("four_bits"))
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        with patch.object(search, "PlanBuild", return_value=build):
+            assert set(train(model, loops.sgd(model), link, 12)) == {TORCH}
+        during, build.is_ready = describe(link.account()), True
+        assert train(model, loops.sgd(model), link, 1) == ["four_bits"]
+        return link.lines, during, describe(link.account())
+
+
+def test_one_line_announces_a_build_and_the_summary_says_if_it_is_unfinished(pool: Pool) -> None:
+    lines, during, after = pool.run(with_slow_build, 2)[0]
+    assert_lines(lines, "the run builds four_bits in the background, and goes on with torch's DDP meanwhile.*", SWITCH)
+    assert during[-1].startswith("the run has ended before the build of four_bits was finished")
+    assert not any("build" in line for line in after)
 
 
 # --- the bytes of the account
