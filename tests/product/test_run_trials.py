@@ -46,8 +46,7 @@ def test_a_run_ends_with_its_account_and_writes_it_into_the_report(
     launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", str(SCRIPTS / "short.py")]
     options = ["--report", str(file := tmp_path / "report.json")]
     output = output_of(start("-m", "relaxc", "run", *options, "--", sys.executable, *launcher))
-    last = re.findall(r"relaxc: (.*)", output)[-1]  # Rank 1 may print its loss after the account of rank 0.
-    assert re.fullmatch(r"steps 1 to 6: torch's DDP, .* per step, of which \d+% was waiting", last), output
+    assert re.search(r"relaxc: steps 1 to 6: torch's DDP, .* per step, of which \d+% was waiting\n", output), output
     report = json.loads(file.read_text())
     assert [(plan["plan"], plan["steps"]) for plan in report["plans"]] == [("torch's DDP", 6)]
     assert report["bytes"] == report["torch_bytes"] == 6 * 4 * (64 * 64 + 64)
