@@ -14,6 +14,7 @@ from torch import nn
 import relaxc
 from relaxc.adapters.adapter import Adapter
 from relaxc.adapters.ddp.hook import DdpHook
+from relaxc.adapters.ddp.script_hooks import dtype_of_hook, obstacle_of_hook
 from relaxc.adapters.internals.sharded_parameter import local_part
 from relaxc.adapters.loop.optimizers import find_optimizers
 from relaxc.choice.account import PlanPeriod
@@ -32,10 +33,6 @@ from relaxc.training.session import AttachedPlan
 from relaxc.training.setup.checks import trains_torchscript
 from relaxc.training.worker.worker import Worker
 
-AVERAGING_HOOKS = "torch.distributed.algorithms.ddp_comm_hooks.default_hooks"
-"""The module of torch whose hooks only average the gradients, and have no state. A plan may replace these hooks."""
-STEPPING_HOOKS = (".optimizer_overlap_hooks", ".ddp_zero_hook")
-"""The modules of torch whose hooks update the weights. Without its hook, such a script would not train."""
 TORCH_DDP = "torch's DDP"
 ONE_REPLICA = "the model has only one replica"
 
@@ -77,41 +74,6 @@ def obstacle_of_ranks(processes: int) -> str:
         f"only {processes} of the {dist.get_world_size()} ranks train this model together, and a run chooses a plan "
         "only for all ranks. `--spec four_bits` trains the model with a plan"
     )
-
-
-def obstacle_of_hook(hook: Callable[..., Any]) -> str:
-    """Return why a chosen plan can't replace a communication hook of the script, or an empty string."""
-    if _only_averages(hook):
-        return ""
-    if steps_optimizer(hook):
-        return "the script's communication hook steps the optimizer within backward()"
-    return (
-        f"the script's communication hook {getattr(hook, '__name__', hook)} may have a state, or do more than average "
-        "the gradients. `--spec four_bits` replaces the hook"
-    )
-
-
-def _only_averages(hook: Callable[..., Any]) -> bool:
-    """Whether a hook is one of torch's hooks that only average. Each hook that it wraps must only average, too."""
-    return getattr(hook, "__module__", "") == AVERAGING_HOOKS and all(map(_only_averages, _wrapped_hooks(hook)))
-
-
-def steps_optimizer(hook: Callable[..., Any]) -> bool:
-    """Whether a hook is one of torch's hooks that update the weights, or one of torch's wrappers around it."""
-    module = str(getattr(hook, "__module__", ""))
-    if module == AVERAGING_HOOKS:
-        return any(map(steps_optimizer, _wrapped_hooks(hook)))
-    return module.endswith(STEPPING_HOOKS)
-
-
-def _wrapped_hooks(hook: Callable[..., Any]) -> list[Callable[..., Any]]:
-    return [cell.cell_contents for cell in getattr(hook, "__closure__", None) or () if callable(cell.cell_contents)]
-
-
-def dtype_of_hook(hook: Callable[..., Any]) -> torch.dtype | None:
-    """Return the dtype in which a communication hook sends the gradients, or None if it keeps their dtype."""
-    dtypes = {"fp16_compress": torch.float16, "bf16_compress": torch.bfloat16}
-    return next((dtype for name, dtype in dtypes.items() if getattr(hook, "__name__", "").startswith(name)), None)
 
 
 def has_plain_steps(weights: Sequence[nn.Parameter]) -> bool:

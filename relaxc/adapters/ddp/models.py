@@ -10,10 +10,11 @@ import torch.distributed as dist
 from torch import nn
 
 from relaxc.adapters.all_reduce import AllReduce
-from relaxc.adapters.chosen import ChosenDdpModel, steps_optimizer
+from relaxc.adapters.chosen import ChosenDdpModel
 from relaxc.adapters.ddp.arguments import obstacle_of
 from relaxc.adapters.ddp.bucket_size import DDP_BUCKET_BYTES, MEBIBYTE, smaller_buckets
 from relaxc.adapters.ddp.hook import DdpHook
+from relaxc.adapters.ddp.script_hooks import check_replaceable, name_of_hook
 from relaxc.adapters.ddp.weights import ignored_names, take_model
 from relaxc.adapters.internals.callbacks import weak_call
 from relaxc.adapters.internals.sharded_parameter import uses_fsdp
@@ -173,10 +174,8 @@ class NamedDdpModel:
         self.attacher.detach()
 
     def note_script_hook(self, hook: Callable[..., Any]) -> None:
-        if steps_optimizer(hook):
-            message = "the communication hook steps the optimizer within backward(), but a spec replaces this hook"
-            raise ModelError("RX0475", message, "call optimizer.step() after backward()")
-        advise(f"relaxc's spec replaces the communication hook {getattr(hook, '__name__', hook)}")
+        check_replaceable(hook)
+        advise(f"relaxc's spec replaces the communication hook {name_of_hook(hook)}")
 
     def _before_forward(self, wrapper: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         assert self.hook is not None

@@ -170,8 +170,9 @@ class DistributedDataParallel(TorchDDP):
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
         """Register a hook as DDP does. It runs within relaxc's hook, as long as no plan is attached.
 
-        A named spec replaces the hook. Without a spec, a plan may replace only torch's hooks that average and have no
-        state. With any other hook, such as PowerSGD's, the run takes no plan.
+        A named spec replaces torch's own hooks that compute a mean, and refuses any other hook (RX0457, RX0475).
+        Without a spec, a plan may replace only torch's hooks that average and have no state. With any other hook, such
+        as PowerSGD's, the run takes no plan.
         """
         if (model := model_of(self)) is None or model.hook is None:
             _TORCH["register_comm_hook"](self, state, hook)
@@ -179,8 +180,8 @@ class DistributedDataParallel(TorchDDP):
         if model.hook.script_hook is not None:
             raise RuntimeError("register_comm_hook or register_builtin_comm_hook can only be called once.")
         self._check_comm_hook(hook)  # type: ignore[no-untyped-call]
-        model.hook.script_hook = state, hook
         model.note_script_hook(hook)
+        model.hook.script_hook = state, hook
 
     def _register_builtin_comm_hook(self, comm_hook_type: Any) -> None:
         from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook, fp16_compress_hook

@@ -15,10 +15,11 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import Optimizer
 
-from relaxc.adapters.chosen import dtype_of_hook, has_plain_steps, obstacle_of_hook, obstacle_of_ranks
+from relaxc.adapters.chosen import has_plain_steps, obstacle_of_ranks
 from relaxc.adapters.cut.meshes import OWN_MESH
 from relaxc.adapters.ddp.arguments import obstacle_of
 from relaxc.adapters.ddp.models import obstacle_of_module, obstacle_of_reducer
+from relaxc.adapters.ddp.script_hooks import dtype_of_hook, obstacle_of_hook
 from relaxc.adapters.ddp.weights import ignored_names
 from relaxc.adapters.fsdp.chosen import read_sharded, reduce_dtype
 from relaxc.adapters.fsdp.flat_mesh import obstacle_of_cut

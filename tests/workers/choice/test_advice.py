@@ -33,7 +33,7 @@ NAMED = {
     "ZeroRedundancyOptimizer": ["four_bits"],
     "a part of the model": ["four_bits"],
     "join": ["four_bits"],
-    "PowerSGD": ["four_bits"],
+    "PowerSGD": [],
     "subgroup": ["four_bits"],
     "subgroup with sparse gradients": [],
 }

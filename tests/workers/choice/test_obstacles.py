@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 from collections.abc import Callable
 from functools import partial
@@ -51,6 +52,11 @@ def clipping_hook(state: Any, bucket: dist.GradBucket) -> torch.futures.Future[t
 clipping_hook.__annotations__ = {}  # DDP refuses annotations that are strings.
 
 
+@functools.wraps(default_hooks.fp16_compress_hook)
+def decorated_hook(state: Any, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+    return default_hooks.fp16_compress_hook(state, bucket)
+
+
 def register_powersgd(model: Any, is_wrapped: bool = False) -> None:
     state = powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=8, min_compression_rate=0.5)
     hook = powerSGD_hook.powerSGD_hook
@@ -64,6 +70,8 @@ def wrapped_with(obstacle: str, wrap: Callable[..., Any], group: Any) -> Any:
     model = wrap(module, process_group=group)
     if obstacle == "clipping_hook":
         model.register_comm_hook(None, clipping_hook)
+    elif obstacle == "decorated_hook":
+        model.register_comm_hook(None, decorated_hook)
     elif obstacle.endswith(("powerSGD_hook", "wrapper_hook")):
         register_powersgd(model, is_wrapped=obstacle != "powerSGD_hook")
     return model
@@ -87,6 +95,7 @@ def with_obstacle(rank: int, workers: int, obstacle: str) -> list[str]:
         ("sparse", 2),
         ("ignore", 2),
         ("clipping_hook", 2),
+        ("decorated_hook", 2),
         ("powerSGD_hook", 2),
         pytest.param("fp16_compress_wrapper_hook", 2, marks=SLOW),
         ("only one replica", 1),

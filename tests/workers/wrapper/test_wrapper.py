@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import gc
 import pickle
 from contextlib import nullcontext
@@ -15,7 +16,9 @@ import torch.distributed as dist
 from log_lines import warned
 from pool import Pool
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
+from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook, fp16_compress_wrapper
+from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import powerSGD_hook
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel as TorchDDP
 
@@ -402,10 +405,10 @@ def refusals(_rank: int, _workers: int) -> None:
     ignoring = loops.mlp()
     TorchDDP._set_params_and_buffers_to_ignore_for_model(ignoring, ["0.bias"])
     assert "0.bias" in loops.refused("RX0457", lambda: wrap(ignoring, "allreduce"))
+    TorchDDP._set_params_and_buffers_to_ignore_for_model(outermost := nn.Linear(2, 2), [".bias"])
+    assert "bias" in loops.refused("RX0457", lambda: wrap(outermost, "allreduce"))
     model = wrap(loops.mlp(), "allreduce")
     loops.refused("RX0458", lambda: model.relaxed)
-    with warned("spec replaces the communication hook allreduce_hook"):
-        model.register_comm_hook(None, allreduce_hook)
     loops.refused("RX0475", lambda: wrap(loops.mlp(), "allreduce")._register_fused_optim(torch.optim.SGD, 0.1))
     scripted = wrap(nn.Sequential(torch.jit.script(nn.Linear(2, 2))), "allreduce")
     assert "TorchScript" in loops.refused("RX0607", lambda: scripted.attach(loops.sgd(scripted)))
@@ -420,6 +423,26 @@ def refusals(_rank: int, _workers: int) -> None:
 
 def test_what_no_plan_can_do_is_refused(pool: Pool) -> None:
     pool.run(refusals, 2)
+
+
+def with_hooks(_rank: int, _workers: int) -> None:
+    def add_up(_state, bucket):  # DDP refuses annotations that are strings.
+        return dist.all_reduce(bucket.buffer(), async_op=True).get_future().then(lambda done: done.value()[0])
+
+    @functools.wraps(allreduce_hook)
+    def disguised(state, bucket):
+        return add_up(state, bucket)
+
+    for hook in (add_up, disguised, fp16_compress_wrapper(add_up), noop_hook):
+        with pytest.raises(ModelError, match="RX0457: the spec would replace the script's communication hook"):
+            wrap(loops.mlp(), "four_bits").register_comm_hook(None, hook)
+    for hook in (allreduce_hook, fp16_compress_wrapper(powerSGD_hook)):
+        with warned(f"spec replaces the communication hook {hook.__name__}"):
+            wrap(loops.mlp(), "four_bits").register_comm_hook(None, hook)
+
+
+def test_a_spec_replaces_only_the_hooks_of_torch_that_compute_a_mean(pool: Pool) -> None:
+    pool.run(with_hooks, 1)
 
 
 def advice(rank: int, _workers: int, spec: str) -> int:
