@@ -82,8 +82,8 @@ class EqualReplicas:
         """The number of the current iteration, if it sends the checksums."""
         self._weights_differ = workers > 1 and bool(scheduled.weights_with("local", "runs"))
         self._sketch: torch.Tensor | None = None
-        self.drift = None if self._weights_differ else 0.0
-        """The latest estimate of the distance between the replicas, or None before the first."""
+        self.drift: float | None = None
+        """The distance between the replicas at the latest comparison, or None if it is not known."""
         self._pending: PendingComparison | None = None
         self.was_loaded = False
         """Set when all workers have loaded a state, so that the next pass compares the replicas."""
@@ -91,7 +91,7 @@ class EqualReplicas:
 
     def stop(self) -> None:
         """Send no further checksums."""
-        self._period = 0
+        self._period, self.drift = 0, None
 
     def compare_after_load(self) -> None:
         """Compare the replicas after a load. Called at the next training pass, since loads may come in any order."""
@@ -168,9 +168,12 @@ class EqualReplicas:
             for message in pending.messages:
                 connection.groups.collective(partial(lambda work: work, message), sent=0)
             totals, sketches = pending.rows[:, 0].tolist(), pending.rows[:, 1:]
+            are_equal = len(set(totals)) == 1
             if sketches.numel():
                 self.drift = relative_drift(sketches.contiguous().view(torch.float32))
-            if len(set(totals)) == 1:
+            elif not self._weights_differ:  # The checksums cover all weights.
+                self.drift = 0.0 if are_equal else None
+            if are_equal:
                 return
             if connection.failures.is_fault_tolerant:
                 self._leave_if_outvoted(totals, pending.moment)

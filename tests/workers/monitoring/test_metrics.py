@@ -17,6 +17,7 @@ import torch.distributed as dist
 from pool import Pool
 from waiting import until, while_waiting
 
+import relaxc
 from relaxc.training.comm.process_groups import ProcessGroups
 
 DILOCO = "relax with diloco { period = 3 }"
@@ -101,6 +102,23 @@ def waited(rank: int, _workers: int) -> Any:
 def test_a_pause_of_a_worker_is_not_counted_as_its_wait(pool: Pool) -> None:
     (early, _), (late, pause) = pool.run(waited, 2)
     assert 0 < early["wait_share"] <= 1 and (1 - late["wait_share"]) * late["seconds"] >= pause
+
+
+def compared(rank: int, _workers: int) -> None:
+    model = relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan(loops.EXACT), check_every=2)
+    optimizer = loops.sgd(model)
+    loops.step(model, optimizer, rank, 0)
+    assert "drift" not in model.relaxed.metrics()
+    loops.step(model, optimizer, rank, 1)
+    assert model.relaxed.metrics()["drift"] == 0
+    with model.join():  # ends the comparisons
+        loops.step(model, optimizer, rank, 2)
+    assert "drift" not in model.relaxed.metrics()
+    model.detach()
+
+
+def test_a_drift_of_0_is_reported_only_if_the_weights_were_compared(pool: Pool) -> None:
+    pool.run(compared, 2)
 
 
 def true_drift(weights: list[torch.Tensor], workers: int) -> float:
