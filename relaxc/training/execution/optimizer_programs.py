@@ -221,6 +221,7 @@ class OptimizerPrograms:
 
     def initialize(self) -> None:
         """Start the counters and the states anew from the current weights, after `reset`. The states must be zero."""
+        self.versions.refuse_converted()
         for group, initial in zip(self.lockstep_groups, self._initial, strict=True):
             restore(group, initial)
         self.executor.initialize_states(self.lockstep_groups)

@@ -28,7 +28,7 @@ import torch
 from relaxc.errors import ExchangeError
 from relaxc.log import logger
 from relaxc.training.attach_results import CheckedModel, ConnectedPlan, Connection, ScheduledPlan
-from relaxc.training.comm.collectives import count_user_calls
+from relaxc.training.comm.collectives import checksum, count_user_calls
 from relaxc.training.comm.deadlock import LoopEvent
 from relaxc.training.detection import own_socket
 from relaxc.training.execution.plan_programs import PlanPrograms
@@ -64,12 +64,17 @@ class Phase(Enum):
 
 @dataclass
 class Loads:
-    """The calls of `load_state_dict` since the last training pass."""
+    """The loads of the script since the last training pass."""
 
     weights: bool = False
     """Whether the model has loaded a trained parameter."""
     plan_state: bool = False
     """Whether `AttachedPlan.load_state_dict` has run. Its state overrides the state in an optimizer."""
+    first_checksum: int | None = None
+    """The checksum of the weights from which the plan's states have started, until the first training pass.
+
+    It reveals a load that calls no hook, such as the load of torch.distributed.checkpoint, which writes in place.
+    """
 
 
 class Recovery(Protocol):
@@ -129,6 +134,8 @@ class Worker:
         self.steps_until_reorder = OBSERVED_STEP if lacks_order(plan, options) else 0
         """Counts down to the step after which the buckets take the observed order. At 0 they keep their order."""
         self._start(plan, state)
+        if state is None and any(program.starts_from_weights for program in self.scheduled.manifest.programs):
+            self.loads.first_checksum = self.weights_checksum()
         self.metrics = RunMetrics(plan)
         if recovery is not None:
             self.on_close.callback(recovery.close)
@@ -172,6 +179,10 @@ class Worker:
     @property
     def programs(self) -> PlanPrograms:
         return self.plan.connection.programs
+
+    def weights_checksum(self) -> int:
+        """Return the checksum of the weights that this process holds."""
+        return int(checksum(self.scheduled.parameters.local))
 
     # --- the four calls
 
@@ -253,6 +264,7 @@ class Worker:
     def _enter_training(self) -> None:
         if self.phase is Phase.BETWEEN or self.phase is Phase.OPEN:
             self.phase = Phase.TRAINING
+            self.loads.first_checksum = None
             self.connection.failures.loop.reach(self.progress.iterations, LoopEvent.FORWARD)
             self.checks.before_first_pass()
 
@@ -451,6 +463,8 @@ class Worker:
             with torch.inference_mode(False):  # training can't write to tensors of inference mode
                 self._start(plan, state)
             self.metrics.continue_with(plan, keeps_state=True)
+        if self.loads.first_checksum is not None:
+            self.loads.first_checksum = self.weights_checksum() if state is None else None
         self.training.drop_gathered_weights()
         self._end_pass()
 

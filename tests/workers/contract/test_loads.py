@@ -9,7 +9,7 @@ from unittest.mock import patch
 import loops
 import pytest
 import torch
-from cases import some_of
+from cases import pairs, some_of
 from families import FAMILIES
 from pool import Pool
 
@@ -43,6 +43,45 @@ def load_zeros(rank: int, _workers: int, spec: str) -> None:
 @pytest.mark.parametrize("spec", some_of(SPECS, "late_updates", "delayed", "asynchronous"))
 def test_loaded_zeros_stay_at_a_learning_rate_of_0(pool: Pool, spec: str) -> None:
     pool.run(load_zeros, 2, spec)
+
+
+def write_first_weights(rank: int, _workers: int, spec: str, is_wrapped: bool) -> None:
+    """Write in place as torch.distributed.checkpoint does, or through `.data`, which no version counter sees."""
+    model = loops.mlp()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+    if is_wrapped:
+        model = relaxc.DistributedDataParallel(model, spec=loops.plan(SPECS[spec]))
+    relaxed = model.relaxed if is_wrapped else loops.plan(SPECS[spec]).attach(model, optimizer)
+    for weight in model.state_dict().values():
+        weight.fill_(1.0)
+    relaxed.state_dict()  # A script needs it to name the keys of a checkpoint.
+    for weight in model.parameters():
+        weight.data.zero_()
+    for iteration in range(9):
+        loops.step(model, optimizer, rank, iteration)
+    assert not any(weight.any() for weight in model.parameters())
+    relaxed.detach()
+
+
+@pytest.mark.parametrize(("spec", "is_wrapped"), pairs(SPECS, [False, True]))
+def test_a_write_before_the_first_pass_gives_the_first_weights(pool: Pool, spec: str, is_wrapped: bool) -> None:
+    pool.run(write_first_weights, 2, spec, is_wrapped)
+
+
+def write_first_weights_alone(rank: int, _workers: int) -> None:
+    model = loops.mlp()
+    optimizer = loops.sgd(model)
+    loops.plan(SPECS["diloco"]).attach(model, optimizer)
+    if rank == 0:
+        model[0].weight.data.zero_()
+    with patch.object(deadlock, "STALL", 0.1):
+        for iteration in range(9):
+            loops.step(model, optimizer, rank, iteration)
+
+
+def test_a_worker_that_changes_its_first_weights_alone_is_named(pool: Pool) -> None:
+    for good, (_, text) in pool.answers(write_first_weights_alone, 2):
+        assert not good and "RX0603" in text and "rank 0 has called a function that changes the weights" in text
 
 
 def load_own_weights(rank: int, workers: int, spec: str) -> None:
