@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+from itertools import product
 from typing import Any
 
 import loops
 import numpy as np
 import pytest
 import torch
-from cases import pairs
+from cases import some_of
 from pool import Pool
 
 SPECS = {
     "all": "relax gradients { compress = two_means(64), feedback = both }",
     "late": "relax gradients { compress = 4bit, feedback = both, delay = 1, compensate = none }",
 }
+CASES = [(spec, *counts) for spec, counts in product(SPECS, [(4, 2), (2, 3), (3, 1), (2, 2)])]
 State = dict[str, Any]
 
 
@@ -52,8 +54,7 @@ def whole(union: State, kind: str, name: str, workers: int) -> Any:
     return [union.get(f"{kind}/{exchange}/{name}/rank{r}") for r in range(workers)]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("spec", "old", "new"), pairs(SPECS, [(4, 2), (2, 3), (3, 1), (2, 2)], each=2))
+@pytest.mark.parametrize(("spec", "old", "new"), some_of(CASES, ("all", 2, 3)))
 def test_the_mean_of_residuals_and_delayed_gradients_is_kept(pool: Pool, spec: str, old: int, new: int) -> None:
     before = {k: v for state in pool.run(saved_by, old, SPECS[spec]) for k, v in state.items()}
     answers = pool.run(loaded_by, new, SPECS[spec], before)
