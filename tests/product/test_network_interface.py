@@ -42,7 +42,7 @@ for _ in range(3):
     model(torch.randn(4)).backward()
     optimizer.step()
 print("weights", model.module.weight.tolist(), flush=True)
-model.detach()
+model.relaxed.detach()
 """
 ON_DEBIAN = 'mount --bind "$0" /etc/hosts && unset GLOO_SOCKET_IFNAME && exec "$@"'
 HOLD_STORE = "import os, relaxc.elastic.store as s; store = s.serve(int(os.environ['MASTER_PORT']))"

@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import sys
+import venv
 from contextlib import chdir
 from functools import cache
 from pathlib import Path
@@ -170,10 +171,28 @@ def test_a_process_keeps_its_sitecustomize_and_imports_no_torch(
     assert output.out == "own set()\n" and NO_EFFECT in output.err
 
 
+def test_a_python_without_relaxc_gets_a_warning_and_imports_torch(capfd: pytest.CaptureFixture[str]) -> None:
+    venv.create("other")
+    Path("torch.py").write_text("NAME = 'torch of the other environment'")
+    Path("relaxc").mkdir()  # such as a clone of the repository
+    program = "import torch; print(torch.NAME)"
+    assert status(["run", "--", "PYTHONPATH=.", "other/bin/python", "-c", program]) == 0
+    output = capfd.readouterr()
+    assert output.out == "torch of the other environment\n" and "other/bin/python, which has no relaxc" in output.err
+
+
+DESCRIBE_DDP = """
+import inspect, torch
+ddp = torch.nn.parallel.DistributedDataParallel
+print(inspect.getfullargspec(ddp).args, *sorted(vars(ddp)), sep="\\n")
+"""
+
+
 @pytest.mark.slow
-def test_the_constructor_of_ddp_keeps_its_signature() -> None:
-    program = "import inspect, torch; print(inspect.getfullargspec(torch.nn.parallel.DistributedDataParallel).args)"
-    assert "find_unused_parameters" in relaxc_run("allreduce", "-c", program)
+def test_the_class_of_ddp_keeps_its_signature_and_gets_only_one_new_name() -> None:
+    own = output_of(start("-c", DESCRIBE_DDP)).splitlines()
+    changed = relaxc_run("allreduce", "-c", DESCRIBE_DDP).split("relaxc: ")[0].splitlines()
+    assert set(changed) ^ set(own) == {"relaxed"}
 
 
 def test_the_workers_get_a_compiled_plan(capfd: pytest.CaptureFixture[str]) -> None:

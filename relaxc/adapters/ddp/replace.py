@@ -1,4 +1,4 @@
-"""Gives torch's class the methods of `relaxc.DistributedDataParallel`, in a process that `relaxc run` has started."""
+"""Gives torch's class the constructor of `relaxc.DistributedDataParallel`, in a process of `relaxc run`."""
 
 from __future__ import annotations
 
@@ -26,6 +26,8 @@ from relaxc.errors import ExchangeError
 from relaxc.log import advise
 from relaxc.run_environment import MARKER
 
+REPLACED = ("__init__", "register_comm_hook", "_register_builtin_comm_hook", "relaxed")
+"""Only `relaxed` is a new name. Each new name hides the model's attribute from a subclass that passes attributes on."""
 START_WAIT = timedelta(minutes=1)
 """How long init_process_group waits for the addresses of the other workers, which only `relaxc run` sends."""
 
@@ -36,9 +38,8 @@ def replace_ddp(_torch: object) -> None:
     signature = inspect.signature(torch.nn.parallel.DistributedDataParallel.__init__)
     DistributedDataParallel.__init__.__signature__ = signature  # type: ignore[attr-defined]
     # Binding the name to a subclass instead would change the meaning of `super(DistributedDataParallel, self)`.
-    for name, value in vars(DistributedDataParallel).items():
-        if name not in ("__module__", "__dict__", "__weakref__"):
-            setattr(torch.nn.parallel.DistributedDataParallel, name, value)
+    for name in REPLACED:
+        setattr(torch.nn.parallel.DistributedDataParallel, name, vars(DistributedDataParallel)[name])
     dist.distributed_c10d.rendezvous = _rendezvous  # type: ignore[attr-defined]
     skip_search_for_older_objects()
     register_optimizer_step_post_hook(_after_step)  # A step with a closure may attach the plan.

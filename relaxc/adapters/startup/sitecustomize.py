@@ -49,8 +49,15 @@ class TorchFinder:
 
 
 def _change(name: str, module: object) -> None:
-    if importlib.util.find_spec("relaxc") is None:  # An ImportError would be taken for a missing torch.
-        raise RuntimeError(f"`relaxc run` has started {sys.executable}, which has no relaxc: install relaxc there")
+    # The script may start a program of another environment, for example to evaluate. That program must run as usual.
+    package = importlib.util.find_spec("relaxc")
+    if package is None or package.origin is None:  # Any folder with this name is a package without an origin.
+        if name == "torch":
+            sys.stderr.write(
+                f"relaxc: `relaxc run` has no effect on {sys.executable}, which has no relaxc. "
+                "If this process trains, install relaxc there\n"
+            )
+        return
     source, function = CHANGES[name]
     getattr(importlib.import_module(f"relaxc.adapters.{source}"), function)(module)
 

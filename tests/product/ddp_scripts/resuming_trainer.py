@@ -12,6 +12,8 @@ import torch.distributed as dist
 from torch import nn
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
+from relaxc.adapters.ddp.wrapper import model_of
+
 SIZE, STEPS_AFTER_SWITCH = 256, 20
 
 
@@ -31,7 +33,7 @@ class AfterSwitch(TrainerCallback):
         self.trainer, self.steps = trainer, 0
 
     def on_step_end(self, args, state, control, **_):
-        self.steps += self.trainer.model_wrapped.is_attached
+        self.steps += model_of(self.trainer.model_wrapped).is_attached
         if self.steps == STEPS_AFTER_SWITCH:
             control.should_evaluate = control.should_save = control.should_training_stop = True
 

@@ -64,7 +64,7 @@ model = DistributedDataParallel(Model())
 train(model, sgd(model), [rank], report=rank == 0)
 results = {"change": change_of(model), "weights": [value.clone() for value in model.module.state_dict().values()]}
 relaxed = model.relaxed
-model.detach()
+model.relaxed.detach()
 results |= relaxed.stats()
 
 leaders = dist.new_group([0, 2])

@@ -263,9 +263,12 @@ def checkpoint():
 
 
 def has_chosen_plan(model):
+    from relaxc.adapters.ddp.wrapper import model_of
     from relaxc.adapters.fsdp.composable import _chosen
 
-    return _chosen[model].precision is not None if model in _chosen else replicate.state(model)._ddp.is_attached
+    if model in _chosen:
+        return _chosen[model].precision is not None
+    return model_of(replicate.state(model)._ddp).is_attached
 
 
 def until_switch(model):
