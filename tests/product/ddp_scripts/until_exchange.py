@@ -25,25 +25,30 @@ class Model(nn.Module):
 
 
 def errors(model, rows):
-    """Return the squared error of each parameter. The targets are 1 and -1."""
-    return torch.stack([(result.movedim(0, -1) - (-1.0) ** (rows // 4)).square().mean() for result in model(rows)])
+    """Return the squared errors of each parameter's elements. The targets are 1 and -1."""
+    return [(result.movedim(0, -1) - (-1.0) ** (rows // 4)).square() for result in model(rows)]
+
+
+def loss(model, rows):
+    """With a sum, Adam's learning rate also suits the specs that make an update of SGD themselves."""
+    return sum(error.sum() for error in errors(model, rows))
 
 
 def make_optimizer(module):
     return torch.optim.Adam(module.parameters(), lr=0.02)
 
 
-def train(model, module, optimizer, max_steps=5000):
+def train(model, module, optimizer, max_steps=1000):
     """Train `module`, which `model` is or wraps."""
     is_own = torch.arange(SIZE) % dist.get_world_size() == dist.get_rank()
     own, others = torch.arange(SIZE)[is_own], torch.arange(SIZE)[~is_own]
     for _ in range(max_steps // STEPS_BETWEEN_CHECKS):
         for _ in range(STEPS_BETWEEN_CHECKS):
-            errors(model, own).sum().backward()
+            loss(model, own).backward()
             optimizer.step()
             optimizer.zero_grad()
         with torch.no_grad():
-            worst = errors(module, others)
+            worst = torch.stack([error.mean() for error in errors(module, others)])
         assert worst.isfinite().all()
         dist.all_reduce(worst, dist.ReduceOp.MAX)
         if worst.max() < 0.5:  # The errors begin at 1.

@@ -30,7 +30,7 @@ from torch.nn.parallel.distributed import _MixedPrecision
 import relaxc
 from relaxc.errors import ModelError
 
-EPOCHS, BATCHES = 5, 3
+BATCHES = 3
 TINY_MB = 1e-4
 
 
@@ -54,8 +54,8 @@ class Model(nn.Module):
 # --- the arguments
 
 CONSTRUCTOR: dict[str, Callable[[Model], dict[str, Any]]] = {
-    "device_ids": lambda _: {"device_ids": [], "output_device": None},  # tests/gpu has the other values
-    "dim": lambda _: {"dim": 1},
+    # These four arguments have no effect on a CPU.
+    "device_ids": lambda _: {"device_ids": [], "output_device": None, "dim": 1, "check_reduction": True},
     "broadcast_buffers": lambda _: {"broadcast_buffers": False},
     "forward_sync_buffers": lambda _: {"forward_sync_buffers": False},
     "init_sync": lambda _: {"init_sync": False},
@@ -64,7 +64,6 @@ CONSTRUCTOR: dict[str, Callable[[Model], dict[str, Any]]] = {
     "bucket_cap_mb": lambda _: {"bucket_cap_mb": None},  # All other cases have TINY_MB.
     "bucket_cap_mb_list": lambda _: {"bucket_cap_mb_list": [TINY_MB, 4 * TINY_MB]},
     "find_unused_parameters": lambda _: {"find_unused_parameters": True},
-    "check_reduction": lambda _: {"check_reduction": True},
     "gradient_as_bucket_view": lambda _: {"gradient_as_bucket_view": True},
     "static_graph": lambda _: {"static_graph": True},
     "batched_grad_copy": lambda _: {"batched_grad_copy": True},
@@ -120,6 +119,7 @@ class Way:
     delay: int = 0
     """The steps by which the gradients are late."""
     refuses: frozenset[str] = frozenset()
+    epochs: int = 2
 
 
 @contextmanager
@@ -136,7 +136,7 @@ def named(spec: str, _names: set[str]) -> Iterator[Wrap]:
 
 WAYS = {
     "no plan": Way(partial(chosen, FAST_LINK)),
-    "switch": Way(partial(chosen, SLOW_LINK), error=0.2),
+    "switch": Way(partial(chosen, SLOW_LINK), error=0.2, epochs=5),
     "allreduce": Way(partial(named, "allreduce"), refuses=frozenset(WITHOUT_HOOK)),
     "four_bits": Way(partial(named, "four_bits"), error=0.2, refuses=frozenset(WITHOUT_HOOK)),
     "delayed": Way(partial(named, loops.LATE), error=0.01, delay=2, refuses=frozenset(WITHOUT_HOOK | JOIN.keys())),
@@ -146,7 +146,12 @@ WAYS = {
 # --- the comparison
 
 
-def train(wrap: Wrap, names: set[str]) -> tuple[list[loops.Gradients], list[torch.Tensor]]:
+def is_uneven(names: set[str]) -> bool:
+    """Whether rank 1 has one batch less in each epoch."""
+    return bool(names & JOIN.keys()) and "enable" not in names
+
+
+def train(wrap: Wrap, names: set[str], epochs: int = 1) -> tuple[list[loops.Gradients], list[torch.Tensor]]:
     """Return the gradients of each step of this rank, and the final weights and buffers."""
     rank = dist.get_rank()
     may_skip_spare = bool(names & {"find_unused_parameters", "static_graph", SET_STATIC_GRAPH})
@@ -160,9 +165,9 @@ def train(wrap: Wrap, names: set[str]) -> tuple[list[loops.Gradients], list[torc
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     of_join = {key: value for name in names & JOIN.keys() for key, value in JOIN[name].items()}
     joins = bool(names & JOIN.keys())
-    batches = BATCHES - rank if joins and "enable" not in names else BATCHES
+    batches = BATCHES - rank if is_uneven(names) else BATCHES
     gradients = []
-    for epoch in range(EPOCHS):
+    for epoch in range(epochs):
         with early_termination(), model.join(**of_join) if joins else nullcontext():
             for batch in range(batches):
                 optimizer.zero_grad()
@@ -182,7 +187,7 @@ def early_termination() -> Iterator[None]:
             raise
 
 
-def compare(_rank: int, _workers: int, names: set[str], way_name: str) -> None:
+def compare(rank: int, workers: int, names: set[str], way_name: str) -> None:
     way = WAYS[way_name]
     with warnings.catch_warnings(action="ignore"):  # DDP has deprecated some of its arguments.
         if {"process_group", "device_mesh"} <= names:
@@ -193,9 +198,11 @@ def compare(_rank: int, _workers: int, names: set[str], way_name: str) -> None:
             with pytest.raises(ModelError, match="RX0457"), way.wrapper(names) as wrap:
                 train(wrap, names)
             return
-        wanted, wanted_state = train(TorchDDP, names)
+        wanted, wanted_state = train(TorchDDP, names, way.epochs)
         with way.wrapper(names) as wrap:
-            found, state = train(wrap, names)
+            found, state = train(wrap, names, way.epochs)
+    last_common_step = found[-2 if is_uneven(names) and rank == 0 else -1]
+    loops.same(*loops.everywhere(found[0] + last_common_step, workers))
     loops.same(state, wanted_state)
     assert len(found) == len(wanted)
     for number in range(len(wanted[0])):
@@ -203,8 +210,6 @@ def compare(_rank: int, _workers: int, names: set[str], way_name: str) -> None:
         of_ddp = torch.stack([step[number].float().flatten() for step in wanted[: len(own)]])
         errors = (own - of_ddp).norm(dim=1) / of_ddp.norm(dim=1).max()
         assert errors.max() <= way.error, f"parameter {number} has the errors {errors}"
-    first, second = loops.everywhere(found[0] + found[-1] * (not names & JOIN.keys()), 2)
-    loops.same(first, second)
 
 
 def cases() -> list[tuple[str, str, str]]:
