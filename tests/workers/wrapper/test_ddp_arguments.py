@@ -85,7 +85,11 @@ WITHOUT_HOOK = {"skip_all_reduce_unused_params", "mixed_precision", "delay_all_r
 """With these arguments, some gradients don't reach a communication hook. So no plan can train the model."""
 
 OF_THIS_TORCH = [name for name in CONSTRUCTOR if name in inspect.signature(TorchDDP.__init__).parameters]
-PAIRS = list(itertools.combinations([*OF_THIS_TORCH, SET_STATIC_GRAPH, *JOIN], 2))
+BROKEN_IN_TORCH = {("delay_all_reduce_named_params", name) for name in JOIN if name != "enable"}
+"""With these pairs, torch's own DDP fails."""
+PAIRS = [
+    pair for pair in itertools.combinations([*OF_THIS_TORCH, SET_STATIC_GRAPH, *JOIN], 2) if pair not in BROKEN_IN_TORCH
+]
 HARD_PAIRS = [
     ("find_unused_parameters", SET_STATIC_GRAPH),
     ("gradient_as_bucket_view", "static_graph"),
