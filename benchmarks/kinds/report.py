@@ -39,12 +39,13 @@ def cost() -> str:
     *_, coarsest = DEFAULT
     named, *_ = RECOMMENDED
     saved = _saved()
-    harsh = max(loss_ratio(saved, task, spec, compared_seeds(saved, task, spec)) for task in HARSH for spec in DEFAULT)
+    harsh = [loss_ratio(saved, task, coarsest, compared_seeds(saved, task, coarsest)) for task in HARSH]
     return (
         f"For GPT-2, the default sends as little as {100 * share_of_bytes(coarsest):.2g} % of DDP's bytes. This gain "
         "halves with gradients in 16 bits.\nOn [our mostly small tasks](benchmarks/kinds/RESULTS.md) "
         f"([results](benchmarks/kinds/results.jsonl)) with {WORKERS} workers, the same loss takes a median of "
-        f"{further_steps(coarsest)}, and harsh tasks end with up to {harsh:.2f} times DDP's loss.\n"
+        f"{further_steps(coarsest)}.\n[Your model may fare worse](docs/reference/limits.md#quantized-gradients): our "
+        f"stress tests end at a median of {median(harsh):.2f} times DDP's loss, and one at {max(harsh):.1f} times.\n"
         f"[`--spec {named}`](docs/how-to/choose-a-spec.md) sends {100 * share_of_bytes(named):.2g} %, and takes "
         f"{further_steps(named)}."
     )

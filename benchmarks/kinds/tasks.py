@@ -147,6 +147,8 @@ HARSH = (
          harsh.RawTargets(64, transposed=False), UNCLIPPED, 320, 0.008, is_tuned=False),
     Task("raw_targets_transposed", "the same with a weight of the shape (inputs, outputs)",
          harsh.RawTargets(64, transposed=True), UNCLIPPED, 320, 0.008, is_tuned=False),
+    Task("half_raw_targets", "a regression in which every second target is 100 times as large",
+         harsh.HalfRawTargets(64), UNCLIPPED, 320, 0.008, is_tuned=False),
     Task("spikes", "a regression with clipping, in which 1 batch in 40 has 100,000 times the gradient",
          harsh.Spikes(32), TIGHTLY_CLIPPED, 240, 0.002, is_tuned=False),
     Task("two_losses", "two losses of different sizes on one trunk, each with its own Adam",

@@ -154,7 +154,7 @@ def test_a_trial_gives_the_loss_on_a_harsh_task_relative_to_ddp(
     monkeypatch.setattr(sys, "argv", ["trial", "two_bits", "--tasks", "spikes", "--seeds", "2"])
     trial.main()
     assert "| `spikes` | 1.75 |" in capsys.readouterr().out
-    bar = "`two_bits`: highest loss on a harsh task, relative to DDP's | at most 1.5 | 1.75 | **missed**, without 5"
+    bar = "`two_bits`: highest loss on a harsh task, relative to DDP's | at most 1.5 | 1.75 | **missed**, without 6"
     assert bar in report.bar_table(saved)
 
 

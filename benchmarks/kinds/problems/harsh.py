@@ -86,6 +86,16 @@ class RawTargets(_Regression):
         return _NoisyTargets(_units(self.factor, 16) - 1, self.transposed)
 
 
+@dataclass(frozen=True)
+class HalfRawTargets(_Regression):
+    """As `RawTargets`, but every second target is noisy. So half of the elements in each block of a codec are large."""
+
+    factor: float = 100.0
+
+    def model(self) -> nn.Module:
+        return _NoisyTargets(_units(self.factor, 2) - 1, transposed=False)
+
+
 class _NoisyTargets(nn.Module):
     def __init__(self, noise: Tensor, transposed: bool) -> None:
         super().__init__()
