@@ -12,10 +12,10 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import MultipleLocator
 
 from benchmarks.support.plots import BASELINE, COLOURS, RELAXC
-from docs.generate.families import Family
 from docs.generate.timelines import NETWORK_LANES, WORKERS, draw_box, draw_lanes, joined, predicted
 from relaxc import pipeline
 from relaxc.compiler.ir.program import Program
+from relaxc.planner.families import Family
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.async_schedule import FixedDelay
 from relaxc.reference.interpreter import Interpreter

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 from docs.generate import family_figures, figures, library, pages, watched_run
-from docs.generate.families import Family, family_of
 from docs.generate.family_figures import EXAMPLES
 from relaxc.error_reference import read_entries
+from relaxc.planner.families import Family, family_of
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 FAMILIES_PAGE = (DOCS / "explanation" / "families.md").read_text()

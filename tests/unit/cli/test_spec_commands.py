@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
 
 from relaxc.cli.main import status
-from relaxc.cli.spec_commands import library_summaries
 from relaxc.compiler.spec import library
+from relaxc.planner.families import Family
+from relaxc.planner.ranking import RECOMMENDED
 
 
 def test_a_summary_is_the_first_sentence_without_its_source() -> None:
@@ -18,18 +20,18 @@ def test_a_summary_is_the_first_sentence_without_its_source() -> None:
     assert library.summary(text) == "Local SGD: all train alone for a while"
 
 
-def test_each_spec_has_a_line() -> None:
-    lines = dict(library_summaries())
-    assert set(lines) == set(library.specs())
-    assert all(10 < len(line) < 200 for line in lines.values()), lines
-
-
-def test_specs_prints_each(capsys: pytest.CaptureFixture[str]) -> None:
+def test_specs_lists_the_recommended_specs_and_then_the_families(capsys: pytest.CaptureFixture[str]) -> None:
     assert status(["specs"]) == 0
-    out = capsys.readouterr().out
-    lines = out.splitlines()
-    assert [line.split()[0] for line in lines] == list(library.specs())
-    assert not [line for line in lines if "et al" in line or "…" in line]
+    *sections, _hint = (text.splitlines() for text in re.split(r"\n *\n", capsys.readouterr().out))
+    groups = {heading: dict(row.strip().split(maxsplit=1) for row in rows) for heading, *rows in sections}
+    assert list(groups) == ["Recommended", *(family.value for family in Family)]
+    assert tuple(groups["Recommended"]) == RECOMMENDED
+    assert sorted(name for group in groups.values() for name in group) == list(library.specs())
+    assert all(50 < len(line) < 220 for group in groups.values() for line in group.values()), groups
+    assert groups["Asynchronous"]["swarm"].endswith("(Nadiradze et al. 2021)")
+    assert groups["Compressed"]["topk"].endswith("(Aji and Heafield 2017)")
+    assert "random tenth" in groups["Local steps"]["loscar"] and "moment" in groups["Local steps"]["des_loc"]
+    assert "embeddings" in groups["Delayed"]["late_embeddings"]
 
 
 @pytest.mark.parametrize("origin", library.specs())
