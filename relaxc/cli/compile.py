@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from relaxc import pipeline, plan_builder
 from relaxc.build.kernels import CUDA_SOURCE, LOG, Targets, build_cubin, resources_in, targets_of
 from relaxc.build.plan_directory import MANIFEST
-from relaxc.cli import spec_commands
+from relaxc.cli import plan_summary, spec_commands
 from relaxc.cli.predict import load_model
 from relaxc.manifest import decode
-from relaxc.protocol.parameters import Parameter
+from relaxc.planner.profile.profile import Profile, describe
+from relaxc.schedule.plan_schedule import unused_statements
 
 
 def compile(
@@ -46,16 +47,20 @@ def compile(
     folder = output or Path("build") / spec_commands.name_of(source)
     plan_builder.deliver(built, folder, carry_runtime)
     print(f"{folder}: compiled {source.name}")
-    spec_commands.print_completed_statements(pipeline.to_spec(source, settings))
-    for statement in _unused_statements(built, parameters or ()):
+    checked, manifest = pipeline.to_spec(source, settings), decode((built / MANIFEST).read_bytes())
+    spec_commands.print_completed_statements(checked)
+    for statement in unused_statements(manifest, parameters) if parameters else ():
         sys.stderr.write(f"warning: `{statement}` governs no parameter of the model\n")
-    if profile is not None:
-        from relaxc.planner.profile.profile import describe
-
-        print("\n".join(describe(profile)))
+    schedule = plan_summary.example_schedule(manifest, parameters, checked.workers or plan_summary.WORKERS)
+    print("\n".join(plan_summary.describe_plan(manifest, schedule, has_model=parameters is not None)))
+    if parameters is not None:
+        print("\n".join(_order_of_buckets(profile)))
+    if parameters is not None and schedule is not None:
+        print("\n".join(plan_summary.describe_buckets(schedule)))
     if verbose and targets is not None:
         for line in _registers(built, targets):
             print(line)
+    print(f"embed it in place of DistributedDataParallel:\n  {plan_summary.embedding_line(folder)}")
     return spec_commands.OK
 
 
@@ -68,13 +73,12 @@ def _sample(option: str | None) -> Any:
     return parse_sample(option)
 
 
-def _unused_statements(built: Path, parameters: Sequence[Parameter]) -> list[str]:
-    """The statements whose selector matches no parameter of the model."""
-    if not parameters:
-        return []
-    from relaxc.schedule.plan_schedule import unused_statements
-
-    return unused_statements(decode((built / MANIFEST).read_bytes()), parameters)
+def _order_of_buckets(profile: Profile | None) -> Iterator[str]:
+    """Say where the order of the buckets comes from."""
+    if profile is None:
+        yield "without --sample, the buckets follow the order of registration until the run traces its first batch"
+    else:
+        yield from describe(profile)
 
 
 def _targets(target: str | None, arch: str | None) -> Targets | None:

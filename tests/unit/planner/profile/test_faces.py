@@ -73,8 +73,8 @@ def line(text: str) -> str:
 def test_a_plan_with_a_sample_holds_its_trace(folder: Path, capsys: pytest.CaptureFixture[str], sample: str) -> None:
     assert compiled("mlp", sample) == 0
     out, err = capsys.readouterr()
-    assert out.startswith("plan: compiled s.relax\nprofile on cpu: forward ")
-    assert "  0.weight  gradient at " in out and "\nthe buckets follow the FX graph of the model" in out
+    assert out.startswith("plan: compiled s.relax\n") and "\nprofile on cpu: forward " in out
+    assert "\nthe buckets follow the FX graph of the model" in out
     trace = relaxc.load(folder / "plan").manifest.trace
     assert trace is not None and trace.ready("2.weight") < trace.ready("0.weight")
     assert "profile" not in err

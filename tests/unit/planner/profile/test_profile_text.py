@@ -9,7 +9,7 @@ def times(name: str, ready: float | None, needed: float | None, module: str = ""
     return ParameterTimes(name, (1,), "f32", ready, needed, module)
 
 
-def test_the_last_gradients_come_first() -> None:
+def test_the_times_and_the_order_are_described() -> None:
     parameters = (
         times("embed.weight", 0.04, 0.0, "embed"), times("scale", 0.03, 0.0002), times("gone", None, None),
         times("odd", 0.01, None), *(times(f"layer{i}", 0.001 * i, 0.005, f"l{i}") for i in range(1, 4)),
@@ -19,11 +19,6 @@ def test_the_last_gradients_come_first() -> None:
         "profile on cpu: forward 20 ms, backward 40 ms, plain SGD step 2 us (medians of several runs)",
         "the buckets follow the FX graph of the model, which reads 5 weights",
         "without a gradient: gone",
-        "  embed.weight  gradient at 40 ms (100% of backward), weight read at 0 of forward by embed",
-        "  scale         gradient at 30 ms (75% of backward), weight read at 200 us of forward by the model",
-        "  odd           gradient at 10 ms (25% of backward), weight never read",
-        "  layer3        gradient at 3 ms (8% of backward), weight read at 5 ms of forward by l3",
-        "  layer2        gradient at 2 ms (5% of backward), weight read at 5 ms of forward by l2",
     )
 
 
@@ -37,5 +32,4 @@ def test_late_gradients_and_unused_parameters() -> None:
         "the buckets follow the FX graph of the model, which reads 1 weights",
         LATE,
         "without a gradient: p0, p1, p2, p3, p4 and 2 more",
-        "  a  gradient at 0 (0% of backward), weight read at 0 of forward by the model",
     ]
