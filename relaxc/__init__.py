@@ -1,7 +1,7 @@
 """relaxc compiles specs for relaxed exchange in PyTorch data-parallel training.
 
-Wrap a model in `DistributedDataParallel(model, spec=...)`. Or `compile` a spec or `load` a plan, then call
-`plan.attach(model, optimizer)`.
+To embed a plan, wrap the model in `DistributedDataParallel(model, spec="FOLDER")`. For a model without DDP, `compile` a
+spec or `load` a plan, and call `plan.attach(model, optimizer)`. A script with its own collectives uses an `Exchange`.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from relaxc.version import __version__
 
 if TYPE_CHECKING:
     from relaxc.adapters.ddp.wrapper import DistributedDataParallel
+    from relaxc.adapters.explicit.exchange import Exchange, comm_hook
     from relaxc.api import compile, load
     from relaxc.elastic.membership import Membership, membership
     from relaxc.elastic.sampler import ElasticBatchSampler
@@ -22,9 +23,11 @@ __all__ = [
     "AttachedPlan",
     "DistributedDataParallel",
     "ElasticBatchSampler",
+    "Exchange",
     "Membership",
     "Plan",
     "__version__",
+    "comm_hook",
     "compile",
     "load",
     "membership",
@@ -34,6 +37,8 @@ _MODULES = {
     "compile": "api",
     "load": "api",
     "DistributedDataParallel": "adapters.ddp.wrapper",
+    "Exchange": "adapters.explicit.exchange",
+    "comm_hook": "adapters.explicit.exchange",
     "ElasticBatchSampler": "elastic.sampler",
     "Membership": "elastic.membership",
     "Plan": "training.plan",

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from torch.optim.optimizer import Optimizer
 
+from relaxc.adapters.explicit.exchange import connected_exchanges
 from relaxc.training.model.parameters import is_attached
 from relaxc.training.model.training_objects import parameters_of
 
@@ -44,7 +45,7 @@ def unreached_library(optimizer: Optimizer) -> Unreached | None:
 
     This function reads the call stack and not the imported modules, since Trainer imports all installed libraries.
     """
-    if any(map(is_attached, parameters_of(optimizer))):
+    if connected_exchanges or any(map(is_attached, parameters_of(optimizer))):
         return OWN_SPEC
     for frame, _ in traceback.walk_stack(None):
         if obstacle := LIBRARIES.get(frame.f_globals.get("__name__", "").partition(".")[0]):

@@ -21,6 +21,7 @@ from relaxc.training.session import AttachedPlan
 from relaxc.training.setup.checks import training_objects
 from relaxc.training.setup.kernels import has_kernels
 from relaxc.training.start import log_attach, start_worker
+from relaxc.training.state.in_optimizer import note_loads
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -38,6 +39,11 @@ class Plan:
     library: Path | None
     runtime: Path | None = None
     folder: Path | None = None
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Start to note loads, as `relaxc.compile` does, since a spawned worker may get its plan as an argument."""
+        vars(self).update(state)
+        note_loads()
 
     def attach(
         self,

@@ -243,15 +243,19 @@ step(FullyShardedDataParallel(torch.nn.Linear(2, 2), device_id=torch.device("cpu
 step(torch.nn.Linear(2, 2), "deepspeed.runtime.zero.stage_1_and_2")  # as with stage 0
 step(torch.nn.Linear(2, 2), "megatron.core.optimizer.optimizer")
 step(torch.nn.Linear(2, 2))
+import relaxc
+(exchange := relaxc.Exchange("allreduce", ones := torch.ones(2))).all_reduce(ones)
+step(torch.nn.Linear(2, 2))
 """
 
 
 @pytest.mark.slow
 def test_what_is_not_reached_is_named_at_its_first_step() -> None:
     output = relaxc_run("allreduce", "-c", NOT_REACHED)
-    names = ["the old FullyShardedDataParallel", "DeepSpeed", "Megatron", "by hand"]
+    names = ["the old FullyShardedDataParallel", "DeepSpeed", "Megatron", "by hand", "names a spec itself"]
     for name, text in zip(names, output.split("next script")[1:], strict=True):
         assert "has no effect so far" in text and [other for other in names if other in text] == [name], output
+        assert ("with relaxc.Exchange" in text) == (name != names[-1])
     assert all(name in output for name in ("fsdp_version: 2", "fsdp_config", "strategy=fsdp2", "ModelParallelStrategy"))
     assert NO_EFFECT in output
 

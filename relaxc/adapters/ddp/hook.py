@@ -18,17 +18,19 @@ from relaxc.adapters.internals.objects import never_compiled
 from relaxc.training.model.parameters import Gradients
 
 
-class DdpHook(Adapter):
-    """Averages the gradients of a wrapper over `group`, as the only communication hook that DDP calls.
+class BucketAdapter(Adapter):
+    """Averages the gradients in DDP's buckets over `group`. Each communication hook of relaxc calls `run`.
 
     DDP calls the hook for each bucket in order, and reads no result before the last call has returned. So the last call
     waits for all means. Within join(), a process without a batch makes the same calls with zeros.
+
+    Without the `wrapper`, the adapter knows no argument of join(), as torch's own hooks don't.
     """
 
-    def __init__(self, wrapper: Any, group: dist.ProcessGroup) -> None:
+    def __init__(self, parameters: list[Any], group: dist.ProcessGroup, wrapper: Any) -> None:
         super().__init__()
         self.group = group
-        self.parameters: list[torch.nn.Parameter] = [p for p in wrapper.module.parameters() if p.requires_grad]
+        self.parameters: list[torch.nn.Parameter] = parameters
         """The parameters that DDP trains."""
         self.script_hook: tuple[object, Callable[..., Future[torch.Tensor]]] | None = None
         """The state and the hook that the script has registered. That hook runs while `worker` is None."""
@@ -37,21 +39,16 @@ class DdpHook(Adapter):
         DDP skips each parameter that this process has not used, although another process may have used it."""
         self.on_joined: Callable[[], None] = lambda: None
         """Called before each exchange that a process without a batch makes within join()."""
-        self._wrapper: Any = weakref.proxy(wrapper)
+        self._wrapper: Any = None if wrapper is None else weakref.proxy(wrapper)
         self._missing = 0
         """The number of parameters that the current exchange still lacks. A bucket's own `index()` and `is_last()`
         can't tell: in the first pass of a static graph, each bucket has the index 0."""
         self._factor = 1.0
         self._in_flight: list[dist.Work | Future[torch.Tensor]] = []
         self._gradients: Gradients = []
-        # The garbage collector can't see references in DDP's reducer, so a strong reference could leak the model.
-        dist._register_comm_hook(wrapper.reducer, weakref.proxy(self), DdpHook._run)  # type: ignore[attr-defined]  # noqa: SLF001
-
-    def no_sync(self) -> AbstractContextManager[None]:
-        return self._wrapper.no_sync()  # type: ignore[no-any-return]
 
     @never_compiled  # A script may compile a function that calls backward().
-    def _run(self, bucket: GradBucket) -> Future[torch.Tensor]:
+    def run(self, bucket: GradBucket) -> Future[torch.Tensor]:
         if not self._missing:
             self._begin(bucket.buffer().device)
         parameters = bucket.parameters()
@@ -110,6 +107,18 @@ class DdpHook(Adapter):
                 gradient.copy_(results.get(parameter, gradient))
         if self.fills_unused and (self._wrapper.find_unused_parameters or self._wrapper.static_graph):
             _write_gradients(gradients)
+
+
+class DdpHook(BucketAdapter):
+    """The hook of a wrapper that relaxc has constructed. It is the only communication hook that DDP calls."""
+
+    def __init__(self, wrapper: Any, group: dist.ProcessGroup) -> None:
+        super().__init__([p for p in wrapper.module.parameters() if p.requires_grad], group, wrapper)
+        # The garbage collector can't see references in DDP's reducer, so a strong reference could leak the model.
+        dist._register_comm_hook(wrapper.reducer, weakref.proxy(self), DdpHook.run)  # type: ignore[attr-defined]  # noqa: SLF001
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        return self._wrapper.no_sync()  # type: ignore[no-any-return]
 
 
 @torch.no_grad()

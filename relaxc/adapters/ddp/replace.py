@@ -20,7 +20,7 @@ from relaxc.adapters.internals.distributed import PrefixStore
 from relaxc.adapters.internals.objects import never_compiled
 from relaxc.adapters.internals.versions import advise_of_new_torch
 from relaxc.adapters.loop.optimizers import skip_search_for_older_objects
-from relaxc.adapters.unreached import BY_HAND, unreached_library
+from relaxc.adapters.unreached import BY_HAND, OWN_SPEC, unreached_library
 from relaxc.choice.account import note_optimizer_step
 from relaxc.errors import ExchangeError
 from relaxc.log import advise
@@ -71,5 +71,6 @@ def _check_effect(optimizer: Optimizer) -> None:
         return
     # torch makes a step with a learning rate of 0 to create the optimizer's state for a checkpoint.
     if any(group.get("lr", 1) for group in optimizer.param_groups):
-        reason, remedy = unreached_library(optimizer) or BY_HAND
-        advise(f"`relaxc run` has no effect so far: {reason}. To let it take effect, {remedy}")
+        reason, remedy = unreached = unreached_library(optimizer) or BY_HAND
+        other_way = "" if unreached is OWN_SPEC else ". Or average the gradients between the hosts with relaxc.Exchange"
+        advise(f"`relaxc run` has no effect so far: {reason}. To let it take effect, {remedy}{other_way}")

@@ -18,8 +18,8 @@ from relaxc import log
 from relaxc.adapters.ddp.arguments import sort_arguments
 from relaxc.adapters.internals.versions import advise_of_new_torch
 from relaxc.adapters.loop import optimizers  # noqa: F401 - its import starts to note optimizers
+from relaxc.api import open_spec
 from relaxc.errors import ModelError
-from relaxc.resources import is_plan
 from relaxc.run_environment import ATTACH, SHARDS, SOURCE, SPEC, lacks_plan
 
 if TYPE_CHECKING:
@@ -218,4 +218,4 @@ def plan_of(spec: str | Path | relaxc.Plan | None, settings: Mapping[str, Any] |
         if settings:
             raise ModelError("RX0457", "settings can't change a compiled plan", "pass them to relaxc.compile")
         return spec
-    return relaxc.load(spec) if is_plan(spec) and not settings else relaxc.compile(spec, settings=settings)
+    return open_spec(spec, settings)

@@ -18,7 +18,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from relaxc.training.model.training_objects import inner_optimizers, parameters_of
-from relaxc.training.state import in_optimizer  # noqa: F401 - its import starts to note loads
+from relaxc.training.state.in_optimizer import note_loads
 
 _numbers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 """The optimizers and scalers that exist, numbered in the order of their construction.
@@ -122,6 +122,7 @@ def _note_new_objects(owner: type, name: str) -> None:
     setattr(owner, name, noting)
 
 
+note_loads()
 for _owner in (Optimizer, GradScaler):
     _note_new_objects(_owner, "__init__")
     _note_new_objects(_owner, "__setstate__")  # copies and unpickled objects

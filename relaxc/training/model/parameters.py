@@ -195,6 +195,15 @@ def read_parameters(
     return replace(describe_parameters(tensors, roles_of(model, trace)), frozen=frozen)
 
 
+def read_tensors(tensors: Mapping[str, Any], roles: Mapping[str, Any]) -> ModelParameters:
+    """Like `describe_parameters`, but raises ModelError (RX04) if no plan can serve the tensors."""
+    for name, tensor in tensors.items():
+        _refuse_storage(name, tensor, needs_data=True)
+        _refuse_layout(name, tensor)
+    _refuse_several_devices(list(tensors.items()))
+    return describe_parameters(tensors, roles)
+
+
 def describe_parameters(trained: Mapping[str, nn.Parameter], roles: Mapping[str, Any]) -> ModelParameters:
     """Describe tensors, which need not belong to a model. Both arguments are by name."""
     parameters = tuple(

@@ -2,8 +2,8 @@
 
 The value of this key is the optimizer's *entry*, not an `Entry` of entries.py. worker/resume.py makes and uses it.
 
-A script may load its optimizer before a plan is attached. So from the import of this module on, each optimizer keeps
-the entry that it has loaded, until a plan takes it.
+A script may load its optimizer before a plan is attached. So once `note_loads` has run, each optimizer keeps the
+entry that it has loaded, until a plan takes it.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cached_property, partial, wraps
+from functools import cache, cached_property, partial, wraps
 from inspect import isfunction
 from typing import Any
 
@@ -143,8 +143,9 @@ def without_restart(optimizer: Optimizer) -> Iterator[None]:
         hook.loaded = loaded
 
 
-def _note_loads() -> None:
-    """Wrap the method of the class, since torch has no global hook for loads."""
+@cache
+def note_loads() -> None:
+    """Wrap `load_state_dict` of all classes of optimizers, since torch has no global hook for loads."""
     load = Optimizer.load_state_dict
 
     @wraps(load)
@@ -154,6 +155,8 @@ def _note_loads() -> None:
             hook.note_load(state_dict)
 
     Optimizer.load_state_dict = load_and_note  # type: ignore[method-assign, assignment]
+    _note_loads_of_subclass(Optimizer)
+    Optimizer.__init_subclass__ = classmethod(_init_subclass)  # type: ignore[method-assign, assignment]
 
 
 def _note_loads_of_subclass(owner: type[Optimizer]) -> None:
@@ -178,8 +181,3 @@ def _note_loads_of_subclass(owner: type[Optimizer]) -> None:
 def _init_subclass(owner: type[Optimizer], /, **kwargs: Any) -> None:
     super(Optimizer, owner).__init_subclass__(**kwargs)
     _note_loads_of_subclass(owner)
-
-
-_note_loads()
-_note_loads_of_subclass(Optimizer)
-Optimizer.__init_subclass__ = classmethod(_init_subclass)  # type: ignore[method-assign, assignment]

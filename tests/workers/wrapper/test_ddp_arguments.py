@@ -138,7 +138,18 @@ def named(spec: str, _names: set[str]) -> Iterator[Wrap]:
     yield partial(relaxc.DistributedDataParallel, spec=loops.plan(spec))
 
 
+@contextmanager
+def with_comm_hook(_names: set[str]) -> Iterator[Wrap]:
+    def wrap(module: nn.Module, **arguments: Any) -> TorchDDP:
+        model = TorchDDP(module, **arguments)
+        model.register_comm_hook(relaxc.Exchange(loops.plan("four_bits"), model), relaxc.comm_hook)
+        return model
+
+    yield wrap
+
+
 WAYS = {
+    "comm_hook": Way(with_comm_hook, error=0.2, refuses=frozenset(WITHOUT_HOOK - {"delay_all_reduce_named_params"})),
     "no plan": Way(partial(chosen, FAST_LINK)),
     "switch": Way(partial(chosen, SLOW_LINK), error=0.2, epochs=5),
     "allreduce": Way(partial(named, "allreduce"), refuses=frozenset(WITHOUT_HOOK)),

@@ -1,0 +1,1 @@
+"""The adapter that a script calls itself: `relaxc.Exchange` and `relaxc.comm_hook`."""

@@ -1,0 +1,34 @@
+"""Scripts with their own collectives, and Lightning's hook, reach their plain loss with a tenth of the bytes."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from waiting import HANG
+
+import relaxc
+
+SCRIPT = Path(__file__).with_name("explicit_scripts") / "two_hosts.py"
+
+
+@pytest.mark.slow
+def test_a_sharded_optimizer_fsdp1_and_lightning_on_two_hosts(tmp_path: Path) -> None:
+    pytest.importorskip("lightning")
+    relaxc.compile("compress=3bit")  # fill the cache before the hosts start
+    hosts = [sys.executable, "-m", "relaxc", "hosts", "--network", "10Gbps", "--"]
+    command = [*hosts, str(Path(sys.executable).with_name("torchrun")), "--nproc-per-node", "2", str(SCRIPT)]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=3 * HANG, check=False)
+    if "can't emulate hosts" in done.stderr:
+        pytest.skip(done.stderr)
+    assert done.returncode == 0, done.stderr
+    runs = [json.loads(line) for line in re.findall(r"RESULT (.*)", done.stdout)]
+    print(*runs, sep="\n")
+    assert len(runs) == 6
+    for (name, _, plain_loss, plain_bytes), (_, _, loss, sent) in zip(runs[::2], runs[1::2], strict=True):
+        assert loss == pytest.approx(plain_loss, rel=0.02) and plain_loss < 0.2, name
+        assert 2 / 32 < sent / plain_bytes < 4 / 32, name

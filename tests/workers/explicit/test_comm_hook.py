@@ -1,0 +1,84 @@
+"""`relaxc.comm_hook` beside other hooks, and with a wrong state. test_ddp_arguments.py has the arguments of DDP."""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import loops
+import torch
+import torch.distributed as dist
+from pool import Pool
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_wrapper
+from torch.nn.parallel import DistributedDataParallel
+
+import relaxc
+
+
+def wrapped(module: nn.Module, hook: Callable[..., Any] = relaxc.comm_hook, of: Any = None) -> nn.Module:
+    """Wrap `module` with small buckets. The Exchange is made from `of`, or else from the wrapper."""
+    model = DistributedDataParallel(module, bucket_cap_mb=1e-4, find_unused_parameters=True)
+    model.register_comm_hook(relaxc.Exchange(loops.plan(loops.EXACT), model if of is None else of), hook)
+    return model
+
+
+def assert_means(model: nn.Module, factor: float = 1.0) -> None:
+    wanted = loops.mean_alone(loops.mlp(), dist.get_world_size(), lambda alone, rank: loops.backward(alone, rank, 0))
+    loops.backward(model, dist.get_rank(), 0)
+    loops.close(loops.gradients(model), [factor * mean for mean in wanted])
+
+
+def within_other_hooks(rank: int, _workers: int) -> None:
+    def doubling(state, bucket):
+        return relaxc.comm_hook(state, bucket).then(lambda future: 2 * future.value())
+
+    def waiting(state, bucket):
+        return relaxc.comm_hook(state, bucket).wait()
+
+    assert_means(wrapped(loops.mlp(), doubling), factor=2)
+    model = wrapped(loops.mlp(), fp16_compress_wrapper(relaxc.comm_hook))
+    assert "is float16" in loops.refused("RX0640", lambda: loops.backward(model, rank, 0))
+    loops.refused("RX0641", lambda: loops.backward(wrapped(loops.mlp(), waiting), rank, 0))
+
+
+def test_a_hook_around_it_gets_the_means_or_an_error(pool: Pool) -> None:
+    pool.run(within_other_hooks, 2)
+
+
+def wrong_states(rank: int, _workers: int) -> None:
+    module = loops.mlp()
+    larger = [*module.parameters(), torch.ones(3)]
+    for of, message in ((loops.mlp(), "was not made for"), (larger, "no gradients for 1 of the Exchange's 7")):
+        assert message in loops.refused("RX0640", lambda: loops.backward(wrapped(module, of=of), rank, 0))  # noqa: B023
+        module = loops.mlp()
+        larger[:-1] = module.parameters()
+    model = DistributedDataParallel(module)
+    model.register_comm_hook(None, relaxc.comm_hook)
+    loops.refused("RX0640", lambda: loops.backward(model, rank, 0))
+
+
+def test_a_state_for_other_parameters_is_refused(pool: Pool) -> None:
+    pool.run(wrong_states, 2)
+
+
+def accumulation(rank: int, workers: int) -> None:
+    def two_passes(model: nn.Module, of_rank: int) -> None:
+        for iteration in range(2):
+            loops.backward(model, of_rank, iteration)
+
+    model = wrapped(loops.mlp())
+    with model.no_sync():
+        loops.backward(model, rank, 0)
+    loops.backward(model, rank, 1)
+    loops.close(loops.gradients(model), loops.mean_alone(loops.mlp(), workers, two_passes))
+    reference = weakref.ref(model)
+    del model
+    gc.collect()
+    assert reference() is None
+
+
+def test_no_sync_accumulates_and_the_hook_keeps_no_model_alive(pool: Pool) -> None:
+    pool.run(accumulation, 2)
