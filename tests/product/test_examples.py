@@ -1,4 +1,4 @@
-"""The examples run for 40 steps and learn something."""
+"""The examples run and learn something."""
 
 from __future__ import annotations
 
@@ -6,38 +6,60 @@ import os
 import re
 import signal
 import subprocess
+import sys
+from pathlib import Path
 
 import pytest
+from code_blocks import blocks
 from ports import free_port
 from torchrun import ROOT, output_of, start, torchrun
+from waiting import HANG
 
 from relaxc.elastic.store import serve
 
 EXAMPLES = ROOT / "examples"
+INDEX = EXAMPLES / "README.md"
 
 
 def assert_trained(text: str) -> None:
-    """The accuracy after 40 steps of two workers is far above chance, which is 0.1."""
+    """The accuracy is far above chance, which is 0.1."""
     accuracy = re.search(r"held-out accuracy ([\d.]+)", text)
     assert accuracy and float(accuracy[1]) > 0.6, text
 
 
-LOOPS = {
-    "accumulate_amp_clip.py": ("--spec", "choco"),
-    "muloco.py": (),
-    "plain.py": ("--spec", "local_sgd"),
-}
+def test_the_index_lists_each_example_and_quotes_the_three_steps() -> None:
+    files = {path.name for path in EXAMPLES.iterdir() if path.is_file()} - {INDEX.name}
+    assert set(re.findall(r"\]\((\w+\.\w+)\)", INDEX.read_text())) == files
+    for block in blocks(INDEX):
+        assert block.text in (EXAMPLES / ("gradients.relax" if block.language == "relax" else "train.py")).read_text()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", list(LOOPS))
-def test_an_example_trains(name: str) -> None:
-    assert_trained(torchrun(EXAMPLES / name, "--steps", "40", *LOOPS[name], imports=["sklearn.datasets"]))
+def test_the_three_steps_run_as_they_are_printed(tmp_path: Path) -> None:
+    (tmp_path / "examples").symlink_to(EXAMPLES)
+    commands = "".join(block.text for block in blocks(INDEX) if block.language == "sh")
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    environment = {**os.environ, "PATH": path, "PET_MASTER_PORT": str(free_port())}
+    output = subprocess.check_output(
+        ["bash", "-euc", commands], cwd=tmp_path, env=environment, stderr=subprocess.STDOUT, text=True, timeout=HANG
+    )
+    assert_trained(output)
+    assert 'spec="build/gradients")' in output and "attached gradients on 2 workers" in output, output
 
 
 @pytest.mark.slow
-def test_a_sharded_model() -> None:
-    assert_trained(torchrun(EXAMPLES / "fsdp2.py", "--steps", "40", workers=4))
+@pytest.mark.parametrize("name", ["own_collectives", "plain", "accumulate_amp_clip", "muloco", "fsdp2"])
+def test_an_example_trains_with_its_printed_arguments(name: str) -> None:
+    script = EXAMPLES / f"{name}.py"
+    command = re.search(rf'torchrun --nproc-per-node (\d) examples/{name}\.py([^"\n]*)', script.read_text())
+    assert command
+    assert_trained(torchrun(script, *command[2].split(), workers=int(command[1]), imports=["sklearn.datasets"]))
+
+
+@pytest.mark.slow
+def test_a_loss_scale_and_clipping_also_train_with_gossip() -> None:
+    script = EXAMPLES / "accumulate_amp_clip.py"
+    assert_trained(torchrun(script, "--steps", "40", "--spec", "choco", imports=["sklearn.datasets"]))
 
 
 def attached_shards(agent: subprocess.Popen[str]) -> dict[int, tuple[int, int]]:
