@@ -22,6 +22,8 @@ AVERAGING = STATELESS | {f"{PACKAGE}.{name}" for name in ("powerSGD_hook", "quan
 """The modules of torch whose hooks compute or approximate a mean. A named spec replaces these hooks."""
 STEPPING = {f"{PACKAGE}.optimizer_overlap_hooks", f"{PACKAGE}.ddp_zero_hook"}
 """The modules of torch whose hooks update the weights. Without its hook, such a script would not train."""
+COMM_HOOK = "relaxc.adapters.explicit.exchange"
+"""The module of `relaxc.comm_hook`."""
 
 
 def obstacle_of_hook(hook: Hook) -> str:
@@ -29,6 +31,8 @@ def obstacle_of_hook(hook: Hook) -> str:
     modules = _modules_of(hook)
     if modules <= STATELESS:
         return ""
+    if COMM_HOOK in modules:
+        return "the script exchanges with its own spec, through relaxc.comm_hook"
     if modules & STEPPING:
         return "the script's communication hook steps the optimizer within backward()"
     return (
@@ -42,6 +46,9 @@ def check_replaceable(hook: Hook) -> None:
     if modules & STEPPING:
         message = "the communication hook steps the optimizer within backward(), but a spec replaces this hook"
         raise ModelError("RX0475", message, "call optimizer.step() after backward()")
+    if COMM_HOOK in modules:
+        message = "the model has two specs: one from `--spec` or the wrapper, and one from relaxc.comm_hook"
+        raise ModelError("RX0457", message, "leave out one of the two")
     if not modules <= AVERAGING:
         raise ModelError(
             "RX0457",

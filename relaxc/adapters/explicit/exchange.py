@@ -11,6 +11,7 @@ from typing import Any, Self
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch._C._distributed_c10d import GradBucket  # not exported to type checkers
 from torch.nn.parallel import DistributedDataParallel
 
 from relaxc.adapters.ddp.arguments import obstacle_of
@@ -238,7 +239,8 @@ class Exchange:
             raise ExchangeError("RX0641", f"{call} while the last exchange is in flight", remedy)
         return self._averager
 
-    def _take_bucket(self, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+    @never_compiled  # A script may compile a function that calls backward().
+    def _take_bucket(self, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
         if self._hook is None or not self._hook.is_in_pass:
             averager = self._idle_averager("comm_hook")
             wrapper = None if self._wrapper is None else self._wrapper()
@@ -247,8 +249,7 @@ class Exchange:
         return self._hook.run(bucket)
 
 
-@never_compiled  # A script may compile a function that calls backward().
-def comm_hook(state: Exchange, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
+def comm_hook(state: object, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
     """A communication hook for torch's DistributedDataParallel, which averages the gradients with an `Exchange`.
 
     The exchange overlaps with the backward pass, and has the same bits as `relaxc.DistributedDataParallel`. In

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -51,7 +51,7 @@ def _of_model(model: nn.Module, trace: ModelTrace | None, ignored: set[str]) -> 
     return Templates(dict(trained), roles_of(model, trace))
 
 
-def as_list(tensors: Tensors) -> list[torch.Tensor]:
+def as_list(tensors: object) -> list[Any]:
     """Return the items of `tensors`. A single tensor is one item, and not a sequence of rows."""
     return list(tensors) if isinstance(tensors, Iterable) and not isinstance(tensors, torch.Tensor) else [tensors]
 

@@ -10,7 +10,9 @@ from typing import Any
 import loops
 import torch
 import torch.distributed as dist
+from choosing import SLOW_LINK
 from pool import Pool
+from simulated_link import simulated_link
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_wrapper
 from torch.nn.parallel import DistributedDataParallel
@@ -62,6 +64,25 @@ def wrong_states(rank: int, _workers: int) -> None:
 
 def test_a_state_for_other_parameters_is_refused(pool: Pool) -> None:
     pool.run(wrong_states, 2)
+
+
+def within_the_wrapper(rank: int, _workers: int) -> None:
+    """`relaxc run` gives torch's class the same constructor and the same `register_comm_hook`."""
+    with simulated_link("ab", SLOW_LINK) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        model.register_comm_hook(relaxc.Exchange(loops.plan(loops.EXACT), model), relaxc.comm_hook)
+        for _ in range(20):
+            model.zero_grad()
+            assert_means(model)
+        assert not model.is_attached
+        assert rank or any("through relaxc.comm_hook" in line for line in link.lines), link.lines
+    named = relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan("four_bits"))
+    exchange = relaxc.Exchange(loops.plan(loops.EXACT), named)
+    assert "two specs" in loops.refused("RX0457", lambda: named.register_comm_hook(exchange, relaxc.comm_hook))
+
+
+def test_autotuning_keeps_the_hook_and_a_named_spec_refuses_it(pool: Pool) -> None:
+    pool.run(within_the_wrapper, 2)
 
 
 def accumulation(rank: int, workers: int) -> None:
