@@ -216,7 +216,7 @@ class Exchange:
         if self._group is not None and self._group is not dist.group.WORLD:
             message = "an Exchange with its own process group can't be copied or pickled, and neither can the group"
             raise ExchangeError("RX0641", message, "save exchange.state_dict(), and keep the object out of the model")
-        return vars(self) | dict.fromkeys(("_group", "_wrapper", "_averager", "_hook", "_pending"))
+        return vars(self) | dict(_group=None, _wrapper=None, _averager=None, _hook=None, _pending=None)  # noqa: C408
 
     def _disconnect(self) -> None:
         averager, self._is_closed = self._averager, True
@@ -271,14 +271,14 @@ def comm_hook(state: object, bucket: GradBucket) -> torch.futures.Future[torch.T
             the dtype of the bucket. `Exchange.all_reduce` lists further errors.
 
     Example:
-        >>> ddp = torch.nn.parallel.DistributedDataParallel(model)
+        >>> ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 2))
         >>> ddp.register_comm_hook(relaxc.Exchange("four_bits", ddp), relaxc.comm_hook)
         >>> ddp(torch.ones(4, 8)).sum().backward()
     """
     if not isinstance(state, Exchange):
         remedy = "call ddp_model.register_comm_hook(relaxc.Exchange(spec, ddp_model), relaxc.comm_hook)"
         raise ExchangeError("RX0640", f"the state of relaxc.comm_hook is {state!r}, and not an Exchange", remedy)
-    return state._take_bucket(bucket)  # noqa: SLF001 - the hook is a function only because DDP requires one
+    return Exchange._take_bucket(state, bucket)  # noqa: SLF001 - DDP needs a function and not a method
 
 
 def _refuse_other_specs(plan: Plan) -> None:
