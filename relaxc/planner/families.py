@@ -44,7 +44,7 @@ def _family_of_body(body: Body) -> Family:
         return Family.DILOCO if _has_outer_step(body) else Family.LOCAL_STEPS
     if summary.staleness:
         return Family.DELAYED
-    if any(each.codec or each.exchange.matrix_rank for each in sent):
+    if any(each.codec or each.is_factor for each in sent):
         return Family.COMPRESSED
     return Family.EXACT
 

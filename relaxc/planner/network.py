@@ -38,7 +38,7 @@ class LinearCost:
     each: float
 
     def at(self, n: float) -> float:
-        """The cost of n bytes, in seconds."""
+        """The cost of n bytes or other units, in seconds."""
         return self.fixed + self.each * n
 
 

@@ -53,9 +53,17 @@ class Parameter:
         return self.shape if self.unsharded_shape is None else self.unsharded_shape
 
     @property
+    def sides(self) -> tuple[int, int]:
+        """The rows (outputs) and the columns (inputs) of this worker's part as a matrix."""
+        return self._sides_of(self.shape)
+
+    @property
     def full_sides(self) -> tuple[int, int]:
-        """The rows (outputs) and the columns (inputs) of the whole parameter as a matrix."""
-        first, others = prod(self.full_shape[:1]), prod(self.full_shape[1:])
+        """The rows and the columns of the whole parameter."""
+        return self._sides_of(self.full_shape)
+
+    def _sides_of(self, shape: tuple[int, ...]) -> tuple[int, int]:
+        first, others = prod(shape[:1]), prod(shape[1:])
         return (others, first) if "transposed" in self.roles else (first, others)
 
     @property

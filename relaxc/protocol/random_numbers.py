@@ -23,14 +23,18 @@ SHARED_SEED = MASK64
 ALL_RANKS = MASK32
 """Takes the place of the worker's rank in `message_key` when the owner of a chunk encodes the mean."""
 GEOMETRIC = 3
-"""Separates the random numbers of `geometric` from others. topology/ uses 1 and 2, and low_rank.py uses 7."""
+MATRIX = 7
+"""Separate the random numbers of `geometric` and `random` from others. topology/ uses 1 and 2."""
+SPLITMIX_STEP = 0x9E3779B97F4A7C15
+SPLITMIX_ROUNDS = ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1))
+"""The shift and the factor of each round of splitmix64."""
 
 
 def splitmix(state: int) -> int:
-    state = (state + 0x9E3779B97F4A7C15) & MASK64
-    state = ((state ^ state >> 30) * 0xBF58476D1CE4E5B9) & MASK64
-    state = ((state ^ state >> 27) * 0x94D049BB133111EB) & MASK64
-    return state ^ state >> 31
+    state = (state + SPLITMIX_STEP) & MASK64
+    for shift, factor in SPLITMIX_ROUNDS:
+        state = ((state ^ state >> shift) * factor) & MASK64
+    return state
 
 
 def message_key(seed: int, iteration: int, encoding_id: int, worker: int) -> int:
@@ -49,6 +53,11 @@ def parameter_keys(message: int, parameter: int) -> tuple[int, int]:
     """key0 and key1 of one parameter in a message."""
     key = splitmix(message ^ parameter)
     return key & MASK32, key >> 32
+
+
+def matrix_key(seed: int, iteration: int, random_id: int, parameter: int) -> int:
+    """The key of one call of `random`. It is the same on all workers."""
+    return random_bits(seed, MATRIX, iteration, random_id, parameter)
 
 
 def random_bits(seed: int, *coordinates: int) -> int:

@@ -27,9 +27,6 @@ def nccl_obstacle(manifest: Manifest, is_sharded: bool = False) -> str:
         return "the plan has asynchronous exchanges"
     if any(exchange.codec is not None and exchange.codec.has_decode_check for exchange in manifest.exchanges):
         return "the codec has a guard"  # the messages depend on the result of the decode check
-    if manifest.exchanges_gradients and any(path.overlaps for program in manifest.programs for path in program.paths):
-        # Their launches would interleave in the order in which gradients become ready, which may differ by worker.
-        return "the gradient exchange and a program both send during backward()"
     return ""
 
 

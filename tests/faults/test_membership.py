@@ -27,7 +27,7 @@ def start_of(worker: Worker, view: int) -> str:
 
 
 ASYNCHRONOUS = ["swarm", "swarm_8bit", "pairs", "ring weights", "adpsgd", "average"]
-PERIODS = {"exact": 1, "coded": 1, "late": 1, "momentum": 1, "updates": 4, "choco": 0, "mix": 0}
+PERIODS = {"exact": 1, "coded": 1, "late": 1, "momentum": 1, "factors": 1, "updates": 4, "choco": 0, "mix": 0}
 """By spec, after how many iterations the weights are the same on all workers. 0: they always differ."""
 
 

@@ -7,12 +7,10 @@ import gc
 
 import fixed_gradients
 import gpu
-import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from fixed_gradients import ITERATIONS, LOW_RANK, SHAPES, SPECS, model_of, train
-from low_rank_matrix import exchanged, matrix_on
+from fixed_gradients import ITERATIONS, SHAPES, SPECS, model_of, train
 from pool import Pool
 
 import relaxc
@@ -30,32 +28,6 @@ def both(pool: Pool, workers: int, spec: str, shapes: dict[str, tuple[int, ...]]
 @pytest.mark.parametrize("name", SPECS)
 def test_two_ranks_share_a_card_over_gloo(name: str, pool: Pool) -> None:
     both(pool, 2, SPECS[name], SHAPES)
-
-
-def test_low_rank(pool: Pool) -> None:
-    """Another library multiplies matrices, so the weights are only close, but equal on both ranks. The decomposition is
-    free to choose the signs of the saved factors."""
-    on_cpu = pool.run(train, 2, LOW_RANK, "cpu", SHAPES)
-    near(pool.run(train, 2, LOW_RANK, "cuda:0", SHAPES), on_cpu[0])
-
-
-def test_low_rank_never_waits_for_the_gpu() -> None:
-    """torch raises an error if the host waits."""
-    matrix = matrix_on("cuda:0")
-    torch.cuda.set_sync_debug_mode("error")
-    try:
-        made = exchanged(matrix)
-    finally:
-        torch.cuda.set_sync_debug_mode("default")
-    assert all(bool(values.isfinite().all()) for values in made)
-
-
-def near(found: list[list[bytes]], wanted: list[bytes]) -> None:
-    """Whether the weights are close after each iteration, for all ranks."""
-    for iteration in range(ITERATIONS):
-        (made,) = {weights[iteration] for weights in found}
-        right = np.frombuffer(wanted[iteration], np.float32)
-        np.testing.assert_allclose(np.frombuffer(made, np.float32), right, atol=2e-4, rtol=0)
 
 
 @pytest.mark.parametrize("name", ["bytegrad", "choco", "one_bit_adam"])

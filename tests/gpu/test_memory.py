@@ -10,6 +10,7 @@ import pytest
 import torch
 from gpu_memory import Weights, added_bytes
 from log_lines import warned
+from matrix_specs import QUANTIZED
 from pool import Pool
 
 import relaxc
@@ -44,6 +45,7 @@ def measured(rank: int, workers: int, spec: str) -> tuple[float, float]:
         "choco",
         "relax with one_bit_adam { warmup = 2 }",
         "topk",
+        QUANTIZED,
     ],
 )
 def test_the_count_agrees_with_the_allocator(pool: Pool, spec: str) -> None:

@@ -13,8 +13,9 @@ import pytest
 import sharded
 import torch
 import torch.distributed as dist
-from fixed_gradients import LOW_RANK, SPECS, gradient, model_of, plan_of
+from fixed_gradients import SPECS, gradient, model_of, plan_of
 from log_lines import warned
+from matrix_specs import LOWRANK
 from pool import Pool
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -125,12 +126,12 @@ def test_offload_with_bf16_clipping_and_a_graph_of_the_gradients(family: str, po
 
 def low_rank(rank: int, _workers: int) -> None:
     device = gpu.use_device(rank)
-    wanted = train(rank, LOW_RANK, "cpu", False)
+    wanted = train(rank, LOWRANK, "cpu", False)
     with nullcontext() if rank == 1 else warned("rank 0: this worker goes on with offload=True"):
-        assert train(rank, LOW_RANK, device, rank == 1) == wanted
+        assert train(rank, LOWRANK, device, rank == 1) == wanted
 
 
-def test_all_workers_offload_a_low_rank_exchange_if_one_does(pool: Pool) -> None:
+def test_all_workers_offload_matrices_if_one_does(pool: Pool) -> None:
     pool.run(low_rank, 2)
 
 

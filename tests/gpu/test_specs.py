@@ -57,7 +57,7 @@ def compare_with_cpu(rank: int, workers: int, name: str, text: str | None = None
     exchanges = [exchange for body in plan.manifest.bodies for exchange in body.exchanges]
     is_asynchronous = any(t.asynchronous for b in plan.manifest.bodies if b.program for t in b.program.transfers)
     has_all_reduce = any(exchange.codec is None and exchange.kind == "mean" for exchange in exchanges)
-    uses_arithmetic_of_torch = uses_adam or name == "powersgd"  # a real card rounds it differently
+    uses_arithmetic_of_torch = uses_adam or plan.manifest.has_matrices  # a real card rounds it differently
     ways = [{"transport": "gloo"}, {"offload": True}]
     if not nccl_obstacle(plan.manifest) and torch.cuda.device_count() >= workers:
         ways.append({"transport": "nccl"})

@@ -26,8 +26,6 @@ SPECS = {
     "three_bits": "three_bits",
     "two_bits": "two_bits",
 }
-LOW_RANK = "relax gradients { compress = lowrank(2) }"
-"""A spec whose results may differ between devices, because it uses torch's matrix products and QR decomposition."""
 SHAPES = {"a": (33, 37), "b": (1,), "c": (513,), "d": (40, 33), "e": ()}
 ITERATIONS = 4
 

@@ -28,6 +28,7 @@ SPECS = {
     "momentum": "relax momentum { warmup = 4, eps = 1 }",  # with a small eps, so short a warm-up can diverge
     "mixed": "relax gradients for ndim < 2\nrelax updates { every = 4 }",
     "pairs": "relax weights { topology = random_pairs, delay = async }",
+    "factors": "relax gradients { compress = lowrank(2) }",
     "ring weights": "relax weights { topology = ring, delay = async }",
     "swarm_8bit": "swarm_8bit",
     "adpsgd": "adpsgd",

@@ -479,7 +479,7 @@ def _async_transfers(body: PathBody, block: int) -> list[Transfer]:
 def _summed(transfer: Transfer) -> Exchange:
     """The sum in place of a mean that is all-reduced, since a fused kernel divides it."""
     exchange = transfer.exchange
-    reduced = exchange.kind == "mean" and exchange.codec is None and not exchange.matrix_rank
+    reduced = exchange.kind == "mean" and exchange.codec is None
     return replace(exchange, kind="sum") if reduced else exchange
 
 

@@ -15,12 +15,20 @@ from verified_programs import to_program
 
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import SEED
-from relaxc.compiler.ir.program import Assign, Encode, Every, Exchange, Let, Program, flattened, subexpressions
+from relaxc.compiler.ir.program import Assign, Encode, Every, Exchange, Let, Matrix, Program, flattened, subexpressions
 from relaxc.compiler.numerics.codecs import chosen
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.protocol.low_rank import first_q
+from relaxc.protocol.matrices import compute
 from relaxc.protocol.message_layout import Layout, shares
-from relaxc.protocol.random_numbers import ALL_RANKS, geometric, message_key, parameter_keys, shared_key, stagger_offset
+from relaxc.protocol.random_numbers import (
+    ALL_RANKS,
+    geometric,
+    matrix_key,
+    message_key,
+    parameter_keys,
+    shared_key,
+    stagger_offset,
+)
 from relaxc.protocol.topology.mixing import weights as mixing_weights
 from relaxc.resources import folder
 
@@ -95,7 +103,6 @@ def given(program: Program, workers: int, number: int, of: Setup) -> Given:
     found = list(exchanges(program))
     topology = next((e.topology for e in found if isinstance(e, Exchange) and e.topology is not None), None)
     codec, place = next(((e.codec, e.encoding_id) for e in found if e.codec is not None), (None, 0))
-    low_rank = next((e.encoding_id for e in found if isinstance(e, Exchange) and e.matrix_rank), 0)
     blocks = [s.block for body in program.bodies for s in flattened(body.statements) if isinstance(s, Every)]
     elements = int(np.prod(of.shapes[number]))
 
@@ -117,6 +124,13 @@ def given(program: Program, workers: int, number: int, of: Setup) -> Given:
         drawn = [int(n * block + place) for n, place in enumerate(chosen(numbers, keys, block))]
         return [place for place in drawn if place < elements]
 
+    def normal(count: int) -> Any:
+        initial = (e for body in program.bodies for state in body.states for e in subexpressions(state.initial))
+        call = next(e for e in initial if isinstance(e, Matrix) and e.function == "random")
+        values = torch.empty(count, 1, dtype=torch.float64)
+        compute("random", [], values, matrix_key(SEED, 0, call.random_id, number))
+        return values.flatten()
+
     return Given(
         matrix,
         uniforms,
@@ -124,7 +138,7 @@ def given(program: Program, workers: int, number: int, of: Setup) -> Given:
         lambda count, mean: geometric(SEED, blocks[0], count, mean),
         lambda period: stagger_offset(sum(map(prod, of.shapes[:number])), sum(map(prod, of.shapes)), period),
         shares(number, elements, codec.layout if codec else Layout(1, ()), workers),
-        lambda count: torch.from_numpy(first_q(SEED, low_rank, number, count)),
+        normal,
     )
 
 

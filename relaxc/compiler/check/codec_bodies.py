@@ -305,6 +305,9 @@ class _CodecChecker:
                     self.name(part)
                 case tree.Call():
                     self.call(part)
+                case tree.Binary(operator="@") | tree.Attribute(name="T"):
+                    label, help_ = "a codec sees its values as one row", "compute the factors in an algorithm"
+                    self.report.error("RX0231", "a codec can't use matrices", part.span, label, help_)
                 case tree.String() | tree.Attribute():
                     help_ = "use x, lets, fields and parameters"
                     self.report.error("RX0231", "a codec can't use this value", part.span, help=help_)

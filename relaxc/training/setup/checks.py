@@ -20,7 +20,7 @@ from relaxc import units
 from relaxc.adapters.internals.objects import has_step_hooks
 from relaxc.adapters.internals.sharded_parameter import fsdp_groups, has_replicas, is_sharded, part_of, uses_fsdp
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.kinds import ExchangeKind
+from relaxc.kinds import WHOLE, ExchangeKind
 from relaxc.manifest import Manifest, ModelTrace, ProgramPlan
 from relaxc.protocol.parameters import assign
 from relaxc.protocol.topology.registry import has_dynamic_pairs
@@ -131,7 +131,7 @@ def process_group(group: Any) -> dist.ProcessGroup | None:
 def check_sharding(manifest: Manifest, model: nn.Module, parameters: ModelParameters) -> None:
     """Raises ModelError if the model is sharded in a way that the plan or the run can't serve.
 
-    RX0403: see `check_meshes`. RX0426: the plan uses norms. RX0427: it is asynchronous.
+    RX0403: see `check_meshes`. RX0426: the plan needs whole parameters. RX0427: it is asynchronous.
     """
     check_meshes(model, parameters)
     names = [p.name for p, t in zip(parameters.parameters, parameters.tensors, strict=True) if is_sharded(t)]
@@ -166,6 +166,13 @@ def _check_program(program: ProgramPlan, name: str) -> None:
             "RX0426",
             f"the spec uses the norm, dot, min or max of each parameter, and this worker has only a part of {name}",
             "use a spec without norm, dot, min(x) and max(x), or clip with torch.nn.utils.clip_grad_norm_",
+        )
+    functions = (kernel.matrix.function for kernel in program.fused_kernels if kernel.matrix is not None)
+    if function := next((each for each in functions if each in (*WHOLE, "newton_schulz")), None):
+        raise ModelError(
+            "RX0426",
+            f"the spec uses `{function}` of each whole matrix, and this worker has only a part of {name}",
+            "use a spec that only compresses the gradients of each part, such as powersgd, or don't shard the model",
         )
     topologies = [t.exchange.topology for t in program.transfers if t.exchange.kind == ExchangeKind.MIX]
     if any(t.asynchronous for t in program.transfers) or any(has_dynamic_pairs(from_plain(t)) for t in topologies):

@@ -22,7 +22,9 @@ from relaxc.errors import BuildError, ModelError
 from relaxc.kinds import OperandKind
 from relaxc.log import logger
 from relaxc.manifest import BodyPlan, KernelPlan, LaunchPlan, Manifest
+from relaxc.protocol.extents import resized
 from relaxc.protocol.message_layout import FLOAT_BYTES, LARGE_FOR_THREAD_BLOCK, Field
+from relaxc.protocol.parameters import Parameter
 from relaxc.schedule.plan_schedule import Schedule
 from relaxc.training.attach_results import LoadedKernels
 from relaxc.training.comm.failure import first_line
@@ -318,7 +320,7 @@ def large_block_warnings(manifest: Manifest, schedule: Schedule) -> Iterator[str
     for number, body in enumerate(manifest.bodies):
         members = (p for bucket in schedule.buckets if bucket.body == number for p in bucket.members)
         largest = max(members, key=lambda p: p.elements, default=None)
-        elements = 0 if largest is None else _largest_block(body, largest.elements, schedule.workers)
+        elements = 0 if largest is None else _largest_block(body, largest, schedule.workers)
         if largest is not None and elements > LARGE_FOR_THREAD_BLOCK:
             yield (
                 f"[RX0384] `{body.statement}`: one thread block of the GPU works on {elements} elements of "
@@ -327,10 +329,12 @@ def large_block_warnings(manifest: Manifest, schedule: Schedule) -> Iterator[str
             )
 
 
-def _largest_block(body: BodyPlan, elements: int, workers: int) -> int:
-    """Return the size of the largest block in a tensor of `elements` elements, or 0 if blocks have a fixed size."""
-    units = {exchange.codec.layout.unit for exchange in body.exchanges if exchange.codec is not None}
-    has_norm = body.program is not None and any(kernel.computes_norm for kernel in body.program.fused_kernels)
-    if has_norm or "tensor" in units:
-        return elements
-    return elements // workers if "chunk" in units else 0
+def _largest_block(body: BodyPlan, parameter: Parameter, workers: int) -> int:
+    """Return the size of the largest block in the tensors of a parameter, or 0 if all blocks have a fixed size."""
+    units = [(t.exchange.codec.layout.unit, t.extent) for t in body.transfers if t.exchange.codec is not None]
+    fused_kernels = () if body.program is None else body.program.fused_kernels
+    units += [("tensor", kernel.extent) for kernel in fused_kernels if kernel.computes_norm]
+    blocks = {"tensor": 1, "chunk": workers}
+    return max(
+        (resized(parameter, extent).elements // blocks[unit] for unit, extent in units if unit in blocks), default=0
+    )

@@ -14,7 +14,9 @@ from typing import Any
 import torch
 
 from relaxc.errors import ExchangeError
+from relaxc.kinds import WHOLE
 from relaxc.manifest import ExchangePlan
+from relaxc.protocol.extents import resized
 from relaxc.protocol.parameters import Parameter
 from relaxc.schedule.hosts import Placement
 from relaxc.schedule.routes import on_route, residual_of
@@ -204,7 +206,8 @@ def fit_saved(state: State, scheduled: ScheduledPlan, connection: Connection) ->
 
 def _converter(scheduled: ScheduledPlan, connection: Connection) -> DTensorConverter:
     scalars = frozenset(entry.key for entry in entries(connection) if entry.buffer.flat.is_scalar)
-    return DTensorConverter(scheduled.parameters.parameters, connection.sources, scalars)
+    factors = frozenset(entry.key for entry in entries(connection) if entry.buffer.flat.extent != WHOLE)
+    return DTensorConverter(scheduled.parameters.parameters, connection.sources, scalars, factors)
 
 
 def _with_rank(state: State, scheduled: ScheduledPlan) -> dict[str, Any]:
@@ -239,13 +242,14 @@ def _refuse_unknown_keys(saved: SavedState, own: Sequence[Entry], connection: Co
 
 def _value(saved: SavedState, entry: Entry, scheduled: ScheduledPlan) -> torch.Tensor:
     """Return this worker's saved value of an entry."""
-    parameter = scheduled.parameters.parameters[entry.parameter.number]
+    parameter = resized(scheduled.parameters.parameters[entry.parameter.number], entry.buffer.flat.extent)
     transfer = entry.buffer.transfer
     if transfer is None or not entry.is_residual:
         if entry.bucket.holds_gradients:
             return saved.mean(entry.key, entry.elements, replicated=entry.buffer.kind == "buffer")
         body = scheduled.manifest.bodies[entry.bucket.body]
-        return saved.mean(entry.key, entry.elements, replicated=body.replication == "replicated")
+        is_replicated = body.replication == "replicated" and not entry.is_error_state(scheduled)
+        return saved.mean(entry.key, entry.elements, is_replicated)
     if saved.same_workers:
         return saved.own(entry.key, entry.elements)
     first = entry.first + (0 if scheduled.shares is None else scheduled.shares.own[parameter.number].first)

@@ -7,7 +7,8 @@ from dataclasses import replace
 import torch
 
 from relaxc.manifest import BodyPlan
-from relaxc.training.attach_results import Connection
+from relaxc.protocol.extents import resized
+from relaxc.training.attach_results import Connection, ScheduledPlan
 from relaxc.training.execution.lockstep_group import flatten, take_snapshot
 from relaxc.training.execution.plan_programs import PlanPrograms
 from relaxc.training.state.counters import control_prefix, with_prefix
@@ -26,7 +27,8 @@ def _fit_to_owners(state: State, connection: Connection) -> State:
     for entry in entries(connection):
         if entry.key in state.owned_from and (old := state.private.get(entry.key)) is not None:
             first = state.owned_from[entry.key]
-            whole = torch.nn.functional.pad(old, (first, entry.parameter.elements - first - old.numel()))
+            elements = resized(entry.parameter, entry.buffer.flat.extent).elements
+            whole = torch.nn.functional.pad(old, (first, elements - first - old.numel()))
             values[entry.key] = whole[entry.first : entry.first + entry.elements].clone()
     return replace(state.updated(values), owned_from={})
 
@@ -42,10 +44,11 @@ def with_all_counters(state: State, programs: PlanPrograms) -> State:
     return state.where(lambda key: key.kind != "control" or key.stem.startswith(prefixes))
 
 
-def without_residuals(state: State, connection: Connection) -> State:
-    """Return the state with residuals of zero. The rest of one worker's state can then serve any other worker."""
+def without_errors(state: State, scheduled: ScheduledPlan, connection: Connection) -> State:
+    """Return the state with zeros as its residuals and error states. The rest can then serve any other worker."""
     zero = torch.zeros((), device="cpu")
-    zeros = {entry.key: zero.expand(entry.elements) for entry in entries(connection) if entry.is_residual}
+    errors = (entry for entry in entries(connection) if entry.is_residual or entry.is_error_state(scheduled))
+    zeros = {entry.key: zero.expand(entry.elements) for entry in errors}
     return state.where(lambda key: key.kind not in RESIDUAL_KINDS).updated(zeros)
 
 

@@ -49,10 +49,13 @@ def own_weights(scheduled: ScheduledPlan) -> dict[str, torch.Tensor]:
 def take_dropped(scheduled: ScheduledPlan, connection: Connection) -> State:
     """Return the state of a connection that is never used again, without its exchanges in flight.
 
+    The error states are left out too, since they no longer cancel among other workers. So they begin again as zeros.
+
     The engines must have stopped. Tensors may share the memory of the old buffers.
     """
     free_device(connection)
     kept = [entry for entry in entries(connection) if entry.buffer.kind not in IN_FLIGHT]
+    kept = [entry for entry in kept if not entry.is_error_state(scheduled)]
     values = {entry.key: entry.unscaled() for entry in kept} | stopped_counters(connection.programs)
     state = State.of(scheduled, values, connection.gradients.passes)
     owned_from = {entry.key: entry.first for entry in kept if entry.buffer.kind == "owner"}

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Callable, Iterable
 from itertools import chain
 
 import torch
 
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.training.attach_results import ConnectedPlan
+from relaxc.training.attach_results import ConnectedPlan, Connection, ScheduledPlan
 from relaxc.training.exchange.host_shares import HostShares
+from relaxc.training.exchange.kernel_calls import BoundBucket
 from relaxc.training.model.parameters import Gradients
 from relaxc.training.setup.checks import AttachOptions
 from relaxc.training.worker.host_processes import HostProcesses
@@ -44,6 +46,20 @@ class Countdown:
         return self.complete > before
 
 
+def order_of_sending(scheduled: ScheduledPlan, connection: Connection) -> list[BoundBucket]:
+    """Merge the buckets of the gradient exchange and of the programs that send during the backward pass.
+
+    NCCL needs one order of all launches on all workers, also across these two exchanges. A bucket takes its place by
+    the time at which its last gradient is expected.
+    """
+    trace = scheduled.manifest.trace
+
+    def ready(bucket: BoundBucket) -> float:
+        return max(-p.number if trace is None or trace.failure else trace.ready(p.name) for p in bucket.members)
+
+    return list(heapq.merge(connection.gradients.buckets, connection.programs.early_buckets, key=ready))
+
+
 class BackwardPass:
     """Gives the kernels the gradients of a pass. From `add` until `close`, each gradient is the `grad` of its source.
 
@@ -63,9 +79,11 @@ class BackwardPass:
         self._numbers = {id(tensor): number for number, tensor in enumerate(checked.parameters.tensors)}
         self._dtypes = [weight.dtype for weight in checked.parameters.local]
         self._of_host = Countdown([] if host is None else host.mean.buckets)
-        self._of_gradients = Countdown(bucket.sources for bucket in connection.gradients.buckets)
-        self._of_programs = Countdown(bucket.sources for bucket in connection.programs.early_buckets)
-        """The countdowns for the buckets of the host mean, of the gradient exchange, and of the programs."""
+        self._sent = order_of_sending(scheduled, connection)
+        self._of_sent = Countdown(bucket.sources for bucket in self._sent)
+        """The countdowns for the buckets of the host mean, and for the buckets that go to other workers."""
+        self._averaged = {number for bucket in connection.gradients.buckets for number in bucket.sources}
+        """The parameters of the gradient exchange."""
         self._given: dict[int, torch.Tensor] = {}
         """The gradients of this pass, by the numbers of their parameters."""
         self.order: list[int] = []
@@ -121,12 +139,18 @@ class BackwardPass:
         With a host mean, `numbers` is lazy, and the host mean sends its own messages between two numbers. So all ranks
         launch their messages in the same order, as NCCL requires.
         """
-        gradients, programs = self._connection.gradients, self._connection.programs
         for number in numbers:
-            if self._of_gradients.add(number):
-                gradients.send(self._of_gradients.complete)
-            if self._of_programs.add(number):
-                programs.buckets_ready(self._of_programs.complete, gradients.scale)
+            first = self._of_sent.complete
+            if self._of_sent.add(number):
+                self._send_buckets(self._sent[first : self._of_sent.complete])
+
+    def _send_buckets(self, buckets: Iterable[BoundBucket]) -> None:
+        gradients, programs = self._connection.gradients, self._connection.programs
+        for bucket in buckets:
+            if bucket.bucket.holds_gradients:
+                gradients.send(bucket.number + 1)
+            else:
+                programs.bucket_ready(bucket.number, gradients.scale)
 
     def _before_host_mean(self) -> None:
         assert self.host_processes is not None and self._connection.host is not None
@@ -136,12 +160,16 @@ class BackwardPass:
     def exchange(self) -> None:
         """Send the remaining buckets, and wait for their means. A missing gradient counts as zeros."""
         connection = self._connection
-        for number in (self._of_host.bucket_of or self._of_gradients.bucket_of).keys() - self._given.keys():
+        for number in set(self._of_host.bucket_of or self._averaged) - self._given.keys():
             connection.sources[number].grad = torch.zeros_like(connection.sources[number].local)
         if connection.host is not None and self.host_processes is not None:
             self._before_host_mean()
             self._send(chain.from_iterable(connection.host.mean.finish(connection.gradients.passes)))
             self.host_processes.end_pass()
+        if (
+            unsent := self._sent[self._of_sent.complete :]
+        ) and connection.programs.early_optimizer in self.optimizers():
+            self._send_buckets(unsent)  # Another worker may have had all gradients, and has sent them in this order.
         mean = connection.host and connection.host.mean
         connection.gradients.finish(mean.gather if isinstance(mean, HostShares) else None)
 
@@ -159,7 +187,7 @@ class BackwardPass:
 
     @property
     def _countdowns(self) -> tuple[Countdown, ...]:
-        return self._of_host, self._of_gradients, self._of_programs
+        return self._of_host, self._of_sent
 
     def close(self) -> Gradients:
         """End the pass, and return the gradients that the plan has created, or has written to a copy."""

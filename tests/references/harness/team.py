@@ -92,7 +92,7 @@ class Given:
     - `drawn(count, mean)`: whether a random period ends at its count-th evaluation.
     - `stagger_offset(period)`: the initial offset of a staggered period.
     - `shares`: the ranges of elements that the workers sum.
-    - `normal(count)`: the initial values of a low-rank factor.
+    - `normal(count)`: the first `random` matrix of a state, row by row.
     """
 
     matrix: Callable[[int], Tensor]

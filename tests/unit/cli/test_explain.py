@@ -179,7 +179,7 @@ def test_traffic_of_a_hierarchical_mix() -> None:
     [
         ("grad = mean(grad)  step", "the gradient exchange overlaps with the backward pass, bucket by bucket\n"),
         ("grad = mix(grad, ring)  step", "over ring overlaps with the backward pass, bucket by bucket\n"),
-        ("grad = mean(grad, compress = lowrank(2))  step", "bucket by bucket (the first factor only"),
+        ("grad = mean(grad @ ones(columns, 1)) @ ones(1, columns)  step", "backward pass, bucket by bucket\n"),
         ("m = mean(m + grad)  weight -= lr * m", "it waits for the step, since the loop may clip the gradients"),
         ("weight = mix(weight, ring)  step", "overlaps with the forward and the backward pass"),
         ("step  weight += delay(mean(weight), 2)", "overlaps with the iterations until its result is applied"),
@@ -222,3 +222,11 @@ def test_without_a_model_the_roles_are_shown_for_gpt2(capsys: pytest.CaptureFixt
     shown = " ".join(capsys.readouterr().out.split())
     assert "governs parameters that match embedding and not tied" in shown and "roles in GPT-2" in shown
     assert "embedding 2 31.6 % wte.weight, wpe.weight" in shown and "statement 1 1 0.6 % wpe.weight" in shown
+
+
+def test_lowrank_stands_for_the_algorithm_of_the_library(capsys: pytest.CaptureFixture[str]) -> None:
+    own = "algorithm powersgd() { step }\n"
+    assert status(["check", own + "relax gradients for ndim > 1 { compress = lowrank(25%) }\nrelax with powersgd"]) == 0
+    assert "relax with powersgd for ndim > 1 { r = 25% }" in capsys.readouterr().out
+    text = explained(own + "relax gradients { compress = lowrank(25%) }")
+    assert "    (columns, 25%): q, right\n" in text and "this mean sends a matrix of the shape (rows, 25%)" in text

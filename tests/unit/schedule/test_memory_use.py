@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import pytest
 from cases import one_in, pairs
+from matrix_specs import MATRIX_SPECS, QUANTIZED
 
 from relaxc import pipeline
 from relaxc.compiler.codegen.plan import emit
 from relaxc.compiler.spec import library
 from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
+from relaxc.resources import folder
 
 GPT2 = gpt2_parameters()
 EMBEDDING = GPT2[0].elements / sum(p.elements for p in GPT2)
@@ -44,7 +46,14 @@ def test_the_model_is_gpt2() -> None:
 def test_a_spec_needs_at_most_two_bytes_beside_its_states_and_values_in_flight(name: str, workers: int) -> None:
     _states, _in_flight, saved, workspace, _total = count(name, workers)
     assert workspace <= 2 or name in WHOLE_TENSORS
-    assert saved == pytest.approx(4 if name in SAVE_A_TENSOR else 0, abs=0.01)
+    has_factors = "@" in (folder("specs") / f"{name}.relax").read_text()
+    assert saved < 1.5 if has_factors else saved == pytest.approx(4 if name in SAVE_A_TENSOR else 0, abs=0.01)
+
+
+@pytest.mark.parametrize("spec", [QUANTIZED, MATRIX_SPECS["in place"]])
+def test_the_operands_and_results_of_products_need_memory_for_one_bucket_at_a_time(spec: str) -> None:
+    _states, _in_flight, saved, workspace, _total = count(spec, 4)
+    assert saved < 1 and workspace == pytest.approx(4 * EMBEDDING, abs=0.05)
 
 
 @pytest.mark.parametrize(

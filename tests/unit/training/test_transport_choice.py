@@ -50,7 +50,7 @@ def test_the_argument_is_checked_before_a_worker_joins() -> None:
         ("dpsgd", ""),
         ("swarm", "the plan has asynchronous exchanges"),
         ("moniqua", "the codec has a guard"),
-        ("powersgd", "the gradient exchange and a program both send during backward()"),
+        ("powersgd", ""),
     ],
 )
 def test_plans_without_one_order_of_launches_avoid_nccl(spec: str, obstacle: str) -> None:

@@ -11,6 +11,7 @@ import loops
 import pytest
 import torch
 from cases import pairs, some_of
+from matrix_specs import MATRIX_SPECS
 from pool import Pool
 from torch import nn
 
@@ -54,9 +55,9 @@ algorithm tracking { state track = 0  state last = 0
 relax with tracking
 """,
     "both": 'relax gradients for "*.bias" { compress = 8bit, feedback = both, delay = 1, compensate = none }\nrelax with choco',
-    "low rank": "relax gradients { compress = lowrank(2) }",
-    "low rank updates": "relax updates { every = 2, compress = lowrank(2) }",
-    "low rank momentum": "relax momentum { warmup = 3, compress = lowrank(2) }",
+    "low rank": MATRIX_SPECS["lowrank"],
+    "factors with residuals": MATRIX_SPECS["in place"],
+    "factors in flight": MATRIX_SPECS["delayed"],
     "geometric": "relax with swarm_blocking { period = geometric(2) }",
     "norm": "algorithm n { state size = 1  step  weight = mix(weight, ring) / size * size  size = norm(weight) }\nrelax with n",
     "pushed": "relax with sgp { topology = exponential }",

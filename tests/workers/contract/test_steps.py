@@ -10,8 +10,8 @@ from pool import Pool
 
 import relaxc
 
-CHANGE_GRADIENTS = [FAMILIES["delayed"], loops.LATE, "gradient_tracking"]
-KEEP_GRADIENTS = [*(spec for family, spec in FAMILIES.items() if family != "delayed"), "powersgd"]
+CHANGE_GRADIENTS = [FAMILIES["delayed"], loops.LATE, "gradient_tracking", "powersgd"]
+KEEP_GRADIENTS = [spec for family, spec in FAMILIES.items() if family != "delayed"]
 
 
 def two_passes_for_a_step(rank: int, _workers: int, spec: str, drops_first: bool, uses_no_sync: bool) -> None:

@@ -9,6 +9,7 @@ import loops
 import pytest
 import torch
 from cases import one_in
+from matrix_specs import MATRIX_SPECS
 from pool import Pool
 from waiting import drain
 
@@ -39,9 +40,9 @@ SPECS = [
     "relax with noloco { period = 2 }",
     "relax with osgp",
     "relax with moniqua",
-    "relax gradients { compress = lowrank(2) }",
     ASYNCHRONOUS,
     "algorithm a { step  weight += delay(mix(weight, ring) - weight, async(max = 1)) }\nrelax with a",
+    *MATRIX_SPECS.values(),
 ]
 
 

@@ -88,12 +88,31 @@ def with_and_without_no_sync(rank: int, _workers: int, spec: str) -> None:
     loops.close(in_parts(rank, spec, syncs=True), in_parts(rank, spec, syncs=False), 1e-5)
 
 
-OWN_LOW_RANK = "algorithm own { grad = mean(grad, compress = lowrank(8))  step }\nrelax with own"
+def test_each_part_counts_once_without_no_sync(pool: Pool) -> None:
+    pool.run(with_and_without_no_sync, 2, loops.EXACT)
 
 
-@pytest.mark.parametrize("spec", [loops.EXACT, OWN_LOW_RANK])
-def test_each_part_counts_once_without_no_sync(pool: Pool, spec: str) -> None:
-    pool.run(with_and_without_no_sync, 2, spec)
+def clipped(rank: int, spec: str) -> list[torch.Tensor]:
+    """Accumulate within no_sync() and clip, as Trainer does."""
+    model = relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan(spec), advise=False)
+    optimizer = loops.sgd(model)
+    for t in range(4):
+        with model.no_sync():
+            loops.backward(model, rank, 2 * t)
+        loops.backward(model, rank, 2 * t + 1)
+        assert torch.nn.utils.clip_grad_norm_(model.parameters(), 0.05) > 0.05
+        optimizer.step()
+        optimizer.zero_grad()
+    model.detach()
+    return loops.weights(model)
+
+
+def with_the_full_rank(rank: int, _workers: int) -> None:
+    loops.close(clipped(rank, "compress = lowrank(100%)"), clipped(rank, loops.EXACT), 1e-5)
+
+
+def test_factors_of_the_full_rank_accumulate_and_clip_like_the_mean(pool: Pool) -> None:
+    pool.run(with_the_full_rank, 2)
 
 
 def left_out_steps(rank: int, _workers: int, spec: str) -> None:

@@ -36,7 +36,7 @@ def warnings_of(rank: int, _workers: int, spec: str, drops: bool) -> list[str]:
 
 @pytest.mark.parametrize(
     ("spec", "drops", "warns"),
-    [(loops.CODED, True, True), ("powersgd", True, True), (loops.CODED, False, False), ("four_bits", True, False)],
+    [(loops.CODED, True, True), (loops.CODED, False, False), ("four_bits", True, False)],
 )
 def test_a_dropped_pass_gets_a_warning_unless_the_feedback_is_capped(
     pool: Pool, spec: str, drops: bool, warns: bool

@@ -6,12 +6,14 @@ import loops
 import pytest
 import torch
 from log_lines import warned
+from matrix_specs import LOWRANK
 from pool import Pool
 from torch import nn
 
 SPECS = [
     loops.EXACT, loops.CODED, "relax gradients { compress = quadratic, feedback = both }",
     "relax gradients { compress = 1bit, feedback = both }", "relax gradients { compress = fp16, feedback = both }",
+    LOWRANK,
 ]  # fmt: skip
 
 

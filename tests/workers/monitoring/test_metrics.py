@@ -261,24 +261,6 @@ def test_the_compression_error_of_a_program(pool: Pool, spec: str, codec: Codec,
     pool.run(compressed_round, 2, spec, codec, from_start)
 
 
-def low_rank(rank: int, _workers: int) -> None:
-    """The error is the new residual."""
-    run = Run("relax gradients { compress = lowrank(1) }", rank)
-
-    def residuals() -> list[torch.Tensor]:
-        state = run.relaxed.state_dict()
-        return [state[f"residual/0/{name}/rank{rank}"].view(p.shape) for name, p in run.model.named_parameters()]
-
-    run.train(49)
-    values = [g + e for g, e in zip(own_gradients(run), residuals(), strict=True)]
-    run.train(1)
-    check_errors(run, values, residuals())
-
-
-def test_the_compression_error_of_a_low_rank_exchange(pool: Pool) -> None:
-    pool.run(low_rank, 2)
-
-
 def measured(rank: int, _workers: int, spec: str) -> float:
     run = Run(spec, rank, width=300)
     for _ in range(60):

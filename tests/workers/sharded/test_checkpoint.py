@@ -28,6 +28,7 @@ pytestmark = pytest.mark.slow
 PLAN = """
 relax gradients for ndim < 2 { delay = 1, compensate = none }
 relax gradients for "first.*" { compress = 8bit, feedback = both }
+relax with powersgd for "hidden.*" { r = 3, compress = 8bit }
 relax updates { every = 3, compress = 4bit, momentum = 0.5 }
 """
 STEPS = 4

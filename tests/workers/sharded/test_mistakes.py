@@ -58,6 +58,7 @@ def optimizer_of_gathered_weights(mesh: DeviceMesh) -> None:
     attach(model, mesh["replicate"])
 
 
+SIDES = "algorithm a { weight -= lr * sqrt(rows) * mean(grad) }\nrelax with a"
 NORM = """
 algorithm follow_signs() {
   let length = mean(norm(grad))
@@ -87,6 +88,7 @@ CASES: dict[str, tuple[str, Callable[[DeviceMesh], None], str]] = {
     "an optimizer made after an evaluation": ("RX0429", optimizer_of_gathered_weights, "call model.reshard()"),
     "a norm": ("RX0426", lambda m: attach(sharded_net(m), m["replicate"], "dgc"), "clip_grad_norm_"),
     "a norm in a message": ("RX0426", lambda m: attach(sharded_net(m), m["replicate"], NORM), "clip_grad_norm_"),
+    "the sides of a matrix": ("RX0426", lambda m: attach(sharded_net(m), m["replicate"], SIDES), "`rows` of each whole"),
     "asynchronous": ("RX0427", lambda m: attach(sharded_net(m), m["replicate"], "async_average"), "synchronous"),
     "pairs that are ready": ("RX0427", lambda m: attach(sharded_net(m), m["replicate"], "swarm"), "synchronous"),
 }  # fmt: skip

@@ -12,7 +12,7 @@ from relaxc.compiler.passes.build_paths import to_paths
 from relaxc.compiler.passes.fused_kernels import initial_state_kernels
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.compiler.syntax.parser import parse
-from relaxc.manifest import PathPlan
+from relaxc.manifest import Operand, PathPlan
 
 WEIGHT, GRAD, ARRIVED, CODED = Read("weight"), Read("grad"), Read("arrived"), Read("coded")
 
@@ -242,7 +242,7 @@ def test_initial_values_can_read_earlier_states() -> None:
         State("b", times(Read("c"), Read("a")), "tensor"),
         State("d", plus(Read("b"), Read("n")), "tensor"),
     )
-    assert initial_state_kernels(states) == [
+    assert initial_state_kernels({Operand.state(state.name): state for state in states}) == [
         FusedKernel((), (store_to("a", WEIGHT),)),
         FusedKernel((), (store_to("c", Reduce("norm", Read("a"))),), writes_scalars=True),
         FusedKernel(

@@ -296,3 +296,12 @@ def test_offload_adds_the_copies_of_an_iteration(spec: str, ready: float, copies
     offloaded = replace(network, offload=LinearCost(0.0, EACH))
     added = predict(manifest, profile, offloaded, 2).iteration - predict(manifest, profile, network, 2).iteration
     assert added == near(copies * 4 * MILLION * EACH)
+
+
+def test_the_products_of_matrices_take_time_by_their_operations() -> None:
+    """PowerSGD has three products with 2 * rows * columns * rank operations each."""
+    profile = profile_of([1])
+    profile = replace(profile, parameters=(replace(profile.parameters[0], shape=(3000, 1000)),))
+    processor = replace(FREE, matrices=replace(FREE.matrices, product=LinearCost(0.0, 1e-9)))
+    found = predict(manifest_of("relax with powersgd { r = 10% }"), profile, network_with(0.0), 2, processor)
+    assert found.iteration == near(3.0 + 3 * (2 * 3000 * 1000 * 100) * 1e-9)

@@ -1,0 +1,103 @@
+"""Specs with matrices on GPUs and over NCCL. cuBLAS and cuSOLVER round differently, within the contract's tolerance."""
+
+from __future__ import annotations
+
+import gpu
+import loops
+import numpy as np
+import pytest
+import torch
+from fixed_gradients import gradient, model_of, plan_of
+from matrix_specs import LOWRANK, MATRIX_SPECS, QUANTIZED
+from pool import Pool
+from reference_runs import program_of
+
+from relaxc.compiler.codegen.plan import SEED
+from relaxc.protocol.parameters import Parameter
+from relaxc.reference.interpreter import Interpreter
+
+SHAPES = {"a": (33, 37), "b": (130,), "c": (16, 3, 3, 3), "d": (140, 33)}
+STEPS = 3
+TOLERANCE = 1e-4
+"""Of the norm of each gradient, as ARCHITECTURE.md states."""
+
+
+def exchanged(rank: int, spec: str, device: torch.device | str, absent: str = "") -> tuple[list[torch.Tensor], str]:
+    """Return the gradients of all steps, and the transport. Rank 1 has no gradient for the parameter `absent`."""
+    model = model_of(SHAPES).to(device)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+    relaxed, found = plan_of(spec, SHAPES).attach(model, optimizer), []
+    for t in range(STEPS):
+        optimizer.zero_grad()
+        used = [(n, p) for n, (name, p) in enumerate(model.items()) if (rank, name) != (1, absent)]
+        for_order = used[::-1] if absent and rank else used
+        sum((p * gradient(rank, t, p, n)).sum() for n, p in for_order).backward()
+        found += [p.grad.cpu() for p in model.values()]
+        optimizer.step()
+    relaxed.detach()
+    return found, relaxed.stats()["transport"]
+
+
+def interpreted(spec: str, workers: int) -> list[np.ndarray]:
+    parameters = [Parameter(n, name, shape, "f32") for n, (name, shape) in enumerate(SHAPES.items())]
+    running, found = Interpreter(program_of(spec), parameters, workers, SEED), []
+    for t in range(STEPS):
+        grads = [[gradient(w, t, torch.empty(p.shape), p.number).numpy() for p in parameters] for w in range(workers)]
+        found += running.iterate(grads)[0]
+    return found
+
+
+def within_the_tolerance(rank: int, workers: int, spec: str) -> None:
+    """The script allows TF32 for its model, and calls backward() within autocast."""
+    device = gpu.use_nccl()
+    with pytest.MonkeyPatch.context() as patch, torch.autocast("cuda"):
+        patch.setattr(torch.backends.cuda.matmul, "allow_tf32", True)
+        found, transport = exchanged(rank, spec, device)
+        assert torch.backends.cuda.matmul.allow_tf32
+    assert transport == "nccl"
+    for of_gpu, wanted in zip(found, interpreted(spec, workers), strict=True):
+        assert np.linalg.norm(of_gpu.flatten().numpy() - wanted) <= TOLERANCE * np.linalg.norm(wanted)
+    for of_other in loops.everywhere(found, workers):
+        loops.same(of_other, found)
+
+
+def test_over_nccl_all_workers_have_the_same_bits_within_the_tolerance(pool: Pool) -> None:
+    gpu.needs_devices(3)
+    pool.run(within_the_tolerance, 3, f"relax gradients for ndim < 2\n{LOWRANK}")
+
+
+def in_other_orders(rank: int, workers: int, absent: str) -> None:
+    found, transport = exchanged(rank, QUANTIZED, gpu.use_nccl(), absent)
+    assert transport == "nccl"
+    for of_other in loops.everywhere(found, workers):
+        loops.same(of_other, found)
+
+
+@pytest.mark.parametrize("absent", ["b", pytest.param("d", marks=pytest.mark.mock_nccl)])
+def test_a_program_and_the_gradient_exchange_launch_in_one_order(pool: Pool, absent: str) -> None:
+    """The ranks get their gradients in opposite orders, and rank 1 lacks one. The mock NCCL reports a wrong order."""
+    gpu.needs_devices(2)
+    pool.run(in_other_orders, 2, absent)
+
+
+def without_a_wait(rank: int, _workers: int, spec: str) -> None:
+    model = model_of(SHAPES).to(gpu.use_nccl())
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    relaxed = plan_of(spec, SHAPES).attach(model, optimizer)
+    given = [gradient(rank, 0, p, n) for n, p in enumerate(model.values())]
+    try:
+        for mode in ("default", "error"):  # The first step binds the calls.
+            torch.cuda.set_sync_debug_mode(mode)
+            torch.autograd.backward(list(model.values()), given)
+            optimizer.step()
+            optimizer.zero_grad()
+    finally:
+        torch.cuda.set_sync_debug_mode("default")
+    relaxed.detach()
+
+
+@pytest.mark.parametrize("name", ["quantized", "own update"])
+def test_a_step_never_waits_for_the_gpu(pool: Pool, name: str) -> None:
+    """torch raises an error if the host waits."""
+    gpu.needs_devices(2)
+    pool.run(without_a_wait, 2, MATRIX_SPECS[name])
