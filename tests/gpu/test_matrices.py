@@ -50,10 +50,13 @@ def interpreted(spec: str, workers: int) -> list[np.ndarray]:
 def within_the_tolerance(rank: int, workers: int, spec: str) -> None:
     """The script allows TF32 for its model, and calls backward() within autocast."""
     device = gpu.use_nccl()
-    with pytest.MonkeyPatch.context() as patch, torch.autocast("cuda"):
-        patch.setattr(torch.backends.cuda.matmul, "allow_tf32", True)
-        found, transport = exchanged(rank, spec, device)
+    torch.backends.cuda.matmul.allow_tf32 = True
+    try:
+        with torch.autocast("cuda"):
+            found, transport = exchanged(rank, spec, device)
         assert torch.backends.cuda.matmul.allow_tf32
+    finally:
+        torch.backends.cuda.matmul.allow_tf32 = False
     assert transport == "nccl"
     for of_gpu, wanted in zip(found, interpreted(spec, workers), strict=True):
         assert np.linalg.norm(of_gpu.flatten().numpy() - wanted) <= TOLERANCE * np.linalg.norm(wanted)

@@ -16,6 +16,7 @@ from torch import nn
 
 import relaxc
 from relaxc.compiler.codegen.plan import SEED
+from relaxc.protocol.matrices import full_precision
 from relaxc.protocol.parameters import Parameter
 from relaxc.reference.interpreter import Interpreter
 
@@ -136,6 +137,23 @@ def with_reduced_precision(rank: int, _workers: int) -> None:
 
 def test_autocast_and_reduced_precision_change_no_bit(pool: Pool) -> None:
     pool.run(with_reduced_precision, 2)
+
+
+def with_tf32(_rank: int, _workers: int, setting: str, on: object, off: object) -> None:
+    products = torch.backends.cuda.matmul
+    setattr(products, setting, on)
+    try:
+        with full_precision(torch.device("cpu")):
+            assert not products.allow_tf32
+        assert getattr(products, setting) == on
+    finally:
+        setattr(products, setting, off)
+
+
+@pytest.mark.parametrize("values", [("allow_tf32", True, False), ("fp32_precision", "tf32", "none")])
+def test_tf32_is_off_only_during_the_functions_of_matrices(pool: Pool, values: tuple[str, object, object]) -> None:
+    """torch has two settings, and raises an error if they disagree."""
+    pool.run(with_tf32, 1, *values)
 
 
 class Products(nn.Module):
