@@ -39,9 +39,9 @@ ENDLESS = "import time; time.sleep(3600)"
 
 
 def notebook_lines() -> list[str]:
-    """The commands of the notebook, after the cell that clones the checkout."""
+    """The commands of the notebook, after the cells that find and clone the checkout."""
     cells = json.loads((ROOT / "examples" / "gpu_check.ipynb").read_text())["cells"]
-    _clone, *others = (cell["source"] for cell in cells if cell["cell_type"] == "code")
+    _find, _clone, *others = (cell["source"] for cell in cells if cell["cell_type"] == "code")
     return [line.strip().removeprefix("!") for source in others for line in source]
 
 

@@ -23,19 +23,22 @@ INSTALL_NOTHING = {"PIP_DRY_RUN": "1", "PIP_NO_DEPS": "1", "PIP_NO_INDEX": "1", 
 """The environment of the tests must stay as it is. For pip, the value 0 turns the isolation of the build off."""
 
 
-def bundle_of_working_tree(folder: Path) -> Path:
+def bundle_working_tree(folder: Path) -> None:
+    folder.mkdir(parents=True)
     git = ["git", f"--git-dir={folder / 'git'}", f"--work-tree={ROOT}", "-c", "user.name=test", "-c", "user.email=t@t"]
     for words in ("init", "add --all", "commit --message=test", f"bundle create {folder / 'relaxc.bundle'} HEAD"):
         subprocess.run([*git, *words.split()], cwd=ROOT, capture_output=True, check=True)
-    return folder / "relaxc.bundle"
 
 
-def notebook_as_shell_script(source: Path) -> str:
-    """Translate the code cells of the notebook, in which a user has set SOURCE. Only `!` and `%cd` follow that line."""
+def notebook_as_shell_script(inputs: Path) -> str:
+    """Run the first code cell with `inputs` as Kaggle's folder, and translate the other cells: only `!` and `%cd`."""
     cells = json.loads((ROOT / "examples" / "gpu_check.ipynb").read_text())["cells"]
-    setting, *lines = (line.strip() for cell in cells if cell["cell_type"] == "code" for line in cell["source"])
-    assert setting.startswith("SOURCE = ") and all(line.startswith(("!", "%cd ")) for line in lines)
-    return "\n".join(line[1:].format(SOURCE=source) for line in lines)
+    first, *others = (cell["source"] for cell in cells if cell["cell_type"] == "code")
+    variables: dict[str, object] = {}
+    exec("".join(first).replace("/kaggle/input", str(inputs)), variables)
+    lines = [line.strip() for source in others for line in source]
+    assert all(line.startswith(("!", "%cd ")) for line in lines)
+    return "\n".join(line[1:].format_map(variables) for line in lines)
 
 
 def methods_in(page: str) -> list[str]:
@@ -46,7 +49,8 @@ def methods_in(page: str) -> list[str]:
 
 
 def test_the_notebook_prints_a_page_on_two_t4(tmp_path: Path) -> None:
-    script = notebook_as_shell_script(bundle_of_working_tree(tmp_path))
+    bundle_working_tree(tmp_path / "input" / "datasets" / "owner" / "name")
+    script = notebook_as_shell_script(tmp_path / "input")
     variables = os.environ | TWO_T4 | INSTALL_NOTHING | {"HOME": str(tmp_path)}
     done = subprocess.run(["bash", "-ec", script], env=variables, stdout=subprocess.PIPE, text=True, check=False)
     assert done.returncode == 0, done.stdout

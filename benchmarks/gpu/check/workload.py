@@ -36,7 +36,7 @@ class Workload:
         return replace(self, characters=20_000, network=self.network and "1Mbps", model=TINY, options=options)
 
 
-QUICK = Workload(seconds=20, characters=1_000_000, network=None, spec=None)
+QUICK = Workload(seconds=60, characters=1_000_000, network=None, spec=None)
 LONG = Workload(seconds=150, characters=5_000_000, network="1Gbps", spec="late_updates")
 
 
