@@ -26,6 +26,9 @@ UNUSED_FUNCTIONS = ("cublas", "cudnn", "cufft", "curand", "cusparse", "cuFile", 
 UNUSED_LIBRARIES = tuple(f"lib{prefix.lower()}" for prefix in UNUSED_FUNCTIONS)
 COMPONENTS = "cccl,crt,cudart,cuobjdump,cupti,nvrtc"
 """The parts of the CUDA toolkit for the stand-in. cuobjdump extracts the PTX of NCCL."""
+KEPT_REQUIREMENTS = ("cuda-toolkit", "nvidia-cuda-", "nvidia-nccl")
+TOOLS_FOR_CUDA_12 = ("nvidia-cuda-cccl-cu12", "nvidia-cuda-nvcc-cu12", "nvidia-cuda-cuobjdump")
+"""A build for CUDA 12 requires single packages instead of the toolkit. These packages have the other components."""
 NEWEST_FOR_CUDA_12 = "torch==2.10.0"
 """Later versions on PyPI are built for CUDA 13, which requires driver version 580 or later."""
 
@@ -67,7 +70,9 @@ def install(folder: Path, *arguments: str) -> None:
 def libraries_for_stand_in(packages: Path) -> list[str]:
     """The requirements for NVRTC and NCCL, for the headers of the stand-in, and for what torch calls when it is imported."""
     (torch,) = importlib.metadata.distributions(name="torch", path=[str(packages)])
-    kept = [line for line in torch.requires or [] if line.startswith(("cuda-toolkit", "nvidia-nccl"))]
+    kept = [line for line in torch.requires or [] if line.startswith(KEPT_REQUIREMENTS)]
+    if not any(line.startswith("cuda-toolkit") for line in kept):
+        return [*kept, *TOOLS_FOR_CUDA_12]
     return [re.sub(r"\[.*\]", f"[{COMPONENTS}]", line) for line in kept]
 
 
