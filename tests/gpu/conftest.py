@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import gpu
 import pytest
+from pool import Pool
 
 from relaxc.build.runtime_library import build_runtime
 
@@ -17,7 +18,7 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    if item.get_closest_marker("mock_nccl") and gpu.IS_STAND_IN and os.environ["TEST_NCCL"] == "real":
+    if item.get_closest_marker("mock_nccl") and gpu.IS_STAND_IN and not gpu.HAS_MOCK_NCCL:
         pytest.skip("needs TEST_NCCL=mock")
 
 
@@ -27,6 +28,14 @@ def _prepare(tmp_path_factory: pytest.TempPathFactory) -> None:
     reports = tmp_path_factory.mktemp("stand-in") / "reports"
     reports.touch()
     os.environ["STAND_IN_REPORTS"] = str(reports)
+
+
+@pytest.fixture(scope="module")
+def socket_pool() -> Iterator[Pool]:
+    """Workers that use NCCL only within `gpu.through_sockets`."""
+    workers = Pool()
+    yield workers
+    workers.close()
 
 
 @pytest.fixture(autouse=True)

@@ -1,8 +1,9 @@
-"""Every spec of the library trains on GPUs with the bits of the CPU: over Gloo, over NCCL, and with offload."""
+"""Every spec of the library trains on GPUs with the bits of the CPU: over Gloo, over NCCL's sockets, and with offload."""
 
 from __future__ import annotations
 
 import re
+from contextlib import nullcontext
 
 import gpu
 import pytest
@@ -63,7 +64,8 @@ def compare_with_cpu(rank: int, workers: int, name: str, text: str | None = None
         ways.append({"transport": "nccl"})
     wanted, _ = train(plan, uses_adam, "cpu")
     for options in ways:
-        with gpu.counting() as counts, warned() as lines:
+        sockets = gpu.through_sockets(str(rank)) if options.get("transport") == "nccl" else nullcontext()
+        with sockets, gpu.counting() as counts, warned() as lines:
             found, transport = train(plan, uses_adam, device, **options)
         assert not any("goes on with offload" in line for line in lines)  # the self-test must pass
         assert transport == options.get("transport", "gloo")
@@ -78,8 +80,8 @@ def compare_with_cpu(rank: int, workers: int, name: str, text: str | None = None
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_spec_gives_the_bits_of_the_cpu(name: str, pool: Pool) -> None:
-    pool.run(compare_with_cpu, WORKERS, name)
+def test_a_spec_gives_the_bits_of_the_cpu(name: str, socket_pool: Pool) -> None:
+    socket_pool.run(compare_with_cpu, WORKERS, name)
 
 
 @pytest.mark.parametrize(
@@ -92,9 +94,9 @@ def test_a_spec_gives_the_bits_of_the_cpu(name: str, pool: Pool) -> None:
         "compress=8bit, topology=random_pairs, every=2, delay=async",
     ],
 )
-def test_bare_clauses_give_the_bits_of_the_cpu(line: str, pool: Pool) -> None:
-    pool.run(compare_with_cpu, WORKERS, line, line)
+def test_bare_clauses_give_the_bits_of_the_cpu(line: str, socket_pool: Pool) -> None:
+    socket_pool.run(compare_with_cpu, WORKERS, line, line)
 
 
-def test_min_and_max_give_the_bits_of_the_cpu(pool: Pool) -> None:
-    pool.run(compare_with_cpu, 3, "extremes", EXTREMES)
+def test_min_and_max_give_the_bits_of_the_cpu(socket_pool: Pool) -> None:
+    socket_pool.run(compare_with_cpu, 3, "extremes", EXTREMES)

@@ -44,10 +44,14 @@ def gradient(rank: int, iteration: int, like: torch.Tensor, number: int) -> torc
     return torch.randn(like.shape, generator=draw).to(like.device)
 
 
-def backward(model: nn.ParameterDict, rank: int, iteration: int) -> None:
-    """Set the gradients through a loss that is the sum of p * g, whose derivative is g on any device."""
+def loss(model: nn.ParameterDict, rank: int, iteration: int) -> torch.Tensor:
+    """Return the sum of p * g, whose derivative is the given gradient g on any device."""
     given = [gradient(rank, iteration, p, n) for n, p in enumerate(model.values())]
-    torch.stack([(p * g).sum() for p, g in zip(model.values(), given, strict=True)]).sum().backward()
+    return torch.stack([(p * g).sum() for p, g in zip(model.values(), given, strict=True)]).sum()
+
+
+def backward(model: nn.ParameterDict, rank: int, iteration: int) -> None:
+    loss(model, rank, iteration).backward()
 
 
 def train(

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import ctypes
 import os
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
+from functools import cache
 from pathlib import Path
+from typing import IO
 
 import pytest
 import torch
 import torch.distributed as dist
 
 IS_STAND_IN = os.environ.get("TEST_GPU") == "stand-in"
+HAS_MOCK_NCCL = IS_STAND_IN and os.environ["TEST_NCCL"] == "mock"
 only_stand_in = pytest.mark.skipif(not IS_STAND_IN, reason="uses the counters, settings or reports of the stand-in")
 
 FAMILIES = {
@@ -55,6 +59,25 @@ def use_nccl(backend: str = "nccl", address: str = "127.0.0.1") -> torch.device:
     device = use_device(rank)
     dist.init_process_group(backend, store=store or dist.TCPStore(address, port[0]), rank=rank, world_size=workers)
     return device
+
+
+@contextmanager
+def through_sockets(host: str, interface: str = "lo") -> Iterator[None]:
+    """Let NCCL use TCP to reach the ranks of other hosts, and check in its log that it has done so in this block.
+
+    NCCL reads its variables once, so this process must not have used NCCL outside of such a block (see `socket_pool`).
+    """
+    log = _log_of_nccl()
+    os.environ.update(NCCL_HOSTID=host, NCCL_NET="Socket", NCCL_MNNVL_ENABLE="0", NCCL_SOCKET_IFNAME=f"={interface}")
+    os.environ.update(NCCL_DEBUG="INFO", NCCL_DEBUG_FILE=f"/proc/self/fd/{log.fileno()}")
+    log.read()
+    yield
+    assert HAS_MOCK_NCCL or "via NET/Socket" in log.read(), "NCCL has connected no peer through a socket"
+
+
+@cache
+def _log_of_nccl() -> IO[str]:
+    return tempfile.TemporaryFile("r")
 
 
 class Callbacks:
