@@ -24,11 +24,11 @@ from versions.environments import NEWEST
 
 UNUSED_FUNCTIONS = ("cublas", "cudnn", "cufft", "curand", "cusparse", "cuFile", "nvshmem")
 UNUSED_LIBRARIES = tuple(f"lib{prefix.lower()}" for prefix in UNUSED_FUNCTIONS)
-COMPONENTS = "cccl,crt,cudart,cuobjdump,cupti,nvrtc"
-"""The parts of the CUDA toolkit for the stand-in. cuobjdump extracts the PTX of NCCL."""
+CUOBJDUMP = "nvidia-cuda-cuobjdump==13.2.86"
+"""Extracts the PTX of NCCL for the stand-in."""
 KEPT_REQUIREMENTS = ("cuda-toolkit", "nvidia-cuda-", "nvidia-nccl")
-TOOLS_FOR_CUDA_12 = ("nvidia-cuda-cccl-cu12", "nvidia-cuda-nvcc-cu12", "nvidia-cuda-cuobjdump")
-"""A build for CUDA 12 requires single packages instead of the toolkit. These packages have the other components."""
+HEADERS_FOR_CUDA_12 = ("nvidia-cuda-cccl-cu12", "nvidia-cuda-nvcc-cu12")
+"""A build for CUDA 12 requires single packages instead of the toolkit. These packages have its other headers."""
 NEWEST_FOR_CUDA_12 = "torch==2.10.0"
 """Later versions on PyPI are built for CUDA 13, which requires driver version 580 or later."""
 
@@ -46,7 +46,7 @@ def wanted_torch() -> str:
 
 def main(folder: Path) -> None:
     torch = wanted_torch()
-    wanted, stamp = f"{torch} for a {'card' if uses_card() else f'stand-in ({COMPONENTS})'}", folder / "installed"
+    wanted, stamp = f"{torch} for a {'card' if uses_card() else f'stand-in, with {CUOBJDUMP}'}", folder / "installed"
     if stamp.is_file() and stamp.read_text() == wanted:
         return
     print(f"installing {wanted} into {folder}; this happens once", flush=True)
@@ -56,7 +56,7 @@ def main(folder: Path) -> None:
         install(folder, *torch.split())
     else:
         install(folder, "--no-deps", *torch.split())
-        install(folder, *libraries_for_stand_in(packages))
+        install(folder, CUOBJDUMP, *libraries_for_stand_in(packages))
         replace_unused_libraries(packages / "torch" / "lib")
     (packages / "development.pth").write_text(sysconfig.get_path("purelib"))
     stamp.write_text(wanted)
@@ -72,8 +72,8 @@ def libraries_for_stand_in(packages: Path) -> list[str]:
     (torch,) = importlib.metadata.distributions(name="torch", path=[str(packages)])
     kept = [line for line in torch.requires or [] if line.startswith(KEPT_REQUIREMENTS)]
     if not any(line.startswith("cuda-toolkit") for line in kept):
-        return [*kept, *TOOLS_FOR_CUDA_12]
-    return [re.sub(r"\[.*\]", f"[{COMPONENTS}]", line) for line in kept]
+        return [*kept, *HEADERS_FOR_CUDA_12]
+    return [re.sub(r"\[.*\]", "[cccl,crt,cudart,cupti,nvrtc]", line) for line in kept]
 
 
 def replace_unused_libraries(folder: Path) -> None:
