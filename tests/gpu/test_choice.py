@@ -239,6 +239,7 @@ def hand_over(_rank: int, _workers: int, wrap: Callable, hosts: str, name: str) 
     return used, training.tensors()
 
 
+@pytest.mark.also_mock_nccl
 @pytest.mark.parametrize(
     ("wrap", "hosts", "name", "used"),
     [

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from contextlib import nullcontext
+from unittest.mock import patch
 
 import gpu
 import loops
@@ -62,6 +63,7 @@ def with_failed_exchange(rank: int, workers: int, hosts: str, how: str) -> str:
     return str(raised.value)
 
 
+@pytest.mark.also_mock_nccl
 @pytest.mark.parametrize(("hosts", "how"), [("ab", "kernel"), ("aabb", "kernel"), ("abc", "killed")])
 def test_a_failed_exchange_raises_an_error_in_backward_on_all_workers(pool: Pool, hosts: str, how: str) -> None:
     """The abort of NCCL lets the waiting kernels decode buffers that were never received."""
@@ -93,3 +95,19 @@ def test_with_memory_just_above_the_peak_of_ddp_the_run_goes_on_and_says_what_he
     (line,) = (line for line in pool.run(with_full_memory, 2, has_views)[0] if "memory" in line)
     assert "can't try four_bits" in line and "--offload" in line
     assert ("gradient_as_bucket_view=True" in line) != has_views
+
+
+def on_small_cards(rank: int, _workers: int, has_direct_link: bool) -> str:
+    device = gpu.use_nccl()
+    peer_access = patch("torch.cuda.can_device_access_peer", return_value=True) if has_direct_link else nullcontext()
+    with simulated_link("aab", SLOW) as link, gpu.settings(memory_mb=2048), peer_access:
+        model = relaxc.DistributedDataParallel(loops.mlp().to(device), device_ids=[device.index])
+        train(model, loops.sgd(model), rank)
+        plan = link.plan
+        model.detach()
+    return plan
+
+
+@pytest.mark.parametrize(("has_direct_link", "plan"), [(False, "four_bits"), (True, TORCH)])
+def test_only_gpus_with_a_direct_link_need_gigabytes_for_nccl(pool: Pool, has_direct_link: bool, plan: str) -> None:
+    assert pool.run(on_small_cards, 3, has_direct_link) == [plan] * 3

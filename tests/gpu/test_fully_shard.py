@@ -70,7 +70,7 @@ def beside_fsdp(rank: int, _workers: int, spec: str) -> None:
     loops.same(*weights)
 
 
-@pytest.mark.mock_nccl
+@pytest.mark.also_mock_nccl
 @pytest.mark.parametrize("spec", ["relax gradients", "relax gradients { compress = quadratic }"])
 def test_buckets_go_over_nccl_between_the_calls_of_fsdp(spec: str, pool: Pool) -> None:
     """The stand-in reports a race between streams, and the mock NCCL reports ranks that launch in different orders."""

@@ -1,5 +1,5 @@
 """The last of three workers is killed or falls silent. The stand-in reports any race that the others are left with,
-and fills the buffers of an aborted NCCL call with NaN."""
+and the mock NCCL fills the buffers of an aborted call with NaN."""
 
 from __future__ import annotations
 
@@ -98,6 +98,7 @@ def train_until_the_error(rank: int, _workers: int, spec: str, transport: str, h
     return str(raised.value)
 
 
+@pytest.mark.also_mock_nccl
 @pytest.mark.parametrize(
     ("family", "transport", "how"),
     [

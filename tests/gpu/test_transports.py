@@ -190,7 +190,7 @@ def among_own_collectives(rank: int, _workers: int, spec: str) -> list[bytes]:
     return weights
 
 
-@pytest.mark.mock_nccl
+@pytest.mark.also_mock_nccl
 @pytest.mark.parametrize("family", FAMILIES)
 def test_nccl_launches_in_one_order_with_the_collectives_of_the_loop(pool: Pool, family: str) -> None:
     """The mock NCCL reports launches whose order differs between ranks. A sum of two values has the same bits in any
