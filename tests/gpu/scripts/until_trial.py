@@ -19,6 +19,14 @@ WIDTH = 96
 ENDS_OF_TRIAL = ("the run keeps", "the run goes back", "is ruled out")
 
 
+class Log(logging.Handler):
+    has_ended_trial = False
+
+    def emit(self, record):
+        print(line := record.getMessage(), flush=True)
+        self.has_ended_trial |= any(end in line for end in ENDS_OF_TRIAL)
+
+
 def with_adam(model):
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 
@@ -58,9 +66,6 @@ def on_all_ranks(value):
 
 
 def train(kind, device):
-    lines, handler = [], logging.Handler()
-    handler.emit = lambda record: lines.append(record.getMessage())
-    logging.getLogger("relaxc").addHandler(handler)
     torch.manual_seed(0)
     probe = torch.randn(32, WIDTH).to(device)
     model, update = {"ddp": ddp, "hsdp": hsdp, "zero": zero}[kind](nn.Linear(WIDTH, WIDTH).to(device))
@@ -71,13 +76,15 @@ def train(kind, device):
 
     with torch.no_grad():
         first = loss_of(probe).item()
-    while not any(on_all_ranks(any(end in line for line in lines for end in ENDS_OF_TRIAL))):
+    while not any(on_all_ranks(log.has_ended_trial)):
         for _ in range(4):
             update(loss_of(torch.randn(8, WIDTH).to(device)))
     with torch.no_grad():
         return {"first": first, "last": on_all_ranks(loss_of(probe).item())}
 
 
+del os.environ["RELAXC_RUN_LOG_LEVEL"]  # The lines then go to the handler below.
+logging.basicConfig(level=logging.INFO, handlers=[log := Log()])
 os.environ["LOCAL_RANK"] = os.environ["RANK"]  # The emulated hosts share the GPUs of one machine.
 with gpu.through_sockets(os.environ["RELAXC_HOST"], os.environ["GLOO_SOCKET_IFNAME"]):
     device = gpu.use_device(int(os.environ["RANK"]))
