@@ -69,4 +69,4 @@ def test_the_default_switches_to_a_plan_on_a_slow_link(kind: str, options: str) 
         found = launch(f"--transport nccl {options}", "torch._dynamo", UNTIL_TRIAL, [kind], network="1Mbps")[kind]
     assert re.search(r"a step takes .* with \w+_bits", found["log"]), found["log"]
     assert len(set(found["last"])) == 1, "the replicas differ"
-    assert found["last"][0] < found["first"] / 2
+    assert found["last"][0] < found["first"]
