@@ -70,7 +70,7 @@ CONSTRUCTOR: dict[str, Callable[[Model], dict[str, Any]]] = {
     "skip_all_reduce_unused_params": lambda _: {"skip_all_reduce_unused_params": True},
     "mixed_precision": lambda _: {"mixed_precision": _MixedPrecision(torch.bfloat16)},
     "delay_all_reduce_named_params": lambda model: {
-        "delay_all_reduce_named_params": [("body.0.bias", model.body[0].bias)],
+        "delay_all_reduce_named_params": [("body.4.bias", model.body[4].bias)],
         "param_to_hook_all_reduce": model.body[0].weight,
     },
 }
@@ -80,12 +80,12 @@ JOIN: dict[str, dict[str, bool]] = {
     "enable": {"enable": False},
     "throw_on_early_termination": {"throw_on_early_termination": True},
 }
-SET_STATIC_GRAPH = "_set_static_graph"
-WITHOUT_HOOK = {"skip_all_reduce_unused_params", "mixed_precision", "delay_all_reduce_named_params"}
+SET_STATIC_GRAPH, DELAYED = "_set_static_graph", "delay_all_reduce_named_params"
+WITHOUT_HOOK = {"skip_all_reduce_unused_params", "mixed_precision", DELAYED}
 """With these arguments, some gradients don't reach a communication hook. So no plan can train the model."""
 
 OF_THIS_TORCH = [name for name in CONSTRUCTOR if name in inspect.signature(TorchDDP.__init__).parameters]
-BROKEN_IN_TORCH = {("delay_all_reduce_named_params", name) for name in JOIN if name != "enable"}
+BROKEN_IN_TORCH = {("device_ids", DELAYED), *((DELAYED, name) for name in JOIN if name != "enable")}
 """With these pairs, torch's own DDP fails."""
 PAIRS = [
     pair for pair in itertools.combinations([*OF_THIS_TORCH, SET_STATIC_GRAPH, *JOIN], 2) if pair not in BROKEN_IN_TORCH
@@ -161,15 +161,11 @@ WAYS = {
 # --- the comparison
 
 
-def is_uneven(names: set[str]) -> bool:
-    """Whether rank 1 has one batch less in each epoch."""
-    return bool(names & JOIN.keys()) and "enable" not in names
-
-
 def train(wrap: Wrap, names: set[str], epochs: int = 1) -> tuple[list[loops.Gradients], list[torch.Tensor]]:
     """Return the gradients of each step of this rank, and the final weights and buffers."""
     rank = dist.get_rank()
-    may_skip_spare = bool(names & {"find_unused_parameters", "static_graph", SET_STATIC_GRAPH})
+    allows_unused = bool(names & {"find_unused_parameters", "static_graph", SET_STATIC_GRAPH})
+    may_skip_spare = allows_unused and "skip_all_reduce_unused_params" not in names
     module = Model(seed=0 if "init_sync" in names else rank, uses_spare=rank == 0 or not may_skip_spare)
     arguments = {"bucket_cap_mb": TINY_MB}
     for name in sorted(names & CONSTRUCTOR.keys()):
@@ -180,13 +176,15 @@ def train(wrap: Wrap, names: set[str], epochs: int = 1) -> tuple[list[loops.Grad
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
     of_join = {key: value for name in names & JOIN.keys() for key, value in JOIN[name].items()}
     joins = bool(names & JOIN.keys())
-    batches = BATCHES - rank if is_uneven(names) else BATCHES
+    batches = BATCHES - rank if joins and "enable" not in names else BATCHES
     gradients = []
     for epoch in range(epochs):
         with early_termination(), model.join(**of_join) if joins else nullcontext():
             for batch in range(batches):
                 optimizer.zero_grad()
                 loops.backward(model, rank, epoch * BATCHES + batch)
+                if DELAYED in names:  # torch doesn't wait for this all-reduce.
+                    dist.barrier(model.process_group)
                 gradients.append(loops.gradients(model))
                 optimizer.step()
     return gradients, list(module.state_dict().values())
@@ -202,7 +200,7 @@ def early_termination() -> Iterator[None]:
             raise
 
 
-def compare(rank: int, workers: int, names: set[str], way_name: str) -> None:
+def compare(_rank: int, workers: int, names: set[str], way_name: str) -> None:
     way = WAYS[way_name]
     with warnings.catch_warnings(action="ignore"):  # DDP has deprecated some of its arguments.
         if {"process_group", "device_mesh"} <= names:
@@ -213,11 +211,15 @@ def compare(rank: int, workers: int, names: set[str], way_name: str) -> None:
             with pytest.raises(ModelError, match="RX0457"), way.wrapper(names) as wrap:
                 train(wrap, names)
             return
+        if "mixed_precision" in names:  # torch can't train with it on a CPU, but relaxc must leave the model alone.
+            with way.wrapper(names) as wrap, pytest.raises(RuntimeError, match="cpu backend doesn't support"):
+                train(wrap, names)
+            return
         wanted, wanted_state = train(TorchDDP, names, way.epochs)
         with way.wrapper(names) as wrap:
             found, state = train(wrap, names, way.epochs)
-    last_common_step = found[-2 if is_uneven(names) and rank == 0 else -1]
-    loops.same(*loops.everywhere(found[0] + last_common_step, workers))
+    first_of_each_epoch = found[:: len(found) // way.epochs]  # All ranks have made these steps.
+    loops.same(*loops.everywhere(list(itertools.chain(*first_of_each_epoch)), workers))
     loops.same(state, wanted_state)
     assert len(found) == len(wanted)
     for number in range(len(wanted[0])):
