@@ -25,10 +25,10 @@ def sort_arguments(
     attach_args = {name: value for name, value in kwargs.items() if name in names}
     bound = inspect.signature(ddp_init).bind(None, None, *args, **{k: v for k, v in kwargs.items() if k not in names})
     ddp_args = dict(list(bound.arguments.items())[2:])
-    if (group := attach_args.pop("group", None)) is not None:
-        if ddp_args.get("process_group") is not None or ddp_args.get("device_mesh") is not None:
-            message = "the wrapper got more than one of process_group, device_mesh and group"
-            raise ModelError("RX0457", message, "pass one")
+    group = attach_args.pop("group", None)
+    if sum(each is not None for each in (ddp_args.get("process_group"), ddp_args.get("device_mesh"), group)) > 1:
+        raise ModelError("RX0457", "the wrapper got more than one of process_group, device_mesh and group", "pass one")
+    if group is not None:
         ddp_args["process_group"] = process_group(group)
     return ddp_args, attach_args
 

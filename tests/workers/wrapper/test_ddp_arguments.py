@@ -80,12 +80,14 @@ JOIN: dict[str, dict[str, bool]] = {
     "enable": {"enable": False},
     "throw_on_early_termination": {"throw_on_early_termination": True},
 }
+UNEVEN = JOIN.keys() - {"enable"}
+"""With these arguments, rank 1 has fewer batches, unless `enable` turns join() off."""
 SET_STATIC_GRAPH, DELAYED = "_set_static_graph", "delay_all_reduce_named_params"
 WITHOUT_HOOK = {"skip_all_reduce_unused_params", "mixed_precision", DELAYED}
 """With these arguments, some gradients don't reach a communication hook. So no plan can train the model."""
 
 OF_THIS_TORCH = [name for name in CONSTRUCTOR if name in inspect.signature(TorchDDP.__init__).parameters]
-BROKEN_IN_TORCH = {("device_ids", DELAYED), *((DELAYED, name) for name in JOIN if name != "enable")}
+BROKEN_IN_TORCH = {("device_ids", DELAYED), *((DELAYED, name) for name in UNEVEN)}
 """With these pairs, torch's own DDP fails."""
 PAIRS = [
     pair for pair in itertools.combinations([*OF_THIS_TORCH, SET_STATIC_GRAPH, *JOIN], 2) if pair not in BROKEN_IN_TORCH
@@ -149,12 +151,12 @@ def with_comm_hook(_names: set[str]) -> Iterator[Wrap]:
 
 
 WAYS = {
-    "comm_hook": Way(with_comm_hook, error=0.2, refuses=frozenset(WITHOUT_HOOK - {"delay_all_reduce_named_params"})),
+    "comm_hook": Way(with_comm_hook, error=0.2, refuses=frozenset(WITHOUT_HOOK - {DELAYED})),
     "no plan": Way(partial(chosen, FAST_LINK)),
     "switch": Way(partial(chosen, SLOW_LINK), error=0.2, epochs=5),
     "allreduce": Way(partial(named, "allreduce"), refuses=frozenset(WITHOUT_HOOK)),
     "four_bits": Way(partial(named, "four_bits"), error=0.2, refuses=frozenset(WITHOUT_HOOK)),
-    "delayed": Way(partial(named, loops.LATE), error=0.01, delay=2, refuses=frozenset(WITHOUT_HOOK | JOIN.keys())),
+    "delayed": Way(partial(named, loops.LATE), error=0.01, delay=2, refuses=frozenset(WITHOUT_HOOK | UNEVEN)),
 }
 
 
@@ -204,10 +206,11 @@ def compare(_rank: int, workers: int, names: set[str], way_name: str) -> None:
     way = WAYS[way_name]
     with warnings.catch_warnings(action="ignore"):  # DDP has deprecated some of its arguments.
         if {"process_group", "device_mesh"} <= names:
-            with pytest.raises(RuntimeError, match="both process_group and device_mesh"), way.wrapper(names) as wrap:
+            with pytest.raises(Exception, match=r"process_group.* device_mesh"), way.wrapper(names) as wrap:
                 train(wrap, names)
             return
-        if names & way.refuses:
+        in_effect = names - UNEVEN if "enable" in names else names
+        if in_effect & way.refuses:
             with pytest.raises(ModelError, match="RX0457"), way.wrapper(names) as wrap:
                 train(wrap, names)
             return
