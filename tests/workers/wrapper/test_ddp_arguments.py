@@ -216,7 +216,7 @@ def compare(_rank: int, workers: int, names: set[str], way_name: str) -> None:
             return
         if "mixed_precision" in names:  # torch can't train with it on a CPU, but relaxc must leave the model alone.
             with way.wrapper(names) as wrap, pytest.raises(RuntimeError, match="cpu backend doesn't support"):
-                train(wrap, names)
+                train(wrap, names - JOIN.keys())  # An error within join() would leave an all-reduce in flight.
             return
         wanted, wanted_state = train(TorchDDP, names, way.epochs)
         with way.wrapper(names) as wrap:
