@@ -34,13 +34,15 @@ from relaxc.compiler.ir.program import (
     Read,
     name_of,
     subexpressions,
+    untransposed,
 )
 from relaxc.compiler.numerics.codecs import encode, round_to
 from relaxc.compiler.numerics.functions import Array, Evaluator, host_number, keep_where_nonfinite
-from relaxc.kinds import OperandKind, Shape
+from relaxc.kinds import WHOLE, OperandKind, Shape
 from relaxc.manifest import GRAD, WEIGHT, Number, Operand, OperationPlan, PathPlan, predicates_of
+from relaxc.protocol.extents import resized
 from relaxc.protocol.parameters import Parameter, assign, elements_before
-from relaxc.protocol.random_numbers import stagger_offset
+from relaxc.protocol.random_numbers import matrix_key, stagger_offset
 from relaxc.protocol.scalar_expressions import evaluate
 from relaxc.protocol.topology.mixing import self_weight, weights
 from relaxc.protocol.topology.topology import from_plain
@@ -148,16 +150,34 @@ class PathRunner:
                 if state.shape == "number":
                     numbers[state.name] = host_number(state.initial, numbers)
                     continue
-                shape = () if state.shape == "parameter_scalar" else (parameter.elements,)
+                shape = () if state.shape == "parameter_scalar" else (resized(parameter, state.extent).elements,)
                 store.tensors[w][state.name] = np.zeros(shape, real)
             store.numbers.append(numbers)
             self._add_control(store, body, parameter, w)
             for fused_kernel in (body.fused_kernels[n] for n in body.start):
-                evaluator = _Evaluator(real, numbers, dict(store.tensors[w]), dtype=parameter.dtype, size=flat.size)
-                for name, value in evaluator.stores(fused_kernel):
-                    old = store.tensors[w][name]
-                    store.tensors[w][name] = np.broadcast_to(np.asarray(value, real), old.shape).copy()
+                size = resized(parameter, fused_kernel.extent).elements
+                evaluator = _Evaluator(real, numbers, dict(store.tensors[w]), dtype=parameter.dtype, size=size)
+                for name, value in self.stores(fused_kernel, evaluator, parameter):
+                    shape = () if fused_kernel.writes_scalars else (size,)
+                    store.tensors[w][name] = np.broadcast_to(np.asarray(value, real), shape).copy()
+            store.tensors[w] = {name: v for name, v in store.tensors[w].items() if not name.startswith("saved.")}
         return store
+
+    def stores(self, kernel: FusedKernel, evaluator: _Evaluator, parameter: Parameter) -> list[tuple[str, Any]]:
+        """Return the names and values that a kernel stores, also if torch computes it."""
+        if (call := kernel.matrix) is None:
+            return evaluator.stores(kernel)
+        from relaxc.reference.matrices import WorkerMatrices, run_function
+
+        target, body = str(kernel.stores[0].target), self._body(parameter)
+        if call.function in WHOLE:
+            return [(target, float(parameter.sides[WHOLE.index(call.function)]))]
+        arguments = [
+            WorkerMatrices([evaluator.array(e)], body.extents.get(body.operands.get(name_of(e)), WHOLE), is_transposed)
+            for e, is_transposed in map(untransposed, call.arguments)
+        ]
+        key = matrix_key(self.seed, self.iteration, call.random_id, parameter.number)
+        return [(target, run_function(call.function, arguments, parameter, kernel.extent, 1, key)[0])]
 
     def _add_control(self, store: _Store, body: PathBody, parameter: Parameter, w: int) -> None:
         plan, scalars = body.control, store.numbers[w]
@@ -310,7 +330,7 @@ class _Run:
         if fused_kernel.encodes is not None:
             assert fused_kernel.value is not None
             self.encode(fused_kernel, evaluator)
-        stores = evaluator.stores(fused_kernel)
+        stores = self.owner.stores(fused_kernel, evaluator, self.parameter)
         if fused_kernel.near is not None:
             self.check_near(fused_kernel, evaluator)
         for target, value in stores:
@@ -380,7 +400,7 @@ class _Run:
         )  # fmt: skip
 
     def sent_of(self, transfer: Transfer) -> Parameter:
-        return self.parameter if transfer.shape == "tensor" else scalar_of(self.parameter)
+        return resized(self.parameter, transfer.extent) if transfer.shape == "tensor" else scalar_of(self.parameter)
 
     def residuals(self, transfer: Transfer) -> Residuals:
         parameter = self.sent_of(transfer)
@@ -431,7 +451,7 @@ class _Run:
     def put(self, target: Operand, value: Array) -> None:
         w = self.w
         memory = self.store.tensors[w]
-        full = np.broadcast_to(value, (self.parameter.elements,)).copy()
+        full = np.broadcast_to(value, (resized(self.parameter, self.body.extents.get(target, WHOLE)).elements,)).copy()
         is_scalar = self.body.shapes[target] == Shape.PARAMETER_SCALAR
         if target in (WEIGHT, GRAD):
             memory[str(target)] = round_to(full, self.parameter.dtype)
@@ -469,7 +489,8 @@ class _Run:
                 tensors[name] = self.owner.optimizer.state(w, self.parameter, name.removeprefix("optimizer."))
             elif name not in tensors:
                 numbers[name] = self.numbers[name]
-        return _Evaluator(self.real, numbers, tensors, dtype=self.parameter.dtype, size=self.parameter.elements)
+        size = resized(self.parameter, fused_kernel.extent).elements
+        return _Evaluator(self.real, numbers, tensors, dtype=self.parameter.dtype, size=size)
 
 
 def _async_transfers(body: PathBody, block: int) -> list[Transfer]:
