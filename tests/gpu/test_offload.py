@@ -15,7 +15,6 @@ import torch
 import torch.distributed as dist
 from fixed_gradients import SPECS, gradient, model_of, plan_of
 from log_lines import warned
-from matrix_specs import LOWRANK
 from pool import Pool
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
@@ -124,15 +123,15 @@ def test_offload_with_bf16_clipping_and_a_graph_of_the_gradients(family: str, po
     pool.run(compare_unusual_loops, 2, FAMILIES[family])
 
 
-def low_rank(rank: int, _workers: int) -> None:
-    device = gpu.use_device(rank)
-    wanted = train(rank, LOWRANK, "cpu", False)
+def with_matrices(rank: int, _workers: int) -> None:
+    device, spec = gpu.use_device(rank), "relax with powersgd { r = 2 }"
+    wanted = train(rank, spec, "cpu", False, scaled=True)
     with nullcontext() if rank == 1 else warned("rank 0: this worker goes on with offload=True"):
-        assert train(rank, LOWRANK, device, rank == 1) == wanted
+        assert train(rank, spec, device, rank == 1, scaled=True) == wanted
 
 
 def test_all_workers_offload_matrices_if_one_does(pool: Pool) -> None:
-    pool.run(low_rank, 2)
+    pool.run(with_matrices, 2)
 
 
 def counts_in_hooks(rank: int, _workers: int, spec: str) -> list[gpu.Counts]:
