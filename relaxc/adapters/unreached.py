@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import traceback
+import weakref
 from typing import NamedTuple
 
 from torch.optim.optimizer import Optimizer
 
-from relaxc.adapters.explicit.exchange import connected_exchanges
 from relaxc.training.model.parameters import is_attached
 from relaxc.training.model.training_objects import parameters_of
 
@@ -38,6 +38,9 @@ LIBRARIES = {
     "megatron": Unreached("the script trains with Megatron", "train with a code base that uses DDP, FSDP2 or ZeRO"),
 }
 """The packages that exchange gradients themselves, and call the optimizer's step."""
+
+connected_exchanges: weakref.WeakSet[object] = weakref.WeakSet()
+"""Each `relaxc.Exchange` of this process that has connected. Its script names a spec itself."""
 
 
 def unreached_library(optimizer: Optimizer) -> Unreached | None:

@@ -19,13 +19,11 @@ from relaxc.adapters.explicit.averager import TensorAverager
 from relaxc.adapters.explicit.hook import ExchangeHook
 from relaxc.adapters.explicit.tensors import Tensors, as_list, checked_tensors, templates_of
 from relaxc.adapters.internals.objects import never_compiled
+from relaxc.adapters.unreached import connected_exchanges
 from relaxc.api import open_spec
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.training.plan import Plan
 from relaxc.training.setup.checks import process_group
-
-connected_exchanges: weakref.WeakSet["Exchange"] = weakref.WeakSet()
-"""The objects of this process that have connected. `relaxc run` names them if it has no effect."""
 
 
 class PendingMeans:
