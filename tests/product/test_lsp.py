@@ -201,6 +201,14 @@ def test_hover_has_the_figures_of_explain(family: str, editor: Editor, capsys: p
     assert shown["Memory"].split()[0] == explained.partition("The GPUs of a host")[0].split()[-1]
 
 
+def test_hover_explains_matrices(editor: Editor) -> None:
+    editor.open(
+        "algorithm a() {\n  let p = mean(grad @ ones(columns, 2))\n  grad = p @ ones(2, columns)  step }\nrelax with a"
+    )
+    assert editor.hover(1, 6).contents.value == "`p` has the shape (rows, 2)."
+    assert "matrix product" in editor.hover(2, 11).contents.value
+
+
 # --- completion, formatting and highlighting
 
 

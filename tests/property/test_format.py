@@ -62,7 +62,7 @@ leaves = (
     | st.builds(tree.Name, st.just(NOWHERE), names)
     | st.builds(tree.Attribute, st.just(NOWHERE), names, names)
 )
-OPERATORS = ["+", "-", "*", "/", "^", "and", "or", "<", "<=", ">", ">=", "==", "!="]
+OPERATORS = ["+", "-", "*", "/", "@", "^", "and", "or", "<", "<=", ">", ">=", "==", "!="]
 
 
 def inner(e: st.SearchStrategy[tree.Expression]) -> st.SearchStrategy[tree.Expression]:

@@ -55,6 +55,7 @@ def rules() -> tuple[tuple[Highlight | None, str], ...]:
         (Highlight.FUNCTION, rf"{name}(?=\()"),
         (Highlight.BUILT_IN_VARIABLE, _any_word(_variables())),
         (Highlight.CONSTANT, _any_word(_constants())),
+        (Highlight.OPERATOR, r"\.T\b"),
         (None, name),
         (Highlight.OPERATOR, "|".join(map(re.escape, sorted(operators, key=lambda text: (-len(text), text))))),
     )

@@ -19,6 +19,7 @@ from relaxc.compiler.syntax.parser import parse
 from relaxc.tools.editor.analysis import diagnose, statement_costs
 from relaxc.tools.editor.completion import suggest
 from relaxc.tools.editor.highlighting import Highlight, highlights
+from relaxc.tools.editor.matrices import meaning_at, shape_at
 from relaxc.version import __version__
 
 LINE_END = re.compile(r"\r\n?|\n")
@@ -120,9 +121,10 @@ def _related(label: Label, edited: Source, uri: str) -> types.DiagnosticRelatedI
 @server.feature(types.TEXT_DOCUMENT_HOVER)
 def hover(params: types.HoverParams) -> types.Hover | None:
     source, positions = _read(params.text_document.uri)
-    if (costs := statement_costs(source, positions.offset(params.position))) is None:
+    offset = positions.offset(params.position)
+    if (found := statement_costs(source, offset) or meaning_at(source, offset) or shape_at(source, offset)) is None:
         return None
-    span, text = costs
+    span, text = found
     return types.Hover(types.MarkupContent(types.MarkupKind.Markdown, text), positions.range(span.start, span.end))
 
 

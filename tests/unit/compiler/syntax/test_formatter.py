@@ -26,6 +26,7 @@ def formatted(text: str) -> str:
         ("param a=((1+2))*-3^(2)", "param a = (1 + 2) * -3 ^ 2\n"),
         ("param a=(-3)^2", "param a = (-3) ^ 2\n"),
         ("param a=1-(2-3)", "param a = 1 - (2 - 3)\n"),
+        ("param a=(p@q . T)@(b@c)*(2*d)", "param a = p @ q.T @ (b @ c) * (2 * d)\n"),
         ("param a=f(1,b=2,)", "param a = f(1, b = 2)\n"),
         ("relax gradients for not(a or b)and c", "relax gradients for not (a or b) and c\n"),
         ("param a=1\n\n\n\nparam b=2\nparam c=3", "param a = 1\n\nparam b = 2\nparam c = 3\n"),

@@ -64,6 +64,13 @@ def test_a_keyword_as_a_key_or_within_a_name_is_no_keyword() -> None:
     assert classes("every t == 2")["every"] == Highlight.KEYWORD
 
 
+def test_pygments_highlights_the_words_for_matrices() -> None:
+    tokens = {text: token for token, text in RelaxLexer().get_tokens("q.T @ ones(rows, 25%) + q.Top")}
+    expected = {".T": Operator, "@": Operator, "ones": Name.Function, "rows": Name.Builtin, "25%": Number}
+    assert expected.items() <= tokens.items()
+    assert classes("q.Top") == {}
+
+
 def test_the_textmate_grammar_is_current(update_golden: bool) -> None:
     if update_golden:
         TEXTMATE.write_text(textmate_grammar())
