@@ -184,8 +184,8 @@ def _compile(sources: PlanSources, targets: Targets, folder: Path) -> Manifest:
         library = build_kernels(sources.kernels)
         shutil.copy(library, folder / LIBRARY)
         cpu = cpu_of(library)
+    cuda = cuda_for_dtypes(sources.cuda, sources.manifest, targets.gpu_dtypes) if targets.gpu_dtypes else sources.cuda
     for architecture in targets.architectures:
-        cuda = cuda_for_dtypes(sources.cuda, sources.manifest, targets.gpu_dtypes)
         shutil.copy(build_cubin(cuda, architecture), folder / cubin_name(architecture))
     return msgspec.structs.replace(sources.manifest, cpu=cpu, architectures=targets.architectures)
 

@@ -17,7 +17,6 @@ from relaxc.build.compiler import KERNEL_FLAGS, compile_file, find, missing_flag
 from relaxc.build.nvrtc import Compiled, Nvrtc
 from relaxc.errors import BuildError
 from relaxc.manifest import Manifest
-from relaxc.protocol.parameters import ITEM_BYTES
 
 LIBRARY_KIND = "kernels"
 SOURCE = "kernels.cpp"
@@ -232,8 +231,8 @@ class Targets:
 
     cpu: bool = True
     architectures: tuple[str, ...] = ()
-    gpu_dtypes: tuple[str, ...] = tuple(ITEM_BYTES)
-    """The cubins have kernels only for parameters of these dtypes."""
+    gpu_dtypes: tuple[str, ...] | None = None
+    """The cubins have kernels only for parameters of these dtypes. With None they have all kernels of the plan."""
 
 
 def targets_of(names: Iterable[str], architectures: Iterable[str] | None = None) -> Targets:
