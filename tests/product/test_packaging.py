@@ -158,7 +158,7 @@ for x, y in loader:
     optimizer.zero_grad()
 x, y = loader[0]
 assert loss_fn(model.module(x), y) < y.square().mean() / 10
-print(f"attached: {{model.is_attached}};", flush=True)
+print(f"attached: {{getattr(model, 'is_attached', None)}};", flush=True)
 dist.destroy_process_group()
 """
 """The script around the README's line that wraps the model."""
