@@ -21,7 +21,8 @@ IMPORTS = {"transformers": "transformers.trainer", "accelerate": "accelerate", "
 
 
 @pytest.mark.parametrize(
-    ("library", "spec"), [*round_robin(IMPORTS, ["late_updates"]), *round_robin(IMPORTS, [None, "four_bits"])]
+    ("library", "spec"),
+    [*round_robin(IMPORTS, ["late_updates"]), *round_robin(IMPORTS, [None, "four_bits"]), ("transformers", "powersgd")],
 )
 def test_a_library_trains_evaluates_saves_and_resumes(library: str, spec: str | None, tmp_path: Path) -> None:
     if importlib.util.find_spec(library) is None:
