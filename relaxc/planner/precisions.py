@@ -30,8 +30,8 @@ CPU_KERNEL_SECONDS = 5e-9
 """The time for which the kernels of one exchange take a core, for each element. They encode the element with feedback,
 average the owner's share, and decode the mean. The three widths of `fitted` were measured at 4 to 7 ns."""
 GPU_KERNEL_SECONDS = 5e-11
-"""The same for a GPU. It is an estimate for a recent card, and the trial corrects it. The kernels' instructions set
-this time, not their bytes: about 900 for each element."""
+"""The same for a GPU. It is an estimate for a recent card, and the trial corrects it. The kernels are limited by
+their instructions, about 900 for each element, and not by memory bandwidth."""
 
 
 class Candidate(NamedTuple):
@@ -133,17 +133,17 @@ class Workload:
         if candidate is not None and candidate.has_local_steps:
             step = max(self.computing + kernels, transfer + latency)
             return Estimate(candidate, sent, step, efficiency_of(candidate))
-        waiting = max(transfer - self._overlap, self._last_share(candidate) * transfer) + latency
+        waiting = max(transfer - self._overlap, self._share_after_backward(candidate) * transfer) + latency
         return Estimate(candidate, sent, self.computing + kernels + waiting, efficiency_of(candidate))
 
     def with_measured_wait(self, candidate: Candidate | None, waiting: float) -> Workload:
         """Return this workload with the rate at which a step with `candidate` waits for `waiting` seconds."""
         sent, for_bytes = self.exchange_bytes(candidate), waiting - LATENCIES * self.latency
-        transfer = min(for_bytes + self._overlap, for_bytes / self._last_share(candidate))
+        transfer = min(for_bytes + self._overlap, for_bytes / self._share_after_backward(candidate))
         return replace(self, rate=min(8 * sent / transfer, FASTEST_LINK) if min(transfer, sent) > 0 else FASTEST_LINK)
 
-    def _last_share(self, candidate: Candidate | None) -> float:
-        """Return the share of the bytes that leave after the backward pass, whose last gradient is the embedding's."""
+    def _share_after_backward(self, candidate: Candidate | None) -> float:
+        """Return the fraction of the bytes that are sent after the backward pass. Embeddings are ready last."""
         sizes = [(each.bytes if candidate is None else candidate.bytes_of(each), each) for each in self.parameters]
         of_embeddings = sum(size for size, parameter in sizes if "embedding" in parameter.roles)
         return max(LAST_BYTES_SHARE, of_embeddings / max(sum(size for size, _ in sizes), 1))

@@ -24,7 +24,7 @@ ALL_RANKS = MASK32
 """Takes the place of the worker's rank in `message_key` when the owner of a chunk encodes the mean."""
 GEOMETRIC = 3
 MATRIX = 7
-"""Separate the random numbers of `geometric` and `random` from others. topology/ uses 1 and 2."""
+"""These keep the random numbers of `geometric` and of `random` apart from all others. topology/ uses 1 and 2."""
 SPLITMIX_STEP = 0x9E3779B97F4A7C15
 SPLITMIX_ROUNDS = ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1))
 """The shift and the factor of each round of splitmix64."""

@@ -23,7 +23,7 @@ Clauses = Mapping[str, tree.Clause]
 COMPENSATED_DELAY = "gradients_late"
 """The algorithm of `relax gradients` with a delay and weight prediction."""
 FITTED_WIDTHS = (2, 3, 4)
-"""The widths that stand for `fitted` in `relax gradients`. With so few bits, levels of a fixed length round the
+"""The widths that stand for `fitted` in `relax gradients`. With so few bits, a code of fixed length rounds the
 neighbours of a large element to 0 (see the stress tests in benchmarks/kinds/RESULTS.md)."""
 
 
@@ -84,7 +84,7 @@ def _gradients(clauses: Clauses, names: FileNames) -> str:
 
 
 def _implied_by_width(clauses: Clauses, names: FileNames) -> Clauses:
-    """Without a delay, let `3bit` stand for `fitted(3)`, and `feedback = auto` beside it for `capped`."""
+    """Without a delay, let a width such as `3bit` stand for `fitted(3)`, and `feedback = auto` for `capped`."""
     compress, feedback = clauses.get("compress"), clauses.get("feedback")
     if compress is None or _delay(clauses, names) != 0:
         return {}

@@ -1,4 +1,4 @@
-"""Takes the functions of matrices out of the initial values of states.
+"""Splits the initial value of each state so that each function of matrices is a step of its own.
 
 torch computes each function from values in memory. So each intermediate value becomes a saved value, which the kernels
 of the initial values then treat like a state. `state q = 2 * orthonormal(random(columns, 4))` becomes
@@ -21,7 +21,7 @@ from relaxc.manifest import Operand, SavedValuePlan
 def with_intermediate_values(
     states: tuple[State, ...], types: Types, saved: list[SavedValuePlan]
 ) -> dict[Operand, State]:
-    """Return the states and the values that they are computed from, in order. The latter are added to `saved`."""
+    """Return the states and the values that they are computed from, in order. Append these values to `saved`."""
     splitter = _Splitter(types, saved)
     for state in states:
         splitter.define(Operand.state(state.name), state)

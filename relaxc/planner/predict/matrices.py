@@ -14,7 +14,7 @@ from relaxc.protocol.parameters import Parameter
 
 @dataclass(frozen=True)
 class MatrixCosts:
-    """The seconds of torch's calls for one matrix in f32."""
+    """The costs of torch's calls for one matrix in f32, in seconds."""
 
     call: LinearCost
     """Each call, by the elements of its arguments and of its result. The other costs are added to this one."""

@@ -1,4 +1,4 @@
-"""Explains the words for matrices, and finds the shape of a name in an algorithm, for hovers and completions."""
+"""Gives hovers and completions the meaning of each matrix operation, and the shape of a name in an algorithm."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ DEFINED_NAME = re.compile(r"(?:(?:let|state)\s+)?(\w+)")
 
 
 def meaning_at(source: Source, offset: int) -> tuple[Span, str] | None:
-    """Return the word for matrices at `offset` and its meaning in Markdown, or None if there is no such word."""
+    """Return the span of the word at `offset` and its meaning in Markdown, or None if MEANINGS lacks the word."""
     for highlight, start, end in highlights(source.text):
         if start <= offset < end and highlight in EXPLAINED and (meaning := MEANINGS.get(source.text[start:end])):
             return Span(source, start, end), meaning
