@@ -1,4 +1,4 @@
-"""The base class of the three adapters, and the interfaces of the objects that an adapter calls."""
+"""The base class of the adapters, and the interfaces of the objects that an adapter calls."""
 
 from __future__ import annotations
 

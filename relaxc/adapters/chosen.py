@@ -1,4 +1,4 @@
-"""Connects the three adapters with the choice of a run without a spec (relaxc/choice/)."""
+"""Connects the adapters of DDP, FSDP2 and ZeRO with the choice of a run without a spec (relaxc/choice/)."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ LIBRARIES = {
 """The packages that exchange gradients themselves, and call the optimizer's step."""
 
 connected_exchanges: weakref.WeakSet[object] = weakref.WeakSet()
-"""Each `relaxc.Exchange` of this process that has connected. Its script names a spec itself."""
+"""Each `relaxc.Exchange` of this process that has connected. A script with such an object has its own spec."""
 
 
 def unreached_library(optimizer: Optimizer) -> Unreached | None:

@@ -21,7 +21,7 @@ from relaxc.manifest import Manifest
 LIBRARY_KIND = "kernels"
 SOURCE = "kernels.cpp"
 LIBRARY = "kernels.so"
-CPU = "cpu.txt"
+CPU_FILE = "cpu.txt"
 """The processor that a library was compiled for. The file is beside the library in the cache."""
 KERNEL_PARAMETERS = "const relaxrt_segment*, int64_t, const relaxrt_call*, int64_t, int64_t"
 
@@ -63,11 +63,11 @@ def build_kernels(source: str) -> Path:
         raise
     runtime = resources.folder("runtime")
     flags = [*KERNEL_FLAGS, *compiler.extra_kernel_flags]
-    key = f"{_identity(source)}-{cache.key_of([*flags, compiler.version, str(compiler.cpu)])}"
+    key = f"{_source_key(source)}-{cache.key_of([*flags, compiler.version, str(compiler.cpu)])}"
 
     def build(folder: Path) -> None:
         (folder / SOURCE).write_text(source)
-        (folder / CPU).write_text(str(compiler.cpu))
+        (folder / CPU_FILE).write_text(str(compiler.cpu))
         arguments = [*flags, f"-I{runtime}", SOURCE, "-o", LIBRARY]
         compile_file(compiler, arguments, folder, cache.log_path(folder, key))
 
@@ -76,17 +76,17 @@ def build_kernels(source: str) -> Path:
 
 def find_cached_kernels(source: str) -> Path | None:
     """Return a cached library of `source` that this processor can run, whichever compiler built it, or None."""
-    entry = cache.find_prefix(LIBRARY_KIND, _identity(source), lambda each: not missing_flags(cpu_of(each / LIBRARY)))
+    entry = cache.find_prefix(LIBRARY_KIND, _source_key(source), lambda each: not missing_flags(cpu_of(each / LIBRARY)))
     return entry / LIBRARY if entry else None
 
 
 def cpu_of(library: Path) -> str:
     """Return the processor that a library in the cache was compiled for, as a manifest names it."""
-    return library.with_name(CPU).read_text()
+    return library.with_name(CPU_FILE).read_text()
 
 
-def _identity(source: str) -> str:
-    """Return a hash of all that the results of the kernels depend on."""
+def _source_key(source: str) -> str:
+    """Return a hash of the inputs that decide the kernels' results: the code, the headers and the fixed flags."""
     return cache.key_of([_code(source), *headers(resources.folder("runtime")), *KERNEL_FLAGS])
 
 

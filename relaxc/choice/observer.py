@@ -47,7 +47,7 @@ class ObservedModel:
 
 
 class Observer:
-    """Counts and times the steps of some models. A step ends when one of the models exchanges for the second time."""
+    """Counts and times the steps of the models with one plan. A model's second exchange begins the next step."""
 
     def __init__(self, period: PlanPeriod, device: torch.device) -> None:
         self.timer = StepTimer(device)

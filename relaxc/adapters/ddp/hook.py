@@ -24,7 +24,7 @@ class BucketAdapter(Adapter):
     DDP calls the hook for each bucket in order, and reads no result before the last call has returned. So the last call
     waits for all means. Within join(), a process without a batch makes the same calls with zeros.
 
-    Without the `wrapper`, the adapter knows no argument of join(), as torch's own hooks don't.
+    If `wrapper` is None, the adapter ignores the arguments of join(), as torch's own hooks do.
     """
 
     def __init__(self, parameters: list[Any], group: dist.ProcessGroup, wrapper: Any) -> None:
@@ -40,7 +40,7 @@ class BucketAdapter(Adapter):
         self.on_joined: Callable[[], None] = lambda: None
         """Called before each exchange that a process without a batch makes within join()."""
         self._wrapper: Any = None if wrapper is None else weakref.proxy(wrapper)
-        self._missing = 0
+        self._missing_parameters = 0
         """The number of parameters that the current exchange still lacks. A bucket's own `index()` and `is_last()`
         can't tell: in the first pass of a static graph, each bucket has the index 0."""
         self._factor = 1.0
@@ -49,11 +49,11 @@ class BucketAdapter(Adapter):
 
     @never_compiled  # A script may compile a function that calls backward().
     def run(self, bucket: GradBucket) -> Future[torch.Tensor]:
-        if not self._missing:
+        if not self._missing_parameters:
             self._begin(bucket.buffer().device)
         parameters = bucket.parameters()
         self.order += parameters
-        self._missing -= len(parameters)
+        self._missing_parameters -= len(parameters)
         result = Future[torch.Tensor]()
         result.set_result(bucket.buffer())
         if self.worker is None and self.script_hook is not None:
@@ -62,7 +62,7 @@ class BucketAdapter(Adapter):
             self._in_flight.append(result)
         else:
             self._send(bucket)
-        if not self._missing:
+        if not self._missing_parameters:
             self.wants_exchange = False  # until the next forward pass
             self.end_exchange(self._wait)
         return result
@@ -71,7 +71,7 @@ class BucketAdapter(Adapter):
         if current_pass() == NO_PASS:
             self.on_joined()
         self.begin_exchange()
-        self._missing = len(self.parameters)
+        self._missing_parameters = len(self.parameters)
         self._factor = self._factor_of_join(device)
 
     def _send(self, bucket: GradBucket) -> None:

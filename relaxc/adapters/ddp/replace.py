@@ -27,7 +27,8 @@ from relaxc.log import advise
 from relaxc.run_environment import MARKER
 
 REPLACED = ("__init__", "register_comm_hook", "_register_builtin_comm_hook", "relaxed")
-"""Only `relaxed` is a new name. Each new name hides the model's attribute from a subclass that passes attributes on."""
+"""The attributes that torch's class gets. Only `relaxed` is a new name: if a subclass forwards unknown attributes to
+its model, each new name would hide the model's attribute of that name."""
 START_WAIT = timedelta(minutes=1)
 """How long init_process_group waits for the addresses of the other workers, which only `relaxc run` sends."""
 

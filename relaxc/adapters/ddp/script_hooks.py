@@ -1,6 +1,6 @@
 """Decides whether a plan may replace a communication hook that the script has registered.
 
-A plan computes a mean. So it may replace only those of torch's own hooks that compute a mean, too. Any other hook may
+A plan computes a mean. So it may replace only torch's own hooks that also compute a mean. Any other hook may
 sum, clip or log the gradients.
 """
 
@@ -22,7 +22,7 @@ AVERAGING = STATELESS | {f"{PACKAGE}.{name}" for name in ("powerSGD_hook", "quan
 """The modules of torch whose hooks compute or approximate a mean. A named spec replaces these hooks."""
 STEPPING = {f"{PACKAGE}.optimizer_overlap_hooks", f"{PACKAGE}.ddp_zero_hook"}
 """The modules of torch whose hooks update the weights. Without its hook, such a script would not train."""
-COMM_HOOK = "relaxc.adapters.explicit.exchange"
+COMM_HOOK_MODULE = "relaxc.adapters.explicit.exchange"
 """The module of `relaxc.comm_hook`."""
 
 
@@ -31,7 +31,7 @@ def obstacle_of_hook(hook: Hook) -> str:
     modules = _modules_of(hook)
     if modules <= STATELESS:
         return ""
-    if COMM_HOOK in modules:
+    if COMM_HOOK_MODULE in modules:
         return "the script exchanges with its own spec, through relaxc.comm_hook"
     if modules & STEPPING:
         return "the script's communication hook steps the optimizer within backward()"
@@ -46,7 +46,7 @@ def check_replaceable(hook: Hook) -> None:
     if modules & STEPPING:
         message = "the communication hook steps the optimizer within backward(), but a spec replaces this hook"
         raise ModelError("RX0475", message, "call optimizer.step() after backward()")
-    if COMM_HOOK in modules:
+    if COMM_HOOK_MODULE in modules:
         message = "the model has two specs: one from `--spec` or the wrapper, and one from relaxc.comm_hook"
         raise ModelError("RX0457", message, "leave out one of the two")
     if not modules <= AVERAGING:

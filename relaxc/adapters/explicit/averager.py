@@ -28,7 +28,8 @@ class TensorAverager:
         """The script's tensor for each key, during an exchange."""
         with torch.inference_mode(False), torch.no_grad():  # Later calls can't write to tensors of inference mode.
             self.keys = {name: _key_of(tensor) for name, tensor in templates.tensors.items()}
-            """The worker's parameters. They keep their shapes, although FSDP1 resizes its own parameters."""
+            """By name, an alias of each template, which the worker takes for a parameter. An alias keeps its shape
+            when FSDP1 resizes the template."""
             parameters = read_tensors(self.keys, templates.roles)
             # The values of the keys mean nothing, so the processes must not compare them.
             self.worker = start_worker(plan, TrainingObjects(), parameters, check_every=0, **options)
@@ -36,7 +37,7 @@ class TensorAverager:
 
     @property
     def is_exchanging(self) -> bool:
-        """Whether some tensors have been sent, and `finish` has not followed."""
+        """Whether some tensors have been sent, and `finish` has not been called yet."""
         return bool(self._given)
 
     def ready(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:

@@ -1,4 +1,4 @@
-"""A quantized all-reduce for scripts with their own collectives, and the communication hook that runs it below DDP."""
+"""A compressed all-reduce for scripts with their own collectives, and a communication hook that runs it in DDP."""
 
 # DDP compares the annotations of a hook with its own classes, so this module must not postpone annotations.
 
@@ -43,8 +43,8 @@ class PendingMeans:
 class Exchange:
     """Averages the same tensors in each step, and compresses them as a spec says.
 
-    Use it in place of `torch.distributed.all_reduce` for gradients, or give it to DDP with `relaxc.comm_hook`. It is
-    an object because error feedback adds the compression error of each tensor to the next value of this tensor. It
+    Use it in place of `torch.distributed.all_reduce` for gradients, or give it to DDP with `relaxc.comm_hook`. The
+    object has a state: error feedback adds the compression error of each tensor to the next value of this tensor. It
     sets no hooks, patches nothing, and doesn't copy weights from rank 0.
 
     The first exchange connects the processes, and logs the fraction of the bytes that they send. So the object can be
@@ -123,8 +123,8 @@ class Exchange:
             With `async_op`, an object with the method `wait()`. Otherwise None.
 
         Raises:
-            ExchangeError: (RX0640) The tensors don't fit. (RX0641) The object is closed, or its last call lacks its
-                `wait()`. In these cases nothing is sent. (RX0601) The processes differ in their spec or tensors.
+            ExchangeError: (RX0640) The tensors don't fit. (RX0641) The object is closed, or the script hasn't waited
+                for the last call. In these cases nothing is sent. (RX0601) The processes differ in spec or tensors.
             WorkerLost: (RX0602 to RX0604) Another process has ended, or hasn't answered within the timeout.
 
         Example:
@@ -196,7 +196,8 @@ class Exchange:
         try:
             if self._pending is not None:
                 self._pending.wait()
-            if self._averager is not None and not self._averager.worker.backward.is_open:  # else it has failed
+            # A pass that is still open belongs to an exchange that has failed.
+            if self._averager is not None and not self._averager.worker.backward.is_open:
                 self._averager.worker.detach()
         finally:
             self._disconnect()
@@ -223,7 +224,7 @@ class Exchange:
             averager.worker.close()
 
     def _idle_averager(self, call: str) -> TensorAverager:
-        """Return the averager, which the first call connects. Raises ExchangeError (RX0641) if `call` can't run now."""
+        """Return the averager, and connect it if needed. Raises ExchangeError (RX0641) if `call` can't run now."""
         if self._is_closed:
             raise ExchangeError("RX0641", f"{call} on an Exchange that is closed", "make a new Exchange")
         if self._averager is None:
@@ -265,8 +266,8 @@ def comm_hook(state: object, bucket: GradBucket) -> torch.futures.Future[torch.T
         A future of the bucket's means. The futures of all buckets complete in the call for the last bucket.
 
     Raises:
-        ExchangeError: (RX0640) `state` is no `Exchange` for the parameters that DDP trains, or another hook has changed
-            the dtype of the bucket. `Exchange.all_reduce` lists further errors.
+        ExchangeError: (RX0640) `state` is not an `Exchange` for the parameters that DDP trains, or another hook has
+            changed the dtype of the bucket. `Exchange.all_reduce` lists further errors.
 
     Example:
         >>> ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 2))

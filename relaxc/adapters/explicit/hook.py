@@ -24,7 +24,10 @@ class BucketMeans(Future[torch.Tensor]):
 
 
 class ExchangeHook(BucketAdapter):
-    """Completes the futures only when the means have arrived, since a script's hook may chain callbacks to them."""
+    """The adapter of `relaxc.comm_hook`.
+
+    Its futures complete only when the means have arrived, since a hook of the script may chain callbacks to them.
+    """
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -33,11 +36,11 @@ class ExchangeHook(BucketAdapter):
     @property
     def is_in_pass(self) -> bool:
         """Whether DDP has given some buckets of an exchange, but not the last one."""
-        return self._missing > 0
+        return self._missing_parameters > 0
 
     def run(self, bucket: GradBucket) -> Future[torch.Tensor]:
         if not self.is_in_pass and current_pass() != NO_PASS:
-            queue(self._check_complete)  # DDP queues its own wait for the futures later.
+            queue(self._check_complete)  # This runs before DDP's own wait, which would hang on an incomplete exchange.
         result = BucketMeans()
         self._results.append((result, bucket.buffer()))
         super().run(bucket)
@@ -53,7 +56,7 @@ class ExchangeHook(BucketAdapter):
         if self.is_in_pass:
             raise ExchangeError(
                 "RX0640",
-                f"DDP has given relaxc.comm_hook no gradients for {self._missing} of the Exchange's "
+                f"DDP has given relaxc.comm_hook no gradients for {self._missing_parameters} of the Exchange's "
                 f"{len(self.parameters)} parameters",
                 "make the Exchange from the DDP model itself: relaxc.Exchange(spec, ddp_model)",
             )

@@ -67,7 +67,7 @@ def with_replicas(fully_shard: Callable[..., Any]) -> Callable[..., Any]:
 
 @cache
 def log_replicas(replicas: int, shards: int, group: str) -> None:
-    """Log once what `--shards` has made, and its rule for the script. `group` names the ranks of one replica."""
+    """Log once the replicas of `--shards`, and how to sum local shards. `group` names the ranks of one replica."""
     if dist.get_rank() == 0:
         logger.info(
             "--shards has made %d replicas of %s. If the script sums or counts local shards, it must do so over %s, "

@@ -51,7 +51,7 @@ class TorchFinder:
 def _change(name: str, module: object) -> None:
     # The script may start a program of another environment, for example to evaluate. That program must run as usual.
     package = importlib.util.find_spec("relaxc")
-    if package is None or package.origin is None:  # Any folder with this name is a package without an origin.
+    if package is None or package.origin is None:  # A mere folder named relaxc has no origin.
         if name == "torch":
             sys.stderr.write(
                 f"relaxc: `relaxc run` has no effect on {sys.executable}, which has no relaxc. "
