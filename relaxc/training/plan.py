@@ -41,7 +41,7 @@ class Plan:
     folder: Path | None = None
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        """Start to note loads, as `relaxc.compile` does, since a spawned worker may get its plan as an argument."""
+        """Patch `Optimizer.load_state_dict` as `relaxc.compile` does, since a spawned worker may only get a pickle."""
         vars(self).update(state)
         note_loads()
 

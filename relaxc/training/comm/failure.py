@@ -116,7 +116,7 @@ class FailureLog:
         """Whether the store's host is about to exit. torch prints a stack trace for each use of a closed store."""
         self._is_leaving = self._closes_store = False
         """Whether this worker needs the store no longer, and whether the store ends with this process."""
-        self._left = 0
+        self._departed = 0
         """The number of workers that have left the store, including this one. It is 0 until this worker has left."""
 
     def stop(self) -> None:
@@ -129,9 +129,9 @@ class FailureLog:
         self._wait_until(lambda: not self._unwritten, 1.0, pause=0.001)
         self._is_leaving = succeeded and not self._unwritten
         if self._closes_store:  # The store must exist until each worker has made its last call.
-            self._wait_until(lambda: self._left > len(self._detector.others), ANNOUNCE_TIMEOUT)
+            self._wait_until(lambda: self._departed > len(self._detector.others), ANNOUNCE_TIMEOUT)
         elif self._is_leaving:
-            self._wait_until(lambda: self._left > 0, 1.0, pause=0.001)
+            self._wait_until(lambda: self._departed > 0, 1.0, pause=0.001)
         self.poller.stop()
 
     @property
@@ -183,8 +183,8 @@ class FailureLog:
         written = list(self._unwritten)
         is_idle = not (written or self.reports or time.monotonic() - self.last_wait < IDLE_AFTER)
         if self._is_leaving or (self._store_ends and is_idle):
-            if self._closes_store or not self._left:
-                self._left = self._store.add("left", 0 if self._left else 1)
+            if self._closes_store or not self._departed:  # Each worker adds 1 once. The store's host then polls.
+                self._departed = self._store.add("left", 0 if self._departed else 1)
             return POLL_INTERVAL
         if written:
             self._store.append("log", msgspec.json.Encoder().encode_lines(written).decode())

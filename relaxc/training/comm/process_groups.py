@@ -149,7 +149,7 @@ class ProcessGroups:
     gloo: Gloo = Gloo.NEEDED
     """NEEDED or ABSENT, alike on all workers. Further groups of these workers are made with this value."""
     connect_seconds: float = inf
-    """The limit for each wait while further groups of these workers connect, if it is shorter than `timeout`."""
+    """The timeout in seconds while further groups of these workers connect, if it is shorter than `timeout`."""
     script_store: Store | None = None
     """See `Rendezvous.script_store`."""
     waiter: native.AbortableWaiter | None = None

@@ -86,7 +86,7 @@ def rendezvous_of(group: dist.ProcessGroup | None) -> Rendezvous:
 
 
 def own_client(store: Store) -> Store:
-    """Return relaxc's own client of the script's store, or the script's client if there can be no other.
+    """Return relaxc's own client of the script's store, or the script's client if it can't be cloned.
 
     A client of a TCPStore serves one call at a time, so a thread of the script that waits for a key blocks all others.
     """

@@ -58,7 +58,7 @@ class AttachOptions:
     """The bits per second of the link, if the user or the plan gives them."""
     trace: ModelTrace | None = None
     connect_seconds: float = inf
-    """A shorter limit than `timeout` for each wait while the plan connects, for a run that can do without the plan."""
+    """The timeout in seconds while the plan connects, if shorter than `timeout`. Only autotuning sets it."""
 
     def __post_init__(self) -> None:
         if type(self.check_every) is not int or self.check_every < 0:

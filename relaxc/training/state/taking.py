@@ -49,7 +49,7 @@ def own_weights(scheduled: ScheduledPlan) -> dict[str, torch.Tensor]:
 def take_dropped(scheduled: ScheduledPlan, connection: Connection) -> State:
     """Return the state of a connection that is never used again, without its exchanges in flight.
 
-    The error states are left out too, since they no longer cancel among other workers. So they begin again as zeros.
+    The error states are left out too, since they cancel only over the old set of workers. They restart as zeros.
 
     The engines must have stopped. Tensors may share the memory of the old buffers.
     """

@@ -49,8 +49,8 @@ class Countdown:
 def order_of_sending(scheduled: ScheduledPlan, connection: Connection) -> list[BoundBucket]:
     """Merge the buckets of the gradient exchange and of the programs that send during the backward pass.
 
-    NCCL needs one order of all launches on all workers, also across these two exchanges. A bucket takes its place by
-    the time at which its last gradient is expected.
+    NCCL needs one order of all launches on all workers, also across these two exchanges. The buckets are merged by
+    the time at which their last gradient is expected.
     """
     trace = scheduled.manifest.trace
 
@@ -79,8 +79,8 @@ class BackwardPass:
         self._numbers = {id(tensor): number for number, tensor in enumerate(checked.parameters.tensors)}
         self._dtypes = [weight.dtype for weight in checked.parameters.local]
         self._of_host = Countdown([] if host is None else host.mean.buckets)
-        self._sent = order_of_sending(scheduled, connection)
-        self._of_sent = Countdown(bucket.sources for bucket in self._sent)
+        self._outgoing = order_of_sending(scheduled, connection)
+        self._of_outgoing = Countdown(bucket.sources for bucket in self._outgoing)
         """The countdowns for the buckets of the host mean, and for the buckets that go to other workers."""
         self._averaged = {number for bucket in connection.gradients.buckets for number in bucket.sources}
         """The parameters of the gradient exchange."""
@@ -140,9 +140,9 @@ class BackwardPass:
         launch their messages in the same order, as NCCL requires.
         """
         for number in numbers:
-            first = self._of_sent.complete
-            if self._of_sent.add(number):
-                self._send_buckets(self._sent[first : self._of_sent.complete])
+            first = self._of_outgoing.complete
+            if self._of_outgoing.add(number):
+                self._send_buckets(self._outgoing[first : self._of_outgoing.complete])
 
     def _send_buckets(self, buckets: Iterable[BoundBucket]) -> None:
         gradients, programs = self._connection.gradients, self._connection.programs
@@ -166,10 +166,9 @@ class BackwardPass:
             self._before_host_mean()
             self._send(chain.from_iterable(connection.host.mean.finish(connection.gradients.passes)))
             self.host_processes.end_pass()
-        if (
-            unsent := self._sent[self._of_sent.complete :]
-        ) and connection.programs.early_optimizer in self.optimizers():
-            self._send_buckets(unsent)  # Another worker may have had all gradients, and has sent them in this order.
+        unsent = self._outgoing[self._of_outgoing.complete :]
+        if unsent and connection.programs.early_optimizer in self.optimizers():
+            self._send_buckets(unsent)  # A worker that had all gradients has already sent these buckets in this order.
         mean = connection.host and connection.host.mean
         connection.gradients.finish(mean.gather if isinstance(mean, HostShares) else None)
 
@@ -187,7 +186,7 @@ class BackwardPass:
 
     @property
     def _countdowns(self) -> tuple[Countdown, ...]:
-        return self._of_host, self._of_sent
+        return self._of_host, self._of_outgoing
 
     def close(self) -> Gradients:
         """End the pass, and return the gradients that the plan has created, or has written to a copy."""

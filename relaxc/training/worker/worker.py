@@ -71,7 +71,7 @@ class Loads:
     plan_state: bool = False
     """Whether `AttachedPlan.load_state_dict` has run. Its state overrides the state in an optimizer."""
     first_checksum: int | None = None
-    """The checksum of the weights from which the plan's states have started, until the first training pass.
+    """The checksum of the weights from which the plan's states have started. None from the first training pass on.
 
     It reveals a load that calls no hook, such as the load of torch.distributed.checkpoint, which writes in place.
     """
