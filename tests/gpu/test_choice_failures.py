@@ -60,6 +60,8 @@ def with_failed_exchange(rank: int, workers: int, hosts: str, how: str) -> str:
             backward(model, rank)
         torch.cuda.synchronize()  # No kernel of NCCL still waits for the failed worker.
         loops.same([weight.detach().cpu() for weight in model.parameters()], before)
+    if how == "killed":
+        torch.distributed.group.WORLD.abort()  # An orderly end of the script's own group would wait for the lost rank.
     return str(raised.value)
 
 
