@@ -19,6 +19,7 @@ from torch import fx, nn
 from torch.overrides import TorchFunctionMode
 
 from relaxc.adapters.internals.export import ignore_compiled_modules, remove_hooks, replace_tensors
+from relaxc.adapters.internals.objects import all_parameters
 from relaxc.adapters.internals.tensors import tree_map
 from relaxc.manifest import ModelTrace, WeightUse
 from relaxc.protocol.parameters import plain_name
@@ -67,7 +68,7 @@ def export_model(model: nn.Module, sample: Sample) -> torch.export.ExportedProgr
     """
     placeholder_of = cache(lambda tensor: _placeholder(tensor, isinstance(tensor, nn.Parameter)))  # keeps weights tied
     remove_hooks(model)
-    is_sharded = any(hasattr(parameter, "device_mesh") for parameter in model.parameters())
+    is_sharded = any(hasattr(parameter, "device_mesh") for parameter in all_parameters(model))
     for module in model.modules():
         if is_sharded and isinstance(vars(module).get("forward"), FunctionType):
             del module.forward  # torchtitan wraps forward() to redistribute DTensors

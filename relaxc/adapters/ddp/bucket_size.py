@@ -13,6 +13,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
+from relaxc.adapters.internals.objects import all_parameters
 from relaxc.training.plan import Plan
 
 MEBIBYTE = 1 << 20
@@ -32,6 +33,6 @@ def smaller_buckets(module: nn.Module, plan: Plan | None, ddp_args: Mapping[str,
     # match DDP bit for bit, since another size would change the order of torch's additions.
     if int(os.environ.get("LOCAL_WORLD_SIZE", dist.get_world_size())) == dist.get_world_size():
         return None
-    total = sum(parameter.nbytes for parameter in module.parameters() if parameter.requires_grad)
+    total = sum(parameter.nbytes for parameter in all_parameters(module) if parameter.requires_grad)
     is_small = 2 * SMALLEST_BYTES < total < BUCKETS * DDP_BUCKET_BYTES
     return max(total // BUCKETS, SMALLEST_BYTES) if is_small else None

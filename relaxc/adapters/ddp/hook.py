@@ -14,7 +14,7 @@ from torch.futures import Future
 
 from relaxc.adapters.adapter import Adapter
 from relaxc.adapters.internals.callbacks import NO_PASS, current_pass
-from relaxc.adapters.internals.objects import never_compiled
+from relaxc.adapters.internals.objects import all_parameters, never_compiled
 from relaxc.training.model.parameters import Gradients
 
 
@@ -113,7 +113,7 @@ class DdpHook(BucketAdapter):
     """The hook of a wrapper that relaxc has constructed. It is the only communication hook that DDP calls."""
 
     def __init__(self, wrapper: Any, group: dist.ProcessGroup) -> None:
-        super().__init__([p for p in wrapper.module.parameters() if p.requires_grad], group, wrapper)
+        super().__init__([p for p in all_parameters(wrapper.module) if p.requires_grad], group, wrapper)
         # The garbage collector can't see references in DDP's reducer, so a strong reference could leak the model.
         dist._register_comm_hook(wrapper.reducer, weakref.proxy(self), DdpHook.run)  # type: ignore[attr-defined]  # noqa: SLF001
 

@@ -17,6 +17,7 @@ from relaxc.adapters.ddp.hook import DdpHook
 from relaxc.adapters.ddp.script_hooks import check_replaceable, name_of_hook
 from relaxc.adapters.ddp.weights import ignored_names, take_model
 from relaxc.adapters.internals.callbacks import weak_call
+from relaxc.adapters.internals.objects import all_parameters
 from relaxc.adapters.internals.sharded_parameter import uses_fsdp
 from relaxc.adapters.loop.attacher import Attacher
 from relaxc.adapters.loop.model_calls import ModuleHook, outside_of_graph
@@ -111,12 +112,16 @@ def obstacle_of_module(module: nn.Module) -> ModelError | None:
     """Return an error if some gradients of the module would not reach DDP's communication hook, or else None."""
     if uses_fsdp(module):
         return ModelError("RX0457", "the wrapper's model is sharded by fully_shard", "use `relaxc run` or plan.attach")
-    if any(hasattr(parameter, "_in_backward_optimizers") for parameter in module.parameters()):
+    if any(hasattr(parameter, "_in_backward_optimizers") for parameter in all_parameters(module)):
         return ModelError("RX0457", "DDP steps the optimizers within backward()", "call optimizer.step() after it")
     # DDP's reducer knows a parameter of the outermost module as ".weight".
     if ignored := {name.removeprefix(".") for name in ignored_names(module)} & dict(module.named_parameters()).keys():
         message = f"DDP is told to ignore parameter {min(ignored)}, but a plan serves all parameters of its model"
         return ModelError("RX0457", message, "wrap only the modules whose parameters all workers share")
+    of_ddp = {id(p) for each in module.modules() for p in all_parameters(each, recurse=False) if p.requires_grad}
+    if of_ddp != {id(p) for p in all_parameters(module) if p.requires_grad}:
+        message = "the model's named_parameters() doesn't list the parameters that DDP trains"
+        return ModelError("RX0457", message, "don't override this method")
     return None
 
 

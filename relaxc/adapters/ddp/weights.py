@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.utils import _verify_param_shape_across_processes
 
+from relaxc.adapters.internals.objects import all_parameters
 from relaxc.adapters.loop.attacher import detach_others
 from relaxc.errors import ExchangeError
 from relaxc.training.comm.collectives import own_calls
@@ -37,7 +38,7 @@ def _refuse_workers_with_ddp(module: nn.Module, group: dist.ProcessGroup) -> Non
     """Raise ExchangeError (RX0601) if another worker wraps its model in torch's DDP without relaxc."""
     # DDP begins with an all-gather of the number of parameters. Gloo aborts if the ranks make different calls, so
     # relaxc makes the same call, and sends -1.
-    (numbers,) = Replicas(group, next(module.parameters()).device).gather([-1])
+    (numbers,) = Replicas(group, next(all_parameters(module)).device).gather([-1])
     if ranks := [rank for rank, number in enumerate(numbers) if number != -1]:
         raise ExchangeError(
             "RX0601",
@@ -47,7 +48,7 @@ def _refuse_workers_with_ddp(module: nn.Module, group: dist.ProcessGroup) -> Non
 
 
 def _broadcast_weights(module: nn.Module, group: dist.ProcessGroup, with_buffers: bool) -> None:
-    parameters = list(module.parameters())
+    parameters = list(all_parameters(module))
     ignored = ignored_names(module)
     named = [*module.named_parameters(), *(module.named_buffers() if with_buffers else ())]
     tensors = [tensor for name, tensor in named if name not in ignored]

@@ -13,6 +13,7 @@ from torch import nn
 from relaxc.adapters.chosen import has_plain_steps, obstacle_of_ranks, stay_with_torch
 from relaxc.adapters.fsdp.passes import ShardedPasses
 from relaxc.adapters.internals.callbacks import is_capturing, weak_call
+from relaxc.adapters.internals.objects import all_parameters
 from relaxc.adapters.internals.sharded_parameter import fsdp_groups, fsdp_policies, is_sharded
 from relaxc.adapters.parameters import ParameterHooks, uses_compiled_autograd
 from relaxc.choice.traffic import gradient_bytes
@@ -49,7 +50,8 @@ def read_sharded(module: Any, group: dist.ProcessGroup | None) -> tuple[ModelPar
     if uses_compiled_autograd():
         return parameters, "compiled autograd doesn't run the hooks of a plan"
     # This obstacle comes last, since its remedy is a spec, which the other obstacles would stop too.
-    return parameters, obstacle_of_ranks(max(p.device_mesh.size() for p in module.parameters() if is_sharded(p)))
+    sharded: list[Any] = [p for p in all_parameters(module) if is_sharded(p)]
+    return parameters, obstacle_of_ranks(max(p.device_mesh.size() for p in sharded))
 
 
 class FsdpModel(WatchedModel, ShardedPasses):

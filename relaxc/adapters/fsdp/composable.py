@@ -20,7 +20,7 @@ from torch.optim import Optimizer
 from relaxc.adapters.ddp.wrapper import DistributedDataParallel, model_of, plan_of
 from relaxc.adapters.fsdp import flat_mesh
 from relaxc.adapters.fsdp.passes import ShardedPasses, expose_plan
-from relaxc.adapters.internals.objects import never_compiled
+from relaxc.adapters.internals.objects import all_parameters, never_compiled
 from relaxc.adapters.internals.sharded_parameter import (
     drop_gathered_weights,
     fsdp_groups,
@@ -148,10 +148,10 @@ def _begin_call(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]
 def _prepare_sharded(module: Any) -> None:
     """Give an outermost module its `ShardedPasses`, if the module has an optimizer and several replicas."""
     # After an evaluation, gathered weights hide the sharded parameters. A model that doesn't train must keep them.
-    if not find_optimizers([p for p in (*module.parameters(), *sharded_parameters(module)) if p.requires_grad]):
+    if not find_optimizers([p for p in (*all_parameters(module), *sharded_parameters(module)) if p.requires_grad]):
         return
     drop_gathered_weights(module)
-    trained = [p for p in module.parameters() if p.requires_grad]
+    trained = [p for p in all_parameters(module) if p.requires_grad]
     del _outermost[module]
     groups = fsdp_groups(module)
     if any(map(is_attached, trained)) or groups.keys().isdisjoint(map(id, trained)):
@@ -227,8 +227,8 @@ def _after_forward(module: nn.Module, wrapper: DistributedDataParallel) -> None:
 
 
 def _wrap(module: nn.Module, state: Any, ignored_modules: set[nn.Module], arguments: dict[str, Any]) -> None:
-    ignores = any(p.requires_grad for ignored in ignored_modules for p in ignored.parameters())
-    if ignores or uses_fsdp(module) or any(map(is_sharded, module.parameters())):
+    ignores = any(p.requires_grad for ignored in ignored_modules for p in all_parameters(ignored))
+    if ignores or uses_fsdp(module) or any(map(is_sharded, all_parameters(module))):
         raise ModelError(
             "RX0457",
             "replicate() leaves out or shards some parameters, but a plan serves all parameters of its model",

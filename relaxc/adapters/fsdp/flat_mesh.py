@@ -19,6 +19,7 @@ from torch import nn
 
 from relaxc.adapters.cut.meshes import NAMES, OWN_MESH, Cut
 from relaxc.adapters.ddp.wrapper import advise_unused_shards, plan_of
+from relaxc.adapters.internals.objects import all_parameters
 from relaxc.adapters.internals.sharded_parameter import fsdp_groups, fsdp_policies, local_part, sharded_parameters
 from relaxc.adapters.loop.optimizers import find_optimizers
 from relaxc.errors import ModelError, RelaxError
@@ -234,7 +235,7 @@ def _costs_of_fsdp(model: nn.Module, others: Sequence[nn.Module], ranks: int, sh
 
     hosts = ranks // shards
     policies = fsdp_policies(model)
-    parts = [(p, p.to_local().numel(), policies[id(p)]) for p in model.parameters() if id(p) in policies]  # type: ignore[attr-defined]
+    parts = [(p, p.to_local().numel(), policies[id(p)]) for p in all_parameters(model) if id(p) in policies]  # type: ignore[attr-defined]
     sent = (ranks - 1) * sum(elements * _bytes_of_fsdp(p, policy) for p, elements, policy in parts)
     memory = sum(map(_memory_of, (model, *others)))
     larger = [replace(p, shape=(hosts * p.shape[0], *p.shape[1:])) for p in read_parameters(model).parameters]

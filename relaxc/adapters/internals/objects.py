@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from torch import nn
@@ -17,6 +17,11 @@ WRAPPERS = ("torch.nn.parallel.", "torch.distributed.fsdp", "torch.distributed._
 """The modules of torch whose classes exchange gradients themselves."""
 STATE_DICT_HOOKS = "_optimizer_state_dict_post_hooks"
 """The attribute in which an optimizer keeps the hooks that follow `state_dict()`."""
+
+
+def all_parameters(module: nn.Module, recurse: bool = True) -> Iterator[nn.Parameter]:
+    """Yield the parameters as DDP finds them. A model may override `parameters()` to list only some of them."""
+    return (parameter for _, parameter in module.named_parameters(recurse=recurse))
 
 
 def own_parameters(module: nn.Module) -> dict[str, nn.Parameter | None]:

@@ -16,7 +16,7 @@ from relaxc.adapters.adapter import Adapter, ExchangeWatcher
 from relaxc.adapters.chosen import observe_spec
 from relaxc.adapters.ddp.hook import DdpHook
 from relaxc.adapters.internals.callbacks import weak_call
-from relaxc.adapters.internals.objects import never_compiled
+from relaxc.adapters.internals.objects import all_parameters, never_compiled
 from relaxc.adapters.loop.hooks import hook_bare_model, hook_loop
 from relaxc.adapters.loop.model_calls import ModelCalls
 from relaxc.adapters.loop.new_scalers import NewScalers
@@ -52,7 +52,7 @@ NO_BATCH = ModelTrace(failure="the plan was attached before the first batch, and
 
 def detach_others(module: nn.Module) -> None:
     """Detach the plans that earlier wrappers have attached to the parameters of `module`. Collective."""
-    own = set(map(id, module.parameters()))
+    own = set(map(id, all_parameters(module)))
     for relaxed in [relaxed for relaxed, ids in _trained_ids_by_plan.items() if not own.isdisjoint(ids)]:
         del _trained_ids_by_plan[relaxed]
         relaxed.detach()
@@ -88,7 +88,7 @@ class Attacher:
         self._ddp = ddp
         self._arguments = dict(arguments)
         self._advises = advises
-        self._trainable_at_wrap = {id(p) for p in module.parameters() if p.requires_grad}
+        self._trainable_at_wrap = {id(p) for p in all_parameters(module) if p.requires_grad}
         self._attachment: Attachment | None = None
         self._observer: ExchangeWatcher | None = None
         self._optimizers: Sequence[Optimizer] = ()
@@ -208,7 +208,7 @@ class Attacher:
         raise LookupError("the closure of the step doesn't call the wrapped model")
 
     def updates_model(self, optimizer: Optimizer) -> bool:
-        own = set(map(id, self._module.parameters()))
+        own = set(map(id, all_parameters(self._module)))
         return any(id(p) in own for p in parameters_of(optimizer))
 
     def is_current(self) -> bool:
@@ -230,7 +230,7 @@ class Attacher:
     def trainable(self) -> list[nn.Parameter]:
         if self._ddp is not None:
             return self._ddp.parameters
-        return [p for p in self._module.parameters() if p.requires_grad or id(p) in self._trainable_at_wrap]
+        return [p for p in all_parameters(self._module) if p.requires_grad or id(p) in self._trainable_at_wrap]
 
     def _find_scaler(self) -> Any:
         if "scaler" in self._arguments:

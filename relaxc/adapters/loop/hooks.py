@@ -14,6 +14,7 @@ from torch.optim import Optimizer
 
 from relaxc.adapters.adapter import Adapter
 from relaxc.adapters.internals.callbacks import unfrozen, weak_call
+from relaxc.adapters.internals.objects import all_parameters
 from relaxc.adapters.loop.model_calls import ModelCalls, ModuleHook, outside_of_graph
 from relaxc.adapters.loop.scaler_hooks import ScalerHooks, has_fused_unscaling
 from relaxc.adapters.loop.step_hooks import StepHooks, register_step_hooks
@@ -49,7 +50,7 @@ def hook_bare_model(worker: Worker) -> tuple[ParameterHooks, ModelCalls]:
     calls = hook_loop(worker, adapter)
     handles = [model.register_forward_pre_hook(ModuleHook(calls.before_bare_model), prepend=True)]
     if _follows_all_steps(worker):  # A loop may call a submodule directly.
-        owners = (m for m in model.modules() if m is not model and any(True for _ in m.parameters(recurse=False)))
+        owners = (m for m in model.modules() if m is not model and any(True for _ in all_parameters(m, recurse=False)))
         handles += [
             module.register_forward_pre_hook(ModuleHook(calls.before_submodule), prepend=True) for module in owners
         ]

@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from relaxc.adapters.adapter import Adapter
 from relaxc.adapters.internals.callbacks import NO_PASS, current_pass, is_capturing
-from relaxc.adapters.internals.objects import never_compiled
+from relaxc.adapters.internals.objects import all_parameters, never_compiled
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.log import advise
 from relaxc.training.attach_results import Connection, ScheduledPlan
@@ -160,5 +160,5 @@ def _needs_scaler(scheduled: ScheduledPlan, connection: Connection) -> bool:
 
 
 def _uses_fp16_autocast(module: nn.Module) -> bool:
-    device = next((p.device.type for p in module.parameters()), "cpu")
+    device = next((p.device.type for p in all_parameters(module)), "cpu")
     return torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device) == torch.float16

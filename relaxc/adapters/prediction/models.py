@@ -23,6 +23,7 @@ from relaxc.adapters.ddp.script_hooks import dtype_of_hook, obstacle_of_hook
 from relaxc.adapters.ddp.weights import ignored_names
 from relaxc.adapters.fsdp.chosen import read_sharded, reduce_dtype
 from relaxc.adapters.fsdp.flat_mesh import obstacle_of_cut
+from relaxc.adapters.internals.objects import all_parameters
 from relaxc.adapters.internals.sharded_parameter import fsdp_groups, fsdp_policies, is_sharded, part_of
 from relaxc.adapters.unreached import Unreached
 from relaxc.adapters.zero.refusals import refuse_shards
@@ -103,7 +104,7 @@ class TrainedModels:
     def add_engine(self, engine: Any) -> set[int]:
         """Add the parameters of a ZeRO engine, and return their ids. Raises ModelError if `--shards` refuses it."""
         refuse_shards(engine)
-        trained = {id(tensor): tensor for tensor in engine.module.parameters() if tensor.requires_grad}
+        trained = {id(tensor): tensor for tensor in all_parameters(engine.module) if tensor.requires_grad}
         self.engines.append(engine)
         self._name_parameters(engine.module)
         self.tensors |= trained
@@ -113,7 +114,7 @@ class TrainedModels:
 
     def _name_parameters(self, model: nn.Module) -> None:
         self._names |= {id(tensor): plain_name(name) for name, tensor in model.named_parameters()}
-        self._roles |= dict(zip(map(id, model.parameters()), roles_of(model).values(), strict=True))
+        self._roles |= dict(zip(map(id, all_parameters(model)), roles_of(model).values(), strict=True))
 
     def exchanged_after(self, ready: Collection[int]) -> Iterator[int]:
         """Yield the ids of the parameters that DDP or FSDP2 has exchanged in the last backward pass.
@@ -169,7 +170,7 @@ def _modules_with(keys: set[int]) -> list[nn.Module]:
     """Return all modules of this process that have a parameter whose id is in `keys`."""
     # isinstance() would read `__class__`, which makes lazy modules and proxies load or warn.
     modules = [m for m in gc.get_objects() if issubclass(type(m), nn.Module) and "_modules" in vars(m)]
-    return [module for module in modules if not keys.isdisjoint(map(id, module.parameters()))]
+    return [module for module in modules if not keys.isdisjoint(map(id, all_parameters(module)))]
 
 
 def _outermost(modules: Sequence[nn.Module]) -> list[nn.Module]:

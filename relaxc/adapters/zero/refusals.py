@@ -7,6 +7,7 @@ from typing import Any
 
 import torch.distributed as dist
 
+from relaxc.adapters.internals.objects import all_parameters
 from relaxc.adapters.zero import internals
 from relaxc.adapters.zero.replicas import own_groups
 from relaxc.errors import ModelError
@@ -39,7 +40,7 @@ def refuse_engine(engine: Any, is_replica: Callable[[dist.ProcessGroup], bool]) 
 def _features_of(engine: Any, is_replica: Callable[[dist.ProcessGroup], bool]) -> dict[str, Any]:
     config = engine._config  # noqa: SLF001 - the engine has no method for some of the settings
     zero = config.zero_config
-    parameters = list(engine.module.parameters())
+    parameters = list(all_parameters(engine.module))
     offloads = [offload for offload in (zero.offload_optimizer, zero.offload_param) if offload is not None]
     quantizes = zero.zero_quantized_weights or zero.zero_quantized_gradients or zero.zero_quantized_nontrainable_weights
     groups = [p.ds_process_group for p in parameters if hasattr(p, "ds_process_group")]

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from relaxc.adapters.internals.objects import is_compiled, registries
+from relaxc.adapters.internals.objects import all_parameters, is_compiled, registries
 from relaxc.adapters.internals.tensors import tree_map_only
 from relaxc.errors import ModelError
 from relaxc.planner.profile.profile import Profile, in_order_of_registration, times_of
@@ -44,7 +44,7 @@ def preserve_model(model: nn.Module) -> Iterator[None]:
     Afterwards parameters, buffers, gradients, training modes, random number generators and the attributes of all
     modules are as before. Changes inside of an attribute's value, such as a list, are not undone.
     """
-    devices = {p.device for p in model.parameters() if p.is_cuda}
+    devices = {p.device for p in all_parameters(model) if p.is_cuda}
     with ExitStack() as undo, torch.random.fork_rng(devices), torch.enable_grad():
         undo.callback(random.setstate, random.getstate())
         undo.callback(np.random.set_state, np.random.get_state())  # noqa: NPY002 - the model may use this generator
@@ -52,9 +52,9 @@ def preserve_model(model: nn.Module) -> Iterator[None]:
             if not isinstance(module, torch.jit.ScriptModule):  # scripted modules keep their attributes in C++
                 for entries in (vars(module), *registries(module)):
                     undo.callback(_restore_entries, entries, dict(entries))
-        for tensor in (*model.parameters(), *model.buffers()):
+        for tensor in (*all_parameters(model), *model.buffers()):
             undo.callback(_restore_values, tensor, tensor.detach().clone())
-        for parameter in model.parameters():
+        for parameter in all_parameters(model):
             undo.callback(setattr, parameter, "grad", parameter.grad)
             parameter.grad = None
         yield
@@ -163,7 +163,7 @@ def profile_model(model: nn.Module, sample: Any, *, runs: int = 7) -> Profile:
     """
     weights, batch = _trained_weights(model), as_sample(sample)
     device = next(iter(weights.values())).device
-    if all(p.device == device for p in model.parameters()):
+    if all(p.device == device for p in all_parameters(model)):
         batch = tree_map_only(torch.Tensor, lambda tensor: tensor.to(device), batch)
     with preserve_model(model):
         if not model.training:
@@ -221,7 +221,7 @@ def _median_seconds(model: nn.Module, sample: Sample, device: torch.device, runs
         forward_done = now()
         value.backward()  # type: ignore[no-untyped-call]
         backward_done = now()
-        _sgd_step(list(model.parameters()))
+        _sgd_step(list(all_parameters(model)))
         return [later - earlier for earlier, later in pairwise((start, forward_done, backward_done, now()))]
 
     try:

@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch import nn
 
 from relaxc.adapters.internals.distributed import count_calls, ranks_by_group
+from relaxc.adapters.internals.objects import all_parameters
 from relaxc.adapters.internals.tensors import tree_map_only
 from relaxc.errors import ExchangeError
 from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups
@@ -139,7 +140,7 @@ def broadcast_model(model: nn.Module, groups: ProcessGroups) -> None:
 
 def tensors_of(model: nn.Module) -> list[torch.Tensor]:
     """Return the plain tensors that hold all parameters, or this rank's parts of them, and all buffers."""
-    return [part for tensor in (*model.parameters(), *model.buffers()) for part in plain_parts(tensor)]
+    return [part for tensor in (*all_parameters(model), *model.buffers()) for part in plain_parts(tensor)]
 
 
 def bytes_of(tensor: torch.Tensor) -> torch.Tensor:

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from relaxc.adapters.internals.objects import WRAPPERS
+from relaxc.adapters.internals.objects import WRAPPERS, all_parameters
 from relaxc.adapters.internals.sharded_parameter import (
     Fragment,
     drop_gathered_weights,
@@ -124,7 +124,7 @@ def gather_over_replica(value: Any, parameters: ModelParameters) -> list[Any]:
 
 def gather_over_shards(value: Any, model: nn.Module, group: dist.ProcessGroup | None) -> list[Any]:
     """Like `gather_over_replica`, for a model that may not have been read. `group` connects the workers."""
-    sharded = (*sharded_parameters(model), *(p for p in model.parameters() if _unsharded_shape(p) is not None))
+    sharded = (*sharded_parameters(model), *(p for p in all_parameters(model) if _unsharded_shape(p) is not None))
     ranks = dist.get_process_group_ranks(group or dist.group.WORLD) if sharded else ()
     return gather_over_replica(value, ModelParameters((), sharded, (), frozenset(ranks)))
 
@@ -160,7 +160,7 @@ def read_trained(
 ) -> ModelParameters:
     """Like `read_parameters`, for a model that the workers of `group` train."""
     drop_gathered_weights(model)  # else an evaluation before attach hides the sharded parameters
-    is_split = any(map(is_sharded, model.parameters()))
+    is_split = any(map(is_sharded, all_parameters(model)))
     ranks = dist.get_process_group_ranks(group or dist.group.WORLD) if is_split else ()
     return replace(read_parameters(model, trace=trace, trained=trained), worker_ranks=frozenset(ranks))
 
@@ -345,7 +345,7 @@ def register(plan: Any, model: nn.Module, parameters: Sequence[nn.Parameter]) ->
     keep_alive = KeepAlive(plan)
     ids = {id(p) for p in parameters}
     for module in model.modules():
-        if any(id(p) in ids for p in module.parameters(recurse=False)):
+        if any(id(p) in ids for p in all_parameters(module, recurse=False)):
             module.__dict__[KEY] = keep_alive  # not setattr, which wrappers such as torch.compile's redefine
     _attached.update({p: weakref.ref(plan) for p in parameters})
     return keep_alive

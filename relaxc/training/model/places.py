@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import nn
 
-from relaxc.adapters.internals.objects import own_modules, own_parameters, persistent_buffer_names
+from relaxc.adapters.internals.objects import all_parameters, own_modules, own_parameters, persistent_buffer_names
 from relaxc.adapters.internals.sharded_parameter import is_sharded
 from relaxc.errors import ModelError
 from relaxc.training.remedies import begin_again
@@ -53,7 +53,7 @@ def parameter_places(model: nn.Module, trained: Sequence[nn.Parameter]) -> Itera
             if id(parameter) in ids:
                 yield own_parameters(module), name, parameter, f"parameter {path}{name}"
         for name, child in own_modules(module).items():
-            if child is not None and any(id(p) in ids for p in child.parameters()):
+            if child is not None and any(id(p) in ids for p in all_parameters(child)):
                 yield own_modules(module), name, child, f"module {path}{name}"
 
 

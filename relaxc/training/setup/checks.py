@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import nn
 
 from relaxc import units
-from relaxc.adapters.internals.objects import has_step_hooks
+from relaxc.adapters.internals.objects import all_parameters, has_step_hooks
 from relaxc.adapters.internals.sharded_parameter import fsdp_groups, has_replicas, is_sharded, part_of, uses_fsdp
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.kinds import WHOLE, ExchangeKind
@@ -87,7 +87,7 @@ def training_objects(model: Any, optimizer: Any, scaler: Any = None, state: Sequ
 
 def trains_torchscript(model: nn.Module) -> bool:
     scripted = (module for module in model.modules() if isinstance(module, torch.jit.ScriptModule))
-    return any(parameter.requires_grad for module in scripted for parameter in module.parameters())
+    return any(parameter.requires_grad for module in scripted for parameter in all_parameters(module))
 
 
 def bits_per_second(bandwidth: str | float) -> float:

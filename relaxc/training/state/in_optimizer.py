@@ -18,7 +18,7 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from relaxc.adapters.internals.objects import STATE_DICT_HOOKS
+from relaxc.adapters.internals.objects import STATE_DICT_HOOKS, all_parameters
 from relaxc.training.model.training_objects import parameters_of
 from relaxc.training.state.state import State
 
@@ -91,7 +91,7 @@ class StateDictHook:
 
 def slot_of(model: nn.Module, optimizer: Optimizer) -> int:
     """Return the position of the model's first parameter in the optimizer, which is the same after a resume."""
-    own = set(map(id, model.parameters()))
+    own = set(map(id, all_parameters(model)))
     return next((position for position, p in enumerate(parameters_of(optimizer)) if id(p) in own), 0)
 
 

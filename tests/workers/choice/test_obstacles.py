@@ -44,6 +44,11 @@ class WithSparseGradients(nn.Module):
         return self.layers(inputs) + 2 * self.table((inputs[:, 0] > 0).long())
 
 
+class WithoutBiases(nn.Sequential):
+    def named_parameters(self, *args: Any, **kwargs: Any) -> Any:
+        return ((name, p) for name, p in super().named_parameters(*args, **kwargs) if not name.endswith("bias"))
+
+
 def clipping_hook(state: Any, bucket: dist.GradBucket) -> torch.futures.Future[torch.Tensor]:
     bucket.buffer().clamp_(-0.1, 0.1)
     return default_hooks.allreduce_hook(state, bucket)
@@ -65,7 +70,9 @@ def register_powersgd(model: Any, is_wrapped: bool = False) -> None:
 
 def wrapped_with(obstacle: str, wrap: Callable[..., Any], group: Any) -> Any:
     module = WithSparseGradients() if obstacle == "sparse" else loops.mlp()
-    if obstacle == "ignore":
+    if obstacle == "named_parameters":
+        module = WithoutBiases(*module)
+    elif obstacle == "ignore":
         wrap._set_params_and_buffers_to_ignore_for_model(module, ["0.bias"])
     model = wrap(module, process_group=group)
     if obstacle == "clipping_hook":
@@ -94,6 +101,7 @@ def with_obstacle(rank: int, workers: int, obstacle: str) -> list[str]:
     [
         ("sparse", 2),
         ("ignore", 2),
+        ("named_parameters", 2),
         ("clipping_hook", 2),
         ("decorated_hook", 2),
         ("powerSGD_hook", 2),

@@ -1,4 +1,4 @@
-"""Scripts that train with DDP, and make new scalers or optimizers, or join with an optimizer."""
+"""Scripts that train with DDP, and have unusual models, make new scalers or optimizers, or join with an optimizer."""
 
 from __future__ import annotations
 
@@ -9,9 +9,12 @@ import loops
 import pytest
 import torch
 from cases import pairs, some_of
+from choosing import FAST_LINK, SLOW_LINK, assert_equal_on_all_ranks, train
 from families import FAMILIES
 from pool import Pool
 from pretended_hosts import on_host
+from simulated_link import simulated_link
+from torch import nn
 from torch.distributed.algorithms.join import Join
 
 import relaxc
@@ -156,3 +159,34 @@ def join_with_zero(rank: int, workers: int, family: str, batches: tuple[int, int
 @pytest.mark.parametrize(("family", "batches"), [("exact", (2, 5)), ("compressed", (3, 0))])
 def test_join_takes_a_zero_redundancy_optimizer(pool: Pool, family: str, batches: tuple[int, int]) -> None:
     pool.run(join_with_zero, 2, family, batches)
+
+
+class WithCritic(nn.Module):
+    """Overrides `parameters()` to leave out the critic, which has its own optimizer in many scripts."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.generator, self.critic = loops.mlp(), nn.Linear(3, 3)
+
+    def parameters(self) -> list[nn.Parameter]:
+        return list(self.generator.parameters())
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        return self.critic(self.generator(inputs))
+
+
+def with_own_parameters(_rank: int, _workers: int, wait: float, spec: str | None) -> None:
+    with simulated_link("ab", wait) as link:
+        plain = nn.parallel.DistributedDataParallel(WithCritic())
+        model = relaxc.DistributedDataParallel(WithCritic(), spec=spec and loops.plan(spec))
+        for each in (plain, model):
+            train(each, loops.sgd(each, lr=0.01), link, 12)
+    assert model.is_attached == (wait == SLOW_LINK)
+    assert_equal_on_all_ranks(model.parameters())
+    loops.close(loops.weights(model), loops.weights(plain), 0.01 if model.is_attached else 0.0)
+    model.detach()
+
+
+@pytest.mark.parametrize(("wait", "spec"), [(FAST_LINK, None), (SLOW_LINK, None), (SLOW_LINK, "four_bits")])
+def test_a_model_may_override_its_method_parameters(pool: Pool, wait: float, spec: str | None) -> None:
+    pool.run(with_own_parameters, 2, wait, spec)
