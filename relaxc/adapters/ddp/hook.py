@@ -15,6 +15,7 @@ from torch.futures import Future
 from relaxc.adapters.adapter import Adapter
 from relaxc.adapters.internals.callbacks import NO_PASS, current_pass
 from relaxc.adapters.internals.objects import all_parameters, never_compiled
+from relaxc.errors import ExchangeError
 from relaxc.training.model.parameters import Gradients
 
 
@@ -49,9 +50,9 @@ class BucketAdapter(Adapter):
 
     @never_compiled  # A script may compile a function that calls backward().
     def run(self, bucket: GradBucket) -> Future[torch.Tensor]:
-        if not self._missing_parameters:
-            self._begin(bucket.buffer().device)
         parameters = bucket.parameters()
+        if not self._missing_parameters or parameters[0] is self.order[0]:
+            self._begin(bucket.buffer().device)
         self.order += parameters
         self._missing_parameters -= len(parameters)
         result = Future[torch.Tensor]()
@@ -68,6 +69,10 @@ class BucketAdapter(Adapter):
         return result
 
     def _begin(self, device: torch.device) -> None:
+        # A script may catch an exception of backward(), and reset DDP's reducer. Only an all-reduce can then go on.
+        if self._missing_parameters and self.worker is not None:
+            message = "an exception ended the last backward pass after a plan had taken some of its gradients"
+            raise ExchangeError("RX0612", message, "restart the run from a checkpoint")
         if current_pass() == NO_PASS:
             self.on_joined()
         self.begin_exchange()

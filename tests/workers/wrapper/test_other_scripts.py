@@ -190,3 +190,31 @@ def with_own_parameters(_rank: int, _workers: int, wait: float, spec: str | None
 @pytest.mark.parametrize(("wait", "spec"), [(FAST_LINK, None), (SLOW_LINK, None), (SLOW_LINK, "four_bits")])
 def test_a_model_may_override_its_method_parameters(pool: Pool, wait: float, spec: str | None) -> None:
     pool.run(with_own_parameters, 2, wait, spec)
+
+
+def interrupt_backward(model: Any) -> None:
+    """Let a backward pass fail after DDP's first buckets, and reset DDP so that the script can go on."""
+    with model.module[0].weight.register_hook(lambda _: 1 / 0), pytest.raises(ZeroDivisionError):
+        loops.backward(model, 0, 0)
+    torch.distributed.barrier()
+    model.reducer._reset_state()
+
+
+def with_exception(_rank: int, _workers: int, wait: float) -> None:
+    with simulated_link("ab", wait) as link:
+        wrappers = nn.parallel.DistributedDataParallel, relaxc.DistributedDataParallel
+        plain, model = (each(loops.mlp(), bucket_cap_mb=1e-4) for each in wrappers)
+        for each in (plain, model):
+            train(each, loops.sgd(each), link, 8)
+            interrupt_backward(each)
+        if wait == SLOW_LINK:
+            loops.refused("RX0612", lambda: loops.backward(model, 0, 0))
+            return
+        for each in (plain, model):
+            train(each, loops.sgd(each), link, 5)
+    loops.same(loops.weights(model), loops.weights(plain))
+
+
+@pytest.mark.parametrize("wait", [FAST_LINK, SLOW_LINK])
+def test_after_an_exception_in_backward_ddp_goes_on_and_a_plan_raises_an_error(pool: Pool, wait: float) -> None:
+    pool.run(with_exception, 2, wait)
