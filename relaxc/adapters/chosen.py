@@ -14,7 +14,7 @@ from torch import nn
 import relaxc
 from relaxc.adapters.adapter import Adapter
 from relaxc.adapters.ddp.hook import DdpHook
-from relaxc.adapters.ddp.script_hooks import dtype_of_hook, obstacle_of_hook
+from relaxc.adapters.ddp.script_hooks import dtype_of_hook, obstacle_of_hook, obstacle_of_state
 from relaxc.adapters.internals.sharded_parameter import local_part
 from relaxc.adapters.loop.optimizers import find_optimizers
 from relaxc.choice.account import PlanPeriod
@@ -130,9 +130,9 @@ class ChosenDdpModel:
     def detach(self) -> None:
         self.relaxed.detach()
 
-    def note_script_hook(self, hook: Callable[..., Any]) -> None:
+    def note_script_hook(self, state: object, hook: Callable[..., Any]) -> None:
         if self.model is not None:
-            self.model.note_script_hook(hook)
+            self.model.note_script_hook(state, hook)
 
 
 def _options_of_worker(arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -149,8 +149,8 @@ class _DdpModel(WatchedModel):
         if not wrapper.gradient_as_bucket_view:
             self.memory_remedies.append("pass gradient_as_bucket_view=True to DDP")
 
-    def note_script_hook(self, hook: Callable[..., Any]) -> None:
-        self.obstacle = obstacle_of_hook(hook) or self.obstacle
+    def note_script_hook(self, state: object, hook: Callable[..., Any]) -> None:
+        self.obstacle = obstacle_of_hook(hook) or obstacle_of_state(state, self.group) or self.obstacle
         self.gradient_bytes = gradient_bytes(self.parameters.tensors, dtype_of_hook(hook))
 
     def suits_named_spec(self) -> bool:

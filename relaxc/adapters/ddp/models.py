@@ -14,7 +14,7 @@ from relaxc.adapters.chosen import ChosenDdpModel
 from relaxc.adapters.ddp.arguments import obstacle_of
 from relaxc.adapters.ddp.bucket_size import DDP_BUCKET_BYTES, MEBIBYTE, smaller_buckets
 from relaxc.adapters.ddp.hook import DdpHook
-from relaxc.adapters.ddp.script_hooks import check_replaceable, name_of_hook
+from relaxc.adapters.ddp.script_hooks import check_replaceable, name_of_hook, obstacle_of_state
 from relaxc.adapters.ddp.weights import ignored_names, take_model
 from relaxc.adapters.internals.callbacks import weak_call
 from relaxc.adapters.internals.objects import all_parameters
@@ -48,7 +48,7 @@ class WrappedModel(Protocol):
 
     def detach(self) -> None: ...
 
-    def note_script_hook(self, hook: Callable[..., Any]) -> None: ...
+    def note_script_hook(self, state: object, hook: Callable[..., Any]) -> None: ...
 
 
 def wrap(
@@ -178,8 +178,11 @@ class NamedDdpModel:
     def detach(self) -> None:
         self.attacher.detach()
 
-    def note_script_hook(self, hook: Callable[..., Any]) -> None:
+    def note_script_hook(self, state: object, hook: Callable[..., Any]) -> None:
+        assert self.hook is not None
         check_replaceable(hook)
+        if obstacle := obstacle_of_state(state, self.hook.group):
+            raise ModelError("RX0457", f"{obstacle}, but the spec would replace it", "remove the hook")
         advise(f"relaxc's spec replaces the communication hook {name_of_hook(hook)}")
 
     def _before_forward(self, wrapper: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:

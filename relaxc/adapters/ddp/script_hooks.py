@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from relaxc.errors import ModelError
 
@@ -57,6 +58,14 @@ def check_replaceable(hook: Hook) -> None:
             "remove the hook, and do its other work after backward(). If the hook sums the gradients, multiply the "
             "loss by the number of workers instead",
         )
+
+
+def obstacle_of_state(state: object, group: dist.ProcessGroup) -> str:
+    """Return why no plan that averages over `group` can replace a hook with this state, or an empty string."""
+    of_hook = getattr(state, "process_group", state)
+    if isinstance(of_hook, dist.ProcessGroup) and of_hook.size() < group.size():
+        return f"the script's communication hook averages over only {of_hook.size()} of the {group.size()} ranks"
+    return ""
 
 
 def dtype_of_hook(hook: Hook) -> torch.dtype | None:

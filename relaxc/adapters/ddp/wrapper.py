@@ -180,7 +180,7 @@ class DistributedDataParallel(TorchDDP):
         if model.hook.script_hook is not None:
             raise RuntimeError("register_comm_hook or register_builtin_comm_hook can only be called once.")
         self._check_comm_hook(hook)  # type: ignore[no-untyped-call]
-        model.note_script_hook(hook)
+        model.note_script_hook(state, hook)
         model.hook.script_hook = state, hook
 
     def _register_builtin_comm_hook(self, comm_hook_type: Any) -> None:

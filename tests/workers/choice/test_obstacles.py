@@ -115,6 +115,22 @@ def test_a_script_that_no_plan_can_train_stays_with_torch(pool: Pool, obstacle: 
     assert line.startswith("the run stays with torch's DDP, since") and obstacle in line
 
 
+def with_hook_of_subgroup(rank: int, workers: int) -> list[str]:
+    group = [dist.new_group([each]) for each in range(workers)][rank]
+    with simulated_link("ab", SLOW_LINK) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp())
+        model.register_comm_hook(group, default_hooks.allreduce_hook)
+        assert set(train(model, loops.sgd(model), link, 12)) == {"allreduce"}
+    model = relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan("four_bits"))
+    loops.refused("RX0457", lambda: model.register_comm_hook(group, default_hooks.allreduce_hook))
+    return link.lines
+
+
+def test_no_plan_replaces_a_hook_that_averages_over_fewer_ranks(pool: Pool) -> None:
+    (line,) = pool.run(with_hook_of_subgroup, 2)[0]
+    assert line.startswith("the run stays with torch's DDP, since") and "only 1 of the 2 ranks" in line
+
+
 def with_late_hook(rank: int, workers: int) -> None:
     with simulated_link("ab", SLOW_LINK) as link:
         model = relaxc.DistributedDataParallel(loops.mlp())
