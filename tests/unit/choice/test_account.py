@@ -78,6 +78,14 @@ def test_the_report_has_all_accounts_of_a_process(tmp_path: Path, monkeypatch: p
     assert [plan["plan"] for plan in report["plans"]] == ["torch's DDP", "a_plan", "given"]
 
 
+def test_the_summary_names_an_unfinished_build_of_any_account() -> None:
+    add(building := new_account(), PlanPeriod("torch's DDP", is_torch=True), 10, 2.0, 1.5)
+    building.unfinished_build = "two_bits"
+    with logged() as lines:
+        _write([with_plan(1.0), building])
+    assert "before the build of two_bits was finished" in lines[-1]
+
+
 def test_a_run_that_ends_in_its_first_step_has_no_last_lines() -> None:
     add(account := new_account(), PlanPeriod("given"), 1, 1.0, 0.1)
     assert describe(account.summary()) == []
