@@ -51,6 +51,7 @@ class BucketAdapter(Adapter):
     @never_compiled  # A script may compile a function that calls backward().
     def run(self, bucket: GradBucket) -> Future[torch.Tensor]:
         parameters = bucket.parameters()
+        # If the first bucket arrives again, an exception has ended the last pass early.
         if not self._missing_parameters or parameters[0] is self.order[0]:
             self._begin(bucket.buffer().device)
         self.order += parameters
@@ -69,7 +70,7 @@ class BucketAdapter(Adapter):
         return result
 
     def _begin(self, device: torch.device) -> None:
-        # A script may catch an exception of backward(), and reset DDP's reducer. Only an all-reduce can then go on.
+        # A script may catch an exception of backward(), and reset DDP's reducer. A plan can't continue after that.
         if self._missing_parameters and self.worker is not None:
             message = "an exception ended the last backward pass after a plan had taken some of its gradients"
             raise ExchangeError("RX0612", message, "restart the run from a checkpoint")
