@@ -16,7 +16,7 @@ from relaxc.adapters.adapter import Adapter
 from relaxc.adapters.internals.callbacks import NO_PASS, current_pass
 from relaxc.adapters.internals.objects import all_parameters, never_compiled
 from relaxc.errors import ExchangeError
-from relaxc.training.model.parameters import Gradients
+from relaxc.training.model.parameters import Gradients, dense
 
 
 class BucketAdapter(Adapter):
@@ -90,7 +90,9 @@ class BucketAdapter(Adapter):
         if self._factor != 1:
             buffer.mul_(self._factor)
         for parameter, flat in zip(bucket.parameters(), bucket.gradients(), strict=True):
-            gradient = flat.detach().as_strided(parameter.shape, parameter.stride())
+            gradient = flat.detach()
+            if not parameter.is_contiguous() and dense(parameter):  # DDP keeps only the strides of a dense parameter.
+                gradient = gradient.as_strided(parameter.shape, parameter.stride())
             self._gradients.append((parameter, gradient))
             self.worker.ready(parameter, gradient)
 

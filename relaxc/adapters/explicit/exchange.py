@@ -17,8 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 from relaxc.adapters.ddp.arguments import obstacle_of
 from relaxc.adapters.explicit.averager import TensorAverager
 from relaxc.adapters.explicit.hook import ExchangeHook
-from relaxc.adapters.explicit.tensors import Tensors, as_list, checked_tensors, templates_of
-from relaxc.adapters.internals.objects import never_compiled
+from relaxc.adapters.explicit.tensors import Tensors, as_list, checked_tensors, refuse_other_shards, templates_of
+from relaxc.adapters.internals.objects import never_compiled, uncompiled
 from relaxc.adapters.unreached import connected_exchanges
 from relaxc.api import open_spec
 from relaxc.errors import ExchangeError, ModelError
@@ -31,12 +31,21 @@ class PendingMeans:
 
     def __init__(self, finish: Callable[[], object]) -> None:
         self._finish: Callable[[], object] | None = finish
+        self._has_means = False
+
+    @property
+    def is_open(self) -> bool:
+        """Whether `wait()` has not been called yet."""
+        return self._finish is not None
 
     def wait(self) -> bool:
-        """Wait until the tensors hold their means, and return True. A second call returns at once."""
+        """Wait until the tensors hold their means, and return True. A second call doesn't wait again."""
         finish, self._finish = self._finish, None
         if finish is not None:
             finish()
+            self._has_means = True
+        if not self._has_means:
+            raise ExchangeError("RX0641", "an earlier wait() has failed, so the tensors don't hold their means")
         return True
 
 
@@ -53,8 +62,8 @@ class Exchange:
 
     Args:
         spec: A spec of `relax gradients` without a delay, such as "four_bits" or "compress=3bit", the path of its
-            compiled folder, or a `Plan`. For flat buffers, take "compress=3bit" or the like: `four_bits`,
-            `three_bits` and `two_bits` send tensors of one dimension in 8 bits.
+            compiled folder, or a `Plan`. `lowrank` needs the optimizer, and is refused. For flat buffers, take
+            "compress=3bit" or the like: `four_bits`, `three_bits` and `two_bits` send vectors in 8 bits.
         model_or_tensors: A model, whose trainable parameters give the shapes, dtypes, names and roles, or one or
             several tensors. Their values don't matter. Of a sharded parameter, only this process's part counts.
         group: The process group, or a DeviceMesh of one dimension. Default: the group of `model_or_tensors` if that
@@ -64,7 +73,7 @@ class Exchange:
 
     Raises:
         ModelError: (RX0470) The spec does more than compress gradients. (RX0457) DDP has an argument with which some
-            gradients reach no communication hook.
+            gradients reach no communication hook. (RX0403) The group has processes with other shards of the model.
         ExchangeError: (RX0640) There are no tensors.
         TypeError: An option has an unknown name.
 
@@ -90,6 +99,8 @@ class Exchange:
             raise TypeError(f"Exchange() got an unexpected keyword argument {min(unknown)!r}")
         self._plan = spec if isinstance(spec, Plan) else open_spec(spec)
         _refuse_other_specs(self._plan)
+        if isinstance(model_or_tensors, nn.Module):
+            model_or_tensors = uncompiled(model_or_tensors)
         self._templates = templates_of(model_or_tensors, self._plan.manifest.trace)
         self._wrapper: weakref.ref[DistributedDataParallel] | None = None
         """DDP's reducer holds this object where the garbage collector can't see it, so the reference is weak."""
@@ -99,6 +110,7 @@ class Exchange:
             self._wrapper = weakref.ref(model_or_tensors)
             group = model_or_tensors.process_group if group is None else group
         self._group = process_group(group)
+        refuse_other_shards(model_or_tensors, self._templates, self._group)
         self._options = {"timeout": timeout, **options}
         self._averager: TensorAverager | None = None
         """None until the processes have connected."""
@@ -117,7 +129,9 @@ class Exchange:
         Args:
             tensors: One tensor for each tensor of the constructor, with the same shape, dtype and device, and in the
                 same order. For a model, these are the gradients of its trainable parameters. Any strides will do.
-            async_op: Return at once. The script must not use the tensors until it has called `wait()`.
+            async_op: Return at once. The script must not use the tensors until it has called `wait()`. If the
+                processes of a host act as one worker, `wait()` is collective, and any other collective call before it
+                makes this and all later exchanges start only in `wait()`.
 
         Returns:
             With `async_op`, an object with the method `wait()`. Otherwise None.
@@ -126,6 +140,7 @@ class Exchange:
             ExchangeError: (RX0640) The tensors don't fit. (RX0641) The object is closed, or the script hasn't waited
                 for the last call. In these cases nothing is sent. (RX0601) The processes differ in spec or tensors.
             WorkerLost: (RX0602 to RX0604) Another process has ended, or hasn't answered within the timeout.
+            TypeError: `async_op` is not a bool, but for example a `ReduceOp`.
 
         Example:
             >>> flat = torch.full((4096,), float(dist.get_rank()))
@@ -136,6 +151,8 @@ class Exchange:
             >>> round(flat.mean().item(), 1)
             0.5
         """
+        if not isinstance(async_op, bool):
+            raise TypeError(f"async_op must be a bool, but is {async_op!r}. Exchange.all_reduce always takes the mean")
         averager = self._idle_averager("all_reduce()")
         checked = checked_tensors(averager.keys, as_list(tensors))
         for name, tensor in zip(reversed(averager.keys), reversed(checked), strict=True):  # as in a backward pass
@@ -165,15 +182,16 @@ class Exchange:
         return self._idle_averager("state_dict()").state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from a saved state, with the same bits as the run that saved it. All processes must load a state.
+        """Continue from a saved state, with the same bits as the run that saved it. All processes must call it.
 
         Args:
             state: The result of `state_dict()` on this rank. For a group of another size, pass the union of the
                 dictionaries of all its ranks.
 
         Raises:
-            ExchangeError: (RX0606) The state belongs to another spec, other tensors or another rank. If the processes
-                have not connected yet, the first exchange raises this error.
+            ExchangeError: (RX0606) The state belongs to other tensors or another rank, the spec keeps other residuals,
+                or the processes have loaded different steps. If the processes have not connected yet, the first
+                exchange raises this error.
 
         Example:
             >>> state = relaxc.Exchange("four_bits", model).state_dict()
@@ -182,7 +200,7 @@ class Exchange:
         if self._averager is None and not self._is_closed:
             self._loaded = dict(state)
         else:
-            self._idle_averager("load_state_dict()").load_state_dict(state)
+            self._idle_averager("load_state_dict()").resume(state)
 
     def close(self) -> None:
         """Wait for the exchange in flight, end the threads and close the connections.
@@ -194,7 +212,7 @@ class Exchange:
             >>> exchange.close()
         """
         try:
-            if self._pending is not None:
+            if self._pending is not None and self._pending.is_open:
                 self._pending.wait()
             # A pass that is still open belongs to an exchange that has failed.
             if self._averager is not None and not self._averager.worker.backward.is_open:
@@ -230,9 +248,11 @@ class Exchange:
         if self._averager is None:
             self._averager = TensorAverager(self._plan, self._templates, {"group": self._group, **self._options})
             connected_exchanges.add(self)
-        if self._loaded is not None:
-            self._averager.load_state_dict(self._loaded)
-            self._loaded = None
+            loaded, self._loaded = self._loaded, None
+            self._averager.resume(loaded)
+        if self._hook is not None and self._hook.is_in_pass:
+            message = f"{call} after an exception ended the last backward pass in the middle of its exchange"
+            raise ExchangeError("RX0612", message, "restart the run from a checkpoint")
         if self._averager.is_exchanging:
             remedy = "call wait() on the result of all_reduce first. For two exchanges at once, make two objects"
             raise ExchangeError("RX0641", f"{call} while the last exchange is in flight", remedy)

@@ -10,7 +10,7 @@ from torch.futures import Future
 
 from relaxc.adapters.ddp.hook import BucketAdapter
 from relaxc.adapters.internals.callbacks import NO_PASS, current_pass, queue
-from relaxc.errors import ExchangeError
+from relaxc.errors import ExchangeError, ModelError
 
 
 class BucketMeans(Future[torch.Tensor]):
@@ -39,6 +39,8 @@ class ExchangeHook(BucketAdapter):
         return self._missing_parameters > 0
 
     def run(self, bucket: GradBucket) -> Future[torch.Tensor]:
+        if bucket.buffer().is_sparse:
+            raise ModelError("RX0406", "relaxc.comm_hook got a sparse gradient", "use sparse=False in the embedding")
         if not self.is_in_pass and current_pass() != NO_PASS:
             queue(self._check_complete)  # This runs before DDP's own wait, which would hang on an incomplete exchange.
         result = BucketMeans()

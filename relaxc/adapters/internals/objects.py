@@ -44,6 +44,12 @@ def is_compiled(model: nn.Module) -> bool:
     return "_orig_mod" in model._modules or vars(model).get("_compiled_call_impl") is not None
 
 
+def uncompiled(model: nn.Module) -> nn.Module:
+    """Return the module that `torch.compile` has wrapped, or else `model`."""
+    inner = model._modules.get("_orig_mod")
+    return model if inner is None else inner
+
+
 def persistent_buffer_names(module: nn.Module) -> list[str]:
     """Return the names of the module's own saved buffers. `named_buffers()` leaves out a buffer that is still None."""
     buffers = dict(module._buffers.items())  # The dictionary of a module of TorchScript is not iterable.

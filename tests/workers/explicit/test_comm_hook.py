@@ -66,6 +66,54 @@ def test_a_state_for_other_parameters_is_refused(pool: Pool) -> None:
     pool.run(wrong_states, 2)
 
 
+def with_gaps(rank: int, workers: int) -> None:
+    module = loops.mlp()
+    wanted = loops.mean_alone(module, workers, lambda alone, other: loops.backward(alone, other, 0))
+    module[0].weight = nn.Parameter(module[0].weight.detach().repeat_interleave(2, dim=1)[:, ::2])
+    loops.backward(wrapped(module), rank, 0)
+    loops.close(loops.gradients(module), wanted)
+    embedding = wrapped(nn.Embedding(4, 4, sparse=True))
+    loops.refused("RX0406", embedding(torch.tensor([rank])).sum().backward)
+
+
+def test_a_parameter_with_gaps_gets_its_mean_and_a_sparse_gradient_an_error(pool: Pool) -> None:
+    pool.run(with_gaps, 2)
+
+
+def compiled_in_subgroup(rank: int, _workers: int) -> None:
+    loops.backward(alone := loops.mlp(), rank, 0)
+    model = DistributedDataParallel(loops.mlp(), process_group=dist.new_subgroups(1)[0])
+    compiled = torch.compile(model, backend="eager")
+    model.register_comm_hook(relaxc.Exchange(loops.plan(loops.EXACT), compiled), relaxc.comm_hook)
+    loops.backward(model, rank, 0)
+    loops.close(loops.gradients(model), loops.gradients(alone))
+
+
+def test_the_exchange_of_a_compiled_model_has_the_group_of_ddp(pool: Pool) -> None:
+    pool.run(compiled_in_subgroup, 2)
+
+
+def interrupted(rank: int, _workers: int) -> None:
+    module = loops.mlp()
+    exchange = relaxc.Exchange(loops.plan(loops.EXACT), module)
+
+    def backward_in_new_wrapper() -> None:
+        model = DistributedDataParallel(module, bucket_cap_mb=1e-4, find_unused_parameters=True)
+        model.register_comm_hook(exchange, relaxc.comm_hook)
+        loops.backward(model, rank, 0)
+
+    with module[0].weight.register_hook(lambda _: 1 / 0):
+        loops.refused("division by zero", backward_in_new_wrapper)
+    gc.collect()
+    for call in (exchange.state_dict, backward_in_new_wrapper):
+        assert "an exception ended the last backward pass" in loops.refused("RX0612", call)
+    exchange.close()
+
+
+def test_the_errors_after_an_exception_in_backward_name_it(pool: Pool) -> None:
+    pool.run(interrupted, 2)
+
+
 def within_the_wrapper(rank: int, _workers: int) -> None:
     """`relaxc run` gives torch's class the same constructor and the same `register_comm_hook`."""
     with simulated_link("ab", SLOW_LINK) as link:

@@ -8,6 +8,7 @@ import pickle
 import re
 import signal
 import threading
+from contextlib import suppress
 from pathlib import Path
 
 import loops
@@ -19,7 +20,7 @@ from log_lines import logged
 from pool import Pool
 from pretended_hosts import on_host
 from torch import nn
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 from torchrun import output_of, start
 
 import relaxc
@@ -151,6 +152,19 @@ def test_each_rank_exchanges_its_part_of_a_dtensor(pool: Pool) -> None:
     pool.run(sharded, 4)
 
 
+def other_shards(_rank: int, workers: int) -> None:
+    flat = FullyShardedDataParallel(loops.mlp(), device_id=torch.device("cpu"))
+    by_rows = fully_shard(loops.mlp(), mesh=dist.init_device_mesh("cpu", (workers,)))
+    alone, _ = dist.new_subgroups(1)
+    for model in (flat, by_rows, list(by_rows.parameters())):
+        assert "different shards" in loops.refused("RX0403", lambda: relaxc.Exchange(loops.plan(SPEC), model))  # noqa: B023
+        relaxc.Exchange(loops.plan(SPEC), model, alone)
+
+
+def test_a_group_with_other_shards_is_refused(pool: Pool) -> None:
+    pool.run(other_shards, 2)
+
+
 # --- the life of the object
 
 SCRIPT = """
@@ -204,6 +218,19 @@ def test_a_with_block_waits_and_closes(pool: Pool) -> None:
     pool.run(closing, 2)
 
 
+def left_by_exception(rank: int, _workers: int) -> None:
+    with suppress(KeyError), relaxc.Exchange(loops.plan(SPEC), gradient := values(rank, 64, 80)) as exchange:
+        work = exchange.all_reduce(gradient, async_op=True)
+        dist.barrier()
+        raise KeyError
+    assert "has left the `with` block" in loops.refused("RX0641", work.wait)
+    assert "don't hold their means" in loops.refused("RX0641", work.wait)
+
+
+def test_no_wait_succeeds_without_the_means(pool: Pool) -> None:
+    pool.run(left_by_exception, 2)
+
+
 def copies(rank: int, workers: int) -> None:
     model = nn.Linear(80, 64, bias=False)
     model.exchange = relaxc.Exchange(loops.plan(SPEC), model, dist.group.WORLD)
@@ -238,6 +265,8 @@ def wrong_tensors(rank: int, workers: int) -> None:
         "tensor 0 is a float": [1.0, vector],
         "tensor 0 is expanded": [vector.expand(64, 80), vector.clone()],
         "0 and 1 share their memory": [matrix, matrix[0]],
+        "the tensors 0 and 1 share": [matrix, matrix[5]],
+        "tensor 1 is a parameter": [matrix, nn.Parameter(vector)],
     }
     for message, tensors in mistakes.items() if rank else ():
         assert message in loops.refused("RX0640", lambda: exchange.all_reduce(tensors))  # noqa: B023
@@ -261,6 +290,20 @@ def test_ranks_with_different_shapes_get_an_error(pool: Pool) -> None:
     pool.run(disagree, 2)
 
 
+def compiled_for_a_model(rank: int, workers: int, folder: Path) -> None:
+    model = nn.Linear(80, 64, bias=False)
+    relaxc.Exchange(folder, model).all_reduce(gradient := values(rank, 64, 80))
+    assert_mean(gradient, workers, 64, 80)
+    loops.refused("RX0412", relaxc.Exchange(folder, nn.Linear(80, 64)).state_dict)
+
+
+def test_a_plan_for_a_model_serves_only_this_model(pool: Pool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "one_layer.py").write_text("from torch import nn\ndef make(): return nn.Linear(80, 64, bias=False)\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert status(["compile", "allreduce", "--model", "one_layer:make", "-o", str(tmp_path / "plan")]) == 0
+    pool.run(compiled_for_a_model, 2, tmp_path / "plan")
+
+
 def other_state(_rank: int, _workers: int) -> None:
     exchange = relaxc.Exchange(loops.plan(SPEC), tensor := torch.ones(8, 4))
     exchange.load_state_dict(relaxc.Exchange(loops.plan(SPEC), torch.ones(8, 5)).state_dict())
@@ -269,6 +312,38 @@ def other_state(_rank: int, _workers: int) -> None:
 
 def test_the_state_of_other_tensors_is_refused(pool: Pool) -> None:
     pool.run(other_state, 2)
+
+
+def other_steps(rank: int, workers: int) -> None:
+    first = relaxc.Exchange(loops.plan(SPEC), gradient := values(rank, 64, 80))
+    early = first.state_dict()
+    first.all_reduce(gradient.clone())
+    state = first.state_dict()
+    exchange = relaxc.Exchange(loops.plan(SPEC), gradient)
+    if rank == 0:
+        exchange.load_state_dict(state)
+    message = loops.refused("RX0606", lambda: exchange.all_reduce(gradient))
+    assert "step 0" in message and "step 1" in message
+    for wrong in (early, {}):
+        loops.refused("RX0606", lambda: exchange.load_state_dict(wrong if rank else state))  # noqa: B023
+    exchange.load_state_dict(state)
+    exchange.all_reduce(gradient)
+    assert_mean(gradient, workers, 64, 80)
+
+
+def test_all_ranks_must_load_the_same_step(pool: Pool) -> None:
+    """With a spec such as random_k, the ranks would get wrong and different means."""
+    pool.run(other_steps, 2)
+
+
+def unused_statement(rank: int, _workers: int) -> None:
+    with logged() as lines:
+        relaxc.Exchange("relax gradients for embedding\nrelax gradients", torch.ones(4, 4)).state_dict()
+    assert rank or any("for embedding` governs no parameter" in line for line in lines), lines
+
+
+def test_a_statement_that_governs_no_tensor_gets_a_warning(pool: Pool) -> None:
+    pool.run(unused_statement, 2)
 
 
 @pytest.mark.parametrize(
@@ -285,6 +360,8 @@ def test_wrong_arguments_are_refused_at_once() -> None:
         loops.refused("RX0640", lambda: relaxc.Exchange(plan, wrong))  # noqa: B023
     with pytest.raises(TypeError, match="'scaler'"):
         relaxc.Exchange(plan, model, scaler=None)
+    with pytest.raises(TypeError, match="always takes the mean"):
+        relaxc.Exchange(plan, model).all_reduce([], dist.ReduceOp.AVG)
     loops.refused("RX0600", lambda: relaxc.Exchange(plan, model).all_reduce(model.parameters()))
 
 
