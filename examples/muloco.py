@@ -12,8 +12,8 @@ from torch.nn import functional
 
 import relaxc
 
-SPEC = "relax updates { every = 10, compress = 2bit, rate = 1, momentum = 0.3 }"
-"""Long runs use the defaults, `every = 50`, `rate = 0.7` and `momentum = 0.9`."""
+SPEC = "relax with muloco { period = 10, rate = 1, momentum = 0.3 }"
+"""Long runs use the defaults, `period = 30`, `rate = 0.7` and `momentum = 0.8`."""
 
 
 def main() -> None:

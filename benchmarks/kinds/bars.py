@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
 
-from benchmarks.kinds.efficiency import saved_efficiencies, share_of_bytes
+from benchmarks.kinds.efficiency import added_memory, saved_efficiencies, share_of_bytes
 from benchmarks.kinds.loss_ratios import saved_loss_ratios
 from benchmarks.kinds.problems.pretrained import PretrainedLanguage
 from benchmarks.kinds.results import SavedRuns
@@ -57,24 +57,32 @@ class Bar:
 
 
 def bars(saved: SavedRuns) -> Iterator[Bar]:
-    """Yield the bars of the default plans, and then the bars of the recommended specs."""
+    """Yield the bars of the default plans, and then the bars of the named specs."""
 
     def at_least(bound: float, spec: str, figure: str, of: Summary, tasks: Sequence[str] = ALL) -> Bar:
         return _bar(f"`{spec}`: {figure}", bound, saved_efficiencies(saved, spec), of, tasks)
 
     for spec, bounds in BOUNDS.items():
         if bounds.percent_of_bytes is not None:
-            name, percent = f"`{spec}`: percent of DDP's bytes for GPT-2", round(100 * share_of_bytes(spec), 2)
-            yield Bar(Target(name, bounds.percent_of_bytes, percent, at_most=True))
+            yield _bytes_at_most(bounds.percent_of_bytes, spec)
         yield at_least(bounds.median, spec, "median efficiency", median)
         yield at_least(bounds.lowest, spec, "lowest efficiency", min)
         yield at_least(bounds.language_models, spec, "lowest efficiency on a real language model", min, LANGUAGE_MODELS)
         name, harsh = f"`{spec}`: highest loss on a harsh task, relative to DDP's", [task.name for task in HARSH]
         yield _bar(name, bounds.loss_ratio, saved_loss_ratios(saved, spec), max, harsh, at_most=True)
+    yield _bytes_at_most(2.5, "low_rank")
+    yield at_least(0.93, "low_rank", "lowest efficiency on a real language model", min, LANGUAGE_MODELS)
+    name = "`low_rank`: bytes that it adds to a GPU for each parameter of GPT-2"
+    yield Bar(Target(name, 6, round(added_memory("low_rank"), 2), at_most=True))
     yield at_least(0.90, "late_updates", "median efficiency", median)
     yield at_least(0.78, "late_updates", "lowest efficiency without data by site", min, WITHOUT_SITES)
     yield at_least(0.90, "late_updates", "efficiency on `distilgpt2`", min, ["distilgpt2"])
     yield at_least(0.80, "late_moments", "lowest efficiency with data by site", min, WITH_SITES)
+
+
+def _bytes_at_most(percent: float, spec: str) -> Bar:
+    measured = round(100 * share_of_bytes(spec), 2)
+    return Bar(Target(f"`{spec}`: percent of DDP's bytes for GPT-2", percent, measured, at_most=True))
 
 
 def _bar(

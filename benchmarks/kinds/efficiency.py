@@ -15,7 +15,8 @@ from relaxc import pipeline
 from relaxc.planner.measurements import ALONE
 from relaxc.planner.predict.forecast import Forecast
 from relaxc.planner.profile.profile import estimated_profile
-from relaxc.planner.traffic import gpt2_parameters
+from relaxc.planner.ranking import manifest_of
+from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
 from relaxc.schedule.mean_bytes import ddp_bytes, mean_bytes
 
 SHORTER = (4, 2, 1)
@@ -81,3 +82,8 @@ def share_of_bytes(spec: str) -> float:
     plan = pipeline.manifest_of(pipeline.read_spec(spec), {}, "plan")
     schedule = Forecast(plan, estimated_profile(parameters, 1.0), WORKERS).schedule
     return mean_bytes(schedule).size / ddp_bytes(parameters, WORKERS)
+
+
+def added_memory(spec: str) -> float:
+    """Return the bytes that a spec adds to a GPU for each parameter of GPT-2, as `relaxc explain` counts them."""
+    return bytes_per_parameter(manifest_of(spec), gpt2_parameters(), WORKERS)[-1]

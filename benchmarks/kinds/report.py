@@ -1,4 +1,4 @@
-"""The tables and the plot of RESULTS.md. The README shows `cost`, and the guide "Choose a spec" shows `plans`."""
+"""The tables and the plot of RESULTS.md. The README shows `cost`, and a guide shows `plans` and `low_rank`."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cache
@@ -8,11 +8,11 @@ from matplotlib.figure import Figure
 
 from benchmarks.kinds import agreement, scaling
 from benchmarks.kinds.bars import bars
-from benchmarks.kinds.efficiency import efficiency, saved_seeds, share_of_bytes
-from benchmarks.kinds.loss_ratios import compared_seeds, loss_ratio
+from benchmarks.kinds.efficiency import added_memory, efficiency, saved_efficiencies, saved_seeds, share_of_bytes
+from benchmarks.kinds.loss_ratios import compared_seeds, loss_ratio, saved_loss_ratios
 from benchmarks.kinds.results import OutOfTimeError, SavedRuns
 from benchmarks.kinds.specs import DEFAULT, ONLY_ON_HARSH_TASKS, RECOMMENDED, SPECS
-from benchmarks.kinds.tasks import HARSH, ORDINARY, TASKS, Task
+from benchmarks.kinds.tasks import HARSH, ORDINARY, REAL, SMALL, TASKS, Task
 from benchmarks.kinds.training import Run
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
@@ -55,9 +55,8 @@ def plans() -> str:
     """Return the table of the default plans and the recommended specs, with the efficiencies that the library ships."""
 
     def row(spec: str, change: str) -> list[object]:
-        memory = bytes_per_parameter(manifest_of(spec), gpt2_parameters(), WORKERS)[-1]
         name = f"`{spec}` (default)" if spec in DEFAULT else f"`--spec {spec}`"
-        return [name, change, *figures(spec), f"{memory:.1f}"]
+        return [name, change, *figures(spec), f"{added_memory(spec):.1f}"]
 
     def figures(spec: str) -> list[object]:
         efficiencies = [measured(spec, by_site) or "not measured" for by_site in (False, True)]
@@ -83,6 +82,33 @@ which each worker steps with its own gradient.
 ² The bytes per parameter that the plan adds on a GPU, on top of the 4 bytes of DDP's buckets.
 Weights, gradients and AdamW take 16.
 With {GPUS_OF_A_HOST} GPUs in each machine, a default plan adds {of_share:.1f}."""
+
+
+def low_rank() -> str:
+    """Return the table that compares `low_rank` with the coarsest default plan, for the guide "Choose a spec"."""
+    saved = _saved()
+    *_, coarsest = DEFAULT
+
+    def column(spec: str) -> list[str]:
+        found = saved_efficiencies(saved, spec)
+        small = [found[task.name] for task in SMALL if task.name in found]
+        harsh = saved_loss_ratios(saved, spec).values()
+        return [
+            f"{100 * share_of_bytes(spec):.1f} %",
+            *(f"{found[task.name]:.2f}" if task.name in found else "" for task in REAL),
+            f"{median(small):.2f} ({min(small):.2f} to {max(small):.2f})" if small else "",
+            f"{min(harsh):.2f} to {max(harsh):.2f}" if harsh else "",
+            f"{added_memory(spec):.1f}",
+        ]
+
+    labels = [
+        "bytes relative to DDP, for GPT-2",
+        *(f"efficiency in {task.description}" for task in REAL),
+        "efficiency on the small tasks: median and range",
+        "loss on the harsh tasks, relative to DDP's",
+        "added bytes per parameter on a GPU",
+    ]
+    return table(["", "`low_rank`", f"`{coarsest}`"], zip(labels, column("low_rank"), column(coarsest), strict=True))
 
 
 def bar_table(saved: SavedRuns) -> str:
@@ -219,6 +245,7 @@ def draw_sizes(figure: Figure) -> None:
 
 
 TEXTS = {
-    text.__name__: text for text in (cost, plans, bars_of_plans, tasks, all_tasks, harsh_tasks, real_workers, sizes)
+    text.__name__: text
+    for text in (cost, plans, low_rank, bars_of_plans, tasks, all_tasks, harsh_tasks, real_workers, sizes)
 }
 PLOTS = {"efficiency_against_size": draw_sizes} if _points() else {}

@@ -12,7 +12,7 @@ RECOMMENDED = {
     "late_moments": "as `late_updates`, also 1 step late, but with a shared second moment, for data by site",
 }
 """The specs that the guides recommend for `--spec`."""
-OTHERS = ("bf16", "late_embeddings", "late_gradients", "late_rounds_4", "late_rounds")
+OTHERS = ("low_rank", "bf16", "late_embeddings", "late_gradients", "late_rounds_4", "late_rounds")
 SPECS = (*DEFAULT, *RECOMMENDED, *OTHERS, ALONE)
 WITHOUT_CURES = "compress = quadratic(3)"
 """A spec with levels of a fixed length and without a cap on its residual. It shows the faults on the harsh tasks."""

@@ -29,12 +29,12 @@ def settings_of(name: str, run: Run) -> str:
     """The settings in which the run of a library spec differs from the shipped spec with AdamW on loopback."""
     changed = re.findall(r"\{ (.*) \}", run.spec) if run.spec != name else []
     rate = [f"learning rate {run.rate:g}"] if run.rate else []
-    return ", ".join([*changed, *rate, *filter(None, [run.network])])
+    return ", ".join([*changed, *rate, *filter(None, [run.network, run.optimizer.capitalize()])])
 
 
 def comment(name: str, run: Run, value: float) -> str:
     """The line of a spec's comment with its efficiency and the settings of the measurement."""
-    settings = settings_of(name, run) + ("" if run.rate else ", AdamW")
+    settings = settings_of(name, run) + ("" if run.rate or run.optimizer else ", AdamW")
     return f"{COMMENT}{value:.2f} (small GPT, {run.workers} workers, {run.steps} steps, {settings.lstrip(', ')})."
 
 

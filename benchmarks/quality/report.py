@@ -47,9 +47,9 @@ def efficiency(spec: str, **condition: object) -> str:
     return f"{measurement.efficiency:.2f}" if measurement else ""
 
 
-def percent(spec: str) -> str:
+def percent(spec: str, **condition: object) -> str:
     """Return the bytes of a spec as a share of the bytes of DDP."""
-    return f"{100 * measured(spec).bytes:.3g} %"
+    return f"{100 * measured(spec, **condition).bytes:.3g} %"
 
 
 def baselines() -> str:
@@ -99,7 +99,7 @@ def progress() -> str:
 def library_measurements() -> dict[str, Measurement]:
     from benchmarks.quality import suite
 
-    return {name: measured(run.spec) for name, run in suite.library().items()}
+    return {name: measured(run.spec, optimizer=run.optimizer) for name, run in suite.library().items()}
 
 
 def library() -> str:
@@ -109,8 +109,8 @@ def library() -> str:
     rows = [
         (
             f"[`{name}`](../../specs/{name}.relax)",
-            percent(m.spec),
-            efficiency(m.spec),
+            percent(m.spec, optimizer=m.optimizer),
+            f"{m.efficiency:.2f}",
             export.settings_of(name, runs[name]),
         )
         for name, m in sorted(library_measurements().items(), key=lambda pair: -pair[1].efficiency)

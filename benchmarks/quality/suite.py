@@ -14,7 +14,7 @@ LATE = ("late_updates", "late_signs")
 """The recommended specs with local steps."""
 SUGGESTED = (DDP, "four_bits", *LATE)
 """The specs that run under many conditions."""
-ONLY_IN_KINDS = ("three_bits", "two_bits", "late_moments")
+ONLY_IN_KINDS = ("three_bits", "two_bits", "late_moments", "low_rank")
 """The specs of the library that only benchmarks/kinds measures."""
 
 DELAY = "relax gradients { delay = 1 }"
@@ -60,12 +60,14 @@ OWN_SETTINGS = {
     "des_loc": Run("des_loc", rate=0.008),
     "dgc": Run("relax gradients for ndim < 2\nrelax with dgc { epoch = 100 }", rate=0.3),
     "ef_signsgd": Run("ef_signsgd", rate=1.0),
+    "muloco": Run("muloco", optimizer="muon"),
     "one_bit_adam": Run("relax with one_bit_adam { warmup = 200, eps = 1e-4 }", rate=0.004),
     "post_local_sgd": Run("relax with post_local_sgd { start = 200 }"),
     "qadam": Run("relax with qadam { warmup = 200, eps = 1e-4 }", rate=0.008),
     "zero_one_adam": Run("relax with zero_one_adam { warmup = 200, double = 200 }", rate=0.004),
 }
-"""Specs that update the weights themselves need their own learning rate, and a warm-up must end within the run."""
+"""Specs that update the weights themselves need their own learning rate, and a warm-up must end within the run. MuLoCo
+is compared with DDP and Muon."""
 
 
 def library() -> dict[str, Run]:

@@ -20,8 +20,8 @@ CODE = 0.5 + 2 / 32
 """The bytes of an element in 4 bits, with a scale of 2 bytes for 32 elements."""
 SAVE_A_TENSOR = {"d2", "dcd_psgd", "des_loc", "ecd_psgd", "osgp", "parallel_choco", "sgp", "zero_one_adam"}
 """Algorithms that read a tensor after it was overwritten, such as the weights from before the optimizer's step."""
-WHOLE_TENSORS = {"bagua_minmax", "dgc", "terngrad", "topk"}
-"""Codecs whose scratch grows with the largest tensor. `relaxc check` warns of them."""
+WHOLE_TENSORS = {"bagua_minmax", "dgc", "powersgd_plus", "terngrad", "topk"}
+"""Specs whose scratch is several times the largest tensor: for an SVD, or for a codec of which `relaxc check` warns."""
 
 
 def count(spec: str, workers: int) -> tuple[float, ...]:

@@ -51,6 +51,7 @@ def test_the_argument_is_checked_before_a_worker_joins() -> None:
         ("swarm", "the plan has asynchronous exchanges"),
         ("moniqua", "the codec has a guard"),
         ("powersgd", ""),
+        ("low_rank", ""),
     ],
 )
 def test_plans_without_one_order_of_launches_avoid_nccl(spec: str, obstacle: str) -> None:

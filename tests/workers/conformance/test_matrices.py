@@ -38,6 +38,12 @@ PARAMETERS = tuple(
     for n, (name, shape) in enumerate(SHAPES.items())
 )
 ITERATIONS, RATE = 7, 2.0**-5
+SPECS = {
+    **MATRIX_SPECS,
+    "low_rank": "relax with low_rank",
+    "dion": "relax with dion",
+    "powersgd_plus": "relax with powersgd_plus { period = 3 }",
+}
 
 
 def drawn(parameter: Parameter, *seed: int) -> torch.Tensor:
@@ -85,7 +91,7 @@ class Descent:
         return weight - weight.dtype.type(RATE) * grad
 
     def number(self, worker: int, parameter: Parameter, name: str) -> float:
-        return {"lr": RATE}[name]
+        return {"lr": RATE, "weight_decay": 0.0}[name]
 
     def state(self, worker: int, parameter: Parameter, name: str) -> np.ndarray:
         raise AssertionError(name)
@@ -102,10 +108,10 @@ def interpreted(spec: str, workers: int) -> list[list[list[np.ndarray]]]:
     return made
 
 
-@pytest.mark.parametrize(("name", "workers"), pairs(some_of(MATRIX_SPECS, "in place", "delayed"), (3, 2)))
+@pytest.mark.parametrize(("name", "workers"), pairs(some_of(SPECS, "low_rank", "in place", "delayed"), (3, 2)))
 def test_real_workers_have_the_bits_of_the_interpreter(pool: Pool, name: str, workers: int) -> None:
-    wanted = interpreted(MATRIX_SPECS[name], workers)
-    for rank, (found, sent, predicted, resent) in enumerate(pool.run(train, workers, MATRIX_SPECS[name])):
+    wanted = interpreted(SPECS[name], workers)
+    for rank, (found, sent, predicted, resent) in enumerate(pool.run(train, workers, SPECS[name])):
         assert resent or sent == pytest.approx(predicted, abs=3 * ITERATIONS)  # the bytes of a sum are rounded down
         for t, weights in enumerate(found):
             for parameter, weight in zip(PARAMETERS, weights, strict=True):

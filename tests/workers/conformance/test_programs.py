@@ -60,6 +60,7 @@ VARIANTS = {
     "gasloc": "relax with gasloc { period = 2 }",
     "loscar": "relax with loscar { period = 4, late = 2 }",
     "sparseloco": "relax with sparseloco { period = 3 }",
+    "muloco": "relax with muloco { period = 3 }",
     "sparta_diloco": "relax with sparta_diloco { period = 3 }",
     "slowmo": "relax with slowmo { period = 3 }",
     "noloco": "relax with noloco { period = 2 }",
@@ -244,6 +245,7 @@ OWNING = {
     "ef_signsgd": "relax with ef_signsgd",
     "des_loc": "relax with des_loc { period = 2 }",
     "dgc": "relax gradients for ndim < 2\nrelax with dgc { epoch = 3 }",
+    "dion": "relax gradients for ndim != 2\nrelax with dion",
     "demo": "relax with demo { side = 16, keep = 9 }",
     "dct": """
 algorithm d { state held = 0  held = 0.9 * held + lr * grad  let code = encode(held, dct(8, 3))

@@ -256,5 +256,5 @@ ASYNCHRONOUS = ("adpsgd", "async_average", "async_bytegrad", "swarm", "swarm_8bi
 
 def test_the_library(pool: Pool) -> None:
     names = sorted(path.stem for path in (Path(__file__).parents[3] / "specs").glob("*.relax"))
-    refused = sorted(["dgc RX0426", *(f"{name} RX0427" for name in ASYNCHRONOUS)])
+    refused = sorted(["dgc RX0426", "dion RX0426", *(f"{name} RX0427" for name in ASYNCHRONOUS)])
     assert pool.run(library, 4, names, timeout=3 * HANG) == [refused] * 4

@@ -86,7 +86,8 @@ def kernels_of(plan: manifest.Manifest) -> list[manifest.KernelPlan]:
         exchanges = [part.gradient.exchange] if part.gradient else []
         exchanges += [t.exchange for t in part.program.transfers] if part.program else []
         found += [k for e in exchanges for k in e.kernels]
-        found += [k for f in part.program.fused_kernels for k in f.kernels] if part.program else []
+        fused = part.program.fused_kernels if part.program else ()
+        found += [k for f in fused if f.matrix is None for k in f.kernels]  # torch computes the functions of matrices
     return found + [kernel.measure for kernel in found if kernel.measure]
 
 

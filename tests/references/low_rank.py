@@ -1,0 +1,37 @@
+"""PowerSGD (Vogels et al. 2019) with both factors in 4 bits, and an eighth of the shorter side as the rank. Worker i
+has M_i = g_i + e_i. P = orthogonalised(coded_mean(M_i Q)); Q_i = M_i' P; R = coded_mean(Q_i); e_i = M_i - P Q_i'. All
+workers apply P R', and the next Q is R with columns of length 1. Other tensors travel as in two_bits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from math import ceil
+
+from references import two_bits
+from references.harness.fitted import fitted
+from references.harness.means import coded_mean
+from references.harness.team import Given, Team, step_with
+from references.powersgd import orthogonalised
+
+SHAPES = ((70, 41), (7,), (40, 30), (33, 32, 2), (32, 4, 3, 3))
+"""A matrix, a vector, a thin matrix, a stack of experts and a convolution."""
+
+
+def rule(team: Team, given: Given) -> Iterator[None]:
+    shape = team[0].weight.shape
+    rows, columns = shape[0], shape[1:].numel()
+    if len(shape) == 3 or min(rows, columns) < 32:
+        yield from two_bits.rule(team, given)
+    mean = partial(coded_mean, partial(fitted, bits=4), route="auto")
+    rank = ceil(min(rows, columns) / 8)
+    q, errors = given.normal(columns * rank).view(columns, rank), [0] * len(team)
+    while True:
+        wanted = [w.gradient.view(rows, columns) + e for w, e in zip(team, errors, strict=True)]
+        p = orthogonalised(mean([m @ q for m in wanted]))
+        own = [m.T @ p for m in wanted]
+        r = mean(own)
+        errors = [m - p @ q_i.T for m, q_i in zip(wanted, own, strict=True)]
+        q = r / r.norm(dim=0)
+        step_with(team, (p @ r.T).view(shape))
+        yield
