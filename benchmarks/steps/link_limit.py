@@ -1,4 +1,4 @@
-"""Measures a step of GPT-2 with each plan that only rounds gradients, and computes the bounds that the link sets.
+"""Measures a step of GPT-2 with each plan that compresses gradients, and computes the bounds that the link sets.
 
 The *bound of the bytes* assumes that the link is busy from the start of the backward pass. But no plan can send a
 gradient before it exists. GPT-2's backward pass begins with the output layer, which shares its weight with the
@@ -23,7 +23,7 @@ from relaxc.planner.traffic import gpt2_parameters
 from relaxc.schedule.mean_bytes import mean_bytes
 
 RESULTS = Results.beside(__file__)
-SPECS = ("bf16", "four_bits", "three_bits", "two_bits")
+SPECS = ("bf16", "four_bits", "three_bits", "two_bits", "low_rank")
 CLUSTERS = {
     Cluster(hosts=4, mbit=1000, delay="200us", seconds=0.5): 64,
     Cluster(hosts=4, mbit=10_000, delay="200us", seconds=0.5): 256,

@@ -3,11 +3,12 @@
 from collections.abc import Iterator
 from statistics import median
 
+from benchmarks.kinds.bars import LANGUAGE_MODELS
 from benchmarks.kinds.specs import DEFAULT
 from benchmarks.support.results import Results, Row
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
-from relaxc.planner.measurements import measured
+from relaxc.planner.measurements import by_task, measured
 
 SCRIPTS = ("links", "link_limit", "tracing", "processor_time", "overhead")
 LINKS, LINK_LIMIT, TRACING, PROCESSOR, OVERHEAD = Results.of_scripts(__file__, *SCRIPTS)
@@ -15,6 +16,8 @@ ALONE, SPECS = "no exchange", ("four_bits", "late_gradients", "late_updates")
 NEAR_BOUND = 1.1
 DEFAULT_TO_LOSS = {1000: 1.65, 10_000: 1.1}
 """For each link rate in Mbit/s, the target for the default's time to a loss, relative to computing alone."""
+LOW_RANK_TO_LOSS = 1.35
+"""The same target for `low_rank` at 1 Gbit/s."""
 
 
 def _cluster(row: Row) -> str:
@@ -29,7 +32,14 @@ def links() -> str:
 
 
 def _relative_time_to_loss(row: Row, spec: str) -> float:
-    return median(row[spec]) / median(row[ALONE]) / measured(spec).median
+    return median(row[spec]) / median(row[ALONE]) / _efficiency(spec)
+
+
+def _efficiency(spec: str) -> float:
+    """Return a spec's median efficiency. `low_rank` is meant for large models, and gets its lowest figure on these."""
+    if spec != "low_rank":
+        return measured(spec).median
+    return min(1, *(by_task().efficiencies[spec][task] for task in LANGUAGE_MODELS))
 
 
 def link_limit() -> str:
@@ -51,6 +61,8 @@ def _bounds_of_link_limit() -> Iterator[tuple[str, tuple[float, float]]]:
         to_loss = {spec: _relative_time_to_loss(row, spec) for spec in row["bounds"]}
         name = f"on {_cluster(row)}: time to a loss relative to computing alone"
         yield f"the default {name}", (DEFAULT_TO_LOSS[row["mbit"]], min(to_loss[spec] for spec in DEFAULT))
+        if row["mbit"] == 1000 and "low_rank" in to_loss:
+            yield f"`low_rank` {name}", (LOW_RANK_TO_LOSS, to_loss["low_rank"])
 
 
 def _traced_and_untraced(reverse: bool) -> tuple[float, float]:

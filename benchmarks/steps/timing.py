@@ -2,7 +2,8 @@
 
 The model, the buckets, the messages and the rate of the link are divided by SCALE. The computation and the delay keep
 their real lengths. So a step takes as long as a step of GPT-2 on the real link, with as many messages, and a worker
-needs only a small part of a core. The launches of kernels on a real GPU are not emulated.
+needs only a small part of a core. The launches of kernels on a real GPU are not emulated, but the functions of
+matrices are.
 """
 
 import time
@@ -16,7 +17,7 @@ import torch.distributed as dist
 from torch import nn
 
 import relaxc
-from benchmarks.support.accelerator import gpt2
+from benchmarks.support.accelerator import gpt2, matrices_at_full_size
 from benchmarks.support.results import Row
 from benchmarks.support.timing import rounded
 from benchmarks.support.training import DDP, NO_EXCHANGE
@@ -73,7 +74,7 @@ def make_step(method: Method, model: nn.Module, scale: int) -> Step:
     elif method.spec != NO_EXCHANGE:
         tracing = {} if method.traced else {"sample": ModelTrace(failure="the benchmark leaves the trace out")}
         plan = scaled_plan(method.spec, scale)
-        model = relaxc.DistributedDataParallel(model, bucket_cap_mb=25 / scale, spec=plan, **tracing)
+        model = relaxc.DistributedDataParallel(model, bucket_cap_mb=25 / scale, spec=plan, check_every=0, **tracing)
 
     def step() -> None:
         model(torch.zeros(())).backward()
@@ -94,7 +95,8 @@ def prepare(methods: Mapping[str, Method], scale: int) -> None:
 def time_steps(cluster: Cluster, methods: Mapping[str, Method], scale: int = SCALE) -> Row:
     """Return the seconds of a step of each method in each round."""
     prepare(methods, scale)
-    return on_cluster(cluster, partial(_in_turns, cluster, methods, scale), scale)
+    with matrices_at_full_size(scale):
+        return on_cluster(cluster, partial(_in_turns, cluster, methods, scale), scale)
 
 
 def on_cluster(cluster: Cluster, function: Callable[[], Row], scale: int = SCALE) -> Row:

@@ -2,12 +2,19 @@
 
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
 
+from relaxc.manifest import FusedKernelPlan
+from relaxc.planner.predict.matrices import GPU_MATRICES
 from relaxc.planner.traffic import gpt2_parameters
+from relaxc.training.exchange.kernel_calls import BoundBucket
+from relaxc.training.execution import executor
 
 FORWARD_SHARE = 1 / 3
 QUEUE_SECONDS = 0.002
@@ -56,6 +63,10 @@ class Embedding(Layer):
     """A layer whose matrix has the role `embedding`, since its class has this name."""
 
 
+class Conv1D(Layer):
+    """A layer whose matrix has the role `transposed`, as in GPT-2."""
+
+
 class _Passes(torch.autograd.Function):
     """The passes of a layer in training. The operator takes so much processor time that it would limit short steps."""
 
@@ -102,7 +113,7 @@ class Accelerated(nn.Module):
     def __init__(self, layers: Layers, seconds: float, reverse: bool = False) -> None:
         super().__init__()
         accelerator, total = Accelerator(seconds), sum(work for _, work in layers)
-        self.chain = [(Layer if work else Embedding)(shapes, work / total, accelerator) for shapes, work in layers]
+        self.chain = [_class_of(shapes, work)(shapes, work / total, accelerator) for shapes, work in layers]
         named = [(str(number), layer) for number, layer in enumerate(self.chain)]
         self.layers = nn.ModuleDict(reversed(named) if reverse else named)
 
@@ -110,6 +121,29 @@ class Accelerated(nn.Module):
         for layer in self.chain:
             loss = layer(loss)
         return loss
+
+
+def _class_of(shapes: Sequence[Sequence[int]], work: float) -> type[Layer]:
+    if not work:
+        return Embedding
+    return Conv1D if len(shapes[0]) == 2 else Layer
+
+
+def matrices_at_full_size(scale: int) -> AbstractContextManager[object]:
+    """Replace each function of matrices by a sleep: the planner's time on a GPU for a model `scale` times as large.
+
+    The results are not computed, so the workers' weights differ. The messages keep their sizes.
+    """
+
+    class OnAccelerator:
+        def __init__(self, bucket: BoundBucket, kernel: FusedKernelPlan, *_others: object) -> None:
+            members = [replace(p, shape=tuple(round(side * scale**0.5) for side in p.shape)) for p in bucket.members]
+            self.seconds = GPU_MATRICES.seconds(kernel, members)
+
+        def run(self, _iteration: int) -> None:
+            time.sleep(self.seconds)
+
+    return patch.object(executor, "MatrixCall", OnAccelerator)
 
 
 def gpt2(scale: int, seconds: float, reverse: bool = False) -> Accelerated:
