@@ -130,8 +130,8 @@ class Exchange:
             tensors: One tensor for each tensor of the constructor, with the same shape, dtype and device, and in the
                 same order. For a model, these are the gradients of its trainable parameters. Any strides will do.
             async_op: Return at once. The script must not use the tensors until it has called `wait()`. If the
-                processes of a host act as one worker, `wait()` is collective, and any other collective call before it
-                makes this and all later exchanges start only in `wait()`.
+                processes of a host act as one worker, `wait()` is collective. Another collective call before `wait()`
+                then ends the overlap: this exchange and all later ones start only in `wait()`.
 
         Returns:
             With `async_op`, an object with the method `wait()`. Otherwise None.
