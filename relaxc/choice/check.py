@@ -81,6 +81,7 @@ class CheckedWorker:
         # If the workers' gradients cancel each other, the mean is small, but their rounding errors remain.
         self._allowed_error = max(self._allowed_error, float((self._limits * exact.view_as(own)).norm()), float(noise))
         # A step with an infinite or NaN gradient raises the limits too, since its finite blocks keep their residuals.
+        # Their peak is unknown, so for the rest of the trial only the sample can show a wrong mean.
         self._allowed_peak = max(self._allowed_peak, float(peak.nan_to_num()))
         if not peak.isfinite():  # A GradScaler lets gradients overflow, and the script then skips the step.
             return False
