@@ -100,7 +100,8 @@ def test_the_commands_of_the_set_up_exist_and_ci_runs_the_tests() -> None:
     assert targets == ["demo", "test"] and all(f"\n{name}:" in (ROOT / "Makefile").read_text() for name in targets)
     if not (ROOT / ".ci").is_dir():
         pytest.skip("needs a checkout")
-    assert "\nmake test " in (ROOT / ".ci" / "run").read_text()
+    script = (ROOT / ".ci" / "run").read_text()
+    assert "\ntests=(test-gpu-quick test)" in script and '\nmake "${tests[@]}"' in script
 
 
 @pytest.mark.parametrize("spec", [*(plan.spec for plan in PRECISIONS), "late_updates"])

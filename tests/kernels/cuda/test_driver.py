@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes.util
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -111,7 +112,7 @@ def test_without_nvrtc_kernels_for_another_gpu_are_missing(monkeypatch: pytest.M
         assert (error.help or "").endswith("or compile the plan with --target cuda --arch sm_120")
 
 
-def test_a_plan_for_gpus_serves_a_model_on_the_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_plan_for_gpus_serves_a_model_on_the_cpu(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     plan = compiled(Targets(False, ("sm_80",)))
     assert plan.library is None and plan.folder is not None
     assert usable_library(plan.folder, plan.manifest).is_file()
@@ -121,6 +122,8 @@ def test_a_plan_for_gpus_serves_a_model_on_the_cpu(monkeypatch: pytest.MonkeyPat
 
     monkeypatch.setattr("relaxc.build.kernels.find", absent)
     monkeypatch.setattr(compiler, "find", absent)
+    assert usable_library(plan.folder, plan.manifest).is_file(), "kernels in the cache need no compiler"
+    monkeypatch.setenv("RELAXC_CACHE", str(tmp_path / "empty"))
     error = refused(lambda: usable_library(plan.folder, plan.manifest))
     assert error.code == "RX0514"
     assert error.message.endswith("has kernels for GPUs only, and there is no C++ compiler to make others")

@@ -37,6 +37,7 @@ class Known:
     replicated_states: tuple[str, ...] = ()
     only_averages_gradients: bool = False
     weight_states: tuple[str, ...] = ()
+    error_states: tuple[str, ...] = ()
 
 
 def emitted(made: PathBody, parameters: list[Parameter] | None = None) -> PlanSources:
