@@ -52,6 +52,12 @@ def test_the_paths_of_a_spec(name: str) -> None:
     compare(MATRIX_SPECS[name])
 
 
+@pytest.mark.parametrize("value", ["grad", "lr * grad.T", "grad @ ones(columns, 2)"])
+def test_a_state_can_start_from_a_state_that_gets_its_shape_later(value: str) -> None:
+    states = "state first = 1  state second = 2 * first  state third = second"
+    compare(f"algorithm a {{ {states}  weight -= mean(grad) * norm(first + third)  first = {value} }}\nrelax with a")
+
+
 class Writer:
     """Writes a random algorithm whose shapes fit."""
 
