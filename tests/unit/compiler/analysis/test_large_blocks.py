@@ -51,6 +51,12 @@ def test_a_reduction_without_a_codec_gets_no_advice_to_change_the_codec(
         assert "RX0384" in warning and "offload=True" in warning and "use a codec" not in warning
 
 
+@pytest.mark.parametrize(("sides", "warnings"), [("25%, 1", 0), ("1, 100%", 0), ("rows, 1", 1), ("25%, 25%", 1)])
+def test_a_reduction_of_a_short_vector_is_not_reported(sides: str, warnings: int) -> None:
+    spec = f"algorithm a {{ grad = mean(grad) / dot(ones({sides}), 1)  step }}  relax with a"
+    assert len(by_check(spec)) == warnings
+
+
 def test_the_command_shows_the_warning(capsys: pytest.CaptureFixture[str]) -> None:
     assert status(["check", "terngrad"]) == 0
     assert "warning[RX0384]" in capsys.readouterr().err
