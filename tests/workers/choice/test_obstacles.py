@@ -227,7 +227,9 @@ def with_optimizer(rank: int, workers: int, case: str) -> None:
                 closure()
                 optimizer.step()
 
-        assert in_order(plans_of(make_step, link, 24)) == ["allreduce", "four_bits"], link.lines
+        # LBFGS makes three exchanges in each step, so the run switches within the first step.
+        expected = ["four_bits"] if case == "lbfgs" else ["allreduce", "four_bits"]
+        assert in_order(plans_of(make_step, link, 24)) == expected, link.lines
     assert count("the run keeps", link) and not count("--spec late_", link), link.lines
 
 
