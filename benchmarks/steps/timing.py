@@ -74,7 +74,9 @@ def make_step(method: Method, model: nn.Module, scale: int) -> Step:
     elif method.spec != NO_EXCHANGE:
         tracing = {} if method.traced else {"sample": ModelTrace(failure="the benchmark leaves the trace out")}
         plan = scaled_plan(method.spec, scale)
-        model = relaxc.DistributedDataParallel(model, bucket_cap_mb=25 / scale, spec=plan, check_every=0, **tracing)
+        # The emulated functions of matrices compute no results, so the workers' weights differ.
+        checks = {"check_every": 0} if plan.manifest.has_matrices else {}
+        model = relaxc.DistributedDataParallel(model, bucket_cap_mb=25 / scale, spec=plan, **checks, **tracing)
 
     def step() -> None:
         model(torch.zeros(())).backward()
