@@ -1,4 +1,4 @@
-"""PowerSGD (Vogels et al. 2019) with both factors in 4 bits, and an eighth of the shorter side as the rank. Worker i
+"""PowerSGD (Vogels et al. 2019) with both factors in 4 bits, and a tenth of the shorter side as the rank. Worker i
 has M_i = g_i + e_i. P = orthogonalised(coded_mean(M_i Q)); Q_i = M_i' P; R = coded_mean(Q_i); e_i = M_i - P Q_i'. All
 workers apply P R', and the next Q is R with columns of length 1. Other tensors travel as in two_bits."""
 
@@ -24,7 +24,7 @@ def rule(team: Team, given: Given) -> Iterator[None]:
     if len(shape) == 3 or min(rows, columns) < 32:
         yield from two_bits.rule(team, given)
     mean = partial(coded_mean, partial(fitted, bits=4), route="auto")
-    rank = ceil(min(rows, columns) / 8)
+    rank = ceil(min(rows, columns) / 10)
     q, errors = given.normal(columns * rank).view(columns, rank), [0] * len(team)
     while True:
         wanted = [w.gradient.view(rows, columns) + e for w, e in zip(team, errors, strict=True)]
