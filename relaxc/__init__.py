@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 from relaxc.version import __version__
 
 if TYPE_CHECKING:
-    from relaxc.adapters.ddp.wrapper import DistributedDataParallel
-    from relaxc.adapters.explicit.exchange import Exchange, comm_hook
     from relaxc.api import compile, load
+    from relaxc.attach.attached_plan import AttachedPlan
+    from relaxc.attach.plan import Plan
     from relaxc.elastic.membership import Membership, membership
     from relaxc.elastic.sampler import ElasticBatchSampler
-    from relaxc.training.plan import Plan
-    from relaxc.training.session import AttachedPlan
+    from relaxc.integrations.ddp.wrapper import DistributedDataParallel
+    from relaxc.integrations.explicit.exchange import Exchange, comm_hook
 
 __all__ = [
     "AttachedPlan",
@@ -36,13 +36,13 @@ __all__ = [
 _MODULES = {
     "compile": "api",
     "load": "api",
-    "DistributedDataParallel": "adapters.ddp.wrapper",
-    "Exchange": "adapters.explicit.exchange",
-    "comm_hook": "adapters.explicit.exchange",
+    "DistributedDataParallel": "integrations.ddp.wrapper",
+    "Exchange": "integrations.explicit.exchange",
+    "comm_hook": "integrations.explicit.exchange",
     "ElasticBatchSampler": "elastic.sampler",
     "Membership": "elastic.membership",
-    "Plan": "training.plan",
-    "AttachedPlan": "training.session",
+    "Plan": "attach.plan",
+    "AttachedPlan": "attach.attached_plan",
     "membership": "elastic.membership",
 }
 

@@ -7,7 +7,7 @@ import numpy as np
 
 from benchmarks.bagua import settings
 from benchmarks.bagua.settings import ABLATION, ALGORITHMS, ASYNCHRONOUS, DDP, LEARNING, STEP_TIMES, Network
-from relaxc.resources import folder
+from relaxc.base.resources import folder
 
 TIE = 1.1
 """Algorithms whose times to a loss differ by less than this factor count as equal."""

@@ -6,11 +6,11 @@ from benchmarks.bagua import settings
 from benchmarks.bagua.models import timed_model
 from benchmarks.bagua.settings import Network
 from benchmarks.support.results import Row
-from relaxc.planner.network_text import parse_network
-from relaxc.planner.profile.profile import Profile, estimated_profile
-from relaxc.planner.ranking import Target, manifest_of, predict_plan
-from relaxc.planner.traffic import gpt2_parameters
-from relaxc.training.model.parameters import read_parameters
+from relaxc.model.parameters import read_parameters
+from relaxc.model.profile.profile import Profile, estimated_profile
+from relaxc.predict.network_text import parse_network
+from relaxc.predict.ranking import Target, manifest_of, predict_plan
+from relaxc.predict.traffic import gpt2_parameters
 
 
 def on_the_papers_cluster(network: Network) -> dict[str, Row]:

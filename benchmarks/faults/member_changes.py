@@ -85,7 +85,7 @@ class Run:
         self._reader, self._writer = PROCESSES.Pipe(duplex=False)  # a row is short enough to be written atomically
         self.processes: list[BaseProcess] = []
         # A process has only one fork server. If an import set this, it would replace the preloads of the tests.
-        PROCESSES.set_forkserver_preload([__name__, "torch._dynamo", "relaxc.training.plan"])
+        PROCESSES.set_forkserver_preload([__name__, "torch._dynamo", "relaxc.attach.plan"])
         self._spawn(hold_store, hosts.namespaces[-1])
 
     def _spawn(self, function: Callable[..., None], *arguments: Any) -> None:

@@ -17,7 +17,7 @@ from benchmarks.fine_tuning.training import fine_tune
 from benchmarks.publish import publish
 from benchmarks.quality.data import DICTIONARY, read
 from benchmarks.support.results import Row, parse_arguments
-from relaxc.choice.builds import build_default_plans
+from relaxc.autotune.builds import build_default_plans
 
 
 def dictionary_text() -> str:

@@ -23,8 +23,8 @@ from relaxc.build.runtime_library import load_runtime
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.ir.program import Codec
-from relaxc.protocol.routes import Kernel
-from relaxc.training.setup.kernels import _launch
+from relaxc.plan.routes import Kernel
+from relaxc.worker.setup.kernels import _launch
 
 RESULTS = Results.beside(__file__)
 ELEMENTS, ROUNDS = 25_000_000, 15

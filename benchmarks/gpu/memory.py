@@ -16,9 +16,9 @@ from gpu_memory import DDP, FULL_STEPS, added_bytes
 from torch.multiprocessing.spawn import spawn
 
 from benchmarks.support.results import Results, Row
-from relaxc import pipeline
-from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
-from relaxc.protocol.parameters import Parameter
+from relaxc.compiler import pipeline
+from relaxc.plan.parameters import Parameter
+from relaxc.predict.traffic import bytes_per_parameter, gpt2_parameters
 
 RESULTS = Results.beside(__file__)
 WORKERS = 2

@@ -12,15 +12,15 @@ import torch
 from torch import Tensor
 
 from benchmarks.support.timing import Job
-from relaxc import pipeline
 from relaxc.build.kernels import build_kernels
 from relaxc.build.runtime_library import load_runtime
+from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.codegen.kernel_ir import BlockKernel
 from relaxc.compiler.ir.program import Codec, exchanges
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.protocol.routes import Kernel
+from relaxc.plan.routes import Kernel
 
 ELEMENTS = 24_985_600
 """100 MB of f32. The number is a multiple of all block sizes, because the formulas can't handle a shorter block."""

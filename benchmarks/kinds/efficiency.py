@@ -11,13 +11,13 @@ from benchmarks.kinds.results import SavedRuns
 from benchmarks.kinds.tasks import ORDINARY, Task
 from benchmarks.kinds.training import Run
 from benchmarks.quality.efficiency import steps_for
-from relaxc import pipeline
-from relaxc.planner.measurements import ALONE
-from relaxc.planner.predict.forecast import Forecast
-from relaxc.planner.profile.profile import estimated_profile
-from relaxc.planner.ranking import manifest_of
-from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
-from relaxc.schedule.mean_bytes import ddp_bytes, mean_bytes
+from relaxc.compiler import pipeline
+from relaxc.model.profile.profile import estimated_profile
+from relaxc.plan.schedule.mean_bytes import ddp_bytes, mean_bytes
+from relaxc.predict.efficiency import ALONE
+from relaxc.predict.ranking import manifest_of
+from relaxc.predict.simulator.forecast import Forecast
+from relaxc.predict.traffic import bytes_per_parameter, gpt2_parameters
 
 SHORTER = (4, 2, 1)
 """DDP is trained with the task's steps divided by each of these numbers, each time with a whole schedule."""

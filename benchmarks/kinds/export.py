@@ -14,9 +14,9 @@ from benchmarks.kinds.specs import SPECS
 from benchmarks.kinds.tasks import TASKS
 from benchmarks.publish import publish
 from benchmarks.quality.export import COMMENT, write_comment
-from relaxc.planner import measurements
-from relaxc.planner.measurements import ALONE, WORKERS, TaskTable
-from relaxc.resources import folder
+from relaxc.base.resources import folder
+from relaxc.predict import efficiency
+from relaxc.predict.efficiency import ALONE, WORKERS, TaskTable
 
 
 def table_of(saved: SavedRuns) -> TaskTable:
@@ -29,8 +29,8 @@ def table_of(saved: SavedRuns) -> TaskTable:
 
 def comment(spec: str) -> str:
     """Return the line of a spec's comment with the efficiency that specs/efficiency_by_task.json has."""
-    tasks = len(measurements.by_task().efficiencies[spec])
-    return f"{COMMENT}{measurements.measured(spec)}, the median and range of {tasks} tasks with {WORKERS} workers."
+    tasks = len(efficiency.by_task().efficiencies[spec])
+    return f"{COMMENT}{efficiency.measured(spec)}, the median and range of {tasks} tasks with {WORKERS} workers."
 
 
 def export(saved: SavedRuns) -> None:
@@ -38,7 +38,7 @@ def export(saved: SavedRuns) -> None:
     (folder("specs") / "efficiency_by_task.json").write_bytes(
         msgspec.json.format(msgspec.json.encode(asdict(table))) + b"\n"
     )
-    measurements.by_task.cache_clear()
+    efficiency.by_task.cache_clear()
     for spec in table.efficiencies.keys() - {ALONE}:
         write_comment(spec, comment(spec))
 

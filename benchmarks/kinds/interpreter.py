@@ -12,10 +12,10 @@ from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.ir.program import Codec, Exchange
 from relaxc.compiler.numerics.functions import Array
-from relaxc.kinds import ExchangeKind
-from relaxc.protocol.routes import DEFAULT_ROUTE, kernels_of, route_for
-from relaxc.reference.environment import Scope, Values
-from relaxc.reference.vectorized import Rows, VectorizedInterpreter
+from relaxc.compiler.reference.environment import Scope, Values
+from relaxc.compiler.reference.vectorized import Rows, VectorizedInterpreter
+from relaxc.plan.enums import ExchangeKind
+from relaxc.plan.routes import DEFAULT_ROUTE, kernels_of, route_for
 
 
 class KernelInterpreter(VectorizedInterpreter):

@@ -16,9 +16,9 @@ from benchmarks.kinds.tasks import HARSH, ORDINARY, REAL, SMALL, TASKS, Task
 from benchmarks.kinds.training import Run
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
-from relaxc.planner.measurements import ALONE, WORKERS, measured
-from relaxc.planner.ranking import manifest_of
-from relaxc.planner.traffic import GPUS_OF_A_HOST, bytes_per_parameter, gpt2_parameters
+from relaxc.predict.efficiency import ALONE, WORKERS, measured
+from relaxc.predict.ranking import manifest_of
+from relaxc.predict.traffic import GPUS_OF_A_HOST, bytes_per_parameter, gpt2_parameters
 
 NOT_MEASURED = "This has not been measured with the current specs."
 

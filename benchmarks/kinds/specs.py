@@ -1,7 +1,7 @@
 """The specs of the library that this benchmark measures."""
 
-from relaxc.planner.measurements import ALONE
-from relaxc.planner.precisions import PRECISIONS
+from relaxc.predict.cost_model import PRECISIONS
+from relaxc.predict.efficiency import ALONE
 
 DEFAULT = {candidate.spec: candidate.change for candidate in PRECISIONS}
 """The plans that a run without a spec chooses from, each with its difference from DDP."""

@@ -22,11 +22,11 @@ from benchmarks.kinds.tasks import Task
 from benchmarks.quality.results import program_of
 from benchmarks.support.workers import on_workers
 from relaxc.compiler.codegen.plan import SEED
-from relaxc.planner.measurements import ALONE, DDP
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.vectorized import Rows
+from relaxc.compiler.reference.vectorized import Rows
+from relaxc.model.trace.module_roles import roles_of
+from relaxc.plan.parameters import Parameter
+from relaxc.predict.efficiency import ALONE, DDP
 from relaxc.tools.simulate.tasks import TorchOptimizer
-from relaxc.trace.module_roles import roles_of
 
 EXACT_STEPS = 4
 """On a slow link, `relaxc run` switches to a plan after about this many steps."""

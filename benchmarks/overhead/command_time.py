@@ -10,7 +10,7 @@ from pathlib import Path
 
 from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import in_turns
-from relaxc.resources import folder
+from relaxc.base.resources import folder
 
 RESULTS = Results.beside(__file__)
 ROUNDS, COLD_ROUNDS = 5, 3

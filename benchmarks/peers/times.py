@@ -24,9 +24,9 @@ from benchmarks.steps.timing import Cluster, on_cluster
 from benchmarks.support.accelerator import Accelerated, Layers, gpt2_layers
 from benchmarks.support.results import Row
 from benchmarks.support.timing import rounded
-from relaxc.manifest import ModelTrace
-from relaxc.planner.predict.programs import periods
-from relaxc.planner.ranking import manifest_of
+from relaxc.plan.manifest import ModelTrace
+from relaxc.predict.ranking import manifest_of
+from relaxc.predict.simulator.programs import periods
 
 RESULTS = TIMES
 TIMED = (

@@ -21,8 +21,8 @@ from benchmarks.peers.times import time_spec
 from benchmarks.steps.timing import Cluster, on_cluster, prepare
 from benchmarks.support.results import Row
 from benchmarks.support.timing import rounded
-from relaxc.planner.measurements import DDP
-from relaxc.planner.traffic import gpt2_parameters
+from relaxc.predict.efficiency import DDP
+from relaxc.predict.traffic import gpt2_parameters
 
 RESULTS = WHOLE_RUN
 EXTRA_PASSES = 16

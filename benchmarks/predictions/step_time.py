@@ -17,11 +17,11 @@ from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import medians, rounded
 from benchmarks.support.training import NO_EXCHANGE, training_step
 from benchmarks.support.workers import on_workers
-from relaxc.planner.network_text import parse_network
-from relaxc.planner.profile.profile import estimated_profile
-from relaxc.planner.ranking import Target, manifest_of, predict_plan
+from relaxc.model.parameters import read_parameters
+from relaxc.model.profile.profile import estimated_profile
+from relaxc.predict.network_text import parse_network
+from relaxc.predict.ranking import Target, manifest_of, predict_plan
 from relaxc.tools.simulate.transformer import CharTransformer, Size
-from relaxc.training.model.parameters import read_parameters
 
 RESULTS = Results.beside(__file__)
 HOSTS, NETWORKS = 2, ("200Mbps, 25ms", "1Gbps")

@@ -9,9 +9,10 @@ from benchmarks.quality.results import spec_of
 from benchmarks.quality.suite import comparisons, scale_of
 from benchmarks.quality.tasks import TASKS, profile_of
 from benchmarks.quality.training import ACCUMULATION, ALONE, Outcome, Run
-from relaxc.pipeline import manifest_of, read_spec
-from relaxc.planner.predict.forecast import Forecast, parameters_of
-from relaxc.schedule.mean_bytes import ddp_bytes, mean_bytes
+from relaxc.compiler.pipeline import manifest_of, read_spec
+from relaxc.model.profile.profile import parameters_of
+from relaxc.plan.schedule.mean_bytes import ddp_bytes, mean_bytes
+from relaxc.predict.simulator.forecast import Forecast
 
 Outcomes = Mapping[Run, Outcome]
 

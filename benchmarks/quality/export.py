@@ -6,8 +6,8 @@ import re
 from benchmarks.quality import suite
 from benchmarks.quality.efficiency import Outcomes, efficiency, table
 from benchmarks.quality.training import Run
-from relaxc.planner.measurements import by_task
-from relaxc.resources import folder
+from relaxc.base.resources import folder
+from relaxc.predict.efficiency import by_task
 
 COMMENT = "# Efficiency: "
 """Begins the line of a spec's comment that gives its efficiency."""

@@ -14,8 +14,8 @@ from benchmarks.support import plots
 from benchmarks.support.results import Results
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
-from relaxc.pipeline import read_spec, to_spec
-from relaxc.planner.measurements import ALONE, DDP, Measurement, Table, shipped
+from relaxc.compiler.pipeline import read_spec, to_spec
+from relaxc.predict.efficiency import ALONE, DDP, Measurement, Table, shipped
 
 RESULTS = Results(Path(__file__).with_name("results.jsonl"))
 USUAL = {"task": "gpt", "steps": 1000, "workers": 4, "data": "equal"}

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from benchmarks.quality.tasks import OTHER_RATES, TASKS
 from benchmarks.quality.training import ACCUMULATION, ALONE, DDP, Outcome, Run, train
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.ir.printer import print_program
 from relaxc.compiler.ir.program import (
     Assign,
@@ -25,8 +25,8 @@ from relaxc.compiler.ir.program import (
     expressions,
     subexpressions,
 )
-from relaxc.protocol.routes import route_for
-from relaxc.protocol.topology.registry import rows
+from relaxc.plan.routes import route_for
+from relaxc.plan.topology.registry import rows
 
 FOLDER = Path(__file__).parent
 RESULTS = FOLDER / "results.jsonl"

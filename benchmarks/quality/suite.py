@@ -8,7 +8,7 @@ from typing import Any
 
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import ACCUMULATION, ALONE, DDP, STEPS, Run
-from relaxc.resources import folder
+from relaxc.base.resources import folder
 
 LATE = ("late_updates", "late_signs")
 """The recommended specs with local steps."""

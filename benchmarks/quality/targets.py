@@ -7,7 +7,7 @@ from benchmarks.quality.suite import DELAY, FOUR_BITS, LONG, MANY_WORKERS, SHORT
 from benchmarks.quality.tasks import TASKS
 from benchmarks.quality.training import ALONE, DDP
 from benchmarks.support.targets import Target
-from relaxc.planner.measurements import Table
+from relaxc.predict.efficiency import Table
 
 FRONTIER = {"late_updates": (0.045, 0.90), "late_signs": (0.01, 0.75)}
 """The recommended specs, each with its largest share of DDP's bytes and its goal for the efficiency."""

@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from benchmarks.quality import data, models
-from relaxc.planner.profile.measure import profile_model
-from relaxc.planner.profile.profile import Profile
+from relaxc.model.profile.measure import profile_model
+from relaxc.model.profile.profile import Profile
 
 
 def adamw(model: nn.Module) -> torch.optim.Optimizer:

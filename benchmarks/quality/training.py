@@ -11,7 +11,7 @@ import torch.distributed as dist
 import relaxc
 from benchmarks.quality.trainer import STEPS, Run, Trainer
 from benchmarks.support.workers import on_workers
-from relaxc.planner.measurements import ACCUMULATION, ALONE, DDP
+from relaxc.predict.efficiency import ACCUMULATION, ALONE, DDP
 
 __all__ = ["ACCUMULATION", "ALONE", "DDP", "STEPS", "Outcome", "Run", "Trainer", "train"]
 

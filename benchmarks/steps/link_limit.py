@@ -15,12 +15,12 @@ from benchmarks.support.accelerator import FORWARD_SHARE, gpt2_layers
 from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import rounded
 from benchmarks.support.training import NO_EXCHANGE
-from relaxc import pipeline
-from relaxc.planner.network import BITS_ON_A_LINK
-from relaxc.planner.predict.forecast import Forecast
-from relaxc.planner.profile.profile import estimated_profile
-from relaxc.planner.traffic import gpt2_parameters
-from relaxc.schedule.mean_bytes import mean_bytes
+from relaxc.compiler import pipeline
+from relaxc.model.profile.profile import estimated_profile
+from relaxc.plan.schedule.mean_bytes import mean_bytes
+from relaxc.predict.network import BITS_ON_A_LINK
+from relaxc.predict.simulator.forecast import Forecast
+from relaxc.predict.traffic import gpt2_parameters
 
 RESULTS = Results.beside(__file__)
 SPECS = ("bf16", "four_bits", "three_bits", "two_bits", "low_rank")

@@ -8,7 +8,7 @@ from benchmarks.kinds.specs import DEFAULT
 from benchmarks.support.results import Results, Row
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
-from relaxc.planner.measurements import by_task, measured
+from relaxc.predict.efficiency import by_task, measured
 
 SCRIPTS = ("links", "link_limit", "tracing", "processor_time", "overhead")
 LINKS, LINK_LIMIT, TRACING, PROCESSOR, OVERHEAD = Results.of_scripts(__file__, *SCRIPTS)

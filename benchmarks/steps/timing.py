@@ -22,8 +22,8 @@ from benchmarks.support.results import Row
 from benchmarks.support.timing import rounded
 from benchmarks.support.training import DDP, NO_EXCHANGE
 from benchmarks.support.workers import on_workers
-from relaxc.manifest import Manifest, ModelTrace
-from relaxc.schedule.routes import DEFAULT_BANDWIDTH
+from relaxc.plan.manifest import Manifest, ModelTrace
+from relaxc.plan.schedule.routes import DEFAULT_BANDWIDTH
 
 SCALE = 64
 ROUNDS = 3

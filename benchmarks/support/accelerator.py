@@ -10,11 +10,11 @@ from unittest.mock import patch
 import torch
 from torch import Tensor, nn
 
-from relaxc.manifest import FusedKernelPlan
-from relaxc.planner.predict.matrices import GPU_MATRICES
-from relaxc.planner.traffic import gpt2_parameters
-from relaxc.training.exchange.kernel_calls import BoundBucket
-from relaxc.training.execution import executor
+from relaxc.plan.manifest import FusedKernelPlan
+from relaxc.predict.simulator.matrices import GPU_MATRICES
+from relaxc.predict.traffic import gpt2_parameters
+from relaxc.worker.exchange.kernel_calls import BoundBucket
+from relaxc.worker.execution import executor
 
 FORWARD_SHARE = 1 / 3
 QUEUE_SECONDS = 0.002

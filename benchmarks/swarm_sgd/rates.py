@@ -10,7 +10,7 @@ import torch
 from benchmarks.quality.data import Batch
 from benchmarks.swarm_sgd import task
 from benchmarks.swarm_sgd.study import ASYNCHRONOUS, SEARCHES, TARGET, WORKERS, Run, time_to_target
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.tools.simulate.tasks import Named, load_task
 from relaxc.tools.simulate.training import weights_by_iteration
 

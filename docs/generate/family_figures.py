@@ -13,12 +13,12 @@ from matplotlib.ticker import MultipleLocator
 
 from benchmarks.support.plots import BASELINE, COLOURS, RELAXC
 from docs.generate.timelines import NETWORK_LANES, WORKERS, draw_box, draw_lanes, joined, predicted
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.ir.program import Program
-from relaxc.planner.families import Family
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.async_schedule import FixedDelay
-from relaxc.reference.interpreter import Interpreter
+from relaxc.compiler.reference.async_schedule import FixedDelay
+from relaxc.compiler.reference.interpreter import Interpreter
+from relaxc.plan.parameters import Parameter
+from relaxc.predict.families import Family
 
 NETWORK, SECONDS = "200Mbps, 2ms", 2.0
 STEPS, ELEMENTS, RATE, NOISE = 24, 32, 0.1, 0.7

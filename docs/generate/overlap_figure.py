@@ -17,7 +17,7 @@ from docs.generate.timelines import (
     joined,
     predicted,
 )
-from relaxc.schedule.timeline import Activity
+from relaxc.predict.simulator.timeline import Activity
 
 NETWORK = "1Gbps, 100us"
 BUCKET_COLOURS = ("#0b6bcb", "#00875f", "#c25400", "#7a5195")

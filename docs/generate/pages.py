@@ -8,9 +8,9 @@ from unittest.mock import patch
 
 from docs.generate.library import library
 from docs.generate.spec_text import described, fenced
+from relaxc.base.resources import folder
 from relaxc.cli.commands import COMMANDS
 from relaxc.cli.main import status
-from relaxc.resources import folder
 
 FOLDER = Path(__file__).resolve().parent.parent / "reference" / "generated"
 NOTICE = "<!-- Don't edit this page: `python -m docs.generate` writes it. -->"

@@ -5,11 +5,11 @@ from collections.abc import Iterable
 from matplotlib.axes import Axes
 from msgspec.structs import replace
 
-from relaxc import pipeline
-from relaxc.planner.network_text import parse_network
-from relaxc.planner.predict.forecast import Forecast
-from relaxc.planner.profile.profile import ParameterTimes, Profile
-from relaxc.schedule.timeline import Activity
+from relaxc.compiler import pipeline
+from relaxc.model.profile.profile import ParameterTimes, Profile
+from relaxc.predict.network_text import parse_network
+from relaxc.predict.simulator.forecast import Forecast
+from relaxc.predict.simulator.timeline import Activity
 
 NETWORK_LANES = ("link", "latency")
 """The lanes of the predictor that a figure shows as one."""

@@ -28,9 +28,9 @@ from pathlib import Path
 
 import msgspec
 
-from relaxc import resources
+from relaxc.base import resources
+from relaxc.base.resources import cache_folder, why_untrusted
 from relaxc.errors import BuildError
-from relaxc.resources import cache_folder, why_untrusted
 from relaxc.version import __version__
 
 Report = Callable[[str], None]

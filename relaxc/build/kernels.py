@@ -10,13 +10,13 @@ from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from relaxc import resources
+from relaxc.base import resources
 from relaxc.build import cache, nvrtc
 from relaxc.build.cache import on_stderr
 from relaxc.build.compiler import KERNEL_FLAGS, compile_file, find, missing_flags
 from relaxc.build.nvrtc import Compiled, Nvrtc
 from relaxc.errors import BuildError
-from relaxc.manifest import Manifest
+from relaxc.plan.manifest import Manifest
 
 LIBRARY_KIND = "kernels"
 SOURCE = "kernels.cpp"

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 from torch.distributed import ProcessGroup, Work
 
-from relaxc.kinds import ActionKind
+from relaxc.plan.enums import ActionKind
 
 _Weights: TypeAlias = Sequence[float] | None
 

@@ -13,13 +13,13 @@ from pathlib import Path, PurePosixPath
 
 import msgspec
 
-from relaxc import manifest
+from relaxc.base.resources import PLAN_LISTING as LISTING
 from relaxc.build.cache import first_damaged, read_listing, temporary_folder, write_listing
 from relaxc.build.compiler import missing_flags
 from relaxc.build.kernels import LIBRARY, SOURCE, build_kernels
 from relaxc.errors import BuildError
-from relaxc.manifest import Manifest
-from relaxc.resources import PLAN_LISTING as LISTING
+from relaxc.plan import manifest
+from relaxc.plan.manifest import Manifest
 from relaxc.version import __version__
 
 MANIFEST = "manifest.json"

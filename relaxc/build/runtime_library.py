@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
 
-from relaxc import resources
-from relaxc.adapters.internals.versions import pybind_defines, refuse_old_torch
+from relaxc.base import resources
+from relaxc.base.torch_compat.versions import pybind_defines, refuse_old_torch
 from relaxc.build import cache
 from relaxc.build.cache import Report, on_any_rank, on_stderr
 from relaxc.build.compiler import Compiler, compile_file, find

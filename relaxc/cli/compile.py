@@ -7,14 +7,14 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from relaxc import pipeline, plan_builder
 from relaxc.build.kernels import CUDA_SOURCE, LOG, Targets, build_cubin, resources_in, targets_of
 from relaxc.build.plan_directory import MANIFEST
 from relaxc.cli import plan_summary, spec_commands
 from relaxc.cli.predict import load_model
-from relaxc.manifest import decode
-from relaxc.planner.profile.profile import Profile, describe
-from relaxc.schedule.plan_schedule import unused_statements
+from relaxc.compiler import driver, pipeline
+from relaxc.model.profile.profile import Profile, describe
+from relaxc.plan.manifest import decode
+from relaxc.plan.schedule.plan_schedule import unused_statements
 
 
 def compile(
@@ -35,7 +35,7 @@ def compile(
     """
     source = spec_commands.read_spec(spec)
     targets = _targets(target, arch)
-    built, parameters, profile = plan_builder.compile_plan(
+    built, parameters, profile = driver.compile_plan(
         source,
         settings,
         spec_commands.plan_name(source),
@@ -45,7 +45,7 @@ def compile(
         warn=spec_commands.show,
     )
     folder = output or Path("build") / spec_commands.name_of(source)
-    plan_builder.deliver(built, folder, carry_runtime)
+    driver.deliver(built, folder, carry_runtime)
     print(f"{folder}: compiled {source.name}")
     checked, manifest = pipeline.to_spec(source, settings), decode((built / MANIFEST).read_bytes())
     spec_commands.print_completed_statements(checked)
@@ -68,7 +68,7 @@ def _sample(option: str | None) -> Any:
     """The input in --sample, if it is given. Raises ModelError (RX042x)."""
     if option is None:
         return None
-    from relaxc.planner.profile.measure import parse_sample
+    from relaxc.model.profile.measure import parse_sample
 
     return parse_sample(option)
 

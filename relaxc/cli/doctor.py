@@ -23,12 +23,12 @@ from rich.markup import escape
 from rich.table import Table
 
 import relaxc
+from relaxc.base.resources import FOLDERS, MissingResource, folder
+from relaxc.base.units import format_bytes
 from relaxc.build import cache
 from relaxc.build.compiler import INSTALL, cpu_from_system, find
 from relaxc.cli.finding import Finding, Level
 from relaxc.errors import BuildError
-from relaxc.resources import FOLDERS, MissingResource, folder
-from relaxc.units import format_bytes
 
 TUN = "/dev/net/tun"
 """The device through which emulated hosts reach each other."""

@@ -11,7 +11,7 @@ from relaxc.errors import UsageError
 
 if TYPE_CHECKING:
     from relaxc.compiler.analysis.typecheck import CheckedProgram
-    from relaxc.protocol.parameters import Parameter
+    from relaxc.plan.parameters import Parameter
 
 
 class _Model(NamedTuple):
@@ -32,12 +32,12 @@ def explain(
 ) -> int:
     """Explain `spec`, and return the exit status. relaxc/cli/commands.py describes the arguments."""
     if spec[:2].upper() == "RX" and spec[2:].isdigit():
-        from relaxc.error_reference import find_entry
+        from relaxc.cli.error_reference import find_entry
 
         print(find_entry(spec).as_text(), end="")
         return 0
-    from relaxc import pipeline
     from relaxc.cli import predict, spec_commands
+    from relaxc.compiler import pipeline
 
     source = spec_commands.read_spec(spec)
     program = spec_commands.check_spec(source, settings)
@@ -53,9 +53,9 @@ def explain(
     if (html or trace) and len(counts) > 1:
         raise UsageError("--html and --trace show one prediction: give --workers only once")
     from relaxc.cli import report
-    from relaxc.planner.network_text import parse_network
-    from relaxc.planner.predict.forecast import parameters_of
-    from relaxc.planner.ranking import Target
+    from relaxc.model.profile.profile import parameters_of
+    from relaxc.predict.network_text import parse_network
+    from relaxc.predict.ranking import Target
 
     link = parse_network(network)  # mistakes are reported before the model is measured
     clusters = [predict.replicas_on(link, count * shards, shards) for count in counts]
@@ -73,10 +73,10 @@ def explain(
 def _read_model(option: str, sample: str | None) -> _Model:
     """Load the model of --model, and trace it if there is a sample. Raises ModelError (RX04)."""
     from relaxc.cli.predict import load_model
-    from relaxc.manifest import ModelTrace
-    from relaxc.planner.profile.measure import parse_sample
-    from relaxc.training.model.parameters import read_parameters
-    from relaxc.training.setup.scheduling import trace_sample
+    from relaxc.model.parameters import read_parameters
+    from relaxc.model.profile.measure import parse_sample
+    from relaxc.plan.manifest import ModelTrace
+    from relaxc.worker.setup.scheduling import trace_sample
 
     model = load_model(option)
     trace = ModelTrace(failure="there is no --sample") if sample is None else trace_sample(model, parse_sample(sample))
@@ -84,12 +84,12 @@ def _read_model(option: str, sample: str | None) -> _Model:
 
 
 def _print_program(program: CheckedProgram, counts: list[int], model: _Model | None) -> None:
-    from relaxc import pipeline
     from relaxc.cli.explain import explain, explain_efficiency, explain_memory, explain_roles, explain_transport
+    from relaxc.compiler import pipeline
     from relaxc.compiler.codegen.plan import emit
-    from relaxc.planner.traffic import gpt2_parameters
-    from relaxc.protocol.parameters import names_parts
-    from relaxc.schedule.plan_schedule import unused_statements
+    from relaxc.plan.parameters import names_parts
+    from relaxc.plan.schedule.plan_schedule import unused_statements
+    from relaxc.predict.traffic import gpt2_parameters
 
     paths = pipeline.to_paths(program.program)
     manifest = emit(program.program, paths, program.facts, "", parameters=()).manifest

@@ -9,8 +9,8 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
+from relaxc.base.supervisor import ENDING_SIGNALS, exit_status, passing_signals, supervised
 from relaxc.errors import UsageError
-from relaxc.supervisor import ENDING_SIGNALS, exit_status, passing_signals, supervised
 
 if TYPE_CHECKING:
     from relaxc.tools.hosts.hosts import Hosts

@@ -40,7 +40,7 @@ def main() -> None:
 
 def _end(number: int, _frame: object) -> None:
     """Handle a signal that ends the command. Unlike Ctrl-C, it may not have reached the compilers that are running."""
-    from relaxc.supervisor import end_with_descendants
+    from relaxc.base.supervisor import end_with_descendants
 
     end_with_descendants(number)
 

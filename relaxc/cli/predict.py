@@ -7,16 +7,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from relaxc.base.user_code import describe, import_object
 from relaxc.cli import spec_commands
 from relaxc.errors import BuildError, ModelError, UsageError
-from relaxc.user_code import describe, import_object
 
 if TYPE_CHECKING:
     from rich.console import Console
     from torch import nn
 
-    from relaxc.planner.network import Network
-    from relaxc.planner.profile.profile import Profile
+    from relaxc.model.profile.profile import Profile
+    from relaxc.predict.network import Network
 
 WIDE = 160
 """Columns of output that goes to a file or another program."""
@@ -50,8 +50,8 @@ def load_model(option: str) -> nn.Module:
 
 def profile_of(model: str, sample: str, shards: int = 1) -> Profile:
     """Load the model in the option `model`, and measure it on `sample`. Raises UsageError, ModelError (RX04)."""
-    from relaxc.planner.profile.measure import parse_sample, profile_model
-    from relaxc.planner.profile.profile import with_shards
+    from relaxc.model.profile.measure import parse_sample, profile_model
+    from relaxc.model.profile.profile import with_shards
 
     return with_shards(profile_model(load_model(model), parse_sample(sample)), shards)
 

@@ -18,8 +18,8 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from relaxc.cli.finding import Finding, Level
+from relaxc.comm.network_interface import GLOO_INTERFACE, interface_addresses, listen_as_gloo, use_interface
 from relaxc.errors import UsageError
-from relaxc.training.network_interface import GLOO_INTERFACE, interface_addresses, listen_as_gloo, use_interface
 
 TIMEOUT = 5.0
 """Seconds for each connection and each line."""

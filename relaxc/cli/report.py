@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING
 
 from rich.table import Table
 
-from relaxc import pipeline
 from relaxc.cli import predict as prediction
 from relaxc.cli.explain import describe_transport
-from relaxc.manifest import Manifest
-from relaxc.planner import measurements
-from relaxc.planner.network_text import describe_network
-from relaxc.planner.predict.forecast import Forecast
-from relaxc.planner.ranking import Target, predict_plan, rank
-from relaxc.planner.report import bucket_rows, chart, schedule_reasons, summary
-from relaxc.schedule.transport import OFFLOADED
+from relaxc.compiler import pipeline
+from relaxc.plan.manifest import Manifest
+from relaxc.plan.schedule.transport import OFFLOADED
+from relaxc.predict import efficiency
+from relaxc.predict.network_text import describe_network
+from relaxc.predict.ranking import Target, predict_plan, rank
+from relaxc.predict.report import bucket_rows, chart, schedule_reasons, summary
+from relaxc.predict.simulator.forecast import Forecast
 
 if TYPE_CHECKING:
     from relaxc.compiler.analysis.typecheck import CheckedProgram
@@ -40,7 +40,7 @@ def explain_iteration(
     setting = _setting(target, forecast.schedule.workers)
     files = [] if trace is None else [(trace, trace_events(timeline))]
     if html is not None:
-        own = predict_plan(measurements.name_of(program.spec), manifest, target)
+        own = predict_plan(efficiency.name_of(program.spec), manifest, target)
         own = replace(own, step=timeline.iteration)
         ranking = rank(target)
         profile = target.profile

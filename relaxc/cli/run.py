@@ -11,17 +11,17 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from relaxc import plan_builder
+from relaxc.base.resources import PACKAGE, PLAN_SPEC, is_plan
+from relaxc.base.run_environment import ATTACH, LOG_LEVEL, MARKER, REPORT, SHARDS, SOURCE, SPEC
+from relaxc.base.supervisor import exit_status, passing_signals, supervised
 from relaxc.build import cache
 from relaxc.build.cache import on_stderr
 from relaxc.build.plan_directory import read_plan
 from relaxc.cli import spec_commands
+from relaxc.compiler import driver
 from relaxc.errors import UsageError
-from relaxc.resources import PACKAGE, PLAN_SPEC, is_plan
-from relaxc.run_environment import ATTACH, LOG_LEVEL, MARKER, REPORT, SHARDS, SOURCE, SPEC
-from relaxc.supervisor import exit_status, passing_signals, supervised
 
-STARTUP = PACKAGE / "adapters" / "startup"
+STARTUP = PACKAGE / "integrations" / "run" / "startup"
 """The folder with the sitecustomize.py that patches torch and DeepSpeed in the processes of the command."""
 
 NOTHING_ATTACHED = (
@@ -108,12 +108,12 @@ def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
         read_plan(Path(spec))
         return Path(spec).resolve()
     source = spec_commands.read_spec(spec)
-    built = plan_builder.compile_plan(source, settings, spec_commands.plan_name(source), warn=spec_commands.show).folder
+    built = driver.compile_plan(source, settings, spec_commands.plan_name(source), warn=spec_commands.show).folder
     # `built` is not a plan that `relaxc.load` takes: the workers would compile its spec a second time.
     entry = cache.get_or_build(
         "runs",
         built.name,
-        lambda folder: plan_builder.deliver(built, folder / "plan"),
+        lambda folder: driver.deliver(built, folder / "plan"),
         what="the plan",
         report=on_stderr,
     )

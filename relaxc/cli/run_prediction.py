@@ -1,6 +1,6 @@
 """`relaxc run --predict`: measures a few steps of a script on this machine, and predicts them on several machines.
 
-relaxc/adapters/prediction/ measures the steps in the processes of the command.
+relaxc/integrations/run/ measures the steps in the processes of the command.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from dataclasses import replace
 from math import prod
 from pathlib import Path
 
+from relaxc.base.run_environment import PREDICT
+from relaxc.base.supervisor import exit_status, kill_command, passing_signals, supervised
 from relaxc.cli import predict as prediction
 from relaxc.cli.tune import print_paragraph
 from relaxc.errors import ModelError
-from relaxc.planner.network import BITS, LinearCost
-from relaxc.planner.network_text import describe_network, parse_measures, parse_network
-from relaxc.planner.profile.profile import Profile, with_shards
-from relaxc.planner.profile.script_profile import STEPS, ScriptProfile
-from relaxc.planner.ranking import Target, rank
-from relaxc.planner.verdict import Verdict
-from relaxc.run_environment import PREDICT
-from relaxc.supervisor import exit_status, kill_command, passing_signals, supervised
+from relaxc.model.profile.profile import Profile, with_shards
+from relaxc.predict.network import BITS, LinearCost
+from relaxc.predict.network_text import describe_network, parse_measures, parse_network
+from relaxc.predict.ranking import Target, rank
+from relaxc.predict.script_profile import STEPS, ScriptProfile
+from relaxc.predict.verdict import Verdict
 
 POLL_SECONDS = 0.1
 COPY_RATE = 100e9

@@ -10,13 +10,13 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from relaxc import pipeline
 from relaxc.cli import spec_commands
+from relaxc.compiler import pipeline
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.errors import UsageError
 
 if TYPE_CHECKING:
-    from relaxc.planner.network import Network
+    from relaxc.predict.network import Network
     from relaxc.tools.simulate.curves import Curve
     from relaxc.tools.simulate.tasks import LoadedTask
     from relaxc.tools.simulate.training import Progress, Training
@@ -94,7 +94,7 @@ def _workers(options: SimulateOptions, program: CheckedProgram) -> int:
 
 def _network(text: str, workers: int) -> Network:
     from relaxc.cli.predict import replicas_on
-    from relaxc.planner.network_text import parse_network
+    from relaxc.predict.network_text import parse_network
 
     _, network = replicas_on(parse_network(text), workers)
     if 1 < network.per_machine < workers:
@@ -108,8 +108,8 @@ def _network(text: str, workers: int) -> Network:
 def _curves(
     options: SimulateOptions, programs: Sequence[CheckedProgram], workers: int, network: Network | None
 ) -> list[Curve]:
-    from relaxc.planner.predict.forecast import Forecast
-    from relaxc.planner.profile.profile import estimated_profile
+    from relaxc.model.profile.profile import estimated_profile
+    from relaxc.predict.simulator.forecast import Forecast
     from relaxc.tools.simulate.curves import Curve
     from relaxc.tools.simulate.tasks import load_task
 
@@ -134,7 +134,7 @@ def _curves(
 
 def _selector_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
     """Warn as `attach` does of a statement for a role or a name that no weight of the task has."""
-    from relaxc.protocol.parameters import assign, names_parts
+    from relaxc.plan.parameters import assign, names_parts
 
     bodies = program.program.bodies
     used = set(assign([body.selector for body in bodies], task.parameters))
@@ -145,8 +145,8 @@ def _selector_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
 def _optimizer_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
     """Warn as `attach` does if the task's optimizer has too little momentum for a compensated delay."""
     from relaxc.compiler.check.knobs import COMPENSATED_DELAY
-    from relaxc.protocol.parameters import assign
-    from relaxc.protocol.weight_prediction import momentum_warnings
+    from relaxc.plan.parameters import assign
+    from relaxc.plan.weight_prediction import momentum_warnings
 
     numbers = assign([body.selector for body in program.program.bodies], task.parameters)
     uses = program.spec.uses
@@ -183,7 +183,7 @@ def _progress(label: str, iterations: int) -> Iterator[Progress]:
 
 
 def _print(curves: Sequence[Curve], lines: Sequence[str], title: str, network: Network | None) -> None:
-    from relaxc.planner.network_text import describe_network
+    from relaxc.predict.network_text import describe_network
 
     for line in _chart(curves, by_time=False):
         print(line)

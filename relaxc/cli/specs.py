@@ -7,10 +7,10 @@ import sys
 from rich.console import Console
 from rich.table import Table
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.spec import library
-from relaxc.planner.families import Family, family_of
-from relaxc.planner.ranking import RECOMMENDED
+from relaxc.predict.families import Family, family_of
+from relaxc.predict.ranking import RECOMMENDED
 
 WIDE = 250
 """Columns of the list if it goes to a file or another program."""

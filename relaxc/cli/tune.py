@@ -7,15 +7,15 @@ from collections.abc import Iterator
 
 from rich.table import Table
 
+from relaxc.base.units import format_bytes, format_seconds
 from relaxc.cli import predict as prediction
 from relaxc.compiler.syntax.diagnostics import join_words
 from relaxc.errors import UsageError
-from relaxc.planner.measurements import ALONE, DDP
-from relaxc.planner.network_text import parse_network
-from relaxc.planner.precisions import LOCAL_STEPS
-from relaxc.planner.profile.profile import Profile, estimated_profile, with_shards
-from relaxc.planner.ranking import FOR_DATA_BY_SITE, Prediction, Ranking, Target, rank
-from relaxc.units import format_bytes, format_seconds
+from relaxc.model.profile.profile import Profile, estimated_profile, with_shards
+from relaxc.predict.cost_model import LOCAL_STEPS
+from relaxc.predict.efficiency import ALONE, DDP
+from relaxc.predict.network_text import parse_network
+from relaxc.predict.ranking import FOR_DATA_BY_SITE, Prediction, Ranking, Target, rank
 
 TEXT_WIDTH = 100
 
@@ -96,7 +96,7 @@ def _name(plan: Prediction) -> str:
 
 
 def _on_a_gpu(model: str, seconds: float, shards: int) -> Profile:
-    from relaxc.training.model.parameters import read_parameters
+    from relaxc.model.parameters import read_parameters
 
     if not 0 < seconds < float("inf"):
         raise UsageError("--computation takes seconds above 0")

@@ -1,1 +1,1 @@
-"""From the text of a spec to kernels and a manifest."""
+"""Compiles a spec into kernels and a manifest. pipeline.py has a function for each step."""

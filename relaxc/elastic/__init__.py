@@ -1,1 +1,1 @@
-"""The layer that lets a run go on when workers fail, leave or join. layer.py connects it with a `Worker`."""
+"""Elastic training: lets a run go on when workers fail, leave or join. layer.py connects it with a `Worker`."""

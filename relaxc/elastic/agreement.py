@@ -11,6 +11,19 @@ from typing import NamedTuple
 
 import msgspec
 
+from relaxc.base.log import logger
+from relaxc.comm.failure_detector import (
+    ENDED,
+    FailureDetector,
+    History,
+    Lost,
+    NoAnswer,
+    Poller,
+    Process,
+    Tracker,
+    WaitLog,
+)
+from relaxc.comm.network_interface import REACH_EACH_OTHER
 from relaxc.elastic.protocol import (
     LEFT,
     Application,
@@ -28,10 +41,7 @@ from relaxc.elastic.protocol import (
 )
 from relaxc.elastic.store import CurrentView, RunStore, StoreLostError, parse_log
 from relaxc.errors import ExchangeError
-from relaxc.log import logger
-from relaxc.training.detection import ENDED, FailureDetector, History, Lost, NoAnswer, Poller, Process, Tracker, WaitLog
-from relaxc.training.network_interface import REACH_EACH_OTHER
-from relaxc.training.setup.facts import Facts
+from relaxc.worker.setup.facts import Facts
 
 LINK_REPORT_TIME = 2.5
 """Seconds in which a process that is alive reads that it was named, asks all others and writes its `LinkReport`."""

@@ -6,13 +6,13 @@ from collections.abc import Sequence
 
 import torch
 
+from relaxc.base.log import logger
 from relaxc.errors import ExchangeError
-from relaxc.kinds import OperationKind, Stage
-from relaxc.log import logger
-from relaxc.manifest import ProgramPlan
-from relaxc.training.attach_results import CheckedModel, Connection
-from relaxc.training.model.parameters import is_plain, local_part
-from relaxc.training.worker.replica_checks import LARGEST_NORM, REMEDY, FiniteValues
+from relaxc.model.parameters import is_plain, local_part
+from relaxc.plan.enums import OperationKind, Stage
+from relaxc.plan.manifest import ProgramPlan
+from relaxc.worker.checks.replica_checks import LARGEST_NORM, REMEDY, FiniteValues
+from relaxc.worker.connection import CheckedModel, Connection
 
 MAX_FAULTS = 100
 FAULTS_PER_HANDOVER = 25

@@ -17,20 +17,20 @@ from typing import Any, NamedTuple
 
 import torch
 
+from relaxc.base.log import logger
+from relaxc.comm.collectives import average, broadcast_model, broadcast_object, checksum, received_from
+from relaxc.comm.process_groups import ProcessGroups
 from relaxc.elastic.handover_messages import StateSender, copy_state, receive_state
 from relaxc.elastic.membership import Membership
 from relaxc.elastic.protocol import MemberProgress
 from relaxc.errors import ExchangeError
-from relaxc.log import logger
-from relaxc.training.attach_results import ScheduledPlan
-from relaxc.training.comm.collectives import average, broadcast_model, broadcast_object, checksum, received_from
-from relaxc.training.comm.process_groups import ProcessGroups
-from relaxc.training.execution.plan_programs import PlanPrograms
-from relaxc.training.model.training_objects import TrainingObjects
-from relaxc.training.state.counters import load_counters, stopped_counters
-from relaxc.training.state.entries import majority
-from relaxc.training.state.fitting import depends_on_neighbours, with_all_counters
-from relaxc.training.state.state import State
+from relaxc.model.training_objects import TrainingObjects
+from relaxc.worker.connection import ScheduledPlan
+from relaxc.worker.execution.plan_programs import PlanPrograms
+from relaxc.worker.state.counters import load_counters, stopped_counters
+from relaxc.worker.state.entries import majority
+from relaxc.worker.state.fitting import depends_on_neighbours, with_all_counters
+from relaxc.worker.state.state import State
 
 
 class CarriedState(NamedTuple):

@@ -16,11 +16,10 @@ from zlib import crc32
 import torch
 from torch import nn
 
-from relaxc.adapters.internals.tensors import tree_flatten, tree_map, tree_map_only, tree_unflatten
-from relaxc.elastic.replica import Replica
-from relaxc.log import logger
-from relaxc.training.attach_results import ScheduledPlan
-from relaxc.training.comm.collectives import (
+from relaxc.base.log import logger
+from relaxc.base.torch_compat.tensors import tree_flatten, tree_map, tree_map_only, tree_unflatten
+from relaxc.base.units import format_bytes
+from relaxc.comm.collectives import (
     bytes_of,
     checksums,
     decode,
@@ -32,15 +31,16 @@ from relaxc.training.comm.collectives import (
     send,
     send_object,
 )
-from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups
-from relaxc.training.execution.plan_programs import PlanPrograms
-from relaxc.training.model.parameters import ModelParameters, is_plain, plain_parts
-from relaxc.training.model.training_objects import TrainingObjects
-from relaxc.training.state.entries import RESIDUAL_KINDS
-from relaxc.training.state.optimizer_states import load_exactly, plain_tensors, without_data
-from relaxc.training.state.sharding import unwrap
-from relaxc.training.state.state import CONTROL, Progress, State
-from relaxc.units import format_bytes
+from relaxc.comm.process_groups import CollectiveError, ProcessGroups
+from relaxc.elastic.optimizer_states import load_exactly, plain_tensors, without_data
+from relaxc.elastic.replica import Replica
+from relaxc.model.parameters import ModelParameters, is_plain, plain_parts
+from relaxc.model.training_objects import TrainingObjects
+from relaxc.worker.connection import ScheduledPlan
+from relaxc.worker.execution.plan_programs import PlanPrograms
+from relaxc.worker.state.entries import RESIDUAL_KINDS
+from relaxc.worker.state.sharding import unwrap
+from relaxc.worker.state.state import CONTROL, Progress, State
 
 MESSAGE_BYTES = 1 << 24
 """The largest size of a message. It limits the bytes that an aborted handover still sends."""

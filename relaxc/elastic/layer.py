@@ -11,7 +11,7 @@ from functools import partial
 from socket import gethostname
 from typing import Any
 
-from relaxc.adapters.internals.callbacks import weak_call
+from relaxc.base.torch_compat.callbacks import weak_call
 from relaxc.elastic.guard import GradientGuard
 from relaxc.elastic.handover import CarriedState, replicated_checksum
 from relaxc.elastic.member import announce_detach, finish, wait_for_weights
@@ -19,9 +19,9 @@ from relaxc.elastic.membership import Membership
 from relaxc.elastic.next_view import JoinedView, join_next_view, join_run
 from relaxc.elastic.protocol import MemberProgress
 from relaxc.errors import ExchangeError
-from relaxc.training.attach_results import CheckedModel
-from relaxc.training.setup.checks import AttachOptions
-from relaxc.training.worker.worker import Worker
+from relaxc.worker.connection import CheckedModel
+from relaxc.worker.setup.checks import AttachOptions
+from relaxc.worker.worker import Worker
 
 MAX_STEPS_PER_ITERATION = 100
 """The limit on steps of other optimizers before the last optimizer steps. The view can't change until then."""

@@ -7,15 +7,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import NoReturn
 
+from relaxc.base.log import logger
+from relaxc.comm.failure import FailureMonitor, first_line
+from relaxc.comm.failure_detector import WaitLog, own_socket
+from relaxc.comm.process_groups import ProcessGroups
 from relaxc.elastic.agreement import Timers
 from relaxc.elastic.membership import Membership
 from relaxc.elastic.protocol import Tally
 from relaxc.elastic.store import POLL_INTERVAL, StaleViewError
 from relaxc.errors import ExchangeError, WorkerLost
-from relaxc.log import logger
-from relaxc.training.comm.failure import FailureMonitor, first_line
-from relaxc.training.comm.process_groups import ProcessGroups
-from relaxc.training.detection import WaitLog, own_socket
 
 GRACE = 0.5
 """Seconds that a pending exchange may still take after the view has ended, for example because a process joins."""

@@ -22,7 +22,12 @@ from typing import Any
 import msgspec
 import torch.distributed as dist
 
-from relaxc.adapters.internals.distributed import Store, TCPStore, reset_group_names
+from relaxc.base.log import logger
+from relaxc.base.torch_compat.distributed import Store, TCPStore, reset_group_names
+from relaxc.comm.failure_detector import SILENT, Answer, FailureDetector, Poller, Tracker, ask, own_socket
+from relaxc.comm.group_addresses import lazy_gloo
+from relaxc.comm.network_interface import use_interface
+from relaxc.comm.rendezvous import Rendezvous, to_timedelta
 from relaxc.elastic.agreement import (
     EXIT_TIMEOUT,
     Agreement,
@@ -36,12 +41,7 @@ from relaxc.elastic.protocol import LEFT, View
 from relaxc.elastic.replica import Replica, ShardedReplica, wait_before_joining
 from relaxc.elastic.store import CurrentView, RunStore, StoreLostError, ViewStore, open_store, read
 from relaxc.errors import ExchangeError
-from relaxc.log import logger
-from relaxc.training.comm.group_addresses import lazy_gloo
-from relaxc.training.comm.rendezvous import Rendezvous, to_timedelta
-from relaxc.training.detection import SILENT, Answer, FailureDetector, Poller, Tracker, ask, own_socket
-from relaxc.training.network_interface import use_interface
-from relaxc.training.setup.facts import Facts, hash_of
+from relaxc.worker.setup.facts import Facts, hash_of
 
 INTERVAL = 0.1
 """Seconds between two checks whether the process has to end."""

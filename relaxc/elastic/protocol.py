@@ -18,10 +18,10 @@ from dataclasses import dataclass
 
 import msgspec
 
+from relaxc.comm.failure_detector import Lost, Process
 from relaxc.errors import ExchangeError
-from relaxc.training.detection import Lost, Process
-from relaxc.training.setup.facts import Facts, difference
-from relaxc.training.state.state import Progress
+from relaxc.worker.setup.facts import Facts, difference
+from relaxc.worker.state.state import Progress
 
 LEFT = "it has left the run"
 

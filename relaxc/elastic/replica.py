@@ -19,15 +19,15 @@ import torch
 import torch.distributed as dist
 from torch.distributed.rendezvous import rendezvous
 
-from relaxc.adapters.internals.distributed import PrefixStore
+from relaxc.base.log import advise
+from relaxc.base.torch_compat.distributed import PrefixStore
+from relaxc.comm.failure import first_line
+from relaxc.comm.failure_detector import Answer, FailureDetector, Lost, Poller, Process, Tracker, ask, own_socket
+from relaxc.comm.process_groups import BACKEND_TIMEOUT_FACTOR, CollectiveError, make_groups
+from relaxc.comm.rendezvous import rendezvous_of
 from relaxc.elastic.protocol import Member, View
 from relaxc.elastic.store import StaleViewError
 from relaxc.errors import ExchangeError, ModelError, RelaxError, WorkerLost
-from relaxc.log import advise
-from relaxc.training.comm.failure import first_line
-from relaxc.training.comm.process_groups import BACKEND_TIMEOUT_FACTOR, CollectiveError, make_groups
-from relaxc.training.comm.rendezvous import rendezvous_of
-from relaxc.training.detection import Answer, FailureDetector, Lost, Poller, Process, Tracker, ask, own_socket
 
 SHORT_LIFE = 120.0
 """Seconds. A process counts as a failed start if it ends within this time after it has joined."""

@@ -18,10 +18,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from relaxc.adapters.internals.distributed import PrefixStore, Store, TCPStore
+from relaxc.base.torch_compat.distributed import PrefixStore, Store, TCPStore
+from relaxc.comm.failure import first_line
+from relaxc.comm.process_groups import RecoverableStore
 from relaxc.elastic.protocol import Record, View
-from relaxc.training.comm.failure import first_line
-from relaxc.training.comm.process_groups import RecoverableStore
 
 WAIT_INTERVAL = 0.05
 """Seconds between two checks whether a call has returned."""

@@ -15,12 +15,12 @@ from pathlib import Path
 from string import Template
 from typing import Any, NamedTuple
 
-from relaxc.planner.precisions import TOLERANCE
-from relaxc.planner.profile.profile import ParameterTimes
-from relaxc.planner.ranking import Prediction, Ranking
-from relaxc.planner.report import BucketRow, summary
-from relaxc.schedule.timeline import LANES, Activity, Timeline, busy, merge_spans, while_idle
-from relaxc.units import format_seconds
+from relaxc.base.units import format_seconds
+from relaxc.model.profile.profile import ParameterTimes
+from relaxc.predict.cost_model import TOLERANCE
+from relaxc.predict.ranking import Prediction, Ranking
+from relaxc.predict.report import BucketRow, summary
+from relaxc.predict.simulator.timeline import LANES, Activity, Timeline, busy, merge_spans, while_idle
 
 LEFT = 96
 WIDTH = 1000

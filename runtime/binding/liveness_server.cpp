@@ -1,4 +1,4 @@
-// Answers the other workers when they ask whether this worker is alive (relaxc/training/detection.py). The thread never
+// Answers the other workers when they ask whether this worker is alive (relaxc/comm/failure_detector.py). The thread never
 // takes the GIL, so the worker answers even during a long call that holds the GIL.
 #include <sys/socket.h>
 #include <unistd.h>

@@ -301,7 +301,7 @@ void ExchangeQueue::finish(const std::shared_ptr<Work>& work) {
 
 // Returns the depth of the pipeline: the number of pieces of average size that fill the window. The depth is 0 with
 // NCCL, which sends one group of messages at a time, and for a single worker. Each piece then ends before the next
-// piece starts. Predictions use the same formula: `pipeline_depth` in relaxc/schedule/routes.py.
+// piece starts. Predictions use the same formula: `pipeline_depth` in relaxc/plan/schedule/routes.py.
 size_t ExchangeQueue::depth_of(const std::vector<Piece>& pieces) const {
   if (is_ordered_ || workers == 1) return 0;
   uint64_t bytes = 1;

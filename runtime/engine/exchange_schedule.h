@@ -1,4 +1,4 @@
-// The actions of one worker in an exchange, as plain data. relaxc/schedule makes them for the exchange thread.
+// The actions of one worker in an exchange, as plain data. relaxc/plan/schedule makes them for the exchange thread.
 #pragma once
 #include <ATen/core/Tensor.h>
 
@@ -10,7 +10,7 @@
 
 namespace relaxc {
 
-// ActionKind in relaxc/kinds.py describes the kinds.
+// ActionKind in relaxc/plan/enums.py describes the kinds.
 //
 // Four kinds send a block again if it has failed the decode check of its codec (resent_blocks.h):
 //   check                  runs the kernel that checks a message. It writes a byte for each block to `buffer`: 1 if the
@@ -37,7 +37,7 @@ struct Action {
 // The actions of a phase wait only for messages that other workers have sent in the previous phase.
 using Phase = std::vector<Action>;
 
-// The ranks of the processes, in a run where each host acts as one worker (relaxc/schedule/hosts.py).
+// The ranks of the processes, in a run where each host acts as one worker (relaxc/plan/schedule/hosts.py).
 struct Hosts {
   std::vector<int> leaders;  // the rank of each host's leader
   std::vector<int> local;    // the ranks on this host; the first one is its leader

@@ -1,4 +1,4 @@
-// The all-reduce when each host acts as one worker (relaxc/schedule/hosts.py). All processes of a host have the same
+// The all-reduce when each host acts as one worker (relaxc/plan/schedule/hosts.py). All processes of a host have the same
 // values, so only the leaders exchange them. Each leader sums one chunk of the values.
 //
 // For example, leader 0 and its follower 1 have the values (1, 2). Leader 2 and its follower 3 have (10, 20).

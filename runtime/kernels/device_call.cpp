@@ -33,8 +33,8 @@ void* current_stream_handle(c10::Device device) {
 }
 
 constexpr int64_t blocks_per_multiprocessor = 16;  // thread blocks; any number gives the same result
-constexpr int64_t scratch_limit = 64 << 20;        // bytes for all thread blocks: SCRATCH_LIMIT of relaxc/manifest.py
-constexpr int64_t scratch_rounding = 16;           // elements: SCRATCH_ROUNDED of relaxc/manifest.py
+constexpr int64_t scratch_limit = 64 << 20;        // bytes for all thread blocks: SCRATCH_LIMIT of relaxc/plan/manifest.py
+constexpr int64_t scratch_rounding = 16;           // elements: SCRATCH_ROUNDED of relaxc/plan/manifest.py
 
 // Collects the arrays that a launch needs, and copies them to the device in one piece. All arrays are reserved before
 // any is written, so that one array can hold device addresses within another array.

@@ -13,7 +13,7 @@
 
 namespace relaxc {
 
-// The size of one field of an encoded message, as relaxc/protocol/message_layout.py defines it.
+// The size of one field of an encoded message, as relaxc/plan/message_layout.py defines it.
 struct FieldBytes {
   bool per_element;                // whether the field has an item for each element, or one item for each block
   int64_t bytes;                   // the size of an item, unless the field is packed

@@ -1,5 +1,5 @@
 // Allocates and frees the memory of tensors that are needed only part of the time. The tensors keep their sizes, so
-// kernel calls stay bound to them. relaxc/training/exchange/buffers.py is the Python counterpart.
+// kernel calls stay bound to them. relaxc/worker/exchange/buffers.py is the Python counterpart.
 #pragma once
 #include <ATen/core/Tensor.h>
 #include <c10/core/DeviceGuard.h>

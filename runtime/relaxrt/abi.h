@@ -22,11 +22,11 @@ struct relaxrt_call {
   uint8_t* output;               // null if the kernel makes no message
   const double* scalars;         // host scalars, in the order of the plan; null if the kernel has none
   int64_t workers;
-  uint64_t message_key;          // message_key() in protocol/random_numbers.py
+  uint64_t message_key;          // message_key() in plan/random_numbers.py
   // For each input the values that it is decoded with (`receive near`), segment after segment, in the arithmetic type. Null, or
   // null for an input: the values of the kernel's own operand.
   const void* const* references;
-  uint64_t shared_key;           // shared_key() in protocol/random_numbers.py: random numbers that are equal on all workers
+  uint64_t shared_key;           // shared_key() in plan/random_numbers.py: random numbers that are equal on all workers
   int64_t self_input;            // the input that is this worker's own message; -1 if there is none
 };
 

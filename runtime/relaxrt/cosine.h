@@ -1,4 +1,4 @@
-// Cosines for the cosine transform. relaxc/protocol/dct.py does the same operations, so that all results are equal to the bit.
+// Cosines for the cosine transform. relaxc/plan/dct.py does the same operations, so that all results are equal to the bit.
 #pragma once
 #include "relaxrt/arithmetic.h"
 

@@ -1,4 +1,4 @@
-// Random numbers, as relaxc/protocol/random_numbers.py defines them: a function of a key and of the element's position in its
+// Random numbers, as relaxc/plan/random_numbers.py defines them: a function of a key and of the element's position in its
 // parameter. So all workers and all versions of a kernel draw the same numbers.
 #pragma once
 #include "relaxrt/arithmetic.h"

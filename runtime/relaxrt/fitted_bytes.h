@@ -1,4 +1,4 @@
-// The size of a fitted field, as relaxc/protocol/message_layout.py defines it.
+// The size of a fitted field, as relaxc/plan/message_layout.py defines it.
 #pragma once
 #include "relaxrt/inline.h"
 #include "relaxrt/integers.h"

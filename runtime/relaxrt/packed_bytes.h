@@ -1,4 +1,4 @@
-// The size of packed items of 1 to 8 bits, as relaxc/protocol/message_layout.py defines it.
+// The size of packed items of 1 to 8 bits, as relaxc/plan/message_layout.py defines it.
 #pragma once
 #include "relaxrt/inline.h"
 #include "relaxrt/integers.h"

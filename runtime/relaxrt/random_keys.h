@@ -1,4 +1,4 @@
-// Keys of random numbers, as relaxc/protocol/random_numbers.py defines them. The runtime makes the keys of a message, and
+// Keys of random numbers, as relaxc/plan/random_numbers.py defines them. The runtime makes the keys of a message, and
 // kernels derive the keys of a parameter from them.
 #pragma once
 #include "relaxrt/inline.h"

@@ -4,7 +4,7 @@
 
 namespace relaxrt {
 
-// A sum has 32 partial sums, which are added in a fixed order: relaxc/protocol/message_layout.py.
+// A sum has 32 partial sums, which are added in a fixed order: relaxc/plan/message_layout.py.
 constexpr int32_t LANES = 32;
 
 // The result of a minimum or maximum `v`. It does not depend on the order of the elements: NaN if any element is NaN, and +0

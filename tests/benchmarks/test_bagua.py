@@ -15,8 +15,8 @@ from benchmarks.bagua.learning import run_of
 from benchmarks.bagua.models import timed_model
 from benchmarks.bagua.settings import ASYNCHRONOUS
 from benchmarks.bagua.timing import steps_per_average
-from relaxc import pipeline
-from relaxc.planner.traffic import gpt2_parameters
+from relaxc.compiler import pipeline
+from relaxc.predict.traffic import gpt2_parameters
 
 ROOT = Path(__file__).resolve().parents[2]
 TWO_VARIANTS = """

@@ -30,9 +30,9 @@ from benchmarks.gpu.check.machines import Machines
 from benchmarks.gpu.check.page import page
 from benchmarks.gpu.check.parts import Command, PartFailed, run_commands
 from benchmarks.gpu.check.workload import QUICK, ROOT
-from relaxc.choice.account import Account, PlanPeriod
-from relaxc.choice.timer import StepTimer
-from relaxc.choice.times import TypicalStep
+from relaxc.autotune.summary import Account, PlanPeriod
+from relaxc.autotune.timer import StepTimer
+from relaxc.autotune.times import TypicalStep
 from relaxc.tools.hosts import hosts
 
 ENDLESS = "import time; time.sleep(3600)"

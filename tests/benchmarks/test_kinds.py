@@ -27,10 +27,10 @@ from benchmarks.quality.models import CONTEXT
 from benchmarks.quality.results import program_of
 from benchmarks.support import plots
 from benchmarks.support.targets import Target
-from relaxc.planner import measurements
-from relaxc.planner.measurements import ALONE
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.vectorized import VectorizedInterpreter
+from relaxc.compiler.reference.vectorized import VectorizedInterpreter
+from relaxc.plan.parameters import Parameter
+from relaxc.predict import efficiency as measurements
+from relaxc.predict.efficiency import ALONE
 from relaxc.tools.simulate.tasks import TorchOptimizer
 
 needs_data = pytest.mark.skipif(

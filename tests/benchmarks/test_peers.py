@@ -30,11 +30,11 @@ from benchmarks.peers.settings import (
     Setting,
 )
 from benchmarks.support.results import Results
-from relaxc.planner.network import network_from_rates
-from relaxc.planner.precisions import LOCAL_STEPS, best
-from relaxc.planner.profile.profile import estimated_profile
-from relaxc.planner.ranking import Target, rank
-from relaxc.planner.traffic import gpt2_parameters
+from relaxc.model.profile.profile import estimated_profile
+from relaxc.predict.cost_model import LOCAL_STEPS, best
+from relaxc.predict.network import network_from_rates
+from relaxc.predict.ranking import Target, rank
+from relaxc.predict.traffic import gpt2_parameters
 from relaxc.tools.hosts.hosts import Unavailable
 
 NETWORK = NETWORKS[1]

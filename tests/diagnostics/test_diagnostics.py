@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Source, SpecError, render_text
 
 HERE = Path(__file__).parent

@@ -8,7 +8,7 @@ from itertools import product
 
 import pytest
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.parameter_kinds import nested_statements, parameter_kinds
 from relaxc.compiler.syntax import tree

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.passes.build_paths import to_paths
 from relaxc.compiler.syntax.diagnostics import Source, SpecError, render_text
 

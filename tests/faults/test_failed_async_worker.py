@@ -77,9 +77,7 @@ def test_a_worker_that_holds_the_gil_is_not_lost(processes: WorkerProcesses) -> 
 @pytest.mark.slow
 def test_connections_that_stay_broken_do_not_stop_all_exchanges(processes: WorkerProcesses) -> None:
     """All workers answer, so the verdict comes only at the deadline of the round, which begins with the failure."""
-    workers = start(
-        processes, "ring weights", "reset", patches={"relaxc.training.asynchronous.async_exchange.SILENT": 1}
-    )
+    workers = start(processes, "ring weights", "reset", patches={"relaxc.worker.asynchronous.async_exchange.SILENT": 1})
     processes.until(lambda: "is lost: it answers, but exchanges between it and rank " in logs(*workers))
     for worker in workers:
         worker.tell("end")

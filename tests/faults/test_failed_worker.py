@@ -13,9 +13,9 @@ from families import FAMILIES
 from member_runs import SPECS
 from worker_processes import NEVER, Worker, WorkerProcesses
 
-from relaxc.training.detection import SILENT
+from relaxc.comm.failure_detector import SILENT
 
-FAILURE = "relaxc.training.comm.failure"
+FAILURE = "relaxc.comm.failure"
 GUIDE = Path(__file__).parents[2] / "docs" / "how-to" / "failed-worker.md"
 TIMEOUT = 3
 """The timeout of exchanges in seconds, from the moment when all workers have made three steps."""
@@ -108,7 +108,7 @@ def test_a_busy_worker_is_not_reported_as_missing(processes: WorkerProcesses) ->
 @pytest.mark.slow
 def test_a_synchronous_run_waits_for_a_silent_worker_until_its_timeout(processes: WorkerProcesses) -> None:
     """The worker may only have stopped in a debugger. Other runs would have excluded it after SILENT seconds."""
-    patches = {"relaxc.training.detection.LONG_WAIT": SILENT + 2}
+    patches = {"relaxc.comm.failure_detector.LONG_WAIT": SILENT + 2}
     waiting, stopped = start(processes, 2, patches=patches, ranks={1: {"act": "stop"}})
     processes.until(lambda: "for rank 1 (does not answer at " in waiting.stderr, lambda: waiting.status is None)
     os.kill(stopped.pid, signal.SIGCONT)

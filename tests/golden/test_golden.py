@@ -10,21 +10,21 @@ from pathlib import Path
 
 import pytest
 
-from relaxc import pipeline
+from relaxc.base.resources import folder
 from relaxc.cli.explain import explain
+from relaxc.compiler import pipeline
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.codegen.exchange_kernels import Kernels, native_exchange
 from relaxc.compiler.codegen.plan import emit
 from relaxc.compiler.codegen.program_kernels import build_fused_kernel
 from relaxc.compiler.ir.paths import PathBody, Paths
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.manifest import BodyPlan
-from relaxc.protocol.parameters import Parameter
-from relaxc.protocol.topology.mixing import in_neighbours, out_neighbours
-from relaxc.protocol.topology.topology import from_plain
-from relaxc.resources import folder
-from relaxc.schedule.plan_schedule import Schedule, schedule_plan
-from relaxc.schedule.transfers import Piece, schedule_transfer
+from relaxc.plan.manifest import BodyPlan
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.schedule.plan_schedule import Schedule, schedule_plan
+from relaxc.plan.schedule.transfers import Piece, schedule_transfer
+from relaxc.plan.topology.mixing import in_neighbours, out_neighbours
+from relaxc.plan.topology.topology import from_plain
 
 HERE = Path(__file__).parent
 SPECS = sorted(path.stem for path in folder("specs").glob("*.relax"))

@@ -14,8 +14,8 @@ from fixed_gradients import gradient
 from pool import Pool
 from same_members import end_view, same_members
 
+from relaxc.comm import collectives
 from relaxc.elastic import agreement
-from relaxc.training.comm import collectives
 
 ELEMENTS = 20_000
 MESSAGE_BYTES = 2

@@ -27,14 +27,14 @@ from torch.distributed.fsdp._fully_shard import _fully_shard
 from waiting import drain, until, while_waiting
 
 import relaxc
-from relaxc.adapters.ddp.wrapper import model_of
-from relaxc.adapters.fsdp.composable import reach_fully_shard
-from relaxc.adapters.internals.sharded_parameter import local_part
-from relaxc.choice import chooser, search
-from relaxc.choice.builds import PlanBuild
-from relaxc.choice.memory import MemoryMeter
-from relaxc.choice.times import StepSample, merge_samples
-from relaxc.training.comm import transport
+from relaxc.autotune import search, tuner
+from relaxc.autotune.builds import PlanBuild
+from relaxc.autotune.memory import MemoryMeter
+from relaxc.autotune.times import StepSample, merge_samples
+from relaxc.base.torch_compat.sharded_parameter import local_part
+from relaxc.comm import transport
+from relaxc.integrations.ddp.wrapper import model_of
+from relaxc.integrations.fsdp.patch import reach_fully_shard
 
 FAST, SLOW = 0.005, 1.0
 """The invented seconds for which a step of DDP waits."""
@@ -44,8 +44,8 @@ COMPUTING, EXCHANGE = 0.03, 0.02
 """The seconds that the stand-in takes for the passes of a step, and for a kernel of NCCL."""
 
 
-def the_chooser() -> chooser.Chooser:
-    return chooser._choosers[dist.group.WORLD]
+def the_chooser() -> tuner.Chooser:
+    return tuner._choosers[dist.group.WORLD]
 
 
 class Training:
@@ -140,7 +140,7 @@ def timed_model() -> nn.Module:
 
 def time_torchs_steps(rank: int, _workers: int, wrap: Callable) -> list[StepSample]:
     device = gpu.use_nccl()
-    with on_host("ab", rank), patch.object(chooser.Chooser, "_decide"):
+    with on_host("ab", rank), patch.object(tuner.Chooser, "_decide"):
         training = Training(wrap(timed_model(), device), device)
         training.train(12)  # DDP waits for the GPU in its first ten steps.
         with gpu.settings(nccl_latency_us=round(1e6 * EXCHANGE)), gpu.held_back():

@@ -13,7 +13,7 @@ from pool import Pool
 from waiting import drain
 
 import relaxc
-from relaxc.planner.traffic import gpt2_parameters
+from relaxc.predict.traffic import gpt2_parameters
 
 pytestmark = gpu.only_stand_in
 
@@ -38,7 +38,7 @@ def count(rank: int, _workers: int, spec: str) -> tuple[float, float]:
             model(True).backward()
             optimizer.step()
 
-    with gpu.settings(skip_kernels=1), patch("relaxc.training.setup.kernels._self_test"):
+    with gpu.settings(skip_kernels=1), patch("relaxc.worker.setup.kernels._self_test"):
         relaxed = scaled.attach(model, optimizer, transport="gloo")
         two_steps()
         drain(relaxed._worker.connection)

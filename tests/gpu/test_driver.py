@@ -10,15 +10,15 @@ import torch
 from fixed_gradients import SHAPES, SPECS, backward, model_of, plan_of, train
 from pool import Pool
 
-from relaxc import pipeline, plan_builder
+from relaxc.attach.plan import open_plan
 from relaxc.build import native, nvrtc
 from relaxc.build.kernels import Targets
+from relaxc.compiler import driver, pipeline
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.errors import RelaxError
-from relaxc.protocol.parameters import Parameter
-from relaxc.training.exchange import kernel_calls
-from relaxc.training.plan import open_plan
-from relaxc.training.setup.kernels import device_library
+from relaxc.plan.parameters import Parameter
+from relaxc.worker.exchange import kernel_calls
+from relaxc.worker.setup.kernels import device_library
 
 pytestmark = gpu.only_stand_in
 
@@ -59,7 +59,7 @@ def test_without_nvrtc_the_error_of_the_driver_is_reported() -> None:
     spec = pipeline.to_spec(Source("<text>", "relax gradients { compress = bf16 }"), {})
     parameters = (Parameter(0, "weight", (8,), "f32"),)
     plan = open_plan(
-        plan_builder.build(pipeline.to_checked(spec), {}, "text", parameters, targets=Targets(False, ("sm_80",)))
+        driver.build(pipeline.to_checked(spec), {}, "text", parameters, targets=Targets(False, ("sm_80",)))
     )
     no_nvrtc = patch.object(nvrtc, "_candidates", lambda: iter(()))
     with no_nvrtc, gpu.settings(load_error=NO_BINARY_FOR_GPU), pytest.raises(RelaxError, match="RX0536"):

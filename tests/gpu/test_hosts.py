@@ -12,10 +12,10 @@ from gpu_memory import added_bytes
 from pool import Pool
 from pretended_hosts import on_host
 
-from relaxc import pipeline
-from relaxc.planner.traffic import gpt2_parameters
-from relaxc.schedule.hosts import Placement
-from relaxc.schedule.memory_use import count_memory
+from relaxc.compiler import pipeline
+from relaxc.plan.schedule.hosts import Placement
+from relaxc.plan.schedule.memory_use import count_memory
+from relaxc.predict.traffic import gpt2_parameters
 
 SHAPES = {"weight": (33, 37), "bias": (33,), "unused": (3, 4)}
 MODEL = gpt2_parameters(layers=2, width=256, tokens=20_000, positions=256)
@@ -64,7 +64,7 @@ def with_shares(rank: int, workers: int, hosts: str) -> float:
     found, transport = train(rank, "four_bits", hosts, gpu.use_device(rank), transport="nccl")
     assert transport == "nccl" and torch.equal(found, wanted)
     # A chosen plan keeps its buckets. A named spec without a trace would change them, which takes memory for a moment.
-    with on_host(hosts, rank), patch("relaxc.training.worker.worker.lacks_order", return_value=False):
+    with on_host(hosts, rank), patch("relaxc.worker.worker.lacks_order", return_value=False):
         return added_bytes(rank, workers, "four_bits", MODEL, steps=3, transport="nccl")[0]
 
 

@@ -21,8 +21,8 @@ from pool import Pool
 from waiting import HANG
 
 import relaxc
+from relaxc.comm import transport as nccl
 from relaxc.errors import ExchangeError
-from relaxc.training.comm import transport as nccl
 
 SHAPES = {"a": (9, 37), "b": (1,), "c": (130,)}
 SPECS = {
@@ -121,7 +121,7 @@ def test_the_others_name_the_lost_worker_and_keep_their_weights(
 
 def connect_until_the_error(rank: int, _workers: int, how: str) -> str:
     model, optimizer, plan = prepared(rank, SPECS["exact"])
-    failing = patch("relaxc.training.comm.transport._make_group", lambda *_: fail(how))
+    failing = patch("relaxc.comm.transport._make_group", lambda *_: fail(how))
     wait, limit = nccl._wait_until, timedelta(seconds=CONNECT_TIMEOUT if how == "hangs" else HANG)
     with (
         failing if rank == WORKERS - 1 else nullcontext(),

@@ -13,8 +13,8 @@ from pool import Pool
 from reference_runs import program_of
 
 from relaxc.compiler.codegen.plan import SEED
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.interpreter import Interpreter
+from relaxc.compiler.reference.interpreter import Interpreter
+from relaxc.plan.parameters import Parameter
 
 SHAPES = {"a": (33, 37), "b": (130,), "c": (16, 3, 3, 3), "d": (140, 33)}
 STEPS = 3

@@ -14,10 +14,10 @@ from matrix_specs import QUANTIZED
 from pool import Pool
 
 import relaxc
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.errors import ModelError
-from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
-from relaxc.schedule.memory_use import count_memory
+from relaxc.plan.schedule.memory_use import count_memory
+from relaxc.predict.traffic import bytes_per_parameter, gpt2_parameters
 
 MODEL = gpt2_parameters(layers=2, width=256, tokens=20_000, positions=256)
 """6.8 million elements. The embedding is large enough to be decoded chunk by chunk."""

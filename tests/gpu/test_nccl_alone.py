@@ -22,8 +22,8 @@ from simulated_link import simulated_link
 from waiting import HANG
 
 import relaxc
+from relaxc.comm import group_addresses, process_groups, store_group
 from relaxc.errors import ExchangeError
-from relaxc.training.comm import group_addresses, process_groups, store_group
 
 COMPRESSED = gpu.FAMILIES["compressed"]
 

@@ -20,7 +20,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 import relaxc
-from relaxc.training.worker.drift import make_sketch
+from relaxc.worker.checks.drift import make_sketch
 
 SHAPES = {"a": (9, 37), "b": (1,), "images": (4, 3, 2, 2), "empty": (0,), "sometimes": (130,)}
 BLOCK = 512

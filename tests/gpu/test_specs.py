@@ -14,9 +14,9 @@ from fixed_gradients import backward, model_of, plan_of
 from log_lines import warned
 from pool import Pool
 
-from relaxc.resources import folder
-from relaxc.schedule.transport import nccl_obstacle
-from relaxc.training.plan import Plan
+from relaxc.attach.plan import Plan
+from relaxc.base.resources import folder
+from relaxc.plan.schedule.transport import nccl_obstacle
 
 NAMES = sorted(path.stem for path in folder("specs").glob("*.relax"))
 SHAPES = {"weight": (33, 37), "bias": (33,), "head": (5, 33), "scale": ()}

@@ -12,9 +12,9 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import relaxc
-from relaxc.manifest import ModelTrace, WeightUse
-from relaxc.trace.graph import Sample
-from relaxc.trace.tracer import trace_model
+from relaxc.model.trace.graph import Sample
+from relaxc.model.trace.tracer import trace_model
+from relaxc.plan.manifest import ModelTrace, WeightUse
 
 
 class UsesItsDevice(nn.Module):

@@ -20,8 +20,8 @@ from pool import Pool
 from pretended_hosts import on_host
 from waiting import drain, until
 
+from relaxc.comm import transport as nccl
 from relaxc.errors import ExchangeError
-from relaxc.training.comm import transport as nccl
 
 SHAPES = {"a": (9, 37), "b": (1,), "c": (130,)}
 COMPRESSED = "relax gradients { compress = 8bit }"

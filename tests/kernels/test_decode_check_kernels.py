@@ -17,9 +17,9 @@ from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.ir.program import Codec
 from relaxc.compiler.numerics.codecs import decode, decode_reference, encode, passes_check
-from relaxc.protocol.message_layout import Layout
-from relaxc.protocol.random_numbers import parameter_keys
-from relaxc.protocol.routes import gather_kernels
+from relaxc.plan.message_layout import Layout
+from relaxc.plan.random_numbers import parameter_keys
+from relaxc.plan.routes import gather_kernels
 
 pytestmark = pytest.mark.slow
 

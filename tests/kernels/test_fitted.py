@@ -18,13 +18,13 @@ from kernel_cases import ROUTES, fitted_kernels
 from kernel_inputs import KernelInputs, compile_for_cpu, drawn, run_emulated, run_on_cpu, same
 from waiting import HANG
 
+from relaxc.base.resources import folder
 from relaxc.build.compiler import find
 from relaxc.build.kernels import build_kernels
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.numerics.codecs import decode, encode
-from relaxc.resources import folder
 
 BLOCK = 4096
 RATES = (1.5, 3, 8)

@@ -17,7 +17,7 @@ from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.kernel_ir import TypedOperand
 from relaxc.compiler.codegen.program_kernels import FusedKernelCode, build_fused_kernel
 from relaxc.compiler.numerics import codecs
-from relaxc.protocol.scalar_expressions import evaluate as number
+from relaxc.plan.scalar_expressions import evaluate as number
 
 DTYPES = ("f32", "f16", "bf16", "f64")
 LENGTHS = (513, 0, 1, 511, 512, 1511, 4099)

@@ -20,7 +20,7 @@ from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.codegen.program_kernels import build_fused_kernel
 from relaxc.compiler.ir.program import Codec
-from relaxc.protocol.routes import Kernel
+from relaxc.plan.routes import Kernel
 
 KEEP = Kernel("keep", "none", averages=False, residual=True, owner=False)
 COMBINE = Kernel("combine", "many", averages=True, residual=False, owner=True)

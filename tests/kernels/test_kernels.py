@@ -21,15 +21,16 @@ from kernel_inputs import compile_for_cpu
 from table_codec import table_codec
 from verified_programs import to_program
 
-from relaxc import pipeline, resources
+from relaxc.base import resources
 from relaxc.build.kernels import build_kernels
+from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.ir.program import Codec, exchanges
 from relaxc.compiler.numerics.codecs import decode, encode
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.protocol.routes import NEIGHBOURLY, Kernel, gather_kernels
+from relaxc.plan.routes import NEIGHBOURLY, Kernel, gather_kernels
 
 WORKERS = 3
 LENGTHS = (0, 1, 7, 511, 512, 513, 1511)

@@ -13,7 +13,7 @@ from kernel_calls import Segment, expected, measured, to_bits
 from relaxc.build.kernels import build_kernels
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
-from relaxc.protocol.routes import Kernel
+from relaxc.plan.routes import Kernel
 
 ENCODE = Kernel("encode", "none", averages=False, residual=False, owner=False)
 KEEP = Kernel("keep", "none", averages=False, residual=True, owner=False)

@@ -18,7 +18,7 @@ from relaxc.compiler.codegen.program_kernels import FusedKernelCode, build_fused
 from relaxc.compiler.ir.paths import FusedKernel, PathBody
 from relaxc.compiler.ir.program import Apply, Constant, Expression, Let, Read, Reduce
 from relaxc.compiler.numerics.functions import Evaluator, keep_where_nonfinite
-from relaxc.protocol.scalar_expressions import evaluate as number
+from relaxc.plan.scalar_expressions import evaluate as number
 
 pytestmark = pytest.mark.slow
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
+from relaxc.base.resources import folder
 from relaxc.build.compiler import find
-from relaxc.resources import folder
 
 PROGRAM = """
 #include "relaxrt/convert.h"

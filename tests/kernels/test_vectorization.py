@@ -14,17 +14,17 @@ from cases import round_robin
 from quick_kernels import SHIPPED
 from waiting import HANG
 
-from relaxc import pipeline
+from relaxc.base.resources import folder
 from relaxc.build.compiler import find
+from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import Kernels, build_kernel, native_exchange
 from relaxc.compiler.codegen.kernel_ir import BlockKernel
 from relaxc.compiler.codegen.plan import program_plan
 from relaxc.compiler.ir.program import Encode, Program, expressions
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.planner.ranking import RECOMMENDED
-from relaxc.protocol.routes import ROUTES, gather_kernels
-from relaxc.resources import folder
+from relaxc.plan.routes import ROUTES, gather_kernels
+from relaxc.predict.ranking import RECOMMENDED
 
 pytestmark = pytest.mark.skipif(
     platform.machine() != "x86_64" or not find().is_gcc, reason="reads the report of g++ for x86-64"

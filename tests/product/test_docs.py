@@ -27,15 +27,15 @@ from pool import Pool
 from ports import free_port
 from waiting import HANG
 
-from relaxc import pipeline
 from relaxc.cli.main import status
+from relaxc.compiler import pipeline
 from relaxc.compiler.check.knobs import KNOBS
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.builtins import FUNCTIONS, Where, arity
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.compiler.syntax.formatter import expression
 from relaxc.compiler.syntax.tree import Algorithm
-from relaxc.protocol.topology.registry import TOPOLOGIES
+from relaxc.plan.topology.registry import TOPOLOGIES
 
 ROOT = Path(__file__).resolve().parents[2]
 LANGUAGE = ROOT / "docs" / "reference" / "language.md"

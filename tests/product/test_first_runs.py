@@ -17,9 +17,9 @@ from pathlib import Path
 import pytest
 from waiting import HANG
 
+from relaxc.autotune.builds import build_default_plans
 from relaxc.build.runtime_library import build_runtime
-from relaxc.choice.builds import build_default_plans
-from relaxc.planner.precisions import PRECISIONS
+from relaxc.predict.cost_model import PRECISIONS
 from relaxc.tools.hosts.hosts import Link, hosts_or_loopback
 
 ROOT = Path(__file__).resolve().parents[2]

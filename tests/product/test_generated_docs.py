@@ -10,8 +10,8 @@ import pytest
 
 from docs.generate import family_figures, figures, library, pages, watched_run
 from docs.generate.family_figures import EXAMPLES
-from relaxc.error_reference import read_entries
-from relaxc.planner.families import Family, family_of
+from relaxc.cli.error_reference import read_entries
+from relaxc.predict.families import Family, family_of
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 FAMILIES_PAGE = (DOCS / "explanation" / "families.md").read_text()

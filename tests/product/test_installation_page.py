@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from relaxc.adapters.internals.versions import NEWEST_TORCH, OLDEST_TORCH
+from relaxc.base.torch_compat.versions import NEWEST_TORCH, OLDEST_TORCH
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "how-to" / "install.md").read_text()

@@ -20,7 +20,7 @@ import pytest
 from waiting import HANG
 
 import relaxc
-from relaxc.resources import cache_folder
+from relaxc.base.resources import cache_folder
 from relaxc.tools.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
 
 pytestmark = pytest.mark.slow

@@ -74,9 +74,9 @@ def train(hosts: Hosts, folder: Path, kind: str) -> list[str]:
 
 STARTS = """
 import torch.distributed as dist
-import relaxc.training.detection
+import relaxc.comm.failure_detector
 
-relaxc.training.detection.LONG_WAIT = 0
+relaxc.comm.failure_detector.LONG_WAIT = 0
 dist.init_process_group("gloo")
 """
 

@@ -121,10 +121,10 @@ def check_it(python: Path, empty: Path, expected: Path) -> None:
         python, "-c", "import relaxc, sys; print(relaxc.__file__); assert 'torch' not in sys.modules", cwd=empty
     )
     assert Path(where.strip()).is_relative_to(expected)
-    folders = f"from relaxc.resources import folder; print(*(folder(n) for n in {SHARED}), sep='\\n')"
+    folders = f"from relaxc.base.resources import folder; print(*(folder(n) for n in {SHARED}), sep='\\n')"
     for line in run(python, "-c", folders, cwd=empty).splitlines():
         assert Path(line).is_relative_to(expected)
-    specs = run(python, "-c", "from relaxc.resources import folder; print(folder('specs'))", cwd=empty).strip()
+    specs = run(python, "-c", "from relaxc.base.resources import folder; print(folder('specs'))", cwd=empty).strip()
     run(python.parent / "relaxc", "check", Path(specs) / "four_bits.relax", cwd=empty)
     assert "Remedy: " in run(python.parent / "relaxc", "explain", "RX0001", cwd=empty)
     tokens = run(python, "-m", "pygments", "-f", "raw", Path(specs) / "four_bits.relax", cwd=empty)
@@ -229,8 +229,8 @@ def test_security_md_knows_each_place_that_unpickles() -> None:
     unpickles = re.compile(r"\bpickle\.load|torch\.load\((?!.*weights_only=True)|Lark\.load|dist\.\w+_object(_list)?\(")
     package = ROOT / "relaxc"
     assert {path.relative_to(package).as_posix() for path in package.rglob("*.py") if unpickles.search(path.read_text())} == {
-        "adapters/cut/equal_replicas.py", "adapters/fsdp/flat_mesh.py", "adapters/zero/checkpoints.py",
-        "adapters/zero/roles.py", "compiler/syntax/parser.py", "training/model/parameters.py",
+        "integrations/hsdp/equal_replicas.py", "integrations/hsdp/flat_mesh.py", "integrations/deepspeed/checkpoints.py",
+        "integrations/deepspeed/roles.py", "compiler/syntax/parser.py", "model/parameters.py",
     }  # fmt: skip
 
 

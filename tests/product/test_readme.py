@@ -11,11 +11,11 @@ import torch
 from pool import Pool
 
 import relaxc
-from relaxc.adapters.internals.versions import OLDEST_TORCH
+from relaxc.base.torch_compat.versions import OLDEST_TORCH
 from relaxc.cli.main import status
-from relaxc.planner import ranking
-from relaxc.planner.precisions import PRECISIONS
-from relaxc.schedule.transport import nccl_drawback, nccl_obstacle
+from relaxc.plan.schedule.transport import nccl_drawback, nccl_obstacle
+from relaxc.predict import ranking
+from relaxc.predict.cost_model import PRECISIONS
 
 ROOT = Path(__file__).resolve().parents[2]
 README = (ROOT / "README.md").read_text()

@@ -208,7 +208,7 @@ def test_the_wrapper_gets_the_options_of_attach(
     assert status(["run", "--spec", "allreduce", *options, "--", "printenv", "RELAXC_RUN_ATTACH"]) == 0
     monkeypatch.setenv("RELAXC_RUN_ATTACH", capfd.readouterr().out)
     with (
-        patch("relaxc.adapters.ddp.wrapper.sort_arguments", side_effect=StopIteration) as sort,
+        patch("relaxc.integrations.ddp.wrapper.sort_arguments", side_effect=StopIteration) as sort,
         pytest.raises(StopIteration),
     ):
         relaxc.DistributedDataParallel(torch.nn.Linear(1, 1), timeout=5)
@@ -348,7 +348,7 @@ time.sleep(3 * rank)  # time for another read of the store
 @pytest.mark.parametrize("end", ["destroys", "exits"])
 def test_a_worker_that_outlives_the_store_ends_without_a_trace(end: str) -> None:
     """The second worker reads the store rarely, as on a busy machine. The first one waits until it has left."""
-    patience = f"import relaxc.training.comm.failure as f; f.ANNOUNCE_TIMEOUT, f.POLL_INTERVAL = {2 * HANG}, 2"
+    patience = f"import relaxc.comm.failure as f; f.ANNOUNCE_TIMEOUT, f.POLL_INTERVAL = {2 * HANG}, 2"
     port, script = str(free_port()), patience + ENDS_LATE
     first, second = (start("-c", script, rank, port, end) for rank in "01")
     assert "Traceback" not in output_of(first)

@@ -19,7 +19,7 @@ from zero_runs import SCRIPTS as ZERO_SCRIPTS
 from zero_runs import with_deepspeed
 
 from relaxc.cli.main import status
-from relaxc.planner.profile.script_profile import ScriptProfile
+from relaxc.predict.script_profile import ScriptProfile
 
 SCRIPTS = Path(__file__).with_name("ddp_scripts")
 SCRIPT = str(SCRIPTS / "to_predict.py")

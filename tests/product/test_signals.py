@@ -217,7 +217,7 @@ def test_a_script_below_a_shell_gets_one_signal_and_its_time_to_save(
 ASKS = """
 import time
 import msgspec
-from relaxc import background
+from relaxc.base import background
 
 background.PROGRAM = "import subprocess; subprocess.run(['sleep', '3000'])"  # a build that waits for its compiler
 call = background.BackgroundCall("", msgspec.Struct(), int)

@@ -10,7 +10,7 @@ from fuzzing import PIECES, library_texts, mutated, survives, written
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.check.check import check
 from relaxc.compiler.syntax.diagnostics import Source, SpecError, decode
 from relaxc.compiler.syntax.parser import parse

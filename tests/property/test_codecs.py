@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from relaxc.compiler.ir.program import Codec
 from relaxc.compiler.numerics.codecs import decode, encode, transform
-from relaxc.protocol.message_layout import shares
+from relaxc.plan.message_layout import shares
 
 Array = np.ndarray[Any, Any]
 

@@ -11,10 +11,10 @@ from matrix_specs import MATRIX_SPECS
 from path_runner import PathRunner
 from reference_runs import program_of
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
+from relaxc.compiler.reference.interpreter import Interpreter
 from relaxc.compiler.syntax.diagnostics import SpecError
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.interpreter import Interpreter
+from relaxc.plan.parameters import Parameter
 
 PARAMETERS = [Parameter(0, "w", (5, 3), "f32", roles=("transposed",))]
 WORKERS, ITERATIONS = 2, 5

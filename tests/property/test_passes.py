@@ -12,11 +12,11 @@ from random_programs import bodies, check_agreement
 from route_messages import MessageInterpreter
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.ir.program import Body, Program
+from relaxc.compiler.reference.interpreter import Interpreter
 from relaxc.compiler.syntax.diagnostics import Source, SpecError
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.interpreter import Interpreter
+from relaxc.plan.parameters import Parameter
 
 CODECS = ["8bit", "quadratic", "two_means(64)", "1bit", "bf16", "fp16", "minmax(8, block = 5)", "absmax(4, block = 3)",
           "minmax(4, block = 16, rounding = stochastic)", "randomk(25%)"]  # fmt: skip

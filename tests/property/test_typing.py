@@ -11,14 +11,14 @@ from cases import examples
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.ir.printer import print_program
 from relaxc.compiler.ir.verifier import verify
 from relaxc.compiler.numerics.functions import Array
+from relaxc.compiler.reference.interpreter import Interpreter
 from relaxc.compiler.syntax.diagnostics import Source, SpecError
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.interpreter import Interpreter
+from relaxc.plan.parameters import Parameter
 
 TOPOLOGIES = ("ring", "random_pairs", "lazy(ring)", "one_peer_exponential", "complete")
 CODECS = ("8bit", "1bit", "bf16", "qsgd(4)", "topk(10%)", "randomk(30%)", "none")

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from random_programs import Descent, assert_same, bodies, drawn
 
 from relaxc.compiler.ir.program import Body, Program
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.interpreter import Interpreter
-from relaxc.reference.vectorized import VectorizedInterpreter
+from relaxc.compiler.reference.interpreter import Interpreter
+from relaxc.compiler.reference.vectorized import VectorizedInterpreter
+from relaxc.plan.parameters import Parameter
 
 SIZES = (9, 0, 33)
 

@@ -7,8 +7,8 @@ from log_lines import warned
 from pool import Pool
 from verified_programs import to_program
 
-from relaxc import pipeline
 from relaxc.cli import main
+from relaxc.compiler import pipeline
 from relaxc.compiler.check.check import cautions_of
 from relaxc.compiler.ir.program import PhaseBlock, Step, flattened
 from relaxc.compiler.spec import library

@@ -14,8 +14,8 @@ import pytest
 import torch
 from cases import one_in, short_or_full
 
-from relaxc import pipeline
 from relaxc.cli import main
+from relaxc.compiler import pipeline
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.numerics.functions import Array
 from relaxc.compiler.spec import library

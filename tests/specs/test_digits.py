@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from pool import Pool
 
-from relaxc.resources import folder
+from relaxc.base.resources import folder
 
 pytestmark = pytest.mark.slow
 

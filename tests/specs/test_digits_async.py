@@ -12,13 +12,13 @@ import numpy as np
 import pytest
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.base.resources import folder
+from relaxc.compiler import pipeline
 from relaxc.compiler.ir.program import Program
+from relaxc.compiler.reference.async_schedule import FixedDelay
+from relaxc.compiler.reference.replay import Workers
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.async_schedule import FixedDelay
-from relaxc.reference.replay import Workers
-from relaxc.resources import folder
+from relaxc.plan.parameters import Parameter
 
 pytestmark = pytest.mark.slow
 

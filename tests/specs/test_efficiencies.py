@@ -13,10 +13,10 @@ from benchmarks.quality.export import comment
 from benchmarks.quality.report import measured
 from benchmarks.quality.targets import targets
 from benchmarks.quality.training import ALONE, Outcome, Run
-from relaxc import pipeline
+from relaxc.base.resources import folder
+from relaxc.compiler import pipeline
 from relaxc.compiler.check.check import cautions_of
-from relaxc.planner.measurements import Table, by_task, shipped
-from relaxc.resources import folder
+from relaxc.predict.efficiency import Table, by_task, shipped
 
 RUN = "run `make bench-quality` and commit what it writes"
 

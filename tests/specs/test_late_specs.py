@@ -10,7 +10,7 @@ import torch
 from pool import Pool
 
 import relaxc
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.plan import emit
 
 STEPS, RATE, DECAY = 400, 0.02, 0.1

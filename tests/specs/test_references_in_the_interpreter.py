@@ -14,7 +14,7 @@ from references.harness.variants import FIVE, VARIANTS
 from route_messages import MessageInterpreter
 
 from relaxc.compiler.codegen.plan import SEED
-from relaxc.protocol.parameters import Parameter
+from relaxc.plan.parameters import Parameter
 
 NAMES = sorted({*FIVE, "hierarchical", "moniqua"} - {"demo"})
 """Cosine transforms of 64 x 64 elements are slow in Python, so demo is tested as a variant with smaller blocks."""

@@ -17,7 +17,7 @@ from reference_runs import Weights, close, reference, simulated, steps_for, text
 from references.harness.team import Setup, problem, rate, setup, start
 from references.harness.variants import FIVE, UNEVEN, VARIANTS
 
-from relaxc.resources import folder
+from relaxc.base.resources import folder
 
 REFERENCES = Path(__file__).parents[1] / "references"
 SPECS = sorted(path.stem for path in folder("specs").glob("*.relax"))

@@ -16,8 +16,8 @@ import torch.distributed as dist
 from simulated_link import Link, name_of
 from torch import nn
 
-from relaxc.adapters.ddp.wrapper import model_of
-from relaxc.adapters.internals.sharded_parameter import local_part
+from relaxc.base.torch_compat.sharded_parameter import local_part
+from relaxc.integrations.ddp.wrapper import model_of
 
 FAST_LINK, SLOW_LINK = 0.005, 1.0
 """The seconds for which a step of DDP waits."""
@@ -72,7 +72,7 @@ def with_two_replicas(module: nn.Module) -> tuple[nn.Module, Any]:
 
 def reach(module: nn.Module) -> Callable[..., Any]:
     """Return a function that calls a model of `fully_shard` as `relaxc run` does, without a change of torch."""
-    from relaxc.adapters.fsdp import composable
+    from relaxc.integrations.fsdp import patch as composable
 
     composable._outermost[module] = composable._prepare_sharded
     return lambda *inputs: composable._call_method(module, module, *inputs)

@@ -16,10 +16,10 @@ from kernel_calls import KEY, OWN, SHARED, Array, CCall, CSegment, Part
 from launch_sizes import blocks_of, message_bytes
 from waiting import HANG
 
+from relaxc.base.resources import folder
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.kernel_ir import BlockKernel
-from relaxc.manifest import LaunchPlan
-from relaxc.resources import folder
+from relaxc.plan.manifest import LaunchPlan
 
 EMULATION = Path(__file__).resolve().parents[1] / "kernels" / "cuda" / "emulation.h"
 FLAGS = (

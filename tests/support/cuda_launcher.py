@@ -14,7 +14,7 @@ from kernel_calls import KEY, OWN, SHARED, Array
 from kernel_inputs import WORKERS, KernelInputs, drawn, run_on_cpu, same
 
 from relaxc.compiler.codegen.kernel_ir import BlockKernel
-from relaxc.manifest import LaunchPlan
+from relaxc.plan.manifest import LaunchPlan
 
 ROOM = 128 << 20
 """Bytes on the device for one call. The largest calls need them for the scratch memory of 64 thread blocks."""

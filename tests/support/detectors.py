@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from relaxc.training.detection import LivenessSocket
+from relaxc.comm.failure_detector import LivenessSocket
 
 
 def silent_socket() -> LivenessSocket:

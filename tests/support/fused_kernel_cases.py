@@ -27,10 +27,10 @@ from relaxc.compiler.ir.program import (
     State,
 )
 from relaxc.compiler.numerics import codecs as evaluate
-from relaxc.manifest import SavedValuePlan
-from relaxc.protocol.message_layout import Field, Layout, WireType
-from relaxc.protocol.random_numbers import parameter_keys
-from relaxc.protocol.topology.topology import Topology
+from relaxc.plan.manifest import SavedValuePlan
+from relaxc.plan.message_layout import Field, Layout, WireType
+from relaxc.plan.random_numbers import parameter_keys
+from relaxc.plan.topology.topology import Topology
 
 W, G = Read("weight"), Read("grad")
 WORKERS = 3
@@ -141,7 +141,7 @@ def total(parts: list[Array]) -> Array:
 
 
 def lanes(x: Array) -> Any:
-    """The partial sums of protocol/message_layout.py, element by element."""
+    """The partial sums of plan/message_layout.py, element by element."""
     sums = np.zeros(32, x.dtype)
     for i, v in enumerate(x):
         sums[i % 32] += v

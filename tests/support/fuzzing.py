@@ -11,7 +11,7 @@ from random import Random
 
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.builtins import FEEDBACKS, FUNCTIONS, QUANTITIES, TOPOLOGIES, Where
 from relaxc.compiler.syntax.diagnostics import Source, SpecError, render_json, render_text

@@ -18,8 +18,8 @@ import torch
 from torch import nn
 
 import relaxc
-from relaxc.protocol.parameters import Parameter
-from relaxc.training.session import AttachedPlan
+from relaxc.attach.attached_plan import AttachedPlan
+from relaxc.plan.parameters import Parameter
 
 DDP = "DDP"
 FULL_STEPS = 3
@@ -66,7 +66,7 @@ def added_bytes(
     with ExitStack() as stack:
         if gpu.IS_STAND_IN:
             stack.enter_context(gpu.settings(skip_kernels=1))
-            stack.enter_context(patch("relaxc.training.setup.kernels._self_test"))
+            stack.enter_context(patch("relaxc.worker.setup.kernels._self_test"))
         trained: nn.Module = model
         attached = None
         if spec == DDP:

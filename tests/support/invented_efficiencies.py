@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from relaxc.planner import measurements
+from relaxc.predict import efficiency
 
 FOUR_BITS = "relax gradients { compress = quadratic }"
 DELAYED = "relax gradients { delay = 1 }"
@@ -30,6 +30,6 @@ BY_SPEC = {
 def invent(monkeypatch: pytest.MonkeyPatch, **changed: tuple[float, ...]) -> None:
     """Replace the efficiencies by BY_SPEC and `changed`, which have a value for each task."""
     values = {spec: {str(n): v for n, v in enumerate(each)} for spec, each in {**BY_SPEC, **changed}.items()}
-    table = replace(measurements.by_task(), efficiencies=values)
-    monkeypatch.setattr(measurements, "by_task", lambda: table)
-    monkeypatch.setattr(measurements, "shipped", lambda: measurements.Table({}, ()))
+    table = replace(efficiency.by_task(), efficiencies=values)
+    monkeypatch.setattr(efficiency, "by_task", lambda: table)
+    monkeypatch.setattr(efficiency, "shipped", lambda: efficiency.Table({}, ()))

@@ -15,9 +15,9 @@ from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.codegen.kernel_ir import TypedOperand
 from relaxc.compiler.ir.program import Codec
 from relaxc.compiler.numerics import codecs
-from relaxc.protocol.message_layout import LARGEST_BF16
-from relaxc.protocol.random_numbers import parameter_keys
-from relaxc.protocol.routes import NEIGHBOURLY, Kernel
+from relaxc.plan.message_layout import LARGEST_BF16
+from relaxc.plan.random_numbers import parameter_keys
+from relaxc.plan.routes import NEIGHBOURLY, Kernel
 
 Array = NDArray[Any]
 KEY, SHARED = 0x0123456789ABCDEF, 0x0F1E2D3C4B5A6978
@@ -109,7 +109,7 @@ def new_residual(codec: Codec, dtype: str, error: Array, old: Array) -> Array:
 def expected(
     codec: Codec, kernel: Kernel, dtype: str, segment: Segment, workers: int, weights: list[float] | None = None
 ) -> tuple[bytes, Array, Array]:
-    """Return the message, tensor and residual after the kernel, as protocol/routes.py defines them."""
+    """Return the message, tensor and residual after the kernel, as plan/routes.py defines them."""
     real, held = real_of(dtype), from_bits(segment.tensor, dtype)
     residual = codecs.round_to(segment.residual, residual_type(codec, dtype))
     drawn = {"first": segment.first, "shared": parameter_keys(SHARED, segment.parameter)}

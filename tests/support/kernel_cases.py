@@ -9,16 +9,16 @@ import manual_codecs as codecs
 from fused_kernel_cases import CASES as FUSED_KERNELS
 from fused_kernel_cases import modulo, per_tensor
 
-from relaxc import pipeline
+from relaxc.base.resources import folder
+from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.exchange_kernels import Kernels, build_kernel, native_exchange
 from relaxc.compiler.codegen.kernel_ir import BlockKernel
 from relaxc.compiler.codegen.plan import program_plan
 from relaxc.compiler.codegen.program_kernels import build_fused_kernel
 from relaxc.compiler.ir.program import Codec
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.protocol.parameters import ITEM_BYTES
-from relaxc.protocol.routes import Kernel, gather_kernels
-from relaxc.resources import folder
+from relaxc.plan.parameters import ITEM_BYTES
+from relaxc.plan.routes import Kernel, gather_kernels
 
 DTYPES = tuple(ITEM_BYTES)
 ROUTES = [

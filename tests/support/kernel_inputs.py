@@ -18,13 +18,13 @@ from kernel_calls import Array, Part, element_type, to_bits
 from launch_sizes import blocks_of, message_bytes
 from waiting import HANG
 
+from relaxc.base.resources import folder
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.kernel_ir import BlockKernel, TypedOperand
 from relaxc.compiler.ir.program import Codec, Read, SendField
 from relaxc.compiler.numerics.codecs import encode
-from relaxc.manifest import LaunchPlan
-from relaxc.protocol.message_layout import Field, Layout
-from relaxc.resources import folder
+from relaxc.plan.manifest import LaunchPlan
+from relaxc.plan.message_layout import Field, Layout
 
 FLAGS = ("-std=c++17", "-O0", "-ffp-contract=off", "-fno-math-errno", "-fPIC", "-shared", "-w")
 WORKERS = 3

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from relaxc.manifest import LaunchPlan
+from relaxc.plan.manifest import LaunchPlan
 
 
 def blocks_of(launch: LaunchPlan, elements: int) -> int:

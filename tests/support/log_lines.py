@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from relaxc.log import advise
+from relaxc.base.log import advise
 
 
 @contextmanager

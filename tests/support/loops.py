@@ -17,8 +17,8 @@ import torch
 from torch import nn
 
 import relaxc
-from relaxc.training.plan import Plan
-from relaxc.training.session import AttachedPlan
+from relaxc.attach.attached_plan import AttachedPlan
+from relaxc.attach.plan import Plan
 
 Batch = tuple[torch.Tensor, torch.Tensor]
 Gradients = list[torch.Tensor | None]

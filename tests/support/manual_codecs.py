@@ -16,7 +16,7 @@ from relaxc.compiler.ir.program import (
     StochasticRound,
     Transform,
 )
-from relaxc.protocol.message_layout import Field, Layout, WireType
+from relaxc.plan.message_layout import Field, Layout, WireType
 
 X = Read("x")
 F32 = WireType("f32")

@@ -11,7 +11,7 @@ from typing import Any
 from operands import operands
 
 from relaxc.build.kernels import build_kernels
-from relaxc.manifest import (
+from relaxc.plan.manifest import (
     BodyPlan,
     CodecPlan,
     ExchangePlan,
@@ -20,7 +20,7 @@ from relaxc.manifest import (
     ProgramPlan,
     TransferPlan,
 )
-from relaxc.protocol.message_layout import Field, Layout, WireType
+from relaxc.plan.message_layout import Field, Layout, WireType
 
 _F32 = WireType("f32")
 EXACT = CodecPlan("exact", Layout(512, (Field("value", _F32, True),)))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from relaxc.compiler.ir.paths import FusedStore
 from relaxc.compiler.ir.program import Expression
-from relaxc.kinds import OperandKind
-from relaxc.manifest import Operand
+from relaxc.plan.enums import OperandKind
+from relaxc.plan.manifest import Operand
 
 
 def operand(text: str) -> Operand:

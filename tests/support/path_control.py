@@ -1,6 +1,6 @@
 """Control flow for path_runner.py: the runtime's Control, with asynchronous exchanges that arrive as an ArrivalModel says.
 
-The interpreter (relaxc/reference) evaluates control flow by its own code, so the tests compare the two.
+The interpreter (relaxc/compiler/reference) evaluates control flow by its own code, so the tests compare the two.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from relaxc.reference.async_schedule import APPLY, DROP, ArrivalModel, AsyncRound
+from relaxc.compiler.reference.async_schedule import APPLY, DROP, ArrivalModel, AsyncRound
 
 
 @dataclass(frozen=True)

@@ -38,17 +38,16 @@ from relaxc.compiler.ir.program import (
 )
 from relaxc.compiler.numerics.codecs import encode, round_to
 from relaxc.compiler.numerics.functions import Array, Evaluator, host_number, keep_where_nonfinite
-from relaxc.kinds import WHOLE, OperandKind, Shape
-from relaxc.manifest import GRAD, WEIGHT, Number, Operand, OperationPlan, PathPlan, predicates_of
-from relaxc.protocol.extents import resized
-from relaxc.protocol.parameters import Parameter, assign, elements_before
-from relaxc.protocol.random_numbers import matrix_key, stagger_offset
-from relaxc.protocol.scalar_expressions import evaluate
-from relaxc.protocol.topology.mixing import self_weight, weights
-from relaxc.protocol.topology.topology import from_plain
-from relaxc.reference.async_schedule import ArrivalModel, AsyncRound, FixedDelay, Mailbox, Peers, possible_peers
-from relaxc.reference.environment import OptimizerModel
-from relaxc.reference.exchange import (
+from relaxc.compiler.reference.async_schedule import (
+    ArrivalModel,
+    AsyncRound,
+    FixedDelay,
+    Mailbox,
+    Peers,
+    possible_peers,
+)
+from relaxc.compiler.reference.environment import OptimizerModel
+from relaxc.compiler.reference.exchange import (
     Encoded,
     ExchangeInstance,
     Residuals,
@@ -58,8 +57,16 @@ from relaxc.reference.exchange import (
     scalar_of,
     shared_keys,
 )
-from relaxc.reference.interpreter import Interpreter
-from relaxc.schedule.control_flow import Control
+from relaxc.compiler.reference.interpreter import Interpreter
+from relaxc.plan.enums import WHOLE, OperandKind, Shape
+from relaxc.plan.extents import resized
+from relaxc.plan.manifest import GRAD, WEIGHT, Number, Operand, OperationPlan, PathPlan, predicates_of
+from relaxc.plan.parameters import Parameter, assign, elements_before
+from relaxc.plan.random_numbers import matrix_key, stagger_offset
+from relaxc.plan.scalar_expressions import evaluate
+from relaxc.plan.schedule.control_flow import Control
+from relaxc.plan.topology.mixing import self_weight, weights
+from relaxc.plan.topology.topology import from_plain
 
 NOTHING = np.nan
 MAX_IDLE_PASSES = 1000
@@ -167,7 +174,7 @@ class PathRunner:
         """Return the names and values that a kernel stores, also if torch computes it."""
         if (call := kernel.matrix) is None:
             return evaluator.stores(kernel)
-        from relaxc.reference.matrices import WorkerMatrices, run_function
+        from relaxc.compiler.reference.matrices import WorkerMatrices, run_function
 
         target, body = str(kernel.stores[0].target), self._body(parameter)
         if call.function in WHOLE:

@@ -152,7 +152,7 @@ def _answer(
         if dist.is_initialized():
             dist.destroy_process_group()
         gc.collect()  # groups in reference cycles keep threads, which would slow the following tests
-        if optimizers := sys.modules.get("relaxc.adapters.loop.optimizers"):
+        if optimizers := sys.modules.get("relaxc.integrations.find_optimizers"):
             optimizers._numbers.clear()  # Otherwise a later wrapper would find a GradScaler that this task has left.
             optimizers.skip_search_for_older_objects()
 

@@ -6,16 +6,16 @@ import importlib
 import quick_kernels
 
 from relaxc.build.cache import fingerprint
+from relaxc.compiler.pipeline import manifest_of
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.elastic import agreement
-from relaxc.pipeline import manifest_of
 
 MODULES = (
     "loops",
     "numpy.testing",
-    "relaxc.adapters.ddp.models",
-    "relaxc.planner.ranking",
-    "relaxc.reference.interpreter",
+    "relaxc.integrations.ddp.models",
+    "relaxc.predict.ranking",
+    "relaxc.compiler.reference.interpreter",
     "torch._dynamo",  # for torch.optim
     "torch.distributed.checkpoint",
     "torch.distributed.fsdp",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from relaxc.planner.profile.profile import Profile
+from relaxc.model.profile.profile import Profile
 
 
 def by_need(profile: Profile) -> list[str]:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from relaxc import plan_builder
 from relaxc.build import compiler, kernels
+from relaxc.compiler import driver
 
 SHIPPED = compiler.KERNEL_FLAGS
 QUICK = tuple("-O0" if flag == "-O3" else flag for flag in SHIPPED)
@@ -18,7 +18,7 @@ QUICK = tuple("-O0" if flag == "-O3" else flag for flag in SHIPPED)
 
 def use(flags: tuple[str, ...]) -> None:
     """Compile with `flags` in this process from now on. They are part of the keys in the cache."""
-    kernels.KERNEL_FLAGS = plan_builder.KERNEL_FLAGS = flags  # each module has its own name for them
+    kernels.KERNEL_FLAGS = driver.KERNEL_FLAGS = flags  # each module has its own name for them
 
 
 @contextmanager

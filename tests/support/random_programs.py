@@ -36,10 +36,10 @@ from relaxc.compiler.ir.program import (
 )
 from relaxc.compiler.numerics.codecs import round_to
 from relaxc.compiler.passes.build_paths import to_paths
-from relaxc.protocol.parameters import Parameter
-from relaxc.protocol.topology.topology import Topology
-from relaxc.reference.async_schedule import APPLY, DROP, WAIT, ArrivalModel, AsyncRound, FixedDelay
-from relaxc.reference.interpreter import Interpreter
+from relaxc.compiler.reference.async_schedule import APPLY, DROP, WAIT, ArrivalModel, AsyncRound, FixedDelay
+from relaxc.compiler.reference.interpreter import Interpreter
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.topology.topology import Topology
 
 MINMAX, STOCHASTIC = codecs.minmax(4, 8), codecs.minmax(4, 8, stochastic=True)
 ONEBIT, MODULO = codecs.onebit(16), codecs.guarded(4, 0.25, 16)

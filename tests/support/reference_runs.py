@@ -13,14 +13,15 @@ from cases import short_or_full
 from references.harness.team import STEPS, Given, Setup, setup, simulate
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.base.resources import folder
+from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.plan import SEED
 from relaxc.compiler.ir.program import Assign, Encode, Every, Exchange, Let, Matrix, Program, flattened, subexpressions
 from relaxc.compiler.numerics.codecs import chosen
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.protocol.matrices import compute
-from relaxc.protocol.message_layout import Layout, shares
-from relaxc.protocol.random_numbers import (
+from relaxc.plan.matrices import compute
+from relaxc.plan.message_layout import Layout, shares
+from relaxc.plan.random_numbers import (
     ALL_RANKS,
     geometric,
     matrix_key,
@@ -29,8 +30,7 @@ from relaxc.protocol.random_numbers import (
     shared_key,
     stagger_offset,
 )
-from relaxc.protocol.topology.mixing import weights as mixing_weights
-from relaxc.resources import folder
+from relaxc.plan.topology.mixing import weights as mixing_weights
 
 Weights = list[list[list[Any]]]
 """By worker, step and parameter."""

@@ -6,7 +6,9 @@ import numpy as np
 
 from relaxc.compiler.numerics.codecs import States, decode, passes_check, update_states
 from relaxc.compiler.numerics.functions import Array
-from relaxc.protocol.routes import (
+from relaxc.compiler.reference.exchange import OWNER, ExchangeInstance, add, real_type, run_exchange
+from relaxc.compiler.reference.interpreter import Interpreter
+from relaxc.plan.routes import (
     NEIGHBOURLY,
     ROUTES,
     Kernel,
@@ -19,8 +21,6 @@ from relaxc.protocol.routes import (
     gather_phases,
     kernels_of,
 )
-from relaxc.reference.exchange import OWNER, ExchangeInstance, add, real_type, run_exchange
-from relaxc.reference.interpreter import Interpreter
 
 Mail = dict[tuple[int, int, Message], bytes]
 """Messages in flight, by (sender, receiver, message)."""

@@ -8,7 +8,7 @@ from collections import Counter
 from dataclasses import dataclass, field, replace
 
 from relaxc.compiler.ir.verifier import VerifyError
-from relaxc.protocol.routes import (
+from relaxc.plan.routes import (
     GATHER,
     Kernel,
     Message,
@@ -22,9 +22,9 @@ from relaxc.protocol.routes import (
     gather_phases,
     gather_tags,
 )
-from relaxc.protocol.topology.mixing import in_neighbours, out_neighbours
-from relaxc.protocol.topology.registry import unsupported_size
-from relaxc.protocol.topology.topology import Topology
+from relaxc.plan.topology.mixing import in_neighbours, out_neighbours
+from relaxc.plan.topology.registry import unsupported_size
+from relaxc.plan.topology.topology import Topology
 
 WORKERS_TRIED = range(1, 9)
 

@@ -14,7 +14,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
-from relaxc.training.session import AttachedPlan
+from relaxc.attach.attached_plan import AttachedPlan
 
 SHARDS = 2
 

@@ -22,11 +22,11 @@ from log_lines import logged
 from pretended_hosts import on_host
 from waiting import HANG
 
-from relaxc.choice import chooser, observer, policy, search
-from relaxc.choice.account import RunRecord
-from relaxc.choice.timer import StepTimer
-from relaxc.planner.precisions import PRECISIONS, Candidate
-from relaxc.planner.profile.profile import BACKWARD_SHARE
+from relaxc.autotune import observer, policy, search, tuner
+from relaxc.autotune.summary import RunRecord
+from relaxc.autotune.timer import StepTimer
+from relaxc.model.profile.profile import BACKWARD_SHARE
+from relaxc.predict.cost_model import PRECISIONS, Candidate
 
 COMPUTING = 0.1
 """The seconds for which each step computes."""
@@ -58,7 +58,7 @@ class Link:
     @property
     def plan(self) -> str:
         """The name of the plan that the run has chosen for its next step."""
-        return name_of(_chooser()._policy.precision if chooser._choosers else None)
+        return name_of(_chooser()._policy.precision if tuner._choosers else None)
 
     def account(self) -> RunRecord:
         _chooser().account.record()
@@ -69,8 +69,8 @@ def name_of(precision: Candidate | None) -> str:
     return TORCH if precision is None else precision.spec
 
 
-def _chooser() -> chooser.Chooser:
-    return chooser._choosers[dist.group.WORLD]
+def _chooser() -> tuner.Chooser:
+    return tuner._choosers[dist.group.WORLD]
 
 
 @contextmanager
@@ -93,14 +93,14 @@ def simulated_link(hosts: str, wait: float, **changes: Any) -> Iterator[Link]:
     with ExitStack() as stack:
         invent(stack.enter_context(pytest.MonkeyPatch.context()))
         stack.enter_context(on_host(hosts, dist.get_rank()))
-        stack.enter_context(patch.dict(chooser._choosers, clear=True))
+        stack.enter_context(patch.dict(tuner._choosers, clear=True))
         stack.enter_context(patch.object(StepTimer, "_read", read_invented))
         stack.enter_context(patch.object(search, "PlanBuild", build))
         stack.enter_context(patch.object(policy, "PRECISIONS", tuple(p for p in PRECISIONS if p.spec in link.plans)))
         stack.enter_context(patch.dict(observer._observers, clear=True))
-        stack.enter_context(patch("relaxc.choice.account._written_accounts"))
-        stack.enter_context(patch("relaxc.choice.reports.measure_latency", return_value=link.latency))
-        stack.enter_context(patch("relaxc.choice.reports.time", SimpleNamespace(monotonic=lambda: 0.0)))
-        stack.enter_context(patch.object(chooser, "CONNECT_SECONDS", link.connect_seconds))
+        stack.enter_context(patch("relaxc.autotune.summary._written_accounts"))
+        stack.enter_context(patch("relaxc.autotune.reports.measure_latency", return_value=link.latency))
+        stack.enter_context(patch("relaxc.autotune.reports.time", SimpleNamespace(monotonic=lambda: 0.0)))
+        stack.enter_context(patch.object(tuner, "CONNECT_SECONDS", link.connect_seconds))
         link.lines = stack.enter_context(logged())
         yield link

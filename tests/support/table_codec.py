@@ -1,6 +1,6 @@
 """A codec with tables of levels: one for each block, and one for each element with stochastic rounding."""
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.ir.program import Codec, exchanges
 
 SPEC = """

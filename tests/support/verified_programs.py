@@ -1,6 +1,6 @@
 """Makes the program of a spec for tests that look at it or interpret it."""
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.ir.program import Program
 from relaxc.compiler.ir.verifier import verify
 from relaxc.compiler.spec.spec import Spec

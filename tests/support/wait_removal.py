@@ -18,8 +18,8 @@ from pathlib import Path
 from types import CodeType
 
 import relaxc
+from relaxc.base.resources import folder
 from relaxc.build.runtime_library import load_runtime
-from relaxc.resources import folder
 
 PACKAGE = Path(relaxc.__file__).parent
 PYTHON_WAIT = re.compile(r"^( *)[\w.()]+\.(wait_stream|wait_event)\(.*")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import relaxc
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.errors import RelaxError
 
 

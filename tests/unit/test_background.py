@@ -14,7 +14,7 @@ import msgspec
 import pytest
 from waiting import HANG, until
 
-from relaxc.background import PROGRAM, BackgroundCall, SpareCores
+from relaxc.base.background import PROGRAM, BackgroundCall, SpareCores
 from relaxc.errors import BuildError
 
 
@@ -74,10 +74,10 @@ def test_the_priority_is_idle_on_request(is_idle: bool) -> None:
 
 def test_only_the_idle_time_of_usable_cores_counts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def set_times(now: float, usable: int, other: int) -> None:
-        monkeypatch.setattr("relaxc.background.time", SimpleNamespace(monotonic=lambda: now))
+        monkeypatch.setattr("relaxc.base.background.time", SimpleNamespace(monotonic=lambda: now))
         (tmp_path / "stat").write_text(f"cpu  0 0 0 {usable + other}\ncpu0 0 0 0 {other}\ncpu1 0 0 0 {usable}\n")
 
-    monkeypatch.setattr("relaxc.background.CORE_TIMES", tmp_path / "stat")
+    monkeypatch.setattr("relaxc.base.background.CORE_TIMES", tmp_path / "stat")
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {1})
     set_times(0.0, 0, 0)
     cores = SpareCores()
@@ -88,6 +88,6 @@ def test_only_the_idle_time_of_usable_cores_counts(tmp_path: Path, monkeypatch: 
 
 
 def test_the_process_kills_itself_if_its_parent_is_gone() -> None:
-    command = [sys.executable, "-c", PROGRAM.format(function="relaxc.choice.builds:build", parent=-1)]
+    command = [sys.executable, "-c", PROGRAM.format(function="relaxc.autotune.builds:build", parent=-1)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, process_group=0) as process:
         assert process.wait(HANG) == -signal.SIGKILL

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from relaxc.checked_files import read, write
+from relaxc.base.checked_files import read, write
 
 
 def test_round_trip(tmp_path: Path) -> None:

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from relaxc.base.resources import PACKAGE, folder
 from relaxc.cli import main, spec_commands
+from relaxc.cli.error_reference import ErrorEntry, read_entries
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.error_reference import ErrorEntry, read_entries
-from relaxc.resources import PACKAGE, folder
 
 PATH = folder("docs") / "reference" / "errors.md"
 ENTRIES = read_entries()

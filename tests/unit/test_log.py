@@ -9,11 +9,11 @@ import sys
 
 import pytest
 
+from relaxc.base.run_environment import LOG_LEVEL
 from relaxc.cli.main import status
-from relaxc.run_environment import LOG_LEVEL
 
 LINES = """
-from relaxc.log import logger
+from relaxc.base.log import logger
 logger.debug("detail")
 logger.info("joined %d", 1)
 logger.warning("lost")
@@ -35,7 +35,7 @@ BASIC = "logging.basicConfig(format='%(levelname)s %(module)s %(message)s'"
     ],
 )
 def test_lines_are_visible_once_unless_the_application_decides_otherwise(configuration: str, lines: list[str]) -> None:
-    script = f"import logging, relaxc.log\nassert not logging.root.handlers\n{configuration}{LINES}"
+    script = f"import logging, relaxc.base.log\nassert not logging.root.handlers\n{configuration}{LINES}"
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert (result.stdout, result.stderr.splitlines()) == ("", lines)
 
@@ -80,13 +80,13 @@ def test_a_closed_stderr_does_not_end_the_script(capfd: pytest.CaptureFixture[st
 
 def output_of_run(options: list[str], configuration: str, capfd: pytest.CaptureFixture[str]) -> tuple[str, list[str]]:
     """Return the stdout and the lines of stderr of a script. Its status of 3 avoids the note that it hasn't trained."""
-    script = f"import io, logging.config, os, sys, relaxc.log\n{configuration}{LINES}sys.exit(3)"
+    script = f"import io, logging.config, os, sys, relaxc.base.log\n{configuration}{LINES}sys.exit(3)"
     assert status(["run", *options, "--", sys.executable, "-c", script]) == 3
     output = capfd.readouterr()
     return output.out, output.err.splitlines()
 
 
 def test_advice_is_shown_once_in_a_script_that_silences_warnings() -> None:
-    script = "from relaxc.log import advise\nfor _ in range(3): advise('50% of it')"
+    script = "from relaxc.base.log import advise\nfor _ in range(3): advise('50% of it')"
     result = subprocess.run([sys.executable, "-W", "ignore", "-c", script], capture_output=True, text=True, check=True)
     assert result.stderr == "relaxc: 50% of it\n"

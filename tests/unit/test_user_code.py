@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from relaxc.user_code import NAMED, describe, import_object, user_line
+from relaxc.base.user_code import NAMED, describe, import_object, user_line
 
 
 def raised(function) -> BaseException:

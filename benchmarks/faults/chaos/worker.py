@@ -21,9 +21,9 @@ from torch.distributed.tensor import DTensor
 import relaxc
 from benchmarks.faults.chaos import task
 from relaxc.tools.hosts import in_host
-from relaxc.training.state.entries import entries
+from relaxc.worker.state.entries import entries
 
-LOOP_FOLDERS = tuple(str(Path(relaxc.__file__).parent / name) for name in ("training", "elastic"))
+LOOP_FOLDERS = tuple(str(Path(relaxc.__file__).parent / name) for name in ("attach", "worker", "comm", "elastic"))
 """A signal can interrupt the calls of the functions in these folders."""
 SAVE_EVERY, EVALUATE_EVERY = 200, 20
 

@@ -8,9 +8,9 @@ import time
 
 import torch
 
+from relaxc.autotune.builds import PlanBuild
 from relaxc.build.runtime_library import build_runtime
-from relaxc.choice.builds import PlanBuild
-from relaxc.planner.precisions import PRECISIONS
+from relaxc.predict.cost_model import PRECISIONS
 
 POLL_INTERVAL = 0.2
 

@@ -14,7 +14,7 @@ import msgspec
 from benchmarks.gpu.check.findings import Facts
 from benchmarks.gpu.check.parts import COLOR
 from relaxc import __version__
-from relaxc.resources import usable_cores
+from relaxc.base.resources import usable_cores
 
 
 def output_of(*command: str) -> str:

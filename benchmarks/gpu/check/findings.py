@@ -5,7 +5,7 @@ from enum import StrEnum
 import msgspec
 
 from benchmarks.fine_tuning.training import Step
-from relaxc.choice.account import RunRecord
+from relaxc.autotune.summary import RunRecord
 
 
 class Verdict(StrEnum):

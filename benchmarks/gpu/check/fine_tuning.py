@@ -14,9 +14,9 @@ from benchmarks.gpu.check.links import Placement
 from benchmarks.gpu.check.machines import Machines
 from benchmarks.gpu.check.parts import PartFailed, TimedOut, read_log, run_commands
 from benchmarks.gpu.check.workload import ROOT, Workload
-from relaxc.choice.account import RunRecord
-from relaxc.planner.precisions import PRECISIONS
-from relaxc.units import format_bytes
+from relaxc.autotune.summary import RunRecord
+from relaxc.base.units import format_bytes
+from relaxc.predict.cost_model import PRECISIONS
 
 DDP, DEFAULT = "DDP", "relaxc run"
 ENVIRONMENT = {

@@ -7,7 +7,7 @@ from benchmarks.fine_tuning.training import Step
 from benchmarks.gpu.check.findings import Comparison, Findings, Outcome, Training, Verdict
 from benchmarks.gpu.check.fine_tuning import DDP
 from benchmarks.support.tables import table
-from relaxc.units import format_bytes, format_seconds
+from relaxc.base.units import format_bytes, format_seconds
 
 STAND_IN = (
     "> [!WARNING]\n> **No real GPU ran.** This page is from the software stand-in for a GPU, which computes on the "

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from benchmarks.gpu.check.findings import Outcome, Verdict
-from relaxc.supervisor import kill_command, supervised
+from relaxc.base.supervisor import kill_command, supervised
 
 ERROR = re.compile(r"^(?:\[rank\d+\]: )?([\w.]*(?:Error|Exception): .*)", re.MULTILINE)
 COLOR = re.compile(r"\x1b\[[\d;]*m")

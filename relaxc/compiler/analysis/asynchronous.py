@@ -43,8 +43,8 @@ from relaxc.compiler.ir.program import (
     subexpressions,
 )
 from relaxc.compiler.syntax.diagnostics import Collector
-from relaxc.protocol.topology.registry import changes, directed, has_dynamic_pairs, inner_topologies
-from relaxc.protocol.topology.topology import Topology
+from relaxc.plan.topology.registry import changes, directed, has_dynamic_pairs, inner_topologies
+from relaxc.plan.topology.topology import Topology
 
 MOVE_LET = "move its `let` directly above the `after async`, and read it only there"
 

@@ -44,9 +44,9 @@ from relaxc.compiler.ir.program import (
     expressions,
     reads,
 )
-from relaxc.kinds import ExchangeKind, Shape
-from relaxc.protocol.scalar_expressions import evaluate
-from relaxc.protocol.topology.topology import Topology
+from relaxc.plan.enums import ExchangeKind, Shape
+from relaxc.plan.scalar_expressions import evaluate
+from relaxc.plan.topology.topology import Topology
 
 MAX_CYCLE = 2000
 """The longest cycle that is analysed. A *cycle* is the iterations after which the blocks run in the same pattern again:

@@ -22,16 +22,16 @@ from relaxc.compiler.ir.program import Assign, Codec, Encode, Exchange, Program,
 from relaxc.compiler.lowering.lower import USE_ANOTHER_CODEC
 from relaxc.compiler.numerics.contraction import contraction, may_amplify_error
 from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic
-from relaxc.kinds import ExchangeKind
-from relaxc.protocol.topology.mixing import (
+from relaxc.plan.enums import ExchangeKind
+from relaxc.plan.topology.mixing import (
     EIGENVALUE_MARGIN,
     EIGENVALUE_TOLERANCE,
     LARGEST_GRAPH,
     connected,
     smallest_eigenvalue,
 )
-from relaxc.protocol.topology.registry import Rows, base_period, changes, directed, rows, unsupported_size
-from relaxc.protocol.topology.topology import Topology
+from relaxc.plan.topology.registry import Rows, base_period, changes, directed, rows, unsupported_size
+from relaxc.plan.topology.topology import Topology
 
 
 def check_worker_counts(program: Program, counts: Sequence[int]) -> tuple[Diagnostic, ...]:

@@ -23,7 +23,7 @@ from relaxc.compiler.spec.spec import Async, CodecUse, FileNames
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic, Label
 from relaxc.compiler.syntax.formatter import short_text
-from relaxc.protocol.topology.registry import changes
+from relaxc.plan.topology.registry import changes
 
 MODULO_WIDTHS = (4, 8)
 """The widths that can stand for `modulo`: `4bit` and `8bit`. With fewer bits, the automatic unit of `modulo` would

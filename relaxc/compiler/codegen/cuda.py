@@ -30,7 +30,7 @@ from relaxc.compiler.codegen.kernel_ir import (
 )
 from relaxc.compiler.codegen.shared_arrays import GATHERING, RECEIVING, ScratchArray, last_use, share_memory, written_at
 from relaxc.compiler.codegen.templates import Array, Item, KernelView, SectionView, called_kernels, template
-from relaxc.manifest import SCRATCH_ROUNDED, LaunchPlan
+from relaxc.plan.manifest import SCRATCH_ROUNDED, LaunchPlan
 
 MEMORY_READS = dict.fromkeys(("operand", "near", "field"), 10)
 EXPENSIVE = {"divide": 8, "over": 8, "sqrt": 8, "dither": 20, "exp": 50, "log": 50, "log2": 50, "power": 80}

@@ -36,7 +36,7 @@ for f64 parameters, else f32):
     narrow, stored             a rounded to the float type of field `detail`; to the type of the parameter
     reduce_min reduce_max      over the elements, in any order; unspecified where one is NaN
     reduce_nan                 a boolean: some element is NaN
-    reduce_sum                 in the order that protocol/message_layout.py defines
+    reduce_sum                 in the order that plan/message_layout.py defines
     guard                      guard(boolean, a): NaN where the boolean is true, else a + 0
 
 The loops over a block are the same for every target. A stage may need values per element that an earlier stage has
@@ -53,8 +53,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum, auto
 
-from relaxc.manifest import Operand
-from relaxc.protocol.message_layout import Field
+from relaxc.plan.manifest import Operand
+from relaxc.plan.message_layout import Field
 
 BOOLEANS = frozenset({"lt", "le", "gt", "ge", "eq", "ne", "and", "or", "not", "finite", "chosen", "reduce_nan"})
 REDUCTIONS = frozenset({"reduce_min", "reduce_max", "reduce_nan", "reduce_sum"})
@@ -304,7 +304,7 @@ class Loop:
     """One loop over the elements of a block. Numbers are indices of values."""
 
     ordered: bool
-    """Whether it computes sums, in the order of protocol/message_layout.py. All other reductions, stores and writes to
+    """Whether it computes sums, in the order of plan/message_layout.py. All other reductions, stores and writes to
     scratch are in a loop of any order."""
     values: list[int]
     """Computed or loaded for each element, in this order."""

@@ -27,10 +27,10 @@ from relaxc.compiler.codegen.values import (
 from relaxc.compiler.ir.paths import FINITE, MESSAGE_VALUES, STORED, FusedKernel, FusedStore, PathBody
 from relaxc.compiler.ir.program import EXACT, Apply, Codec, Constant, Exchange, Expression, Optimizer, Read, children
 from relaxc.compiler.ir.scalars import Scalar, literal, plain
-from relaxc.kinds import ExchangeKind, OperandKind, Shape
-from relaxc.manifest import GRAD, WEIGHT, Operand
-from relaxc.protocol.message_layout import Field
-from relaxc.protocol.routes import gathers
+from relaxc.plan.enums import ExchangeKind, OperandKind, Shape
+from relaxc.plan.manifest import GRAD, WEIGHT, Operand
+from relaxc.plan.message_layout import Field
+from relaxc.plan.routes import gathers
 
 BLOCK = 512
 """Elements of a block in a kernel without a codec. The results don't depend on it."""

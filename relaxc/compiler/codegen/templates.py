@@ -19,7 +19,7 @@ from pathlib import Path
 import jinja2
 from jinja2.bccache import Bucket
 
-from relaxc import checked_files, resources
+from relaxc.base import checked_files, resources
 from relaxc.compiler.codegen.exchange_kernels import value_kernels
 from relaxc.compiler.codegen.kernel_ir import (
     SCALAR_TYPES,
@@ -33,7 +33,7 @@ from relaxc.compiler.codegen.kernel_ir import (
 )
 from relaxc.compiler.codegen.values import PLAIN, integral
 from relaxc.compiler.ir.program import Codec
-from relaxc.protocol.message_layout import Field
+from relaxc.plan.message_layout import Field
 from relaxc.version import __version__
 
 C_TYPES = {"f32": "float", "f64": "double", "f16": "uint16_t", "bf16": "uint16_t", "f8": "uint8_t"}

@@ -1,6 +1,6 @@
 """Host scalars as plain data for the manifest.
 
-`lr / (1 - 0.9)` becomes ("/", "lr", 0.09999999999999998). protocol/scalar_expressions.py evaluates this form at run
+`lr / (1 - 0.9)` becomes ("/", "lr", 0.09999999999999998). plan/scalar_expressions.py evaluates this form at run
 time.
 """
 
@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 
 from relaxc.compiler.ir.program import Apply, Constant, Expression, Optimizer, Read, name_of
-from relaxc.protocol.scalar_expressions import evaluate
+from relaxc.plan.scalar_expressions import evaluate
 
 Scalar = float | str | tuple[object, ...]
 """A number, a name, or a function with its arguments."""

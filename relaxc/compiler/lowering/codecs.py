@@ -31,9 +31,9 @@ from relaxc.compiler.spec.builtins import AUTO, CHOSEN, REDUCTIONS, TABLE, TRANS
 from relaxc.compiler.spec.spec import CodecUse
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Label, Span, SpecError
-from relaxc.protocol import scalar_expressions
-from relaxc.protocol.dct import LARGEST_SIDE
-from relaxc.protocol.message_layout import LARGEST_BLOCK, LARGEST_FITTED_BLOCK, Field, Layout, WireType
+from relaxc.plan import scalar_expressions
+from relaxc.plan.dct import LARGEST_SIDE
+from relaxc.plan.message_layout import LARGEST_BLOCK, LARGEST_FITTED_BLOCK, Field, Layout, WireType
 
 DEFAULT_BLOCK = 512
 """The block size of a codec without `per`. It decides how the work is divided, and doesn't change the message."""

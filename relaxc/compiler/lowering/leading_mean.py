@@ -16,7 +16,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TypeGuard
 
-from relaxc.compiler.analysis.summary import is_mean_of_gradient
 from relaxc.compiler.ir.program import (
     Apply,
     Assign,
@@ -31,10 +30,11 @@ from relaxc.compiler.ir.program import (
     assigns,
     expressions,
     flattened,
+    is_mean_of_gradient,
     reads,
 )
-from relaxc.kinds import ExchangeKind
-from relaxc.protocol.scalar_expressions import evaluate
+from relaxc.plan.enums import ExchangeKind
+from relaxc.plan.scalar_expressions import evaluate
 
 GRAD = Read("grad")
 ONE_OVER_WORKERS = Apply("/", (Constant(1.0), Read("workers")))

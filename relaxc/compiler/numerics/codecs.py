@@ -9,7 +9,7 @@ functions, with x / 0 = 0. Fields are written in this way:
 - fitted: as fitted.py defines it;
 - floats: rounded to nearest even; each NaN is written as the same quiet NaN, without sign and payload.
 
-The fields of a message are converted to bytes and back as protocol/message_layout.py defines. Arrays of values and of
+The fields of a message are converted to bytes and back as plan/message_layout.py defines. Arrays of values and of
 bytes have one row for each block.
 """
 
@@ -38,8 +38,8 @@ from relaxc.compiler.ir.program import (
 )
 from relaxc.compiler.numerics.fitted import decode_block, encode_block
 from relaxc.compiler.numerics.functions import CODEC, REDUCE, Array, keep_where_nonfinite, power
-from relaxc.protocol.dct import coefficients, matrices
-from relaxc.protocol.message_layout import WireType, low_bits, parts, position_bytes
+from relaxc.plan.dct import coefficients, matrices
+from relaxc.plan.message_layout import WireType, low_bits, parts, position_bytes
 
 GOLDEN_RATIO_32 = np.uint32(0x9E3779B9)
 
@@ -109,7 +109,7 @@ def field_from_bytes(message: Array, wire: WireType, items: int, real: np.dtype[
 
 
 def positions_to_bytes(indices: Array, items: int) -> Array:
-    """Encode sorted indices in [0, items) with Elias-Fano coding (see protocol/message_layout.py)."""
+    """Encode sorted indices in [0, items) with Elias-Fano coding (see plan/message_layout.py)."""
     blocks, count = indices.shape
     bits = low_bits(count, items)
     low = (indices[:, :, None] >> np.arange(bits)) & 1
@@ -131,7 +131,7 @@ def positions_from_bytes(message: Array, count: int, items: int) -> Array:
 
 
 def _pack(levels: Array, bits: int) -> Array:
-    """Pack levels as protocol/message_layout.py defines it.
+    """Pack levels as plan/message_layout.py defines it.
 
     Each integer is split into parts, which are packed separately. For a part of p bits, element `i + k * stride` is
     stored in byte i at bit offset `k * p`.
@@ -161,7 +161,7 @@ def _unpack(message: Array, bits: int, items: int) -> Array:
     return levels
 
 
-# --- random numbers (protocol/random_numbers.py)
+# --- random numbers (plan/random_numbers.py)
 
 
 def random_bits(index: Array, key0: Array, key1: Array) -> Array:
@@ -202,7 +202,7 @@ def scatter(indices: Array, values: Array, elements: int) -> Array:
 
 
 def transform(function: str, rows: Array, side: int) -> Array:
-    """`dct` or `idct` of each row (protocol/dct.py)."""
+    """`dct` or `idct` of each row (plan/dct.py)."""
     out = np.empty_like(rows)
     for first, height, width in matrices(rows.shape[1], side):
         part = slice(first, first + height * width)
@@ -248,7 +248,7 @@ def encode(
 
     `value` is the part of a parameter that starts at offset `first`, which must be a block boundary. For codecs
     with `per tensor` or `per chunk` it is one block. `keys` seed stochastic rounding, and `shared` the shared random
-    mask (see protocol/random_numbers.parameter_keys). `states` are the encoder's, by default their initial values.
+    mask (see plan/random_numbers.parameter_keys). `states` are the encoder's, by default their initial values.
     """
     message = b""
     block = codec.layout.block_of(value.size)

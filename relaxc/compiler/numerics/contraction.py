@@ -13,7 +13,7 @@ from math import exp, isfinite
 from typing import TYPE_CHECKING, Any
 
 from relaxc.compiler.ir.program import Codec
-from relaxc.protocol.random_numbers import message_key, parameter_keys, permutation
+from relaxc.plan.random_numbers import message_key, parameter_keys, permutation
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

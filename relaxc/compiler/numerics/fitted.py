@@ -30,7 +30,7 @@ from typing import NamedTuple
 import numpy as np
 
 from relaxc.compiler.numerics.functions import Array
-from relaxc.protocol.message_layout import FITTED_HEADER_BYTES
+from relaxc.plan.message_layout import FITTED_HEADER_BYTES
 
 F32 = np.float32
 

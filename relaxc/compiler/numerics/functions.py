@@ -12,7 +12,7 @@ Where IEEE 754 and numpy leave a choice, these rules decide:
   reciprocal if the exponent is negative; other powers, exp, log and log2 are computed in f64 and rounded once;
 - logb(x) is the exponent of x as in IEEE 754, which is floor(log2(abs(x))) without rounding: -inf for 0, inf for inf;
 - a comparison gives 1 or 0, and a condition is true if it is not 0;
-- sums are in the order that protocol/message_layout.py defines; min and max of a block are NaN if an element is NaN,
+- sums are in the order that plan/message_layout.py defines; min and max of a block are NaN if an element is NaN,
   and +0 rather than -0.
 """
 
@@ -26,10 +26,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from relaxc.compiler.ir.program import Apply, Constant, Expression, Optimizer, Read, Reduce, SelfWeight, name_of
-from relaxc.protocol import scalar_expressions
-from relaxc.protocol.message_layout import LANES
-from relaxc.protocol.scalar_expressions import MAX_PRODUCT_EXPONENT
-from relaxc.protocol.topology.topology import Topology
+from relaxc.plan import scalar_expressions
+from relaxc.plan.message_layout import LANES
+from relaxc.plan.scalar_expressions import MAX_PRODUCT_EXPONENT
+from relaxc.plan.topology.topology import Topology
 
 Array = NDArray[Any]
 Function = Callable[..., Any]
@@ -177,7 +177,7 @@ def host_number(e: Expression, numbers: Mapping[str, float], self_weights: SelfW
 
 
 def _plain(e: Expression, self_weights: SelfWeights) -> Any:
-    """A host scalar in the form of protocol/scalar_expressions.py."""
+    """A host scalar in the form of plan/scalar_expressions.py."""
     match e:
         case Constant(value=value):
             return value
@@ -194,7 +194,7 @@ def _plain(e: Expression, self_weights: SelfWeights) -> Any:
 class Evaluator:
     """Evaluate the expressions of an algorithm in numpy, on one worker's tensor of one parameter.
 
-    Host scalars are computed in f64 (protocol/scalar_expressions.py). If a tensor is combined with host scalars, the
+    Host scalars are computed in f64 (plan/scalar_expressions.py). If a tensor is combined with host scalars, the
     largest subexpression that is a host scalar is computed first and rounded once to the arithmetic type. From there on
     each operation rounds to that type. Parameter scalars are arrays of shape ().
     """

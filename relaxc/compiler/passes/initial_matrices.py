@@ -14,8 +14,8 @@ from dataclasses import dataclass, field, replace
 
 from relaxc.compiler.ir.inference import Types, type_of
 from relaxc.compiler.ir.program import Expression, Matrix, Read, State, map_children, untransposed
-from relaxc.kinds import WHOLE
-from relaxc.manifest import Operand, SavedValuePlan
+from relaxc.plan.enums import WHOLE
+from relaxc.plan.manifest import Operand, SavedValuePlan
 
 
 def with_intermediate_values(

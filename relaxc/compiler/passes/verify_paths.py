@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from relaxc.compiler.ir.paths import ARRIVED, CODED, OWN_CODED, FusedKernel, PathBody, Paths, expressions
 from relaxc.compiler.ir.program import Reduce, reads, subexpressions
 from relaxc.compiler.ir.verifier import require
-from relaxc.kinds import ControlKind, Endpoint, OperandKind, OperationKind, Shape, Stage
-from relaxc.manifest import GRAD, Operand, OperationPlan, PathPlan, predicates_of
+from relaxc.plan.enums import ControlKind, Endpoint, OperandKind, OperationKind, Shape, Stage
+from relaxc.plan.manifest import GRAD, Operand, OperationPlan, PathPlan, predicates_of
 
 
 def verify_paths(paths: Paths) -> Paths:

@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from relaxc import units
+from relaxc.base import units
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.builtins import BUILT_IN, FIELDS, SCOPE, Where, arguments_text, arity
 from relaxc.compiler.spec.spec import Value
@@ -17,7 +17,7 @@ from relaxc.compiler.syntax import formatter, tree
 from relaxc.compiler.syntax.diagnostics import Collector, Label, Source, Span, SpecError, did_you_mean, join_words
 from relaxc.compiler.syntax.formatter import short_text
 from relaxc.compiler.syntax.parser import parse, parse_expression
-from relaxc.protocol.scalar_expressions import evaluate
+from relaxc.plan.scalar_expressions import evaluate
 
 ARITHMETIC = ("+", "-", "*", "/", "^")
 

@@ -14,10 +14,10 @@ from statistics import mean
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from relaxc.choice.builds import build_default_plans
-from relaxc.supervisor import supervised
+from relaxc.autotune.builds import build_default_plans
+from relaxc.base.supervisor import supervised
+from relaxc.base.units import format_seconds
 from relaxc.tools.hosts.hosts import Link, hosts_or_loopback, loopback_hosts
-from relaxc.units import format_seconds
 
 SCRIPT = Path(__file__).with_name("train.py")
 STEP = re.compile(r"step +(\d+) +(\S+) s(?: +held-out loss (\S+))?")
@@ -32,7 +32,7 @@ PROGRAMS = {
 """The command that runs for each printed program name. `make demo` activates no environment, so PATH may lack them."""
 ENVIRONMENT = {"OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
 """Each worker gets one thread, and c10d doesn't warn that it can't look up the name of an emulated host."""
-BUILD = [sys.executable, "-c", "from relaxc.choice.builds import build_default_plans; build_default_plans()"]
+BUILD = [sys.executable, "-c", "from relaxc.autotune.builds import build_default_plans; build_default_plans()"]
 NICENESS = 10
 STEPS_TO_AVERAGE = 40
 

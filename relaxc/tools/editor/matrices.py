@@ -10,7 +10,7 @@ from relaxc.compiler.ir.inference import infer_types
 from relaxc.compiler.ir.program import Assign, Body, Let, Matrix, Read, flattened, subexpressions
 from relaxc.compiler.syntax.diagnostics import Source, Span, SpecError
 from relaxc.compiler.syntax.parser import parse
-from relaxc.protocol.extents import describe_extent
+from relaxc.plan.extents import describe_extent
 from relaxc.tools.editor.analysis import check_file
 from relaxc.tools.editor.highlighting import Highlight, highlights
 

@@ -12,7 +12,7 @@ from pygls.lsp.server import LanguageServer
 from pygls.uris import from_fs_path
 from pygls.workspace import PositionCodec
 
-from relaxc import resources
+from relaxc.base import resources
 from relaxc.compiler.syntax import formatter
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Label, Severity, Source, SpecError
 from relaxc.compiler.syntax.parser import parse

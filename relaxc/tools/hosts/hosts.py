@@ -19,12 +19,12 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from typing import IO, Any
 
+from relaxc.base.units import format_seconds
 from relaxc.build import cache
 from relaxc.build.cache import on_stderr
 from relaxc.build.compiler import compile_file, find
 from relaxc.errors import BuildError, UsageError
-from relaxc.planner.network_text import parse_measures
-from relaxc.units import format_seconds
+from relaxc.predict.network_text import parse_measures
 
 INTERFACE = "eth0"
 FIRST_ADDRESS = IPv4Address("10.77.0.1")

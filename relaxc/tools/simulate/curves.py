@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from relaxc.base.units import format_seconds
 from relaxc.errors import ModelError, UsageError
 from relaxc.tools.simulate.training import Training
-from relaxc.units import format_seconds
 
 PICTURES = (".png", ".svg", ".pdf")
 STYLE = "body{font:16px sans-serif;max-width:70em;margin:2em auto;padding:0 1em} svg{max-width:100%;height:auto}"

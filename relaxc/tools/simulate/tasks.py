@@ -12,12 +12,12 @@ import numpy as np
 import torch
 from torch import nn
 
+from relaxc.base.user_code import describe, import_object
 from relaxc.compiler.numerics.functions import Array
+from relaxc.compiler.reference.vectorized import Rows
 from relaxc.errors import ModelError, UsageError
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.vectorized import Rows
-from relaxc.training.model.training_objects import SECOND_MOMENT, setting_of, state_key
-from relaxc.user_code import describe, import_object
+from relaxc.model.training_objects import SECOND_MOMENT, setting_of, state_key
+from relaxc.plan.parameters import Parameter
 
 MakeOptimizer = Callable[[Mapping[str, nn.Parameter]], torch.optim.Optimizer]
 """Makes the optimizer of one worker from its parameters by name."""

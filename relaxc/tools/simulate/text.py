@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 
 from relaxc.compiler.numerics.functions import Array
+from relaxc.model.trace.module_roles import roles_of
 from relaxc.tools.simulate.transformer import CharTransformer, Size
-from relaxc.trace.module_roles import roles_of
 
 SIZE = Size(context=32, width=48, layers=2)
 BATCH = 8

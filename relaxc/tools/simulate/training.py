@@ -11,10 +11,10 @@ import numpy as np
 from relaxc.compiler.analysis.summary import async_blocks_of
 from relaxc.compiler.ir.program import Program, exchanges
 from relaxc.compiler.numerics.functions import Array
-from relaxc.reference.async_schedule import FixedDelay
-from relaxc.reference.interpreter import Interpreter
-from relaxc.reference.replay import Workers
-from relaxc.reference.vectorized import VectorizedInterpreter, runs_in_lockstep
+from relaxc.compiler.reference.async_schedule import FixedDelay
+from relaxc.compiler.reference.interpreter import Interpreter
+from relaxc.compiler.reference.replay import Workers
+from relaxc.compiler.reference.vectorized import VectorizedInterpreter, runs_in_lockstep
 from relaxc.tools.simulate.tasks import LoadedTask, TorchOptimizer
 
 LOSS_POINTS = 60

@@ -1,4 +1,4 @@
-// The orthonormal cosine transform of a block, which is seen as a matrix with rows of SIDE elements. relaxc/protocol/dct.py
+// The orthonormal cosine transform of a block, which is seen as a matrix with rows of SIDE elements. relaxc/plan/dct.py
 // defines it and the order of its sums.
 #pragma once
 #include "relaxrt/cosine.h"

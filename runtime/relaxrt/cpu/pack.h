@@ -1,4 +1,4 @@
-// Packs items of 1 to 8 bits, as relaxc/protocol/message_layout.py defines it.
+// Packs items of 1 to 8 bits, as relaxc/plan/message_layout.py defines it.
 //
 // The width is split into powers of two, lowest first: 5 bits are a part of 1 bit and a part of 4. A part of p bits puts the
 // items i, i + stride, i + 2 * stride, ... into byte i, p bits each.

@@ -1,4 +1,4 @@
-// Sums over a block, in the order that relaxc/protocol/message_layout.py defines.
+// Sums over a block, in the order that relaxc/plan/message_layout.py defines.
 #pragma once
 #include "relaxrt/reduction.h"
 

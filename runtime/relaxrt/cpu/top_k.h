@@ -1,4 +1,4 @@
-// A top-k field: the k elements of a block with the largest absolute values. relaxc/protocol/message_layout.py defines its
+// A top-k field: the k elements of a block with the largest absolute values. relaxc/plan/message_layout.py defines its
 // layout, and relaxc/compiler/numerics/codecs.py which of equal elements are kept.
 //
 // The elements are not sorted. The search depends on the size of the block, the result does not:

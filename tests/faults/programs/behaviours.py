@@ -28,9 +28,9 @@ from torch import nn
 from waiting import until
 from worker_processes import NEVER
 
+from relaxc.comm import process_groups
 from relaxc.elastic.store import serve
 from relaxc.tools.hosts import in_host
-from relaxc.training.comm import process_groups
 
 
 def run(job):
@@ -93,7 +93,7 @@ def train(job, log):
     """
     join(job)
     is_ready = False
-    on_wait = "relaxc.training.comm.failure.FailureMonitor.on_wait"
+    on_wait = "relaxc.comm.failure.FailureMonitor.on_wait"
     control.call_before(on_wait, lambda: log("waiting"), lambda: is_ready)
     model, optimizer, relaxed = attach(job)
     for _ in range(3):
@@ -119,7 +119,7 @@ def arrive(job, log):
     join(job)
     if job.get("late"):
         log.wait_for("go")
-    control.call_before("relaxc.training.detection.WaitLog.update", lambda: log("waiting"), lambda: True)
+    control.call_before("relaxc.comm.failure_detector.WaitLog.update", lambda: log("waiting"), lambda: True)
     model, optimizer, relaxed = attach(job, timeout=job.get("timeout", NEVER))
     step(model, optimizer, job["rank"])
     relaxed.detach()
@@ -341,7 +341,7 @@ def store(job, log):
 
 def die_amid_a_round(_log, membership):
     """End when the first bucket of a program's exchange has been sent, and before the others are."""
-    from relaxc.training.exchange.transfers import TransferCache
+    from relaxc.worker.exchange.transfers import TransferCache
 
     send_bucket = TransferCache.send_bucket
 
@@ -357,7 +357,7 @@ def die_amid_a_round(_log, membership):
 def leave_a_round(log, membership):
     """End this worker's wait for the first bucket of one round, as a failure elsewhere may do."""
     from relaxc.elastic.member import ViewMonitor
-    from relaxc.training.exchange.transfers import TransferCache
+    from relaxc.worker.exchange.transfers import TransferCache
 
     monitors, connect, wait = [], ViewMonitor.__init__, TransferCache.wait
 

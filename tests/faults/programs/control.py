@@ -14,7 +14,7 @@ from waiting import until
 from worker_processes import NEVER
 
 import relaxc
-from relaxc.training.comm import process_groups
+from relaxc.comm import process_groups
 
 
 class Log:

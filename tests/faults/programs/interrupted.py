@@ -16,19 +16,19 @@ import torch
 from torch import nn
 from waiting import until
 
+from relaxc.comm import collectives
 from relaxc.tools.hosts import in_host
-from relaxc.training.comm import collectives
-from relaxc.training.state.entries import entries
+from relaxc.worker.state.entries import entries
 
 PLACES = {
     "step": "torch.optim.Adam.zero_grad",
     "agreeing": "relaxc.elastic.membership.Membership._agree",
-    "connecting": "relaxc.training.comm.group_addresses._read_all",
+    "connecting": "relaxc.comm.group_addresses._read_all",
     "handover": "relaxc.elastic.handover.broadcast_object",
-    "every": "relaxc.training.session.AttachedPlan.every",
-    "consensus": "relaxc.training.worker.blocks.consensus",
-    "clipping": "relaxc.training.worker.replicated_gradients.average",
-    "detach": "relaxc.training.session.AttachedPlan.detach",
+    "every": "relaxc.attach.attached_plan.AttachedPlan.every",
+    "consensus": "relaxc.worker.blocks.consensus",
+    "clipping": "relaxc.worker.replicated_gradients.average",
+    "detach": "relaxc.attach.attached_plan.AttachedPlan.detach",
 }
 """The functions before which a worker can send itself a signal."""
 

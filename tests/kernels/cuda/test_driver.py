@@ -13,24 +13,24 @@ from launch_sizes import blocks_of, message_bytes
 from torch import nn
 
 import relaxc
-from relaxc import pipeline, plan_builder
+from relaxc.attach.plan import Plan, open_plan
+from relaxc.base.resources import folder
 from relaxc.build import compiler, nvrtc
 from relaxc.build import kernels as cuda_kernels
 from relaxc.build.kernels import Targets
 from relaxc.build.plan_directory import usable_library
 from relaxc.build.runtime_library import load_runtime
+from relaxc.compiler import driver, pipeline
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import Kernels
 from relaxc.compiler.codegen.plan import program_plan
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.errors import BuildError, ModelError, RelaxError
-from relaxc.protocol.message_layout import Field
-from relaxc.protocol.parameters import Parameter
-from relaxc.resources import folder
-from relaxc.training.model.parameters import read_parameters
-from relaxc.training.plan import Plan, open_plan
-from relaxc.training.setup import kernels as devices
-from relaxc.training.setup import memory_check
+from relaxc.model.parameters import read_parameters
+from relaxc.plan.message_layout import Field
+from relaxc.plan.parameters import Parameter
+from relaxc.worker.setup import kernels as devices
+from relaxc.worker.setup import memory_check
 
 CUDA0 = torch.device("cuda", 0)
 CODED = "relax gradients { compress = 8bit }\n"
@@ -39,7 +39,7 @@ GPUS = (Parameter(0, "weight", (8, 5), "f32"),)
 
 def compiled(targets: Targets, text: str = CODED) -> Plan:
     spec = pipeline.to_spec(Source("<text>", text), {})
-    return open_plan(plan_builder.build(pipeline.to_checked(spec), {}, "text", GPUS, targets=targets))
+    return open_plan(driver.build(pipeline.to_checked(spec), {}, "text", GPUS, targets=targets))
 
 
 @pytest.fixture(scope="module")
@@ -90,7 +90,7 @@ def test_kernels_for_a_newer_gpu_are_compiled_and_cached(monkeypatch: pytest.Mon
 def test_a_cubin_has_only_the_kernels_of_the_dtypes_that_are_asked_for() -> None:
     """The plan is for no particular model. One cubin is built with the plan, and one for a newer GPU afterwards."""
     checked = pipeline.to_checked(pipeline.to_spec(Source("<text>", "relax gradients { compress = bf16 }"), {}))
-    plan = open_plan(plan_builder.build(checked, {}, "text", None, targets=Targets(False, ("sm_80",), ("f16",))))
+    plan = open_plan(driver.build(checked, {}, "text", None, targets=Targets(False, ("sm_80",), ("f16",))))
     assert plan.folder is not None
     kernels = [kernel for body in plan.manifest.bodies for kernel in body.kernels]
     for capability in ((8, 0), (9, 0)):
@@ -170,7 +170,7 @@ def launches() -> list[Any]:
 
 
 def test_the_runtime_and_the_protocol_have_the_same_message_layout(runtime: Any) -> None:
-    """protocol/message_layout.py computes offsets of segments in Python, device_call.cpp in C++."""
+    """plan/message_layout.py computes offsets of segments in Python, device_call.cpp in C++."""
     seen: set[tuple[Field, ...]] = set()
     for launch in launches():
         made = runtime.LaunchPlan(**devices._launch(launch))

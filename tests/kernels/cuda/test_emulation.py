@@ -16,7 +16,7 @@ from kernel_inputs import drawn, run_emulated, same
 
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
-from relaxc.manifest import LaunchPlan
+from relaxc.plan.manifest import LaunchPlan
 
 THREADS = 64
 ALL = "0xFFFFFFFFu"

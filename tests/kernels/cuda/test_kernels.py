@@ -19,7 +19,7 @@ from launch_sizes import message_bytes
 from table_codec import table_codec
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.ir.program import Codec, exchanges

@@ -12,8 +12,8 @@ from cuda_launcher import of_a_library
 from kernel_cases import by_routes, fitted_kernels, fused_kernels, of_specs
 from waiting import HANG
 
+from relaxc.base.resources import folder
 from relaxc.compiler.codegen.cuda import emit_cuda
-from relaxc.resources import folder
 
 pytestmark = pytest.mark.slow
 

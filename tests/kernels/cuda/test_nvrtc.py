@@ -16,15 +16,15 @@ from cases import round_robin
 from nvrtc_of_torch import check_compiling_without_torch
 from waiting import HANG
 
-from relaxc import pipeline
+from relaxc.base.resources import folder
 from relaxc.build import kernels, nvrtc
 from relaxc.build.nvrtc import Compiled
 from relaxc.cli import main
+from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.plan import PlanSources, emit
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.errors import BuildError
-from relaxc.protocol.parameters import Parameter
-from relaxc.resources import folder
+from relaxc.plan.parameters import Parameter
 
 F32 = (Parameter(0, "weight", (300, 7), "f32"),)
 SAMPLE = {"bytegrad": None, "choco": F32, "one_bit_adam": F32, "topk": None, "moniqua": F32, "dgc": F32,

@@ -18,7 +18,7 @@ def serve(address):
     from ports import free_port
     from torchrun import fork_workers
 
-    import relaxc.adapters.ddp.models  # noqa: F401
+    import relaxc.integrations.ddp.models  # noqa: F401
 
     def launch(script, environment, output):
         os.environ.clear()

@@ -13,8 +13,8 @@ from torch.distributed._composable.replicate import replicate
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.distributed.fsdp import fully_shard
 
-from relaxc.choice.timer import StepTimer
-from relaxc.choice.times import StepSample
+from relaxc.autotune.timer import StepTimer
+from relaxc.autotune.times import StepSample
 
 
 def show(case, text):

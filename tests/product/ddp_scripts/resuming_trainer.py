@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import nn
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
-from relaxc.adapters.ddp.wrapper import model_of
+from relaxc.integrations.ddp.wrapper import model_of
 
 SIZE, STEPS_AFTER_SWITCH = 256, 20
 

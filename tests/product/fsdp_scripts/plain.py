@@ -263,8 +263,8 @@ def checkpoint():
 
 
 def has_chosen_plan(model):
-    from relaxc.adapters.ddp.wrapper import model_of
-    from relaxc.adapters.fsdp.composable import _chosen
+    from relaxc.integrations.ddp.wrapper import model_of
+    from relaxc.integrations.fsdp.patch import _chosen
 
     if model in _chosen:
         return _chosen[model].precision is not None

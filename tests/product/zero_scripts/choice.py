@@ -10,7 +10,7 @@ import engines
 import torch.distributed as dist
 from simulated_link import simulated_link
 
-from relaxc.training.worker.worker import Worker
+from relaxc.worker.worker import Worker
 
 
 def finish_with_zeros(worker, finish=Worker.finish):

@@ -302,7 +302,7 @@ def noise(stage, words):
     run_steps(engine, words, 4 if "late" in words else 0)
     master = engine.basic_optimizer.param_groups[0]["params"][0].data
     engine.basic_optimizer.register_step_post_hook(lambda *_: master.add_(torch.randn_like(master), alpha=1e-3))
-    with patch("relaxc.adapters.cut.equal_replicas.COMPARE_EVERY", 3):
+    with patch("relaxc.integrations.hsdp.equal_replicas.COMPARE_EVERY", 3):
         return run_steps(engine, words)
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from filelock import FileLock
 
-from relaxc import resources
+from relaxc.base import resources
 from relaxc.build import cache
 from relaxc.cli import main
 from relaxc.errors import BuildError

@@ -7,11 +7,11 @@ import msgspec
 import pytest
 
 import relaxc
-from relaxc import manifest
 from relaxc.build import compiler, plan_directory
 from relaxc.build.plan_directory import LISTING, MANIFEST, read_plan, usable_library, write_plan
 from relaxc.errors import BuildError
-from relaxc.manifest import Manifest
+from relaxc.plan import manifest
+from relaxc.plan.manifest import Manifest
 
 
 def plan(**fields: object) -> Manifest:

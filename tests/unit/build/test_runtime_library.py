@@ -16,7 +16,7 @@ from types import SimpleNamespace
 import pytest
 from waiting import HANG
 
-from relaxc.adapters.internals.versions import advise_of_new_torch
+from relaxc.base.torch_compat.versions import advise_of_new_torch
 from relaxc.build import cache, compiler, runtime_library
 from relaxc.cli import main
 from relaxc.errors import BuildError

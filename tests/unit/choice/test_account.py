@@ -10,9 +10,9 @@ from unittest.mock import Mock
 import pytest
 from log_lines import logged
 
-from relaxc.choice.account import Account, PlanPeriod, _write, describe
-from relaxc.choice.times import StepSample
-from relaxc.run_environment import REPORT
+from relaxc.autotune.summary import Account, PlanPeriod, _write, describe
+from relaxc.autotune.times import StepSample
+from relaxc.base.run_environment import REPORT
 
 DDP_BYTES = 1_000_000
 

@@ -11,8 +11,8 @@ import torch
 from waiting import until
 
 import relaxc
+from relaxc.autotune.builds import PlanBuild
 from relaxc.build.runtime_library import build_runtime
-from relaxc.choice.builds import PlanBuild
 
 CPU = torch.device("cpu")
 
@@ -52,7 +52,7 @@ def test_a_plan_in_the_cache_is_ready_at_once_without_a_compiler(monkeypatch: py
     first = PlanBuild("bf16", CPU, ["f32"])
     until(lambda: first.is_ready or first.error)
     monkeypatch.setenv("CXX", "false")
-    monkeypatch.setattr("relaxc.choice.builds.BackgroundCall", None)
+    monkeypatch.setattr("relaxc.autotune.builds.BackgroundCall", None)
     assert PlanBuild("bf16", CPU, ["f32"]).plan == first.plan is not None
 
 

@@ -7,10 +7,10 @@ import itertools
 import pytest
 from invented_efficiencies import invent
 
-from relaxc.choice.policy import STEPS_BEFORE_RETRY, STEPS_BEFORE_RETURN, Policy, waits_notably
-from relaxc.choice.times import SAMPLES, TypicalStep
-from relaxc.planner.precisions import PRECISIONS, Candidate, Estimate, Workload
-from relaxc.protocol.parameters import Parameter
+from relaxc.autotune.policy import STEPS_BEFORE_RETRY, STEPS_BEFORE_RETURN, Policy, waits_notably
+from relaxc.autotune.times import SAMPLES, TypicalStep
+from relaxc.plan.parameters import Parameter
+from relaxc.predict.cost_model import PRECISIONS, Candidate, Estimate, Workload
 
 FOUR_BITS, THREE_BITS, TWO_BITS = PRECISIONS
 MATRIX = Parameter(0, "weight", (1000, 1000), "f32")

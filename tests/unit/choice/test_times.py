@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from relaxc.choice.reports import MOST_STEPS, StepReport, merge, steps_until_read, steps_until_report
-from relaxc.choice.search import Search
-from relaxc.choice.times import SAMPLES, StepSample, TypicalStep, merge_samples, typical_step
-from relaxc.choice.traffic import StepSize
+from relaxc.autotune.reports import MOST_STEPS, StepReport, merge, steps_until_read, steps_until_report
+from relaxc.autotune.search import Search
+from relaxc.autotune.times import SAMPLES, StepSample, TypicalStep, merge_samples, typical_step
+from relaxc.autotune.traffic import StepSize
 
 
 def step_of(*waits_by_process: list[float]) -> TypicalStep:

@@ -13,12 +13,12 @@ from invented_efficiencies import invent
 from sample_plans import profile_of
 
 import relaxc
-from relaxc import pipeline
-from relaxc.adapters.ddp.wrapper import plan_of
+from relaxc.base.run_environment import SPEC
 from relaxc.cli.commands import COMMANDS, GROUPS, make_parser
 from relaxc.cli.main import status
 from relaxc.cli.run import STARTUP
-from relaxc.run_environment import SPEC
+from relaxc.compiler import pipeline
+from relaxc.integrations.ddp.wrapper import plan_of
 
 TEXT = "relax gradients { delay = 1 }"
 MODEL = ["--model", "m", "--sample", "s", "--workers", "4"]

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from relaxc.base.resources import is_plan
 from relaxc.cli.main import status
-from relaxc.resources import is_plan
 
 MODEL = """
 from torch import nn

@@ -8,12 +8,12 @@ from statistics import median
 
 import pytest
 
-from relaxc import pipeline
 from relaxc.cli.explain import explain
 from relaxc.cli.main import status
+from relaxc.compiler import pipeline
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.planner import measurements, ranking
+from relaxc.predict import efficiency, ranking
 
 
 def explained(text: str, workers: tuple[int, ...] = (4,), analyzed: tuple[int, ...] = ()) -> str:
@@ -33,7 +33,7 @@ def test_each_shipped_spec(name: str) -> None:
     "spec", ["compress=8bit,topology=ring,delay=2", "relax weights { delay = 2, compress = 8bit }"]
 )
 def test_the_measured_efficiency_is_shown(spec: str, capsys: pytest.CaptureFixture[str]) -> None:
-    values = [each.efficiency for each in measurements.shipped().of("compress=8bit, topology=ring, delay=2")]
+    values = [each.efficiency for each in efficiency.shipped().of("compress=8bit, topology=ring, delay=2")]
     assert status(["explain", spec]) == 0
     shown = capsys.readouterr().out
     assert f"\nefficiency: {median(values):.2f} ({min(values):.2f} to {max(values):.2f}) with 4 workers\n" in shown

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from relaxc import __version__, resources
+from relaxc import __version__
+from relaxc.base import resources
 from relaxc.cli import main, spec_commands
 from relaxc.errors import BuildError
 

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from invented_efficiencies import invent
 
+from relaxc.base.units import format_seconds
 from relaxc.cli import main
-from relaxc.planner.profile import measure
-from relaxc.planner.profile.profile import estimated_profile
+from relaxc.model.profile import measure
+from relaxc.model.profile.profile import estimated_profile
 from relaxc.tools.simulate.tasks import load_task
-from relaxc.units import format_seconds
 
 MODEL = """
 import numpy as np

@@ -13,7 +13,7 @@ import pytest
 from invented_efficiencies import invent
 
 from relaxc.cli import main
-from relaxc.schedule.timeline import LANES
+from relaxc.predict.simulator.timeline import LANES
 
 MODEL = """
 from torch import nn
@@ -54,7 +54,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.chdir(tmp_path)
     invent(monkeypatch)
     ticks = SimpleNamespace(perf_counter=itertools.count(0, 1e-5).__next__)  # the choices depend on the measured times
-    monkeypatch.setattr("relaxc.planner.profile.measure.time", ticks)
+    monkeypatch.setattr("relaxc.model.profile.measure.time", ticks)
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.delitem(sys.modules, "toy_to_predict", raising=False)
     return tmp_path

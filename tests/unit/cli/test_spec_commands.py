@@ -9,8 +9,8 @@ import pytest
 
 from relaxc.cli.main import status
 from relaxc.compiler.spec import library
-from relaxc.planner.families import Family
-from relaxc.planner.ranking import RECOMMENDED
+from relaxc.predict.families import Family
+from relaxc.predict.ranking import RECOMMENDED
 
 
 def test_a_summary_is_the_first_sentence_without_its_source() -> None:

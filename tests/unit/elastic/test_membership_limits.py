@@ -12,9 +12,9 @@ import pytest
 from detectors import answering_socket
 from waiting import HANG
 
+from relaxc.comm.failure_detector import Process
 from relaxc.elastic import replica
 from relaxc.elastic.replica import Start, count_start, seconds_to_wait
-from relaxc.training.detection import Process
 
 ENDED = Process("ended", "127.0.0.1", 1)
 LAUNCHER = """

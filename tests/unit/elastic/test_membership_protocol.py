@@ -12,6 +12,7 @@ from cases import examples
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from relaxc.comm.failure_detector import Process
 from relaxc.elastic.protocol import (
     LEFT,
     Application,
@@ -28,7 +29,6 @@ from relaxc.elastic.protocol import (
     preferred_view,
 )
 from relaxc.elastic.store import parse_log
-from relaxc.training.detection import Process
 
 
 def member(id: str, host: str = "h", min_workers: int = 1, facts: str = "") -> Member:

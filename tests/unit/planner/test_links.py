@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from relaxc.planner.network import LinearCost, Network, all_reduce_cost
+from relaxc.predict.network import LinearCost, Network, all_reduce_cost
 
 
 def test_the_slowest_link_of_the_ring_counts() -> None:

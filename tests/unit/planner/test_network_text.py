@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from relaxc.base.units import format_rate, format_seconds
 from relaxc.errors import ModelError
-from relaxc.planner.network import DEFAULT_LATENCY, LinearCost
-from relaxc.planner.network_text import describe_network, parse_network
-from relaxc.units import format_rate, format_seconds
+from relaxc.predict.network import DEFAULT_LATENCY, LinearCost
+from relaxc.predict.network_text import describe_network, parse_network
 
 
 @pytest.mark.parametrize(

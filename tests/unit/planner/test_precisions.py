@@ -7,7 +7,10 @@ from dataclasses import replace
 import pytest
 from invented_efficiencies import invent
 
-from relaxc.planner.precisions import (
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.schedule.mean_bytes import ddp_bytes, mean_bytes
+from relaxc.plan.schedule.plan_schedule import schedule_plan
+from relaxc.predict.cost_model import (
     LOCAL_STEPS,
     PRECISIONS,
     Candidate,
@@ -17,11 +20,8 @@ from relaxc.planner.precisions import (
     best,
     much_faster_local_steps,
 )
-from relaxc.planner.ranking import manifest_of
-from relaxc.planner.traffic import gpt2_parameters
-from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.mean_bytes import ddp_bytes, mean_bytes
-from relaxc.schedule.plan_schedule import schedule_plan
+from relaxc.predict.ranking import manifest_of
+from relaxc.predict.traffic import gpt2_parameters
 
 MATRIX, VECTOR = Parameter(0, "weight", (1024, 1024), "f32"), Parameter(0, "bias", (1 << 20,), "f32")
 EMBEDDING = replace(MATRIX, name="table", roles=("embedding",))

@@ -13,14 +13,14 @@ import msgspec
 import pytest
 from invented_efficiencies import DELAYED, invent
 
-from relaxc.planner.network import network_from_rates
-from relaxc.planner.network_text import parse_network
-from relaxc.planner.precisions import PRECISIONS
-from relaxc.planner.predict.forecast import Forecast
-from relaxc.planner.profile.profile import estimated_profile
-from relaxc.planner.ranking import RECOMMENDED, Target, efficiency_of, manifest_of, predict_plan, rank
-from relaxc.planner.traffic import gpt2_parameters
-from relaxc.protocol.parameters import Parameter
+from relaxc.model.profile.profile import estimated_profile
+from relaxc.plan.parameters import Parameter
+from relaxc.predict.cost_model import PRECISIONS
+from relaxc.predict.network import network_from_rates
+from relaxc.predict.network_text import parse_network
+from relaxc.predict.ranking import RECOMMENDED, Target, efficiency_of, manifest_of, predict_plan, rank
+from relaxc.predict.simulator.forecast import Forecast
+from relaxc.predict.traffic import gpt2_parameters
 
 GPT2 = gpt2_parameters()
 STEPS = [json.loads(line) for line in (Path(__file__).parents[3] / "benchmarks/steps/links.jsonl").open()]
@@ -121,8 +121,8 @@ def test_predictions_hold_against_measured_steps(row: dict) -> None:
 def test_the_ranking_needs_no_torch_and_is_the_same_in_each_process() -> None:
     program = """
 import sys
-from relaxc.planner import network_text, ranking, traffic
-from relaxc.planner.profile.profile import estimated_profile
+from relaxc.predict import network_text, ranking, traffic
+from relaxc.model.profile.profile import estimated_profile
 profile = estimated_profile(traffic.gpt2_parameters(), 0.5, "cuda")
 print(ranking.rank(ranking.Target(profile, network_text.parse_network("1Gbps"), 4)))
 assert "torch" not in sys.modules

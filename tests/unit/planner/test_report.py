@@ -13,9 +13,9 @@ import pytest
 from sample_plans import manifest_of, network_with, profile_of
 from waiting import HANG
 
-from relaxc.planner.predict.forecast import Forecast
-from relaxc.planner.report import bucket_rows, chart, schedule_reasons, summary
-from relaxc.schedule.timeline import Activity, Timeline
+from relaxc.predict.report import bucket_rows, chart, schedule_reasons, summary
+from relaxc.predict.simulator.forecast import Forecast
+from relaxc.predict.simulator.timeline import Activity, Timeline
 from relaxc.tools.page import LEFT, WIDTH, Advice, PageContent, drawing, page, trace_events
 
 HALF = Timeline(

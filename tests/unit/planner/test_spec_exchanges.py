@@ -5,18 +5,18 @@ from __future__ import annotations
 import pytest
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.ir.program import Body
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.planner.traffic import (
+from relaxc.plan.schedule.mean_bytes import MeanBytes, mean_bytes
+from relaxc.plan.schedule.plan_schedule import Schedule
+from relaxc.predict.traffic import (
     describe_exchange,
     first_iteration,
     roundings,
     schedule_statement,
     sent_in,
 )
-from relaxc.schedule.mean_bytes import MeanBytes, mean_bytes
-from relaxc.schedule.plan_schedule import Schedule
 
 CODE = 1_000_000 + 8 * -(-1_000_000 // 512)
 """The bytes of a million elements with 8bit: 1 for each element and 8 for each block."""

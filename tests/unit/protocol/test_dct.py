@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from relaxc.protocol.dct import coefficients, cosine, matrices
+from relaxc.plan.dct import coefficients, cosine, matrices
 
 
 @pytest.mark.parametrize("length", [1, 2, 3, 7, 8, 64, 127, 128])

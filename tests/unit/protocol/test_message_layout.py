@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from relaxc.protocol.message_layout import Field, Layout, WireType, parts, position_bytes
+from relaxc.plan.message_layout import Field, Layout, WireType, parts, position_bytes
 
 MINMAX8 = Layout(
     512,

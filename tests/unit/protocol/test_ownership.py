@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from relaxc.protocol.message_layout import Field, Layout, WireType, owned, shares
+from relaxc.plan.message_layout import Field, Layout, WireType, owned, shares
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 5, 8])

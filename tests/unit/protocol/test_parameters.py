@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from relaxc.protocol.parameters import Parameter, assign, matches
+from relaxc.plan.parameters import Parameter, assign, matches
 
 WEIGHT = Parameter(0, "layers.0.norm.weight", (64,), "bf16")
 

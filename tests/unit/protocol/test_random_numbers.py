@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from relaxc.compiler.numerics.codecs import chosen
-from relaxc.protocol.random_numbers import (
+from relaxc.plan.random_numbers import (
     geometric,
     parameter_keys,
     permutation,

@@ -9,7 +9,7 @@ import pytest
 from route_verifier import verify_gather, verify_route
 
 from relaxc.compiler.ir.verifier import VerifyError
-from relaxc.protocol.routes import (
+from relaxc.plan.routes import (
     GATHER,
     ROUTES,
     Kernel,
@@ -21,8 +21,8 @@ from relaxc.protocol.routes import (
     Run,
     Send,
 )
-from relaxc.protocol.topology.registry import TOPOLOGIES
-from relaxc.protocol.topology.topology import Topology
+from relaxc.plan.topology.registry import TOPOLOGIES
+from relaxc.plan.topology.topology import Topology
 
 FEEDBACKS = ("none", "worker", "both")
 Change = Callable[[int, RouteOperation], RouteOperation | None]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from relaxc.protocol.routes import ROUTES, Message, Receive, Run, Send, gather_kernels, gather_phases
+from relaxc.plan.routes import ROUTES, Message, Receive, Run, Send, gather_kernels, gather_phases
 
 
 @pytest.mark.parametrize("route", ROUTES.values(), ids=ROUTES)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from relaxc.protocol.scalar_expressions import FUNCTIONS, evaluate, names
+from relaxc.plan.scalar_expressions import FUNCTIONS, evaluate, names
 
 INF, NAN = math.inf, math.nan
 

@@ -11,9 +11,9 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Placement, Replicate, Shard, distribute_tensor
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from relaxc.adapters.internals.sharded_parameter import first_element, local_part, part_of
-from relaxc.protocol.parameters import Parameter, elements_before, largest_part, matches
-from relaxc.schedule.buckets import buckets_by_size
+from relaxc.base.torch_compat.sharded_parameter import first_element, local_part, part_of
+from relaxc.plan.parameters import Parameter, elements_before, largest_part, matches
+from relaxc.plan.schedule.buckets import buckets_by_size
 
 SHAPES = [(65, 8), (65,), (8, 65), (8,)]
 

@@ -12,11 +12,7 @@ from route_messages import run_messages
 
 from relaxc.compiler.ir.program import Codec, Exchange, Read
 from relaxc.compiler.numerics.codecs import decode, encode, passes_check, round_to
-from relaxc.protocol.message_layout import Layout
-from relaxc.protocol.parameters import Parameter
-from relaxc.protocol.topology.mixing import weights
-from relaxc.protocol.topology.topology import Topology
-from relaxc.reference.exchange import (
+from relaxc.compiler.reference.exchange import (
     Encoded,
     ExchangeInstance,
     Residuals,
@@ -24,6 +20,10 @@ from relaxc.reference.exchange import (
     encoding_keys,
     run_exchange,
 )
+from relaxc.plan.message_layout import Layout
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.topology.mixing import weights
+from relaxc.plan.topology.topology import Topology
 
 Array = np.ndarray[Any, Any]
 

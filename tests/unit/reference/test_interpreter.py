@@ -11,15 +11,15 @@ import pytest
 from route_messages import MessageInterpreter
 from unchecked_programs import lower
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.ir.program import Program
 from relaxc.compiler.numerics.codecs import round_to
+from relaxc.compiler.reference.interpreter import Interpreter
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.protocol.parameters import Parameter
-from relaxc.protocol.random_numbers import geometric
-from relaxc.protocol.topology.mixing import matrix, weights
-from relaxc.protocol.topology.topology import Topology
-from relaxc.reference.interpreter import Interpreter
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.random_numbers import geometric
+from relaxc.plan.topology.mixing import matrix, weights
+from relaxc.plan.topology.topology import Topology
 
 Array = np.ndarray[Any, Any]
 SEED, RATE, SIZE = 11, 0.1, 33

@@ -8,10 +8,10 @@ import torch
 from matrix_specs import LOWRANK, MATRIX_SPECS
 from reference_runs import program_of
 
-from relaxc.protocol.matrices import OF_ONE_MATRIX, compute
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.interpreter import Interpreter
-from relaxc.reference.vectorized import VectorizedInterpreter
+from relaxc.compiler.reference.interpreter import Interpreter
+from relaxc.compiler.reference.vectorized import VectorizedInterpreter
+from relaxc.plan.matrices import OF_ONE_MATRIX, compute
+from relaxc.plan.parameters import Parameter
 
 SHAPES = ((7, 5), (3, 4, 2), (6,), (), (0, 3), (1, 9), (64, 3))
 PARAMETERS = [Parameter(n, f"p{n}", shape, "f64" if n != 6 else "f32") for n, shape in enumerate(SHAPES)]

@@ -12,16 +12,16 @@ import pytest
 import references.asynchronous as reference
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.ir.program import Program
+from relaxc.compiler.reference.async_schedule import APPLY, WAIT, AsyncRound, FixedDelay, Peers
+from relaxc.compiler.reference.interpreter import Interpreter
+from relaxc.compiler.reference.replay import Workers, read_record
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.protocol.parameters import Parameter
-from relaxc.protocol.random_numbers import message_key, parameter_keys
-from relaxc.protocol.topology.mixing import weights
-from relaxc.protocol.topology.topology import Topology
-from relaxc.reference.async_schedule import APPLY, WAIT, AsyncRound, FixedDelay, Peers
-from relaxc.reference.interpreter import Interpreter
-from relaxc.reference.replay import Workers, read_record
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.random_numbers import message_key, parameter_keys
+from relaxc.plan.topology.mixing import weights
+from relaxc.plan.topology.topology import Topology
 
 SIZE, RATE = 6, 0.1
 PARAMETERS = [Parameter(0, "p", (SIZE,), "f64")]
@@ -165,7 +165,7 @@ def moments(recorder: Recorder, workers: int, drawn: bool) -> dict[tuple[int, in
 
 
 def noise(worker: int, round: int) -> Any:
-    """The draws of the first encoding of a program (protocol/random_numbers.py)."""
+    """The draws of the first encoding of a program (plan/random_numbers.py)."""
     key0, key1 = map(np.uint32, parameter_keys(message_key(3, round, 0, worker), 0))
     mixed = np.arange(SIZE, dtype=np.uint32) ^ key0
     for add in (key1, np.uint32(0)):

@@ -10,13 +10,13 @@ import pytest
 from cases import one_in
 from extremes import EXTREMES
 
-from relaxc import pipeline
+from relaxc.base.resources import folder
+from relaxc.compiler import pipeline
 from relaxc.compiler.ir.program import Program
+from relaxc.compiler.reference.interpreter import Interpreter
+from relaxc.compiler.reference.vectorized import VectorizedInterpreter, runs_in_lockstep
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.interpreter import Interpreter
-from relaxc.reference.vectorized import VectorizedInterpreter, runs_in_lockstep
-from relaxc.resources import folder
+from relaxc.plan.parameters import Parameter
 
 PARAMETERS = [Parameter(0, "a", (30, 43), "f32"), Parameter(1, "b", (7,), "bf16"), Parameter(2, "c", (), "f64"),
               Parameter(3, "d", (513,), "f16")]  # fmt: skip

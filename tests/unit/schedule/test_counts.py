@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 from sample_plans import manifest_of
 
-from relaxc.kinds import ActionKind
-from relaxc.planner.traffic import gpt2_parameters
-from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.plan_schedule import Schedule, schedule_plan
-from relaxc.schedule.routes import ALL_RANKS, pipeline_depth, window_bytes
+from relaxc.plan.enums import ActionKind
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.schedule.plan_schedule import Schedule, schedule_plan
+from relaxc.plan.schedule.routes import ALL_RANKS, pipeline_depth, window_bytes
+from relaxc.predict.traffic import gpt2_parameters
 
 GPT2 = gpt2_parameters()
 WAITS = (ActionKind.TO_HOST, ActionKind.READ_SUM, ActionKind.WRITE_SUM)

@@ -8,11 +8,11 @@ import manual_plans as by_hand
 import pytest
 
 from relaxc.errors import ModelError
-from relaxc.manifest import CodecPlan, Manifest
-from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.buckets import buckets_by_size
-from relaxc.schedule.plan_schedule import govern, schedule_plan, unused_bodies
-from relaxc.schedule.routes import chunk_bytes, cut_pieces, cut_whole, residual_of
+from relaxc.plan.manifest import CodecPlan, Manifest
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.schedule.buckets import buckets_by_size
+from relaxc.plan.schedule.plan_schedule import govern, schedule_plan, unused_bodies
+from relaxc.plan.schedule.routes import chunk_bytes, cut_pieces, cut_whole, residual_of
 
 KIB = 1024
 MATRICES = (">=", "ndim", 2)

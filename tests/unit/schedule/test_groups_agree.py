@@ -13,14 +13,14 @@ import pytest
 from cases import one_in
 from sample_plans import manifest_of
 
-from relaxc.manifest import Manifest, TransferPlan
-from relaxc.protocol.parameters import Parameter
-from relaxc.protocol.topology.registry import unsupported_size
-from relaxc.protocol.topology.topology import from_plain
-from relaxc.resources import folder
-from relaxc.schedule.plan_schedule import schedule_plan
-from relaxc.schedule.routes import PeerSchedule
-from relaxc.schedule.transfers import Piece, schedule_transfer
+from relaxc.base.resources import folder
+from relaxc.plan.manifest import Manifest, TransferPlan
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.schedule.plan_schedule import schedule_plan
+from relaxc.plan.schedule.routes import PeerSchedule
+from relaxc.plan.schedule.transfers import Piece, schedule_transfer
+from relaxc.plan.topology.registry import unsupported_size
+from relaxc.plan.topology.topology import from_plain
 
 SPECS = sorted(path.stem for path in folder("specs").glob("*.relax"))
 PARAMETERS = [

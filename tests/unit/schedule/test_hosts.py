@@ -6,12 +6,12 @@ from collections import Counter
 
 import pytest
 
-from relaxc import pipeline
-from relaxc.kinds import ActionKind
-from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.hosts import Placement, planned_workers, schedule_of_process
-from relaxc.schedule.memory_use import count_memory
-from relaxc.schedule.plan_schedule import schedule_plan
+from relaxc.compiler import pipeline
+from relaxc.plan.enums import ActionKind
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.schedule.hosts import Placement, planned_workers, schedule_of_process
+from relaxc.plan.schedule.memory_use import count_memory
+from relaxc.plan.schedule.plan_schedule import schedule_plan
 
 MODEL = [Parameter(0, "a", (700, 1000), "f32"), Parameter(1, "b", (30, 50), "f32")]
 

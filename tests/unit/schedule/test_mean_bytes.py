@@ -6,10 +6,10 @@ from statistics import mean
 
 import pytest
 
-from relaxc import pipeline
-from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.mean_bytes import mean_bytes, own_mean_bytes
-from relaxc.schedule.plan_schedule import schedule_plan
+from relaxc.compiler import pipeline
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.schedule.mean_bytes import mean_bytes, own_mean_bytes
+from relaxc.plan.schedule.plan_schedule import schedule_plan
 
 MODEL = [Parameter(0, "a", (700, 1000), "bf16"), Parameter(1, "b", (3,), "f32"), Parameter(2, "c", (1500,), "f64")]
 WORKERS = 6

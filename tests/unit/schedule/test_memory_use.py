@@ -6,11 +6,11 @@ import pytest
 from cases import one_in, pairs
 from matrix_specs import MATRIX_SPECS, QUANTIZED
 
-from relaxc import pipeline
+from relaxc.base.resources import folder
+from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.plan import emit
 from relaxc.compiler.spec import library
-from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
-from relaxc.resources import folder
+from relaxc.predict.traffic import bytes_per_parameter, gpt2_parameters
 
 GPT2 = gpt2_parameters()
 EMBEDDING = GPT2[0].elements / sum(p.elements for p in GPT2)

@@ -6,14 +6,14 @@ from collections import Counter
 
 import pytest
 
-from relaxc import pipeline
-from relaxc.kinds import ActionKind
-from relaxc.manifest import Manifest
-from relaxc.planner.traffic import describe_memory, gpt2_parameters
-from relaxc.schedule.hosts import Placement
-from relaxc.schedule.memory_use import planned_memory
-from relaxc.schedule.plan_schedule import schedule_plan
-from relaxc.schedule.shares import Shares
+from relaxc.compiler import pipeline
+from relaxc.plan.enums import ActionKind
+from relaxc.plan.manifest import Manifest
+from relaxc.plan.schedule.hosts import Placement
+from relaxc.plan.schedule.memory_use import planned_memory
+from relaxc.plan.schedule.plan_schedule import schedule_plan
+from relaxc.plan.schedule.shares import Shares
+from relaxc.predict.traffic import describe_memory, gpt2_parameters
 
 GPT2 = gpt2_parameters()
 SMALL = gpt2_parameters(layers=2, width=256, tokens=20_000, positions=256)

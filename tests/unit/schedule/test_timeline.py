@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from relaxc.schedule.timeline import Activity, busy, clip_spans, limiting_lane, merge_spans
+from relaxc.predict.simulator.timeline import Activity, busy, clip_spans, limiting_lane, merge_spans
 
 
 def link(start: float, end: float, bucket: int = 0) -> Activity:

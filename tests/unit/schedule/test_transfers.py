@@ -8,10 +8,10 @@ from collections.abc import Callable
 import manual_plans as by_hand
 import pytest
 
-from relaxc.manifest import TransferPlan
-from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.routes import Range
-from relaxc.schedule.transfers import Piece, TransferSchedule, schedule_transfer
+from relaxc.plan.manifest import TransferPlan
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.schedule.routes import Range
+from relaxc.plan.schedule.transfers import Piece, TransferSchedule, schedule_transfer
 
 MEMBERS = [Parameter(2, "c", (1100,), "f32"), Parameter(1, "b", (3,), "f32"), Parameter(0, "a", (0,), "f32")]
 PIECE_BYTES = 600

@@ -11,10 +11,10 @@ from role_models import ARCHITECTURES, TOKENS, Architecture
 from torch import nn
 from torch.nn import functional
 
-from relaxc.planner.traffic import gpt2_parameters
-from relaxc.trace.graph import Sample, as_sample
-from relaxc.trace.module_roles import roles_of
-from relaxc.trace.tracer import trace_model
+from relaxc.model.trace.graph import Sample, as_sample
+from relaxc.model.trace.module_roles import roles_of
+from relaxc.model.trace.tracer import trace_model
+from relaxc.predict.traffic import gpt2_parameters
 
 ROLES = ("embedding", "output", "norm", "bias", "tied", "transposed")
 OF_LIBRARY = [name for name, each in ARCHITECTURES.items() if each.class_name]

@@ -18,9 +18,9 @@ from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.utils.checkpoint import checkpoint
 
-from relaxc.manifest import ModelTrace
-from relaxc.trace.graph import Sample
-from relaxc.trace.tracer import LIMIT, trace_model
+from relaxc.model.trace.graph import Sample
+from relaxc.model.trace.tracer import LIMIT, trace_model
+from relaxc.plan.manifest import ModelTrace
 
 X = torch.ones(2, 4)
 

@@ -6,7 +6,7 @@ import pytest
 from loops import plan
 
 from relaxc.elastic.protocol import MemberProgress
-from relaxc.training.state.taking import states_changed_at_start
+from relaxc.worker.state.taking import states_changed_at_start
 
 
 @pytest.mark.slow

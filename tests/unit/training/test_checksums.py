@@ -7,8 +7,8 @@ import math
 import pytest
 import torch
 
-from relaxc.training.comm.collectives import BASE, MODULUS, checksums
-from relaxc.training.worker.drift import make_sketch
+from relaxc.comm.collectives import BASE, MODULUS, checksums
+from relaxc.worker.checks.drift import make_sketch
 
 
 def test_a_checksum_is_the_polynomial_of_its_own_tensor_wherever_parts_end() -> None:

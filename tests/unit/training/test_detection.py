@@ -15,14 +15,14 @@ from detectors import answering_socket, silent_socket
 from waiting import HANG, until
 
 import relaxc
-from relaxc.schedule.routes import PeerSchedule
-from relaxc.training import detection
-from relaxc.training.detection import ENDED, Answer, FailureDetector, Lost, NoAnswer, Process, Tracker, WaitLog, ask
-from relaxc.training.network_interface import listen_as_gloo
+from relaxc.comm import failure_detector
+from relaxc.comm.failure_detector import ENDED, Answer, FailureDetector, Lost, NoAnswer, Process, Tracker, WaitLog, ask
+from relaxc.comm.network_interface import listen_as_gloo
+from relaxc.plan.schedule.routes import PeerSchedule
 
 PROGRAM = """
 import ctypes, os, time
-from relaxc.training.detection import own_socket
+from relaxc.comm.failure_detector import own_socket
 own_socket().start()
 own_socket().record_event(7)
 end, other_end = os.pipe()
@@ -129,11 +129,11 @@ def test_detection_says_that_it_lacks_file_descriptors_and_goes_on(caplog: pytes
 def test_a_long_wait_is_logged_again_when_it_has_doubled(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(detection, "time", SimpleNamespace(monotonic=lambda: 100))
+    monkeypatch.setattr(failure_detector, "time", SimpleNamespace(monotonic=lambda: 100))
     log = WaitLog("rank 0")
     for seconds in (1, 29, 31, 45, 63, 70, 2, 31):
         log.update("attach", 100 - seconds, lambda: "rank 3")
-    assert detection.LONG_WAIT == 30
+    assert failure_detector.LONG_WAIT == 30
     assert [message.split(" s ")[1] for message in caplog.messages] == ["in attach for rank 3"] * 3
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from relaxc.training.state.optimizer_states import load_exactly
+from relaxc.elastic.optimizer_states import load_exactly
 
 
 def test_float32_states_of_bfloat16_weights_are_not_rounded() -> None:

@@ -8,9 +8,9 @@ import pytest
 from sample_plans import manifest_of
 
 from relaxc.errors import ModelError
-from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.plan_schedule import schedule_plan
-from relaxc.training.setup import memory_check
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.schedule.plan_schedule import schedule_plan
+from relaxc.worker.setup import memory_check
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pickle
 import pytest
 import torch
 
-from relaxc.adapters.loop.hooks import ScalerHooks, has_fused_unscaling
+from relaxc.attach.loop_hooks import ScalerHooks, has_fused_unscaling
 from relaxc.errors import ExchangeError
 
 

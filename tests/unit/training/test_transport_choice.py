@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 import relaxc
+from relaxc.comm.transport import Vote, check_transport, choose_transport
 from relaxc.errors import ExchangeError
-from relaxc.schedule.transport import nccl_obstacle
-from relaxc.training.comm.transport import Vote, check_transport, choose_transport
+from relaxc.plan.schedule.transport import nccl_obstacle
 
 AUTO, NCCL, GLOO = Vote("auto"), Vote("nccl"), Vote("gloo")
 FAR, OFFLOADED = Vote("auto", drawback="the link is long"), Vote("auto", "the plan is offloaded")

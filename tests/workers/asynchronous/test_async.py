@@ -198,7 +198,7 @@ relax with both"""
 def applies_late(rank: int, workers: int) -> int:
     """The exchange of rank 1 is applied two iterations late, so its next one starts two iterations after that of rank
     0."""
-    from relaxc.training.asynchronous.async_exchange import AsyncExchange
+    from relaxc.worker.asynchronous.async_exchange import AsyncExchange
 
     weights, optimizer, relaxed = start(rank, IN_STEP)
     (exchange,) = relaxed._programs.async_exchanges.exchanges
@@ -372,7 +372,7 @@ def times_out_at_the_limit(rank: int, workers: int) -> str:
     weights, optimizer, _relaxed = start(rank, LIMITED, timeout=HANG)
     until(lambda: rank == 0)
     clock = SimpleNamespace(monotonic=itertools.count(time.monotonic(), 2 * HANG).__next__, sleep=time.sleep)
-    with patch("relaxc.training.asynchronous.async_exchange.time", clock):
+    with patch("relaxc.worker.asynchronous.async_exchange.time", clock):
         return refused("RX0623", lambda: [step(weights, optimizer, rank) for _ in range(10)])
 
 

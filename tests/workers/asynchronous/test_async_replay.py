@@ -14,11 +14,11 @@ from cases import pairs, some_of
 from pool import Pool
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.plan import SEED
+from relaxc.compiler.reference.replay import read_record, replay
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.replay import read_record, replay
+from relaxc.plan.parameters import Parameter
 
 SHAPES = {"a": ((40, 30), "f32"), "b": ((7,), "f32"), "c": ((5, 120), "f64")}
 PARAMETERS = [Parameter(n, name, shape, dtype) for n, (name, (shape, dtype)) in enumerate(SHAPES.items())]

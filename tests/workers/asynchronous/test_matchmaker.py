@@ -17,10 +17,10 @@ from detectors import answering_socket, silent_socket
 from torch._C._distributed_c10d import PrefixStore
 from waiting import HANG, until
 
-from relaxc.training.asynchronous import matchmaking
-from relaxc.training.asynchronous.matchmaking import Match, Matchmaker, MatchRequest
-from relaxc.training.comm.failure import FailureLog
-from relaxc.training.detection import FailureDetector, Tracker
+from relaxc.comm.failure import FailureLog
+from relaxc.comm.failure_detector import FailureDetector, Tracker
+from relaxc.worker.asynchronous import matchmaking
+from relaxc.worker.asynchronous.matchmaking import Match, Matchmaker, MatchRequest
 
 
 @pytest.fixture(params=one_in(3, ["tcp", "file", "hash"]))

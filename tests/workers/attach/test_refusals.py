@@ -17,7 +17,7 @@ from torch import nn
 import relaxc
 from relaxc.build.plan_directory import MANIFEST, write_plan
 from relaxc.build.runtime_library import MODULE, carried_name, runtime_identity
-from relaxc.manifest import encode
+from relaxc.plan.manifest import encode
 
 
 class Holder(nn.Module):
@@ -195,8 +195,8 @@ def test_a_tensor_that_is_too_large_to_be_one_block(spec: str) -> None:
     from types import SimpleNamespace
 
     from relaxc.errors import ModelError
-    from relaxc.protocol.parameters import Parameter
-    from relaxc.training.setup import scheduling
+    from relaxc.plan.parameters import Parameter
+    from relaxc.worker.setup import scheduling
 
     def fit(text: str, elements: int) -> None:
         manifest, read = loops.plan(text).manifest, SimpleNamespace(parameters=[Parameter(0, "w", (elements,), "bf16")])

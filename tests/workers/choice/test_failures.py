@@ -28,12 +28,12 @@ from torch import nn
 from waiting import HANG, until
 
 import relaxc
-from relaxc.adapters.internals.sharded_parameter import local_part
-from relaxc.choice import chooser
-from relaxc.choice import model as chosen
-from relaxc.choice.check import BLOCK
+from relaxc.autotune import model as chosen
+from relaxc.autotune import tuner
+from relaxc.autotune.check import BLOCK
+from relaxc.base.torch_compat.sharded_parameter import local_part
 from relaxc.errors import ExchangeError
-from relaxc.training.worker.worker import Worker
+from relaxc.worker.worker import Worker
 
 # --- connections
 
@@ -76,10 +76,10 @@ def with_failing_start(rank: int, workers: int, function: str, seconds: float) -
 @pytest.mark.parametrize(
     ("function", "seconds"),
     [
-        ("choice.model.start_worker", 0.1),
-        ("training.comm.process_groups.connect", HANG),
-        ("training.comm.group_addresses._open_connections", 0.5),
-        pytest.param("training.setup.steps.make_engine", HANG, marks=SLOW),
+        ("autotune.model.start_worker", 0.1),
+        ("comm.process_groups.connect", HANG),
+        ("comm.group_addresses._open_connections", 0.5),
+        pytest.param("worker.setup.steps.make_engine", HANG, marks=SLOW),
     ],
 )
 def test_a_failure_to_connect_ends_the_choice_with_one_line(pool: Pool, function: str, seconds: float) -> None:
@@ -94,7 +94,7 @@ def with_failing_second_plan(rank: int, workers: int) -> list[str]:
         optimizer = loops.sgd(model)
         plans = train(model, optimizer, link, 30)
         link.wait = 10 * SLOW_LINK
-        with failing(rank, "training.setup.steps.make_engine"):
+        with failing(rank, "worker.setup.steps.make_engine"):
             plans += train(model, optimizer, link, 40)
         assert in_order(plans) == [TORCH, "four_bits"] and model.is_attached, link.lines
     assert_equal_on_all_ranks(model.parameters())
@@ -200,7 +200,7 @@ def test_the_residual_of_a_spike_that_is_not_finite_is_no_fault(pool: Pool) -> N
 
 
 def with_nan_in_each_step(rank: int, workers: int) -> list[str]:
-    with simulated_link("ab", SLOW_LINK) as link, patch.object(chooser, "PAUSE_AFTER_UNCHECKED", 20):
+    with simulated_link("ab", SLOW_LINK) as link, patch.object(tuner, "PAUSE_AFTER_UNCHECKED", 20):
         model = relaxc.DistributedDataParallel(nn.Linear(64, 64, bias=False))
         inputs = torch.ones(64)
 

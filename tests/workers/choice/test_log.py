@@ -19,10 +19,10 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
 import relaxc
-from relaxc.adapters.ddp.wrapper import model_of
-from relaxc.choice import search
-from relaxc.choice.account import describe
-from relaxc.choice.traffic import ReplicaLayout
+from relaxc.autotune import search
+from relaxc.autotune.summary import describe
+from relaxc.autotune.traffic import ReplicaLayout
+from relaxc.integrations.ddp.wrapper import model_of
 
 SWITCH = (
     r"step \d+: a step computes for 100 ms and waits for .*, so the run switches to (\w+) for a trial: "

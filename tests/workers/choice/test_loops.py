@@ -19,8 +19,8 @@ from torch import nn
 from torch.distributed.algorithms.join import Join
 
 import relaxc
-from relaxc.adapters.ddp.wrapper import model_of
-from relaxc.choice.observer import span_of
+from relaxc.autotune.observer import span_of
+from relaxc.integrations.ddp.wrapper import model_of
 
 STEPS = 20
 """Within these steps a run on a slow link has tried and kept its first plan."""

@@ -31,7 +31,7 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 import relaxc
-from relaxc.choice.memory import NCCL_RESERVE
+from relaxc.autotune.memory import NCCL_RESERVE
 
 
 class WithSparseGradients(nn.Module):
@@ -256,7 +256,7 @@ def test_a_plan_goes_on_with_a_new_optimizer(pool: Pool) -> None:
 def with_little_memory(rank: int, workers: int, has_views: bool) -> list[str]:
     """Rank 1 has memory for the plan only if DDP's buckets count as freed."""
     elements = sum(weight.numel() for weight in loops.mlp().parameters())
-    free = patch("relaxc.training.setup.memory_check.available_bytes", lambda: elements if rank else 1 << 40)
+    free = patch("relaxc.worker.setup.memory_check.available_bytes", lambda: elements if rank else 1 << 40)
     with simulated_link("ab", 10 * SLOW_LINK) as link:
         model = relaxc.DistributedDataParallel(loops.mlp(), gradient_as_bucket_view=has_views)
         with free:
@@ -275,7 +275,7 @@ def test_a_plan_must_fit_into_the_memory_of_each_worker(pool: Pool, has_views: b
 
 
 def with_nccl(rank: int, workers: int) -> None:
-    free = patch("relaxc.training.setup.memory_check.available_bytes", lambda: NCCL_RESERVE)
+    free = patch("relaxc.worker.setup.memory_check.available_bytes", lambda: NCCL_RESERVE)
     nccl = patch("torch.distributed.get_backend_config", return_value="cpu:nccl")
     with simulated_link("ab", SLOW_LINK) as link, free, nccl:
         model = relaxc.DistributedDataParallel(loops.mlp())

@@ -28,8 +28,8 @@ from simulated_link import simulated_link
 from torch import nn
 
 import relaxc
-from relaxc.choice import chooser
-from relaxc.choice.timer import StepTimer
+from relaxc.autotune import tuner
+from relaxc.autotune.timer import StepTimer
 
 STEPS = 20
 """Within these steps a run on a slow link has tried and kept its first plan."""
@@ -104,7 +104,7 @@ def capturing() -> Any:
     with (
         patch("torch.cuda.is_initialized", return_value=True),
         patch("torch.cuda.is_current_stream_capturing", return_value=True),
-        patch("relaxc.choice.timer.StepTimer._mark", side_effect=AssertionError),
+        patch("relaxc.autotune.timer.StepTimer._mark", side_effect=AssertionError),
     ):
         yield
 
@@ -236,8 +236,8 @@ def with_pauses(rank: int, workers: int) -> Any:
     now = [0.0]
     with (
         on_host("ab", rank),
-        patch.dict(chooser._choosers, clear=True),
-        patch("relaxc.choice.account._written_accounts"),
+        patch.dict(tuner._choosers, clear=True),
+        patch("relaxc.autotune.summary._written_accounts"),
     ):
         model = relaxc.DistributedDataParallel(loops.mlp())
         model.module[0].register_forward_hook(lambda *_: now.append(now[-1] + (1 if torch.is_grad_enabled() else 100)))

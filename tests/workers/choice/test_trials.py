@@ -31,7 +31,7 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
 import relaxc
-from relaxc.adapters.ddp.wrapper import model_of
+from relaxc.integrations.ddp.wrapper import model_of
 
 
 def with_hook(model: Any, hook: str) -> Any:
@@ -45,7 +45,7 @@ def with_hook(model: Any, hook: str) -> Any:
 def on_fast_link(rank: int, workers: int, hook: str) -> list[str]:
     plain = with_hook(nn.parallel.DistributedDataParallel(loops.mlp()), hook)
     groups = len(dist.distributed_c10d._world.pg_map)
-    refused = patch("relaxc.choice.model.start_worker", side_effect=AssertionError)
+    refused = patch("relaxc.autotune.model.start_worker", side_effect=AssertionError)
     with simulated_link("ab", FAST_LINK) as link, refused:
         wrapped = with_hook(relaxc.DistributedDataParallel(loops.mlp()), hook)
         for model in (plain, wrapped):
@@ -184,7 +184,7 @@ def test_a_sharded_run_chooses_anew_when_the_script_unfreezes_a_layer(pool: Pool
 def with_chunked_loss(rank: int, workers: int) -> None:
     from torch.distributed.fsdp import fully_shard
 
-    from relaxc.adapters.fsdp.composable import _call_method
+    from relaxc.integrations.fsdp.patch import _call_method
 
     with simulated_link("ab", SLOW_LINK) as link:
         module, head = loops.mlp(), nn.Linear(3, 3)

@@ -14,12 +14,12 @@ import pytest
 from pool import Pool
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.base.resources import folder
+from relaxc.compiler import pipeline
 from relaxc.compiler.analysis.summary import split_gradient_exchange
 from relaxc.compiler.ir.program import Codec
 from relaxc.compiler.numerics.codecs import decode, encode
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.resources import folder
 
 pytestmark = pytest.mark.slow
 

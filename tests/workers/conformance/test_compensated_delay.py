@@ -10,7 +10,7 @@ from pool import Pool
 from same_members import end_view, same_members
 from torch import nn
 
-from relaxc.pipeline import manifest_of, read_spec
+from relaxc.compiler.pipeline import manifest_of, read_spec
 
 SPEC = "relax gradients { delay = 1 }"
 CLIP = 0.3

@@ -12,14 +12,14 @@ from pool import Pool
 from route_messages import MessageInterpreter
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.base.resources import folder
+from relaxc.compiler import pipeline
 from relaxc.compiler.analysis.summary import split_gradient_exchange
 from relaxc.compiler.codegen.plan import SEED
 from relaxc.compiler.ir.program import Exchange, exchanges
+from relaxc.compiler.reference.interpreter import Interpreter
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.interpreter import Interpreter
-from relaxc.resources import folder
+from relaxc.plan.parameters import Parameter
 
 SIZES = {
     "scalar": (), "none": (0,), "one": (1,), "seven": (7,), "matrix": (20, 50), "prime": (4999,), "large": (130, 517),
@@ -183,7 +183,7 @@ def same_gradient(found: Any, wanted: Any, exact: bool, where: str) -> None:
 
 
 def same_residuals(state: dict[str, Any], interpreter: Interpreter, rank: int, workers: int) -> None:
-    from relaxc.protocol.message_layout import shares
+    from relaxc.plan.message_layout import shares
 
     for (_place, number), losses in interpreter.residuals.items():
         body = interpreter.program.bodies[interpreter.bodies[number]]

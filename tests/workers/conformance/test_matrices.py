@@ -16,9 +16,9 @@ from torch import nn
 
 import relaxc
 from relaxc.compiler.codegen.plan import SEED
-from relaxc.protocol.matrices import full_precision
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.interpreter import Interpreter
+from relaxc.compiler.reference.interpreter import Interpreter
+from relaxc.plan.matrices import full_precision
+from relaxc.plan.parameters import Parameter
 
 SHAPES = {
     "empty": (0, 3),

@@ -15,12 +15,12 @@ from extremes import EXTREMES
 from pool import Pool
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.base.resources import folder
+from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.plan import SEED
+from relaxc.compiler.reference.interpreter import Interpreter
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.interpreter import Interpreter
-from relaxc.resources import folder
+from relaxc.plan.parameters import Parameter
 
 SIZES = {
     "bias": (13,), "empty": (0,), "in_brain": (2049,), "in_double": (61, 17), "large": (70, 117), "matrix": (20, 50),

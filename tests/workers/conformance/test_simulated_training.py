@@ -13,10 +13,10 @@ from pool import Pool
 from verified_programs import to_program
 
 import relaxc
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.plan import SEED
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.protocol.parameters import Parameter
+from relaxc.plan.parameters import Parameter
 from relaxc.tools.simulate.tasks import LoadedTask, warm_up_and_cosine
 from relaxc.tools.simulate.training import weights_by_iteration
 

@@ -12,8 +12,8 @@ from pool import Pool
 from torch import nn
 
 import relaxc
-from relaxc.manifest import ModelTrace, WeightUse
-from relaxc.training.plan import Plan
+from relaxc.attach.plan import Plan
+from relaxc.plan.manifest import ModelTrace, WeightUse
 
 pytestmark = pytest.mark.slow
 

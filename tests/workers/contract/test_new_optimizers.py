@@ -13,7 +13,7 @@ from families import FAMILIES
 from pool import Pool
 
 import relaxc
-from relaxc.training.comm import deadlock
+from relaxc.comm import deadlock
 
 SPECS = {**FAMILIES, "late_updates": "late_updates"}
 

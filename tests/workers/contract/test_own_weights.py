@@ -13,7 +13,7 @@ from cases import some_of
 from pool import Pool
 
 import relaxc
-from relaxc.training.comm import deadlock
+from relaxc.comm import deadlock
 
 LOCAL = "relax with local_sgd { period = 4 }"
 DILOCO = "relax with diloco { period = 4, momentum = 0.5 }"

@@ -14,7 +14,7 @@ import relaxc
 from benchmarks.kinds.problems.problem import WORKERS
 from benchmarks.kinds.tasks import TASKS
 from benchmarks.kinds.training import Run, seed_batch, trained_parameters
-from relaxc.planner.measurements import measured
+from relaxc.predict.efficiency import measured
 
 pytestmark = pytest.mark.slow
 

@@ -13,8 +13,8 @@ import torch
 from pool import Pool
 from waiting import HANG, until
 
-from relaxc.training.comm.process_groups import CollectiveError, make_groups
-from relaxc.training.comm.rendezvous import rendezvous_of
+from relaxc.comm.process_groups import CollectiveError, make_groups
+from relaxc.comm.rendezvous import rendezvous_of
 
 BYTES = 1 << 26
 """The size of the message. It exceeds the buffers of both sockets."""

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from operands import operands
 
-from relaxc.manifest import (
+from relaxc.plan.manifest import (
     ControlPlan,
     ExchangePlan,
     FusedKernelPlan,
@@ -19,10 +19,10 @@ from relaxc.manifest import (
     SavedValuePlan,
     StatePlan,
 )
-from relaxc.protocol.random_numbers import geometric
-from relaxc.schedule.control_flow import Control, IterationControl, LazyScalars
-from relaxc.schedule.routes import PeerSchedule
-from relaxc.training.execution.lockstep_group import LockstepGroup, WorkerPlace, flatten, restore, take_snapshot
+from relaxc.plan.random_numbers import geometric
+from relaxc.plan.schedule.control_flow import Control, IterationControl, LazyScalars
+from relaxc.plan.schedule.routes import PeerSchedule
+from relaxc.worker.execution.lockstep_group import LockstepGroup, WorkerPlace, flatten, restore, take_snapshot
 
 SEED = 99
 

@@ -13,9 +13,9 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from waiting import HANG, until
 
 from relaxc.build import native
-from relaxc.schedule.transfers import ActionKind
-from relaxc.training.comm.process_groups import make_groups
-from relaxc.training.comm.rendezvous import rendezvous_of
+from relaxc.comm.process_groups import make_groups
+from relaxc.comm.rendezvous import rendezvous_of
+from relaxc.plan.schedule.transfers import ActionKind
 
 
 def start(engine: native.Engine, round: int, *actions: tuple[ActionKind, int]) -> tuple[Any, StorageWeakRef]:

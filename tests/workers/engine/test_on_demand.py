@@ -13,8 +13,8 @@ from matrix_specs import MATRIX_SPECS
 from pool import Pool
 from waiting import drain
 
-from relaxc.schedule import transfers
-from relaxc.training.exchange import buffers
+from relaxc.plan.schedule import transfers
+from relaxc.worker.exchange import buffers
 
 SHAPES = {"a": (33, 37), "unused": (700,), "c": (513,), "d": (40, 33)}
 LATE = "delay = 2, compensate = none"

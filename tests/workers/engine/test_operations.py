@@ -17,13 +17,13 @@ from pool import Pool
 from waiting import HANG, until
 
 from relaxc.build.runtime_library import load_runtime
-from relaxc.manifest import ExchangePlan, TransferPlan
-from relaxc.protocol.parameters import Parameter
-from relaxc.protocol.random_numbers import ALL_RANKS, message_key
-from relaxc.schedule.transfers import Action, Area, TransferSchedule, schedule_transfer
-from relaxc.training.comm.process_groups import make_groups
-from relaxc.training.comm.rendezvous import rendezvous_of
-from relaxc.training.exchange.messages import buffers_of, runtime_piece
+from relaxc.comm.process_groups import make_groups
+from relaxc.comm.rendezvous import rendezvous_of
+from relaxc.plan.manifest import ExchangePlan, TransferPlan
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.random_numbers import ALL_RANKS, message_key
+from relaxc.plan.schedule.transfers import Action, Area, TransferSchedule, schedule_transfer
+from relaxc.worker.exchange.messages import buffers_of, runtime_piece
 
 MEMBERS = [Parameter(0, "a", (1300,), "f32"), Parameter(1, "b", (7,), "f32"), Parameter(2, "c", (2100,), "f32")]
 ELEMENTS = sum(p.elements for p in MEMBERS)

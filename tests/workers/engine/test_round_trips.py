@@ -12,7 +12,7 @@ import torch
 from pool import Pool
 from torch import nn
 
-from relaxc.training.comm.process_groups import ProcessGroups
+from relaxc.comm.process_groups import ProcessGroups
 
 pytestmark = pytest.mark.slow
 

@@ -18,8 +18,7 @@ from pool import Pool
 from waiting import until
 
 from relaxc.build import native
-from relaxc.training import network_interface
-from relaxc.training.comm import process_groups
+from relaxc.comm import network_interface, process_groups
 
 SHAPES = {**dict.fromkeys("abcd", (140, 140)), "e": (50,), "f": (3,), "g": (700,)}
 SMALL = {"piece_bytes": 4000, "first_bucket_bytes": 1, "coded_bucket_bytes": 250, "bucket_bytes": 1}

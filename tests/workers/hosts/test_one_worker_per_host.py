@@ -23,18 +23,18 @@ from same_members import same_members
 from torch import nn
 
 import relaxc
-from relaxc.adapters.adapter import Adapter
-from relaxc.choice.memory import MARGIN
-from relaxc.choice.model import ChosenModel
+from relaxc.attach.adapter import Adapter
+from relaxc.attach.start import start_worker
+from relaxc.autotune.memory import MARGIN
+from relaxc.autotune.model import ChosenModel
+from relaxc.base.log import logger
+from relaxc.comm.collectives import checksum
 from relaxc.errors import ExchangeError
-from relaxc.log import logger
-from relaxc.schedule.memory_use import count_memory
-from relaxc.training.comm.collectives import checksum
-from relaxc.training.exchange.gradients import GradientBuckets
-from relaxc.training.model.parameters import describe_parameters
-from relaxc.training.model.training_objects import TrainingObjects
-from relaxc.training.start import start_worker
-from relaxc.training.state.entries import entries
+from relaxc.model.parameters import describe_parameters
+from relaxc.model.training_objects import TrainingObjects
+from relaxc.plan.schedule.memory_use import count_memory
+from relaxc.worker.exchange.gradients import GradientBuckets
+from relaxc.worker.state.entries import entries
 
 STEPS = 9
 slow = pytest.mark.slow

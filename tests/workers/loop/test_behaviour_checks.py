@@ -17,7 +17,7 @@ from log_lines import warned
 from pool import Pool
 from torch import nn
 
-from relaxc.training.worker import misuse
+from relaxc.worker.checks import misuse
 
 FAMILIES = {
     "exact": "relax gradients",

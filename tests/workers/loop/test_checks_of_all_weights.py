@@ -11,8 +11,8 @@ from pool import Pool
 from torch.utils._python_dispatch import TorchDispatchMode
 from weight_checks import Weights, costs_of_checks
 
-from relaxc.training.model.training_objects import TrainingObjects
-from relaxc.training.worker.replica_checks import FiniteValues
+from relaxc.model.training_objects import TrainingObjects
+from relaxc.worker.checks.replica_checks import FiniteValues
 
 
 class Operators(TorchDispatchMode):

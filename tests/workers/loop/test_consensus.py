@@ -13,8 +13,8 @@ from log_lines import warned
 from pool import Pool
 from torch import nn
 
+from relaxc.comm.process_groups import CollectiveError, ProcessGroups
 from relaxc.errors import ExchangeError
-from relaxc.training.comm.process_groups import CollectiveError, ProcessGroups
 
 CHOCO = "relax with choco { compress = 1bit }"
 AHEAD = "relax with dpsgd { topology = ring }"
@@ -147,7 +147,7 @@ def failed(rank: int, _workers: int) -> None:
     """The exchange fails halfway, as when a worker fails. The next one succeeds."""
     model, _, relaxed = trained(CHOCO, rank, 1)
     own = everything(model)
-    broken = patch("relaxc.training.comm.collectives._mean", side_effect=CollectiveError("connection closed by peer"))
+    broken = patch("relaxc.comm.collectives._mean", side_effect=CollectiveError("connection closed by peer"))
     with broken, pytest.raises(ExchangeError, match="RX0603"), relaxed.consensus():
         pytest.fail("it was entered")
     loops.same(everything(model), own)

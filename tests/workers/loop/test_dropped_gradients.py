@@ -13,7 +13,7 @@ from ports import free_port
 from torch import nn
 
 import relaxc
-from relaxc.training.worker import passes
+from relaxc.worker import passes
 
 LATE = "relax gradients { delay = 1, compensate = none }"
 

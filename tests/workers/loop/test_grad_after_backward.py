@@ -46,10 +46,10 @@ def test_grad_is_the_mean_when_backward_returns(pool: Pool, workers: int) -> Non
 
 
 def coded_as_interpreted(rank: int, workers: int) -> None:
-    from relaxc import pipeline
+    from relaxc.compiler import pipeline
+    from relaxc.compiler.reference.interpreter import Interpreter
     from relaxc.compiler.syntax.diagnostics import Source
-    from relaxc.reference.interpreter import Interpreter
-    from relaxc.training.model.parameters import read_parameters
+    from relaxc.model.parameters import read_parameters
 
     program = to_program(pipeline.to_spec(Source("spec", loops.CODED), {}))
     model = loops.mlp()

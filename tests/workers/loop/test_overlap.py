@@ -20,8 +20,8 @@ from torch.utils.checkpoint import checkpoint
 from waiting import drain, until
 
 import relaxc
-from relaxc.manifest import PathPlan
-from relaxc.training.session import AttachedPlan
+from relaxc.attach.attached_plan import AttachedPlan
+from relaxc.plan.manifest import PathPlan
 
 SPECS = {
     "powersgd": "powersgd",

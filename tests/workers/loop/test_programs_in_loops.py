@@ -16,7 +16,7 @@ from pool import Pool
 from torch import nn
 from waiting import time_out, while_waiting
 
-from relaxc.training.comm.failure import IDLE_AFTER
+from relaxc.comm.failure import IDLE_AFTER
 
 ATC = "relax with dpsgd_atc"
 AHEAD = "relax with dpsgd"

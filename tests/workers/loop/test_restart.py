@@ -8,7 +8,7 @@ import torch
 from families import FAMILIES
 from pool import Pool
 
-from relaxc.training.state.taking import take_kept
+from relaxc.worker.state.taking import take_kept
 
 SPECS = {**FAMILIES, "updates": "late_updates"}
 SYNCHRONOUS = [family for family in SPECS if family != "asynchronous"]

@@ -16,8 +16,8 @@ from pool import Pool
 from pretended_hosts import on_host
 from same_members import same_members
 
+from relaxc.comm import deadlock
 from relaxc.errors import ExchangeError
-from relaxc.training.comm import deadlock
 
 STEPS = 8
 BAD_STEPS = (3, 4, 7)

@@ -11,9 +11,9 @@ from pool import Pool
 from torch import nn
 
 import relaxc
+from relaxc.comm.collectives import decode, encode
 from relaxc.elastic.handover_messages import _copy
-from relaxc.training.comm.collectives import decode, encode
-from relaxc.training.state.optimizer_states import plain_tensors, without_data
+from relaxc.elastic.optimizer_states import plain_tensors, without_data
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ from pool import Pool
 from torch import nn
 
 import relaxc
-from relaxc.training.exchange import transfers
+from relaxc.worker.exchange import transfers
 
 ZERO_COPY = "algorithm pair() { step weight += mix(weight, ring) - weight }\nrelax with pair\n"
 COPIED = (

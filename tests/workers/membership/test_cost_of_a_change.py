@@ -14,9 +14,9 @@ from loops import plan
 from pool import Pool
 from same_members import end_view, same_members
 
+from relaxc.comm import group_addresses
+from relaxc.comm.process_groups import ProcessGroups
 from relaxc.elastic.store import StoreConnection
-from relaxc.training.comm import group_addresses
-from relaxc.training.comm.process_groups import ProcessGroups
 
 pytestmark = pytest.mark.slow
 

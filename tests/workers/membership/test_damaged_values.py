@@ -17,7 +17,7 @@ from ports import free_port
 
 from relaxc.elastic import handover_messages
 from relaxc.errors import ExchangeError
-from relaxc.training.state.entries import entries
+from relaxc.worker.state.entries import entries
 
 
 def anchors(training: Training) -> list[torch.Tensor]:

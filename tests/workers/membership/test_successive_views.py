@@ -19,9 +19,9 @@ from ports import free_port
 from waiting import until
 
 import relaxc
+from relaxc.comm.failure_detector import LivenessSocket
 from relaxc.elastic.agreement import Timers
 from relaxc.errors import ExchangeError, WorkerLost
-from relaxc.training.detection import LivenessSocket
 
 CHANGES = 50
 stores: list[Any] = []

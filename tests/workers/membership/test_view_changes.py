@@ -19,9 +19,9 @@ from pool import Pool, WorkerError
 from same_members import end_view, same_members
 
 from relaxc import Membership
+from relaxc.comm.collectives import encode
 from relaxc.errors import ExchangeError, WorkerLost
-from relaxc.training.comm.collectives import encode
-from relaxc.training.exchange.transfers import TransferCache
+from relaxc.worker.exchange.transfers import TransferCache
 
 SPECS = ["relax gradients { compress = 8bit }", "relax gradients", "relax updates { every = 2 }"]
 Loss = Callable[[], torch.Tensor]

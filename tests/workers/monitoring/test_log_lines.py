@@ -16,7 +16,7 @@ import torch.distributed as dist
 from cases import one_in
 from waiting import HANG, until
 
-from relaxc.training import detection
+from relaxc.comm import failure_detector
 
 RING = "relax weights { topology = ring }"
 ASYNCHRONOUS = "relax weights { topology = ring, delay = async }"
@@ -39,7 +39,7 @@ def attach_and_train(rank: int, _workers: int, spec: str) -> tuple[list[str], fl
     """Return the lines, and the bytes that 12 iterations have sent, relative to DDP's bytes for two workers."""
     model, lines = loops.mlp(width=512), []
     optimizer, plan = loops.sgd(model, 0.001), loops.plan(spec)
-    with logged(lines.append), patch.object(detection, "LONG_WAIT", HANG):
+    with logged(lines.append), patch.object(failure_detector, "LONG_WAIT", HANG):
         relaxed = plan.attach(model, optimizer)
         of_attach = relaxed.stats()["bytes_sent"]
         for iteration in range(12):
@@ -83,7 +83,7 @@ def come_late(rank: int, workers: int, spec: str, place: str, expected: str) -> 
 
     model = loops.mlp()
     optimizer, plan = loops.sgd(model), loops.plan(spec)
-    with logged(on_line), patch.object(detection, "LONG_WAIT", 0.8):
+    with logged(on_line), patch.object(failure_detector, "LONG_WAIT", 0.8):
         reach("attach")
         relaxed = plan.attach(model, optimizer)
         for iteration in range(3):
@@ -128,7 +128,7 @@ def evaluate_with_batch_norm(rank: int, _workers: int) -> None:
     optimizer = loops.sgd(model)
     relaxed = loops.plan(loops.EXACT).attach(model, optimizer)
     loops.step(model, optimizer, rank, 0)
-    with logged(on_line), patch.object(detection, "LONG_WAIT", 0.8):
+    with logged(on_line), patch.object(failure_detector, "LONG_WAIT", 0.8):
         until(lambda: rank == 0 or store.check(["named the buffer"]))
         with relaxed.consensus():
             pass

@@ -18,7 +18,7 @@ from pool import Pool
 from waiting import until, while_waiting
 
 import relaxc
-from relaxc.training.comm.process_groups import ProcessGroups
+from relaxc.comm.process_groups import ProcessGroups
 
 DILOCO = "relax with diloco { period = 3 }"
 LOCAL = "relax with local_sgd { period = 2 }"

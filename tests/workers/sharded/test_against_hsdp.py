@@ -18,7 +18,7 @@ from torch.distributed.fsdp import CPUOffloadPolicy, FSDPModule, MixedPrecisionP
 from torch.distributed.tensor import Shard
 from torch.utils.checkpoint import checkpoint
 
-from relaxc.training.session import AttachedPlan
+from relaxc.attach.attached_plan import AttachedPlan
 
 
 class Tied(nn.Module):

@@ -20,8 +20,8 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 import relaxc
-from relaxc.adapters.internals.sharded_parameter import as_dtensor, is_sharded
-from relaxc.training.session import AttachedPlan
+from relaxc.attach.attached_plan import AttachedPlan
+from relaxc.base.torch_compat.sharded_parameter import as_dtensor, is_sharded
 
 pytestmark = pytest.mark.slow
 

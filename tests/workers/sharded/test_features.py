@@ -22,8 +22,8 @@ from torch.distributed.tensor.parallel import (
 )
 from waiting import HANG
 
+from relaxc.attach.attached_plan import AttachedPlan
 from relaxc.errors import ModelError
-from relaxc.training.session import AttachedPlan
 
 pytestmark = pytest.mark.slow
 

@@ -22,8 +22,8 @@ from torch import nn
 from waiting import HANG, until
 
 import relaxc
-from relaxc.manifest import ModelTrace
-from relaxc.trace.tracer import LIMIT
+from relaxc.model.trace.tracer import LIMIT
+from relaxc.plan.manifest import ModelTrace
 
 WIDTH = 512
 """A layer fills the first bucket."""

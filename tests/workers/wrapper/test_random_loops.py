@@ -24,7 +24,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel as TorchDDP
 
 import relaxc
-from relaxc.training.model.training_objects import parameters_of
+from relaxc.model.training_objects import parameters_of
 
 ITERATIONS = 6
 FEATURES = 64

@@ -13,9 +13,9 @@ from pool import Pool
 from waiting import until
 
 import relaxc
+from relaxc.comm import rendezvous
+from relaxc.comm.failure_detector import own_socket
 from relaxc.errors import ExchangeError
-from relaxc.training.comm import rendezvous
-from relaxc.training.detection import own_socket
 
 
 def one_worker_with_ddp(rank: int, _workers: int) -> None:

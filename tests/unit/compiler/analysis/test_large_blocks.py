@@ -6,14 +6,14 @@ import re
 
 import pytest
 
-from relaxc import pipeline
+from relaxc.cli.error_reference import find_entry
 from relaxc.cli.main import status
+from relaxc.compiler import pipeline
 from relaxc.compiler.analysis import encodings
-from relaxc.error_reference import find_entry
-from relaxc.planner.traffic import bytes_per_parameter, gpt2_parameters
-from relaxc.protocol.parameters import Parameter
-from relaxc.schedule.plan_schedule import schedule_plan
-from relaxc.training.setup.kernels import large_block_warnings
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.schedule.plan_schedule import schedule_plan
+from relaxc.predict.traffic import bytes_per_parameter, gpt2_parameters
+from relaxc.worker.setup.kernels import large_block_warnings
 
 TOPK = "relax gradients {} {{ compress = topk(1%) }}\n"
 

@@ -9,13 +9,13 @@ import pytest
 from random_programs import check_agreement
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.ir.printer import print_program
 from relaxc.compiler.ir.program import Program
 from relaxc.compiler.passes.build_paths import to_paths
+from relaxc.compiler.reference.interpreter import Interpreter
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Source, SpecError
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.interpreter import Interpreter
+from relaxc.plan.parameters import Parameter
 
 
 def algorithm(statements: str, states: str = "") -> str:

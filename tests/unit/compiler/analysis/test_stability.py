@@ -7,12 +7,12 @@ import pytest
 from cases import pairs
 from unchecked_programs import lower
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.analysis.stability import BELOW_ALL, Stability, accumulated_error, min_stable_eigenvalue, stability
 from relaxc.compiler.ir.program import Body, Encode, Let, flattened
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.protocol.topology.mixing import matrix
-from relaxc.protocol.topology.topology import Topology
+from relaxc.plan.topology.mixing import matrix
+from relaxc.plan.topology.topology import Topology
 
 D2 = "relax with d2"
 PULLED = (

@@ -2,8 +2,8 @@
 
 import pytest
 
+from relaxc.compiler.pipeline import to_checked, to_spec
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.pipeline import to_checked, to_spec
 
 OWN_UPDATE = "let before = weight  step  let moved = weight - before"
 

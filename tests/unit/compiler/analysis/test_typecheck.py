@@ -6,7 +6,7 @@ import pytest
 from unchecked_programs import lower
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.analysis.staleness import stability_limit
 from relaxc.compiler.analysis.summary import summarize
 from relaxc.compiler.analysis.typecheck import check_program
@@ -28,11 +28,11 @@ from relaxc.compiler.ir.program import (
 )
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source, SpecError
-from relaxc.kinds import Shape
-from relaxc.protocol.message_layout import Field, Layout, WireType
-from relaxc.protocol.topology.mixing import smallest_eigenvalue
-from relaxc.protocol.topology.registry import TOPOLOGIES, max_laplacian_eigenvalue, unsupported_size
-from relaxc.protocol.topology.topology import Topology
+from relaxc.plan.enums import Shape
+from relaxc.plan.message_layout import Field, Layout, WireType
+from relaxc.plan.topology.mixing import smallest_eigenvalue
+from relaxc.plan.topology.registry import TOPOLOGIES, max_laplacian_eigenvalue, unsupported_size
+from relaxc.plan.topology.topology import Topology
 
 STATIC, REPLICATED, LOCAL = Replication
 RING = Topology("ring")

@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from relaxc import pipeline
 from relaxc.cli import main
+from relaxc.compiler import pipeline
 from relaxc.compiler.analysis.mixing import check_asynchronous_sums
 from relaxc.compiler.analysis.summary import type_body
 from relaxc.compiler.analysis.worker_counts import check_worker_counts, idle_workers
 from relaxc.compiler.ir.program import After, Body
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic, Source, SpecError
-from relaxc.protocol.topology.registry import Edges, metropolis
+from relaxc.plan.topology.registry import Edges, metropolis
 
 D2 = "relax with d2"
 KNOBS = [

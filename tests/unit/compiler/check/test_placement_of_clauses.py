@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.check.knobs import KNOBS
 from relaxc.compiler.spec.spec import Spec
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Source, SpecError

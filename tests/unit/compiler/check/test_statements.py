@@ -11,7 +11,7 @@ from relaxc.compiler.spec.spec import Period, Spec, Use
 from relaxc.compiler.syntax import formatter, tree
 from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.compiler.syntax.parser import parse
-from relaxc.protocol.topology.topology import Topology
+from relaxc.plan.topology.topology import Topology
 
 
 def spec(text: str) -> Spec:

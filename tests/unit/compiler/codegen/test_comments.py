@@ -8,10 +8,10 @@ from dataclasses import replace
 import pytest
 from cases import one_in
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.plan import PlanSources, emit
 from relaxc.compiler.spec import library
-from relaxc.protocol.parameters import Parameter
+from relaxc.plan.parameters import Parameter
 
 SPEC = """
 algorithm a() {

@@ -8,7 +8,7 @@ from relaxc.compiler.codegen import templates
 from relaxc.compiler.codegen.cpu import emit_kernels
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.codegen.templates import literal
-from relaxc.protocol.routes import Kernel
+from relaxc.plan.routes import Kernel
 
 KEEP = Kernel("contribute", "none", averages=False, residual=True, owner=False)
 

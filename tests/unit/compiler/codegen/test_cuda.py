@@ -9,15 +9,15 @@ import pytest
 from kernel_cases import FUSED_KERNELS, MEAN, MIX, PLAIN, ROUTES, SELECTING, by_routes, of_specs
 from launch_sizes import blocks_of, message_bytes
 
+from relaxc.base.resources import folder
 from relaxc.compiler.codegen import cuda
 from relaxc.compiler.codegen.cuda import emit_cuda
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.codegen.kernel_ir import BlockKernel
 from relaxc.compiler.codegen.program_kernels import build_fused_kernel
 from relaxc.compiler.ir.program import Codec
-from relaxc.manifest import SCRATCH_ROUNDED, LaunchPlan
-from relaxc.protocol.message_layout import Layout
-from relaxc.resources import folder
+from relaxc.plan.manifest import SCRATCH_ROUNDED, LaunchPlan
+from relaxc.plan.message_layout import Layout
 
 KEEP, COMBINE, SPREAD = ROUTES[:3]
 

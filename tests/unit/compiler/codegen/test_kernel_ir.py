@@ -7,8 +7,8 @@ from manual_codecs import X, apply
 from relaxc.compiler.codegen.cpu import scratch
 from relaxc.compiler.codegen.exchange_kernels import build_kernel
 from relaxc.compiler.ir.program import Codec, CodecLet, Read, Reduce, SendField
-from relaxc.protocol.message_layout import Field, Layout, WireType
-from relaxc.protocol.routes import ROUTES, Kernel
+from relaxc.plan.message_layout import Field, Layout, WireType
+from relaxc.plan.routes import ROUTES, Kernel
 
 KERNELS = {k.name: k for route in ROUTES.values() for k in route.kernels("both")}
 PLAIN = Kernel("plain", "none", averages=False, residual=False, owner=False)

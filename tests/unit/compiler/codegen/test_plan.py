@@ -11,7 +11,8 @@ from fused_kernel_cases import CASES, G, W, body, transfer
 from manual_codecs import apply
 from operands import operands, store_to
 
-from relaxc import manifest, pipeline
+from relaxc.base.resources import folder
+from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.plan import PlanSources, emit
 from relaxc.compiler.ir.paths import (
     FusedKernel,
@@ -20,10 +21,10 @@ from relaxc.compiler.ir.paths import (
 )
 from relaxc.compiler.ir.program import Exchange, Optimizer, Program, Read, State
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.manifest import ControlPlan, OperationPlan, PathPlan, SavedValuePlan
-from relaxc.protocol.parameters import Parameter
-from relaxc.protocol.topology.topology import Topology
-from relaxc.resources import folder
+from relaxc.plan import manifest
+from relaxc.plan.manifest import ControlPlan, OperationPlan, PathPlan, SavedValuePlan
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.topology.topology import Topology
 
 SPECS = sorted(path.stem for path in folder("specs").glob("*.relax"))
 F32 = [Parameter(0, "a", (3, 4), "f32")]

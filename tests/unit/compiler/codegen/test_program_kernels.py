@@ -13,7 +13,7 @@ from relaxc.compiler.codegen.program_kernels import BLOCK, build_fused_kernel
 from relaxc.compiler.ir.paths import FusedKernel
 from relaxc.compiler.ir.program import Constant, Let, Optimizer, Read, Reduce
 from relaxc.compiler.ir.scalars import literal, plain
-from relaxc.protocol import scalar_expressions
+from relaxc.plan import scalar_expressions
 
 NAMED = {case.name: case for case in CASES}
 

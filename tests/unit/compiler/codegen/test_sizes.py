@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.codegen.plan import emit
 from relaxc.compiler.syntax.diagnostics import Source
 

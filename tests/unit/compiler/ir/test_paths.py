@@ -21,8 +21,8 @@ from relaxc.compiler.passes.verify_paths import verify_paths
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.compiler.syntax.parser import parse
-from relaxc.manifest import OperationPlan, SavedValuePlan
-from relaxc.protocol.parameters import Parameter
+from relaxc.plan.manifest import OperationPlan, SavedValuePlan
+from relaxc.plan.parameters import Parameter
 
 
 def program(text: str) -> Program:

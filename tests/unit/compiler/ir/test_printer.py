@@ -9,13 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.ir.printer import print_expression, print_program, print_selector, print_topology
 from relaxc.compiler.ir.program import Apply, Assign, Constant, Expression, Program, Read
 from relaxc.compiler.spec.builtins import ELEMENTWISE
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.compiler.syntax.formatter import PRECEDENCE
-from relaxc.protocol.topology.topology import Topology
+from relaxc.plan.topology.topology import Topology
 
 WRITTEN = [
     "weight - (grad - lr)", "weight - grad - lr", "(weight - grad) * lr", "weight / (grad / lr)", "-weight ^ 2",

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.ir.program import (
     After,
     Assign,
@@ -26,7 +26,7 @@ from relaxc.compiler.ir.program import (
 )
 from relaxc.compiler.ir.verifier import VerifyError, verify
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.protocol.topology.topology import Topology
+from relaxc.plan.topology.topology import Topology
 
 
 def program(statements: tuple[Statement, ...], states: tuple[State, ...] = ()) -> Program:

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from cases import short_or_full
 
-from relaxc import resources
+from relaxc.base import resources
 from relaxc.compiler.ir.program import Codec
 from relaxc.compiler.lowering.codecs import lower_codec
 from relaxc.compiler.numerics.codecs import States, decode, decode_reference, encode, passes_check, update_states

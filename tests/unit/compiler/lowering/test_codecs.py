@@ -3,14 +3,14 @@ from __future__ import annotations
 import manual_codecs as codecs
 import pytest
 
-from relaxc import resources
+from relaxc.base import resources
 from relaxc.compiler.ir.program import EXACT, Codec, Constant, Read, SendField
 from relaxc.compiler.lowering.codecs import fold, lower_codec
 from relaxc.compiler.spec.spec import CodecUse
 from relaxc.compiler.syntax import tree
 from relaxc.compiler.syntax.diagnostics import Source, Span, SpecError
 from relaxc.compiler.syntax.parser import parse
-from relaxc.protocol.message_layout import Field, Layout, WireType
+from relaxc.plan.message_layout import Field, Layout, WireType
 
 
 def lowered(text: str, **arguments) -> Codec:

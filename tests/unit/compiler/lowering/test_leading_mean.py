@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.analysis.summary import split_gradient_exchange
 from relaxc.compiler.ir.printer import print_program
 from relaxc.compiler.ir.program import Program

@@ -8,7 +8,7 @@ import pytest
 from unchecked_programs import lower
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.ir.printer import print_program
 from relaxc.compiler.ir.program import (
     After,
@@ -30,7 +30,7 @@ from relaxc.compiler.ir.program import (
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source, SpecError
 from relaxc.compiler.syntax.parser import parse
-from relaxc.protocol.topology.topology import Topology
+from relaxc.plan.topology.topology import Topology
 
 
 def program(text: str) -> Program:

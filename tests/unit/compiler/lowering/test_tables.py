@@ -7,7 +7,7 @@ from statistics import NormalDist
 import numpy as np
 import pytest
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.ir.program import Codec, exchanges
 from relaxc.compiler.numerics.codecs import decode, encode
 from relaxc.compiler.numerics.functions import Array

@@ -8,7 +8,7 @@ import pytest
 
 from relaxc.compiler.ir.program import Constant, Optimizer, Read, Reduce, SelfWeight
 from relaxc.compiler.numerics.functions import Evaluator, host_number, is_number, keep_where_nonfinite
-from relaxc.protocol.topology.topology import Topology
+from relaxc.plan.topology.topology import Topology
 
 apply = codecs.apply
 M = Read("m")

@@ -10,7 +10,7 @@ import pytest
 
 from relaxc.compiler.ir.program import Codec, Constant, Read, SendField
 from relaxc.compiler.numerics.codecs import decode, encode, round_to
-from relaxc.protocol.message_layout import Field, Layout, WireType
+from relaxc.plan.message_layout import Field, Layout, WireType
 
 BOUNDED = [codecs.minmax(2), codecs.minmax(4, 32), codecs.minmax(8, 7), codecs.absmax(2), codecs.absmax(8, 100)]
 LINEAR = [*BOUNDED, codecs.onebit(64), codecs.minmax(8, 32, stochastic=True)]

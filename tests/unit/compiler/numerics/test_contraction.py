@@ -9,13 +9,13 @@ import pytest
 from cases import one_in
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.ir.program import EXACT, Apply, Assign, Codec, Constant, Encode, Let, Program, flattened
 from relaxc.compiler.numerics.contraction import contraction, may_amplify_error
+from relaxc.compiler.reference.interpreter import Interpreter
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.protocol.parameters import Parameter
-from relaxc.reference.interpreter import Interpreter
+from relaxc.plan.parameters import Parameter
 
 
 def program(text: str) -> Program:

@@ -14,7 +14,7 @@ import pytest
 
 from relaxc.compiler.ir.program import Codec
 from relaxc.compiler.numerics.codecs import decode, decode_reference, encode, passes_check
-from relaxc.protocol.message_layout import Layout
+from relaxc.plan.message_layout import Layout
 
 Array = np.ndarray[Any, Any]
 UNIT, BLOCK = 0.001, 512

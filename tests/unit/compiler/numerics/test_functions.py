@@ -24,9 +24,9 @@ from relaxc.compiler.numerics import functions
 from relaxc.compiler.numerics.functions import Evaluator
 from relaxc.compiler.spec.builtins import ELEMENTWISE
 from relaxc.compiler.spec.params import ARITHMETIC
-from relaxc.protocol import scalar_expressions
-from relaxc.protocol.message_layout import Field, Layout, WireType
-from relaxc.protocol.routes import ROUTES
+from relaxc.plan import scalar_expressions
+from relaxc.plan.message_layout import Field, Layout, WireType
+from relaxc.plan.routes import ROUTES
 
 OPERATORS = {
     **dict.fromkeys((*ARITHMETIC, "<", "<=", ">", ">=", "==", "!=", "and", "or"), 2),

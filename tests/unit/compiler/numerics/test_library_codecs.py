@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.nn.functional import cross_entropy, layer_norm, scaled_dot_product_attention
 from verified_programs import to_program
 
-from relaxc import pipeline
+from relaxc.compiler import pipeline
 from relaxc.compiler.ir.program import Codec, exchanges
 from relaxc.compiler.numerics.codecs import decode, encode
 from relaxc.compiler.numerics.contraction import heavy_tailed_sample

@@ -10,7 +10,7 @@ from relaxc.compiler.ir.paths import PathBody
 from relaxc.compiler.passes.build_paths import to_paths
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.compiler.syntax.parser import parse
-from relaxc.manifest import PathPlan
+from relaxc.plan.manifest import PathPlan
 
 
 def body(text: str) -> PathBody:

@@ -12,7 +12,7 @@ from relaxc.compiler.spec.spec import Feedback, Use
 from relaxc.compiler.syntax import formatter, tree
 from relaxc.compiler.syntax.diagnostics import Collector, Source, SpecError
 from relaxc.compiler.syntax.parser import parse, parse_expression
-from relaxc.protocol.topology.topology import Topology
+from relaxc.plan.topology.topology import Topology
 
 TEXT = """
 param width = 4bit

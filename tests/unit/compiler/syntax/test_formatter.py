@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from relaxc import resources
+from relaxc.base import resources
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.compiler.syntax.formatter import format
 from relaxc.compiler.syntax.parser import parse

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from relaxc import checked_files, pipeline, resources
+from relaxc.base import checked_files, resources
+from relaxc.compiler import pipeline
 from relaxc.compiler.syntax import parser as module
 from relaxc.compiler.syntax import tree as syntax
 from relaxc.compiler.syntax.diagnostics import Source, SpecError, decode

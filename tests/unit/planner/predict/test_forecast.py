@@ -9,14 +9,14 @@ import pytest
 from cases import one_in
 from sample_plans import FREE, manifest_of, network_with, profile_of
 
-from relaxc.manifest import Manifest
-from relaxc.planner.network import LinearCost, Network
-from relaxc.planner.predict import machine
-from relaxc.planner.predict.forecast import Forecast
-from relaxc.planner.predict.machine import Compute, Processor, SimulatedEvent, Simulator
-from relaxc.planner.profile.profile import Profile, with_shards
-from relaxc.resources import folder
-from relaxc.schedule.timeline import Timeline, busy
+from relaxc.base.resources import folder
+from relaxc.model.profile.profile import Profile, with_shards
+from relaxc.plan.manifest import Manifest
+from relaxc.predict.network import LinearCost, Network
+from relaxc.predict.simulator import machine
+from relaxc.predict.simulator.forecast import Forecast
+from relaxc.predict.simulator.machine import Compute, Processor, SimulatedEvent, Simulator
+from relaxc.predict.simulator.timeline import Timeline, busy
 
 MILLION = 1_000_000
 EACH = 1e-7

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from relaxc.errors import ModelError
-from relaxc.planner.profile.measure import default_loss
+from relaxc.model.profile.measure import default_loss
 
 A, B = torch.tensor([1.0, 3.0], requires_grad=True), torch.tensor([[8.0]], dtype=torch.float64, requires_grad=True)
 

@@ -14,7 +14,7 @@ import relaxc
 from relaxc.build.plan_directory import read_plan
 from relaxc.cli import main
 from relaxc.errors import ModelError
-from relaxc.manifest import ModelTrace, WeightUse
+from relaxc.plan.manifest import ModelTrace, WeightUse
 
 SPEC = "relax gradients\n"
 MODELS = """
@@ -123,15 +123,15 @@ def test_compile_in_python_prints_the_profile(capsys: pytest.CaptureFixture[str]
 
 
 def test_plans_with_different_traces_are_cached_apart(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    from relaxc import pipeline, plan_builder
+    from relaxc.compiler import driver, pipeline
     from relaxc.compiler.syntax.diagnostics import Source
 
     monkeypatch.setenv("RELAXC_CACHE", str(tmp_path))
     spec = pipeline.to_spec(Source("<text>", SPEC), {})
     traces = (None, ModelTrace({"a": WeightUse(0.5)}), ModelTrace({"a": WeightUse(0.6)}))
-    folders = [plan_builder.build(pipeline.to_checked(spec), {}, "s", None, trace=trace) for trace in traces]
+    folders = [driver.build(pipeline.to_checked(spec), {}, "s", None, trace=trace) for trace in traces]
     assert len(set(folders)) == 3
-    assert plan_builder.build(pipeline.to_checked(spec), {}, "s", None, trace=traces[1]) == folders[1]
+    assert driver.build(pipeline.to_checked(spec), {}, "s", None, trace=traces[1]) == folders[1]
 
 
 def test_compile_without_a_sample_imports_no_torch(folder: Path) -> None:
@@ -139,7 +139,7 @@ def test_compile_without_a_sample_imports_no_torch(folder: Path) -> None:
 
     program = (
         "import sys; from relaxc.cli import main as cli; assert cli.status(['compile', 's.relax', '-o', 'quick']) == 0;"
-        "print(sorted({'torch', 'relaxc.planner.profile.measure'} & set(sys.modules)), file=sys.stderr)"
+        "print(sorted({'torch', 'relaxc.model.profile.measure'} & set(sys.modules)), file=sys.stderr)"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True, text=True)
     assert done.stderr.splitlines()[-1] == "[]"

@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch import nn
 
-from relaxc.planner.profile.measure import profile_model
-from relaxc.planner.profile.profile import LATE, describe
+from relaxc.model.profile.measure import profile_model
+from relaxc.model.profile.profile import LATE, describe
 
 X = torch.ones(3)
 CLOCK = [0.0]
@@ -37,8 +37,8 @@ class Chain(nn.Module):
 
 def test_the_clock_gives_the_passes_and_the_graph_their_shares(monkeypatch: pytest.MonkeyPatch) -> None:
     """The loss belongs to the forward pass. The three layers have the same operation."""
-    monkeypatch.setattr("relaxc.planner.profile.measure.time", SimpleNamespace(perf_counter=lambda: sum(CLOCK)))
-    monkeypatch.setattr("relaxc.planner.profile.measure.default_loss", lambda output: CLOCK.append(2) or output.sum())
+    monkeypatch.setattr("relaxc.model.profile.measure.time", SimpleNamespace(perf_counter=lambda: sum(CLOCK)))
+    monkeypatch.setattr("relaxc.model.profile.measure.default_loss", lambda output: CLOCK.append(2) or output.sum())
     profile = profile_model(Chain(), {"x": X}, runs=3)
     assert (profile.forward, profile.backward, profile.step, profile.device) == (9, 56, 0, "cpu")
     assert not profile.estimated and not profile.late_gradients

@@ -10,8 +10,8 @@ from profile_orders import by_gradient, by_need, sound
 from torch import nn
 
 from relaxc.errors import ModelError
-from relaxc.planner.profile.measure import profile_model
-from relaxc.planner.profile.profile import describe
+from relaxc.model.profile.measure import profile_model
+from relaxc.model.profile.profile import describe
 
 
 def test_an_mlp() -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from relaxc.planner.profile.profile import estimated_profile, trace_of
-from relaxc.protocol.parameters import Parameter
+from relaxc.model.profile.profile import estimated_profile, trace_of
+from relaxc.plan.parameters import Parameter
 
 PARAMETERS = [Parameter(0, "a", (10, 3), "f32"), Parameter(1, "b", (10,), "f32")]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from relaxc.planner.profile.profile import LATE, ParameterTimes, Profile, describe
+from relaxc.model.profile.profile import LATE, ParameterTimes, Profile, describe
 
 
 def times(name: str, ready: float | None, needed: float | None, module: str = "") -> ParameterTimes:

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from relaxc.errors import ModelError
-from relaxc.planner.profile.measure import parse_sample
-from relaxc.trace.graph import as_sample
+from relaxc.model.profile.measure import parse_sample
+from relaxc.model.trace.graph import as_sample
 
 MODULE = """
 import torch

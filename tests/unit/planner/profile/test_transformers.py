@@ -8,7 +8,7 @@ import pytest
 import torch
 from profile_orders import by_gradient, by_need, sound
 
-from relaxc.planner.profile.measure import profile_model
+from relaxc.model.profile.measure import profile_model
 
 pytestmark = pytest.mark.slow
 

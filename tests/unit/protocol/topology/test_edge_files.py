@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from relaxc.protocol.topology.edge_files import EdgesError, arrows_of_text
-from relaxc.protocol.topology.mixing import connected, in_neighbours, matrix, out_neighbours, self_weight, spectral_gap
-from relaxc.protocol.topology.registry import changes, directed, doubly_stochastic, period, unsupported_size
-from relaxc.protocol.topology.topology import Topology, from_plain, to_plain
+from relaxc.plan.topology.edge_files import EdgesError, arrows_of_text
+from relaxc.plan.topology.mixing import connected, in_neighbours, matrix, out_neighbours, self_weight, spectral_gap
+from relaxc.plan.topology.registry import changes, directed, doubly_stochastic, period, unsupported_size
+from relaxc.plan.topology.topology import Topology, from_plain, to_plain
 
 UNEVEN = Topology("arrows", ((0, 1), (1, 2), (2, 0), (0, 2)))
 GIVEN = Topology("arrows", ((0, 1, 0.5), (1, 2, 1.0), (2, 0, 0.25)))

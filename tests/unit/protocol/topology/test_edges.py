@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from relaxc.protocol.topology.edge_files import EdgesError, edges_of_text
+from relaxc.plan.topology.edge_files import EdgesError, edges_of_text
 
 
 def test_edges_with_comments_and_empty_lines():

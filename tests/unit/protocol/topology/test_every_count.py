@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from cases import one_in
 
-from relaxc.protocol.topology.mixing import (
+from relaxc.plan.topology.mixing import (
     connected,
     disagreement_after_period,
     exact,
@@ -18,8 +18,8 @@ from relaxc.protocol.topology.mixing import (
     smallest_eigenvalue,
     spectral_gap,
 )
-from relaxc.protocol.topology.registry import TOPOLOGIES, base_period, changes, directed, period, unsupported_size
-from relaxc.protocol.topology.topology import Topology
+from relaxc.plan.topology.registry import TOPOLOGIES, base_period, changes, directed, period, unsupported_size
+from relaxc.plan.topology.topology import Topology
 
 pytestmark = pytest.mark.slow
 

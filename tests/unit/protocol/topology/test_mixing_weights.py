@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from relaxc.protocol.topology.mixing import in_neighbours, matrix, self_weight, weights
-from relaxc.protocol.topology.registry import (
+from relaxc.plan.topology.mixing import in_neighbours, matrix, self_weight, weights
+from relaxc.plan.topology.registry import (
     TOPOLOGIES,
     base_period,
     changes,
@@ -18,7 +18,7 @@ from relaxc.protocol.topology.registry import (
     period,
     unsupported_size,
 )
-from relaxc.protocol.topology.topology import Topology, from_plain, to_plain
+from relaxc.plan.topology.topology import Topology, from_plain, to_plain
 
 PLAIN = [Topology(name) for name, kind in TOPOLOGIES.items() if name not in ("edges", "arrows") and not kind.has_inner]
 WRAPPED = [Topology(w, (t,)) for w in ("lazy", "shuffled", "ready_pairs") for t in PLAIN]

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from cases import pairs
 
-from relaxc.protocol.topology.mixing import connected, matrix, smallest_eigenvalue, spectral_gap
-from relaxc.protocol.topology.topology import Topology
+from relaxc.plan.topology.mixing import connected, matrix, smallest_eigenvalue, spectral_gap
+from relaxc.plan.topology.topology import Topology
 
 CLOSE = pytest.approx
 

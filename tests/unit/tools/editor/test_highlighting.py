@@ -11,7 +11,7 @@ from pathlib import Path
 from pygments.lexers import get_lexer_by_name, get_lexer_for_filename
 from pygments.token import Comment, Keyword, Name, Number, Operator, String
 
-from relaxc import resources
+from relaxc.base import resources
 from relaxc.compiler.spec import builtins, library
 from relaxc.tools.editor.highlighting import Highlight, highlights, rules
 from relaxc.tools.editor.pygments_lexer import RelaxLexer

@@ -49,7 +49,7 @@ def test_a_huge_cluster_does_not_block_the_server() -> None:
 
 
 def test_a_dense_graph_of_many_workers_is_not_analysed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delattr("relaxc.protocol.topology.mixing.connected")
+    monkeypatch.delattr("relaxc.plan.topology.mixing.connected")
     text = "relax weights { topology = complete } cluster { workers = 1024 }"
     assert diagnose(Source("my.relax", text)) == []
 

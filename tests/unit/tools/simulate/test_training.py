@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from relaxc import pipeline
 from relaxc.cli import main
+from relaxc.compiler import pipeline
 from relaxc.compiler.analysis.typecheck import CheckedProgram
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.tools.simulate.curves import Curve, check_output, conclusions, encode

@@ -1,1 +1,0 @@
-"""Runs a plan below torch's DistributedDataParallel, as its communication hook."""

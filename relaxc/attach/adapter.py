@@ -1,0 +1,64 @@
+"""The base class of the adapters, and the interfaces of the objects that an adapter calls."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol
+
+import torch
+
+from relaxc.model.parameters import Gradients
+
+
+class Averager(Protocol):
+    """Replaces gradients by their means. `Worker` implements this interface, and documents both methods."""
+
+    def ready(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None: ...
+
+    def finish(self) -> Gradients: ...
+
+
+class ExchangeWatcher(Protocol):
+    """Times the exchanges of an adapter. All processes of a model get the same sequence of calls."""
+
+    def begin_exchange(self) -> None:
+        """The first gradient of an exchange is complete."""
+
+    def before_wait(self) -> None:
+        """All gradients are computed, and the adapter begins to wait for their means."""
+
+    def after_exchange(self) -> None:
+        """The means have arrived. The watcher may now assign another `worker`."""
+
+
+class Adapter:
+    """Hands the gradients of one model to `worker`. While `worker` is None, torch's own all-reduce averages them."""
+
+    def __init__(self) -> None:
+        self.worker: Averager | None = None
+        self.watcher: ExchangeWatcher | None = None
+        self.wants_exchange = True
+        """Whether the next backward pass exchanges its gradients."""
+        self.ended_exchanges = 0
+        self.order: list[torch.Tensor] = []
+        """The parameters of the last exchange, in the order in which their gradients were complete."""
+
+    @property
+    def is_exchanging(self) -> bool:
+        """Whether a backward pass would exchange now."""
+        return self.wants_exchange
+
+    def begin_exchange(self) -> None:
+        """Called before the first gradient of an exchange is handed over."""
+        self.order = []
+        if self.watcher is not None:
+            self.watcher.begin_exchange()
+
+    def end_exchange(self, wait: Callable[[], object]) -> None:
+        """Call `wait`, which returns when the gradients hold their means, and tell the watcher."""
+        if self.watcher is not None:
+            self.watcher.before_wait()
+        wait()
+        self.ended_exchanges += 1
+        if self.watcher is not None:
+            self.watcher.after_exchange()

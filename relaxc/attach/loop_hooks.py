@@ -1,0 +1,171 @@
+"""Sets the hooks of a named spec on the model, the optimizers and a GradScaler. `Worker.close` removes them."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import chain
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from relaxc.attach.adapter import Adapter
+from relaxc.attach.attached_plan import AttachedPlan
+from relaxc.attach.module_hooks import ModelCalls, ModuleHook, outside_of_graph
+from relaxc.attach.parameter_hooks import ParameterHooks
+from relaxc.attach.scaler_hooks import ScalerHooks, has_fused_unscaling
+from relaxc.attach.step_hooks import StepHooks, register_step_hooks
+from relaxc.attach.step_watchers import watch_steps
+from relaxc.base.torch_compat.callbacks import unfrozen, weak_call
+from relaxc.base.torch_compat.objects import all_parameters
+from relaxc.errors import ModelError
+from relaxc.model.parameters import register, unregister
+from relaxc.model.remedies import begin_again, change_the_optimizer
+from relaxc.model.training_objects import inner_optimizers, parameters_of
+from relaxc.worker.checks.misuse import refuse_step_in_backward
+from relaxc.worker.resume import make_entry
+from relaxc.worker.state.in_optimizer import slot_of, state_dict_hook_of
+from relaxc.worker.worker import Worker
+
+
+def attach_to_model(worker: Worker) -> AttachedPlan:
+    """Let `worker` follow a loop that calls the bare model."""
+    adapter, _ = hook_bare_model(worker)
+    return AttachedPlan(worker, adapter.no_sync)
+
+
+def hook_bare_model(worker: Worker) -> tuple[ParameterHooks, ModelCalls]:
+    """Register all hooks for a model without DDP's wrapper.
+
+    With `prepend`, the plan's forward pre-hooks run before all other hooks, such as the hooks by which FSDP gathers the
+    weights.
+    """
+    model = worker.training.model
+    adapter = ParameterHooks(model, worker.checked.parameters)
+    adapter.worker, adapter.on_interrupted = worker, worker.abandon_pass
+    worker.on_close.callback(adapter.remove)
+    calls = hook_loop(worker, adapter)
+    handles = [model.register_forward_pre_hook(ModuleHook(calls.before_bare_model), prepend=True)]
+    if _follows_all_steps(worker):  # A loop may call a submodule directly.
+        owners = (m for m in model.modules() if m is not model and any(True for _ in all_parameters(m, recurse=False)))
+        handles += [
+            module.register_forward_pre_hook(ModuleHook(calls.before_submodule), prepend=True) for module in owners
+        ]
+    for handle in handles:
+        worker.on_close.callback(handle.remove)
+    return adapter, calls
+
+
+def hook_loop(worker: Worker, adapter: Adapter) -> ModelCalls:
+    """Register the hooks for steps, saves and loads, and let the model keep `worker` alive.
+
+    The caller must report each forward pass to the returned `ModelCalls`.
+    """
+    model, tensors = worker.training.model, worker.checked.parameters.tensors
+    calls = ModelCalls(worker, adapter)
+    worker.on_close.callback(unregister, register(worker, model, tensors), model, tensors)
+    for handle in chain(_hook_modules(worker, calls, adapter), _hook_steps(worker, calls)):
+        worker.on_close.callback(handle.remove)
+    for number, optimizer in enumerate(worker.training.optimizers):
+        hook, slot = state_dict_hook_of(optimizer), slot_of(model, optimizer)
+        hook.make_entry[slot] = partial(_weak_event(make_entry, worker), number == 0)
+        worker.on_close.callback(hook.make_entry.pop, slot, None)
+    return calls
+
+
+def _weak_event(event: Callable[..., Any], worker: Worker) -> Callable[..., Any]:
+    """Like `weak_call`, for a function whose first argument is the worker."""
+    reference = weakref.ref(worker)
+
+    def call(*arguments: Any) -> Any:
+        alive = reference()
+        return None if alive is None else event(alive, *arguments)
+
+    return call
+
+
+def _follows_all_steps(worker: Worker) -> bool:
+    """Whether the worker must see each forward and each skipped step, even if the script bypasses the model."""
+    return bool(worker.programs) or worker.recovery is not None
+
+
+def _must_see_skips(worker: Worker, optimizer: Optimizer) -> bool:
+    return _follows_all_steps(worker) and has_fused_unscaling(optimizer)
+
+
+def _hook_modules(worker: Worker, calls: ModelCalls, adapter: Adapter) -> Iterator[Any]:
+    """Register the hooks on the modules and the frozen parameters, and yield their handles."""
+    parameters = worker.checked.parameters
+    trained = set(map(id, parameters.tensors))
+    for module in worker.training.model.modules():
+        if names := [name for name, p in module.named_parameters(recurse=False) if id(p) in trained]:
+            yield module.register_load_state_dict_pre_hook(ModuleHook(outside_of_graph, calls.before_load, names))  # type: ignore[no-untyped-call]
+        if worker.programs:
+            yield module.register_state_dict_pre_hook(ModuleHook(outside_of_graph, calls.before_state_dict))  # type: ignore[no-untyped-call]
+    yield from (_refuse_unfrozen(n, p, worker, adapter) for n, p in parameters.frozen if p.is_floating_point())
+
+
+def _hook_steps(worker: Worker, calls: ModelCalls) -> Iterator[Any]:
+    """Register the hooks on the optimizers and the scaler, and yield their handles."""
+    training = worker.training
+    step_hooks = [StepHooks(calls, number) for number in range(len(training.optimizers))]
+    for hooks, optimizer in zip(step_hooks, training.optimizers, strict=True):
+        yield from register_step_hooks(hooks, optimizer)
+    if training.scaler is not None:
+        sees_all_skips = _weak_event(_must_see_skips, worker)
+        yield from ScalerHooks(
+            training.scaler, training.optimizers, weak_call(worker.skip_step), sees_all_skips
+        ).handles
+    yield _refuse_other_optimizers(worker, step_hooks)
+
+
+def _refuse_other_optimizers(worker: Worker, step_hooks: Sequence[StepHooks]) -> Any:
+    """Watch all steps, and raise RX0432 if an optimizer that was not passed to attach updates the model.
+
+    The plan's step hooks would not run for such an optimizer. A plan that only compresses gradients needs no such
+    hooks, and only refuses a step during backward() (RX0475).
+    """
+
+    def refuse(worker: Worker, optimizer: torch.optim.Optimizer, _args: Any, _kwargs: Any) -> None:
+        checked = worker.checked
+        if optimizer in checked.training.optimizers or any(hooks.running for hooks in step_hooks):
+            return  # a wrapper's step calls the step of the optimizer within it
+        trained = {id(p) for p in checked.parameters.tensors}
+        for inner in inner_optimizers(optimizer):  # the hooks of an inner optimizer run when the outer one steps it
+            if inner in checked.training.optimizers:
+                trained -= set(map(id, parameters_of(inner)))
+        if trained.isdisjoint(map(id, parameters_of(optimizer))):
+            worker.passes.expect_no_step()  # the optimizer belongs to another model
+            worker.programs.allow_changes()
+            return
+        refuse_step_in_backward(optimizer)
+        if not checked.compiled.only_compresses_gradients:
+            raise ModelError(
+                "RX0432",
+                f"{type(optimizer).__name__} updates parameters for which the plan follows another optimizer",
+                change_the_optimizer(checked.training.model),
+            )
+        worker.passes.expect_no_step()
+
+    return watch_steps(_weak_event(refuse, worker))
+
+
+def _refuse_unfrozen(name: str, parameter: nn.Parameter, worker: Worker, adapter: Adapter) -> Any:
+    """Register a hook that refuses a gradient for a parameter that was frozen at attach, and so is not exchanged.
+
+    A pass without an exchange may train it with another optimizer, as a linear probe does.
+    """
+
+    weak_adapter = weakref.proxy(adapter)
+
+    def refuse(worker: Worker, tensor: torch.Tensor) -> None:
+        optimized = (p for optimizer in worker.training.optimizers for p in parameters_of(optimizer))
+        if weak_adapter.is_exchanging or any(p is tensor for p in optimized):
+            message = f"parameter {name} was frozen when training began, and has a gradient now"
+            raise ModelError("RX0410", message, begin_again(worker.training.model))
+
+    with unfrozen([parameter]):
+        return parameter.register_post_accumulate_grad_hook(_weak_event(refuse, worker))  # type: ignore[no-untyped-call]

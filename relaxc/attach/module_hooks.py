@@ -1,0 +1,164 @@
+"""Handles the script's calls of the model: a forward pass, `state_dict()` and `load_state_dict()`.
+
+Only a training pass begins an iteration, so one worker may evaluate alone. The methods that take `*_` are hooks of a
+module, to which torch passes further arguments.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from relaxc.attach.adapter import Adapter
+from relaxc.base.log import advise
+from relaxc.base.torch_compat.callbacks import NO_PASS, current_pass, is_capturing
+from relaxc.base.torch_compat.objects import all_parameters, never_compiled
+from relaxc.comm.failure_detector import own_socket
+from relaxc.errors import ExchangeError, ModelError
+from relaxc.model.places import parameter_places, refuse_replaced
+from relaxc.model.remedies import USE_BARE_MODEL, name_the_scaler
+from relaxc.worker.connection import Connection, ScheduledPlan
+from relaxc.worker.resume import restart_if_loaded
+from relaxc.worker.worker import Phase, Worker
+
+
+@never_compiled  # torch.compiler.disable would import the compiler now
+def outside_of_graph(call: Callable[..., None], *arguments: Any) -> None:
+    """Call a function that torch.compile must not trace."""
+    call(*arguments)
+
+
+class ModuleHook(partial[None]):
+    """A partial function as a module's hook. Copies and pickles of the module carry hooks without effect."""
+
+    def __deepcopy__(self, _memo: Any) -> ModuleHook:
+        return ModuleHook(lambda *_: None)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A pickle must load without relaxc. `(0).__init__` is a builtin that takes any arguments and does nothing."""
+        return getattr, (0, "__init__")
+
+
+class ModelCalls:
+    """Reports the calls of a model to its `worker`. `adapter` knows whether a backward pass exchanges."""
+
+    def __init__(self, worker: Worker, adapter: Adapter) -> None:
+        self.worker = worker
+        self.trains_in_train_mode = False
+        """Whether the model was in train() mode in the last step."""
+        self._adapter = adapter
+        self._model = worker.training.model
+        self._places = list(parameter_places(self._model, worker.checked.parameters.tensors))
+        self._lacks_scaler = worker.training.scaler is None and _needs_scaler(worker.scheduled, worker.connection)
+
+    @property
+    def is_training_pass(self) -> bool:
+        """Whether a pass that begins now trains. If the model trains in train() mode, a pass in eval() mode doesn't."""
+        return torch.is_grad_enabled() and (self._model.training or not self.trains_in_train_mode)
+
+    # --- forward
+
+    def before_bare_model(self, *_: Any) -> None:
+        """Before a forward pass of a model without a wrapper. Raises ModelError (RX0403) if DDP calls the model."""
+        flag = getattr(self._model, "require_backward_grad_sync", None)  # Scripts such as nanoGPT set it, as for DDP.
+        if flag is not None and torch.is_grad_enabled():
+            outside_of_graph(setattr, self._adapter, "wants_exchange", bool(flag))
+        if not torch.compiler.is_compiling() and DistributedDataParallel._active_ddp_module is not None:  # noqa: SLF001
+            message = "DistributedDataParallel calls this model, so each gradient is exchanged twice"
+            raise ModelError("RX0403", message, USE_BARE_MODEL)
+        self.before_model()
+
+    def before_model(self) -> None:
+        """Before a forward pass of the whole model."""
+        if not torch.compiler.is_compiling():
+            self._check_forward()
+            self._start_forward(True)
+        elif self.worker.programs or self.worker.recovery is not None:  # Other plans must not break a compiled graph.
+            outside_of_graph(self._start_forward, True)
+
+    def before_submodule(self, *_: Any) -> None:
+        """Before the forward pass of a submodule, which a loop may call directly, as Lightning's training_step does."""
+        if torch.compiler.is_compiling():  # each hook would break a compiled graph
+            return
+        if not (self.worker.phase is Phase.TRAINING and self.worker.programs.reads_are_safe):
+            self._start_forward(False)
+
+    def _check_forward(self) -> None:
+        """Refuse a replaced parameter (ModelError RX0413), and the capture of a CUDA graph (ExchangeError RX0631)."""
+        own_socket().record_event(self.worker.progress.iterations)
+        if torch.is_grad_enabled():
+            if is_capturing():
+                raise ExchangeError(
+                    "RX0631",
+                    "a step is captured in a CUDA graph, in whose replay no hook runs and nothing is exchanged",
+                    "train without a graph",
+                )
+            refuse_replaced(self._model, self._places if self._adapter.is_exchanging else ())
+        if self._lacks_scaler and _uses_fp16_autocast(self._model):
+            advise(
+                f"fp16 autocast with residuals, delays, local steps or a membership: {name_the_scaler(self._model)}, "
+                "so that the plan follows the loss scale and its overflows"
+            )
+
+    def _start_forward(self, whole: bool) -> None:
+        """Begin the iteration if this pass trains. `whole` is True for a pass of the whole model."""
+        worker = self.worker
+        if current_pass() != NO_PASS:  # Activation checkpointing repeats a forward pass within backward().
+            return
+        if whole and worker.recovery is not None:
+            worker.recovery.agree(worker)
+        worker.between_steps()
+        worker.connection.attempt(self._begin_iteration, whole)
+
+    def _begin_iteration(self, whole: bool) -> None:
+        worker = self.worker
+        worker.finish_skipped_step()
+        if is_training := self.is_training_pass:
+            restart_if_loaded(worker)
+        if whole and is_training:
+            worker.programs.allow_changes_in_forward()
+        elif whole and not self._model.training:
+            worker.programs.allow_changes()  # An evaluation between two passes of a step may swap weights in and out.
+        # The programs may have changed the weights. In the middle of a pass, FSDP still needs its gathered weights.
+        if whole and not worker.programs.reads_are_safe:
+            worker.training.drop_gathered_weights()
+        if is_training:
+            worker.begin()
+
+    # --- weights that are read or replaced without a forward pass
+
+    def before_state_dict(self, *_: Any) -> None:
+        self.worker.finish_skipped_step()
+        self.worker.connection.attempt(self.worker.programs.complete)
+
+    def before_load(
+        self, trained: Collection[str], _module: nn.Module, state: Mapping[str, Any], prefix: str, *_: Any
+    ) -> None:
+        """Before `load_state_dict` loads a module, whose own trained parameters have the names `trained`."""
+        worker = self.worker
+        if worker.phase is Phase.CONSENSUS or not any(prefix + name in state for name in trained):
+            return
+        worker.skip_open_step()
+        worker.loads.weights = True
+        worker.programs.allow_changes()
+
+
+def _needs_scaler(scheduled: ScheduledPlan, connection: Connection) -> bool:
+    """Whether the plan must know the script's GradScaler, since it keeps scaled gradients for later iterations.
+
+    A fault-tolerant worker replaces gradients that overflow by zeros, so an unknown scaler would never lower its scale.
+    With local gradients it would lower its scale late, and too often (shared_skips.py).
+    """
+    gradients = [body.gradient.exchange for body in scheduled.manifest.bodies if body.gradient is not None]
+    keeps_gradients = connection.programs.has_backward_stage or any(g.feedback != "none" for g in gradients)
+    return keeps_gradients or scheduled.has_local_gradients or connection.failures.is_fault_tolerant
+
+
+def _uses_fp16_autocast(module: nn.Module) -> bool:
+    device = next((p.device.type for p in all_parameters(module)), "cpu")
+    return torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device) == torch.float16

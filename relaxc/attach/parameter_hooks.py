@@ -1,0 +1,182 @@
+"""Hands gradients to a plan from the hooks of the parameters: for FSDP2, and for a loop that calls `Plan.attach`."""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+from torch.autograd.graph import get_gradient_edge
+
+from relaxc.attach.adapter import Adapter
+from relaxc.attach.fsdp_hooks import complete_sum, hook_sharded
+from relaxc.base.torch_compat.callbacks import queue_last, unfrozen, weak_call
+from relaxc.base.torch_compat.objects import never_compiled
+from relaxc.base.torch_compat.sharded_parameter import (
+    fsdp_groups,
+    has_replicas,
+    is_sharded,
+    local_gradient,
+    set_local_gradient,
+)
+from relaxc.errors import ExchangeError, ModelError
+from relaxc.model.parameters import ModelParameters
+
+
+class ParameterHooks(Adapter):
+    """Calls `ready` when a gradient is complete, and `finish` at the end of the backward pass.
+
+    A parameter without a gradient gets the mean too, since another worker may have used the parameter. Its `.grad`
+    stays None in two cases: the parameter is frozen, or the plan replaces FSDP's own all-reduce for it. FSDP requires
+    that all ranks use the same parameters, so in the second case no worker has a gradient.
+    """
+
+    def __init__(self, model: nn.Module, parameters: ModelParameters) -> None:
+        super().__init__()
+        self.on_interrupted: Callable[[], None] = lambda: None
+        """Called if an exception has ended a backward pass."""
+        self._parameters = parameters
+        self._is_blocked = False
+        self._ready: set[int] | None = None
+        """The numbers of the gradients that the running pass has completed. None between two passes."""
+        self._handles: list[Any] = []
+        self._accumulators: list[Any] = []
+        """The nodes that accumulate the gradients. Without a reference, autograd frees such a node with its hooks."""
+        groups = fsdp_groups(model)
+        self._of_fsdp = {id(p) for p in parameters.tensors if has_replicas(groups.get(id(p)), parameters.worker_ranks)}
+        """The ids of the parameters for which a plan replaces FSDP's all-reduce between the replicas."""
+        with unfrozen(parameters.tensors):
+            for number, parameter in enumerate(parameters.tensors):
+                self._hook(parameter, partial(weak_call(self._add), number), groups.get(id(parameter)))
+
+    def _hook(self, parameter: nn.Parameter, on_ready: Callable[[], None], fsdp_group: Any) -> None:
+        if is_sharded(parameter):
+            replaces_all_reduce = weak_call(self._has_worker) if id(parameter) in self._of_fsdp else None
+            self._handles += hook_sharded(parameter, fsdp_group, on_ready, replaces_all_reduce)
+            return
+        # As in DDP, the hook of this node runs after all hooks that the script has put on the parameter.
+        self._accumulators.append(get_gradient_edge(parameter).node)
+        hook = partial(_call_if_defined, on_ready)
+        self._handles.append(self._accumulators[-1].register_hook(hook))
+
+    def _has_worker(self) -> bool:
+        return self.worker is not None
+
+    def remove(self) -> None:
+        self._accumulators = []
+        while self._handles:
+            self._handles.pop().remove()
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Turn the exchange off for all backward passes within the block, even if `wants_exchange` is True."""
+        before, self._is_blocked = self._is_blocked, True
+        try:
+            yield
+        finally:
+            self._is_blocked = before
+
+    @property
+    def is_exchanging(self) -> bool:
+        return self.wants_exchange and not self._is_blocked
+
+    def _add(self, number: int) -> None:
+        if not self.is_exchanging:
+            return
+        if self._ready is None:
+            _refuse_compiled_autograd()
+            self._ready = set()
+            _EndOfPass(self._end_pass, self._forget_pass).queue()
+            self.begin_exchange()
+        self.order.append(self._parameters.tensors[number])
+        self._ready.add(number)
+        if self.worker is not None:
+            self._hand_over(number)
+
+    def _hand_over(self, number: int) -> None:
+        assert self.worker is not None
+        parameter = self._parameters.tensors[number]
+        complete_sum(parameter)
+        if (gradient := local_gradient(parameter)) is None:
+            raise ModelError(
+                "RX0475",
+                f"the gradient of parameter {self._parameters.parameters[number].name} was set to None during "
+                "backward(), before it was exchanged. The script probably steps an optimizer in a hook",
+                "call optimizer.step() after backward(), with one optimizer for all layers",
+            )
+        self.worker.ready(parameter, gradient)
+
+    def _end_pass(self) -> None:
+        ready, self._ready = self._ready or set(), None
+        self.end_exchange(partial(self._finish, ready))
+
+    def _finish(self, ready: set[int]) -> None:
+        if self.worker is None:
+            return
+        for number, parameter in enumerate(self._parameters.tensors):
+            if number not in ready and parameter.requires_grad and parameter.grad is not None:
+                self._hand_over(number)  # Its gradient is from an earlier micro-batch.
+        for tensor, mean in self.worker.finish():
+            if tensor.requires_grad and (tensor.grad is not None or id(tensor) not in self._of_fsdp):
+                set_local_gradient(tensor, mean)
+
+    def _forget_pass(self) -> None:
+        self._ready = None
+        self.on_interrupted()
+
+
+def uses_compiled_autograd() -> bool:
+    """Whether the script has turned compiled autograd on. This imports no module, since that would take long."""
+    config, module = (sys.modules.get(f"torch._dynamo.{name}") for name in ("config", "compiled_autograd"))
+    return bool(getattr(config, "compiled_autograd", False) or getattr(module, "compiled_autograd_enabled", False))
+
+
+def _refuse_compiled_autograd() -> None:
+    if getattr(sys.modules.get("torch._dynamo.compiled_autograd"), "in_compiled_autograd_region", False):
+        raise ExchangeError(
+            "RX0610",
+            "compiled autograd does not run relaxc's gradient hooks",
+            "turn it off (torch._dynamo.config.compiled_autograd = False) or detach the plan",
+        )
+
+
+@never_compiled  # A script may compile a function that calls backward().
+def _call_if_defined(call: Callable[[], None], _outputs: Any, gradients: tuple[torch.Tensor | None, ...]) -> None:
+    if gradients[0] is not None:  # A custom function may return None for a parameter, which then counts as unused.
+        call()
+
+
+class _EndOfPass:
+    """Calls `on_end` at the end of the running backward pass, or `on_error` if an exception ends the pass.
+
+    After an exception, autograd frees its callbacks without running them. That frees this object, whose finalizer is
+    `on_error`.
+    """
+
+    def __init__(self, on_end: Callable[[], None], on_error: Callable[[], None]) -> None:
+        self._on_end = on_end
+        self._on_error = weakref.finalize(self, on_error)
+        self._on_error.atexit = False
+
+    def queue(self) -> None:
+        queue_last(self._end)  # after FSDP's own last callback
+
+    @never_compiled
+    def _end(self) -> None:
+        node: Any = torch._C._current_autograd_node()  # noqa: SLF001 - there is no public name
+        if node is None:
+            self._on_error.detach()
+            self._on_end()
+            return
+
+        # Reentrant activation checkpointing has run this pass within a node of an outer pass. Wait for the outer pass.
+        def after_node(*_: Any) -> None:
+            handle.remove()
+            self.queue()
+
+        handle = node.register_hook(after_node)

@@ -1,0 +1,164 @@
+"""Builds a plan and the runtime in a background process, so that a later `Plan.attach` compiles nothing.
+
+That process imports this module too. It never imports torch, and it imports the compiler only if it has to compile.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Collection
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from relaxc.base import resources
+from relaxc.base.background import BackgroundCall
+from relaxc.build import cache
+from relaxc.build.compiler import cpu_from_system
+from relaxc.build.kernels import LIBRARY, SOURCE, Targets, build_kernels, find_cached_kernels, only_for_dtypes
+from relaxc.build.plan_directory import MANIFEST
+from relaxc.build.runtime_library import TorchFlags, build_runtime, find_cached_runtime, import_torch, torch_flags
+from relaxc.errors import BuildError, RelaxError
+from relaxc.plan.manifest import decode
+from relaxc.plan.parameters import ITEM_BYTES
+from relaxc.predict.cost_model import PRECISIONS
+
+if TYPE_CHECKING:
+    import torch
+
+    from relaxc.attach.plan import Plan
+
+KIND = "chosen"
+"""The folder of these plans in the cache."""
+
+
+class BuildRequest(msgspec.Struct, frozen=True):
+    """The spec to build, the dtypes and GPU architectures to compile it for, and the flags of torch for the runtime."""
+
+    spec: str
+    dtypes: tuple[str, ...]
+    architectures: tuple[str, ...]
+    torch: TorchFlags
+
+    @property
+    def key(self) -> str:
+        """The key in the cache. Unlike the key of `compile_plan`, it needs no check of the spec and no C++ compiler."""
+        return cache.key_of([cache.fingerprint(), repr(self), str(cpu_from_system())])
+
+
+class BuildResult(msgspec.Struct, frozen=True):
+    """The folder of the plan, and the library of the runtime."""
+
+    folder: str
+    runtime: str
+
+
+class PlanBuild:
+    """Starts to build the kernels of `spec` for `device`, and the runtime. No method blocks.
+
+    If the cache has both, the plan is ready at once, and no process starts.
+
+    `spec` is the name of a spec of the library. If several processes of a machine build the same spec, only one of
+    them does the work. The build ends when this object is deleted.
+
+    The plan fits only parameters of `dtypes`, since each dtype adds to the time of the build. It has the same hash
+    as the plan for all dtypes. `BackgroundCall` describes `is_idle`.
+    """
+
+    def __init__(
+        self, spec: str, device: torch.device, dtypes: Collection[str] = tuple(ITEM_BYTES), is_idle: bool = False
+    ) -> None:
+        self.dtypes = frozenset(dtypes)
+        self._call: BackgroundCall[BuildResult] | None = None
+        self._plan: Plan | None = None
+        self._error = ""
+        try:
+            request = BuildRequest(spec, tuple(sorted(self.dtypes)), _architectures(device), torch_flags())
+        except BuildError as error:  # torch is too old
+            self._error = error.message
+            return
+        if built := _find_cached(request):
+            self._open(built)
+        else:
+            self._call = BackgroundCall(f"{__name__}:build", request, BuildResult, is_idle)
+
+    @property
+    def is_ready(self) -> bool:
+        return self.plan is not None
+
+    @property
+    def plan(self) -> Plan | None:
+        """The plan, or None while it is being built and after a failure."""
+        if self._call is not None and (built := self._call.result) is not None:
+            self._call = None
+            self._open(built)
+        return self._plan
+
+    @property
+    def error(self) -> str:
+        """Why the build has failed, or else an empty string."""
+        return self._error if self._call is None else self._call.error
+
+    def _open(self, built: BuildResult) -> None:
+        from relaxc.attach.plan import open_plan
+
+        folder = Path(built.folder)
+        library = folder / LIBRARY if (folder / LIBRARY).is_file() else None
+        try:
+            self._plan = replace(open_plan(folder), library=library, runtime=Path(built.runtime))
+        except RelaxError as error:  # The user may delete the cache at any time.
+            self._error = error.message
+
+
+def _find_cached(request: BuildRequest) -> BuildResult | None:
+    folder, runtime = cache.lookup(KIND, request.key), find_cached_runtime(request.torch)
+    return BuildResult(str(folder), str(runtime)) if folder and runtime else None
+
+
+def _architectures(device: torch.device) -> tuple[str, ...]:
+    torch = import_torch()
+    if device.type != "cuda" or torch.version.hip:
+        return ()
+    return ("sm_{}{}".format(*torch.cuda.get_device_capability(device)),)
+
+
+def build(request: BuildRequest) -> BuildResult:
+    """Build the plan and the runtime. The process of a `PlanBuild` runs this function."""
+
+    def write(folder: Path) -> None:
+        from relaxc.compiler import driver, pipeline
+
+        # A file in the working directory must not hide a spec of the library.
+        source = pipeline.read_spec(resources.folder("specs") / f"{request.spec}.relax")
+        targets = Targets(cpu=False, architectures=request.architectures, gpu_dtypes=request.dtypes)
+        compiled = driver.compile_plan(source, {}, Path(source.name).name, targets=targets)
+        shutil.copytree(compiled.folder, folder, dirs_exist_ok=True)
+        if (folder / SOURCE).is_file() and (library := _cpu_kernels(folder, request)):
+            shutil.copy(library, folder / LIBRARY)
+
+    folder = cache.get_or_build(KIND, request.key, write, what="the plan", report=cache.on_stderr)
+    return BuildResult(str(folder), str(build_runtime(torch=request.torch)))
+
+
+def _cpu_kernels(folder: Path, request: BuildRequest) -> Path | None:
+    """Return the library of the plan in `folder`, or None if the plan is for a GPU and there is no C++ compiler."""
+    source = (folder / SOURCE).read_text()
+    if of_all_dtypes := find_cached_kernels(source):  # `relaxc compile` may have built this library.
+        return of_all_dtypes
+    try:
+        return build_kernels(only_for_dtypes(source, decode((folder / MANIFEST).read_bytes()), request.dtypes))
+    except BuildError as error:
+        if error.code == "RX0501" and request.architectures:  # Only the self-test and offload need CPU kernels.
+            return None
+        raise
+
+
+def build_default_plans() -> None:
+    """Build the runtime, and each plan that a run without a spec may choose for a model in f32 on CPUs.
+
+    The build runs in this process. Call it before a timed run, which would otherwise stay with DDP during the build.
+    """
+    for precision in PRECISIONS:
+        build(BuildRequest(precision.spec, dtypes=("f32",), architectures=(), torch=torch_flags()))

@@ -1,0 +1,120 @@
+"""Checks the means of a plan during its trial, against the exact means of a small sample of the gradients."""
+
+from __future__ import annotations
+
+import random
+
+import torch
+import torch.distributed as dist
+
+from relaxc.autotune.traffic import device_for
+from relaxc.comm.collectives import own_calls
+from relaxc.model.parameters import Gradients, flat_view
+from relaxc.predict.cost_model import Candidate
+from relaxc.worker.worker import Worker
+
+BLOCKS, BLOCK = 4, 4096
+"""The sample has at most BLOCKS blocks of BLOCK elements. It has whole blocks of the codec, since the error of an
+element depends on its whole block."""
+ERROR_FACTOR, SMALLEST_LIMIT = 5, 0.5
+"""With b bits, the limit for the relative error of a mean is max(ERROR_FACTOR / 2^b, SMALLEST_LIMIT). A mean that was
+lost or doubled has the relative error 1."""
+LARGEST_GROWTH = 4
+"""No element of a mean may exceed the largest element of all workers' gradients by more than this factor."""
+
+
+class CheckedWorker:
+    """Hands the gradients to `worker`, and keeps a sample of them. `group` is the script's group of the replicas."""
+
+    def __init__(self, worker: Worker, precision: Candidate, group: dist.ProcessGroup) -> None:
+        self._worker = worker
+        self._group = group
+        self._numbers = {id(tensor): number for number, tensor in enumerate(worker.checked.parameters.tensors)}
+        self._device = worker.checked.parameters.device
+        parameters = [parameter for parameter in worker.checked.parameters.parameters if parameter.elements]
+        sampled = parameters and random.Random(0).choices(parameters, [p.elements for p in parameters], k=BLOCKS)
+        bits = {p.number: 8 * precision.bytes_of(p) / p.elements for p in sampled}
+        self._rows = {number: row for row, number in enumerate(bits)}
+        limits = [max(ERROR_FACTOR / 2**each, SMALLEST_LIMIT) for each in bits.values()]
+        self._limits = torch.tensor(limits, dtype=torch.float64, device="cpu").unsqueeze(1)
+        self._samples: dict[int, torch.Tensor] = {}
+        self._peaks: list[torch.Tensor] = []
+        self._means: dict[int, torch.Tensor] = {}
+        self.has_checked = False
+        """Whether any exchange had only finite gradients, so that its means could be checked."""
+        self._allowed_error = self._allowed_peak = 0.0
+        """The highest limits so far, since the residual of a large gradient may be sent with a later, smaller one."""
+
+    @torch.no_grad()
+    def ready(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
+        if gradient.numel():
+            number = self._numbers[id(parameter)]
+            self._means[number] = gradient
+            if number in self._rows:
+                self._samples[number] = _sample(gradient).clone()
+            self._peaks.append(LARGEST_GROWTH * _peak(gradient))  # This is inf if rounding could overflow.
+        self._worker.ready(parameter, gradient)
+
+    def finish(self) -> Gradients:
+        created = self._worker.finish()
+        self._means |= {self._numbers[id(parameter)]: mean for parameter, mean in created if mean.numel()}
+        return created
+
+    @torch.no_grad()
+    def discard_wrong_means(self) -> bool:
+        """If the last exchange has given any process a wrong mean, zero all means and return True. Collective."""
+        whole_group = self._group if self._group.size() == dist.get_world_size() else None
+        is_wrong = bool(_reduce(torch.tensor([float(self._is_wrong())]), dist.ReduceOp.MAX, whole_group, self._device))
+        for mean in self._means.values() if is_wrong else ():
+            mean.detach().zero_()
+        self._samples, self._peaks, self._means = {}, [], {}
+        return is_wrong
+
+    def _is_wrong(self) -> bool:
+        workers = self._group.size()
+        own = self._table(self._samples).nan_to_num(0.0, 0.0, 0.0)
+        shares = torch.cat([own.flatten(), (self._limits * own).norm().reshape(1) / workers**0.5]) / workers
+        sums = _reduce(shares.float(), dist.ReduceOp.SUM, self._group, self._device)
+        exact, noise = sums[:-1], sums[-1]
+        own_peak = _largest(self._peaks).nan_to_num(torch.inf, torch.inf)
+        peak = _reduce(own_peak, dist.ReduceOp.MAX, self._group, self._device)
+        # If the workers' gradients cancel each other, the mean is small, but their rounding errors remain.
+        self._allowed_error = max(self._allowed_error, float((self._limits * exact.view_as(own)).norm()), float(noise))
+        # A step with an infinite or NaN gradient raises the limits too, since its finite blocks keep their residuals.
+        # Their peak is unknown, so for the rest of the trial only the sample can show a wrong mean.
+        self._allowed_peak = max(self._allowed_peak, float(peak.nan_to_num()))
+        if not peak.isfinite():  # A GradScaler lets gradients overflow, and the script then skips the step.
+            return False
+        self.has_checked = True
+        means = self._table({number: _sample(mean) for number, mean in self._means.items() if number in self._rows})
+        error = float((means.flatten() - exact).norm())
+        largest = float(_largest(list(map(_peak, self._means.values()))))
+        return not (error <= self._allowed_error and largest <= self._allowed_peak)
+
+    def _table(self, samples: dict[int, torch.Tensor]) -> torch.Tensor:
+        """Return a row for each sampled parameter, on the CPU. A missing gradient counts as zeros."""
+        table = torch.zeros(len(self._rows), BLOCK, dtype=torch.float32, device=self._device)
+        for number, sample in samples.items():
+            table[self._rows[number], : len(sample)] = sample
+        return table.cpu().double()
+
+
+def _sample(gradient: torch.Tensor) -> torch.Tensor:
+    start = gradient.numel() // (2 * BLOCK) * BLOCK
+    return flat_view(gradient)[start : start + BLOCK]
+
+
+def _peak(gradient: torch.Tensor) -> torch.Tensor:
+    """Return the largest magnitude, without a copy of the gradient."""
+    return torch.stack(gradient.aminmax()).abs()
+
+
+def _largest(peaks: list[torch.Tensor]) -> torch.Tensor:
+    return torch.cat(peaks).max().float().cpu() if peaks else torch.zeros((), device="cpu")
+
+
+def _reduce(values: torch.Tensor, op: object, group: dist.ProcessGroup | None, device: torch.device) -> torch.Tensor:
+    values = values.to(device_for(group, device))
+    with own_calls(group):  # type: ignore[arg-type]
+        dist.all_reduce(values, op, group)
+    return values.cpu()

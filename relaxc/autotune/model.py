@@ -1,0 +1,177 @@
+"""Connects the plans of one model in a run without a spec, and assigns the worker of the model's adapter.
+
+A plan connects and closes in the thread that trains, after the same exchange on all processes. NCCL needs one order of
+launches on all ranks, and the launches of another thread would interleave with the script's collective calls.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from functools import cached_property
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from relaxc.attach.plan import Plan
+from relaxc.attach.start import start_worker
+from relaxc.autotune import memory
+from relaxc.autotune.check import CheckedWorker
+from relaxc.autotune.policy import Precision
+from relaxc.autotune.traffic import ReplicaLayout, device_for, find_layout, merge_alike
+from relaxc.comm.failure import reason_of
+from relaxc.comm.replicas import Replicas
+from relaxc.errors import RelaxError
+from relaxc.model.parameters import ModelParameters
+from relaxc.model.training_objects import TrainingObjects
+from relaxc.plan.manifest import ModelTrace, WeightUse
+from relaxc.plan.parameters import Parameter
+from relaxc.predict.cost_model import Candidate
+from relaxc.worker.worker import Worker
+
+
+class ChosenModel:
+    """Connects, switches and closes the plans of `adapter`, which averages the gradients of `parameters` over `group`.
+
+    `arguments` are keyword arguments of `start_worker`. `gradient_bytes` is the size of this process's gradients,
+    in the dtypes in which torch sends them. This class registers no hook on the script's module or optimizer.
+    """
+
+    name: str
+    """The name of torch's own exchange for the log, such as "torch's DDP"."""
+
+    def __init__(
+        self,
+        adapter: Any,
+        parameters: ModelParameters,
+        group: dist.ProcessGroup,
+        arguments: Mapping[str, Any],
+        gradient_bytes: int,
+    ) -> None:
+        self.adapter: Any = weakref.proxy(adapter)
+        self.parameters = parameters
+        self.group = group
+        self.arguments = dict(arguments)
+        self.gradient_bytes = gradient_bytes
+        self.obstacle = ""
+        """Why no plan can train the model, or an empty string."""
+        self.memory_remedies = ["take a smaller batch"]
+        """The changes that leave more memory for a plan, as words for the log."""
+        if parameters.device.type != "cpu" and arguments.get("transport") != "nccl":  # NCCL can't send host memory.
+            self.memory_remedies.append("keep the plan in host memory with `relaxc run --offload`")
+        self.precision: Precision = None
+        """The plan that the next exchange runs."""
+        self.agreed: set[Precision] = set()
+        """The plans that have connected on all processes."""
+        self._workers: dict[Candidate, Worker] = {}
+        self._failures: dict[Candidate, str] = {}
+        self._needed_bytes: dict[str, int] = {}
+        self._check: CheckedWorker | None = None
+
+    def suits_named_spec(self) -> bool:
+        """Whether a named spec could attach. Unlike a chosen plan, it may need to find the script's optimizer."""
+        return True
+
+    def suits_local_steps(self) -> bool:
+        """Whether the script could train this model with local steps. False if unsure."""
+        return False
+
+    @cached_property
+    def layout(self) -> ReplicaLayout:
+        """How the replicas are spread over the hosts. The first use is collective."""
+        return find_layout(self.group, self.parameters.device, dist.get_world_size() // self.group.size())
+
+    @cached_property
+    def sizes(self) -> Sequence[Parameter]:
+        return merge_alike(self.parameters.parameters)
+
+    @property
+    def torch_bytes(self) -> float:
+        """The bytes that leave this host in an exchange without a plan."""
+        return self.layout.torch_bytes(self.gradient_bytes)
+
+    def needed_bytes(self, plan: Plan) -> int:
+        """Return the memory that a plan needs on the device of the model."""
+        if self.arguments.get("offload") and self.parameters.device.type != "cpu":
+            return 0
+        if (key := plan.manifest.hash) not in self._needed_bytes:
+            parameters = self.parameters
+            has_shares = self.arguments.get("worker_per") != "process" and not parameters.sharded
+            self._needed_bytes[key] = memory.needed_bytes(plan.manifest, parameters.parameters, self.layout, has_shares)
+        return self._needed_bytes[key]
+
+    def worker_of(self, precision: Precision) -> Worker | None:
+        """Return the worker of a plan, if it has connected."""
+        return None if precision is None else self._workers.get(precision)
+
+    def failure_of(self, precision: Candidate) -> str:
+        """Return why a plan could not connect, or an empty string."""
+        return self._failures.get(precision, "")
+
+    def connect(self, precision: Candidate, plan: Plan, seconds: float) -> None:
+        """Connect a plan, unless that has been tried. `seconds` limits each wait for another process. Collective."""
+        if precision in self._workers or precision in self._failures:
+            return
+        self._wait_for_device()
+        # This call is a barrier, so a process that is only late doesn't count as a failed connection.
+        Replicas(self.group, device_for(self.group, self.parameters.device)).gather([0])
+        options = self.arguments | {"group": self.group, "sample": self._observed_order(), "connect_seconds": seconds}
+        try:
+            self._workers[precision] = _start(plan, self.parameters, **options)
+        except Exception as error:  # noqa: BLE001 - the run goes on without the plan
+            self._failures[precision] = f"a plan can't connect: {reason_of(error)}"
+
+    def _wait_for_device(self) -> None:
+        """Wait for all kernels. Making or ending an NCCL communicator can deadlock with the kernels of another one."""
+        device = self.parameters.device
+        torch.get_device_module(device).synchronize(device)
+
+    def _observed_order(self) -> ModelTrace:
+        """Return the order of the last exchange. If the ranks have different orders, `start_worker` picks one."""
+        names = {id(t): p.name for p, t in zip(self.parameters.parameters, self.parameters.tensors, strict=True)}
+        order = [names[key] for key in dict.fromkeys(map(id, self.adapter.order))]
+        uses = {name: WeightUse(place / len(order), 1 - place / len(order)) for place, name in enumerate(order)}
+        return ModelTrace(uses, is_observed=True)
+
+    def switch(self, precision: Precision, is_checked: bool = False) -> None:
+        """Let the next exchanges run a plan, if it has connected on all processes, or else torch's exchange."""
+        precision = precision if precision in self.agreed else None
+        worker = self.worker_of(precision)
+        if precision != self.precision or is_checked != (self._check is not None):
+            self._check = CheckedWorker(worker, precision, self.group) if precision and worker and is_checked else None
+        if worker is not None:
+            worker.progress.iterations = self.adapter.ended_exchanges
+        self.precision = precision
+        self.adapter.worker = self.averager
+
+    @property
+    def averager(self) -> CheckedWorker | Worker | None:
+        """The object that gets the gradients of the next exchange."""
+        return self._check or self.worker_of(self.precision)
+
+    def close_plans(self, but: Collection[Precision] = ()) -> None:
+        """Close all plans, except for the model's current plan and the plans in `but`. Collective."""
+        self._failures = {precision: failure for precision, failure in self._failures.items() if precision in but}
+        for precision in [each for each in self._workers if each != self.precision and each not in but]:
+            self.agreed.discard(precision)
+            self._wait_for_device()
+            with suppress(RelaxError):  # If a process is lost, the next exchange raises the error.
+                self._workers.pop(precision).detach()
+
+    @property
+    def is_unchecked(self) -> bool:
+        """Whether a trial is running, and none of this model's exchanges in it could be checked so far."""
+        return self._check is not None and not self._check.has_checked
+
+    def discard_wrong_means(self) -> bool:
+        """During a trial, check the last exchange. See CheckedWorker. Collective."""
+        return self._check is not None and self._check.discard_wrong_means()
+
+
+def _start(plan: Plan, parameters: ModelParameters, **options: Any) -> Worker:
+    """Start a worker on bare tensors. This makes no collective call over the script's groups."""
+    device = parameters.device
+    with torch.cuda.device(device) if device.type == "cuda" else nullcontext():
+        return start_worker(plan, TrainingObjects(), parameters, **options)

@@ -1,0 +1,113 @@
+"""Keeps the account of models whose plan the run doesn't choose: they have a named spec, or no plan can train them."""
+
+from __future__ import annotations
+
+import math
+import weakref
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from relaxc.autotune.summary import Account, PlanPeriod
+from relaxc.autotune.timer import StepTimer
+from relaxc.autotune.times import SAMPLES
+from relaxc.base.torch_compat.callbacks import is_capturing, weak_call
+from relaxc.base.torch_compat.distributed import default_group
+from relaxc.base.torch_compat.objects import prepend_step_post_hook
+from relaxc.plan.manifest import Manifest
+from relaxc.predict.simulator.programs import periods
+from relaxc.worker.worker import Worker
+
+_observers = weakref.WeakKeyDictionary[dist.ProcessGroup, dict[tuple[str, torch.device], "Observer"]]()
+
+
+class ObservedModel:
+    """The `ExchangeWatcher` of one model. It shares its `observer` with all models of the same plan and device.
+
+    Without a plan, an exchange of this model would send `torch_bytes`.
+    """
+
+    def __init__(self, period: PlanPeriod, device: torch.device, torch_bytes: float) -> None:
+        observers, key = _observers.setdefault(default_group(), {}), (period.plan, device)
+        if key not in observers:
+            observers[key] = Observer(period, device)
+        self.observer, self.torch_bytes = observers[key], torch_bytes
+        self.observer.end_step()
+
+    def begin_exchange(self) -> None:
+        pass
+
+    def before_wait(self) -> None:
+        self.observer.timer.begin_wait()
+
+    def after_exchange(self) -> None:
+        if not is_capturing():
+            self.observer.after_exchange(self)
+
+
+class Observer:
+    """Counts and times the steps of the models with one plan. A model's second exchange begins the next step."""
+
+    def __init__(self, period: PlanPeriod, device: torch.device) -> None:
+        self.timer = StepTimer(device)
+        self.account = Account(self.timer, is_written=dist.get_rank() == 0)
+        self.account.begin(period)
+        self._workers = weakref.WeakSet[Worker]()
+        self._exchanged = weakref.WeakSet[ObservedModel]()
+        """The models that have exchanged in the present step."""
+        self._steps, self._span = 0, 1
+
+    def follow(self, worker: Worker) -> None:
+        """Time the steps of a named spec from now on. A spec gets a new worker whenever it restarts."""
+        self.account.record()
+        self.timer.restart()
+        self._workers.add(worker)
+        worker.on_close.callback(self._forget, weakref.ref(worker))
+        self.account.count_bytes_of(self._workers)
+        self._steps, self._span = 0, span_of(worker.scheduled.manifest, worker.scheduled.schedule.workers)
+        for optimizer in worker.training.optimizers if worker.programs else ():
+            for handle in self._mark_waits(optimizer):
+                worker.on_close.callback(handle.remove)
+
+    def _forget(self, reference: weakref.ref[Worker]) -> None:
+        self._workers = weakref.WeakSet(worker for worker in self._workers if worker is not reference())
+
+    def _mark_waits(self, optimizer: Any) -> list[Any]:
+        """Mark the wait of a plan with a delay or local steps, which follows the optimizer's update."""
+        begin = prepend_step_post_hook(optimizer, weak_call(self.timer.begin_wait))  # before the plan's hook
+        return [begin, optimizer.register_step_post_hook(weak_call(self.timer.end_wait))]
+
+    def end_step(self) -> None:
+        """Let the next exchange begin a step, whichever model makes it."""
+        self._exchanged.clear()
+
+    def after_exchange(self, model: ObservedModel) -> None:
+        self.timer.end_wait()
+        if model in self._exchanged:
+            self.end_step()
+        if self._exchanged:
+            self.account.count_torch_bytes(model.torch_bytes)
+        else:
+            self._begin_step(model.torch_bytes)
+        self._exchanged.add(model)
+        if (self._steps - 1) % self._span == 0:
+            self.account.record_bytes()
+
+    def _begin_step(self, torch_bytes: float) -> None:
+        self.account.count_step(torch_bytes)
+        if self._steps % self._span == 0:
+            self.timer.end_sample(self._steps, self._span, list(self._workers))
+            self.timer.begin_sample(list(self._workers))
+        if self._steps % (SAMPLES * self._span) == 0:
+            self.account.record()
+        self._steps += 1
+
+
+def span_of(manifest: Manifest, workers: int) -> int:
+    """Return the steps within which a plan waits for all workers: a period, plus the staleness in whole periods.
+
+    If a program has several periods, its shortest period is assumed to exchange the parameters.
+    """
+    period = max((min(periods(program, workers), default=1) for program in manifest.programs), default=1)
+    return period * (1 + math.ceil(manifest.longest_delay / period))

@@ -1,0 +1,168 @@
+"""Decides which plan a run tries, and whether it keeps this plan. Equal measurements give equal decisions.
+
+The run remembers the plans that it has kept, with torch's own exchange first. A *trial* measures the whole step of
+another plan:
+
+    a coarser plan    It is tried if `Workload.estimate` predicts a gain, and kept if the measured gain exceeds its cost
+                      in efficiency. Otherwise it is *barred* until the run is notably slower than it was in the trial.
+    the earlier plan  This is the plan that the run has kept before the current one. It is tried when the link has
+                      recovered, or after many steps that hardly wait. It is kept unless it is notably slower.
+
+A plan that can't be built or connected is *ruled out* until the next `reset`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from relaxc.autotune.times import SAMPLES, TypicalStep
+from relaxc.predict.cost_model import (
+    NOTABLE_FACTOR,
+    PRECISIONS,
+    TOLERANCE,
+    Candidate,
+    Estimate,
+    Workload,
+    best,
+    efficiency_of,
+)
+
+TRIAL_STEPS = 6
+"""A trial measures at least this many steps."""
+LONG_WAIT = 3.0
+"""If a step waits for more seconds than this, one sample is enough to pick a plan."""
+RECOVERY_FACTOR = 2
+"""The link has recovered if the time of an exchange and the wait have both fallen by this factor since the plan was
+kept. The time alone is not enough, since it varies much if the exchange is short."""
+STEPS_BEFORE_RETURN = 16
+"""The run tries the earlier plan only after this many steps. The number doubles with each such trial, so that the run
+doesn't alternate between two plans."""
+STEPS_BEFORE_RETRY = 1000
+"""A run that hardly waits tries the earlier plan again after the duration of this many steps of the earlier plan. These
+trials take about 1 % of the time, and detect a recovery of the link that the measurements have missed."""
+
+Precision = Candidate | None
+"""One of PRECISIONS, or None for torch's own exchange."""
+
+
+@dataclass
+class KeptPlan:
+    """A plan that the run has kept."""
+
+    precision: Precision
+    times: TypicalStep | None = None
+    """The times when the plan was last found to be faster than the earlier plan. None for torch's own exchange."""
+    gain: float = 1.0
+    """The step time of the earlier plan, divided by the step time of this plan."""
+
+
+class Trial(NamedTuple):
+    """A plan that the run measures now, and the times of the last kept plan."""
+
+    precision: Precision
+    before: TypicalStep
+    predicted_step: float | None = None
+
+
+class Policy:
+    """Holds the state of the choice. `precision` is the plan that the run must have now."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Return to torch's own exchange, and forget all measurements."""
+        self.trial: Trial | None = None
+        self._kept = [KeptPlan(None)]
+        self._ruled_out: set[Precision] = set()
+        self._barred: dict[Precision, float] = {}
+        """The plans whose trial has failed, each with its measured time to a loss."""
+        self._steps_before_return = STEPS_BEFORE_RETURN
+
+    @property
+    def precision(self) -> Precision:
+        return self.kept if self.trial is None else self.trial.precision
+
+    @property
+    def kept(self) -> Precision:
+        return self._kept[-1].precision
+
+    @property
+    def earlier(self) -> Precision:
+        """The plan that the run has kept before its present plan. None is torch's exchange, or no earlier plan."""
+        return self._kept[-2:][0].precision
+
+    def rule_out(self, precision: Precision) -> None:
+        """Exclude a plan that doesn't run, until the next `reset`."""
+        self._ruled_out.add(precision)
+        self._kept = [kept for kept in self._kept if kept.precision != precision]
+
+    def time_to_loss(self, times: TypicalStep) -> float:
+        """Return the time to a loss of the kept plan, whose steps have the `times`."""
+        return times.step / efficiency_of(self.kept)
+
+    # --- coarser plans
+
+    def wanted(self, workload: Workload, times: TypicalStep) -> Estimate | None:
+        """Return the plan to try, or None if no coarser plan is predicted to be notably faster than the kept plan."""
+        to_beat = self.time_to_loss(times) / NOTABLE_FACTOR
+        allowed = [each for each in self._coarser() if each not in self._ruled_out]
+        estimates = [workload.estimate(each) for each in allowed if self._barred.get(each, 0.0) <= to_beat]
+        faster = [each for each in estimates if each.time_to_loss <= to_beat]
+        return best(faster) if faster else None
+
+    def _coarser(self) -> tuple[Candidate, ...]:
+        return PRECISIONS if self.kept is None else PRECISIONS[PRECISIONS.index(self.kept) + 1 :]
+
+    # --- earlier plans
+
+    def should_try_earlier(self, times: TypicalStep, steps: int) -> bool:
+        """Whether the run should try the earlier plan. It has had its present plan for `steps` steps."""
+        kept = self._kept[-1]
+        if kept.times is None or steps < self._steps_before_return:
+            return False
+        is_retry_due = times.slowdown <= NOTABLE_FACTOR and steps >= STEPS_BEFORE_RETRY * kept.gain
+        waits_less = RECOVERY_FACTOR * times.waiting < kept.times.waiting or times.slowdown <= 1 + TOLERANCE
+        return (waits_less and RECOVERY_FACTOR * times.link < kept.times.link) or is_retry_due
+
+    # --- trials
+
+    def try_coarser(self, wanted: Estimate, before: TypicalStep) -> None:
+        self.trial = Trial(wanted.candidate, before, wanted.step)
+
+    def try_earlier(self, before: TypicalStep) -> None:
+        self.trial = Trial(self.earlier, before)
+        self._steps_before_return *= 2
+
+    def end_trial(self, times: TypicalStep) -> bool:
+        """Judge the trial by its measured `times`, and return whether its plan is kept."""
+        assert self.trial is not None
+        trial, self.trial = self.trial, None
+        judge = self._judge_coarser if trial.precision in self._coarser() else self._judge_earlier
+        return judge(trial, times)
+
+    def _judge_coarser(self, trial: Trial, times: TypicalStep) -> bool:
+        # The computing may have become faster during the trial, for example through a warm cache. So the plan gets
+        # credit for at most the time that a step has waited before the trial.
+        to_beat = min(trial.before.step, times.computing + trial.before.waiting) / efficiency_of(self.kept)
+        time_to_loss = times.step / efficiency_of(trial.precision)
+        if (1 + TOLERANCE) * time_to_loss <= to_beat:
+            self._kept.append(KeptPlan(trial.precision, times, trial.before.step / times.step))
+            return True
+        self._barred[trial.precision] = max(time_to_loss, self.time_to_loss(trial.before))
+        return False
+
+    def _judge_earlier(self, trial: Trial, times: TypicalStep) -> bool:
+        if times.step / efficiency_of(trial.precision) <= NOTABLE_FACTOR * self.time_to_loss(trial.before):
+            self._kept.pop()
+            return True
+        self._kept[-1].times = trial.before
+        self._kept[-1].gain = times.step / trial.before.step
+        return False
+
+
+def waits_notably(times: TypicalStep) -> bool:
+    """Whether the steps wait so long that a plan may be faster. The longer the waits, the fewer samples are needed."""
+    needed = 1 if times.waiting > LONG_WAIT else 2 if times.waiting > times.computing else SAMPLES
+    return times.steps >= needed and times.slowdown > NOTABLE_FACTOR

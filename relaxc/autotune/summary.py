@@ -1,0 +1,288 @@
+"""The account of a run: its plans, their measured steps and bytes, and the time that they have saved.
+
+Rank 0 logs the account when its process ends, and writes it into the file of `relaxc run --report`. If the process has
+models with different specs, each spec has an `Account`, and rank 0 adds them up.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import weakref
+from collections import deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import cache
+from multiprocessing.util import Finalize
+from pathlib import Path
+from statistics import median
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from relaxc.autotune.times import TypicalStep, typical_step
+from relaxc.base.log import logger
+from relaxc.base.run_environment import REPORT
+from relaxc.base.units import format_bytes, format_seconds
+from relaxc.version import __version__
+
+if TYPE_CHECKING:  # Each process of `relaxc run` imports this module, also if it doesn't train.
+    from relaxc.autotune.timer import StepTimer
+    from relaxc.worker.metrics import RunMetrics
+    from relaxc.worker.worker import Worker
+
+KEPT_TIMES = 10_000
+"""The step time of a `PlanPeriod` is the median of at most this many measurements."""
+ACCUMULATION_RATIO = 1.5
+"""From this many exchanges per optimizer step, the log assumes accumulation, and counts exchanges and not steps."""
+
+
+class PlanRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """The steps that a run has made in a row with one plan. docs/how-to/run.md describes the fields."""
+
+    plan: str
+    first_step: int
+    steps: int
+    predicted_step_seconds: float | None
+    step_seconds: float | None
+    wait_seconds: float | None
+    torch_step_seconds: float | None
+    bytes: int
+    reason: str
+
+
+class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of the file of `--report`."""
+
+    version: str
+    plans: list[PlanRecord]
+    steps: int
+    bytes: int
+    torch_bytes: int
+    saved_seconds: float | None
+    optimizer_steps: int | None = None
+    unfinished_build: str | None = None
+
+
+@dataclass
+class PlanPeriod:
+    """The measurements of one plan, from a switch to the next switch."""
+
+    plan: str
+    reason: str = ""
+    is_torch: bool = False
+    """Whether torch's own exchange runs in this period, and no plan."""
+    shards: int = 1
+    """The processes of this host that send different shards. The counters of a worker cover only one of them."""
+    torch_step: float | None = None
+    """The last step time that was measured with torch's own exchange."""
+    predicted_step: float | None = None
+    steps: int = 0
+    torch_bytes: float = 0.0
+    """The bytes of these steps without a plan. torch's own exchange has no counters."""
+    counted_bytes: float = 0.0
+    """The bytes that the workers of this process have sent, as far as their counters have been read."""
+    bytes_per_step: float = 0.0
+    """The bytes of a step with the plan."""
+    times: deque[TypicalStep] = field(default_factory=lambda: deque(maxlen=KEPT_TIMES))
+
+    @property
+    def step(self) -> float | None:
+        return median(times.step for times in self.times) if self.times else None
+
+    @property
+    def waiting(self) -> float | None:
+        return median(times.waiting for times in self.times) if self.times else None
+
+
+class Account:
+    """Adds up the periods of a run. With `is_written`, it writes the log lines and the report at the process's exit."""
+
+    def __init__(self, timer: StepTimer, is_written: bool) -> None:
+        self.unfinished_build: str | None = None
+        """The spec whose build the run waits for."""
+        self._timer = timer
+        self._periods: list[PlanPeriod] = []
+        self._workers: weakref.WeakSet[Worker] = weakref.WeakSet()
+        self._earlier_bytes: weakref.WeakKeyDictionary[RunMetrics, float] = weakref.WeakKeyDictionary()
+        """The last value of each counter. The new worker of a restarted plan takes over the counters of the old one."""
+        self._optimizer_steps = 0
+        self._has_new_gradients = False
+        if is_written:
+            _written_accounts(os.getpid()).append(self)
+
+    def begin(self, period: PlanPeriod) -> None:
+        """Begin a period, unless it only continues torch's own exchange."""
+        if self._periods:
+            self.record()
+            last = self._periods[-1]
+            if last.is_torch and period.is_torch:
+                return
+            last_torch_step = last.times[-1].step if last.is_torch and last.times else last.torch_step
+            period.torch_step = period.torch_step or last_torch_step
+        self._periods.append(period)
+
+    def count_bytes_of(self, workers: Iterable[Worker]) -> None:
+        """Take the further bytes of the present period from the counters of `workers`."""
+        self._workers = weakref.WeakSet(workers)
+        self._earlier_bytes.update((worker.metrics, _sent_bytes(worker)) for worker in self._workers)
+
+    def explain(self, reason: str) -> None:
+        """Say why the run has taken or keeps its current plan."""
+        self._periods[-1].reason = reason
+
+    def count_step(self, torch_bytes: float) -> None:
+        """Count a step that sends `torch_bytes` without a plan."""
+        self._periods[-1].steps += 1
+        self._has_new_gradients = True
+        self.count_torch_bytes(torch_bytes)
+
+    def count_torch_bytes(self, torch_bytes: float) -> None:
+        """Add `torch_bytes` to the bytes that the present step would send without a plan."""
+        self._periods[-1].torch_bytes += torch_bytes
+
+    def count_optimizer_step(self) -> None:
+        """Count a step of an optimizer. Several optimizers that step with the same gradients count once."""
+        self._optimizer_steps += self._has_new_gradients
+        self._has_new_gradients = False
+
+    def record(self) -> None:
+        """Add the timer's recent samples and the bytes that the workers have sent to the current period."""
+        if self._periods and (times := typical_step(self._timer.samples())) is not None:
+            self._periods[-1].times.append(times)
+        self.record_bytes()
+
+    def record_bytes(self) -> None:
+        """Update the bytes of the current period. If the script has freed its model, the last value stays."""
+        if not (self._workers and (period := self._periods[-1]).steps):
+            return
+        for worker in self._workers:
+            sent = _sent_bytes(worker)
+            period.counted_bytes += sent - self._earlier_bytes.get(worker.metrics, sent)
+            self._earlier_bytes[worker.metrics] = sent
+        period.bytes_per_step = period.shards * period.counted_bytes / period.steps
+
+    def summary(self) -> RunRecord:
+        periods = [period for period in self._periods if period.steps]
+        plans, first_step = [], 0
+        for period in periods:
+            plans.append(_plan_record(period, first_step))
+            first_step += period.steps
+        return RunRecord(
+            version=__version__,
+            plans=plans,
+            steps=first_step,
+            bytes=sum(plan.bytes for plan in plans),
+            torch_bytes=round(sum(period.torch_bytes for period in periods)),
+            saved_seconds=_saved_seconds(periods),
+            optimizer_steps=self._optimizer_steps or None,
+            unfinished_build=self.unfinished_build,
+        )
+
+
+def note_optimizer_step() -> None:
+    """Count a step of an optimizer in each account of this process."""
+    for account in _written_accounts(os.getpid()):
+        account.count_optimizer_step()
+
+
+@cache
+def _written_accounts(_process: int) -> list[Account]:
+    """Return the list of the accounts that a process writes at its exit. A forked process gets a list of its own."""
+    accounts: list[Account] = []
+    # A forked process of multiprocessing ends without atexit. Finalize runs once, and only in this process.
+    atexit.register(Finalize(None, _write, [accounts], exitpriority=0))
+    return accounts
+
+
+def _write(accounts: Sequence[Account]) -> None:
+    """Log the joined accounts, and write the report."""
+    if not accounts:
+        return
+    for account in accounts:
+        account.record()
+    record = _joined([account.summary() for account in accounts])
+    for line in describe(record):
+        logger.info("%s", line)
+    if path := os.environ.get(REPORT):
+        try:
+            Path(path).write_bytes(msgspec.json.format(msgspec.json.encode(record)) + b"\n")
+        except OSError as error:
+            logger.warning("the report can't be written: %s", error)
+
+
+def _joined(records: Sequence[RunRecord]) -> RunRecord:
+    """Add up the records of models that have trained side by side. The record with the most steps gives the steps."""
+    saved = [record.saved_seconds for record in records if record.saved_seconds is not None]
+    return msgspec.structs.replace(
+        max(records, key=lambda record: record.steps),
+        plans=[plan for record in records for plan in record.plans],
+        bytes=sum(record.bytes for record in records),
+        torch_bytes=sum(record.torch_bytes for record in records),
+        saved_seconds=sum(saved) if len(saved) == len(records) else None,
+        unfinished_build=next(filter(None, (record.unfinished_build for record in records)), None),
+    )
+
+
+def _sent_bytes(worker: Worker) -> float:
+    """Return the bytes that this host has sent for the worker's shard. On one machine, only this process counts."""
+    stats = worker.metrics.stats()
+    return stats.get("host_bytes", stats["bytes_sent"])
+
+
+def _plan_record(period: PlanPeriod, first_step: int) -> PlanRecord:
+    return PlanRecord(
+        plan=period.plan,
+        first_step=first_step,
+        steps=period.steps,
+        predicted_step_seconds=period.predicted_step,
+        step_seconds=period.step,
+        wait_seconds=period.waiting,
+        torch_step_seconds=period.step if period.is_torch else period.torch_step,
+        bytes=round(period.torch_bytes if period.is_torch else period.steps * period.bytes_per_step),
+        reason=period.reason,
+    )
+
+
+def _saved_seconds(periods: Sequence[PlanPeriod]) -> float | None:
+    """Return the time that the plans have saved, or None if the run has no steps of torch's own exchange to compare."""
+    plans = [period for period in periods if not period.is_torch]
+    if any(period.torch_step is None for period in plans):
+        return None
+    return sum(p.steps * (p.torch_step - p.step) for p in plans if p.torch_step is not None and p.step is not None)
+
+
+def describe(record: RunRecord) -> list[str]:
+    """Return the lines of the log for an account. A run that has ended in its first step has none."""
+    if record.steps < 2:
+        return []
+    accumulates = record.optimizer_steps is not None and record.steps >= ACCUMULATION_RATIO * record.optimizer_steps
+    unit = "exchange" if accumulates else "step"
+    lines = [_describe_plan(plan, unit) for plan in record.plans]
+    if record.bytes != record.torch_bytes:
+        sent, by_torch = format_bytes(record.bytes), format_bytes(record.torch_bytes)
+        total = f"{record.steps} {unit}s have sent {sent} instead of {by_torch}"
+        if (saved := record.saved_seconds) is not None:
+            total += f", and have {'saved' if saved >= 0 else 'lost'} about {format_seconds(abs(saved))}"
+        lines.append(total)
+    if accumulates:
+        lines.append(
+            f"the optimizer has stepped after {record.optimizer_steps} of these {record.steps} exchanges. To exchange "
+            "once in a step, accumulate gradients within no_sync(), or with FSDP2's set_requires_all_reduce(False)"
+        )
+    if spec := record.unfinished_build:
+        lines.append(
+            f"the run has ended before the build of {spec} was finished. "
+            f"To build it before the next run: relaxc compile {spec} --carry-runtime"
+        )
+    return lines
+
+
+def _describe_plan(plan: PlanRecord, unit: str) -> str:
+    line = f"{unit}s {plan.first_step + 1} to {plan.first_step + plan.steps}: {plan.plan}"
+    if plan.step_seconds is None or plan.wait_seconds is None:
+        return line
+    line += f", {format_seconds(plan.step_seconds)} per {unit}"
+    if plan.torch_step_seconds not in (None, plan.step_seconds):
+        line += f" instead of {format_seconds(plan.torch_step_seconds or 0.0)}"
+    return f"{line}, of which {plan.wait_seconds / plan.step_seconds:.0%} was waiting"

@@ -1,0 +1,93 @@
+"""Counts the bytes of an exchange without a plan, and collects the sizes from which `Workload` predicts a step."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from zlib import crc32
+
+import msgspec
+import torch
+import torch.distributed as dist
+
+from relaxc.base.torch_compat.sharded_parameter import local_part
+from relaxc.comm.failure_detector import machine
+from relaxc.comm.replicas import Replicas
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.schedule.hosts import Placement
+
+
+@dataclass(frozen=True)
+class ReplicaLayout:
+    """How the replicas of a model are spread over the hosts."""
+
+    replicas: int
+    hosts: int
+    """The number of hosts among which a gradient is averaged. On a single machine, the number of replicas."""
+    shards: int
+    """The number of this host's processes that send different shards."""
+    has_nccl: bool
+    has_direct_link: bool = False
+    """Whether another replica runs on this host, and NCCL may reach its GPU through NVLink or PCIe peer-to-peer."""
+    placement: Placement | None = None
+    """The host of each replica."""
+
+    def torch_bytes(self, gradient_bytes: int) -> float:
+        """Return the bytes that leave this host if torch all-reduces `gradient_bytes` of each shard.
+
+        Gloo's ring runs through all replicas. NCCL first reduces within each host, so a host counts as one worker.
+        """
+        workers = self.hosts if self.has_nccl else self.replicas
+        return 2 * (workers - 1) / workers * self.shards * gradient_bytes
+
+
+def find_layout(group: dist.ProcessGroup, device: torch.device, shards: int) -> ReplicaLayout:
+    """Find the hosts of the replicas of `group`. Each replica has `shards` processes. Collective for this group."""
+    own = crc32(machine().encode())
+    (group_hosts,) = Replicas(group, device_for(group, device)).gather([own])
+    if shards > 1 and shards * group.size() == dist.get_world_size():
+        (all_hosts,) = Replicas(None, device_for(None, device)).gather([own])
+        shards = max(all_hosts.count(own) // group_hosts.count(own), 1)
+    hosts = len(set(group_hosts))
+    has_nccl = f"{device.type}:nccl" in dist.get_backend_config(group)
+    is_direct = has_nccl and group_hosts.count(own) > 1 and _may_have_direct_link(device.index or 0)
+    placement = Placement.named(group_hosts, group.rank())
+    return ReplicaLayout(group.size(), hosts if hosts > 1 else group.size(), shards, has_nccl, is_direct, placement)
+
+
+def _may_have_direct_link(gpu: int) -> bool:
+    """Return whether a GPU can access the memory of another GPU. A process that sees only one GPU assumes so."""
+    others = [index for index in range(torch.cuda.device_count()) if index != gpu]
+    return not others or any(torch.cuda.can_device_access_peer(gpu, other) for other in others)
+
+
+def device_for(group: dist.ProcessGroup | None, preferred: torch.device) -> torch.device:
+    """Return a device whose tensors `group` can send. NCCL can't send the gradients that a library has offloaded."""
+    return preferred if f"{preferred.type}:" in dist.get_backend_config(group) else torch.device("cuda")
+
+
+def gradient_bytes(tensors: Iterable[torch.Tensor], dtype: torch.dtype | None = None) -> int:
+    """Return the size of this process's gradients of `tensors`, in `dtype` or else in their own dtypes."""
+    return sum(local_part(tensor).numel() * (dtype or tensor.dtype).itemsize for tensor in tensors)
+
+
+class StepSize(msgspec.Struct, frozen=True):
+    """The sizes that `Workload` needs. All processes use the sizes of rank 0, since their own shards may differ."""
+
+    parameters: list[Parameter]
+    torch_bytes: float
+    shards: int
+    hosts: int
+    has_gpu_kernels: bool
+
+
+def merge_alike(parameters: Iterable[Parameter]) -> Sequence[Parameter]:
+    """Merge the matrices, and the vectors, that have the same dtype and roles, so that a report stays short."""
+    elements = Counter[tuple[int, str, tuple[str, ...]]]()
+    for parameter in parameters:
+        elements[2 if len(parameter.full_shape) > 1 else 1, parameter.dtype, parameter.roles] += parameter.elements
+    return [
+        Parameter(0, "", (count,) + (1,) * (ndim - 1), dtype, roles=roles)
+        for (ndim, dtype, roles), count in elements.items()
+    ]

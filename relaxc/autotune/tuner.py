@@ -1,0 +1,381 @@
+"""Chooses the plan of a run without a spec, for all models of a process together.
+
+All processes count the same exchanges, so this count tells them when to act together. Each process times its
+steps, and sends a report from time to time (reports.py). All processes read the same merged report after the same
+exchange, so their copies of the `Policy` (policy.py) make the same decision:
+
+    after step 3     The report says that a step computes for 0.5 s and waits for 2.5 s. The estimated step times
+                     favour `three_bits`, and all processes build it in the background (search.py).
+    after step 6     The report says that all builds are ready, and the plan connects (model.py). A further report says
+                     that all processes have connected. The adapters get the plan's workers, and a trial begins, in
+                     which a sample of each mean is checked (check.py).
+    after step 13    The report says that a step now takes 0.7 s, so the run keeps the plan.
+
+If all processes find the plan in their caches, the trial begins after step 3.
+
+A step ends when each model that the script trains has exchanged its gradients. So a GAN's step has several exchanges.
+"""
+
+from __future__ import annotations
+
+import math
+import weakref
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import torch.distributed as dist
+
+from relaxc.autotune import memory
+from relaxc.autotune.messages import ChoiceLog
+from relaxc.autotune.policy import TRIAL_STEPS, Policy, Precision, waits_notably
+from relaxc.autotune.reports import ReportError, Reports, StepReport, steps_until_read, steps_until_report
+from relaxc.autotune.search import Search
+from relaxc.autotune.summary import Account, PlanPeriod
+from relaxc.autotune.timer import StepTimer
+from relaxc.autotune.times import SAMPLES, TypicalStep, typical_step
+from relaxc.autotune.traffic import StepSize, merge_alike
+from relaxc.base.torch_compat.distributed import default_group
+from relaxc.comm.failure_detector import machine
+from relaxc.predict.cost_model import Workload, added_kernel_seconds, much_faster_local_steps
+from relaxc.worker.worker import Worker
+
+if TYPE_CHECKING:
+    from relaxc.autotune.model import ChosenModel
+
+IDLE_EXCHANGES = 32
+"""A model no longer counts as trained when other models have made this many exchanges without it."""
+CONNECT_SECONDS, SECONDS_PER_PROCESS, LATENCIES_PER_PROCESS = 20.0, 0.1, 10
+"""While a plan connects, each wait times out after CONNECT_SECONDS. Gloo and NCCL connect to one process after the
+other, so each process adds SECONDS_PER_PROCESS and LATENCIES_PER_PROCESS times the link's latency to this timeout."""
+PAUSE_AFTER_UNCHECKED = 200
+"""The fewest steps until the next trial, after a trial in which no step could be checked."""
+WRONG_MEAN = "a plan has returned a mean that is far from the exact mean. The gradients of this step were set to zero"
+
+_choosers: weakref.WeakKeyDictionary[dist.ProcessGroup, Chooser] = weakref.WeakKeyDictionary()
+
+
+def chooser_for(model: ChosenModel) -> Chooser:
+    """Return the chooser of this process. The first call after init_process_group() is collective."""
+    world = default_group()
+    if world not in _choosers:
+        _choosers[world] = Chooser(model)
+    return _choosers[world]
+
+
+@dataclass
+class _ModelCounters:
+    """The counters of a trained model. They outlive the model, since each process may free it at a different time."""
+
+    last_exchange: int = 0
+    exchanges_in_step: int = 0
+    exchanges_without_plan: int = 0
+    """The consecutive exchanges without the policy's plan. A model lacks this plan if it was idle at the switch."""
+
+
+class Chooser:
+    """Counts the steps, exchanges the reports, lets the policy decide, and gives each model the policy's plan."""
+
+    def __init__(self, model: ChosenModel) -> None:
+        device = model.parameters.device
+        self.timer = StepTimer(device)
+        self.account = Account(self.timer, is_written=dist.get_rank() == 0)
+        self._memory = memory.MemoryMeter(device)
+        self._reports = Reports(device)
+        self._log = ChoiceLog(model.name, self.account)
+        self._policy = Policy()
+        self.search = Search(device)
+        self._trained: dict[weakref.ref[ChosenModel], _ModelCounters] = {}
+        self._reported: list[weakref.ref[ChosenModel]] = []
+        """The models that the last report has covered. An idle model may train again before the report is read."""
+        self._exchanges = self._steps = 0
+        self._torch_bytes = 0.0
+        """The bytes that the exchanges of the present step would have sent without a plan."""
+        self._last = StepReport()
+        """The last merged report that had samples."""
+        self._next_report: float = 0
+        """The step after which the next report is sent. It is infinite if the choice has ended."""
+        self._next_read: int | None = None
+        """The step after which the merged report is read, or None if no report is under way."""
+        self._needs_further_report = False
+        """Whether the last decision has begun a build or a connection. Its outcome is then reported in this step."""
+        self._first_step = 0
+        """The step after which the policy's plan has begun to run."""
+
+    @property
+    def _models(self) -> list[ChosenModel]:
+        return [model for reference in self._trained if (model := reference()) is not None]
+
+    @property
+    def _workers(self) -> list[Worker]:
+        return [worker for model in self._models if (worker := model.worker_of(self._policy.precision))]
+
+    def restart(self, model: ChosenModel) -> None:
+        """Go back to torch's own exchange, and choose anew. All processes call this between the same two exchanges."""
+        self._policy.reset()
+        self.search.stop()
+        self._log.torch_name, self._log.reason, self._last = model.name, "", StepReport()
+        self._next_report = 0
+        self._begin_period()
+
+    def end(self, reason: str) -> None:
+        """Go back to torch's own exchange, and stop choosing."""
+        has_plan = self._policy.precision is not None
+        self._log.ends(reason, has_plan)
+        self._policy.reset()
+        self.search.stop()
+        self._next_report, self._next_read = math.inf, None
+        if has_plan:
+            self._begin_period()
+
+    def _begin_period(self) -> None:
+        """Begin to measure the policy's plan."""
+        precision, trial = self._policy.precision, self._policy.trial
+        period = PlanPeriod(self._log.name_of(precision), self._log.reason, is_torch=precision is None)
+        if trial is not None:
+            period.predicted_step = trial.predicted_step
+            period.torch_step = trial.before.step if self._policy.kept is None else None
+        period.shards = next((model.layout.shards for model in self._models), 1)
+        self.account.begin(period)
+        self.account.count_bytes_of(self._workers)
+        self.timer.restart()
+        self._first_step = self._steps
+        self._next_read = None
+        if self._next_report < math.inf:  # The first step allocates buffers, so no sample covers it.
+            self._next_report = self._steps + 1 + (TRIAL_STEPS if trial else 1)
+
+    # --- exchanges and steps
+
+    def after_exchange(self, model: ChosenModel) -> None:
+        """Called at the end of each exchange. The time that this method takes is not part of any step."""
+        self.timer.end_wait()
+        trained = self._count_exchange(model)
+        if ends_step := all(each.exchanges_in_step for each in self._trained.values()):
+            self.timer.end_sample(self._steps, 1, self._workers)
+            self._count_step()
+        if model.discard_wrong_means():
+            self.end(WRONG_MEAN)
+        if ends_step:
+            self._exchange_reports()
+        self._update(model)
+        while self._needs_further_report:
+            self._needs_further_report = False
+            self._send_report()
+            self._receive_report()
+            self._update(model)
+        self._restart_if_left_out(model, trained)
+        self._log.notes_build(self.search.building, self._policy.precision)
+        if ends_step:
+            for each in self._trained.values():
+                each.exchanges_in_step = 0
+            if self._steps > self._first_step:
+                self.timer.begin_sample(self._workers)
+
+    def _count_exchange(self, model: ChosenModel) -> _ModelCounters:
+        self._exchanges += 1
+        # A new model restarts the choice. Each earlier model counts as trained again from its next exchange on.
+        if model.adapter.ended_exchanges == 1:
+            self._trained.clear()
+            self.restart(model)
+        trained = self._trained.setdefault(weakref.ref(model), _ModelCounters())
+        trained.last_exchange = self._exchanges
+        trained.exchanges_in_step += 1
+        self._trained = {k: v for k, v in self._trained.items() if self._exchanges - v.last_exchange < IDLE_EXCHANGES}
+        self._torch_bytes += model.torch_bytes
+        return trained
+
+    def _count_step(self) -> None:
+        self._steps += 1
+        self._memory.after_step()
+        self.account.count_step(self._torch_bytes)
+        self._torch_bytes = 0.0
+        # The script may free its model soon after a switch, and the plan's byte counters are then gone.
+        if self._steps % SAMPLES == 0 or self._steps == self._first_step + 1:
+            self.account.record()
+
+    def _update(self, model: ChosenModel) -> None:
+        """Give only this model the policy's plan, since the exchange of another model may still be in flight."""
+        policy, search = self._policy, self.search
+        model.close_plans(but={policy.precision, policy.kept, search.connecting})
+        if search.connecting is not None:
+            per_process = SECONDS_PER_PROCESS + LATENCIES_PER_PROCESS * self._last.latency
+            seconds = CONNECT_SECONDS + dist.get_world_size() * per_process
+            model.connect(search.connecting, search.plan(search.connecting), seconds)
+        model.switch(policy.precision, is_checked=policy.trial is not None)
+
+    def _restart_if_left_out(self, model: ChosenModel, trained: _ModelCounters) -> None:
+        """Choose anew if a model that was idle at the switch has trained for long without the policy's plan."""
+        lacks_plan = model.precision != self._policy.precision
+        trained.exchanges_without_plan = trained.exchanges_without_plan + 1 if lacks_plan else 0
+        if trained.exchanges_without_plan > IDLE_EXCHANGES:
+            self.restart(model)
+
+    # --- reports
+
+    def _exchange_reports(self) -> None:
+        if self._next_read is None and self._steps >= self._next_report:
+            self._send_report()
+            is_urgent = self._policy.trial is not None  # A plan that is too slow must be left soon.
+            self._next_read = self._steps + (0 if is_urgent else steps_until_read(self._last, self.search.is_active))
+        if self._next_read is not None and self._steps >= self._next_read:
+            self._receive_report()
+
+    def _send_report(self) -> None:
+        self._reports.send(self._own_report())
+        self._reported = list(self._trained)
+
+    def _receive_report(self) -> None:
+        self._next_read = None
+        try:
+            self._read(self._reports.receive())
+        except ReportError as error:  # If a process is lost, the next exchange raises the error.
+            self._log.has_no_reports(str(error))
+            self.search.stop()
+            self._next_report = math.inf
+
+    def _own_report(self) -> StepReport:
+        models, connecting = self._models, self.search.connecting
+        failures = [self.search.error, *(model.failure_of(connecting) for model in models if connecting)]
+        return StepReport(
+            samples=self.timer.samples(),
+            size=self._step_size() if dist.get_rank() == 0 else None,
+            missing_memory=self._missing_memory(self.search.precision or self._policy.earlier),
+            obstacle=next(filter(None, (model.obstacle for model in models)), ""),
+            failure=next(filter(None, failures), ""),
+            is_unchecked=any(model.is_unchecked for model in models),
+            built=self.search.built,
+            connected=[connecting.spec] if connecting and all(model.worker_of(connecting) for model in models) else [],
+        )
+
+    def _step_size(self) -> StepSize:
+        exchanged = [m for m in self._models for _ in range(self._trained[weakref.ref(m)].exchanges_in_step)]
+        parameters = merge_alike(parameter for model in exchanged for parameter in model.sizes)
+        layout = exchanged[0].layout
+        torch_bytes = sum(model.torch_bytes for model in exchanged)
+        has_gpu_kernels = all(m.parameters.device.type == "cuda" and not m.arguments.get("offload") for m in exchanged)
+        return StepSize(list(parameters), torch_bytes, layout.shards, layout.hosts, has_gpu_kernels)
+
+    def _missing_memory(self, precision: Precision) -> int:
+        """Return the bytes that a plan would lack if it connected now. Its size is known once it is built."""
+        if precision is None or precision.spec not in self.search.built:
+            return 0
+        needed = sum(model.needed_bytes(self.search.plan(precision)) for model in self._models)
+        return self._memory.missing_bytes(needed, self._last.machines.get(machine(), 1))
+
+    def _read(self, report: StepReport) -> None:
+        if reason := report.obstacle or (report.failure if self._policy.precision is None else ""):
+            self.end(reason)
+        elif (times := typical_step(report.samples)) is not None:
+            self._last, precision = report, self._policy.precision
+            if report.is_unchecked and times.steps >= TRIAL_STEPS:
+                self._leave_unchecked_plan()
+                return
+            self._decide(report, times)
+            if self._policy.precision != precision:
+                self._begin_period()
+            elif self._policy.trial is None:
+                self._next_report = self._steps + steps_until_report(report, times, self.search.is_active)
+
+    # --- decisions
+
+    def _decide(self, report: StepReport, times: TypicalStep) -> None:
+        policy, search = self._policy, self.search
+        if (trial := policy.trial) is not None:
+            if times.steps >= TRIAL_STEPS:
+                last, may_name = policy.kept, all(model.suits_named_spec() for model in self._models)
+                self._log.ends_trial(trial, times, last, is_kept := policy.end_trial(times), may_name)
+                if is_kept:
+                    self._suggest_local_steps(report, times)
+        elif report.failure and search.precision is not None:
+            policy.rule_out(search.precision)
+            self._log.rules_out(search.precision, report.failure, policy.precision)
+            search.stop()
+        elif search.connecting is not None:
+            if search.connecting.spec in report.connected:
+                self._begin_trial(search.connecting, times)
+        elif policy.should_try_earlier(times, self._steps - self._first_step):
+            self._prepare_earlier(report, times)
+        elif not waits_notably(times):
+            search.stop()
+            if times.steps >= SAMPLES:
+                self._log.stays_while_fast(times)
+        else:
+            self._prepare_coarser(report, times)
+
+    def _leave_unchecked_plan(self) -> None:
+        """Go back to torch's own exchange, and choose again later: a GradScaler may overflow only at the start."""
+        pause = max(PAUSE_AFTER_UNCHECKED, self._steps)
+        self._log.leaves_unchecked(self._policy.precision, pause)
+        self._policy.reset()
+        self._begin_period()
+        self._next_report = self._steps + pause
+
+    def _prepare_earlier(self, report: StepReport, times: TypicalStep) -> None:
+        was_searching = self.search.is_active
+        self.search.stop()
+        if (earlier := self._policy.earlier) is None:
+            self._begin_trial(None, times)
+        elif not (was_searching or report.missing_memory):  # During a search, `missing_memory` is about another plan.
+            self.search.connecting, self._needs_further_report = earlier, True
+
+    def _prepare_coarser(self, report: StepReport, times: TypicalStep) -> None:
+        """Build the coarser plan that the policy wants, and then connect it. Otherwise log why no trial follows."""
+        search = self.search
+        is_new = search.is_stale(times)
+        wanted = self._policy.wanted(self._workload(report, times), times) if is_new else search.wanted
+        if wanted is None or wanted.candidate is None:
+            search.stop()
+            if times.steps >= SAMPLES:
+                self._log.stays_while_slow(times)
+                self._suggest_local_steps(report, times)
+        elif is_new:
+            search.start(wanted, times, {parameter.dtype for model in self._models for parameter in model.sizes})
+            self._needs_further_report = True
+        elif report.missing_memory:
+            search.stop()
+            self._log.lacks_memory(wanted.candidate, report.missing_memory, self._models[0].memory_remedies)
+        elif wanted.candidate.spec in report.built:
+            search.connecting, self._needs_further_report = wanted.candidate, True
+
+    def _begin_trial(self, precision: Precision, times: TypicalStep) -> None:
+        wanted, before = self.search.wanted, min(self.search.times or times, times)  # The build may slow the steps.
+        self.search.stop()
+        for reference in self._reported:
+            if (model := reference()) is not None:
+                model.agreed.add(precision)
+        if wanted is not None and wanted.candidate is not None:
+            self._log.tries_coarser(wanted.candidate, before, self._steps)
+            self._policy.try_coarser(wanted, before)
+        else:
+            self._log.tries_earlier(precision, times, self._steps)
+            self._policy.try_earlier(times)
+
+    def _workload(self, report: StepReport, times: TypicalStep) -> Workload:
+        """Return the workload, with a link rate that fits the kept plan's `times`. It is the same in all processes."""
+        size = report.size
+        assert size is not None
+        workload = Workload(
+            parameters=size.parameters,
+            torch_bytes=size.torch_bytes,
+            shards=size.shards,
+            hosts=size.hosts,
+            computing=times.computing,
+            kernel_seconds=added_kernel_seconds(size.has_gpu_kernels, self._policy.kept),
+            latency=report.latency,
+            overlap=times.overlap,
+        )
+        return workload.with_measured_wait(self._policy.kept, times.waiting)
+
+    def _suggest_local_steps(self, report: StepReport, times: TypicalStep) -> None:
+        """Suggest a spec with local steps in the log, if it is much faster than any plan that the run may take."""
+        if len(report.machines) == 1 or not self._log.may_suggest:
+            return
+        workload = self._workload(report, times)
+        wanted = self._policy.wanted(workload, times)
+        to_beat = self._policy.time_to_loss(times) if wanted is None else wanted.time_to_loss
+        local = much_faster_local_steps(workload, to_beat)
+        if local is not None and local.candidate is not None:
+            self._log.may_suggest = False
+            elements = sum(parameter.elements for model in self._models for parameter in model.sizes)
+            fits = not self._memory.missing_bytes(memory.LOCAL_STEPS_BYTES * elements, report.machines[machine()])
+            if fits and all(model.suits_local_steps() for model in self._models):
+                self._log.suggests(local.candidate, to_beat / local.time_to_loss)

@@ -1,0 +1,54 @@
+"""Reports the exchanges of a model to the chooser of its process."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from relaxc.autotune.model import ChosenModel
+from relaxc.autotune.tuner import Chooser, chooser_for
+from relaxc.base.run_environment import note_attached
+from relaxc.base.torch_compat.callbacks import NO_PASS, current_pass, is_capturing, queue
+
+USES_SIDE_STREAM = (
+    "the script trains on a side stream, as it does before it captures a CUDA graph, in which no plan can run. "
+    "If it captures no graph, `--spec four_bits` trains it with a plan"
+)
+
+
+class WatchedModel(ChosenModel):
+    """A model that is the `ExchangeWatcher` of its adapter. The arguments are described at `ChosenModel`."""
+
+    def __init__(self, adapter: Any, *arguments: Any) -> None:
+        super().__init__(adapter, *arguments)
+        self.chooser: Chooser | None = None
+        """None before the first exchange. So a model that never trains, such as a teacher, gets no chooser."""
+        adapter.watcher = self
+
+    def begin_exchange(self) -> None:
+        if self.chooser is None:
+            return
+        self.chooser.timer.begin_exchange()
+        if is_capturing():  # All processes capture together, and the graph then contains torch's exchange.
+            self.chooser.end("the script captures its step in a CUDA graph")
+            self.switch(None)
+
+    def before_wait(self) -> None:
+        if self.chooser is not None:
+            self.chooser.timer.begin_wait()
+
+    def after_exchange(self) -> None:
+        if is_capturing():
+            return
+        if self.chooser is None:
+            note_attached(None)
+            self.chooser = chooser_for(self)
+        self.chooser.after_exchange(self)
+        if self.parameters.device.type == "cuda" and current_pass() != NO_PASS:
+            queue(self._note_stream)  # Only the last callbacks of a pass run on the script's own stream.
+
+    def _note_stream(self) -> None:
+        device = self.parameters.device
+        if torch.cuda.current_stream(device) != torch.cuda.default_stream(device):
+            self.obstacle = USES_SIDE_STREAM

@@ -1,0 +1,42 @@
+"""Knows the versions of torch that relaxc was tested with, and the compiler that built torch."""
+
+from __future__ import annotations
+
+import os
+import re
+from types import ModuleType
+
+from relaxc.base.log import advise
+from relaxc.errors import BuildError
+
+OLDEST_TORCH = (2, 7)
+NEWEST_TORCH = (2, 16)
+
+
+def _release(version: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", version)[:2]))
+
+
+def refuse_old_torch(version: str) -> None:
+    """Raise BuildError (RX0569) if relaxc can't train with this version of torch."""
+    if _release(version) < OLDEST_TORCH:
+        oldest = "{}.{}".format(*OLDEST_TORCH)
+        message = f"torch {version} is installed, and relaxc trains with torch {oldest} or newer"
+        raise BuildError("RX0569", message, f"pip install 'torch>={oldest}'")
+
+
+def advise_of_new_torch(version: str) -> None:
+    """Warn on rank 0 if torch is newer than the tested versions, since its private names may have changed."""
+    if _release(version) > NEWEST_TORCH and os.environ.get("RANK", "0") == "0":
+        newest = "{}.{}".format(*NEWEST_TORCH)
+        advise(
+            f"relaxc was tested with torch {newest} and older versions, but not with {version}. "
+            "Compare the first losses with the losses of a run without relaxc"
+        )
+
+
+def pybind_defines(torch: ModuleType) -> list[str]:
+    """Return the macros that name torch's compiler. Up to torch 2.8, pybind11 shares types only if the macros match."""
+    names = ("_PYBIND11_COMPILER_TYPE", "_PYBIND11_STDLIB", "_PYBIND11_BUILD_ABI")
+    values = {name[1:]: getattr(torch._C, name, None) for name in names}  # noqa: SLF001 - as cpp_extension does
+    return [f'-D{name}="{value}"' for name, value in values.items() if value is not None]

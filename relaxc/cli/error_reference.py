@@ -1,0 +1,52 @@
+"""Reads the explanation of each error code from docs/reference/errors.md, the only page that the wheel ships."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from textwrap import fill, indent
+
+from relaxc.base.resources import folder
+from relaxc.errors import UsageError
+
+ENTRY = re.compile(
+    r"^## (?P<code>RX\d{4}): (?P<title>[^\n]+)\n\n(?P<cause>.+?)\n\n"
+    r"```(?P<language>\w+)\n(?P<example>.+?)```\n\nRemedy: (?P<remedy>.+?)(?=\n\n## |\s*\Z)",
+    re.MULTILINE | re.DOTALL,
+)
+
+
+@dataclass(frozen=True)
+class ErrorEntry:
+    """The explanation of a code. `example` causes the error or warning, and `language` is relax, python or console."""
+
+    code: str
+    title: str
+    cause: str
+    language: str
+    example: str
+    remedy: str
+
+    def as_text(self, width: int = 100) -> str:
+        """The entry for a terminal with `width` columns."""
+        example = indent(self.example, "    ")
+        remedy = fill(f"Remedy: {self.remedy}", width)
+        return f"{self.code}: {self.title}\n\n{fill(self.cause, width)}\n\n{example}\n{remedy}\n"
+
+
+def read_entries() -> dict[str, ErrorEntry]:
+    """All entries by code, in the order of the file."""
+    page = (folder("docs") / "reference" / "errors.md").read_text("utf-8")
+    return {entry["code"]: ErrorEntry(**entry.groupdict()) for entry in ENTRY.finditer(page)}
+
+
+def find_entry(code: str) -> ErrorEntry:
+    """The entry of `code`. Raises UsageError if there is none, with the most similar code."""
+    from difflib import get_close_matches
+
+    entries = read_entries()
+    if (entry := entries.get(code.upper())) is not None:
+        return entry
+    similar = get_close_matches(code.upper(), entries, n=1)
+    advice = f": did you mean `{similar[0]}`?" if similar else ""
+    raise UsageError(f"there is no error {code.upper()}{advice}")

@@ -1,0 +1,453 @@
+"""Detects failed workers: asks the workers that this one waits for whether they are alive, and how far they are.
+
+A *liveness socket* shows whether the process of a worker still exists, and how far its loop has come. Each worker
+listens on a port. A thread of the C++ runtime (runtime/binding/liveness_server.cpp) answers every connection, and reads
+nothing from it. If the process has ended, its host refuses the connection at once.
+"""
+
+from __future__ import annotations
+
+import atexit
+import errno
+import os
+import re
+import secrets
+import selectors
+import socket
+import sys
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from enum import Enum
+from functools import cache
+from math import inf
+from pathlib import Path
+from typing import NamedTuple
+from weakref import WeakMethod, WeakSet, finalize
+
+import msgspec
+
+from relaxc.base.log import logger
+from relaxc.build import native
+from relaxc.comm.network_interface import listen_as_gloo
+
+HOST = "RELAXC_HOST"
+"""The variable by which users say which processes are on one host."""
+ENDED = "its process has ended"
+
+RETRY_INTERVAL = 1.0
+"""Seconds between an unexpected exception in a `Poller` and its next call."""
+ANSWER_TIMEOUT = 1.0
+"""Seconds. A process that is alive answers within milliseconds, also while it computes."""
+WAITS_FOR = 2.0
+"""Seconds for which a process counts as waiting after `record_wait`."""
+MAX_GAP = 5.0
+"""Seconds. Two missing answers that are further apart don't show that the process was silent in between."""
+LONG_WAIT = 30.0
+"""Seconds after which a wait is logged."""
+SILENT = 10.0
+"""Seconds without an answer after which a worker is lost, if the run can go on without it."""
+INTERVAL = 0.25
+"""Seconds between two checks of the current waits."""
+ASK_AFTER = 0.5
+"""Seconds of waiting after which the awaited ranks are asked."""
+EXIT_TIMEOUT = 20.0
+"""The longest time, in seconds, that Python waits at its exit for a thread that is in a call to the store."""
+
+
+class Poller:
+    """A thread that calls `poll` repeatedly. `poll` returns the seconds until the next call.
+
+    `poll` is a bound method. The thread ends when the object of that method is freed.
+
+    An exception of the class `ends_with` ends the thread too, and the owner must report `error`. Any other exception
+    is logged, and `poll` is called again: its cause, such as a lack of file descriptors, may pass.
+    """
+
+    def __init__(self, name: str, poll: Callable[[], float], ends_with: type[Exception] | None = None) -> None:
+        self.error: Exception | None = None
+        """The exception that has ended the thread."""
+        self._poll = WeakMethod(poll)
+        self._stopped = False
+        self._woken = threading.Event()
+        self._ends_with = ends_with or ()
+        self._logged: set[type[Exception]] = set()
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self.start = self._thread.start
+        self.wake = self._woken.set
+        self.is_alive = self._thread.is_alive
+        _pollers.add(self)
+
+    def stop(self, seconds: float = 1.0) -> None:
+        """End the thread. The wait for its end is limited to `seconds`, since a store may not answer."""
+        self._stopped = True
+        self.wake()
+        if self.is_alive() and self._thread is not threading.current_thread():
+            self._thread.join(seconds)
+            if self.is_alive():
+                _join_before_exit(self._thread)
+
+    def _run(self) -> None:
+        while not self._stopped and (poll := self._poll()) is not None:
+            try:
+                pause = poll()
+            except self._ends_with as error:
+                self.error = error
+                return
+            except Exception as error:  # noqa: BLE001 - it is logged
+                self._log_once(error)
+                pause = RETRY_INTERVAL
+            del poll  # its object may be freed during the pause
+            self._woken.wait(pause)
+            self._woken.clear()
+
+    def _log_once(self, error: Exception) -> None:
+        if not self._stopped and type(error) not in self._logged:
+            self._logged.add(type(error))
+            logger.warning("the thread `%s` has failed, and tries again: %r", self._thread.name, error)
+
+
+def _stop_pollers() -> None:
+    for poller in list(_pollers):
+        poller.stop()
+
+
+_pollers: WeakSet[Poller] = WeakSet()
+# At exit, the newest finalizers run first. So this one follows those of all plans, which need their pollers.
+finalize(Poller, _stop_pollers)
+
+
+def _join_before_exit(thread: threading.Thread) -> None:
+    """Make Python wait at its exit for a thread that is still in a call to the store.
+
+    Such a call takes long if the latency is high.
+
+    A thread that returns from torch while Python exits aborts the process, and a launcher takes that for a failed job.
+    """
+
+    def join() -> None:
+        if not hasattr(sys, "last_value"):  # Python sets it if an exception ends the process, which has failed anyway.
+            thread.join(EXIT_TIMEOUT)
+
+    if threading.main_thread().is_alive():
+        atexit.register(join)
+    else:  # Python is running its exit functions, and would ignore a new one.
+        join()
+
+
+class Process(NamedTuple):
+    """A process as other workers know it."""
+
+    name: str
+    """Random, so that a later process with the same port has another name."""
+    host: str
+    """The address of its liveness socket."""
+    port: int
+    machine: str = ""
+    """Equal for the processes of one host."""
+
+    @property
+    def address(self) -> str:
+        return f"{self.host}:{self.port}"
+
+
+class Answer(NamedTuple):
+    """The progress of a process."""
+
+    iteration: int
+    idle: float
+    """The seconds since the last event of its training loop: a forward pass or a step."""
+    waits: bool
+    """Whether it waits for other workers."""
+    stuck: float = 0.0
+    """The seconds since the last event of its loop, or since its last wait for other workers if that is later."""
+
+
+class NoAnswer(Enum):
+    REFUSED = "the host has refused the connection, or another process has answered"
+    SILENT = "the process is stopped, or its network is down"
+
+
+class LivenessSocket:
+    """A listening socket. Its address is known at once, but it answers only after `start`."""
+
+    def __init__(self) -> None:
+        listener = listen_as_gloo()
+        listener.setblocking(True)
+        self._process = Process(secrets.token_hex(8), *listener.getsockname()[:2])
+        self.descriptor = listener.detach()  # it stays open until the process ends
+        self._server: native.LivenessServer | None = None
+
+    @property
+    def process(self) -> Process:
+        return self._process._replace(machine=machine())
+
+    def start(self) -> None:
+        """Let the C++ runtime answer. Further calls do nothing."""
+        self._server = self._server or native.LivenessServer(self.descriptor, self.process.name)
+
+    def record_event(self, iteration: int) -> None:
+        if self._server is not None:
+            self._server.record_event(iteration)
+
+    def record_wait(self) -> None:
+        if self._server is not None:
+            self._server.record_wait()
+
+
+def machine() -> str:
+    """Return a name that is equal only for processes with the same Linux kernel and network namespace.
+
+    Machines of one image may have equal host names, and emulated hosts differ only in their network namespaces.
+    """
+    if os.environ.get(HOST):
+        return os.environ[HOST]
+    try:
+        return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}/{Path('/proc/self/ns/net').readlink()}"
+    except OSError:
+        return socket.gethostname()
+
+
+@cache
+def own_socket() -> LivenessSocket:
+    """Return the liveness socket of this process."""
+    return LivenessSocket()
+
+
+def _close_in_child() -> None:
+    """Close the copy of the socket in a forked process. It would accept connections after its parent has ended."""
+    if own_socket.cache_info().currsize:
+        os.close(own_socket().descriptor)
+        own_socket.cache_clear()
+
+
+os.register_at_fork(after_in_child=_close_in_child)
+
+
+def ask(processes: Collection[Process], timeout: float = ANSWER_TIMEOUT) -> dict[Process, Answer | NoAnswer]:
+    """Ask all `processes` at the same time, and wait `timeout` seconds at most."""
+    replies: dict[Process, Answer | NoAnswer] = dict.fromkeys(processes, NoAnswer.SILENT)
+    with ExitStack() as stack, selectors.DefaultSelector() as selector:
+        for process in processes:
+            connection = stack.enter_context(socket.socket(socket.AF_INET6 if ":" in process.host else socket.AF_INET))
+            connection.setblocking(False)
+            try:
+                status = connection.connect_ex((process.host, process.port))
+            except (OSError, OverflowError, TypeError):  # a malformed address from the store
+                status = errno.ECONNREFUSED
+            if status in {0, errno.EINPROGRESS}:
+                selector.register(connection, selectors.EVENT_READ, (process, connection))
+            elif status == errno.ECONNREFUSED:
+                replies[process] = NoAnswer.REFUSED
+        end = time.monotonic() + timeout
+        left = timeout
+        while selector.get_map() and left > 0:
+            left = end - time.monotonic()  # select once more after the end: this thread may have lacked the GIL
+            for key, _ in selector.select(left):
+                process, connection = key.data
+                replies[process] = _read_answer(connection, process)
+                selector.unregister(connection)
+    return replies
+
+
+def _read_answer(connection: socket.socket, process: Process) -> Answer | NoAnswer:
+    try:
+        text = connection.recv(128)
+    except OSError as error:
+        return NoAnswer.REFUSED if isinstance(error, ConnectionRefusedError) else NoAnswer.SILENT
+    if match := re.fullmatch(rb"%b (\d+) (-?\d+) (-?\d+)" % re.escape(process.name.encode()), text):
+        idle, since_wait = int(match[2]) / 1000, int(match[3]) / 1000
+        return Answer(int(match[1]), idle, since_wait < WAITS_FOR, min(idle, since_wait))
+    return NoAnswer.REFUSED if text else NoAnswer.SILENT
+
+
+@dataclass
+class History:
+    """The outcome of the questions to one process. Times are seconds of the monotonic clock."""
+
+    answer: Answer | None = None
+    """The last answer. None if the process has never answered."""
+    no_answer: NoAnswer | None = None
+    """Why the last question got no answer. None if it got one."""
+    asked: float = -inf
+    silent_since: float = 0.0
+    silence: float = 0.0
+    """The seconds without an answer. The first missing answer counts as 0: the asking process may have been stopped."""
+
+    def verdict(self, silent: float) -> str | None:
+        """Return why the process is lost, or None. The process may give no answer for `silent` seconds.
+
+        A firewall and a loopback address refuse connections too, so a refusal counts only after an earlier answer.
+        """
+        if self.no_answer is NoAnswer.REFUSED and self.answer is not None:
+            return ENDED
+        return f"it has not answered for {silent:g} s" if self.silence >= silent else None
+
+    def describe(self, process: Process) -> str:
+        if self.no_answer is not None or self.answer is None:
+            return f"does not answer at {process.address}"
+        activity = "waits too" if self.answer.waits else f"last active {self.answer.idle:.0f} s ago"
+        return f"in iteration {self.answer.iteration}, {activity}"
+
+
+class Tracker(defaultdict[Process, History]):
+    """The history of each process."""
+
+    def __init__(self) -> None:
+        super().__init__(History)
+
+    def ask(self, processes: Iterable[Process], max_age: float) -> None:
+        """Ask `processes`, unless they have answered within the last `max_age` seconds."""
+        started = time.monotonic()
+        due = [p for p in processes if self[p].no_answer is not None or started - self[p].asked >= max_age]
+        for process, reply in ask(due).items():
+            now = time.monotonic()
+            old = self[process]
+            if isinstance(reply, Answer):
+                self[process] = History(reply, None, now)
+            elif old.no_answer is None or started - old.asked > MAX_GAP:
+                self[process] = History(old.answer, reply, now, started)
+            else:
+                self[process] = History(old.answer, reply, now, old.silent_since, now - old.silent_since)
+
+
+@dataclass
+class Wait:
+    """This worker has waited for `ranks` since a time of the monotonic clock. `place` is, for example, `attach`."""
+
+    place: str
+    ranks: Collection[int]
+    since: float = field(default_factory=time.monotonic)
+
+
+class WaitLog:
+    """Logs a wait after LONG_WAIT seconds, and again each time that its length has doubled."""
+
+    def __init__(self, worker: str) -> None:
+        self._worker = worker
+        self._logged: dict[str, float] = {}
+
+    def update(self, place: str, since: float, awaited: Callable[[], str]) -> None:
+        """Call this method repeatedly during a wait. `awaited` returns the names of the awaited workers."""
+        seconds = time.monotonic() - since
+        if seconds < LONG_WAIT:
+            self._logged.pop(place, None)
+        elif seconds >= 2 * self._logged.get(place, 0.0):
+            self._logged[place] = seconds
+            logger.warning("%s has waited %.0f s in %s for %s", self._worker, seconds, place, awaited())
+
+
+class Lost(msgspec.Struct, frozen=True, tag=True):
+    """The verdict that a process has ended, has left the run, or is excluded. Both names are a `Process.name`."""
+
+    member: str
+    by: str
+    """The process that has made the verdict."""
+    reason: str
+
+
+class FailureDetector:
+    """Finds lost workers among the ranks that this worker waits for, and logs long waits.
+
+    Its thread asks the liveness sockets of the ranks that this worker waits for. A rank is lost if its process has
+    ended, or has not answered for `silent` seconds. The verdict, `Lost`, counts only when it is in the run's log in the
+    store, so all workers have the same verdicts. If ranks 0 and 1 accuse each other, only one of them is lost. The
+    thread never uses the store, whose host may be the silent worker.
+
+    Three policies read the verdicts: raise an error (comm/failure.py), drop the peer (asynchronous/), or form the next
+    view (relaxc/elastic/).
+    """
+
+    def __init__(self, processes: Sequence[Process], rank: int, silent: float, tracker: Tracker) -> None:
+        """Start the thread. `processes` has all workers by rank."""
+        self.processes = processes
+        self.rank = rank
+        self.silent = silent
+        self.tracker = tracker
+        self.lost: dict[int, str] = {}
+        """By rank, the reasons of the verdicts in the run's log. The thread that reads the log replaces the dict."""
+        self.call = ""
+        """The collective function that the user has called, such as consensus()."""
+        self.wait_sources: list[Callable[[], Wait | None]] = []
+        """Functions that return a current wait of this worker. The detector's thread calls them."""
+        self._suspects: set[int] = set()
+        self._found: dict[int, str] = {}
+        self._has_asked_all = False
+        self._wait_log = WaitLog(f"rank {rank}")
+        self._poller = Poller("relaxc detector", self._poll)
+        if len(processes) > 1:
+            self._poller.start()
+
+    def stop(self) -> None:
+        self._poller.stop(0)
+
+    @property
+    def others(self) -> list[int]:
+        """The other ranks that are not lost."""
+        return [rank for rank in range(len(self.processes)) if rank != self.rank and rank not in self.lost]
+
+    @contextmanager
+    def waiting(self, place: str = "", ranks: Sequence[int] = ()) -> Iterator[Wait]:
+        """Register a wait for `ranks` while the block runs. By default it is a collective call of all ranks."""
+        wait = Wait(place or self.call or "a collective call", ranks or self.others)
+
+        def source() -> Wait:
+            own_socket().record_wait()
+            return wait
+
+        self.wait_sources.append(source)
+        try:
+            yield wait
+        finally:
+            self.wait_sources.remove(source)
+
+    def awaited(self) -> set[int]:
+        """Return the ranks that this worker waits for at the moment."""
+        return {rank for wait in self._waits() for rank in wait.ranks}
+
+    def _waits(self) -> list[Wait]:
+        return [wait for source in list(self.wait_sources) if (wait := source()) is not None and wait.ranks]
+
+    def ask_soon(self, ranks: Iterable[int]) -> None:
+        """Ask `ranks` once, whether or not this worker waits for them."""
+        self._suspects.update(ranks)
+
+    def never_reached(self) -> str:
+        """Ask all other ranks, and name the ranks that have never answered, with their addresses."""
+        others = {rank: self.processes[rank] for rank in self.others}
+        self.tracker.ask(others.values(), 0)
+        return ", ".join(f"rank {r} at {p.address}" for r, p in others.items() if self.tracker[p].answer is None)
+
+    def declare_lost(self, rank: int, reason: str) -> None:
+        self._found.setdefault(rank, reason)
+
+    def take_verdicts(self) -> list[Lost]:
+        """Return this worker's new verdicts. The caller appends them to the run's log."""
+        found = [(rank, self._found.pop(rank)) for rank in list(self._found)]
+        return [Lost(self.processes[rank].name, self.processes[self.rank].name, reason) for rank, reason in found]
+
+    def _poll(self) -> float:
+        if not self._has_asked_all:  # after a first answer, a refusal shows that the process has ended
+            self.tracker.ask((self.processes[rank] for rank in self.others), INTERVAL)
+            self._has_asked_all = True
+        waits = self._waits()
+        awaited = [wait.ranks for wait in waits if time.monotonic() - wait.since > ASK_AFTER]
+        suspects, self._suspects = self._suspects, set()
+        ranks = suspects.union(*awaited).intersection(self.others)
+        max_age = min(len(ranks) / 20, 2.0)  # about 20 questions a second, but each rank at least every 2 s
+        self.tracker.ask((self.processes[rank] for rank in ranks), max_age)
+        for rank in ranks:
+            if reason := self.tracker[self.processes[rank]].verdict(self.silent):
+                self.declare_lost(rank, reason)
+        for wait in waits:
+            self._wait_log.update(wait.place, wait.since, lambda wait=wait: self._describe(wait.ranks))  # type: ignore[misc]
+        return INTERVAL
+
+    def _describe(self, ranks: Iterable[int]) -> str:
+        """Name `ranks` with their progress. Leave out the ranks that wait too, unless all do."""
+        histories = {rank: self.tracker[self.processes[rank]] for rank in sorted(ranks)}
+        late = [rank for rank, h in histories.items() if h.no_answer or h.answer is None or not h.answer.waits]
+        return ", ".join(f"rank {r} ({histories[r].describe(self.processes[r])})" for r in late or histories)

@@ -1,0 +1,424 @@
+"""The process groups of an attached plan. They are separate from the user's groups, so that messages never mix.
+
+They are built on the TCPStore of the user's group rather than with `dist.new_group`. That function names a group after
+the number of groups in this process, which can differ between workers and repeat.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+import zlib
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from enum import Enum, auto
+from functools import partial
+from math import inf
+from typing import Any, cast
+from weakref import WeakSet
+
+import msgspec
+import torch
+import torch.distributed as dist
+
+from relaxc.base.log import logger
+from relaxc.base.torch_compat.distributed import HashStore, PrefixStore, Store, register_backend
+from relaxc.build import native
+from relaxc.comm.failure_detector import FailureDetector, Tracker
+from relaxc.comm.group_addresses import (
+    UNREACHED,
+    abort,
+    connect,
+    read_keys,
+    start_all_to_all,
+    unreached_error,
+)
+from relaxc.comm.rendezvous import (
+    Rendezvous,
+    at_most,
+    connection_lost,
+    during_attach,
+    first_line,
+    measure_latency,
+    meet,
+    to_timedelta,
+    wait_for_all,
+    withdrawing_after_error,
+)
+from relaxc.comm.store_group import StoreGroup
+from relaxc.errors import ExchangeError
+
+GLOO_OUTCOME = "gloo"
+"""The start of the key in which a worker says whether Gloo has connected, or that the worker needs Gloo."""
+BACKEND_TIMEOUT_FACTOR = 4
+"""The timeout of a backend is this many times relaxc's own. At its timeout Gloo closes the connections to all workers,
+and torch aborts an NCCL group; relaxc should have named the failed worker before."""
+
+OPTIONAL_GLOO_SECONDS = 20.0
+"""A plan that NCCL can carry alone gives up Gloo after this time. Behind a firewall, Gloo tries for many minutes."""
+
+
+class Gloo(Enum):
+    """Whether the groups of a plan use Gloo."""
+
+    NEEDED = auto()
+    OPTIONAL = auto()
+    """The groups use Gloo if it can connect."""
+    ABSENT = auto()
+    """The control messages go through the store, and NCCL must carry the exchanges."""
+
+
+class CollectiveError(RuntimeError):
+    """A collective call of torch.distributed has failed, most likely because another worker has failed."""
+
+
+_groups: WeakSet[dist.ProcessGroup] = WeakSet()
+_kept_after_fork: list[dist.ProcessGroup] = []
+os.register_at_fork(after_in_child=lambda: _kept_after_fork.extend(_groups))
+"""A forked process has the groups but not their threads. A group's destructor would wait for them forever, so the
+process keeps its groups until it ends."""
+
+
+SIZE_BYTES = 8
+"""The first message of `ProcessGroups.gather` begins with the size of the value, in this many bytes."""
+SHORT = 8192
+"""This many bytes of the value follow in the same message."""
+MAX_GATHERED = 1 << 28
+"""The most bytes that `ProcessGroups.gather` accepts from one worker."""
+
+
+def _current_thread() -> tuple[int, int]:
+    return os.getpid(), threading.get_ident()
+
+
+@dataclass
+class ControlTraffic:
+    """The bytes that this worker has sent over the group `control`, and the seconds that it has waited for them."""
+
+    bytes_sent: int = 0
+    exposed_seconds: float = 0.0
+    training_thread: tuple[int, int] = field(default_factory=_current_thread)
+    """The waits of other threads don't hold up the training, so they don't count."""
+
+    def is_in_training_thread(self) -> bool:
+        """Return whether the caller runs in the thread that trains. A forked process has no such thread."""
+        return _current_thread() == self.training_thread
+
+
+class RecoverableStore(Store):
+    """The store of a fault-tolerant run. It may be lost for a while, and its keys end with the present workers."""
+
+    def is_unavailable(self) -> bool:
+        """Whether the store is lost for now. Its calls then wait for it."""
+        raise NotImplementedError
+
+    def raise_if_stale(self, error: Exception | None) -> None:
+        """Raises the error that makes a step void, if new keys would mend the `error` of a reader of this store."""
+        raise NotImplementedError
+
+
+@dataclass(frozen=True)
+class ProcessGroups:
+    """The Gloo groups of one attach, and this worker's place in them.
+
+    `gradients` carries the gradients and `programs` the exchanges of programs (None if the plan has no program). Each
+    is used by one thread only. `control` is for the messages that Python code sends, such as checks at attach.
+    Without Gloo, `gradients` is None too, and `control` is a `StoreGroup`.
+    """
+
+    gradients: dist.ProcessGroup | None
+    programs: dist.ProcessGroup | None
+    control: dist.ProcessGroup
+    store: Store
+    """The keys of this attach in the TCPStore of the user's group, or of the membership."""
+    rank: int
+    workers: int
+    timeout: timedelta
+    latency: float
+    """The one-way delay between this worker and the store, in seconds."""
+    detector: FailureDetector
+    more_gradients: Sequence[dist.ProcessGroup] = ()
+    """Like `gradients`, for plans that spread each message over several connections."""
+    more_programs: Sequence[dist.ProcessGroup] = ()
+    matching_store: RecoverableStore | None = None
+    """In a fault-tolerant run, the keys by which asynchronous exchanges find their peers."""
+    traffic: ControlTraffic = field(default_factory=ControlTraffic)
+    gloo: Gloo = Gloo.NEEDED
+    """NEEDED or ABSENT, alike on all workers. Further groups of these workers are made with this value."""
+    connect_seconds: float = inf
+    """The timeout in seconds while further groups of these workers connect, if it is shorter than `timeout`."""
+    script_store: Store | None = None
+    """See `Rendezvous.script_store`."""
+    waiter: native.AbortableWaiter | None = None
+    """In a fault-tolerant run, it lets `abort` interrupt a partly written send. Gloo would wait until the timeout."""
+
+    def with_waiter(self) -> ProcessGroups:
+        """Return these groups with a `waiter`. It needs the C++ runtime, and starts a thread for each wait."""
+        return replace(self, waiter=native.AbortableWaiter())
+
+    def close(self) -> None:
+        """Close the connections, if nothing else uses the groups. Other objects may still refer to this one."""
+        for name in ("gradients", "programs", "control", "more_gradients", "more_programs"):
+            vars(self).pop(name, None)
+
+    def abort(self) -> None:
+        """Break the connections of these groups, so that waits for their messages fail at once, on all workers.
+
+        Any thread may call this method, also after `close`.
+        """
+        if self.waiter is not None:
+            self.waiter.abort()
+        try:
+            groups: list[dist.ProcessGroup | StoreGroup | None]
+            groups = [self.control, self.gradients, self.programs, *self.more_gradients, *self.more_programs]
+        except AttributeError:  # they are closed
+            return
+        for group in groups:
+            if isinstance(group, StoreGroup):
+                with suppress(RuntimeError):  # The store may have ended with a lost worker.
+                    group.abort()
+            elif group is not None:
+                abort(group)
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return the `value` of every worker, by rank. Tuples become lists.
+
+        Values travel as compressed msgpack, not as pickles, so that no worker can make another worker run code. The
+        first SHORT bytes travel in one message, which saves a round trip. The rest follows in a second message.
+        """
+        raw = torch.frombuffer(bytearray(zlib.compress(msgspec.msgpack.encode(value), level=1)), dtype=torch.uint8)
+        first = torch.zeros(SIZE_BYTES + SHORT, dtype=torch.uint8, device="cpu")
+        first[:SIZE_BYTES] = torch.tensor([raw.numel()], device="cpu").view(torch.uint8)
+        first[SIZE_BYTES:][: raw.numel()] = raw[:SHORT]
+        gathered = self.gather_tensors(first)
+        sizes = [int(part[:SIZE_BYTES].clone().view(torch.int64)) for part in gathered]
+        values = [part[SIZE_BYTES:] for part in gathered]
+        if wrong := [rank for rank, size in enumerate(sizes) if not 0 < size <= MAX_GATHERED]:
+            raise CollectiveError(f"rank {wrong[0]} has announced a value of {sizes[wrong[0]]} bytes")
+        if (longest := max(sizes)) > SHORT:
+            rest = torch.zeros(longest - SHORT, dtype=torch.uint8, device="cpu")
+            rest[: max(raw.numel() - SHORT, 0)] = raw[SHORT:]
+            values = [torch.cat(parts) for parts in zip(values, self.gather_tensors(rest), strict=True)]
+        return [_unpack(values[rank][:size], rank) for rank, size in enumerate(sizes)]
+
+    def gather_tensors(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+        """Return the `tensor` of every worker, by rank. Shapes and dtypes must be equal."""
+        # Gloo's own all-gather goes around a ring, which takes a round trip for each worker.
+        return list(self.all_to_all(torch.stack([tensor] * self.workers)))
+
+    def start_gather(self, rows: torch.Tensor, tag: int) -> list[dist.Work]:
+        """Start to send this worker's row of `rows` to all others, and to receive their rows. Return the messages.
+
+        The messages go directly to each worker, so they take one round trip and block no thread. They are no
+        collective call, so their order among the collective calls doesn't matter.
+        """
+        peers = [rank for rank in range(self.workers) if rank != self.rank]
+        self.traffic.bytes_sent += len(peers) * rows[0].nbytes
+        try:
+            messages = [self.control.recv([rows[peer]], peer, tag) for peer in peers]
+            return messages + [self.control.send([rows[self.rank]], peer, tag) for peer in peers]
+        except RuntimeError as error:
+            raise CollectiveError(str(error)) from error
+
+    def gather_in_ring(self, tensor: torch.Tensor) -> list[torch.Tensor]:
+        """Like `gather_tensors`, but with Gloo's all-gather, which can't be mistaken for another call of a peer."""
+        result = [torch.empty_like(tensor) for _ in range(self.workers)]
+        self.collective(self.control.allgather, [result], [tensor], sent=(self.workers - 1) * tensor.nbytes)
+        return result
+
+    def all_to_all(self, rows: torch.Tensor) -> torch.Tensor:
+        """Send row r of `rows` to rank r. Return the rows that this worker has received, by rank."""
+        result = torch.empty_like(rows)
+        self.collective(start_all_to_all, self.control, result, rows, sent=(self.workers - 1) * rows[0].nbytes)
+        return result
+
+    def broadcast(self, tensor: torch.Tensor, rank: int) -> None:
+        """Replace `tensor` by the tensor of worker `rank`."""
+        self.collective(self.control.broadcast, tensor, rank, sent=self.copies_in_broadcast(rank) * tensor.nbytes)
+
+    def copies_in_broadcast(self, rank: int) -> int:
+        """Return how many copies of a tensor this worker sends in a broadcast from worker `rank`."""
+        # Gloo sends along a binomial tree: each worker that has the tensor passes it on, at doubling distances.
+        place = (self.rank - rank) % self.workers
+        return sum(place < 2**level < self.workers - place for level in range(self.workers.bit_length()))
+
+    def collective(self, call: Callable[..., dist.Work], *args: Any, sent: int, peer: int | None = None) -> None:
+        """Wait for `call(*args)`, in which `sent` bytes leave this worker. All messages of `control` are counted here.
+
+        The call needs all workers, or only `peer`. Raises CollectiveError if the call fails, so that callers can tell
+        a failed worker from a RuntimeError of the training loop.
+        """
+        self.traffic.bytes_sent += sent
+        start = time.perf_counter()
+        try:
+            with self.detector.waiting() if peer is None else self.detector.waiting("a handover of state", [peer]):
+                work = call(*args)
+                if self.waiter is None:
+                    work.wait()
+                else:
+                    self.waiter.wait(work, self.control)
+        except ExchangeError:
+            raise
+        except RuntimeError as error:
+            raise CollectiveError(str(error)) from error
+        finally:
+            if self.traffic.is_in_training_thread():
+                self.traffic.exposed_seconds += time.perf_counter() - start
+
+
+def _unpack(raw: torch.Tensor, rank: int) -> Any:
+    """Return the value that `gather` has received from `rank`. Raises CollectiveError if it is malformed."""
+    try:
+        return msgspec.msgpack.decode(zlib.decompressobj().decompress(raw.numpy().tobytes(), MAX_GATHERED))
+    except (zlib.error, msgspec.DecodeError) as error:
+        raise CollectiveError(f"rank {rank} has sent a malformed value: {error}") from error
+
+
+def make_groups(
+    rendezvous: Rendezvous,
+    timeout: timedelta | float | None,
+    programs: bool = False,
+    connections: int = 1,
+    detector: FailureDetector | None = None,
+    gloo: Gloo = Gloo.NEEDED,
+    connect_seconds: float = inf,
+) -> ProcessGroups:
+    """Make the process groups of a plan. All workers of `rendezvous` call this.
+
+    `timeout`, in seconds or as a timedelta, limits every later wait for another worker. `programs` tells whether the
+    plan has programs, and `connections` over how many TCP connections it spreads a message. `detector` is the
+    failure detector of a membership's view; other runs get a new one. `gloo` says whether NCCL may do without Gloo.
+    `connect_seconds` is a shorter limit for each wait until the groups are connected.
+
+    Raises ExchangeError RX0602 if a worker does not call this within the timeout, or can't be reached.
+    """
+    store, rank, workers, latency, script_store = rendezvous
+    limit = to_timedelta(timeout)
+    to_arrive = at_most(limit, connect_seconds)
+    count = 1 + connections * (2 if programs else 1)
+    is_view = detector is not None
+    try:
+        if detector is None:
+            with withdrawing_after_error(rendezvous, to_arrive):
+                store, processes = meet(store, rank, workers, to_arrive)
+                if gloo is Gloo.NEEDED:
+                    store.set(f"{GLOO_OUTCOME}/{rank}", gloo.name)
+            # A lost worker ends the run, so it may be silent for the whole timeout: it may have stopped in a debugger.
+            detector = FailureDetector(processes, rank, limit.total_seconds(), Tracker())
+            detector.call = "attach"
+        with (
+            detector.waiting(),
+            nullcontext() if is_view else withdrawing_after_error(rendezvous._replace(store=store)),
+        ):
+            latency = measure_latency(store) if latency is None else latency
+            made = _connect_gloo(Rendezvous(store, rank, workers), count, limit, gloo, connect_seconds)
+    except ExchangeError:
+        raise
+    except RuntimeError as error:
+        if detector is not None and not is_view and (names := detector.never_reached()):
+            message = f"rank {rank} can't connect to {names}"
+            with suppress(RuntimeError):
+                store.set(UNREACHED, message)
+            raise unreached_error(message) from error
+        raise connection_lost(rank, error) from error
+    groups = partial(
+        ProcessGroups,
+        store=store,
+        rank=rank,
+        workers=workers,
+        timeout=limit,
+        latency=latency,
+        detector=detector,
+        connect_seconds=connect_seconds,
+        script_store=script_store,
+    )
+    if not made:
+        detector.silent = inf  # The liveness sockets have Gloo's addresses, so no worker may ever answer.
+        control = cast("dist.ProcessGroup", StoreGroup(PrefixStore("control", store), rank, workers, limit))
+        return groups(None, None, control, gloo=Gloo.ABSENT)
+    control, *exchange = made
+    gradients, *more_gradients = exchange[:connections]
+    of_programs = exchange[connections:]
+    first_of_programs = next(iter(of_programs), None)
+    return groups(gradients, first_of_programs, control, more_gradients=more_gradients, more_programs=of_programs[1:])
+
+
+def _connect_gloo(
+    place: Rendezvous, count: int, limit: timedelta, gloo: Gloo, seconds: float
+) -> list[dist.ProcessGroup]:
+    """Return `count` Gloo groups. If all workers can do without Gloo, and one can't connect, all return no groups.
+
+    `limit` is the timeout of the groups, and `seconds` limits each wait for their connections.
+    """
+    store, rank, workers, *_ = place
+    wait_for_keys = partial(wait_for_all, store, rank, at_most(limit, seconds))
+    try_gloo = partial(
+        connect, [partial(_make_group, rank, workers, limit)] * count, store, rank, workers, wait_for_keys
+    )
+    if gloo is Gloo.ABSENT:
+        return []
+    if gloo is Gloo.NEEDED:
+        return try_gloo(seconds)
+    groups, failure = [], ""
+    try:
+        groups = try_gloo(min(OPTIONAL_GLOO_SECONDS, limit.total_seconds() / 2, seconds / 2))
+    except (RuntimeError, KeyError) as error:  # The KeyError means that another worker has no address.
+        failure = f"rank {rank}: {first_line(error)}"
+        store.compare_set(UNREACHED, "", failure)  # The other workers then stop connecting.
+    keys = [f"{GLOO_OUTCOME}/{r}" for r in range(workers)]
+    store.set(keys[rank], "failed" if failure else "connected")
+    wait_for_keys(keys)
+    outcomes = {outcome.decode() for outcome in read_keys(store, keys)}
+    if "failed" not in outcomes:
+        return groups
+    if Gloo.NEEDED.name in outcomes:
+        raise unreached_error(store.get(UNREACHED).decode())
+    if rank == 0:
+        logger.info("Gloo can't connect the workers, so the plan uses NCCL alone (%s)", store.get(UNREACHED).decode())
+    return []
+
+
+def join_group(store: Store, name: str, rank: int, workers: int, limit: timedelta) -> dist.ProcessGroup:
+    """Make the Gloo group `name` through `store`. All members make their groups in the same order.
+
+    Raises ExchangeError RX0602 if the connection to a member or to the store fails.
+    """
+    store = PrefixStore(name, store)
+    make = partial(_make_group, rank, workers, limit)
+    with during_attach(rank):
+        return connect([make], store, rank, workers, lambda keys: store.wait(keys, limit))[0]
+
+
+def _make_group(
+    rank: int, workers: int, limit: timedelta, store: Store, devices: Sequence[str] = ("cpu",)
+) -> dist.ProcessGroup:
+    group = dist.ProcessGroup(store, rank, workers)
+    backend = dist.ProcessGroupGloo(store, rank, workers, limit)
+    for device in devices:
+        register_backend(group, device, "GLOO", backend)
+    _groups.add(group)
+    return group
+
+
+def group_of_this_process() -> dist.ProcessGroup:
+    """Make a Gloo group without another process, for tensors on any device. It needs no `init_process_group`."""
+    return _make_group(0, 1, dist.default_pg_timeout, HashStore(), ("cpu", "cuda"))
+
+
+@dataclass(frozen=True)
+class Channels:
+    """One channel for the gradient exchange, and one for the synchronous exchanges of programs."""
+
+    gradients: native.Channel
+    programs: native.Channel
+
+
+def gloo_channels(groups: ProcessGroups, window: int) -> Channels:
+    assert groups.gradients is not None or groups.workers == 1  # A channel without a group would send nothing.
+    return Channels(
+        native.Channel(groups.gradients, more_groups=groups.more_gradients, window=window),
+        native.Channel(groups.programs, more_groups=groups.more_programs, window=window),
+    )

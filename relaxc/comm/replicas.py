@@ -1,0 +1,51 @@
+"""Compares values between the replicas of a model, over the script's own process group.
+
+These calls need no plan, so they also work with torch's own exchange.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+import torch.distributed as dist
+
+from relaxc.base.torch_compat.distributed import default_group
+from relaxc.comm.collectives import ELEMENTS_PER_MESSAGE, checksum, checksums, in_parts, own_calls
+
+
+class Replicas:
+    """Makes collective calls over the script's group, with tensors on `device`."""
+
+    def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
+        self._group = group or default_group()
+        self._device = device
+        self.rank, self.size = self._group.rank(), self._group.size()
+
+    def gather(self, numbers: Sequence[int]) -> list[tuple[int, ...]]:
+        """Return for each of `numbers` its value on each rank."""
+        if not numbers:
+            return []
+        own = torch.tensor(numbers, dtype=torch.int64, device=self._device)
+        rows = [torch.empty_like(own) for _ in range(self.size)]
+        with own_calls(self._group):
+            dist.all_gather(rows, own, self._group)
+        return list(zip(*(row.tolist() for row in rows), strict=True))
+
+    def are_equal(self, tensors: Sequence[torch.Tensor]) -> bool:
+        """Whether all ranks have the same `tensors`. The ranks may have different numbers of tensors."""
+        (totals,) = self.gather([int(checksum(tensors))])
+        return len(set(totals)) == 1
+
+    def differences(self, tensors: Sequence[torch.Tensor]) -> list[bool]:
+        """Return for each of `tensors` whether it differs between the ranks."""
+        return [len(set(sums)) > 1 for sums in self.gather(checksums(tensors).tolist())]
+
+    def copy_from(self, rank: int, flats: Sequence[torch.Tensor]) -> None:
+        """Replace flat tensors by their bits on `rank`."""
+        for part in in_parts([flat.view(torch.uint8) for flat in flats], ELEMENTS_PER_MESSAGE):
+            raw = torch.cat([values.to(self._device) for _, values in part])
+            with own_calls(self._group):
+                dist.broadcast(raw, dist.get_global_rank(self._group, rank), self._group)
+            for (_, target), values in zip(part, torch.split(raw, [len(target) for _, target in part]), strict=True):
+                target.copy_(values)

@@ -1,0 +1,203 @@
+"""Builds the plan of a spec: its kernels and its manifest, in a folder of the cache."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+
+from relaxc.base.resources import PLAN_SPEC
+from relaxc.build import cache
+from relaxc.build.cache import fingerprint, on_stderr
+from relaxc.build.compiler import KERNEL_FLAGS, cpu_from_system, find
+from relaxc.build.kernels import (
+    CUDA_SOURCE,
+    LIBRARY,
+    SOURCE,
+    Targets,
+    build_cubin,
+    build_kernels,
+    cpu_of,
+    cubin_name,
+    cuda_for_dtypes,
+)
+from relaxc.build.plan_directory import MANIFEST, write_plan
+from relaxc.compiler import pipeline
+from relaxc.compiler.analysis.typecheck import CheckedProgram
+from relaxc.compiler.check.check import cautions_of
+from relaxc.compiler.ir.verifier import verify
+from relaxc.compiler.spec.params import with_settings
+from relaxc.errors import BuildError, ModelError
+from relaxc.plan.manifest import Manifest, ModelTrace, encode
+from relaxc.plan.parameters import Parameter
+
+if TYPE_CHECKING:
+    from torch import nn
+
+    from relaxc.compiler.codegen.plan import PlanSources
+    from relaxc.compiler.syntax.diagnostics import Diagnostic, Source
+    from relaxc.model.profile.profile import Profile
+
+
+class Compilation(NamedTuple):
+    """A plan in the cache, and the model that it was compiled for."""
+
+    folder: Path
+    parameters: Sequence[Parameter] | None
+    profile: Profile | None
+
+
+def compile_plan(
+    source: Source,
+    settings: Mapping[str, str],
+    name: str,
+    *,
+    model: nn.Module | None = None,
+    sample: Any = None,
+    targets: Targets | None = None,
+    warn: Callable[[Sequence[Diagnostic]], None] | None = None,
+) -> Compilation:
+    """Check a spec, trace the model if there is a sample, and build the plan.
+
+    `relaxc.compile` and the command `relaxc compile` both call this function, and describe its arguments and errors.
+    `warn` gets the warnings about the spec.
+    """
+    checked = pipeline.to_checked(pipeline.to_spec(source, settings))
+    if counts := pipeline.counts_of(checked.spec):
+        checked = pipeline.with_worker_counts(checked, counts)
+    if warn is not None:
+        warn(checked.warnings)
+    parameters = profile = trace = None
+    if model is not None:
+        from relaxc.model.parameters import read_parameters
+
+        parameters = read_parameters(model, needs_data=False).parameters
+    if sample is not None:
+        from relaxc.model.profile.profile import parameters_of, trace_of
+
+        profile = _measure(model, sample)
+        trace = trace_of(profile)
+        parameters = parameters_of(profile)  # with the roles of the trace
+    return Compilation(build(checked, settings, name, parameters, trace=trace, targets=targets), parameters, profile)
+
+
+def _measure(model: nn.Module | None, sample: Any) -> Profile:
+    """Trace and time the model. Raises ModelError (RX042x)."""
+    from relaxc.base.torch_compat.sharded_parameter import uses_fsdp
+    from relaxc.model.profile.measure import profile_model
+
+    if model is None:
+        raise ModelError("RX0421", "there is a sample, but no model to call with it", "give the model too")
+    if uses_fsdp(model):
+        raise ModelError(
+            "RX0422",
+            "the model is sharded, so its times depend on several processes",
+            "compile before fully_shard",
+        )
+    return profile_model(model, sample)
+
+
+def build(
+    checked: CheckedProgram,
+    settings: Mapping[str, str],
+    name: str,
+    parameters: Sequence[Parameter] | None,
+    trace: ModelTrace | None = None,
+    targets: Targets | None = None,
+) -> Path:
+    """Build the plan unless the cache has it, and return its folder in the cache.
+
+    `parameters` are a model's parameters, if the plan is for one model. `trace` gives the order of its buckets.
+    `targets` are the processors that kernels are compiled for (default: this one).
+
+    Raises SpecError, ModelError (RX0401) if no statement governs one of the parameters, and BuildError (RX05) if the
+    cache lacks the kernels and there is no working compiler.
+    """
+    compiled_for = targets or Targets()
+
+    def write(folder: Path) -> None:
+        text = with_settings(checked.spec.source, settings)
+        _write_plan(checked, text, name, parameters, compiled_for, folder, trace)
+
+    identity = _identity(checked, settings, name, parameters, trace)
+    key = cache.key_of([*identity, repr(compiled_for)])
+    return cache.get_or_build("plans", key, write, what=f"the plan {name}", report=on_stderr)
+
+
+def _identity(
+    checked: CheckedProgram,
+    settings: Mapping[str, str],
+    name: str,
+    parameters: Sequence[Parameter] | None,
+    trace: ModelTrace | None,
+) -> Iterator[str]:
+    """Yield all that a plan depends on. This includes the program, since algorithms and edges come from other files."""
+    yield from (fingerprint(), checked.spec.source.text, name, repr(parameters), repr(checked.program), repr(trace))
+    yield from (f"{k}={v}" for k, v in sorted(settings.items()))
+    yield from cautions_of(checked.spec)
+    try:
+        compiler = find()
+    except BuildError:  # The plan may have no kernels, or the cache may have them.
+        yield str(cpu_from_system())
+    else:
+        yield from (compiler.version, str(compiler.cpu), *KERNEL_FLAGS)
+
+
+def _write_plan(
+    checked: CheckedProgram,
+    text: str,
+    name: str,
+    parameters: Sequence[Parameter] | None,
+    targets: Targets,
+    folder: Path,
+    trace: ModelTrace | None,
+) -> None:
+    # These imports take longer than finding a plan in the cache.
+    from relaxc.compiler.codegen.plan import emit
+    from relaxc.plan.schedule.plan_schedule import govern
+
+    program = verify(checked.program)
+    sources = emit(program, pipeline.to_paths(program), checked.facts, name, parameters, checked.spec.connections)
+    if parameters is not None:
+        govern(sources.manifest, parameters)  # raises RX0401 now, instead of at attach
+    manifest = _compile(sources, targets, folder) if sources.kernels else sources.manifest
+    spec = checked.spec
+    manifest = msgspec.structs.replace(manifest, trace=trace, cautions=cautions_of(spec), bandwidth=spec.bandwidth)
+    (folder / MANIFEST).write_bytes(encode(manifest))
+    (folder / PLAN_SPEC).write_text(text)
+    (folder / "program.relax").write_text(sources.program)
+
+
+def _compile(sources: PlanSources, targets: Targets, folder: Path) -> Manifest:
+    """Write the kernels' sources and binaries into `folder`.
+
+    Every plan has both the C++ and the CUDA source, so that `attach` can compile kernels for another processor.
+    """
+    (folder / SOURCE).write_text(sources.kernels)
+    (folder / CUDA_SOURCE).write_text(sources.cuda)
+    cpu = ""
+    if targets.cpu:
+        library = build_kernels(sources.kernels)
+        shutil.copy(library, folder / LIBRARY)
+        cpu = cpu_of(library)
+    cuda = cuda_for_dtypes(sources.cuda, sources.manifest, targets.gpu_dtypes) if targets.gpu_dtypes else sources.cuda
+    for architecture in targets.architectures:
+        shutil.copy(build_cubin(cuda, architecture), folder / cubin_name(architecture))
+    return msgspec.structs.replace(sources.manifest, cpu=cpu, architectures=targets.architectures)
+
+
+def deliver(built: Path, folder: Path, carry_runtime: bool = False) -> None:
+    """Copy the plan `built`, a folder in the cache, to `folder`.
+
+    With `carry_runtime` the plan contains the compiled runtime, for hosts without a compiler. Raises BuildError (RX05)
+    if the folder can't be written.
+    """
+    files: dict[str, bytes | Path] = {path.name: path for path in built.iterdir() if path.name != cache.LISTING}
+    if carry_runtime:
+        from relaxc.build.runtime_library import build_runtime, carried_name, runtime_identity
+
+        files[carried_name(runtime_identity())] = build_runtime()
+    write_plan(folder, files)

@@ -1,0 +1,80 @@
+"""Copies the states of an optimizer from one worker to another, without a change of their bits."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from functools import partial
+from operator import methodcaller
+from typing import Any
+
+import torch
+
+from relaxc.base.torch_compat.tensors import tree_flatten, tree_map, tree_map_only
+from relaxc.comm.collectives import broadcast, broadcast_object
+from relaxc.comm.process_groups import ProcessGroups
+from relaxc.model.parameters import is_plain
+from relaxc.model.training_objects import parameters_of
+from relaxc.worker.state.in_optimizer import KEY, without_restart
+from relaxc.worker.state.sharding import is_unwrapped, unwrap, wrap
+
+
+def broadcast_state(state: dict[Any, Any], rank: int, groups: ProcessGroups) -> dict[Any, Any]:
+    """Return the nested `state` of worker `rank`, with its DTensors unwrapped. Collective."""
+    state = tree_map(unwrap, state)
+    structure = broadcast_object(without_data(state), rank, groups)
+    if groups.rank != rank:
+        state = tree_map_only(torch.Tensor, lambda t: torch.empty_like(t, device="cpu") if t.is_meta else t, structure)
+    broadcast(plain_tensors(state), rank, groups)
+    return state
+
+
+def broadcast_optimizer_states(
+    optimizer: torch.optim.Optimizer, positions: Collection[int], rank: int, groups: ProcessGroups
+) -> None:
+    """Replace the states of the parameters at `positions` by their states on worker `rank`. Collective."""
+    own = optimizer.state_dict()
+    selected = {n: state for n, state in own["state"].items() if n in positions and groups.rank == rank}
+    states = broadcast_state(selected, rank, groups)
+    if groups.rank != rank:
+        load_exactly(optimizer, own | {"state": {n: s for n, s in own["state"].items() if n not in positions} | states})
+
+
+def load_exactly(optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any]) -> None:
+    """Load the state of an optimizer without a change of its values.
+
+    `load_state_dict` casts each state to the dtype of its parameter. This worker alone would then train with rounded
+    states, and its weights would drift away from the weights of the others. The call also keeps a state's strides,
+    so a fused optimizer would mix up the elements of a contiguous state and of a parameter with `channels_last`.
+    """
+    parameters, states = list(parameters_of(optimizer)), state_dict["state"]
+    optimizer.state.clear()  # else the old and the new states would be on the device together
+    states = {n: tree_map(partial(wrap, parameters[n]), state, is_leaf=is_unwrapped) for n, state in states.items()}
+    with without_restart(optimizer):
+        optimizer.load_state_dict({key: value for key, value in state_dict.items() if key != KEY} | {"state": states})
+    for position, parameter in enumerate(parameters):
+        for key, sent in states.get(position, {}).items():
+            if _dtypes(sent) != _dtypes(optimizer.state[parameter].get(key, sent)):
+                to_device = methodcaller("to", parameter.device)
+                optimizer.state[parameter][key] = tree_map_only(torch.Tensor, to_device, sent)
+            state: Any = optimizer.state[parameter].get(key)
+            if _has_other_strides(state, parameter):
+                aligned = torch.empty_like(parameter, dtype=state.dtype, device=state.device)
+                optimizer.state[parameter][key] = aligned.copy_(state)
+
+
+def _has_other_strides(state: Any, parameter: torch.Tensor) -> bool:
+    is_dense = isinstance(state, torch.Tensor) and is_plain(state) and is_plain(parameter)
+    return is_dense and state.shape == parameter.shape and state.stride() != parameter.stride()
+
+
+def _dtypes(value: Any) -> list[torch.dtype]:
+    return [tensor.dtype for tensor in plain_tensors(tree_map(unwrap, value))]
+
+
+def without_data(value: Any) -> Any:
+    """Leave out the values of plain tensors, which are sent afterwards. A tensor subclass stays in the object."""
+    return tree_map_only(torch.Tensor, lambda tensor: tensor.to("meta") if is_plain(tensor) else tensor, value)
+
+
+def plain_tensors(value: Any) -> list[torch.Tensor]:
+    return [leaf for leaf in tree_flatten(value)[0] if isinstance(leaf, torch.Tensor) and is_plain(leaf)]

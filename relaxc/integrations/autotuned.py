@@ -1,0 +1,248 @@
+"""Connects the adapters of DDP, FSDP2 and ZeRO with the choice of a run without a spec (relaxc/autotune/)."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any, cast
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from relaxc import api
+from relaxc.attach.adapter import Adapter
+from relaxc.attach.attached_plan import AttachedPlan
+from relaxc.attach.ddp_hook import DdpHook
+from relaxc.attach.plan import Plan
+from relaxc.autotune.observer import ObservedModel
+from relaxc.autotune.summary import PlanPeriod
+from relaxc.autotune.times import typical_step
+from relaxc.autotune.traffic import find_layout, gradient_bytes
+from relaxc.autotune.watched_model import WatchedModel
+from relaxc.base.log import logger
+from relaxc.base.run_environment import note_attached
+from relaxc.base.torch_compat.sharded_parameter import local_part
+from relaxc.errors import ModelError
+from relaxc.integrations.find_optimizers import find_optimizers
+from relaxc.integrations.script_hooks import dtype_of_hook, obstacle_of_hook, obstacle_of_state
+from relaxc.model.parameters import ModelParameters, read_parameters, shard_of
+from relaxc.model.training_objects import parameters_of
+from relaxc.predict.efficiency import DDP
+from relaxc.worker.setup.checks import trains_torchscript
+from relaxc.worker.worker import Worker
+
+TORCH_DDP = "torch's DDP"
+ONE_REPLICA = "the model has only one replica"
+
+
+def stay_with_torch(name: str, reason: str) -> PlanPeriod:
+    """Log why no plan can train a model, and return the only period of its account."""
+    note_attached(None)
+    if dist.get_rank() == 0:
+        logger.info("the run stays with %s, since %s", name, reason)
+    return PlanPeriod(name, reason, is_torch=True)
+
+
+def only_observe(adapter: Adapter, period: PlanPeriod, tensors: Sequence[torch.Tensor], group: Any) -> None:
+    """Keep the account of a model that no plan can train. Collective for `group`."""
+    device = local_part(tensors[0]).device
+    torch_bytes = find_layout(group, device, shards=1).torch_bytes(gradient_bytes(tensors))
+    adapter.watcher = ObservedModel(period, device, torch_bytes)
+
+
+def observe_spec(adapter: Adapter, worker: Worker, group: Any, dtype: torch.dtype | None = None) -> None:
+    """Keep the account of a named spec. Without a plan, torch would send in `dtype`. The first call is collective."""
+    if not isinstance(adapter.watcher, ObservedModel):
+        parameters = worker.checked.parameters
+        layout = find_layout(cast("Any", group or dist.group.WORLD), parameters.device, shard_of(parameters)[1])
+        name = worker.scheduled.manifest.title.removesuffix(".relax")
+        period = PlanPeriod(name, "the user has given it", shards=layout.shards)
+        adapter.watcher = ObservedModel(
+            period, parameters.device, layout.torch_bytes(gradient_bytes(parameters.tensors, dtype))
+        )
+    adapter.watcher.observer.follow(worker)
+
+
+def obstacle_of_ranks(processes: int) -> str:
+    """Return why the run can't choose a plan for a model that `processes` ranks train together, or an empty string."""
+    # Another group could choose another plan, and weights that both groups hold would then drift apart.
+    if processes == dist.get_world_size():
+        return ""
+    return (
+        f"only {processes} of the {dist.get_world_size()} ranks train this model together, and a run chooses a plan "
+        "only for all ranks. `--spec four_bits` trains the model with a plan"
+    )
+
+
+def has_plain_steps(weights: Sequence[nn.Parameter]) -> bool:
+    """Whether ordinary optimizers of torch update all weights. Another optimizer may communicate, or copy weights."""
+    optimizers = find_optimizers(weights)
+    optimized = {id(parameter) for optimizer in optimizers for parameter in parameters_of(optimizer)}
+    are_ordinary = all(
+        type(each).__module__.startswith("torch.optim.") and not isinstance(each, torch.optim.LBFGS)
+        for each in optimizers
+    )
+    has_half = any(weight.dtype == torch.float16 for weight in weights)  # A GradScaler can't unscale float16.
+    return are_ordinary and optimized >= set(map(id, weights)) and not has_half
+
+
+# --- DistributedDataParallel
+
+
+class ChosenDdpModel:
+    """The `WrappedModel` of a wrapper without a spec. If relaxc has no `hook` on the wrapper, `obstacle` says why."""
+
+    def __init__(self, wrapper: Any, hook: DdpHook | None, arguments: Mapping[str, Any], obstacle: str) -> None:
+        self.hook = hook
+        self.model: _DdpModel | None = None
+        """None if no plan can train the model."""
+        if hook is not None:
+            # The parameters are checked first: `obstacle_of_ranks` suggests a spec, which would refuse them too.
+            try:
+                parameters = read_parameters(wrapper.module, trained=hook.parameters)
+                obstacle = ONE_REPLICA if hook.group.size() == 1 else obstacle_of_ranks(hook.group.size())
+                self.model = None if obstacle else _DdpModel(wrapper, hook, parameters, arguments)
+            except ModelError as error:
+                obstacle = error.message
+        if obstacle:
+            period = stay_with_torch(TORCH_DDP, obstacle)
+            if hook is not None:
+                only_observe(hook, period, hook.parameters, hook.group)
+        self.relaxed = cast("AttachedPlan", ChosenPlan(hook, wrapper.process_group.size()))
+
+    @property
+    def plan(self) -> Plan:
+        if self.model is None or self.model.chooser is None or self.model.precision is None:
+            return api.compile(DDP)
+        return self.model.chooser.search.plan(self.model.precision)
+
+    @property
+    def is_attached(self) -> bool:
+        return self.hook is not None and self.hook.worker is not None
+
+    def attach(self, arguments: Mapping[str, Any]) -> AttachedPlan:
+        if self.model is not None:
+            self.model.arguments |= _options_of_worker(arguments)
+        return self.relaxed
+
+    def detach(self) -> None:
+        self.relaxed.detach()
+
+    def note_script_hook(self, state: object, hook: Callable[..., Any]) -> None:
+        if self.model is not None:
+            self.model.note_script_hook(state, hook)
+
+
+def _options_of_worker(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Leave out the arguments of `Plan.attach` that a chosen plan doesn't need."""
+    return {name: value for name, value in arguments.items() if name not in ("optimizer", "scaler", "state", "sample")}
+
+
+class _DdpModel(WatchedModel):
+    name = TORCH_DDP
+
+    def __init__(self, wrapper: Any, hook: DdpHook, parameters: ModelParameters, arguments: Mapping[str, Any]) -> None:
+        super().__init__(hook, parameters, hook.group, _options_of_worker(arguments), gradient_bytes(hook.parameters))
+        self._wrapper = weakref.proxy(wrapper)
+        if not wrapper.gradient_as_bucket_view:
+            self.memory_remedies.append("pass gradient_as_bucket_view=True to DDP")
+
+    def note_script_hook(self, state: object, hook: Callable[..., Any]) -> None:
+        self.obstacle = obstacle_of_hook(hook) or obstacle_of_state(state, self.group) or self.obstacle
+        self.gradient_bytes = gradient_bytes(self.parameters.tensors, dtype_of_hook(hook))
+
+    def suits_named_spec(self) -> bool:
+        return bool(find_optimizers(self.parameters.tensors)) and not trains_torchscript(self._wrapper.module)
+
+    def suits_local_steps(self) -> bool:
+        has_join = self._wrapper._join_config.enable  # noqa: SLF001
+        return not has_join and self.suits_named_spec() and has_plain_steps(self.parameters.tensors)
+
+
+# --- ZeRO
+
+
+class _ZeroModel(WatchedModel):
+    name = "torch's all-reduce"
+
+
+def choose_for_zero(exchange: Any, dtype: torch.dtype, arguments: Mapping[str, Any]) -> ChosenPlan:
+    """Let the run choose the plan of a `ZeroExchange`, which sends in `dtype` without a plan."""
+    _ZeroModel(
+        exchange, exchange.parameters, exchange.group, arguments, gradient_bytes(exchange.parameters.tensors, dtype)
+    )
+    return ChosenPlan(exchange, exchange.group.size())
+
+
+# --- the attribute `relaxed`
+
+
+class ChosenPlan:
+    """Stands in for `AttachedPlan` in a run without a spec, in which all workers always have the same weights."""
+
+    def __init__(self, adapter: Adapter | None, workers: int) -> None:
+        self._adapter = adapter
+        self._workers = workers
+        self._asked: dict[int, int] = {}
+        """For each period, the iteration in which `every` has last returned True."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name not in ("record", "no_sync"):
+            raise AttributeError(name)
+        message = f"relaxed.{name}() needs a named spec, and this run chooses its plan"
+        raise ModelError("RX0457", message, "give the run a spec. For no_sync(), call the method of the wrapper")
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return tuple, ()  # A copy of the model has no plan.
+
+    @property
+    def _model(self) -> WatchedModel | None:
+        watcher = None if self._adapter is None else self._adapter.watcher
+        return watcher if isinstance(watcher, WatchedModel) and watcher.chooser is not None else None
+
+    @property
+    def iterations(self) -> int:
+        return 0 if self._adapter is None else self._adapter.ended_exchanges
+
+    def every(self, period: int) -> bool:
+        if is_due := self.iterations // period != self._asked.get(period, 0) // period:
+            self._asked[period] = self.iterations
+        return is_due
+
+    def consensus(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return no state, since a resumed run begins with torch's own exchange."""
+        return {}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        pass
+
+    def stats(self) -> dict[str, Any]:
+        """Return the totals of the current plan, which has made `steps` of the run's `iterations`."""
+        counters = {"iterations": self.iterations, "steps": self.iterations, "workers": self._workers}
+        if (model := self._model) is None:
+            return counters
+        if (worker := model.worker_of(model.precision)) is not None:
+            return AttachedPlan(worker).stats() | {"iterations": self.iterations}
+        sent = round(self.iterations * model.torch_bytes / model.layout.shards)
+        return {**counters, "bytes_sent": sent, "ddp_bytes": sent, "transport": model.group.name().lower()}
+
+    def metrics(self, reader: str = "") -> dict[str, float | str]:
+        metrics: dict[str, float | str] = {"bytes_share": 1.0, "staleness": 0, "members": self._workers}
+        if (model := self._model) is None or model.chooser is None:
+            return metrics
+        if (worker := model.worker_of(model.precision)) is not None:
+            return AttachedPlan(worker).metrics(reader)
+        times = typical_step(model.chooser.timer.samples())
+        return metrics if times is None else metrics | {"wait_share": times.waiting / times.step}
+
+    def detach(self) -> None:
+        """Go back to torch's own exchange, and choose anew. All workers must call it."""
+        if (model := self._model) is not None and model.chooser is not None and model.precision is not None:
+            model.chooser.restart(model)
+            model.switch(None)
+            model.close_plans()

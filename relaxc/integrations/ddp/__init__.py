@@ -1,0 +1,1 @@
+"""The wrapper `relaxc.DistributedDataParallel`, which runs a plan as the communication hook of torch's DDP."""

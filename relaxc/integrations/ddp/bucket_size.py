@@ -1,0 +1,38 @@
+"""Chooses the size of DDP's buckets, unless the script gives one.
+
+A plan gets a gradient only when DDP's bucket is full. With DDP's 25 MiB, a model of 40 MB would send most messages
+after its backward pass.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Any
+
+import torch.distributed as dist
+from torch import nn
+
+from relaxc.attach.plan import Plan
+from relaxc.base.torch_compat.objects import all_parameters
+
+MEBIBYTE = 1 << 20
+DDP_BUCKET_BYTES = 25 * MEBIBYTE
+SMALLEST_BYTES = 4 * MEBIBYTE
+BUCKETS = 16
+"""A run without a spec divides a small model into this many buckets. Each bucket has at least SMALLEST_BYTES."""
+
+
+def smaller_buckets(module: nn.Module, plan: Plan | None, ddp_args: Mapping[str, Any]) -> int | None:
+    """Return the bytes of a bucket, or None for DDP's own size. `plan` is None in a run without a spec."""
+    if ddp_args.get("bucket_cap_mb") or ddp_args.get("bucket_cap_mb_list"):
+        return None
+    if plan is not None:
+        return plan.manifest.coded_bucket_bytes if plan.manifest.compresses else None
+    # A later switch to a plan can't change the size, so the size is chosen now. A run on one host keeps DDP's size to
+    # match DDP bit for bit, since another size would change the order of torch's additions.
+    if int(os.environ.get("LOCAL_WORLD_SIZE", dist.get_world_size())) == dist.get_world_size():
+        return None
+    total = sum(parameter.nbytes for parameter in all_parameters(module) if parameter.requires_grad)
+    is_small = 2 * SMALLEST_BYTES < total < BUCKETS * DDP_BUCKET_BYTES
+    return max(total // BUCKETS, SMALLEST_BYTES) if is_small else None

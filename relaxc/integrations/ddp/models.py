@@ -1,0 +1,216 @@
+"""Constructs torch's DistributedDataParallel, and gives it a hook that runs a named spec or a chosen plan."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Protocol
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from relaxc.attach.all_reduce import AllReduce
+from relaxc.attach.attached_plan import AttachedPlan
+from relaxc.attach.ddp_hook import DdpHook
+from relaxc.attach.module_hooks import ModuleHook, outside_of_graph
+from relaxc.attach.plan import Plan
+from relaxc.base.log import advise
+from relaxc.base.torch_compat.callbacks import weak_call
+from relaxc.base.torch_compat.objects import all_parameters
+from relaxc.base.torch_compat.sharded_parameter import uses_fsdp
+from relaxc.comm.process_groups import group_of_this_process
+from relaxc.errors import ExchangeError, ModelError
+from relaxc.integrations.attacher import Attacher
+from relaxc.integrations.autotuned import ChosenDdpModel
+from relaxc.integrations.ddp.arguments import obstacle_of
+from relaxc.integrations.ddp.bucket_size import DDP_BUCKET_BYTES, MEBIBYTE, smaller_buckets
+from relaxc.integrations.ddp.weights import ignored_names, take_model
+from relaxc.integrations.script_hooks import check_replaceable, name_of_hook, obstacle_of_state
+from relaxc.model.parameters import Gradients
+
+
+class WrappedModel(Protocol):
+    """Implements the methods that `relaxc.DistributedDataParallel` adds to torch's class."""
+
+    hook: DdpHook | None
+    """None if no plan can train the model. The wrapper is then torch's DDP without any change."""
+
+    @property
+    def plan(self) -> Plan: ...
+
+    @property
+    def relaxed(self) -> AttachedPlan: ...
+
+    @property
+    def is_attached(self) -> bool: ...
+
+    def attach(self, arguments: Mapping[str, Any]) -> AttachedPlan: ...
+
+    def detach(self) -> None: ...
+
+    def note_script_hook(self, state: object, hook: Callable[..., Any]) -> None: ...
+
+
+def wrap(
+    wrapper: Any,
+    construct: Callable[..., None],
+    module: nn.Module,
+    ddp_args: dict[str, Any],
+    plan: Plan | None,
+    attach_args: dict[str, Any],
+    advises: bool,
+) -> WrappedModel:
+    """Call torch's constructor `construct` for `wrapper`, and register the hook. Collective."""
+    membership = attach_args.get("membership")
+    obstacle = obstacle_of(ddp_args) or obstacle_of_module(module)
+    if plan is None and membership is not None:
+        remedy = 'give one, such as spec="four_bits"; `relaxc tune` names the best spec for a network'
+        raise ModelError("RX0457", "a run with a membership can't choose its plan, and the wrapper has no spec", remedy)
+    if obstacle is not None:
+        if plan is not None:
+            raise obstacle
+        construct(wrapper, module, **ddp_args)
+        return ChosenDdpModel(wrapper, None, attach_args, obstacle.message)
+    group = _group_of(ddp_args) if membership is None else group_of_this_process()
+    # With find_unused_parameters, DDP's reducer itself all-reduces in each pass, and would wait for the slowest worker.
+    # So the reducer gets a group of one process, unless the plan waits for all workers in each pass anyway.
+    reduces_alone = plan is not None and (membership is not None or not plan.manifest.only_compresses_gradients)
+    overrides: dict[str, Any] = {"process_group": group_of_this_process(), "device_mesh": None} if reduces_alone else {}
+    if (size := smaller_buckets(module, plan, ddp_args)) is not None:
+        overrides["bucket_cap_mb"] = size / MEBIBYTE
+    # relaxc's own broadcast leaves out the tensors that are equal already, which saves minutes on a slow link.
+    construct(wrapper, module, **ddp_args | overrides | {"init_sync": False})
+    wrapper.process_group = group
+    if size is not None:
+        wrapper.bucket_bytes_cap = DDP_BUCKET_BYTES  # torch.compile cuts its graph at this size, as it does for DDP.
+    syncs_buffers = ddp_args.get("broadcast_buffers") is not False or ddp_args.get("forward_sync_buffers") is not None
+    take_model(module, group if ddp_args.get("init_sync", True) and membership is None else None, syncs_buffers)
+    if (obstacle := obstacle_of_reducer(wrapper)) is not None:
+        if plan is not None:
+            raise obstacle
+        return ChosenDdpModel(wrapper, None, attach_args, obstacle.message)
+    hook = DdpHook(wrapper, group)
+    if plan is None:
+        return ChosenDdpModel(wrapper, hook, attach_args, "")
+    if membership is not None or not plan.manifest.keeps_replicas_equal:
+        wrapper.broadcast_buffers = False
+    return NamedDdpModel(wrapper, hook, plan, attach_args if membership else attach_args | {"group": group}, advises)
+
+
+def obstacle_of_reducer(wrapper: Any) -> ModelError | None:
+    """Return an error if the constructed wrapper would call no communication hook, or else None."""
+    if not getattr(wrapper, "_use_python_reducer", False):
+        return None
+    return ModelError(
+        "RX0457",
+        'with optimize_ddp="python_reducer", torch.compile puts the all-reduce into its graph, where no plan can run',
+        'set torch._dynamo.config.optimize_ddp = "ddp_optimizer", which is the default',
+    )
+
+
+def obstacle_of_module(module: nn.Module) -> ModelError | None:
+    """Return an error if some gradients of the module would not reach DDP's communication hook, or else None."""
+    if uses_fsdp(module):
+        return ModelError("RX0457", "the wrapper's model is sharded by fully_shard", "use `relaxc run` or plan.attach")
+    if any(hasattr(parameter, "_in_backward_optimizers") for parameter in all_parameters(module)):
+        return ModelError("RX0457", "DDP steps the optimizers within backward()", "call optimizer.step() after it")
+    # DDP's reducer knows a parameter of the outermost module as ".weight".
+    if ignored := {name.removeprefix(".") for name in ignored_names(module)} & dict(module.named_parameters()).keys():
+        message = f"DDP is told to ignore parameter {min(ignored)}, but a plan serves all parameters of its model"
+        return ModelError("RX0457", message, "wrap only the modules whose parameters all workers share")
+    of_ddp = {id(p) for each in module.modules() for p in all_parameters(each, recurse=False) if p.requires_grad}
+    if of_ddp != {id(p) for p in all_parameters(module) if p.requires_grad}:
+        message = "the model's named_parameters() doesn't list the parameters that DDP trains"
+        return ModelError("RX0457", message, "don't override this method")
+    return None
+
+
+def _group_of(ddp_args: Mapping[str, Any]) -> dist.ProcessGroup:
+    if not dist.is_initialized():
+        raise ExchangeError(
+            "RX0600",
+            "torch.distributed is not initialized",
+            "start the script with torchrun, and call init_process_group before you wrap the model, unless "
+            "Trainer, accelerate or Lightning does so",
+        )
+    mesh = ddp_args.get("device_mesh")
+    return ddp_args.get("process_group") or (dist.group.WORLD if mesh is None else mesh.get_group(0))  # type: ignore[return-value]
+
+
+class MeanWithoutOptimizer(AllReduce):
+    """Averages the gradients until the script creates an optimizer, without which a named spec can't attach."""
+
+    def finish(self) -> Gradients:
+        if dist.get_rank() == 0:
+            advise(
+                "no torch.optim.Optimizer has the model's parameters yet. Until one does, the spec has no effect, and "
+                "gradients are averaged in full precision"
+            )
+        return super().finish()
+
+
+class NamedDdpModel:
+    """A wrapper with a named spec. A hook on the wrapper attaches the plan before the first training pass."""
+
+    def __init__(self, wrapper: Any, hook: DdpHook, plan: Plan, arguments: Mapping[str, Any], advises: bool) -> None:
+        self.hook: DdpHook | None = hook
+        self.plan = plan
+        self.attacher = Attacher(wrapper.module, plan, arguments, advises, hook)
+        self._before_attach = MeanWithoutOptimizer(hook.parameters, hook.group)
+        self._waits_in_each_pass = plan.manifest.only_compresses_gradients and arguments.get("membership") is None
+        hook.on_joined = weak_call(self._enter_join)
+        # The attach gives all ranks the buffers of rank 0. If rank 0 first evaluated alone, DDP's broadcast would wait
+        # for the other ranks, which wait for rank 0 in the attach.
+        wrapper.require_forward_param_sync = False
+        wrapper.register_forward_pre_hook(ModuleHook(outside_of_graph, self._before_forward), with_kwargs=True)
+
+    @property
+    def relaxed(self) -> AttachedPlan:
+        return self.attacher.relaxed or self.attach({})
+
+    @property
+    def is_attached(self) -> bool:
+        return self.attacher.worker is not None
+
+    def attach(self, arguments: Mapping[str, Any]) -> AttachedPlan:
+        return self.attacher.attach(arguments)
+
+    def detach(self) -> None:
+        self.attacher.detach()
+
+    def note_script_hook(self, state: object, hook: Callable[..., Any]) -> None:
+        assert self.hook is not None
+        check_replaceable(hook)
+        if obstacle := obstacle_of_state(state, self.hook.group):
+            raise ModelError("RX0457", f"{obstacle}, but the spec would replace it", "remove the hook")
+        advise(f"relaxc's spec replaces the communication hook {name_of_hook(hook)}")
+
+    def _before_forward(self, wrapper: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        assert self.hook is not None
+        if torch.is_grad_enabled():
+            self.hook.wants_exchange = wrapper.require_backward_grad_sync
+            self.attacher.before_training_pass(args, kwargs)
+        if (attachment := self.attacher.attachment) is None:
+            self.hook.worker, self.hook.fills_unused = self._before_attach, not self._waits_in_each_pass
+            return
+        worker = attachment.calls.worker
+        changes_gradients = worker.connection.host or any(b.has_replicated_gradient for b in self.plan.manifest.bodies)
+        self.hook.fills_unused = bool(changes_gradients) and not self._waits_in_each_pass
+        if wrapper._join_config.enable:  # noqa: SLF001
+            self._enter_join()
+        attachment.calls.before_model()
+
+    def _enter_join(self) -> None:
+        """Stop the checksums and the reordering of buckets, since both need the steps of all processes.
+
+        Raises ModelError (RX0457) if the spec or a membership doesn't allow join().
+        """
+        if not self._waits_in_each_pass:
+            raise ModelError(
+                "RX0457",
+                "join() needs a spec that only compresses gradients, and a run without a membership",
+                "give all workers the same number of batches, as DistributedSampler does, or take four_bits",
+            )
+        if (worker := self.attacher.worker) is not None:
+            worker.checks.replicas.stop()
+            worker.steps_until_reorder = 0

@@ -1,0 +1,224 @@
+"""torch's DistributedDataParallel with relaxc's communication hook. All other methods are torch's own."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel.distributed import DistributedDataParallel as TorchDDP
+
+from relaxc.api import open_spec
+from relaxc.base import log
+from relaxc.base.run_environment import ATTACH, SHARDS, SOURCE, SPEC, lacks_plan
+from relaxc.base.torch_compat.versions import advise_of_new_torch
+from relaxc.errors import ModelError
+from relaxc.integrations import find_optimizers  # noqa: F401 - its import starts to note optimizers
+from relaxc.integrations.ddp.arguments import sort_arguments
+
+if TYPE_CHECKING:
+    from relaxc.attach.attached_plan import AttachedPlan
+    from relaxc.attach.plan import Plan
+    from relaxc.integrations.ddp.models import WrappedModel
+
+_TORCH: dict[str, Any] = dict(vars(TorchDDP))
+"""The original methods of torch's class. `relaxc run` overwrites the constructor and the registration of hooks."""
+MODEL_KEY = "_relaxc_model"
+"""The attribute in which a wrapper holds its `WrappedModel`."""
+
+
+class DistributedDataParallel(TorchDDP):
+    """torch's DistributedDataParallel, whose workers exchange as a spec says.
+
+    The plan runs in DDP's communication hook. So `forward`, `no_sync()`, unused parameters and `state_dict()` are
+    torch's own. A copy of the wrapper has no plan.
+
+    Without a spec, the hook all-reduces as DDP does, and times the steps. If they wait for the network, it tries a plan
+    that rounds the gradients, and keeps the plan only if the steps become faster.
+
+    A named spec is attached in the first forward pass that records gradients after an optimizer was created. All
+    workers must run this pass. The wrapper finds the optimizers and the GradScaler itself. If the script replaces them,
+    a named spec restarts from the average of the weights. `join()` needs a spec that only compresses gradients.
+
+    The batch of this pass is traced with torch.export, and the buckets follow the FX graph. If the script needs the
+    plan earlier, for example for `model.relaxed.load_state_dict()`, pass `sample=`.
+
+    Args:
+        module: The model.
+        *args: The positional arguments of DDP.
+        spec: A plan, the path of a plan's folder, or an argument for `relaxc.compile`, such as the name of a spec.
+            A folder is loaded, or with `settings` compiled again. Default: the spec of `relaxc run`.
+            Without any spec, the run chooses among plans that only round the gradients.
+        settings: Values for the params of the spec.
+        advise: Warn once if the spec gives each worker its own weights.
+        **kwargs: The keyword arguments of DDP and of `Plan.attach`. DDP broadcasts buffers only if the spec keeps the
+            weights of all workers equal, and there is no membership.
+
+    Raises:
+        ModelError: (RX0457) The named spec doesn't support one of the arguments.
+
+    Example:
+        >>> model = relaxc.DistributedDataParallel(torch.nn.Linear(4, 2), spec="four_bits")
+        >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        >>> model(torch.ones(3, 4)).sum().backward()
+        >>> optimizer.step()
+        >>> model.relaxed.stats()["iterations"]
+        1
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        *args: Any,
+        spec: str | Path | Plan | None = None,
+        settings: Mapping[str, Any] | None = None,
+        advise: bool = True,
+        **kwargs: Any,
+    ) -> None:
+        from relaxc.integrations.ddp.models import wrap  # Only processes that train need the runtime.
+        from relaxc.model.parameters import KeepAlive
+
+        advise_of_new_torch(torch.__version__)
+        plan, kwargs = plan_of(spec, settings), json.loads(os.environ.get(ATTACH, "{}")) | kwargs
+        ddp_args, attach_args = sort_arguments(_TORCH["__init__"], args, kwargs)
+        vars(self)[MODEL_KEY] = KeepAlive(wrap(self, _TORCH["__init__"], module, ddp_args, plan, attach_args, advise))
+        advise_unused_shards("a model of DistributedDataParallel")
+
+    @property
+    def plan(self) -> Plan:
+        """The compiled spec.
+
+        Returns:
+            The plan of the named spec, or the chosen plan. While torch's all-reduce runs, it is `allreduce`.
+
+        Example:
+            >>> relaxc.DistributedDataParallel(model).plan.manifest.spec
+            'allreduce.relax'
+        """
+        return _required_model(self).plan
+
+    @property
+    def relaxed(self) -> AttachedPlan:
+        """The attached plan, for `consensus()`, `state_dict()` and the like.
+
+        Before the first training pass this attaches a named spec, which all workers must do together. Without a spec,
+        the result follows the run's choice, and its methods also work while torch's all-reduce runs.
+
+        Returns:
+            The attached plan. It stays the same object when the plan restarts.
+
+        Example:
+            >>> model = relaxc.DistributedDataParallel(model, spec="local_sgd", advise=False)
+            >>> with model.relaxed.consensus():
+            ...     torch.save(model.module.state_dict(), f"average{dist.get_rank()}.pt")
+        """
+        return _required_model(self).relaxed
+
+    @property
+    def is_attached(self) -> bool:
+        """Whether a plan is attached. One worker may read this property alone.
+
+        Returns:
+            False before the first training pass, after `detach()`, and while torch's all-reduce runs.
+
+        Example:
+            >>> relaxc.DistributedDataParallel(model, spec="four_bits").is_attached
+            False
+        """
+        return _required_model(self).is_attached
+
+    def attach(self, optimizer: Any = None, **arguments: Any) -> AttachedPlan:
+        """Attach the plan now, and not in the next training pass. All workers must call it.
+
+        Without a spec, the arguments are kept for a plan that the run may choose.
+
+        Args:
+            optimizer: The optimizer or optimizers, if the wrapper should not look for them.
+            **arguments: Arguments of `Plan.attach` that are created after the wrapper, such as `state=[scheduler]`.
+
+        Returns:
+            The same object as `relaxed`.
+
+        Raises:
+            ModelError: (RX0458) A spec is given, and no optimizer has the model's parameters.
+                `Plan.attach` raises further errors.
+
+        Example:
+            >>> model = relaxc.DistributedDataParallel(model, spec="four_bits")
+            >>> relaxed = model.attach(optimizer, timeout=60)
+        """
+        return _required_model(self).attach(arguments if optimizer is None else {**arguments, "optimizer": optimizer})
+
+    def detach(self) -> None:
+        """Detach the plan, so that `module` is a plain model. All workers must call it.
+
+        The next training pass through the wrapper attaches a named spec anew. Without a spec, the run goes back to
+        torch's all-reduce, and may choose a plan again.
+
+        Example:
+            >>> model = relaxc.DistributedDataParallel(model, spec="four_bits")
+            >>> model(torch.ones(4, 8)).sum().backward()
+            >>> optimizer.step()
+            >>> model.detach()
+        """
+        _required_model(self).detach()
+
+    def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
+        """Register a hook as DDP does. It runs within relaxc's hook, as long as no plan is attached.
+
+        A named spec replaces torch's own hooks that compute a mean, and refuses any other hook (RX0457, RX0475).
+        Without a spec, a plan may replace only torch's hooks that average and have no state. With any other hook, such
+        as PowerSGD's, the run takes no plan.
+        """
+        if (model := model_of(self)) is None or model.hook is None:
+            _TORCH["register_comm_hook"](self, state, hook)
+            return
+        if model.hook.script_hook is not None:
+            raise RuntimeError("register_comm_hook or register_builtin_comm_hook can only be called once.")
+        self._check_comm_hook(hook)  # type: ignore[no-untyped-call]
+        model.note_script_hook(state, hook)
+        model.hook.script_hook = state, hook
+
+    def _register_builtin_comm_hook(self, comm_hook_type: Any) -> None:
+        from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook, fp16_compress_hook
+
+        hook = fp16_compress_hook if comm_hook_type == dist.BuiltinCommHookType.FP16_COMPRESS else allreduce_hook  # type: ignore[attr-defined]
+        self.register_comm_hook(self.process_group, hook)
+
+
+def model_of(wrapper: nn.Module) -> WrappedModel | None:
+    return getattr(vars(wrapper).get(MODEL_KEY), "plan", None)
+
+
+def _required_model(wrapper: nn.Module) -> WrappedModel:
+    if (model := model_of(wrapper)) is None:
+        raise AttributeError("this wrapper is a copy or has skipped the constructor, so it has no plan")
+    return model
+
+
+def advise_unused_shards(subject: str) -> None:
+    """Warn that `--shards`, if it was given, doesn't apply to `subject`."""
+    if os.environ.get(SHARDS) and dist.is_initialized() and dist.get_rank() == 0:
+        log.advise(f"--shards doesn't change {subject}: it only cuts a flat mesh of fully_shard into replicas")
+
+
+def plan_of(spec: str | Path | Plan | None, settings: Mapping[str, Any] | None) -> Plan | None:
+    """Return the plan of `spec`, or else of `relaxc run --spec`. None means that the run chooses its plan."""
+    if spec is None and SPEC in os.environ:
+        spec = os.environ[SOURCE if lacks_plan() else SPEC]
+    if spec is None:
+        if settings:
+            raise ModelError("RX0457", "the wrapper has settings, but no spec", "pass the spec that has these params")
+        return None
+    from relaxc.attach.plan import Plan
+
+    if isinstance(spec, Plan):
+        if settings:
+            raise ModelError("RX0457", "settings can't change a compiled plan", "pass them to relaxc.compile")
+        return spec
+    return open_spec(spec, settings)

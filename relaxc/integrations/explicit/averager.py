@@ -1,0 +1,106 @@
+"""Connects an `Exchange` with the other processes, and leaves each mean in the tensor that the script has given."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from relaxc.attach.start import BuiltPlan, log_attach, start_worker
+from relaxc.base.log import advise
+from relaxc.errors import ExchangeError
+from relaxc.integrations.explicit.tensors import Templates, checked_tensor
+from relaxc.model.parameters import Gradients, dense, is_plain, local_part, read_tensors
+from relaxc.model.training_objects import TrainingObjects
+from relaxc.worker.setup.scheduling import selector_warnings
+from relaxc.worker.state.checkpoint import from_state_dict, to_state_dict
+from relaxc.worker.state.taking import take_kept
+
+
+class TensorAverager:
+    """A `Worker` for tensors that belong to no optimizer. It implements `Averager`, with the templates as parameters.
+
+    The constructor is collective. `options` are arguments of `start_worker`.
+    """
+
+    def __init__(self, plan: BuiltPlan, templates: Templates, options: Mapping[str, Any]) -> None:
+        self._names = {id(tensor): name for name, tensor in templates.tensors.items()}
+        self._given: dict[torch.Tensor, torch.Tensor] = {}
+        """The script's tensor for each key, during an exchange."""
+        with torch.inference_mode(False), torch.no_grad():  # Later calls can't write to tensors of inference mode.
+            self.keys = {name: _key_of(tensor) for name, tensor in templates.tensors.items()}
+            """By name, an alias of each template, which the worker takes for a parameter. An alias keeps its shape
+            when FSDP1 resizes the template."""
+            parameters = read_tensors(self.keys, templates.roles)
+            # The values of the keys mean nothing, so the processes must not compare them.
+            self.worker = start_worker(plan, TrainingObjects(), parameters, check_every=0, **options)
+        log_attach(self.worker)
+        if self.worker.connection.groups.rank == 0:
+            for warning in selector_warnings(plan.manifest, parameters.parameters):
+                advise(warning)
+
+    @property
+    def is_exchanging(self) -> bool:
+        """Whether some tensors have been sent, and `finish` has not been called yet."""
+        return bool(self._given)
+
+    def ready(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
+        """Check and send the gradient of a template. Raises ExchangeError (RX0640) if it doesn't fit."""
+        if (name := self._names.get(id(parameter))) is None:
+            raise ExchangeError(
+                "RX0640",
+                f"DDP has a parameter of the shape {list(parameter.shape)} that the Exchange was not made for",
+                "make the Exchange from the model that DDP wraps, after the last change of its parameters",
+            )
+        self.send(name, checked_tensor(name, self.keys[name], gradient))
+
+    def send(self, name: str, tensor: torch.Tensor) -> None:
+        """Send a tensor that has been checked."""
+        self.worker.ready(self.keys[name], tensor)
+        self._given[self.keys[name]] = tensor
+
+    def finish(self) -> Gradients:
+        """Wait until each tensor holds its mean."""
+        if self.worker.connection.is_stopped:
+            message = "wait() after an exception has left the `with` block of the Exchange"
+            raise ExchangeError("RX0641", message, "make a new Exchange, and compute the tensors again")
+        given, self._given = self._given, {}
+        for key, mean in self.worker.finish():  # The worker has copied each tensor whose layout differs from its key.
+            given[key].copy_(mean)
+        return []
+
+    def state_dict(self) -> dict[str, Any]:
+        scheduled, connection = self.worker.scheduled, self.worker.connection
+        with connection.collective():
+            return to_state_dict(take_kept(scheduled, connection), scheduled, connection)
+
+    def resume(self, saved: Mapping[str, Any] | None) -> None:
+        """Continue from a saved state, or from step 0 if this process has loaded none. Collective.
+
+        Random numbers depend on the step, so processes at different steps would decode each other's messages wrongly.
+        Raises ExchangeError (RX0606) on all processes if their steps differ, or if the state of any doesn't fit.
+        """
+        scheduled, connection = self.worker.scheduled, self.worker.connection
+        state = error = None
+        try:
+            state = None if saved is None else from_state_dict(saved, scheduled, connection)
+        except ExchangeError as caught:
+            error = caught
+        own = "a state that doesn't fit" if error else f"the state of step {0 if state is None else state.passes}"
+        with connection.collective():
+            loaded = connection.groups.gather(own)
+        if error:
+            raise error
+        for rank, other in enumerate(loaded):
+            if other != own:
+                message = f"rank {connection.groups.rank} has {own}, and rank {rank} has {other}"
+                raise ExchangeError("RX0606", message, "load states of the same step on all processes")
+        if state is not None:
+            self.worker.restart(state)
+
+
+def _key_of(template: torch.Tensor) -> torch.Tensor:
+    """Return an alias of this process's part of a template, or a dense copy if the part has gaps in memory."""
+    part = local_part(template).detach()
+    return part.contiguous() if is_plain(part) and not dense(part) else part

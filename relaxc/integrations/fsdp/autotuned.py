@@ -1,0 +1,127 @@
+"""Lets a run without a spec choose the plan of a model of FSDP2."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import wraps
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from relaxc.attach.parameter_hooks import ParameterHooks, uses_compiled_autograd
+from relaxc.autotune.traffic import gradient_bytes
+from relaxc.autotune.watched_model import WatchedModel
+from relaxc.base.torch_compat.callbacks import is_capturing, weak_call
+from relaxc.base.torch_compat.objects import all_parameters
+from relaxc.base.torch_compat.sharded_parameter import fsdp_groups, fsdp_policies, is_sharded
+from relaxc.errors import ExchangeError, ModelError
+from relaxc.integrations.autotuned import has_plain_steps, obstacle_of_ranks, stay_with_torch
+from relaxc.integrations.fsdp.passes import ShardedPasses
+from relaxc.model.parameters import ModelParameters, read_parameters, read_trained
+from relaxc.worker.setup.checks import check_meshes
+
+TORCH_FSDP = "torch's FSDP2"
+HAS_GRADIENT_HOOKS = "hooks of the script use gradients during backward(), before a plan has averaged them"
+
+
+def choose_for_fsdp(module: Any, group: dist.ProcessGroup, arguments: Mapping[str, Any]) -> FsdpModel | None:
+    """Hook the parameters of `module`, whose replicas `group` connects. Return None if no plan can train it."""
+    try:
+        parameters, obstacle = read_sharded(module, group)
+    except ModelError as error:
+        obstacle = error.message
+    if obstacle:
+        stay_with_torch(TORCH_FSDP, obstacle)
+        return None
+    return FsdpModel(module, parameters, group, arguments)
+
+
+def read_sharded(module: Any, group: dist.ProcessGroup | None) -> tuple[ModelParameters, str]:
+    """Return the parameters, and why the run can't choose a plan for them. Raises ModelError if no plan serves them.
+
+    `group` connects the replicas. It is None for a prediction, which doesn't have the replicas yet.
+    """
+    parameters = read_parameters(module) if group is None else read_trained(module, group)
+    check_meshes(module, parameters)
+    if any(p._post_accumulate_grad_hooks for p in parameters.tensors):  # noqa: SLF001
+        return parameters, HAS_GRADIENT_HOOKS
+    if uses_compiled_autograd():
+        return parameters, "compiled autograd doesn't run the hooks of a plan"
+    # This obstacle comes last, since its remedy is a spec, which the other obstacles would stop too.
+    sharded: list[Any] = [p for p in all_parameters(module) if is_sharded(p)]
+    return parameters, obstacle_of_ranks(max(p.device_mesh.size() for p in sharded))
+
+
+class FsdpModel(WatchedModel, ShardedPasses):
+    """A model of FSDP2 whose plan the run chooses.
+
+    While the model has a plan, FSDP's all-reduce between the replicas is off. It stays on in a backward pass that goes
+    through only a part of the model.
+    """
+
+    name = TORCH_FSDP
+
+    def __init__(
+        self, module: nn.Module, parameters: ModelParameters, group: dist.ProcessGroup, arguments: Mapping[str, Any]
+    ) -> None:
+        policies = fsdp_policies(module)
+        size = sum(gradient_bytes([p], reduce_dtype(policies.get(id(p)))) for p in parameters.tensors)
+        self.hooks = ParameterHooks(module, parameters)
+        ShardedPasses.__init__(self, module)
+        WatchedModel.__init__(self, self.hooks, parameters, group, arguments, size)
+        self.hooks.on_interrupted = weak_call(self._abandon_pass)
+        # FSDP waits in a callback of its own. On a CPU, it also waits in the reduction of each group.
+        self._mark_calls(module._get_fsdp_state(), "_root_post_backward_final_callback")  # type: ignore[operator]  # noqa: SLF001
+        for fsdp_group in dict.fromkeys(fsdp_groups(module).values()):
+            if fsdp_group.device.type == "cpu":
+                self._mark_calls(fsdp_group.post_backward, "reduce")
+
+    def _mark_calls(self, owner: Any, name: str) -> None:
+        """Wrap a method, so that the timer counts each call as a wait for the exchange."""
+        method, begin, end = getattr(owner, name), weak_call(self.before_wait), weak_call(self._end_wait)
+
+        @wraps(method)
+        def marked(*arguments: Any) -> None:
+            begin()
+            try:
+                method(*arguments)
+            finally:
+                end()
+
+        setattr(owner, name, marked)
+
+    def _set_sync(self, exchanges: bool) -> None:
+        self.hooks.wants_exchange, self.hooks.worker = exchanges, self.averager if exchanges else None
+
+    def _end_wait(self) -> None:
+        if self.chooser is not None:
+            self.chooser.timer.end_wait()
+
+    def _abandon_pass(self) -> None:
+        if (worker := self.worker_of(self.precision)) is not None:
+            worker.abandon_pass()
+
+    def has_new_parameters(self, module: nn.Module) -> bool:
+        """Whether `module` is the outermost module, and the script has unfrozen a parameter that no plan averages."""
+        return module is self._outermost() and any(parameter.requires_grad for _, parameter in self.parameters.frozen)
+
+    def remove(self) -> None:
+        self.switch(None)
+        self.close_plans()
+        self.hooks.remove()
+
+    def begin_exchange(self) -> None:
+        if self.precision is not None and is_capturing():  # FSDP has already left out its first all-reduce.
+            message = "a step is captured in a CUDA graph, but the run has already switched to a plan"
+            raise ExchangeError("RX0631", message, "warm up on a side stream, or train without relaxc")
+        super().begin_exchange()
+
+    def suits_local_steps(self) -> bool:
+        return has_plain_steps(self.parameters.tensors)
+
+
+def reduce_dtype(policy: Any) -> torch.dtype | None:
+    """Return the dtype in which FSDP sends gradients under a `MixedPrecisionPolicy`, or None for their own dtype."""
+    return None if policy is None else policy.reduce_dtype or policy.param_dtype

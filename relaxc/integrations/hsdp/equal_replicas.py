@@ -1,0 +1,129 @@
+"""Makes the replicas of each model equal at its start, and compares them later unless a plan checks this model.
+
+On a flat mesh each weight exists once, so a script may initialize or change it with the random numbers of its rank.
+FSDP only averages gradients, so replicas that differ would never become equal.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Sequence
+from itertools import count
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from relaxc.base.log import advise
+from relaxc.base.torch_compat.sharded_parameter import drop_gathered_weights, sharded_parameters
+from relaxc.comm.collectives import checksum, own_calls
+from relaxc.comm.replicas import Replicas
+from relaxc.errors import ModelError
+from relaxc.integrations.hsdp.meshes import OWN_MESH, Cut, is_cut
+from relaxc.model.parameters import attached_workers, is_attached, plain_parts
+
+COMPARE_EVERY = 128
+"""The number of steps between two comparisons. The steps 1, 2, 4, ..., 64 have a comparison too."""
+
+
+def is_compared(step: int) -> bool:
+    """Whether the replicas are compared before this step."""
+    return step % COMPARE_EVERY == 0 or (step < COMPARE_EVERY and step.bit_count() == 1)
+
+
+class CutModels:
+    """Compares the models on one cut mesh, and copies the first replica to the others. The methods are collective."""
+
+    def __init__(self, cut: Cut) -> None:
+        self._cut = cut
+        self._numbers = count()
+        self._models = weakref.WeakValueDictionary[int, nn.Module]()
+        """The outermost modules. Ranks free a model at different times, so they refer to it by its number."""
+        self._has_differed = False
+
+    def add(self, modules: Sequence[nn.Module]) -> None:
+        """Register modules that `fully_shard` has just sharded, and make their replicas equal at once.
+
+        The script may copy their weights before the first pass, for example into an EMA.
+        """
+        inner = {part for module in modules for part in module.modules()}
+        for number in [number for number, model in self._models.items() if model in inner]:
+            del self._models[number]
+        self._models.update((next(self._numbers), module) for module in modules)
+        self._make_equal(inner.__contains__)
+
+    def before_first_pass(self) -> None:
+        """Make the replicas of each model that has not run yet equal, since the script may initialize it late."""
+        self._has_differed = False
+        if self._make_equal(_has_not_run) and dist.get_rank() == 0:
+            advise(
+                "the ranks have initialized a sharded model differently, so all replicas of --shards now take the "
+                "weights of the first replica. Any copies that the script has made of these weights still differ"
+            )
+
+    def before_step(self, step: int) -> None:
+        """Make the replicas equal if they differ. Raises ModelError (RX0496) if they differ twice in a row."""
+        if not is_compared(step):
+            return
+        # With local steps, a running average of the weights differs by design.
+        expects_equal = all(worker.scheduled.manifest.keeps_replicas_equal for worker in attached_workers())
+        had_differed, self._has_differed = self._has_differed, self._make_equal(lambda _: expects_equal)
+        if had_differed and self._has_differed:
+            raise ModelError(
+                "RX0496",
+                f"the replicas that --shards has made differ again in step {step}: each rank changes its shard in "
+                "its own way, for example with its own random numbers",
+                "draw the same random numbers on the ranks that have the same shard, or leave out --shards",
+            )
+        if self._has_differed and dist.get_rank() == 0:
+            advise(
+                f"the script has changed the replicas of --shards differently before step {step}, so they now take "
+                "the weights of the first replica"
+            )
+
+    def refuse_flat_weights(self, model: nn.Module) -> None:
+        """Raise ModelError (RX0496) if the script has replaced a weight of FSDP by a DTensor on the flat mesh."""
+        for name, module in model.named_modules():
+            for key, weight in module.named_parameters(name, recurse=False):
+                if self._cut.is_on_flat_mesh(weight) and getattr(module, "_is_fsdp_managed_module", False):
+                    raise ModelError(
+                        "RX0496",
+                        f"the script has put {key} on its own mesh, but --shards has cut this mesh into replicas",
+                        f"use load_state_dict, or the `device_mesh` and `placements` of the parameter, or {OWN_MESH}",
+                    )
+
+    @torch.no_grad()
+    def _make_equal(self, selects: Callable[[nn.Module], bool]) -> bool:
+        """Copy the first replica of each selected model to the others if they differ. Return whether any did."""
+        models = {number: model for number, model in self._models.items() if selects(model)}
+        parts = {number: found for number, model in models.items() if (found := _parts_without_plan(model))}
+        differing = self._differing({number: int(checksum(found)) for number, found in parts.items()})
+        for number in differing:
+            drop_gathered_weights(models[number])
+            Replicas(self._cut.peers, self._cut.device).copy_from(0, [p.view(-1) for p in parts[number] if p.numel()])
+        return bool(differing)
+
+    def _differing(self, checksums: dict[int, int]) -> list[int]:
+        """Return the numbers of the models whose replicas differ. A model that some ranks have freed is left out."""
+        group = self._cut.flat.get_group()
+        ranks: list[Any] = [None] * group.size()
+        with own_calls(group):
+            dist.all_gather_object(ranks, (self._cut.shard, checksums), group)
+        common = [number for number in sorted(checksums) if all(number in sums for _, sums in ranks)]
+        shards = self._cut.mesh.size(1)
+        return [number for number in common if len({(shard, sums[number]) for shard, sums in ranks}) > shards]
+
+
+def _has_not_run(model: Any) -> bool:
+    return model._get_fsdp_state()._is_root is None  # noqa: SLF001 - there is no public name
+
+
+def _parts_without_plan(model: nn.Module) -> list[torch.Tensor]:
+    """Return this rank's parts of the weights, or an empty list if they need no comparison here.
+
+    An attached plan checks its own model, and weights on the device `meta` have no values.
+    """
+    weights = [weight for weight in sharded_parameters(model) if is_cut(weight)]
+    parts = [part for weight in weights for part in plain_parts(weight)]
+    return [] if any(map(is_attached, weights)) or any(part.is_meta for part in parts) else parts

@@ -1,0 +1,256 @@
+"""Cuts a *flat* mesh, which has one replica, into several replicas for `relaxc run --shards`.
+
+This is not the default, because each rank then holds more of the model. Without the option, the log says what it
+would change. relaxc/integrations/deepspeed/ uses `count_shards`, `log_replicas` and `advise_one_replica` for ZeRO too.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache, wraps
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from relaxc.base.log import advise, logger
+from relaxc.base.run_environment import SHARDS
+from relaxc.base.torch_compat.objects import all_parameters
+from relaxc.base.torch_compat.sharded_parameter import fsdp_groups, fsdp_policies, local_part, sharded_parameters
+from relaxc.base.units import format_bytes
+from relaxc.errors import ModelError, RelaxError
+from relaxc.integrations.ddp.wrapper import advise_unused_shards, plan_of
+from relaxc.integrations.find_optimizers import find_optimizers
+from relaxc.integrations.hsdp.meshes import NAMES, OWN_MESH, Cut
+
+if TYPE_CHECKING:
+    from relaxc.plan.manifest import Manifest
+    from relaxc.plan.parameters import Parameter
+
+LIKELY_SPEC = "four_bits"
+"""The spec that a run without `--spec` chooses on a slow link."""
+
+HAS_DIMENSIONS = "--shards can't cut a mesh with dp_mesh_dims, on which the parameters lie"
+HAS_SOME_RANKS = "--shards can't cut this mesh, which has only some of the ranks"
+
+has_advised = False
+"""Whether the log has said why the spec has no effect on a sharded model."""
+
+
+def with_replicas(fully_shard: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a `fully_shard` that follows `--shards`. A mesh that has replicas stays as it is."""
+
+    @wraps(fully_shard)
+    def replaced(module: Any, *, mesh: Any = None, **arguments: Any) -> Any:
+        option = os.environ.get(SHARDS, "")
+        flat = _flat(mesh, arguments.get("dp_mesh_dims")) if option else None
+        if flat is None:
+            advise_unused_shards("a mesh that already has replicas")
+            return fully_shard(module, mesh=mesh, **arguments)
+        mesh = _cut(flat, option)
+        ranks = arguments.get("reshard_after_forward")
+        if type(ranks) is int and ranks >= mesh.size(-1):
+            arguments["reshard_after_forward"] = True
+        sharded = fully_shard(module, mesh=mesh, **arguments)
+        if mesh.size(0) > 1:
+            from relaxc.integrations.hsdp.watch import watch_modules  # It imports FSDP, which imports this module.
+
+            log_replicas(mesh.size(0), mesh.size(1), "the last dimension of `parameter.device_mesh`")
+            watch_modules([module] if isinstance(module, nn.Module) else module, Cut(flat, mesh))
+        return sharded
+
+    return replaced
+
+
+@cache
+def log_replicas(replicas: int, shards: int, group: str) -> None:
+    """Log once the replicas of `--shards`, and how to sum local shards. `group` names the ranks of one replica."""
+    if dist.get_rank() == 0:
+        logger.info(
+            "--shards has made %d replicas of %s. If the script sums or counts local shards, it must do so over %s, "
+            "and not over all ranks",
+            replicas,
+            "1 shard" if shards == 1 else f"{shards} shards",
+            group,
+        )
+
+
+def _flat(mesh: Any, dimensions: Any) -> Any:
+    """Return the ranks of `mesh` as a mesh of one dimension, or None if `mesh` has several replicas."""
+    if dimensions is not None:
+        if any(mesh[name].size() > 1 for name in dimensions.replicate_names):
+            return None
+        raise ModelError("RX0490", HAS_DIMENSIONS, OWN_MESH)
+    if mesh is None:
+        from torch.distributed.fsdp._fully_shard._fsdp_init import _init_default_fully_shard_mesh
+
+        return _init_default_fully_shard_mesh()
+    if mesh.ndim == 1:
+        return mesh
+    return mesh[mesh.mesh_dim_names[1]] if mesh.ndim == 2 and mesh.mesh_dim_names and mesh.size(0) == 1 else None
+
+
+@cache
+def _cut(mesh: Any, option: str) -> Any:
+    """Return a mesh of replicas and shards with the ranks of `mesh`. Collective."""
+    ranks, shards = mesh.size(), count_shards(mesh.get_group(), option)
+    if _can_unflatten(mesh):  # The result can be joined with a mesh of tensor parallelism.
+        return mesh._unflatten(0, (ranks // shards, shards), NAMES)  # noqa: SLF001
+    if ranks < dist.get_world_size():
+        raise ModelError("RX0490", HAS_SOME_RANKS, OWN_MESH)
+    return type(mesh)(mesh.device_type, mesh.mesh.view(-1, shards), mesh_dim_names=NAMES)
+
+
+def _can_unflatten(mesh: Any) -> bool:
+    return bool(mesh.mesh_dim_names) and hasattr(mesh, "_unflatten")
+
+
+def obstacle_of_cut(fsdp_group: Any) -> str:
+    """Return why `--shards` would refuse the flat mesh of a group of FSDP's parameters, or an empty string."""
+    mesh = fsdp_group.mesh_info.mesh
+    if getattr(fsdp_group.mesh_info, "dp_mesh_dims", None) is not None:
+        return HAS_DIMENSIONS
+    return HAS_SOME_RANKS if mesh.size() < dist.get_world_size() and not _can_unflatten(mesh) else ""
+
+
+def count_shards(group: dist.ProcessGroup, option: str) -> int:
+    """Return the number of ranks in a replica for a value of `--shards`. Collective. Raises ModelError (RX0490)."""
+    ranks = group.size()
+    shards = _ranks_of_a_host(group) if option == "host" else int(option)
+    if shards is None:
+        raise ModelError(
+            "RX0490",
+            "--shards host needs equally many ranks on each host, numbered host by host",
+            "give --shards a number that divides the ranks of each host",
+        )
+    if ranks % shards:
+        raise ModelError(
+            "RX0490",
+            f"--shards {shards} doesn't divide the {ranks} ranks over which the script shards its model",
+            "give it a divisor, or `host`. The ranks of tensor parallelism don't count",
+        )
+    return shards
+
+
+def _ranks_of_a_host(group: dist.ProcessGroup) -> int | None:
+    """Return the number of ranks on each host, or None if it varies or the hosts' ranks interleave. Collective."""
+    from relaxc.comm.failure_detector import machine
+
+    machines: list[Any] = [None] * group.size()
+    dist.all_gather_object(machines, machine(), group)
+    count = machines.count(machines[0])
+    return count if machines == [name for name in dict.fromkeys(machines) for _ in range(count)] else None
+
+
+class ReplicaCosts(NamedTuple):
+    """The costs of the present run, which has one replica, and of a run with a replica on each host."""
+
+    parts: list[Parameter]
+    """The trained parameters of one rank, with a replica on each host."""
+    sent: int
+    """The bytes that now leave a host in each iteration, at least."""
+    memory_now: int
+    """The bytes of a rank's weights, gradients and Adam's states."""
+    memory_then: int
+    """The same bytes with a replica on each host."""
+
+
+def advise_replicas(model: nn.Module, others: Sequence[nn.Module]) -> None:
+    """Call `advise_one_replica` once. The `others`, such as a teacher, are sharded models that need memory too."""
+    if has_advised:
+        return
+    ranks = getattr(next(iter(fsdp_groups(model).values())).mesh_info, "shard_process_group", None)
+    advise_one_replica(
+        ranks,
+        lambda: _refuse_cut(model),
+        lambda shards: _costs_of_fsdp(model, others, ranks.size(), shards),  # type: ignore[union-attr]
+    )
+
+
+def _refuse_cut(model: nn.Module) -> None:
+    """Raise the ModelError that would end a run with `--shards`, or keep it from a plan."""
+    from relaxc.model.parameters import read_parameters
+    from relaxc.worker.setup.checks import check_sharding
+
+    for obstacle in filter(None, map(obstacle_of_cut, fsdp_groups(model).values())):
+        raise ModelError("RX0490", obstacle, OWN_MESH)
+    check_sharding(_likely_manifest(), model, read_parameters(model))
+
+
+def _likely_manifest() -> Manifest:
+    from relaxc.predict.ranking import manifest_of
+
+    plan = plan_of(None, None)
+    return manifest_of(LIKELY_SPEC) if plan is None else plan.manifest
+
+
+def advise_one_replica(
+    ranks: dist.ProcessGroup | None, refuse: Callable[[], None], costs_of: Callable[[int], ReplicaCosts]
+) -> None:
+    """Say that the spec has no effect on a model with one replica, and what `--shards` would change. Collective.
+
+    The model is sharded over `ranks`. `refuse` raises the error that `--shards` would raise, and the advice then has
+    the remedy of this error. `costs_of` returns the costs for a given number of ranks on each host.
+    """
+    global has_advised  # noqa: PLW0603
+    has_advised = True
+    count = 1 if ranks is None else ranks.size()
+    shards = 1 if ranks is None else _ranks_of_a_host(ranks)
+    if dist.get_rank() != 0:
+        return
+    remedy = "`--shards N` makes replicas of N ranks, each of which must have room for the model"
+    try:
+        refuse()
+        if shards is not None and shards < count:
+            with suppress(ValueError, IndexError):  # Advice must not end a run, whatever the shapes of the model.
+                remedy = _gain_and_memory(costs_of(shards), count // shards, shards)
+    except RelaxError as error:
+        remedy = f"Replicas need a change first: {error.message}. Remedy: {error.help}"
+    advise(f"`relaxc run` has no effect, since the model has one replica of {count} shards. {remedy}")
+
+
+def _gain_and_memory(costs: ReplicaCosts, hosts: int, shards: int) -> str:
+    """Return the sentences of the advice that say how `--shards host` changes the traffic and the memory."""
+    from relaxc.plan.schedule.mean_bytes import own_mean_bytes
+    from relaxc.plan.schedule.memory_use import count_memory
+    from relaxc.plan.schedule.plan_schedule import schedule_plan
+
+    manifest = _likely_manifest()
+    relaxed = shards * own_mean_bytes(schedule_plan(manifest, costs.parts, hosts, 0)).size
+    likely = "" if plan_of(None, None) else f". This assumes {LIKELY_SPEC}, which the run may choose on a slow link"
+    return (
+        f"With `--shards host`, each of the {hosts} hosts holds a replica, and sends {format_bytes(relaxed)} per "
+        f"step instead of at least {format_bytes(costs.sent)}{likely}. A rank then needs "
+        f"{format_bytes(costs.memory_then)} instead of {format_bytes(costs.memory_now)} for its weights, gradients and "
+        f"Adam's states, and {format_bytes(count_memory(manifest, costs.parts, hosts).total)} for the plan"
+    )
+
+
+def _costs_of_fsdp(model: nn.Module, others: Sequence[nn.Module], ranks: int, shards: int) -> ReplicaCosts:
+    from relaxc.model.parameters import read_parameters
+
+    hosts = ranks // shards
+    policies = fsdp_policies(model)
+    parts = [(p, p.to_local().numel(), policies[id(p)]) for p in all_parameters(model) if id(p) in policies]  # type: ignore[attr-defined]
+    sent = (ranks - 1) * sum(elements * _bytes_of_fsdp(p, policy) for p, elements, policy in parts)
+    memory = sum(map(_memory_of, (model, *others)))
+    larger = [replace(p, shape=(hosts * p.shape[0], *p.shape[1:])) for p in read_parameters(model).parameters]
+    return ReplicaCosts(larger, sent, memory, hosts * memory)
+
+
+def _memory_of(model: nn.Module) -> int:
+    """Return the bytes of this rank's weights. A weight that trains also has a gradient and Adam's two states."""
+    weights = sharded_parameters(model)
+    is_trained = bool(find_optimizers([p for p in weights if p.requires_grad]))
+    return sum(local_part(p).nbytes * (4 if is_trained and p.requires_grad else 1) for p in weights)
+
+
+def _bytes_of_fsdp(parameter: torch.Tensor, policy: Any) -> int:
+    """Return the bytes for one element in FSDP's messages: one all-gather, and one reduce-scatter if it trains."""
+    gathered = policy.param_dtype or parameter.dtype
+    reduced = policy.reduce_dtype or gathered
+    return int(gathered.itemsize + reduced.itemsize if parameter.requires_grad else gathered.itemsize)

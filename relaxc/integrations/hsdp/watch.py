@@ -1,0 +1,101 @@
+"""Patches FSDP and the optimizers, so that the script's calls run the checks of each cut mesh."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import cache, wraps
+from typing import Any
+
+import torch
+from torch import nn
+from torch.distributed.fsdp._fully_shard._fsdp_state import FSDPState
+from torch.distributed.tensor import DTensor
+from torch.optim import Optimizer
+
+from relaxc.attach.step_watchers import watch_steps
+from relaxc.base.torch_compat.objects import never_compiled
+from relaxc.base.torch_compat.sharded_parameter import sharded_parameters
+from relaxc.integrations.hsdp.equal_replicas import CutModels
+from relaxc.integrations.hsdp.loads import move_state
+from relaxc.integrations.hsdp.meshes import Cut, is_cut
+from relaxc.model.training_objects import parameters_of
+
+
+class MeshWatch:
+    """The checks of one cut mesh."""
+
+    def __init__(self, cut: Cut) -> None:
+        self.cut = cut
+        self.models = CutModels(cut)
+        self._steps = 0
+
+    def before_first_pass(self, model: nn.Module) -> None:
+        """Begin the checks anew, since each model may have a loop of its own."""
+        self.models.refuse_flat_weights(model)
+        self.models.before_first_pass()
+        self._steps = 0
+
+    def before_step(self) -> None:
+        self._steps += 1
+        self.models.before_step(self._steps)
+
+
+_watches: dict[Any, MeshWatch] = {}
+"""Maps a cut mesh, and each mesh of a parameter that includes it, to its checks."""
+
+
+def watch_modules(modules: Sequence[nn.Module], cut: Cut) -> None:
+    """Start the checks of the modules that one call of `fully_shard` has put on a cut mesh. Collective."""
+    _change_torch()
+    if cut.mesh not in _watches:
+        _watches[cut.mesh] = MeshWatch(cut)
+    watch = _watches[cut.mesh]
+    for module in modules:
+        module.register_load_state_dict_pre_hook(lambda _, state, prefix, *_rest: move_state(cut, state, prefix))  # type: ignore[no-untyped-call]
+        for mesh in {weight.device_mesh for weight in sharded_parameters(module) if is_cut(weight)}:  # type: ignore[attr-defined]
+            _watches[mesh] = watch
+    watch.models.add(modules)
+
+
+def _watches_of(weights: Sequence[Any]) -> list[MeshWatch]:
+    meshes = dict.fromkeys(weight.device_mesh for weight in weights if isinstance(weight, DTensor))
+    return list(dict.fromkeys(_watches[mesh] for mesh in meshes if mesh in _watches))
+
+
+@cache
+def _change_torch() -> None:
+    watch_steps(_before_step)
+    FSDPState._lazy_init = _with_first_pass(FSDPState._lazy_init)  # type: ignore[method-assign, assignment]  # noqa: SLF001
+    Optimizer.load_state_dict = _with_moved_states(Optimizer.load_state_dict)  # type: ignore[method-assign]
+
+
+def _before_step(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
+    for watch in _watches_of(list(parameters_of(optimizer))):
+        watch.before_step()
+
+
+def _with_first_pass(lazy_init: Callable[[Any], None]) -> Callable[[Any], None]:
+    @wraps(lazy_init)
+    def replaced(state: Any) -> None:
+        if state._is_root is None and not torch.compiler.is_exporting():  # noqa: SLF001
+            model = state._modules[0]  # noqa: SLF001
+            for watch in _watches_of(sharded_parameters(model)):
+                watch.before_first_pass(model)
+        lazy_init(state)
+
+    return replaced
+
+
+def _with_moved_states(load_state_dict: Callable[..., None]) -> Callable[..., None]:
+    @wraps(load_state_dict)
+    def replaced(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
+        numbers = [number for group in state_dict.get("param_groups", ()) for number in group["params"]]
+        states = dict(state_dict.get("state", {}))  # The script's dictionaries stay as they are.
+        for number, weight in zip(numbers, parameters_of(optimizer), strict=False):
+            for watch in _watches_of([weight]) if number in states else ():
+                states[number] = dict(states[number])
+                move_state(watch.cut, states[number])
+                state_dict = {**state_dict, "state": states}
+        load_state_dict(optimizer, state_dict)
+
+    return never_compiled(replaced)

@@ -1,0 +1,1 @@
+"""Runs within the processes of `relaxc run` and `relaxc predict`: patches DDP, or measures the first steps."""

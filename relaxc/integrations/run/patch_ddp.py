@@ -1,0 +1,77 @@
+"""Gives torch's class the constructor of `relaxc.DistributedDataParallel`, in a process of `relaxc run`."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed.rendezvous import rendezvous
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
+
+from relaxc.autotune.summary import note_optimizer_step
+from relaxc.base.log import advise
+from relaxc.base.run_environment import MARKER
+from relaxc.base.torch_compat.distributed import PrefixStore
+from relaxc.base.torch_compat.objects import never_compiled
+from relaxc.base.torch_compat.versions import advise_of_new_torch
+from relaxc.errors import ExchangeError
+from relaxc.integrations.ddp.wrapper import DistributedDataParallel
+from relaxc.integrations.find_optimizers import skip_search_for_older_objects
+from relaxc.integrations.hsdp import flat_mesh
+from relaxc.integrations.run.unsupported import BY_HAND, OWN_SPEC, unreached_library
+
+REPLACED = ("__init__", "register_comm_hook", "_register_builtin_comm_hook", "relaxed")
+"""The attributes that torch's class gets. Only `relaxed` is a new name: if a subclass forwards unknown attributes to
+its model, each new name would hide the model's attribute of that name."""
+START_WAIT = timedelta(minutes=1)
+"""How long init_process_group waits for the addresses of the other workers, which only `relaxc run` sends."""
+
+
+def replace_ddp(_torch: object) -> None:
+    """Overwrite the methods of torch's class. Called as soon as torch is imported."""
+    # Some libraries pass an argument, such as find_unused_parameters, only if the constructor's signature has it.
+    signature = inspect.signature(torch.nn.parallel.DistributedDataParallel.__init__)
+    DistributedDataParallel.__init__.__signature__ = signature  # type: ignore[attr-defined]
+    # Binding the name to a subclass instead would change the meaning of `super(DistributedDataParallel, self)`.
+    for name in REPLACED:
+        setattr(torch.nn.parallel.DistributedDataParallel, name, vars(DistributedDataParallel)[name])
+    dist.distributed_c10d.rendezvous = _rendezvous  # type: ignore[attr-defined]
+    skip_search_for_older_objects()
+    register_optimizer_step_post_hook(_after_step)  # A step with a closure may attach the plan.
+
+
+def _rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
+    """Connect to the store for init_process_group, and choose the network interface for the script's Gloo groups."""
+    from relaxc.comm.rendezvous import START, Rendezvous, find_interface, wait_for_start
+
+    advise_of_new_torch(torch.__version__)
+    for store, rank, workers in rendezvous(*args, **kwargs):
+        start = Rendezvous(PrefixStore("relaxc/start", store), rank, workers)
+        with suppress(ExchangeError):
+            find_interface(start, START_WAIT, START)
+        with suppress(ExchangeError):  # A worker may only be slow, so the script's own timeout decides.
+            wait_for_start(start, START_WAIT)
+        yield store, rank, workers
+
+
+@never_compiled
+def _after_step(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
+    note_optimizer_step()
+    _check_effect(optimizer)
+
+
+def _check_effect(optimizer: Optimizer) -> None:
+    """Warn if a step runs without a plan. `relaxc run` itself warns only when the command ends, perhaps after days."""
+    if MARKER not in os.environ or not dist.is_initialized() or dist.get_rank() != 0 or flat_mesh.has_advised:
+        return
+    # torch makes a step with a learning rate of 0 to create the optimizer's state for a checkpoint.
+    if any(group.get("lr", 1) for group in optimizer.param_groups):
+        reason, remedy = unreached = unreached_library(optimizer) or BY_HAND
+        other_way = "" if unreached is OWN_SPEC else ". Or average the gradients between the hosts with relaxc.Exchange"
+        advise(f"`relaxc run` has no effect so far: {reason}. To let it take effect, {remedy}{other_way}")

@@ -1,0 +1,57 @@
+"""Recognizes the libraries on whose exchange `relaxc run` has no effect, and says what the user can change."""
+
+from __future__ import annotations
+
+import traceback
+import weakref
+from typing import NamedTuple
+
+from torch.optim.optimizer import Optimizer
+
+from relaxc.model.parameters import is_attached
+from relaxc.model.training_objects import parameters_of
+
+
+class Unreached(NamedTuple):
+    """Why `relaxc run` has no effect on a script, and what the user can change."""
+
+    reason: str
+    remedy: str
+
+
+FSDP1 = Unreached(
+    "the script trains with the old FullyShardedDataParallel (FSDP1)",
+    'change to FSDP2: `fsdp_version: 2` in accelerate, `"version": 2` in the fsdp_config of Trainer, '
+    "`strategy=fsdp2` in verl, ModelParallelStrategy in Lightning, or fully_shard in your own code",
+)
+BY_HAND = Unreached(
+    "no forward pass has gone through DistributedDataParallel or the outermost module of fully_shard, so the script "
+    "probably exchanges its gradients by hand",
+    "delete the script's own exchange, and call the model through DistributedDataParallel",
+)
+OWN_SPEC = Unreached("the script names a spec itself", "wrap the model in DistributedDataParallel without a spec")
+LIBRARIES = {
+    "deepspeed": Unreached(
+        "the script trains with DeepSpeed, but ZeRO doesn't shard its model over all ranks",
+        "set ZeRO's stage to 1, 2 or 3, without a pipeline or tensor parallelism",
+    ),
+    "megatron": Unreached("the script trains with Megatron", "train with a code base that uses DDP, FSDP2 or ZeRO"),
+}
+"""The packages that exchange gradients themselves, and call the optimizer's step."""
+
+connected_exchanges: weakref.WeakSet[object] = weakref.WeakSet()
+"""Each `relaxc.Exchange` of this process that has connected. A script with such an object has its own spec."""
+
+
+def unreached_library(optimizer: Optimizer) -> Unreached | None:
+    """Return the obstacle if FSDP1 or one of LIBRARIES makes the current step of `optimizer`, or it has a plan.
+
+    This function reads the call stack and not the imported modules, since Trainer imports all installed libraries.
+    """
+    if connected_exchanges or any(map(is_attached, parameters_of(optimizer))):
+        return OWN_SPEC
+    for frame, _ in traceback.walk_stack(None):
+        if obstacle := LIBRARIES.get(frame.f_globals.get("__name__", "").partition(".")[0]):
+            return obstacle
+    is_flat = any(hasattr(p, "_is_flat_param") or hasattr(p, "_fsdp_flattened") for p in parameters_of(optimizer))
+    return FSDP1 if is_flat else None

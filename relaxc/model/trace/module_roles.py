@@ -1,0 +1,77 @@
+"""Finds the roles of a model's parameters without a graph, from the classes of its modules."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+
+import torch
+from torch import nn
+
+from relaxc.base.torch_compat.objects import all_parameters
+from relaxc.plan.manifest import ModelTrace
+from relaxc.plan.parameters import plain_name
+
+EMBEDDING_CLASS = re.compile(r"Embedding(s|Bag)?$")
+NORM_CLASS = re.compile(r"Norm(\dd|alization)?$")
+"""Libraries define their own layers, such as LlamaRMSNorm, so the names of a class and of its bases are tested."""
+
+
+def roles_of(model: nn.Module, trace: ModelTrace | None = None) -> dict[str, tuple[str, ...]]:
+    """Return the sorted roles of each parameter by its name.
+
+    The trace decides for each parameter whose operations it knows. The classes of the modules decide for the others.
+    """
+    traced = {} if trace is None else trace.roles
+    by_class, shared = _roles_by_class(model), _shared_matrices(model)
+    roles = {}
+    for name, parameter in model.named_parameters():
+        found = set(traced.get(plain_name(name), by_class.get(id(parameter), ())))
+        roles[plain_name(name)] = tuple(sorted(found | {"tied"} if id(parameter) in shared else found))
+    return roles
+
+
+def is_vector(shape: Sequence[int]) -> bool:
+    """Return whether at most one dimension is longer than 1, as in a bias of the shape (64, 1, 1)."""
+    return sum(size > 1 for size in shape) <= 1
+
+
+def _roles_by_class(model: nn.Module) -> dict[int, set[str]]:
+    """Return the roles by the id of the parameter."""
+    owners = [module for module in model.modules() if next(all_parameters(module, recurse=False), None) is not None]
+    embeddings = {id(p) for m in owners if _has_class(m, EMBEDDING_CLASS) for p in _matrices(m)}
+    roles: dict[int, set[str]] = {key: {"embedding"} for key in embeddings}
+    for module in owners:
+        is_norm, weight = _has_class(module, NORM_CLASS), dict(module.named_parameters(recurse=False)).get("weight")
+        for attribute, parameter in module.named_parameters(recurse=False):
+            found = roles.setdefault(id(parameter), set())
+            if is_norm:
+                found.add("norm")
+            if attribute == "weight" and type(module).__name__ == "Conv1D":
+                found.add("transposed")
+            if "bias" in attribute.split("_") and is_vector(whole_shape(parameter)):
+                found.add("bias")
+        multiplies = weight is not None and len(whole_shape(weight)) > 1 and not _has_class(module, EMBEDDING_CLASS)
+        if multiplies and not is_norm and (module is owners[-1] or id(weight) in embeddings):
+            roles[id(weight)].add("output")
+    return roles
+
+
+def _shared_matrices(model: nn.Module) -> set[int]:
+    """Return the ids of the matrices that the model has under several names."""
+    names = Counter(id(p) for _, p in model.named_parameters(remove_duplicate=False) if len(whole_shape(p)) > 1)
+    return {key for key, count in names.items() if count > 1}
+
+
+def _has_class(module: nn.Module, pattern: re.Pattern[str]) -> bool:
+    return any(pattern.search(base.__name__) for base in type(module).__mro__)
+
+
+def _matrices(module: nn.Module) -> list[nn.Parameter]:
+    return [parameter for parameter in all_parameters(module, recurse=False) if len(whole_shape(parameter)) > 1]
+
+
+def whole_shape(parameter: torch.Tensor) -> Sequence[int]:
+    """Return the whole shape. Under ZeRO's stage 3 a parameter is empty between its uses."""
+    return tuple(getattr(parameter, "ds_shape", parameter.shape))

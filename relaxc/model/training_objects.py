@@ -1,0 +1,252 @@
+"""The objects of a training loop that the user passes to `plan.attach`, and the optimizer group of each parameter."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import nn
+
+from relaxc.base.torch_compat.objects import has_scaled
+from relaxc.base.torch_compat.sharded_parameter import drop_gathered_weights, local_part
+from relaxc.errors import ModelError
+from relaxc.model.parameters import ModelParameters, is_plain
+from relaxc.plan.enums import OperationKind
+from relaxc.plan.manifest import BodyPlan, Manifest, PathPlan, ProgramPlan
+from relaxc.plan.parameters import elements_before
+from relaxc.plan.scalar_expressions import names
+from relaxc.plan.schedule.buckets import stagger_offsets
+
+USED_BY_STEP = ("weight_decay", "momentum")
+"""Settings that have no effect if a program updates the weights in place of the optimizer and doesn't read them."""
+SECOND_MOMENT = "second_moment"
+"""The name by which a program reads Adam's or RMSprop's mean of the squared gradients. Other optimizers give 0."""
+NUMBER = int | float | torch.Tensor
+
+
+@dataclass(frozen=True)
+class TrainingObjects:
+    """A model, and the objects that update it. A plan that only averages given tensors has none of them."""
+
+    model: nn.Module = field(default_factory=nn.Module)
+    optimizers: tuple[torch.optim.Optimizer, ...] = ()
+    scaler: Any = None
+    """The GradScaler, or None."""
+    shared: tuple[Any, ...] = ()
+    """With a membership, the objects that are the same on all workers, such as a learning-rate scheduler."""
+    trained: Sequence[nn.Parameter] | None = None
+    """The parameters that the plan serves. None stands for all parameters that require gradients."""
+
+    @property
+    def has_loss_scale(self) -> bool:
+        """Whether the scaler has scaled a loss. A script may never use its scaler."""
+        return has_scaled(self.scaler)
+
+    def drop_gathered_weights(self) -> None:
+        """Let FSDP gather the weights again before the next forward, since they have changed outside of a step."""
+        drop_gathered_weights(self.model)
+
+    def copy_settings(self) -> dict[str, Any]:
+        """Copy the optimizers' settings and the states of the scaler and the shared objects. Steps may change them."""
+        settings = [
+            [{key: value for key, value in group.items() if key != "params"} for group in optimizer.param_groups]
+            for optimizer in self.optimizers
+        ]
+        return copy.deepcopy({"settings": settings, "shared": [item.state_dict() for item in self._stateful]})
+
+    def set_settings(self, copied: Mapping[str, Any]) -> None:
+        """Load the settings and states that `copy_settings` has returned."""
+        for optimizer, groups in zip(self.optimizers, copied["settings"], strict=True):
+            for group, settings in zip(optimizer.param_groups, groups, strict=True):
+                update_group(group, settings)
+        for item, state in zip(self._stateful, copied["shared"], strict=True):
+            item.load_state_dict(state)
+
+    @property
+    def _stateful(self) -> tuple[Any, ...]:
+        return self.shared if self.scaler is None else (self.scaler, *self.shared)
+
+
+@dataclass(frozen=True)
+class OptimizerGroup:
+    """The indices of a parameter's optimizer and parameter group (or -1), and its offset in each `every staggered`."""
+
+    optimizer: int
+    group: int
+    stagger_offsets: tuple[tuple[int, int], ...]
+
+
+def inner_optimizers(outer: torch.optim.Optimizer) -> list[torch.optim.Optimizer]:
+    """Return the optimizers that `outer` holds in its attributes, and the optimizers that they hold."""
+    found = [outer]
+    for optimizer in found:  # the list grows during the loop
+        for value in vars(optimizer).values():
+            items = _items_of(value)
+            found += [item for item in items if isinstance(item, torch.optim.Optimizer) and item not in found]
+    return found[1:]
+
+
+def _items_of(value: Any) -> list[Any]:
+    """Return the values of a plain dict, list or tuple. Any other value is its own only item."""
+    if type(value) is dict:
+        return list(value.values())
+    return list(value) if type(value) in (list, tuple) else [value]
+
+
+def parameters_of(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    """Return the parameters of all groups of an optimizer, in order."""
+    return [p for group in optimizer.param_groups for p in group["params"]]
+
+
+def update_group(group: dict[str, Any], settings: Mapping[str, Any]) -> None:
+    """Write `settings` into a parameter group. Tensors change in place, since a compiled step may read them."""
+    for key, value in settings.items():
+        if isinstance(group.get(key), torch.Tensor):
+            group[key].copy_(value)
+        else:
+            group[key] = value
+
+
+def add_momentum_buffers(optimizer: torch.optim.Optimizer, group: Mapping[str, Any]) -> None:
+    """If only some parameters have a momentum buffer, give the others zeros. A fused SGD needs all or none."""
+    with_grad = [p for p in group["params"] if p.grad is not None]
+    missing = [p for p in with_grad if optimizer.state.get(p, {}).get("momentum_buffer") is None]
+    if len(missing) == len(with_grad):
+        return
+    for parameter in missing:
+        optimizer.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
+
+
+def setting_of(optimizer: torch.optim.Optimizer, group: Mapping[str, Any], name: str) -> float | None:
+    """Return the number that a program reads as `lr` or `optimizer.NAME`, or None if the group has no such number."""
+    if name == "is_adaptive":
+        return float(not isinstance(optimizer, torch.optim.SGD))
+    if name == "effective_weight_decay" and isinstance(optimizer, torch.optim.SGD) and 0 < group["momentum"] < 1:
+        # SGD adds the decay to the gradient, so the momentum applies it again in later steps.
+        return float(group["weight_decay"] * (1 - group["dampening"]) / (1 - group["momentum"]))
+    value = (group.get("weight_decay") or 0) if name in ("weight_decay", "effective_weight_decay") else group.get(name)
+    return float(value) if isinstance(value, NUMBER) else None
+
+
+def find_groups(
+    manifest: Manifest,
+    parameters: ModelParameters,
+    bodies: Sequence[int],
+    optimizers: Sequence[torch.optim.Optimizer],
+    workers: int,
+) -> list[OptimizerGroup]:
+    """Return each parameter's group. Raises ModelError (RX0414) if a parameter with a program is in no optimizer."""
+    positions = {
+        id(tensor): (number, group)
+        for number, optimizer in reversed(list(enumerate(optimizers)))
+        for group, settings in enumerate(optimizer.param_groups)
+        for tensor in settings["params"]
+    }
+    before, total = elements_before(parameters.parameters)
+    groups = []
+    for parameter, tensor in zip(parameters.parameters, parameters.tensors, strict=True):
+        body = manifest.bodies[bodies[parameter.number]]
+        program = body.program
+        if program is not None and id(tensor) not in positions:
+            raise ModelError(
+                "RX0414",
+                f"parameter {parameter.name} is in no optimizer, whose step its program needs",
+                "give it to the model's optimizer, or freeze it. Two optimizers must not share a parameter",
+            )
+        offsets = stagger_offsets(program, before[parameter.number], total, workers)
+        groups.append(OptimizerGroup(*positions.get(id(tensor), (-1, -1)), offsets))
+    return groups
+
+
+def refuse_settings(
+    manifest: Manifest,
+    bodies: Sequence[int],
+    groups: Sequence[OptimizerGroup],
+    optimizers: Sequence[torch.optim.Optimizer],
+) -> None:
+    """Raises ModelError if a program ignores a setting of the optimizer (RX0415) or reads a missing one (RX0417)."""
+    for body, group in zip((manifest.bodies[b] for b in bodies), groups, strict=True):
+        if body.program is not None:
+            optimizer = optimizers[group.optimizer]
+            settings = optimizer.param_groups[group.group]
+            _refuse_unused(body, body.program, settings)
+            _refuse_missing(body, body.program, optimizer, settings)
+
+
+def _refuse_unused(body: BodyPlan, program: ProgramPlan, settings: dict[str, Any]) -> None:
+    if not any(_updates_weights(program, path) for path in program.paths):
+        return
+    for name in USED_BY_STEP:
+        if settings.get(name) and name not in program.settings.values():
+            raise ModelError(
+                "RX0415",
+                f"the program of `{body.statement}` makes its own update, without the optimizer's {name} = "
+                f"{settings[name]:g}",
+                f"set {name} to 0, or let the program read optimizer.{name}",
+            )
+
+
+def _refuse_missing(
+    body: BodyPlan, program: ProgramPlan, optimizer: torch.optim.Optimizer, settings: dict[str, Any]
+) -> None:
+    for name in program.settings.values():
+        if name != "lr" and setting_of(optimizer, settings, name) is None:
+            numbers = ", ".join(key for key, value in settings.items() if isinstance(value, NUMBER))
+            raise ModelError(
+                "RX0417",
+                f"the optimizer has no number {name}, which the program of `{body.statement}` reads as "
+                f"optimizer.{name}",
+                f"it has {numbers}",
+            )
+
+
+def _updates_weights(program: ProgramPlan, path: PathPlan) -> bool:
+    """Whether a path computes its own update of the weights, and doesn't call the optimizer.
+
+    A path without `step` may merely wait for a delayed gradient. Then it doesn't read `lr`, and another path steps.
+    """
+    scalars = [n for number in path.numbers_of(OperationKind.COMPUTE) for n in program.fused_kernels[number].numbers]
+    read = {name for expression in [*scalars, *(value for _, value in path.numbers)] for name in names(expression)}
+    return not path.steps and ("lr" in read or not any(other.steps for other in program.paths))
+
+
+def optimizer_settings(optimizers: Sequence[torch.optim.Optimizer]) -> list[str]:
+    """Return a line for each parameter group, with its numeric settings such as the learning rate."""
+    return [
+        f"{', '.join(f'{key} = {value}' for key, value in _numbers(group))} (optimizer {number}, group {index})"
+        for number, optimizer in enumerate(optimizers)
+        for index, group in enumerate(optimizer.param_groups)
+    ]
+
+
+def _numbers(group: dict[str, Any]) -> Iterator[tuple[str, Any]]:
+    for key, value in group.items():
+        plain = value.item() if isinstance(value, torch.Tensor) and value.numel() == 1 else value
+        if key != "params" and isinstance(plain, bool | int | float | tuple):
+            yield key, plain
+
+
+def state_key(states: Mapping[str, Any], name: str) -> str:
+    """Return the key of the state that a program reads as `optimizer.NAME`, among the `states` of a parameter."""
+    if name != SECOND_MOMENT:
+        return name
+    return next((key for key in ("exp_avg_sq", "square_avg") if key in states), name)
+
+
+def optimizer_state(optimizer: torch.optim.Optimizer | None, parameter: torch.Tensor, name: str) -> torch.Tensor | None:
+    """Return this rank's part of a state of the optimizer as a plain tensor, or None before the first step.
+
+    Raises ModelError (RX0417) if the optimizer has no such state.
+    """
+    states = optimizer.state.get(parameter, {}) if optimizer is not None else {}
+    name = state_key(states, name)
+    if states and name not in states and name != SECOND_MOMENT:
+        message = f"the optimizer keeps no {name}, which the program reads as optimizer.{name}"
+        raise ModelError("RX0417", message, f"it keeps {', '.join(sorted(map(str, states)))}")
+    if states.get(name) is None:
+        return None
+    value = local_part(torch.as_tensor(states[name])).detach()
+    return value if is_plain(value) else value.dequantize()  # torchao's optimizers keep quantized states

@@ -1,0 +1,177 @@
+"""The bytes that a worker sends in an average iteration. The log, `explain`, `tune` and editors all show this count.
+
+Headers of the transport are not counted, and neither are blocks that are sent again after a decode check.
+
+Predictions, log lines and metrics compare this count with the traffic of DistributedDataParallel.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterable
+from functools import cache
+from typing import NamedTuple
+
+from relaxc.plan.enums import ControlKind
+from relaxc.plan.manifest import ProgramPlan, predicates_of
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.scalar_expressions import evaluate
+from relaxc.plan.schedule.plan_schedule import Schedule, ScheduledBucket
+from relaxc.plan.schedule.routes import Peers, PeerSchedule, is_gathered, pieces_of
+from relaxc.plan.schedule.transfers import Chunks, members_of
+from relaxc.plan.topology.registry import base_period, has_dynamic_pairs, local_size_of, rows
+from relaxc.plan.topology.topology import Topology, from_plain
+
+
+class MeanBytes(NamedTuple):
+    """The bytes on the link for each iteration."""
+
+    size: float
+    is_limit: bool
+    """Whether `size` is only an upper limit, since an exchange is asynchronous or its period changes."""
+
+
+def mean_bytes(schedule: Schedule, iteration: float = math.inf) -> MeanBytes:
+    """Return the mean over all workers and rounds. The schedule may belong to any rank.
+
+    The count is for the `phase` block that contains `iteration`. The default is the time after any warm-up.
+    """
+    return _per_iteration(schedule, iteration, lambda bucket, number: sum(_mean_sends(bucket, number, 1).values()))
+
+
+def own_mean_bytes(schedule: Schedule) -> MeanBytes:
+    """Return the bytes of the schedule's own rank after any warm-up, with the peers of its first round."""
+    return _per_iteration(schedule, math.inf, _own_bytes)
+
+
+def host_mean_bytes(schedule: Schedule, per_host: int) -> MeanBytes:
+    """Return the bytes that leave a host with `per_host` workers after any warm-up."""
+    if per_host == 1:
+        return own_mean_bytes(schedule)
+    return _per_iteration(schedule, math.inf, lambda bucket, number: _host_bytes(bucket, number, per_host))
+
+
+def bytes_by_local_size(schedule: Schedule) -> dict[int, tuple[float, float]]:
+    """Return the mean bytes of a worker to other nodes and within its node, if each exchange runs once.
+
+    Only exchanges whose topology distinguishes nodes are counted. The keys are their local sizes.
+    """
+    by_size: dict[int, tuple[float, float]] = {}
+    for bucket in schedule.buckets:
+        for number, transfer in enumerate(bucket.program.transfers):
+            topology = transfer.exchange.topology
+            if topology is not None and (local_size := local_size_of(from_plain(topology))) is not None:
+                between, within = by_size.get(local_size, (0.0, 0.0))
+                sent = _mean_sends(bucket, number, local_size)
+                by_size[local_size] = between + sent.get(True, 0), within + sent.get(False, 0)
+    return by_size
+
+
+def _per_iteration(
+    schedule: Schedule, iteration: float, bytes_of: Callable[[ScheduledBucket, int], float]
+) -> MeanBytes:
+    """Add up the transfers of all buckets. `bytes_of` takes a bucket and the number of a transfer."""
+    total = 0.0
+    is_limit = False
+    for bucket in schedule.buckets:
+        shares = _block_shares(bucket.program, schedule.workers, iteration)
+        for number, transfer in enumerate(bucket.program.transfers):
+            share, has_changing_period = shares[transfer.block]
+            if share:
+                total += share * bytes_of(bucket, number)
+                is_limit |= has_changing_period or transfer.asynchronous
+    return MeanBytes(total, is_limit)
+
+
+def _block_shares(program: ProgramPlan, workers: int, iteration: float) -> dict[int, tuple[float, bool]]:
+    """Return for each block the share of the iterations in which it runs, and whether its period changes.
+
+    A period that changes counts as 1. A `phase` block inside another block counts only if it has no end.
+    """
+    predicates = predicates_of(program.control)
+    shares = {0: (1.0, False)}
+    for step in predicates:
+        share, has_changing_period = shares[0 if step.parent < 0 else predicates[step.parent].block]
+        if step.kind == ControlKind.PHASE:
+            run = iteration if step.parent < 0 else math.inf
+            is_active = step.first <= run and (step.end is None or run < step.end)
+            share = share if is_active else 0.0
+        elif step.kind == ControlKind.EVERY:
+            try:
+                share /= max(1.0, evaluate(step.value, {"workers": float(workers)}))
+            except KeyError:  # the period reads a state or the iteration
+                has_changing_period = True
+        shares[step.block] = share, has_changing_period
+    return shares
+
+
+# --- one run of a transfer
+
+
+def _own_bytes(bucket: ScheduledBucket, number: int) -> float:
+    peers = PeerSchedule(bucket.program.transfers[number].exchange, bucket.workers, bucket.rank, seed=0)
+    return _bytes_to_one_peer(bucket, number) if peers.candidates else bucket.first_round[number].sent_bytes
+
+
+def _host_bytes(bucket: ScheduledBucket, number: int, per_host: int) -> float:
+    exchange = bucket.program.transfers[number].exchange
+    workers = bucket.workers
+    if exchange.codec is None:  # the ring of an all-reduce leaves the host once
+        return bucket.first_round[number].sent_bytes
+    sent = _mean_sends(bucket, number, per_host)
+    if exchange.topology and not has_dynamic_pairs(from_plain(exchange.topology)):
+        return per_host * sent.get(True, 0)
+    return per_host * sum(sent.values()) * (workers - per_host) / (workers - 1)  # all peers get the same share
+
+
+def _bytes_to_one_peer(bucket: ScheduledBucket, number: int) -> int:
+    peer = (bucket.rank + 1) % bucket.workers
+    return bucket.schedule(number, Peers((peer,), (peer,))).sent_bytes
+
+
+def _mean_sends(bucket: ScheduledBucket, number: int, local_size: int) -> dict[bool, float]:
+    """Return the mean bytes that a worker sends to other nodes (True) and within its node (False)."""
+    # Only this rank's schedule is used, since the schedules of a thousand workers would take minutes.
+    exchange = bucket.program.transfers[number].exchange
+    if exchange.topology is not None:
+        size = _bytes_to_one_peer(bucket, number)
+        peers = _mean_peers(from_plain(exchange.topology), bucket.workers, local_size)
+        return {is_remote: count * size for is_remote, count in peers.items()}
+    if exchange.codec is None or is_gathered(exchange):  # all workers send the same
+        return {True: bucket.first_round[number].sent_bytes}
+    return {True: _bytes_with_equal_chunks(bucket, number)}
+
+
+@cache
+def _mean_peers(topology: Topology, workers: int, local_size: int) -> dict[bool, float]:
+    """Return the mean number of a worker's peers on other nodes (True) and on its own node (False) in a round."""
+    if has_dynamic_pairs(topology):
+        return {True: 1.0}
+    rounds = base_period(topology, workers)
+    counts = Counter(
+        peer // local_size != rank // local_size
+        for round in range(rounds)
+        for rank, row in enumerate(rows(topology, workers, round, 0))
+        for peer, _ in row
+        if peer != rank
+    )
+    return {is_remote: count / (rounds * workers) for is_remote, count in counts.items()}
+
+
+def _bytes_with_equal_chunks(bucket: ScheduledBucket, number: int) -> float:
+    """Return the mean bytes of all workers on the route `all`: each sends two chunks to each other worker."""
+    transfer = bucket.program.transfers[number]
+    workers = bucket.workers
+    exchange = transfer.exchange
+    members = members_of(transfer, bucket.members)
+    assert exchange.codec is not None
+    owned = [chunk for piece in pieces_of(exchange, members, workers, piece_bytes=sys.maxsize) for chunk in piece]
+    chunks = Chunks(owned, exchange.codec.layout, members[0].real_bytes)
+    return 2 * (workers - 1) * sum(chunks.bytes()) / workers
+
+
+def ddp_bytes(parameters: Iterable[Parameter], workers: int) -> float:
+    """Return the bytes that a worker of DDP sends in an iteration: a ring all-reduce of all gradients."""
+    return 2 * (workers - 1) / workers * sum(p.bytes for p in parameters)

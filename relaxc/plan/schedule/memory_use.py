@@ -1,0 +1,423 @@
+"""Counts the bytes that a plan needs on a GPU beside the model, its gradients and its optimizer.
+
+`attach` compares this count with the free memory, and `relaxc explain` and the table of the library print it. It is the
+peak over all iterations, and doesn't include the rounding of torch's allocator.
+
+The count includes the *temporaries*, which are saved values and exchange buffers, only while they are needed.
+
+A worker with offload copies operands between the device and the host. The functions from `kernel_operands` on list
+these operands for the runtime (worker/exchange/offload.py), the check of the host's memory and the planner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import astuple, dataclass
+from typing import NamedTuple
+
+from relaxc.plan.enums import Extent, OperandKind, OperationKind, Shape, Stage
+from relaxc.plan.extents import resized
+from relaxc.plan.manifest import (
+    GRAD,
+    SCRATCH_LIMIT,
+    FusedKernelPlan,
+    Manifest,
+    Operand,
+    OperationPlan,
+    PathPlan,
+    ProgramPlan,
+    SavedValuePlan,
+    TransferPlan,
+    predicates_of,
+)
+from relaxc.plan.message_layout import EXACT
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.schedule.buckets import Bucket, with_grown_buckets
+from relaxc.plan.schedule.control_flow import DelayedEntry, LockstepParameters, early_operations, parts_of
+from relaxc.plan.schedule.hosts import Placement, planned_workers, schedule_of_process
+from relaxc.plan.schedule.plan_schedule import ScheduledBucket, govern, gradient_programs, plan_buckets
+from relaxc.plan.schedule.routes import PeerSchedule, on_routes, residual_of
+from relaxc.plan.schedule.shares import memory_of, shares_of
+from relaxc.plan.schedule.transfers import (
+    Area,
+    messages_in_saved_value,
+    reads_by_chunk,
+    schedule_transfer,
+    stays_encoded,
+    with_encoded_result,
+    zero_copy_pieces,
+)
+
+Version = tuple[Operand, int]
+"""A temporary, and one of its copies."""
+
+ON_DEVICE = (OperandKind.WEIGHT, OperandKind.GRAD, OperandKind.OPTIMIZER)
+"""The kinds of operands that belong to the user's model or optimizer."""
+MATRIX_COPIES = 3
+"""The estimated number of temporary copies that a decomposition or a normalization makes of its argument."""
+
+
+def temporaries_of(program: ProgramPlan) -> dict[Operand, SavedValuePlan | TransferPlan]:
+    """Return the plan of each temporary. A transfer is listed even if it has only messages and no exchange buffer."""
+    saved = {Operand.saved(number): plan for number, plan in enumerate(program.saved_values)}
+    return {**saved, **{Operand.buffer(number): plan for number, plan in enumerate(program.transfers)}}
+
+
+def outlives_iteration(program: ProgramPlan, operand: Operand) -> bool:
+    """Return whether a checkpoint must hold a temporary, because a later iteration reads it.
+
+    The temporaries of asynchronous exchanges don't count, since a checkpoint completes these exchanges first.
+    """
+    plan = temporaries_of(program)[operand]
+    return plan.after >= 0 and not any(c.block == plan.after and c.asynchronous for c in program.control)
+
+
+def versions_in_flight(
+    program: ProgramPlan, queues: Mapping[int, Sequence[DelayedEntry]], async_blocks: Iterable[int] = ()
+) -> set[Version]:
+    """Return the temporaries that `after` blocks have yet to read.
+
+    `queues` has the waiting rounds of each delayed block. `async_blocks` are the asynchronous blocks that are busy.
+    """
+    rounds = {block: [entry.rounds[block] for entry in queue] for block, queue in queues.items()}
+    rounds |= {block: [0] for block in async_blocks}
+    plans = temporaries_of(program).items()
+    return {(operand, round % plan.copies) for operand, plan in plans for round in rounds.get(plan.after, ())}
+
+
+class SavedTensors(NamedTuple):
+    """The tensors that a path saves for later kernels of the same iteration, at one of its operations."""
+
+    before: frozenset[Operand]
+    """The tensors whose values are needed when the operation begins."""
+    after: frozenset[Operand]
+    """The tensors whose values a later operation reads."""
+
+
+def saved_tensors(program: ProgramPlan, path: PathPlan, operations: Sequence[OperationPlan]) -> list[SavedTensors]:
+    """Return the saved tensors at each of `operations`, which follow one another in the path."""
+    in_path = [operation for stage in path.stages.values() for operation in stage]
+    at_operations: list[SavedTensors] = []
+    needed: frozenset[Operand] = frozenset()
+    for operation in reversed(in_path):
+        after = needed
+        for kernel in _kernels(program, [operation]):
+            needed = needed.union(_saved_operands(program, kernel)).difference(kernel.writes)
+        at_operations.insert(0, SavedTensors(needed, after))
+    count = len(operations)
+    first = next(n for n in range(len(in_path) + 1) if in_path[n : n + count] == list(operations))
+    return at_operations[first : first + count]
+
+
+def _kernels(program: ProgramPlan, operations: Iterable[OperationPlan]) -> list[FusedKernelPlan]:
+    return [program.fused_kernels[o.number] for o in operations if o.kind == OperationKind.COMPUTE]
+
+
+def _saved_operands(program: ProgramPlan, kernel: FusedKernelPlan) -> list[Operand]:
+    plans = {o: program.saved_values[o.number] for o in kernel.kernels[0].operands if o.kind == OperandKind.SAVED}
+    return [operand for operand, plan in plans.items() if plan.after < 0 and plan.shape == Shape.TENSOR]
+
+
+@dataclass(frozen=True)
+class MemoryUse:
+    """The bytes that a plan needs on the GPU of one worker, by purpose."""
+
+    states: int = 0
+    """States of programs and codecs, and residuals."""
+    in_flight: int = 0
+    """Values between the start of their exchange and the use of its result, and values that a delayed block reads."""
+    saved: int = 0
+    """Values that an algorithm keeps for a part of an iteration, such as the weights from before the step."""
+    workspace: int = 0
+    """Messages of one piece, temporaries of one bucket, scratch of kernels, and the sums of compression errors."""
+
+    @property
+    def total(self) -> int:
+        return sum(astuple(self))
+
+    def __add__(self, other: MemoryUse) -> MemoryUse:
+        return MemoryUse(*(a + b for a, b in zip(astuple(self), astuple(other), strict=True)))
+
+
+def count_memory(
+    manifest: Manifest, parameters: Sequence[Parameter], workers: int, rank: int = 0, hosts: Placement | None = None
+) -> MemoryUse:
+    """Count the memory of a plan for a model.
+
+    Args:
+        manifest: The plan.
+        parameters: The trainable parameters of the model, in registration order.
+        workers: The number of workers.
+        rank: The worker whose memory is counted. Workers with more neighbours need more.
+        hosts: If each host is a worker, the place of the process. It has only its share of a plan without programs.
+            With programs, a follower has other messages than its leader.
+
+    Raises:
+        ModelError: RX0401, if no statement governs a parameter.
+    """
+    manifest = with_grown_buckets(manifest, parameters, workers)
+    of_gradients, of_programs = plan_buckets(manifest, parameters, govern(manifest, parameters), workers)
+    total = MemoryUse()
+    if (shares := shares_of(manifest, parameters, hosts)) is not None:
+        total = MemoryUse(workspace=memory_of(shares.pieces([bucket.parameters for bucket in of_gradients])))
+        parameters, hosts = shares.parts, None
+    scratch = 0
+    for buckets, programs in (
+        (of_gradients, gradient_programs(manifest)),
+        (of_programs, [body.program for body in manifest.bodies]),
+    ):
+        for body, program in enumerate(programs):
+            if program is not None and (own := [bucket for bucket in buckets if bucket.body == body]):
+                counter = _ProgramCounter(manifest, on_routes(program, workers), own, parameters, workers, rank, hosts)
+                total += counter.count()
+                scratch = max(scratch, *(_scratch(manifest, body, members) for members in counter.members))
+    return total + MemoryUse(workspace=scratch)
+
+
+def planned_memory(
+    manifest: Manifest, parameters: Sequence[Parameter], processes: int, per_host: int, shards: int = 1
+) -> MemoryUse:
+    """Count the memory of rank 0 with attach's default workers. The last arguments are as for `planned_workers`."""
+    hosts = planned_workers(manifest, processes, per_host, shards)
+    return count_memory(manifest, parameters, hosts.count, 0, hosts if hosts.have_shared_links else None)
+
+
+@dataclass(frozen=True)
+class _MessageBytes:
+    """The bytes of the messages of one transfer of one bucket (transfers.py)."""
+
+    kept: int = 0
+    """The messages that have memory during the whole exchange."""
+    transient: int = 0
+    """The transient messages of the largest piece."""
+    chunk: int = 0
+    """The bytes of the largest decoded piece."""
+
+
+class _ProgramCounter:
+    """Counts the memory of one program's buckets. The gradient exchange counts as a program without paths."""
+
+    def __init__(
+        self,
+        manifest: Manifest,
+        program: ProgramPlan,
+        buckets: Sequence[Bucket],
+        parameters: Sequence[Parameter],
+        workers: int,
+        rank: int,
+        hosts: Placement | None,
+    ) -> None:
+        self._manifest = manifest
+        self._program = program
+        self._buckets = buckets
+        self._workers = workers
+        self._rank = rank
+        self._hosts = hosts
+        self.members = [[parameters[p] for p in bucket.parameters] for bucket in buckets]
+        self._elements = [sum(p.elements for p in members) for members in self.members]
+        self._messages = [self._count_messages(number) for number in range(len(program.transfers))]
+        """The sizes of the messages, by transfer and then by bucket."""
+
+    def _bytes(self, *extents: Extent) -> list[int]:
+        """By bucket, the bytes of tensors with these extents."""
+        return [sum(resized(p, e).elements * p.real_bytes for p in each for e in extents) for each in self.members]
+
+    def _saved(self, operands: Iterable[Operand]) -> list[int]:
+        return self._bytes(*(self._program.saved_values[operand.number].extent for operand in operands))
+
+    def count(self) -> MemoryUse:
+        program = self._program
+        total = MemoryUse(states=sum(sum(self._bytes(s.extent)) for s in program.states if s.shape == Shape.TENSOR))
+        for transfer in program.transfers:
+            total += sum((self._permanent(transfer, p) for members in self.members for p in members), MemoryUse())
+        transient = max((messages.transient for each in self._messages for messages in each), default=0)
+        total += MemoryUse(workspace=transient)
+        waiting = [o for o, plan in temporaries_of(program).items() if plan.after >= 0 or not program.paths]
+        total += MemoryUse(in_flight=sum(map(self._in_flight, waiting)))
+        return total + max(map(self._in_path, program.paths), key=lambda use: use.total, default=MemoryUse())
+
+    def _permanent(self, transfer: TransferPlan, parameter: Parameter) -> MemoryUse:
+        """Count the residuals, the states of the codec, and the sums of compression errors."""
+        exchange = transfer.exchange
+        codec = transfer.exchange.codec
+        if transfer.shape != Shape.TENSOR:
+            return MemoryUse()
+        parameter = resized(parameter, transfer.extent)
+        residual = residual_of(exchange, parameter, self._workers, self._rank)
+        size = 2 if codec is not None and codec.layout.has_bf16_residuals(parameter.dtype) else parameter.real_bytes
+        residuals = (residual.worker + residual.owner[1] - residual.owner[0]) * size
+        states = 0
+        workspace = 0
+        if codec is not None and codec.layout != EXACT:
+            blocks = -(-parameter.elements // codec.layout.block_of(parameter.elements))
+            states = len(codec.states) * blocks
+            workspace = 2 * blocks
+        return MemoryUse(states=residuals + states * parameter.real_bytes, workspace=workspace * parameter.real_bytes)
+
+    def _in_path(self, path: PathPlan) -> MemoryUse:
+        """Count the memory that only iterations on this path need."""
+        program = self._program
+        started = [(n, program.transfers[n]) for n in path.numbers_of(OperationKind.START)]
+        kernels = [program.fused_kernels[number] for number in path.numbers_of(OperationKind.COMPUTE)]
+        moments = (use for part in parts_of(program, path) for use in self._in_part(path, part))
+        return max(moments, key=lambda use: use.total, default=MemoryUse()) + MemoryUse(
+            in_flight=sum(self._in_flight(Operand.buffer(n)) for n, transfer in started if transfer.after < 0),
+            workspace=max(map(self._decoded, kernels), default=0),
+        )
+
+    def _in_part(self, path: PathPlan, part: Sequence[OperationPlan]) -> Iterator[MemoryUse]:
+        """Yield the memory of the saved values while each bucket in turn runs a part of a stage."""
+        at_operations = saved_tensors(self._program, path, part)
+        if not at_operations:
+            return
+        first, last = at_operations[0].before, at_operations[-1].after
+        waiting, done = self._saved(first), self._saved(last)
+        for operation, tensors in zip(part, at_operations, strict=True):
+            own = tensors.before | tensors.after
+            saved, local = self._saved(own & (first | last)), self._saved(own - first - last)
+            kernels = _kernels(self._program, [operation])
+            for n, members in enumerate(self.members):
+                workspace = local[n] + sum(_matrix_workspace(kernel, members) for kernel in kernels)
+                yield MemoryUse(saved=sum(done[:n]) + saved[n] + sum(waiting[n + 1 :]), workspace=workspace)
+
+    def _decoded(self, kernel: FusedKernelPlan) -> int:
+        """Return the bytes that are needed to decode the encoded results that this kernel reads."""
+        buffers = [o for o in kernel.kernels[0].operands if o.kind == OperandKind.BUFFER and self._stays_encoded(o)]
+        whole = self._bytes(*(self._program.transfers[buffer.number].extent for buffer in buffers))
+        return max(
+            self._messages[buffers[0].number][n].chunk if reads_by_chunk(kernel, len(buffers), members) else whole[n]
+            for n, members in enumerate(self.members)
+        )
+
+    def _stays_encoded(self, buffer: Operand) -> bool:
+        return stays_encoded(self._program.transfers[buffer.number], self._workers)
+
+    def _in_flight(self, operand: Operand) -> int:
+        """Return the bytes of a saved value, or of a transfer's exchange buffer and messages, while in flight."""
+        plan = temporaries_of(self._program)[operand]
+        if plan.shape != Shape.TENSOR:
+            return 0
+        if not isinstance(plan, TransferPlan):
+            by_bucket = [plan.copies * size for size in (self._elements if plan.is_f8 else self._bytes(plan.extent))]
+        elif self._stays_encoded(operand):
+            by_bucket = [plan.copies * messages.kept for messages in self._messages[operand.number]]
+        else:
+            sizes = self._bytes(plan.extent)
+            sizes = [sum(p.bytes for p in m) for m in self.members] if plan.is_gradient_exchange else sizes
+            pairs = zip(sizes, self._messages[operand.number], strict=True)
+            buffers = plan.copies if plan.has_buffer else 0
+            by_bucket = [buffers * size + messages.kept for size, messages in pairs]
+        return max(self._bytes_by_turn(by_bucket, plan.block, plan.after))
+
+    def _bytes_by_turn(self, by_bucket: Sequence[int], block: int, after: int) -> Iterator[int]:
+        """Yield the bytes of each set of buckets that are in flight together.
+
+        All buckets form one set, unless `block` is staggered, so that they take turns. With 4 turns and a delay of 1 in
+        the block `after`, 2 successive turns are in flight during an iteration.
+        """
+        offsets = [dict(b.group).get(block) if isinstance(b.group, tuple) else None for b in self._buckets]
+        turns = [offset for offset in offsets if offset is not None]
+        delay = next((c.delay or 0 for c in predicates_of(self._program.control) if c.block == after), 0)
+        if not turns:
+            yield sum(by_bucket)
+            return
+        period = max(turns) + 1
+        overlap = delay + 1
+        for first in set(turns):
+            yield sum(size for size, turn in zip(by_bucket, turns, strict=True) if (turn - first) % period < overlap)
+
+    def _count_messages(self, number: int) -> list[_MessageBytes]:
+        """Count the messages of a transfer in each bucket. Of buckets with equal shapes, only one is scheduled."""
+        keys = [tuple((p.shape, p.dtype, p.roles) for p in members) for members in self.members]
+        counted = {key: self._messages_of(number, m) for key, m in dict(zip(keys, self.members, strict=True)).items()}
+        return [counted[key] for key in keys]
+
+    def _messages_of(self, number: int, members: Sequence[Parameter]) -> _MessageBytes:
+        manifest = self._manifest
+        transfer = self._program.transfers[number]
+        rounds = PeerSchedule(transfer.exchange, self._workers, self._rank, manifest.seed)
+        peers = (rounds.candidates and rounds.peers_among(0, rounds.candidates[:1])) or rounds.peers_at(0)
+        schedule = schedule_transfer(
+            with_encoded_result(transfer, self._workers),
+            members,
+            0,
+            self._workers,
+            self._rank,
+            manifest.piece_bytes,
+            targets=peers.send_to,
+            sources=peers.receive_from,
+        )
+        schedule = schedule_of_process(schedule, self._hosts)
+        aliased = zero_copy_pieces(self._program, number, members[0].dtype, schedule)
+        aliased = aliased.union(messages_in_saved_value(self._program, number, members, schedule))
+        areas = [piece.areas for piece in schedule.pieces]
+        kept = sum(each[Area.DECODED] + (0 if n in aliased else each[Area.ENCODED]) for n, each in enumerate(areas))
+        transient = max((each[Area.TRANSIENT] for each in areas), default=0)
+        chunk = max((sum(r.elements for r in call.ranges) for call in schedule.decodes), default=0)
+        return _MessageBytes(kept, transient, chunk * members[0].real_bytes)
+
+
+def _matrix_workspace(kernel: FusedKernelPlan, members: Sequence[Parameter]) -> int:
+    """Return the bytes that torch allocates for a function of matrices. It works on one parameter at a time."""
+    if kernel.matrix is None:
+        return 0
+    copies = 0 if kernel.matrix.function in ("@", "T") else MATRIX_COPIES
+    is_half = members[0].dtype in ("bf16", "f16")  # The user's tensors are then copied to f32.
+    counts = [(a.extent, copies + (is_half and a.operand.kind in ON_DEVICE)) for a in kernel.matrix.arguments]
+    return max(sum(count * resized(p, extent).elements * p.real_bytes for extent, count in counts) for p in members)
+
+
+def _scratch(manifest: Manifest, body: int, members: Sequence[Parameter]) -> int:
+    """Return the most scratch bytes that any kernel needs for a bucket. Only one kernel runs at a time.
+
+    Each thread block has room for the largest codec block. There are as many thread blocks as codec blocks, as long as
+    they need at most SCRATCH_LIMIT bytes.
+    """
+    kernels = manifest.bodies[body].kernels_with_extents
+    launches = {launch.symbol: launch for launch in manifest.launches}
+    most = 0
+    for kernel, extent in kernels:
+        if kernel.dtype == members[0].dtype and (launch := launches.get(kernel.symbol)) is not None:
+            elements = [resized(p, extent).elements for p in members]
+            block_bytes = launch.scratch_bytes(max(elements))
+            blocks = sum(-(-n // (launch.per_block or max(n, 1))) for n in elements)
+            most = max(most, block_bytes, min(blocks * block_bytes, SCRATCH_LIMIT))
+    return most
+
+
+def kernel_operands(program: ProgramPlan, fused_kernels: Iterable[int]) -> list[Operand]:
+    """Return the operands on the device that the fused kernels with these numbers use."""
+    kernels = (program.fused_kernels[number].kernels[0] for number in fused_kernels)
+    return list(dict.fromkeys(o for kernel in kernels for o in kernel.operands if o.kind in ON_DEVICE))
+
+
+def bucket_operands(bucket: ScheduledBucket) -> list[Operand]:
+    """Return the operands of a bucket that need a copy in host memory."""
+    if bucket.holds_gradients:
+        return [GRAD]
+    return kernel_operands(bucket.program, range(len(bucket.program.fused_kernels)))
+
+
+def early_operands(group: LockstepParameters) -> list[Operand]:
+    """Return the operands that are fetched during the backward pass, for the exchange that starts there."""
+    return _operands(group.program, early_operations(group))
+
+
+def stage_operands(group: LockstepParameters, stage: Stage, has_started: bool = False) -> list[Operand]:
+    """Return the operands that are fetched when a stage begins.
+
+    `has_started` says that the first part of the stage has run during the backward pass, and has fetched its operands.
+    """
+    fetched = early_operands(group) if has_started else []
+    return [operand for operand in _operands(group.program, group.stage(stage)) if operand not in fetched]
+
+
+def stored_operands(program: ProgramPlan, operations: Iterable[OperationPlan]) -> set[Operand]:
+    """Return the operands that are copied to the device after these operations of a bucket."""
+    return {
+        operand for kernel in _kernels(program, operations) for operand in kernel.writes if operand.kind in ON_DEVICE
+    }
+
+
+def _operands(program: ProgramPlan, operations: Iterable[OperationPlan]) -> list[Operand]:
+    return kernel_operands(program, (o.number for o in operations if o.kind == OperationKind.COMPUTE))

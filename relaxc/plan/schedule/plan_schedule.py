@@ -1,0 +1,209 @@
+"""The schedule of a plan for a model, a number of workers and one rank: all buckets, and their transfers.
+
+`attach` and the predictor both use this schedule. Buckets are numbered in one sequence: the buckets of gradients, then
+the buckets of programs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Sequence
+from dataclasses import dataclass
+
+from relaxc.errors import ModelError
+from relaxc.plan.manifest import BodyPlan, Manifest, ProgramPlan, TransferPlan
+from relaxc.plan.parameters import Parameter, assign, elements_before
+from relaxc.plan.schedule.buckets import Bucket, make_buckets, stagger_offsets, with_grown_buckets
+from relaxc.plan.schedule.routes import Peers, PeerSchedule, on_routes
+from relaxc.plan.schedule.transfers import (
+    Piece,
+    TransferSchedule,
+    schedule_transfer,
+    stays_encoded,
+    with_encoded_result,
+)
+
+
+class ScheduledBucket:
+    """A bucket with its transfers.
+
+    The program of a bucket of gradients has a single transfer, the gradient exchange, and no kernels or paths.
+    """
+
+    def __init__(
+        self,
+        number: int,
+        bucket: Bucket,
+        program: ProgramPlan,
+        parameters: Sequence[Parameter],
+        manifest: Manifest,
+        workers: int,
+        rank: int,
+        first_tags: Sequence[int],
+    ) -> None:
+        """`first_tags` has the tag of the first message of each transfer."""
+        self.number = number
+        self.program = program
+        self.workers = workers
+        self.rank = rank
+        self.body = bucket.body
+        self.dtype = bucket.dtype
+        self.group = bucket.group
+        self.parameters = bucket.parameters
+        self.members = tuple(parameters[p] for p in bucket.parameters)
+        self._manifest = manifest
+        self._first_tags = first_tags
+        self._first_peers = [
+            PeerSchedule(t.exchange, workers, rank, manifest.seed).peers_at(0) for t in program.transfers
+        ]
+        self.first_round = tuple(self._schedule(n, program.transfers[n], p) for n, p in enumerate(self._first_peers))
+        """The schedule of each transfer with the peers of its first round."""
+
+    @property
+    def holds_gradients(self) -> bool:
+        """Whether this is a bucket of the gradient exchange, and not a bucket of a program."""
+        return any(transfer.is_gradient_exchange for transfer in self.program.transfers)
+
+    @property
+    def elements(self) -> int:
+        return sum(p.elements for p in self.members)
+
+    def schedule(self, number: int, peers: Peers, on_demand: bool = False) -> TransferSchedule:
+        """Schedule transfer `number` with these peers. With `on_demand`, a delayed result may stay encoded."""
+        transfer = self.program.transfers[number]
+        if on_demand and stays_encoded(transfer, self.workers):
+            return self._schedule(number, with_encoded_result(transfer, self.workers), peers)
+        is_first = peers == self._first_peers[number]
+        return self.first_round[number] if is_first else self._schedule(number, transfer, peers)
+
+    def _schedule(self, number: int, transfer: TransferPlan, peers: Peers) -> TransferSchedule:
+        return schedule_transfer(
+            transfer,
+            self.members,
+            self.number,
+            self.workers,
+            self.rank,
+            self._manifest.piece_bytes,
+            targets=peers.send_to,
+            sources=peers.receive_from,
+            first_tag=self._first_tags[number],
+            avoids_rings=self._manifest.compresses,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    workers: int
+    rank: int
+    bodies: tuple[int, ...]
+    """The number of the body that governs each parameter."""
+    gradient_buckets: tuple[ScheduledBucket, ...]
+    """The buckets of the gradient exchange, in the order in which they are sent."""
+    program_buckets: tuple[ScheduledBucket, ...]
+
+    @property
+    def buckets(self) -> tuple[ScheduledBucket, ...]:
+        return self.gradient_buckets + self.program_buckets
+
+    @property
+    def pieces(self) -> Iterator[Piece]:
+        """The pieces of the first round of all transfers. An all-reduce has no pieces."""
+        yield from (piece for bucket in self.buckets for transfer in bucket.first_round for piece in transfer.pieces)
+
+    @property
+    def sent_bytes(self) -> int:
+        """The bytes that leave this worker in one gradient exchange."""
+        return sum(bucket.first_round[0].sent_bytes for bucket in self.gradient_buckets)
+
+
+def schedule_plan(
+    manifest: Manifest,
+    parameters: Sequence[Parameter],
+    workers: int,
+    rank: int,
+    groups: Sequence[Hashable] | None = None,
+    parts: Sequence[Parameter] | None = None,
+) -> Schedule:
+    """Divide the parameters into buckets, and schedule the transfers of each bucket.
+
+    Args:
+        manifest: The plan.
+        parameters: The trainable parameters of the model, in registration order.
+        workers: The number of workers.
+        rank: The worker whose messages are scheduled.
+        groups: A key for each parameter. Parameters with different keys share no bucket of a program. By default the
+            keys are the staggered offsets.
+        parts: The share of each parameter that this process exchanges (shares.py). By default it exchanges all
+            elements. Statements and buckets always follow the whole parameters.
+
+    Raises:
+        ModelError: RX0401, if no statement governs a parameter.
+    """
+    manifest, bodies = with_grown_buckets(manifest, parameters, workers), govern(manifest, parameters)
+    next_tags: dict[Hashable, int] = {}
+
+    def scheduled(
+        buckets: Sequence[Bucket], programs: Sequence[ProgramPlan | None], first: int
+    ) -> Iterator[ScheduledBucket]:
+        programs = [program and on_routes(program, workers) for program in programs]
+        for number, bucket in enumerate(buckets, first):
+            program = programs[bucket.body]
+            assert program is not None
+            # Buckets that may be sent in one job need different tags. All buckets of gradients are one job.
+            jobs = [None if t.is_gradient_exchange else (bucket.body, n) for n, t in enumerate(program.transfers)]
+            tags = [next_tags.get(job, 0) for job in jobs]
+            result = ScheduledBucket(number, bucket, program, parts or parameters, manifest, workers, rank, tags)
+            next_tags.update(zip(jobs, (transfer.next_tag for transfer in result.first_round), strict=True))
+            yield result
+
+    gradient_buckets, program_buckets = plan_buckets(manifest, parameters, bodies, workers, groups)
+    of_gradients = tuple(scheduled(gradient_buckets, gradient_programs(manifest), 0))
+    plans = [body.program for body in manifest.bodies]
+    of_programs = tuple(scheduled(program_buckets, plans, len(of_gradients)))
+    return Schedule(workers, rank, bodies, of_gradients, of_programs)
+
+
+def plan_buckets(
+    manifest: Manifest,
+    parameters: Sequence[Parameter],
+    bodies: Sequence[int],
+    workers: int,
+    groups: Sequence[Hashable] | None = None,
+) -> tuple[tuple[Bucket, ...], tuple[Bucket, ...]]:
+    """Return the buckets of gradients and the buckets of programs. The arguments are as for `schedule_plan`."""
+    plans = [body.program for body in manifest.bodies]
+    if groups is None:
+        before, total = elements_before(parameters)
+        groups = [stagger_offsets(plans[body], before[n], total, workers) for n, body in enumerate(bodies)]
+    of_gradients = make_buckets(manifest, gradient_programs(manifest), parameters, bodies, [None] * len(bodies))
+    return of_gradients, make_buckets(manifest, plans, parameters, bodies, groups)
+
+
+def gradient_programs(manifest: Manifest) -> list[ProgramPlan | None]:
+    """Return the gradient exchange of each body as a program with a single transfer, or None if the body has none."""
+    return [ProgramPlan(transfers=(body.gradient,)) if body.gradient else None for body in manifest.bodies]
+
+
+def govern(manifest: Manifest, parameters: Sequence[Parameter]) -> tuple[int, ...]:
+    """The number of the body that governs each parameter. Raises ModelError (RX0401) where there is none."""
+    bodies = assign([body.selector for body in manifest.bodies], parameters)
+    missing = [p.name for p, body in zip(parameters, bodies, strict=True) if body is None]
+    if missing:
+        more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
+        raise ModelError(
+            "RX0401",
+            f"no statement of {manifest.spec} governs parameter {missing[0]}{more}",
+            "end the spec with a statement that has no selector, such as `relax gradients`",
+        )
+    return tuple(body for body in bodies if body is not None)
+
+
+def unused_bodies(manifest: Manifest, bodies: Sequence[int]) -> list[BodyPlan]:
+    """The bodies that govern no parameter of the model."""
+    used = set(bodies)
+    return [body for number, body in enumerate(manifest.bodies) if number not in used]
+
+
+def unused_statements(manifest: Manifest, parameters: Sequence[Parameter]) -> list[str]:
+    """The statements that govern none of the parameters. Parameters that no statement governs are ignored."""
+    bodies = assign([body.selector for body in manifest.bodies], parameters)
+    return [body.statement for body in unused_bodies(manifest, [body for body in bodies if body is not None])]

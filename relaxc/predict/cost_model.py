@@ -1,0 +1,195 @@
+"""The plans that a run without a spec chooses from, and the formula that picks one. It needs no torch and no compiler.
+
+The formula divides the bytes of a plan by the rate of the link, and subtracts the time that overlaps with computing.
+It adds the time of the plan's kernels. It only picks the plan to try: in a run, the measured steps of the trial decide.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple, Protocol, TypeVar
+
+from relaxc.model.profile.profile import BACKWARD_SHARE
+from relaxc.plan.parameters import Parameter
+from relaxc.predict.efficiency import measured
+
+TOLERANCE = 0.03
+"""Two times that differ by at most this share count as equal."""
+NOTABLE_FACTOR = 1.15
+"""A run tries a plan only if it is predicted to be this many times as fast. A smaller ratio may be noise."""
+MUCH_FASTER = 1.25
+"""Local steps are suggested if they reach a loss this many times as fast as the best other plan."""
+LAST_BYTES_SHARE = 1 / 3
+"""The smallest share of an exchange that can't overlap with the backward pass, since its gradients come last."""
+LATENCIES = 2
+"""The one-way latencies that an exchange takes after its last gradient: one to reduce it, and one to gather it."""
+FASTEST_LINK = 400e9
+"""The highest rate that is inferred for a link, in bits per second."""
+CPU_KERNEL_SECONDS = 5e-9
+"""The time for which the kernels of one exchange take a core, for each element. They encode the element with feedback,
+average the owner's share, and decode the mean. The three widths of `fitted` were measured at 4 to 7 ns."""
+GPU_KERNEL_SECONDS = 5e-11
+"""The same for a GPU. It is an estimate for a recent card, and the trial corrects it. The kernels are limited by
+their instructions, about 900 for each element, and not by memory bandwidth."""
+
+
+class Candidate(NamedTuple):
+    """A spec of the library, with the bits that it sends for each element in an average exchange, including scales."""
+
+    spec: str
+    change: str
+    """How training with this spec differs from training with DDP, as words for the log."""
+    matrix_bits: float
+    embedding_bits: float
+    vector_bits: float
+    """The bits for a parameter with fewer than two dimensions."""
+    has_local_steps: bool = False
+    """Whether the spec exchanges once in a step, during the computing of the next step."""
+
+    def bytes_of(self, parameter: Parameter) -> float:
+        of_matrix = self.embedding_bits if "embedding" in parameter.roles else self.matrix_bits
+        return parameter.elements * (of_matrix if len(parameter.full_shape) > 1 else self.vector_bits) / 8
+
+
+PRECISIONS = (
+    Candidate("four_bits", "gradients are sent in 4 bits", 4.02, 4.02, 8.02),
+    Candidate("three_bits", "gradients are sent in 3 bits", 3.02, 3.02, 8.02),
+    Candidate("two_bits", "gradients are sent in about 2 bits", 2.52, 1.52, 8.02),
+)
+"""The plans that a run may choose, from the finest to the coarsest. They only round gradients."""
+
+LOCAL_STEPS = (
+    Candidate(
+        "late_updates", "each worker steps alone, and the updates are averaged in 2 bits", 1.25, 1.25, 1.25, True
+    ),
+    Candidate(
+        "late_signs", "each worker steps alone, and the updates are averaged in 1 bit", 0.254, 0.254, 0.254, True
+    ),
+)
+"""The specs that the log may suggest. A run takes them only if the user names them."""
+
+
+class Estimate(NamedTuple):
+    """The formula's result for one plan. A `candidate` of None stands for torch's own exchange."""
+
+    candidate: Candidate | None
+    bytes: float
+    """The bytes that leave a host in a step."""
+    step: float
+    """The seconds of a step."""
+    efficiency: float
+    """The median of the measured efficiencies."""
+
+    @property
+    def time_to_loss(self) -> float:
+        """The seconds in which the plan learns as much as DDP does in one step."""
+        return self.step / self.efficiency
+
+
+@dataclass(frozen=True, kw_only=True)
+class Workload:
+    """A model, its step and its cluster.
+
+    Example:
+        >>> workload = Workload(
+        ...     parameters=parameters, torch_bytes=750e6, hosts=4, computing=0.5, kernel_seconds=5e-11, rate=1e9
+        ... )
+        >>> best([workload.estimate(each) for each in (None, *PRECISIONS)]).candidate.spec
+        'two_bits'
+    """
+
+    parameters: Sequence[Parameter]
+    """The parameters that one process exchanges."""
+    torch_bytes: float
+    """The bytes that leave a host in a step without a plan."""
+    hosts: int
+    """The hosts among which a gradient is averaged. On a single machine, the processes."""
+    computing: float
+    """The seconds of a step without its waits."""
+    kernel_seconds: float
+    """The seconds that the kernels of a plan add to an exchange, for each element (`added_kernel_seconds`)."""
+    shards: int = 1
+    """The processes of a host that exchange different shards over the same link."""
+    rate: float = FASTEST_LINK
+    """The bits per second of a host's link."""
+    latency: float = 0.0
+    """The one-way latency, in seconds."""
+    overlap: float | None = None
+    """The seconds of computing during which the gradients can be sent. Default: the time of a backward pass."""
+
+    def exchange_bytes(self, candidate: Candidate | None) -> float:
+        """Return the bytes that leave a host in a step."""
+        if candidate is None:
+            return self.torch_bytes
+        return 2 * (self.hosts - 1) / self.hosts * self.shards * sum(map(candidate.bytes_of, self.parameters))
+
+    def estimate(self, candidate: Candidate | None) -> Estimate:
+        """Predict a step with `candidate`, or with torch's own exchange for None."""
+        sent = self.exchange_bytes(candidate)
+        transfer, latency = 8 * sent / self.rate, LATENCIES * self.latency
+        # The kernels compete with the model for the processor, so no overlap hides them.
+        kernels = 0.0 if candidate is None else self.kernel_seconds * sum(each.elements for each in self.parameters)
+        if candidate is not None and candidate.has_local_steps:
+            step = max(self.computing + kernels, transfer + latency)
+            return Estimate(candidate, sent, step, efficiency_of(candidate))
+        waiting = max(transfer - self._overlap, self._share_after_backward(candidate) * transfer) + latency
+        return Estimate(candidate, sent, self.computing + kernels + waiting, efficiency_of(candidate))
+
+    def with_measured_wait(self, candidate: Candidate | None, waiting: float) -> Workload:
+        """Return this workload with the rate at which a step with `candidate` waits for `waiting` seconds."""
+        sent, for_bytes = self.exchange_bytes(candidate), waiting - LATENCIES * self.latency
+        transfer = min(for_bytes + self._overlap, for_bytes / self._share_after_backward(candidate))
+        return replace(self, rate=min(8 * sent / transfer, FASTEST_LINK) if min(transfer, sent) > 0 else FASTEST_LINK)
+
+    def _share_after_backward(self, candidate: Candidate | None) -> float:
+        """Return the fraction of the bytes that are sent after the backward pass. Embeddings are ready last."""
+        sizes = [(each.bytes if candidate is None else candidate.bytes_of(each), each) for each in self.parameters]
+        of_embeddings = sum(size for size, parameter in sizes if "embedding" in parameter.roles)
+        return max(LAST_BYTES_SHARE, of_embeddings / max(sum(size for size, _ in sizes), 1))
+
+    @property
+    def _overlap(self) -> float:
+        return BACKWARD_SHARE * self.computing if self.overlap is None else self.overlap
+
+
+def added_kernel_seconds(has_gpu_kernels: bool, running: Candidate | None) -> float:
+    """Return `Workload.kernel_seconds` for steps that were measured with the plan `running`.
+
+    The kernels of all plans take about equally long, so the measured steps of any plan already include them.
+    """
+    if running is not None:
+        return 0.0
+    return GPU_KERNEL_SECONDS if has_gpu_kernels else CPU_KERNEL_SECONDS
+
+
+def efficiency_of(candidate: Candidate | None) -> float:
+    """Return the median of a candidate's measured efficiencies. torch's own exchange has 1."""
+    efficiency = None if candidate is None else measured(candidate.spec)
+    return 1.0 if efficiency is None else efficiency.median
+
+
+class _HasTimeToLoss(Protocol):
+    @property
+    def time_to_loss(self) -> float: ...
+
+
+_Plan = TypeVar("_Plan", bound=_HasTimeToLoss)
+
+
+def best(plans: Iterable[_Plan]) -> _Plan:
+    """Return the best of `plans`, which go from the finest to the coarsest.
+
+    A plan replaces the best plan before it only if its time to a loss is shorter by more than TOLERANCE.
+    """
+    chosen, *coarser = plans
+    for plan in coarser:
+        if (1 + TOLERANCE) * plan.time_to_loss < chosen.time_to_loss:
+            chosen = plan
+    return chosen
+
+
+def much_faster_local_steps(workload: Workload, time_to_loss: float) -> Estimate | None:
+    """Return the best spec with local steps, if its time to a loss is much shorter than `time_to_loss`."""
+    local = best(map(workload.estimate, LOCAL_STEPS))
+    return local if MUCH_FASTER * local.time_to_loss <= time_to_loss else None

@@ -1,0 +1,175 @@
+"""Models a network: the costs of its links, the time of an all-reduce, and how many messages share the link of a node.
+
+All costs are linear, `fixed + each * n` seconds for n bytes (the alpha-beta model of Hockney, 1994).
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import cache
+from itertools import permutations
+
+from relaxc.plan.manifest import ExchangePlan
+from relaxc.plan.routes import ROUTES, Receive, Send
+from relaxc.plan.schedule.routes import is_gathered
+from relaxc.plan.topology.registry import base_period, has_dynamic_pairs, rows
+from relaxc.plan.topology.topology import Topology, from_plain
+
+DEFAULT_LATENCY = 50e-6
+"""Seconds of a message: about the latency of a switch and two network stacks."""
+PACKET_BYTES = 1448
+"""Bytes of data in a packet of TCP over Ethernet."""
+BITS = 8
+BITS_ON_A_LINK = BITS / 0.93
+"""The bits that a byte takes on a link between nodes, with the headers and the acknowledgements of TCP."""
+
+RankPair = tuple[int, int]
+"""The sender and the receiver of a message."""
+
+RING_WINDOW = 2 << 20
+"""Bytes that Gloo's all-reduce has in flight: two messages of 1 MiB."""
+
+
+@dataclass(frozen=True, slots=True)
+class LinearCost:
+    fixed: float
+    each: float
+
+    def at(self, n: float) -> float:
+        """The cost of n bytes or other units, in seconds."""
+        return self.fixed + self.each * n
+
+
+@dataclass(frozen=True)
+class Network:
+    """The links of a cluster. All nodes have the same link."""
+
+    link: LinearCost
+    """A message between workers on different nodes. `fixed` is the delay in one direction."""
+    per_machine: int = 1
+    """Workers on a node. They share its link to other nodes."""
+    inner: LinearCost | None = None
+    """A message within a node. If it is None, such a message costs the same as `link`."""
+    loss: float = 0.0
+    """The share of the packets between nodes that is lost."""
+    offload: LinearCost | None = None
+    """A copy between a worker's device and its host, in one direction. None unless the workers offload."""
+
+    @property
+    def rate(self) -> float:
+        """The bits per second of the link between nodes."""
+        return BITS_ON_A_LINK / self.link.each if self.link.each else math.inf
+
+    def cost(self, within_node: bool) -> LinearCost:
+        return self.inner if within_node and self.inner is not None else self.link
+
+    def of_one_rank(self, shards: int, connections: int) -> Network:
+        """Return the network as one rank sees it: `shards` ranks share the link, each with `connections` of TCP."""
+        each = max(self.link.each * shards, tcp_seconds_per_byte(self.loss, self.link.fixed) / connections)
+        return replace(self, link=LinearCost(self.link.fixed, each))
+
+
+def network_from_rates(
+    bandwidth: float,
+    latency: float = DEFAULT_LATENCY,
+    per_machine: int = 1,
+    inner: float | None = None,
+    loss: float = 0.0,
+    offload: float | None = None,
+) -> Network:
+    """Make a network. Rates are in bits per second, and `latency` is half of the round trip, in seconds."""
+    within_node = None if inner is None else LinearCost(min(latency, DEFAULT_LATENCY), BITS / inner)
+    copies = None if offload is None else LinearCost(0.0, BITS / offload)
+    return Network(LinearCost(latency, BITS_ON_A_LINK / bandwidth), per_machine, within_node, loss, copies)
+
+
+def tcp_seconds_per_byte(loss: float, latency: float) -> float:
+    """The least time of a byte over one TCP connection that loses packets, however fast the link is.
+
+    `latency` is the time in seconds in one direction. The limit holds for CUBIC (RFC 9438, section 5.1, and for short
+    links the formula of Mathis et al., 1997). BBR has no such limit.
+    """
+    if loss == 0:
+        return 0.0
+    round_trip = 2 * latency
+    window = max(1.22 / math.sqrt(loss), 1.054 * math.pow(round_trip / loss, 0.75))  # in packets, on average
+    return round_trip / (window * PACKET_BYTES)
+
+
+def all_reduce_cost(network: Network, workers: int) -> LinearCost:
+    """The cost of an uncompressed all-reduce by the bytes of its buffer.
+
+    Gloo's ring has 2 (n - 1) steps over its slowest link. Each step takes a round trip, because the sender waits until
+    the receiver is ready. In a round trip at most RING_WINDOW bytes are sent.
+    """
+    if workers == 1:
+        return LinearCost(0.0, 0.0)
+    steps = 2 * (workers - 1)
+    round_trip, each = _slowest_of_ring(network, workers)
+    return LinearCost(steps * round_trip, steps / workers * max(round_trip / RING_WINDOW, each))
+
+
+def ring_utilization(network: Network, workers: int) -> float:
+    """The share of the bandwidth that an all-reduce can use with RING_WINDOW bytes in a round trip."""
+    round_trip, each = _slowest_of_ring(network, workers)
+    return min(each * RING_WINDOW / round_trip, 1.0) if round_trip else 1.0
+
+
+def _slowest_of_ring(network: Network, workers: int) -> tuple[float, float]:
+    """The longest round trip between neighbours, and the longest time of a byte."""
+    link = network.cost(within_node=workers <= network.per_machine)
+    return 2 * link.fixed, link.each
+
+
+@dataclass(frozen=True, slots=True)
+class SharedLinks:
+    """How many messages cross the link of a node for each message of one worker, in each direction.
+
+    If 4 workers on a node each send 3 messages to other nodes, `out` is 4. If only this worker sends, `out` is 1.
+    """
+
+    out: float = 1.0
+    into: float = 1.0
+
+
+def shared_links(exchange: ExchangePlan | None, workers: int, per_machine: int) -> SharedLinks:
+    """Count how the messages of an exchange share the link of rank 0. None stands for messages from all to all."""
+    if per_machine == 1:
+        return SharedLinks()
+    if exchange is None:
+        return _gathered_sharing(None, workers, per_machine)
+    if not is_gathered(exchange):
+        return _routed_sharing(exchange.route, workers, per_machine)
+    topology = None if exchange.topology is None else from_plain(exchange.topology)
+    return _gathered_sharing(topology, workers, per_machine)
+
+
+@cache
+def _routed_sharing(route: str, workers: int, per_machine: int) -> SharedLinks:
+    messages: list[RankPair] = []
+    for local in range(min(per_machine, workers)):
+        operations = [operation for phase in ROUTES[route].phases(local, workers) for operation in phase]
+        messages += [(local, o.peer) for o in operations if isinstance(o, Send)]
+        messages += [(o.peer, local) for o in operations if isinstance(o, Receive)]
+    return _sharing(messages, per_machine)
+
+
+@cache
+def _gathered_sharing(topology: Topology | None, workers: int, per_machine: int) -> SharedLinks:
+    if topology is None:
+        return _sharing(list(permutations(range(workers), 2)), per_machine)
+    if has_dynamic_pairs(topology):  # assume that each pair is on two different nodes
+        return SharedLinks(min(per_machine, workers), min(per_machine, workers))
+    messages: list[RankPair] = []
+    for round in range(base_period(topology, workers)):
+        messages += {(peer, rank) for rank, row in enumerate(rows(topology, workers, round, 0)) for peer, _ in row}
+    return _sharing(messages, per_machine)
+
+
+def _sharing(messages: Sequence[RankPair], per_machine: int) -> SharedLinks:
+    out = [sender for sender, receiver in messages if sender < per_machine <= receiver]
+    into = [receiver for sender, receiver in messages if receiver < per_machine <= sender]
+    own_out, own_in = out.count(0), into.count(0)
+    return SharedLinks(len(out) / own_out if own_out else 1.0, len(into) / own_in if own_in else 1.0)

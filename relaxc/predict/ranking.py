@@ -1,0 +1,203 @@
+"""Ranks the recommended plans for a model and a cluster, as `relaxc tune` and `relaxc run --predict` show them.
+
+The measure is the time to a loss: the predicted time of a step divided by the plan's median efficiency. So 0.4 s at an
+efficiency of 0.8 count as 0.5 s. Equal arguments give equal results, and no function needs torch or a C++ compiler.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from functools import cache
+
+import msgspec
+
+from relaxc.compiler import pipeline
+from relaxc.model.profile.profile import Profile, parameters_of
+from relaxc.plan.manifest import Manifest
+from relaxc.plan.schedule.buckets import BUCKETS_IN_A_MODEL, GROWTH_WITH_THE_MODEL
+from relaxc.plan.schedule.mean_bytes import ddp_bytes, host_mean_bytes
+from relaxc.plan.schedule.memory_use import planned_memory
+from relaxc.plan.schedule.routes import full_bytes
+from relaxc.predict.cost_model import LOCAL_STEPS, MUCH_FASTER, NOTABLE_FACTOR, PRECISIONS, TOLERANCE, best
+from relaxc.predict.efficiency import ALONE, DDP, WORKERS, Efficiency, measured, source_of
+from relaxc.predict.network import Network
+from relaxc.predict.simulator.forecast import Forecast
+from relaxc.predict.simulator.machine import CORES, processor_of
+
+FOR_DATA_BY_SITE = "late_moments"
+"""The spec for workers with different kinds of data. A prediction knows nothing of the data, so it never picks it."""
+RECOMMENDED = (*(each.spec for each in (*PRECISIONS, *LOCAL_STEPS)), FOR_DATA_BY_SITE)
+"""The specs that are compared with DDP: the plans of a run without a spec, and then the specs with local steps."""
+
+
+@dataclass(frozen=True)
+class Target:
+    """The model and the cluster for which plans are predicted."""
+
+    profile: Profile
+    """The parameters and the seconds of computing. `estimated_profile` makes it without a model."""
+    network: Network
+    """The link of each host, and the number of processes on a host. `network_from_rates` makes it."""
+    workers: int
+    """The processes on all hosts. The shards of a replica count as one process."""
+    cores: int = CORES
+    """The cores of each process. They matter only if the CPU runs the kernels."""
+
+    @property
+    def hosts(self) -> int:
+        return self.workers // self.network.per_machine
+
+
+@dataclass(frozen=True)
+class Prediction:
+    """The prediction for one plan."""
+
+    spec: str
+    """The name of the spec in the tables of efficiencies."""
+    step: float
+    """The seconds of a step, on average."""
+    bytes: float
+    """The bytes that leave a host in a step, on average. On a single host, the bytes that leave a process."""
+    share: float
+    """`bytes` as a share of DDP's bytes."""
+    memory: int
+    """The bytes that each process needs beside the model, its gradients and its optimizer."""
+    workers: int
+    """The number of workers that `efficiency` applies to. A host that acts as one worker counts once."""
+    efficiency: Efficiency | None
+    """None if it was not measured."""
+
+    @property
+    def time_to_loss(self) -> float:
+        """The seconds in which the plan learns as much as DDP does in one step, at the plan's median efficiency."""
+        return self.step / self.efficiency.median if self.efficiency and self.efficiency.median else math.inf
+
+    @property
+    def is_extrapolated(self) -> bool:
+        """Whether the efficiency was measured only with fewer workers."""
+        return self.spec != DDP and self.efficiency is not None and self.workers > WORKERS
+
+    def repeated(self, exchanges: float) -> Prediction:
+        """Turn the prediction for one exchange into the prediction for a step with several exchanges."""
+        return replace(self, step=exchanges * self.step, bytes=exchanges * self.bytes)
+
+
+@dataclass(frozen=True)
+class Ranking:
+    """The result of `rank`."""
+
+    plans: dict[str, Prediction]
+    """The predictions for DDP and for the RECOMMENDED specs, in this order and by name."""
+    alone: Prediction
+    """One host that trains with its own batches and without a network."""
+
+    @property
+    def ddp(self) -> Prediction:
+        return self.plans[DDP]
+
+    @property
+    def without_spec(self) -> Prediction:
+        """The plan that a run without a spec would probably take. In a run, the measured steps decide."""
+        rounded = best([self.plans[each.spec] for each in PRECISIONS])
+        return rounded if NOTABLE_FACTOR * rounded.time_to_loss <= self.ddp.time_to_loss else self.ddp
+
+    @property
+    def best(self) -> Prediction:
+        """The fastest plan, or an earlier plan that is about as fast."""
+        return best([plan for plan in self.plans.values() if plan.spec != FOR_DATA_BY_SITE])
+
+    @property
+    def much_faster(self) -> Prediction | None:
+        """The best spec with local steps, if it reaches a loss much sooner than a run without a spec."""
+        local = best([self.plans[each.spec] for each in LOCAL_STEPS])
+        return local if MUCH_FASTER * local.time_to_loss <= self.without_spec.time_to_loss else None
+
+    @property
+    def alone_is_faster(self) -> bool:
+        return self.alone.time_to_loss * (1 + TOLERANCE) < self.best.time_to_loss
+
+    def time_ratio(self, plan: Prediction) -> float:
+        """Return the time to a loss of a plan as a share of DDP's time."""
+        return plan.time_to_loss / self.ddp.time_to_loss
+
+    def repeated(self, exchanges: float) -> Ranking:
+        """Turn the ranking for one exchange into the ranking for a step with several exchanges."""
+        plans = {spec: plan.repeated(exchanges) for spec, plan in self.plans.items()}
+        return Ranking(plans, self.alone.repeated(exchanges))
+
+
+@cache
+def manifest_of(spec: str) -> Manifest:
+    """Return the manifest of a spec that the tables of efficiencies name, without compiling its kernels."""
+    return pipeline.manifest_of(source_of(spec), {}, "prediction")
+
+
+def rank(target: Target) -> Ranking:
+    """Predict DDP, the RECOMMENDED specs and one host alone.
+
+    Example:
+        >>> profile = estimated_profile(parameters, seconds=0.5, device="cuda")
+        >>> network = network_from_rates(1e9, latency=200e-6, per_machine=4)
+        >>> rank(Target(profile, network, workers=8)).without_spec.spec
+        'two_bits'
+    """
+    plans = {spec: predict_plan(spec, manifest_of(spec), target) for spec in (DDP, *RECOMMENDED)}
+    of_one_host = efficiency_of(ALONE, target.hosts) if target.hosts > 1 else None
+    return Ranking(plans, Prediction(ALONE, target.profile.iteration, 0.0, 0.0, 0, target.hosts, of_one_host))
+
+
+def predict_plan(spec: str, manifest: Manifest, target: Target) -> Prediction:
+    """Predict any plan. `spec` is the plan's name in the tables of efficiencies.
+
+    An asynchronous plan gets no efficiency, since its efficiency depends on the link.
+
+    Raises:
+        ModelError: RX0401, if no statement governs a parameter.
+    """
+    forecast, parameters = _forecast(manifest, target), parameters_of(target.profile)
+    step = forecast.seconds(target.network, processor_of(target.profile, target.network, target.cores))
+    sent, workers = _sent_bytes(forecast, target), forecast.schedule.workers
+    share = sent / (target.profile.shards * ddp_bytes(parameters, target.workers) or 1)
+    memory = planned_memory(
+        manifest, parameters, target.workers, target.network.per_machine, target.profile.shards
+    ).total
+    efficiency = None if manifest.has_asynchronous_exchanges else efficiency_of(spec, workers)
+    return Prediction(spec, step, sent, share, memory, workers, efficiency)
+
+
+def _forecast(manifest: Manifest, target: Target) -> Forecast:
+    """Return the forecast of a plan. A very large model gets larger buckets, since fewer are predicted faster."""
+    largest = BUCKETS_IN_A_MODEL * GROWTH_WITH_THE_MODEL * manifest.coded_bucket_bytes
+    growth = max(full_bytes(parameters_of(target.profile)) / largest, 1)
+    bucket, piece = int(growth * manifest.coded_bucket_bytes), int(growth * manifest.piece_bytes)
+    grown = msgspec.structs.replace(manifest, coded_bucket_bytes=bucket, piece_bytes=piece)
+    return Forecast(grown, target.profile, target.workers, target.network.per_machine)
+
+
+def _sent_bytes(forecast: Forecast, target: Target) -> float:
+    workers_share_links = 1 < target.hosts < forecast.schedule.workers
+    per_host = target.network.per_machine if workers_share_links else 1
+    return target.profile.shards * host_mean_bytes(forecast.schedule, per_host).size
+
+
+def efficiency_of(spec: str, workers: int) -> Efficiency | None:
+    """Return the efficiency of a spec with this number of workers, or None if it was not measured.
+
+    The efficiencies were measured with 4 workers. They are used for any number of workers, with one exception: with
+    local steps and more workers, the additional steps are assumed to grow with the number of other workers. So if 4
+    workers need 25 % more steps than DDP, 7 workers need 50 % more. With fewer than 4 workers a plan keeps its
+    efficiency, since its delay remains. The efficiency of ALONE is extrapolated in both directions.
+
+    Args:
+        spec: The name of the spec in the tables of efficiencies, or ALONE.
+        workers: The number of workers. A host that acts as one worker counts once.
+    """
+    if spec == DDP or (spec != ALONE and workers == 1):
+        return Efficiency(1.0, 1.0, 1.0)
+    if (efficiency := measured(spec)) is None:
+        return None
+    if spec != ALONE and (workers <= WORKERS or manifest_of(spec).keeps_replicas_equal):
+        return efficiency
+    growth = (workers - 1) / (WORKERS - 1)
+    return Efficiency(*(value / (value + growth * (1 - value)) for value in efficiency))

@@ -1,0 +1,464 @@
+"""Simulates the machine of one worker with discrete events: its cores, its kernels, its links and its exchange threads.
+
+An exchange thread processes pieces in the same order as runtime/engine/exchange_queue.cpp.
+"""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import math
+from collections import Counter, defaultdict, deque
+from collections.abc import Generator, Hashable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cache
+from itertools import groupby
+from typing import NamedTuple
+
+from relaxc.model.profile.profile import Profile
+from relaxc.plan.enums import ActionKind
+from relaxc.plan.manifest import CodecPlan, ExchangePlan
+from relaxc.plan.message_layout import Layout
+from relaxc.plan.routes import Kernel
+from relaxc.plan.schedule.plan_schedule import ScheduledBucket
+from relaxc.plan.schedule.routes import DEFAULT_BANDWIDTH, pipeline_depth, window_bytes
+from relaxc.plan.schedule.transfers import Action, Piece, TransferSchedule
+from relaxc.predict.network import LinearCost, Network, SharedLinks, all_reduce_cost, ring_utilization, shared_links
+from relaxc.predict.simulator.matrices import CPU_MATRICES, GPU_MATRICES, MatrixCosts
+from relaxc.predict.simulator.timeline import Activity
+
+SAME_TIME = 1e-12
+"""Seconds. Times with a smaller difference count as equal, because of rounding."""
+
+CORES = 2
+"""The cores of a worker, unless they are known: one for the training loop and one for the exchange."""
+
+
+@dataclass(frozen=True, slots=True)
+class Compute:
+    """Seconds of a core. The work appears in the timeline if it has a lane."""
+
+    seconds: float
+    lane: str
+    label: str
+    bucket: int = -1
+
+
+@dataclass(eq=False)
+class SimulatedEvent:
+    """Something that happens once, at `time`."""
+
+    time: float | None = None
+    """None until it has happened."""
+    waiting: list[Thread] = field(default_factory=list)
+
+
+Need = Compute | SimulatedEvent
+Thread = Generator[Need, None, None]
+
+
+@dataclass(eq=False, slots=True)
+class _Task:
+    """A thread that computes."""
+
+    thread: Thread
+    need: Compute
+    start: float
+    remaining: float
+
+
+class Simulator:
+    """Runs threads in simulated time. `spans` records their activities, in the order in which they ended.
+
+    A thread is a generator. It yields a `Compute` to use a core, or a `SimulatedEvent` to wait for this event.
+    If more threads compute than there are cores, they all become slower by the same factor.
+    """
+
+    def __init__(self, cores: int) -> None:
+        self.now = 0.0
+        self.spans: list[Activity] = []
+        self._cores = cores
+        self._runnable: list[Thread] = []
+        self._computing: list[_Task] = []
+        self._timers: list[tuple[float, int, SimulatedEvent]] = []
+        self._count = itertools.count()
+
+    def start(self, thread: Thread) -> None:
+        self._runnable.append(thread)
+
+    def set(self, event: SimulatedEvent) -> None:
+        """Let an event happen now, unless it has happened before."""
+        if event.time is None:
+            event.time = self.now
+            self._runnable += event.waiting
+            event.waiting = []
+
+    def at(self, time: float) -> SimulatedEvent:
+        """An event that happens at this time, or now if the time has passed."""
+        event = SimulatedEvent()
+        if time <= self.now + SAME_TIME:
+            event.time = self.now
+        else:
+            heapq.heappush(self._timers, (time, next(self._count), event))
+        return event
+
+    def run(self) -> None:
+        """Run until no thread can continue."""
+        while self._runnable or self._computing or self._timers:
+            if self._runnable:
+                self._advance(self._runnable.pop(0))
+                continue
+            speed = min(1.0, self._cores / len(self._computing)) if self._computing else 1.0
+            next_end = min((task.remaining for task in self._computing), default=math.inf) / speed
+            next_timer = self._timers[0][0] - self.now if self._timers else math.inf
+            self._pass_time(min(next_end, max(next_timer, 0.0)), speed)
+
+    def _advance(self, thread: Thread) -> None:
+        """Run a thread until it has to wait."""
+        for need in thread:
+            if isinstance(need, Compute) and need.seconds > 0:
+                self._computing.append(_Task(thread, need, self.now, need.seconds))
+                return
+            if isinstance(need, SimulatedEvent) and need.time is None:
+                need.waiting.append(thread)
+                return
+
+    def _pass_time(self, seconds: float, speed: float) -> None:
+        self.now += seconds
+        for task in self._computing:
+            task.remaining -= seconds * speed
+        ended = [task for task in self._computing if task.remaining <= SAME_TIME]
+        if ended:
+            self._computing = [task for task in self._computing if task.remaining > SAME_TIME]
+        for task in ended:
+            need = task.need
+            if need.lane:
+                self.spans.append(Activity(need.lane, task.start, self.now, need.label, need.bucket))
+            self._runnable.append(task.thread)
+        while self._timers and self._timers[0][0] <= self.now + SAME_TIME:
+            self.set(heapq.heappop(self._timers)[2])
+
+
+@dataclass(frozen=True)
+class Processor:
+    """The processor that runs the kernels of a worker."""
+
+    kernel: LinearCost
+    """A call of a kernel, by the bytes that it reads and writes."""
+    message: LinearCost
+    """The processor time that the sender and the receiver each spend on a message, for copies and system calls."""
+    matrices: MatrixCosts
+    cores: int = CORES
+    """With one core, computation, kernels and messages take turns."""
+
+
+CPU = Processor(LinearCost(2e-6, 1 / 8e9), LinearCost(30e-6, 0.5e-9), CPU_MATRICES)
+"""The rates are fitted to the results of benchmarks/steps/processor_time.py."""
+GPU = Processor(LinearCost(7e-6, 1 / 600e9), LinearCost(0.0, 0.0), GPU_MATRICES)
+"""The rates are estimates for a recent card. Messages cost the card no time."""
+FITTED_FACTOR = 2
+"""The kernels of the field `fitted` take this many times as long as the kernels of `4bit`, as measured on a CPU."""
+
+
+def processor_of(profile: Profile, network: Network, cores: int = CORES) -> Processor:
+    """Return the processor of a worker with this profile. With offload it is the CPU, and the model takes no core."""
+    if profile.device != "cuda":
+        return replace(CPU, cores=cores)
+    return GPU if network.offload is None else replace(CPU, cores=cores + 1)
+
+
+@dataclass(frozen=True, slots=True)
+class KernelCost:
+    """The seconds that a kernel spends on decoding and on encoding."""
+
+    decode: float
+    encode: float
+
+
+@dataclass(frozen=True)
+class KernelCosts:
+    """Estimates the seconds of kernels from their bytes. It assumes that the memory's bandwidth limits each kernel."""
+
+    processor: Processor
+    offload: LinearCost | None
+
+    def coding(self, codec: CodecPlan, elements: int) -> float:
+        """The cost of encoding a message, or of decoding one."""
+        factor = FITTED_FACTOR if any(field.wire.kind == "fitted" for field in codec.layout.fields) else 1
+        return self.processor.kernel.at(factor * elements * _bytes_of_an_element(codec.layout))
+
+    def route_kernel(self, kernel: Kernel, codec: CodecPlan, elements: int, inputs: int) -> KernelCost:
+        """The cost of a route's kernel, which decodes and adds its inputs and may encode the sum."""
+        cost = self.coding(codec, elements)
+        decode = cost * (min(inputs, 1) if kernel.checks else inputs)
+        if kernel.decodes or kernel.checks:
+            return KernelCost(decode, 0.0)
+        return KernelCost(decode, cost + (self.elementwise(elements, 2) if kernel.residual else 0.0))
+
+    def elementwise(self, elements: int, operands: int, real_bytes: int = 4) -> float:
+        """The cost of elementwise operations, which read or write each operand once."""
+        return self.processor.kernel.at(elements * operands * real_bytes)
+
+    def offload_copies(self, bucket: ScheduledBucket, operands: int = 1) -> float:
+        """The cost of copying this number of operands of a bucket between host and device; 0 without offload."""
+        return 0.0 if self.offload is None else operands * sum(self.offload.at(p.bytes) for p in bucket.members)
+
+
+@cache
+def _bytes_of_an_element(layout: Layout) -> float:
+    """The bytes of an element in f32 and in its message."""
+    elements = 1 << 16
+    return 4 + layout.bytes_of(elements) / elements
+
+
+class MessageRun(NamedTuple):
+    """Messages with the same tag that follow one another on a link."""
+
+    tag: Hashable
+    within_node: bool
+    sizes: list[int]
+    bucket: int
+
+
+class Links:
+    """Simulates messages. `message` is `Processor.message`.
+
+    All workers are assumed to do the same at the same time. So messages from peers are sent when this worker sends its
+    own messages with the same tag. A message keeps the link busy for the time of its bytes, and arrives after the
+    latency. Messages that follow one another on a link are simulated together, which keeps the simulation of many
+    workers fast.
+    """
+
+    def __init__(self, simulator: Simulator, network: Network, workers: int, message: LinearCost) -> None:
+        self._simulator = simulator
+        self.network = network
+        self._workers = workers
+        self._message = message
+        rate = network.rate if network.link.each else DEFAULT_BANDWIDTH
+        self.window = window_bytes(rate, network.cost(workers <= network.per_machine).fixed)
+        self._shared: dict[int, SharedLinks] = {}
+        self._sent: dict[Hashable, dict[bool, float]] = defaultdict(dict)
+        """When the messages with a tag were sent. The key True is the link within the node, False the other link."""
+        self._out_free: dict[bool, float] = defaultdict(float)
+        self._in_free: dict[bool, float] = defaultdict(float)
+        """When the links are free."""
+        self._all_reduce_ends = 0.0, 0.0
+        """When the last two all-reduces end. Gloo runs two at a time."""
+
+    def shared(self, exchange: ExchangePlan | None) -> SharedLinks:
+        """How the messages of an exchange share the link of the node. None stands for messages to all workers."""
+        if id(exchange) not in self._shared:
+            self._shared[id(exchange)] = shared_links(exchange, self._workers, self.network.per_machine)
+        return self._shared[id(exchange)]
+
+    def _cost(self, run: MessageRun, sharing: float) -> tuple[float, float]:
+        """The latency of messages and the seconds of their bytes. `sharing` workers share the link to other nodes."""
+        cost = self.network.cost(run.within_node)
+        return cost.fixed, cost.each * sum(run.sizes) * (1 if run.within_node else sharing)
+
+    def send(self, run: MessageRun, sharing: float, exchange_start: float) -> None:
+        """Send as soon as the link is free.
+
+        When an exchange starts, the receiver tells the sender that it is ready. Gloo sends no bytes before this notice
+        has arrived. So an exchange on the route `all` waits for the latency three times.
+        """
+        latency, seconds = self._cost(run, sharing)
+        free = max(self._simulator.now, self._out_free[run.within_node])
+        start = max(free, exchange_start + latency)
+        self._out_free[run.within_node] = self._sent[run.tag][run.within_node] = end = start + seconds
+        if start > free:
+            self._simulator.spans.append(Activity("latency", free, start, "latency", run.bucket))
+        self._simulator.spans.append(Activity("link", start, end, f"{sum(run.sizes)} bytes sent", run.bucket))
+        self._copy(start, run.sizes)
+
+    def receive(self, run: MessageRun, sharing: float) -> SimulatedEvent:
+        """Return an event that happens when all messages have arrived."""
+        latency, seconds = self._cost(run, sharing)
+        own = self._sent[run.tag]
+        sent = own.get(run.within_node, max(own.values(), default=self._simulator.now))
+        self._in_free[run.within_node] = end = max(sent, self._in_free[run.within_node] + seconds)
+        if end > sent + SAME_TIME:  # the link to this worker is slower or busier than the link from it
+            self._simulator.spans.append(Activity("link", sent, end, f"{sum(run.sizes)} bytes received", run.bucket))
+        self._simulator.spans.append(Activity("latency", end, end + latency, "latency", run.bucket))
+        self._copy(end + latency, run.sizes)
+        return self._simulator.at(end + latency)
+
+    def _copy(self, start: float, sizes: list[int]) -> None:
+        """Occupy a core with messages from the time `start` on."""
+
+        def thread() -> Thread:
+            yield self._simulator.at(start)
+            yield Compute(seconds, "", "wire")
+
+        if seconds := self._message.fixed * len(sizes) + self._message.each * sum(sizes):
+            self._simulator.start(thread())
+
+    def all_reduce(self, count: int, bucket: int) -> SimulatedEvent:
+        """All-reduce `count` bytes. Two concurrent all-reduces overlap their latency, but share the bandwidth."""
+        cost = all_reduce_cost(self.network, self._workers)
+        start = max(self._simulator.now, self._out_free[False])
+        end_if_alone = max(self._simulator.now, self._all_reduce_ends[0]) + cost.at(count)
+        end = self._out_free[False] = max(end_if_alone, start + cost.each * count)
+        self._all_reduce_ends = self._all_reduce_ends[1], end
+        # The ring alternates between sending and waiting. The timeline has the sum of each.
+        sent = start + cost.each * count * ring_utilization(self.network, self._workers)
+        self._simulator.spans.append(Activity("link", start, sent, f"all-reduce of {count} bytes", bucket))
+        self._simulator.spans.append(Activity("latency", sent, end, "latency", bucket))
+        self._copy(start, [count // self._workers] * 4 * (self._workers - 1))  # both ends of each step of the ring
+        return self._simulator.at(end)
+
+
+@dataclass(frozen=True, slots=True)
+class QueuedPiece:
+    """A piece of a bucket, or a whole bucket to all-reduce."""
+
+    bucket: int
+    piece: Piece | None
+    """None for an all-reduce."""
+    exchange: ExchangePlan | None
+    """None where no kernels run."""
+    dense_bytes: int = 0
+    """The bytes of the all-reduce."""
+
+    @property
+    def phases(self) -> int:
+        return 2 if self.piece is None else len(self.piece.phases)
+
+
+def queued_pieces(bucket: int, exchange: ExchangePlan, schedule: TransferSchedule) -> list[QueuedPiece]:
+    """The pieces of one transfer of a bucket."""
+    if schedule.dense_bytes:
+        return [QueuedPiece(bucket, None, None, schedule.dense_bytes)]
+    return [QueuedPiece(bucket, piece, exchange if exchange.codec else None) for piece in schedule.pieces]
+
+
+@dataclass(eq=False)
+class Work:
+    """One execution of an exchange for several buckets, as c10d::Work. The events are by bucket."""
+
+    pieces: Sequence[QueuedPiece]
+    ready: dict[int, SimulatedEvent] = field(default_factory=dict)
+    """The bucket may be sent."""
+    completed: dict[int, SimulatedEvent] = field(default_factory=dict)
+    """The result has arrived."""
+    all_completed: SimulatedEvent = field(default_factory=SimulatedEvent)
+
+    def __post_init__(self) -> None:
+        for piece in self.pieces:
+            self.ready.setdefault(piece.bucket, SimulatedEvent())
+            self.completed.setdefault(piece.bucket, SimulatedEvent())
+
+
+class Queue:
+    """Executes work in the order in which it is added."""
+
+    def __init__(self, simulator: Simulator, links: Links, costs: KernelCosts) -> None:
+        self._simulator = simulator
+        self._links = links
+        self._costs = costs
+        self._waiting: deque[Work] = deque()
+        self._added = SimulatedEvent()
+        simulator.start(self._run())
+
+    def push(self, work: Work) -> None:
+        self._waiting.append(work)
+        self._simulator.set(self._added)
+
+    def _run(self) -> Thread:
+        while True:
+            while not self._waiting:
+                self._added = SimulatedEvent()
+                yield self._added
+            work = self._waiting.popleft()
+            yield from _Execution(work, self._simulator, self._links, self._costs).run()
+            for event in work.completed.values():
+                self._simulator.set(event)
+            self._simulator.set(work.all_completed)
+
+
+class _Execution:
+    """Executes pieces as a pipeline.
+
+    Phase k of piece i belongs to slot i + k * depth. With a depth of 2, pieces 0, 1 and 2 start before piece 0 runs
+    phase 1. While the next bucket is not ready, the started pieces may advance by fewer than 2 * depth slots.
+    """
+
+    def __init__(self, work: Work, simulator: Simulator, links: Links, costs: KernelCosts) -> None:
+        self._work = work
+        self._simulator = simulator
+        self._links = links
+        self._costs = costs
+        self._pieces = work.pieces
+        self._depth = pipeline_depth(links.window, [p.piece.size if p.piece else 0 for p in work.pieces])
+        self._phase = [0] * len(self._pieces)
+        """The next phase of each piece."""
+        self._all_reduces: dict[int, SimulatedEvent] = {}
+        self._in_flight: list[tuple[float, int, int]] = []
+        """A heap with the slot, the next phase and the number of each started piece."""
+        self._unfinished = Counter(piece.bucket for piece in self._pieces)
+        """The number of unfinished pieces by bucket."""
+        self._started = 0
+        self._start_time = 0.0
+
+    def run(self) -> Thread:
+        if self._pieces:
+            yield self._next_ready()
+        self._start_time = self._simulator.now
+        while self._started < len(self._pieces) or self._in_flight:
+            if self._starts_next():
+                yield self._next_ready()
+                self._started += 1
+                yield from self._advance(self._started - 1)
+            else:
+                yield from self._advance(heapq.heappop(self._in_flight)[-1])
+
+    def _next_ready(self) -> SimulatedEvent:
+        return self._work.ready[self._pieces[self._started].bucket]
+
+    def _starts_next(self) -> bool:
+        """Whether the next piece starts before a started piece continues."""
+        slot = self._in_flight[0][0] if self._in_flight else math.inf
+        if self._started == len(self._pieces) or slot < self._started:
+            return False
+        return slot >= self._started + 2 * self._depth or self._next_ready().time is not None
+
+    def _advance(self, number: int) -> Thread:
+        """Do the next phase of a piece."""
+        queued, phase = self._pieces[number], self._phase[number]
+        if queued.piece is not None:
+            yield from self._actions(number, queued, queued.piece, queued.piece.phases[phase])
+        elif phase == 0:
+            self._all_reduces[number] = self._links.all_reduce(queued.dense_bytes, queued.bucket)
+        else:
+            yield self._all_reduces[number]
+        self._phase[number] = next_phase = phase + 1
+        if next_phase < queued.phases:
+            slot = math.inf if queued.piece is None else number + next_phase * self._depth  # all-reduces end last
+            heapq.heappush(self._in_flight, (slot, next_phase, number))
+            return
+        self._unfinished[queued.bucket] -= 1
+        if not self._unfinished[queued.bucket]:
+            self._simulator.set(self._work.completed[queued.bucket])
+
+    def _actions(self, number: int, queued: QueuedPiece, piece: Piece, actions: Iterable[Action]) -> Thread:
+        shared = self._links.shared(queued.exchange)
+        per_machine = self._links.network.per_machine
+        for (kind, tag, within_node), alike in groupby(actions, lambda a: (a.kind, a.tag, a.peer < per_machine)):
+            if kind in (ActionKind.RUN, ActionKind.CHECK):
+                yield from self._kernels(queued, alike)
+            elif kind in (ActionKind.SEND, ActionKind.RECEIVE):
+                sizes = [piece.buffers[action.buffer] for action in alike]
+                run = MessageRun((self, number, tag), within_node, sizes, queued.bucket)
+                if kind == ActionKind.SEND:
+                    self._links.send(run, shared.out, self._start_time)
+                else:
+                    yield self._links.receive(run, shared.into)
+
+    def _kernels(self, queued: QueuedPiece, actions: Iterable[Action]) -> Thread:
+        codec = None if queued.exchange is None else queued.exchange.codec
+        for action in actions:
+            if action.kernel is not None and codec is not None:
+                elements = sum(r.elements for r in action.ranges)
+                cost = self._costs.route_kernel(action.kernel, codec, elements, len(action.inputs))
+                yield Compute(cost.decode, "decode", action.kernel.label, queued.bucket)
+                yield Compute(cost.encode, "encode", action.kernel.label, queued.bucket)

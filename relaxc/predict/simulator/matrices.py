@@ -1,0 +1,62 @@
+"""Estimates the time of the functions of matrices from their floating-point operations."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import prod
+
+from relaxc.plan.extents import size_of
+from relaxc.plan.manifest import FusedKernelPlan
+from relaxc.plan.parameters import Parameter
+from relaxc.predict.network import LinearCost
+
+
+@dataclass(frozen=True)
+class MatrixCosts:
+    """The costs of torch's calls for one matrix in f32, in seconds."""
+
+    call: LinearCost
+    """Each call, by the elements of its arguments and of its result. The other costs are added to this one."""
+    product: LinearCost
+    """A product, by its floating-point operations."""
+    qr: LinearCost
+    """`orthonormal`, by the operations of a Householder QR decomposition that forms Q."""
+    svd: LinearCost
+    """`singular`, by the operations of a thin SVD."""
+
+    def seconds(self, kernel: FusedKernelPlan, members: Sequence[Parameter]) -> float:
+        """Return the time of a function of matrices for the parameters of a bucket."""
+        return 0.0 if kernel.writes_scalars else sum(self._of_parameter(kernel, p) for p in members)
+
+    def _of_parameter(self, kernel: FusedKernelPlan, parameter: Parameter) -> float:
+        plan = kernel.matrix
+        assert plan is not None
+        rows, columns = size_of(parameter, kernel.extent)
+        sizes = [size_of(parameter, argument.extent) for argument in plan.arguments]
+        seconds = self.call.at(rows * columns + sum(map(prod, sizes)))
+        short, long = sorted(sizes[0]) if sizes else (0, 0)
+        match plan.function:
+            case "@":
+                inner = sizes[0][0 if plan.arguments[0].is_transposed else 1]
+                return seconds + self.product.at(2 * rows * inner * columns)
+            case "orthonormal":
+                return seconds + self.qr.at(4 * short**2 * (long - short / 3))
+            case "singular":
+                return seconds + self.svd.at(short**2 * (6 * long + 20 * short))
+            case "newton_schulz":  # five iterations with three products each
+                return seconds + 5 * (2 * self.product.at(2 * long * short**2) + self.product.at(2 * short**3))
+        return seconds
+
+
+CPU_MATRICES = MatrixCosts(
+    LinearCost(30e-6, 1.5e-9), LinearCost(4e-6, 1 / 80e9), LinearCost(250e-6, 1 / 8e9), LinearCost(250e-6, 1 / 30e9)
+)
+"""The rates are fitted to the processor time of one x86 core, for matrices of up to 768 x 3072 elements."""
+GPU_MATRICES = MatrixCosts(
+    LinearCost(20e-6, 4 / 600e9),
+    LinearCost(7e-6, 1 / 15e12),
+    LinearCost(500e-6, 1 / 200e9),
+    LinearCost(5e-3, 1 / 200e9),
+)
+"""The rates are estimates for a recent card without TF32. A decomposition uses only a small part of a card."""

@@ -1,0 +1,308 @@
+"""Simulates the exchanges of programs: control flow, fused kernels, and exchanges in flight."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from relaxc.plan.enums import ControlKind, OperationKind, Shape, Stage
+from relaxc.plan.extents import resized
+from relaxc.plan.manifest import FusedKernelPlan, OperationPlan, PathPlan, ProgramPlan
+from relaxc.plan.scalar_expressions import evaluate
+from relaxc.plan.schedule.buckets import StaggerOffsets
+from relaxc.plan.schedule.control_flow import (
+    Control,
+    IterationControl,
+    LazyScalars,
+    StagePart,
+    early_parts,
+    set_finite,
+    stage_parts,
+)
+from relaxc.plan.schedule.memory_use import early_operands, stage_operands, stored_operands
+from relaxc.plan.schedule.plan_schedule import ScheduledBucket
+from relaxc.plan.schedule.routes import Peers, PeerSchedule
+from relaxc.plan.schedule.transfers import MessageCall, TransferSchedule
+from relaxc.predict.simulator.machine import Compute, KernelCosts, Queue, Simulator, Thread, Work, queued_pieces
+
+UNKNOWN_SETTING = 1.0
+"""The value of each setting of the optimizer, which a prediction doesn't know. No period depends on a setting."""
+SAMPLED_PERIODS = 8
+"""The number of mean periods of a random `every` to simulate."""
+
+
+@dataclass
+class SimulatedRound:
+    """An exchange of an `after async` that was started."""
+
+    number: int
+    t: int
+    """The iteration that started it."""
+    rounds: Mapping[int, int]
+    work: list[Work] = field(default_factory=list)
+
+    @property
+    def is_completed(self) -> bool:
+        return bool(self.work) and all(work.all_completed.time is not None for work in self.work)
+
+
+class SimulatedAsyncExchange:
+    """A simulated `AsyncBlock`. Peers are always ready, since all workers do the same at the same time."""
+
+    def __init__(self, queue: Queue) -> None:
+        self.queue = queue
+        self._started = 0
+        self.in_flight: SimulatedRound | None = None
+        self.applying: SimulatedRound | None = None
+
+    def poll_arrival(self, t: int, max_staleness: int | None) -> bool:
+        self.applying = None
+        current = self.in_flight
+        limit = math.inf if max_staleness is None else max_staleness
+        if current is not None and current.work and (current.is_completed or t - current.t >= limit):
+            self.applying = current
+            self.in_flight = None
+        return self.applying is not None
+
+    @property
+    def is_idle(self) -> bool:
+        return self.in_flight is None and self.applying is None
+
+    def start_round(self, t: int, rounds: Mapping[int, int]) -> int:
+        self.in_flight = SimulatedRound(self._started, t, dict(rounds))
+        self._started += 1
+        return self.in_flight.number
+
+
+class SimulatedGroup:
+    """Parameters that take the same path in every iteration. `flow` and `path` belong to the current iteration."""
+
+    def __init__(
+        self,
+        buckets: Sequence[ScheduledBucket],
+        offsets: StaggerOffsets,
+        exchanges: Mapping[int, SimulatedAsyncExchange],
+        seed: int,
+    ) -> None:
+        program = buckets[0].program
+        workers = buckets[0].workers
+        rank = buckets[0].rank
+        self.program = program
+        self.buckets = tuple(buckets)
+        self.async_exchanges = exchanges
+        self.peer_schedules = [PeerSchedule(t.exchange, workers, rank, seed) for t in program.transfers]
+        self._constants = {"workers": float(workers), "rank": float(rank)}
+        self._states: dict[str, float] = {}
+        self._paths = {path.predicate_values: path for path in program.paths}
+        self.t = _last_phase_block_start(program)
+        for state in program.states:
+            if state.shape == Shape.HOST_SCALAR:
+                self._states[state.name] = evaluate(state.initial, self._inputs())
+        self._control = Control(program.control, self._states, workers, seed)
+        self._control.async_blocks = exchanges
+        for block, offset in offsets:
+            self._control.start_staggered(block, offset)
+        self.flow = IterationControl(self.t, (), {0: self.t}, {})
+        self.path: PathPlan = program.paths[0]
+
+    def _inputs(self) -> _Inputs:
+        return _Inputs({**self._constants, **self._states, "t": float(self.t)})
+
+    def choose_path(self) -> Sequence[Work]:
+        """Evaluate the control flow of the next iteration. Return the exchanges that have to complete first."""
+        self.flow = self._control.evaluate(self.t)
+        self.path = self._paths[self.flow.predicate_values]
+        return [work for e in self.async_exchanges.values() if e.applying is not None for work in e.applying.work]
+
+    def commit(self) -> None:
+        values = LazyScalars(self.path.numbers, self._inputs(), read=lambda _: UNKNOWN_SETTING)
+        for state, last in self.path.states:
+            set_finite(self._states, state, values[last])
+        self.t += 1
+
+    def stage(self, name: Stage) -> tuple[OperationPlan, ...]:
+        return self.path.stage(name)
+
+    def peers(self, number: int) -> Peers:
+        """The peers of a transfer in this iteration. With `ready_pairs`, any neighbour will do."""
+        schedule = self.peer_schedules[number]
+        round = self.flow.rounds.get(self.program.transfers[number].block, 0)
+        pair = schedule.candidates and schedule.peers_among(round, schedule.candidates[:1])
+        return pair or schedule.peers_at(round)
+
+
+class _Inputs(dict[str, float]):
+    def __missing__(self, name: str) -> float:
+        return UNKNOWN_SETTING
+
+
+def _last_phase_block_start(program: ProgramPlan) -> int:
+    """The first iteration of the last `phase` block. Predictions are for this `phase` block."""
+    blocks = (c for c in program.control if c.kind == ControlKind.PHASE and c.parent < 0)
+    return max((block.end for block in blocks if block.end is not None), default=0)
+
+
+def periods(program: ProgramPlan, workers: int) -> list[int]:
+    """The number of iterations to simulate for each `every` of a program."""
+    scalars = _Inputs({"workers": float(workers), "t": 0.0})
+    for state in program.states:
+        if state.shape == Shape.HOST_SCALAR:
+            scalars[state.name] = evaluate(state.initial, scalars)
+    every = [c for c in program.control if c.kind == ControlKind.EVERY]
+    return [max(1, round(evaluate(c.value, scalars))) * (SAMPLED_PERIODS if c.how == "geometric" else 1) for c in every]
+
+
+Schedules = Callable[[ScheduledBucket, int, Peers], TransferSchedule]
+"""`ScheduledBucket.schedule` with a cache, which is kept for further iterations and networks."""
+
+
+def groups_of(buckets: Sequence[ScheduledBucket], seed: int, make_queue: Callable[[], Queue]) -> list[SimulatedGroup]:
+    """The lockstep groups of all buckets of programs. Each asynchronous block has its own queue."""
+    by_group: dict[tuple[int, Hashable], list[ScheduledBucket]] = {}
+    for bucket in buckets:
+        by_group.setdefault((bucket.body, bucket.group), []).append(bucket)
+    groups = []
+    for (_body, offsets), members in by_group.items():
+        blocks = sorted({t.block for t in members[0].program.transfers if t.asynchronous})
+        exchanges = {block: SimulatedAsyncExchange(make_queue()) for block in blocks}
+        groups.append(SimulatedGroup(members, offsets, exchanges, seed))  # type: ignore[arg-type]
+    return groups
+
+
+class Programs:
+    """Runs the stages of all lockstep groups, as worker/execution/executor.py does."""
+
+    def __init__(
+        self,
+        simulator: Simulator,
+        costs: KernelCosts,
+        queue: Queue,
+        schedules: Schedules,
+        groups: Sequence[SimulatedGroup],
+    ) -> None:
+        self._simulator = simulator
+        self._costs = costs
+        self._queue = queue
+        self._schedules = schedules
+        self.groups = tuple(groups)
+        self._in_flight: dict[tuple[int, int], deque[Work]] = defaultdict(deque)
+        """By bucket and transfer."""
+
+    def choose_paths(self) -> Thread:
+        for group in self.groups:
+            for work in group.choose_path():
+                yield work.all_completed
+
+    def commit(self) -> None:
+        for group in self.groups:
+            group.commit()
+
+    def stage(self, name: Stage) -> Thread:
+        started = [group for group in self.groups if name == Stage.BACKWARD and group.path.overlaps]
+        if self._costs.offload is not None:
+            for group in self.groups:
+                for bucket in group.buckets:
+                    yield from self.copies(bucket, len(stage_operands(group, name, group in started)))
+        for starting in stage_parts(self.groups, name, self._exchange_key, started):
+            for _, operations in self._by_bucket(starting):
+                yield from operations
+
+    def copies(self, bucket: ScheduledBucket, operands: int) -> Thread:
+        """With offload, wait until this number of operands of a bucket is copied between host and device."""
+        if seconds := self._costs.offload_copies(bucket, operands):
+            yield Compute(seconds, "compute", "offload", bucket.number)
+
+    def early_buckets(self) -> Iterator[tuple[ScheduledBucket, int, Thread]]:
+        """Start the exchanges of the backward pass. Yield (bucket, number of operands to offload, work that sends)."""
+        for starting in early_parts(self.groups, self._exchange_key):
+            fetched = {b.number: len(early_operands(part.group)) for part in starting for b in part.group.buckets}
+            yield from ((bucket, fetched[bucket.number], send) for bucket, send in self._by_bucket(starting))
+
+    def _exchange_key(self, group: SimulatedGroup, number: int) -> Hashable:
+        """Return a key that is equal for the transfers of several groups that are sent as one exchange."""
+        transfer = group.program.transfers[number]
+        bucket = group.buckets[0]
+        if transfer.asynchronous:  # each group has its own
+            return bucket.number, number
+        round = group.flow.rounds[transfer.block]
+        return bucket.body, -1 - number, group.peer_schedules[number].round_of(round), round % transfer.copies
+
+    def _by_bucket(self, starting: Sequence[StagePart[SimulatedGroup]]) -> Iterator[tuple[ScheduledBucket, Thread]]:
+        work = None if starting[0].transfer is None else self._start_exchange(starting, starting[0].transfer)
+        for part, bucket in sorted(((s, b) for s in starting for b in s.group.buckets), key=lambda sb: sb[1].number):
+            yield bucket, self._run_part(part, bucket, work)
+
+    def _run_part(self, part: StagePart[SimulatedGroup], bucket: ScheduledBucket, work: Work | None) -> Thread:
+        yield from self._operations(part.group, bucket, part.operations)
+        if work is not None and bucket.number in work.ready:
+            self._simulator.set(work.ready[bucket.number])
+
+    def _start_exchange(self, starting: Sequence[StagePart[SimulatedGroup]], number: int) -> Work:
+        group = starting[0].group
+        transfer = group.program.transfers[number]
+        buckets = sorted((b for part in starting for b in part.group.buckets), key=lambda b: b.number)
+        pieces = (queued_pieces(b.number, transfer.exchange, self._schedule(group, number, b)) for b in buckets)
+        work = Work([piece for of_bucket in pieces for piece in of_bucket])
+        for bucket in buckets:
+            self._in_flight[bucket.number, number].append(work)
+        if not transfer.asynchronous:
+            self._queue.push(work)
+            return work
+        exchange = group.async_exchanges[transfer.block]
+        assert exchange.in_flight is not None
+        exchange.in_flight.work.append(work)
+        exchange.queue.push(work)
+        return work
+
+    def _schedule(self, group: SimulatedGroup, number: int, bucket: ScheduledBucket) -> TransferSchedule:
+        return self._schedules(bucket, number, group.peers(number))
+
+    def _operations(
+        self, group: SimulatedGroup, bucket: ScheduledBucket, operations: Sequence[OperationPlan]
+    ) -> Thread:
+        for operation in operations:
+            yield from self._operation(group, bucket, operation)
+        if self._costs.offload is not None:
+            yield from self.copies(bucket, len(stored_operands(group.program, operations)))
+
+    def _operation(self, group: SimulatedGroup, bucket: ScheduledBucket, operation: OperationPlan) -> Thread:
+        if operation.kind == OperationKind.COMPUTE:
+            yield from self._fused_kernel(group, bucket, group.program.fused_kernels[operation.number])
+        elif operation.kind == OperationKind.FINISH and not group.program.transfers[operation.number].asynchronous:
+            yield from self._wait(bucket, operation)
+
+    def _wait(self, bucket: ScheduledBucket, operation: OperationPlan) -> Thread:
+        in_flight = self._in_flight[bucket.number, operation.number]
+        if in_flight:
+            work = in_flight.popleft() if operation.delayed else in_flight.pop()
+            if bucket.number in work.completed:
+                yield work.completed[bucket.number]
+
+    def _fused_kernel(self, group: SimulatedGroup, bucket: ScheduledBucket, plan: FusedKernelPlan) -> Thread:
+        operands = len(plan.kernels[0].operands)
+        if plan.matrix is not None:
+            seconds = self._costs.processor.matrices.seconds(plan, bucket.members)
+            yield Compute(seconds, "compute", plan.matrix.label, bucket.number)
+        elif plan.encodes is not None:
+            for call in self._schedule(group, plan.encodes, bucket).encodes:
+                is_weight_itself = plan.sends_weight_in_place and len(call.ranges) == 1
+                if not is_weight_itself:
+                    yield self._message_call(group, plan.encodes, call, operands, "encode", bucket)
+        elif plan.decodes is not None:
+            for call in self._schedule(group, plan.decodes, bucket).decodes:
+                yield self._message_call(group, plan.decodes, call, operands, "decode", bucket)
+        else:
+            elements = sum(resized(p, plan.extent).elements for p in bucket.members)
+            seconds = self._costs.elementwise(elements, operands, bucket.members[0].real_bytes)
+            yield Compute(seconds, "compute", plan.label, bucket.number)
+
+    def _message_call(
+        self, group: SimulatedGroup, number: int, call: MessageCall, operands: int, lane: str, bucket: ScheduledBucket
+    ) -> Compute:
+        codec = group.program.transfers[number].exchange.codec
+        assert codec is not None
+        elements = sum(r.elements for r in call.ranges)
+        seconds = self._costs.coding(codec, elements) * (1 if lane == "encode" else len(call.buffers))
+        return Compute(seconds + self._costs.elementwise(elements, operands - 1), lane, lane, bucket.number)

@@ -1,1 +1,0 @@
-"""Process groups, and the handling of failed exchanges."""

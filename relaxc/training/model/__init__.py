@@ -1,1 +1,0 @@
-"""The user's model and optimizers, as the runtime reads them."""

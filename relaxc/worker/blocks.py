@@ -1,0 +1,49 @@
+"""Implements the context manager `AttachedPlan.consensus`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from relaxc.base.log import logger
+from relaxc.worker.consensus import Tensors
+from relaxc.worker.resume import restart_if_loaded
+from relaxc.worker.worker import Phase, Worker
+
+
+@contextmanager
+def consensus(worker: Worker) -> Iterator[None]:
+    """See AttachedPlan.consensus."""
+    if worker.phase is Phase.CONSENSUS:
+        yield
+        return
+    worker.finish_skipped_step()
+    worker.training.drop_gathered_weights()
+    call = worker.consensus.collective_call()
+    try:
+        means = {} if call is None else _average_replicas(worker, call)
+        with worker.within(Phase.CONSENSUS), worker.consensus.replaced(means):
+            yield
+    finally:
+        worker.programs.resume_async()
+        worker.programs.accept_weights()
+        worker.training.drop_gathered_weights()
+
+
+def _average_replicas(worker: Worker, call: str) -> Tensors:
+    """Return the average of the replicas, after all asynchronous exchanges have completed. Collective."""
+    restart_if_loaded(worker)
+    worker.connection.failures.loop.enter_call(call)
+    worker.programs.end_interrupted_steps()
+    means = None
+    if not worker.is_void:
+        with worker.connection.collective(call):
+            worker.programs.complete()
+            worker.programs.quiesce()
+            means = worker.consensus.average(worker.connection.remaining_groups)
+    worker.connection.failures.share_void_step()
+    if means is not None and not worker.is_void:
+        return means
+    # A second attempt could wait in vain: other workers may have got the average and gone on.
+    logger.warning("consensus() could not average, since the members change: it uses this worker's weights")
+    return {}

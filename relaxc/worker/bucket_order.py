@@ -1,0 +1,67 @@
+"""Puts the buckets into the order in which the gradients have arrived, if the model has no trace."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import msgspec
+import torch
+
+from relaxc.comm.failure import FailureMonitor
+from relaxc.plan.manifest import ModelTrace, WeightUse
+from relaxc.plan.schedule.plan_schedule import Schedule
+from relaxc.worker.connection import ConnectedPlan, ScheduledPlan
+from relaxc.worker.setup.checks import AttachOptions
+from relaxc.worker.setup.consistency import failing_together
+from relaxc.worker.setup.scheduling import schedule_model
+from relaxc.worker.setup.steps import join_workers, make_connection
+
+OBSERVED_STEP = 2
+"""The step whose order of gradients counts. In the first step, DDP's buckets don't yet follow the backward pass."""
+
+
+def lacks_order(plan: ConnectedPlan, options: AttachOptions) -> bool:
+    """Return whether a named spec has no trace, although the order of its buckets matters. All workers agree."""
+    checked, scheduled, connection = plan
+    manifest, schedule = scheduled.manifest, scheduled.schedule
+    if manifest.trace is not None and not manifest.trace.failure:
+        return False
+    if options.is_fault_tolerant or manifest.has_asynchronous_exchanges or not checked.training.optimizers:
+        return False
+    in_backward = [*connection.gradients.buckets, *connection.programs.early_buckets]
+    # Parameters of different statements or types never share a bucket, so the order matters only within one kind.
+    kinds = {(bound.bucket.body, bound.bucket.dtype) for bound in in_backward}
+    return schedule.workers > 1 and len(in_backward) > len(kinds)
+
+
+def schedule_in_order(plan: ConnectedPlan, own_order: Sequence[int]) -> ScheduledPlan | None:
+    """Schedule the plan in the order of rank 0. Return None if that gives the same buckets. Collective.
+
+    `own_order` has the numbers of the parameters, in the order in which this process has got their gradients.
+    """
+    checked, scheduled, connection = plan
+    with connection.collective():
+        order = connection.groups.gather(list(own_order) if connection.groups.rank == 0 else [])[0]
+    if not order:
+        return None
+    shares = {checked.parameters.parameters[number].name: place / len(order) for place, number in enumerate(order)}
+    trace = ModelTrace({name: WeightUse(share, 1 - share) for name, share in shares.items()}, is_observed=True)
+    manifest, old = msgspec.structs.replace(scheduled.manifest, trace=trace), scheduled.schedule
+    new, _ = schedule_model(manifest, checked.parameters, checked.training.optimizers, old.workers, old.rank)
+    return None if _members(new) == _members(old) else replace(scheduled, manifest=manifest, schedule=new)
+
+
+def _members(schedule: Schedule) -> list[set[int]]:
+    return [set(bucket.parameters) for bucket in schedule.buckets]
+
+
+def connect_again(ended: ConnectedPlan, scheduled: ScheduledPlan, options: AttachOptions) -> ConnectedPlan:
+    """Connect the workers of a plan that has ended, with other buckets. Collective."""
+    checked, old = ended.checked, ended.connection
+    if checked.device.type == "cuda":
+        torch.cuda.empty_cache()  # NCCL allocates outside of torch's cache, which may fill the device.
+    groups = join_workers(scheduled.manifest, options, has_runtime=True, gloo=old.groups.gloo)
+    with failing_together(groups):
+        new = make_connection(checked, scheduled, options, groups, FailureMonitor(groups), old.window, old.transport)
+    return ConnectedPlan(checked, scheduled, new)

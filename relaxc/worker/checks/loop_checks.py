@@ -1,0 +1,64 @@
+"""Runs the checks of misuse.py and replica_checks.py at the events of the training loop."""
+
+from __future__ import annotations
+
+from relaxc.worker.checks.misuse import WATCHED_ITERATIONS, StepChecks, first_checks
+from relaxc.worker.checks.replica_checks import EqualReplicas, FiniteValues, ResumedReplica, can_drop_rounds
+from relaxc.worker.connection import ConnectedPlan
+from relaxc.worker.setup.checks import AttachOptions
+
+
+class LoopChecks:
+    """The checks of one connection. `number` is the number of an optimizer."""
+
+    def __init__(self, plan: ConnectedPlan, options: AttachOptions) -> None:
+        checked, scheduled, connection = plan
+        training = checked.training
+        self.steps = [StepChecks(training, scheduled, connection, n) for n in range(len(training.optimizers))]
+        self.replicas = EqualReplicas(training.optimizers, options, scheduled, connection)
+        self.resumed = ResumedReplica(training.optimizers, scheduled)
+        self._connection = connection
+        self._first = first_checks(training.optimizers, options.group, scheduled, connection)
+        """The checks of the first steps, by optimizer."""
+        self._iterations = 0
+        watches_rounds = can_drop_rounds(scheduled) and not options.is_fault_tolerant
+        self._finite_values = FiniteValues(training, checked.parameters.local) if watches_rounds else None
+
+    def before_first_pass(self) -> None:
+        """Compare the loaded values, before the first training pass since a step or a load."""
+        if self.resumed.expected:
+            self.resumed.compare()
+        self.replicas.compare_after_load()
+
+    def before_update(self, number: int) -> None:
+        for check in self._first.get(number, ()):
+            check.pre_update()
+
+    def after_update(self, number: int) -> None:
+        self.steps[number].post_step()
+        self.before_programs_end(number)
+        for check in self._first.get(number, ()):
+            check.post_update()
+
+    def before_programs_end(self, number: int) -> None:
+        """Run the checks that are due before the programs end a step that was made or skipped."""
+        programs = self._connection.programs.for_optimizer(number)
+        self.replicas.note_exchange(programs)
+        if self._finite_values is not None and programs is not None:
+            self._finite_values.check_round(programs, self._connection)
+
+    def end_step(self, number: int) -> None:
+        """Run the checks that are due after the programs have ended a step that was made or skipped."""
+        if number == len(self.steps) - 1:
+            self.replicas.end_iteration()
+
+    def end_iteration(self) -> None:
+        self._iterations += 1
+        self.resumed.expected = {}  # after a step, the checkpoint's checksums no longer apply
+        if self._iterations == WATCHED_ITERATIONS:
+            self._first = {}
+
+    def state_loaded(self) -> None:
+        self.resumed.expected = {}
+        for step_checks in self.steps:
+            step_checks.state_loaded()

@@ -1,0 +1,368 @@
+"""Checks that the values of a replica are finite, completely resumed, and equal where the plan keeps them equal."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain, compress
+from typing import Any, NoReturn
+from zlib import crc32
+
+import torch
+import torch.distributed as dist
+
+from relaxc.base.log import advise, logger
+from relaxc.base.torch_compat.tensors import norm_of_each, tree_leaves
+from relaxc.comm.collectives import checksum, checksums
+from relaxc.errors import ExchangeError
+from relaxc.model.parameters import is_plain, local_part
+from relaxc.model.training_objects import TrainingObjects, optimizer_settings
+from relaxc.plan.enums import OperationKind, Shape
+from relaxc.worker.checks.drift import make_sketch, relative_drift
+from relaxc.worker.connection import Connection, ScheduledPlan
+from relaxc.worker.execution.optimizer_programs import OptimizerPrograms
+from relaxc.worker.setup.checks import AttachOptions
+from relaxc.worker.state.entries import majority, replicated_values
+
+CHECKSUM_TAG = 16
+"""No other message of the group `control` has this tag."""
+
+LARGEST_NORM = 1e18
+"""A larger gradient or weight counts as not finite, since its square would soon overflow in an optimizer."""
+DROPPED_ROUNDS = 3
+"""A worker raises an error if its weights aren't finite in this many rounds in a row."""
+ITERATIONS_BETWEEN_CHECKS = 10
+"""Weights that were finite are not read again for this many iterations."""
+REMEDY = "look at the data and the hardware of this worker, or lower the learning rate"
+
+CHECKSUM = "checksum/"
+"""The start of the keys that `ResumedReplica` adds to the state of a plan."""
+OWN_FILE = "save the model and the optimizer of each worker in its own file"
+
+
+@dataclass
+class PendingComparison:
+    """Checksums that are in flight."""
+
+    moment: str
+    """When the checksums were computed, as words for errors and log lines."""
+    facts: dict[str, list[str]]
+    """The values from which this worker's checksum was computed, by their kind."""
+    rows: torch.Tensor
+    """i64[workers, n]: the checksum of each worker, followed by the bytes of its sketch if the drift is measured."""
+    messages: list[dist.Work]
+    remaining: int = 0
+    """The iterations until the comparison."""
+
+
+class EqualReplicas:
+    """Sends a checksum to all other workers every `check_every` iterations, in the next iteration with an exchange.
+
+    The checksums are compared when the result of that exchange is due, so the check adds no wait for a slow worker.
+    In a fault-tolerant run, a worker in the minority makes the step void, and so gets the majority's state.
+
+    If the weights differ between workers, a sketch of them travels with the checksum, and gives the `drift`.
+    """
+
+    def __init__(
+        self, optimizers: Sequence[torch.optim.Optimizer], options: AttachOptions, scheduled: ScheduledPlan,
+        connection: Connection,
+    ) -> None:  # fmt: skip
+        self._optimizers = optimizers if scheduled.weights_with("replicated") else ()
+        self._scheduled, self._connection = scheduled, connection
+        programs, workers = connection.programs, connection.groups.workers
+        is_synchronous = not programs or scheduled.manifest.exchanges_gradients or programs.is_synchronous
+        self._period = options.check_every if is_synchronous and workers > 1 else 0
+        self._interval = None if options.is_fault_tolerant else 0
+        """`iteration // check_every` at the last checksum. In a fault-tolerant run it is None until the first
+        exchange, because a worker that joins may skip the iterations before that exchange."""
+        self._due: int | None = None
+        """The number of the current iteration, if it sends the checksums."""
+        self._weights_differ = workers > 1 and bool(scheduled.weights_with("local", "runs"))
+        self._sketch: torch.Tensor | None = None
+        self.drift: float | None = None
+        """The distance between the replicas at the latest comparison, or None if it is not known."""
+        self._pending: PendingComparison | None = None
+        self.was_loaded = False
+        """Set when all workers have loaded a state, so that the next pass compares the replicas."""
+        self.is_outvoted = False
+
+    def stop(self) -> None:
+        """Send no further checksums."""
+        self._period, self.drift = 0, None
+
+    def compare_after_load(self) -> None:
+        """Compare the replicas after a load. Called at the next training pass, since loads may come in any order."""
+        if self.was_loaded:
+            self.was_loaded = False
+            self.compare_now("after a checkpoint was loaded")
+
+    def note_exchange(self, programs: OptimizerPrograms | None) -> None:
+        """Decide whether this iteration sends the checksums. `programs` belong to a step that is made or skipped.
+
+        The sketch is taken now, before the programs go on, since the replicas are farthest apart before an exchange.
+        """
+        if not self._period:
+            return
+        if self._scheduled.manifest.exchanges_gradients:
+            iteration = self._connection.gradients.passes
+        elif programs is not None and any(group.starts_exchange for group in programs.lockstep_groups):
+            iteration = programs.t + 1
+        else:
+            return
+        before, self._interval = self._interval, iteration // self._period
+        if before not in (None, self._interval):
+            self._due = iteration
+            self._sketch = make_sketch(self._scheduled.parameters.local, iteration) if self._weights_differ else None
+
+    def end_iteration(self) -> None:
+        """Send or compare the checksums if they are due.
+
+        Raises ExchangeError (RX0605) if the replicas differ, and the run is not fault-tolerant.
+        """
+        iteration, self._due = self._due, None
+        if iteration is not None:
+            self.finish()
+            delay = self._scheduled.manifest.longest_delay
+            self._send(f"after iteration {iteration}", iteration, delay, self._sketch)
+        if self._pending is not None:
+            self._pending.remaining -= 1
+            if self._pending.remaining < 0:
+                self.finish()
+
+    def compare_now(self, moment: str) -> None:
+        """Compare the replicas and the numbers of their iterations, between two iterations. Collective."""
+        if self._period:
+            groups = () if self._scheduled.manifest.exchanges_gradients else self._connection.programs.lockstep_groups
+            iteration = groups[0].t if groups else self._connection.gradients.passes
+            self._interval = iteration // self._period
+            self.finish()
+            self._send(moment, iteration, 0)
+            self.finish()
+
+    def _send(self, moment: str, iteration: int, delay: int, sketch: torch.Tensor | None = None) -> None:
+        """Start to exchange the checksums."""
+        groups, failures = self._connection.groups, self._connection.failures
+        if failures.is_void:
+            return
+        values = replicated_values(self._scheduled, self._connection)
+        facts = {
+            "iteration": [f"iteration {iteration}"],
+            "settings": optimizer_settings(self._optimizers),
+            "values": list(map(str, checksums([tensor for _, tensor in values]).tolist())),
+        }
+        own = torch.tensor([crc32(repr(facts).encode())], dtype=torch.int64, device="cpu")
+        rows = (own if sketch is None else torch.cat([own, sketch.view(torch.int64)])).repeat(groups.workers, 1)
+        with failures.collective(iteration=lambda: iteration - 1, reraise=True):
+            messages = groups.start_gather(rows, CHECKSUM_TAG)
+        self._pending = PendingComparison(moment, facts, rows, messages, delay)
+
+    def finish(self) -> None:
+        """Wait for the checksums in flight, and compare them."""
+        pending, self._pending, connection = self._pending, None, self._connection
+        if pending is None:
+            return
+        with connection.failures.collective(iteration=lambda: connection.gradients.passes - 1, reraise=True):
+            for message in pending.messages:
+                connection.groups.collective(partial(lambda work: work, message), sent=0)
+            totals, sketches = pending.rows[:, 0].tolist(), pending.rows[:, 1:]
+            are_equal = len(set(totals)) == 1
+            if sketches.numel():
+                self.drift = relative_drift(sketches.contiguous().view(torch.float32))
+            elif not self._weights_differ:  # The checksums cover all weights.
+                self.drift = 0.0 if are_equal else None
+            if are_equal:
+                return
+            if connection.failures.is_fault_tolerant:
+                self._leave_if_outvoted(totals, pending.moment)
+            else:
+                self._refuse(totals, pending)
+
+    def _leave_if_outvoted(self, totals: list[int], moment: str) -> None:
+        """Make the step void if this worker is in the minority.
+
+        With the checksums 7, 7 and 9, only rank 2 does so. If rank 0 did so too, rank 2 might not have received all
+        checksums yet, and would not learn that it is in the minority.
+        """
+        common, rank = majority(totals), self._connection.groups.rank
+        if totals[rank] != common:
+            self.is_outvoted = True
+            self._connection.failures.void_step("this replica differs from the majority")
+        if totals[rank] != common or rank == totals.index(common):
+            minority = ", ".join(str(other) for other, total in enumerate(totals) if total != common)
+            winner = "the majority" if 2 * totals.count(common) > len(totals) else f"rank {totals.index(common)}"
+            logger.warning("replicas differ %s: rank %s takes over the state of %s", moment, minority, winner)
+
+    def _refuse(self, totals: list[int], pending: PendingComparison) -> NoReturn:
+        """Raises RX0605 with the first difference between the majority and another worker. Collective."""
+        all_facts, common = self._connection.groups.gather(pending.facts), majority(totals)
+        good, bad = totals.index(common), next(rank for rank, total in enumerate(totals) if total != common)
+        kind = next(kind for kind in pending.facts if all_facts[good][kind] != all_facts[bad][kind])
+        pairs = enumerate(zip(all_facts[good][kind], all_facts[bad][kind], strict=False))
+        number, (usual, other) = next(((n, pair) for n, pair in pairs if pair[0] != pair[1]), (0, ("fewer", "more")))
+        both = f"{pending.moment}: rank {good} has {usual}, rank {bad} has {other}"
+        if kind == "iteration":
+            raise ExchangeError("RX0605", f"the workers differ {both}", "load the files of one step on all workers")
+        if kind == "settings":
+            raise ExchangeError(
+                "RX0605", f"the optimizers differ {both}",
+                "step schedulers alike on all workers; give ReduceLROnPlateau a loss that is averaged over them",
+            )  # fmt: skip
+        name, _ = replicated_values(self._scheduled, self._connection)[number]
+        raise ExchangeError(
+            "RX0605",
+            f"replicas differ {pending.moment}: {name} of rank {bad} differs from its value on "
+            f"rank {good}",
+            "look for code that changes weights, gradients or the optimizer on some workers only; use the same "
+            "kind of device and the same build of torch on all workers",
+        )  # fmt: skip
+
+
+@torch.no_grad()
+def _norms(weights: Sequence[torch.Tensor] = (), others: Sequence[torch.Tensor] = ()) -> list[float]:
+    """Return the Euclidean norm of each weight, and then the sum of the magnitudes of each other tensor.
+
+    Tensors of one kind share their operators, and the host waits once for each device.
+    """
+    tensors = [*weights, *others]
+    kinds: dict[torch.device, dict[tuple[torch.dtype, int], list[int]]] = {}
+    for number, tensor in enumerate(tensors):
+        order = 2 if number < len(weights) else 1
+        kinds.setdefault(tensor.device, {}).setdefault((tensor.dtype, order), []).append(number)
+    norms: dict[int, float] = {}
+    for device_kinds in kinds.values():
+        stacked = []
+        for (_, order), numbers in device_kinds.items():
+            kind_norms = norm_of_each([tensors[n] for n in numbers], order)
+            stacked.append(torch.stack(kind_norms).double())
+        norms.update(zip(chain(*device_kinds.values()), torch.cat(stacked).tolist(), strict=True))
+    return [norms[number] for number in range(len(tensors))]
+
+
+def _are_finite(weights: Sequence[torch.Tensor] = (), others: Sequence[torch.Tensor] = ()) -> list[bool]:
+    """Return for each tensor whether it is finite. The norm of a weight must also be below LARGEST_NORM."""
+    return [norm < (LARGEST_NORM if n < len(weights) else math.inf) for n, norm in enumerate(_norms(weights, others))]
+
+
+class FiniteValues:
+    """Tells whether the weights, buffers and optimizer states of this worker are finite.
+
+    Weights and buffers that already aren't finite at attach, such as masks, are ignored.
+
+    A program drops an update of its states that isn't finite. That is right for a single overflow. But a worker that
+    sent such values in each round would stop the progress of all workers, while their losses stay finite.
+    """
+
+    def __init__(self, training: TrainingObjects, weights: Sequence[torch.Tensor]) -> None:
+        self._training = training
+        self._weights = list(compress(weights, _are_finite(weights)))
+        buffers = dict(self._buffers())
+        self._exempt = buffers.keys() - compress(buffers, _are_finite(others=list(buffers.values())))
+        self._finite_at, self._dropped = -math.inf, 0
+        """The iteration in which `check_round` has last found finite weights, and the dropped rounds since then."""
+
+    def weights_are_finite(self) -> bool:
+        return all(_are_finite(self._weights))
+
+    def all_are_finite(self) -> bool:
+        states = [list(optimizer.state.values()) for optimizer in self._training.optimizers]
+        buffers = [buffer for name, buffer in self._buffers() if name not in self._exempt]
+        return all(_are_finite(self._weights, _summable([states, buffers])))
+
+    def check_round(self, programs: OptimizerPrograms, connection: Connection) -> None:
+        """Raises ExchangeError (RX0701) if this worker's weights aren't finite in several rounds in a row."""
+        if 0 <= (t := programs.t) - self._finite_at < ITERATIONS_BETWEEN_CHECKS:
+            return
+        if not any(group.path.numbers_of(OperationKind.START) for group in programs.lockstep_groups):
+            return
+        if self.weights_are_finite():
+            self._finite_at, self._dropped = t, 0
+            return
+        self._dropped += 1
+        if self._dropped == DROPPED_ROUNDS:
+            connection.failures.report_not_finite(t)
+            raise ExchangeError(
+                "RX0701", f"the weights of rank {connection.groups.rank} were not finite in {DROPPED_ROUNDS} rounds in "
+                "a row, so the workers have dropped the results of these rounds",
+                f"resume from the last checkpoint. Unless the log names the gradients of another rank, {REMEDY}; with "
+                "a membership it would take over a healthy state",
+            )  # fmt: skip
+
+    def _buffers(self) -> Iterator[tuple[str, torch.Tensor]]:
+        buffers = ((name, local_part(buffer)) for name, buffer in self._training.model.named_buffers())
+        return ((name, buffer) for name, buffer in buffers if _is_summable(buffer))
+
+
+def _is_summable(tensor: torch.Tensor) -> bool:
+    return is_plain(tensor) and tensor.is_floating_point() and tensor.element_size() > 1
+
+
+def _summable(state: Any) -> list[torch.Tensor]:
+    tensors = (local_part(leaf) for leaf in tree_leaves(state) if isinstance(leaf, torch.Tensor))
+    return list(filter(_is_summable, tensors))
+
+
+def can_drop_rounds(scheduled: ScheduledPlan) -> bool:
+    """Whether a program drops a round whose values aren't finite. Other plans give a loss of NaN, as DDP does."""
+    programs = (b.program for b in scheduled.manifest.bodies if b.program and b.replication != "replicated")
+    return any(p.transfers and any(state.shape == Shape.TENSOR for state in p.states) for p in programs)
+
+
+class ResumedReplica:
+    """Adds checksums to a state, and compares them at the first iteration after the state was loaded.
+
+    The comparison waits until then because a loop may load the model, the optimizer and the plan in any order.
+
+    Most tools assume equal replicas: torch.distributed.checkpoint keeps one copy of each key, and loops save on rank 0.
+    """
+
+    def __init__(self, optimizers: Sequence[torch.optim.Optimizer], scheduled: ScheduledPlan) -> None:
+        self._optimizers, self._parameters = optimizers, scheduled.parameters
+        self._rank, workers = scheduled.hosts.rank, scheduled.schedule.workers
+        self._replicas_differ = workers > 1 and bool(scheduled.weights_with("local", "runs"))
+        part, parts = self._parameters.part
+        self._key_end = f".{scheduled.grouping or workers}.{part}.{parts}/rank{self._rank}"
+        """A checksum is valid only for the same workers and the same part of a sharded model."""
+        self.expected: dict[str, int] = {}
+
+    def checksums(self) -> dict[str, int]:
+        """Return the entries for the state of the plan."""
+        return {f"{CHECKSUM}{kind}{self._key_end}": value for kind, value in self._current().items()}
+
+    def expect(self, state: Mapping[str, Any]) -> None:
+        """Note the checksums of a loaded state."""
+        keys = {kind: f"{CHECKSUM}{kind}{self._key_end}" for kind in ("weights", "optimizers")}
+        # A value that already matches is not checked again: a schedule-free optimizer changes it before the pass.
+        current = self._current()
+        self.expected = {
+            kind: state[key] for kind, key in keys.items() if key in state and state[key] != current.get(kind)
+        }
+
+    def compare(self) -> None:
+        """Raises ExchangeError (RX0674) if the weights differ from the `expected` weights."""
+        expected, self.expected = self.expected, {}
+        differ = {kind for kind, value in self._current().items() if value != expected.get(kind, value)}
+        if "weights" in differ:
+            raise ExchangeError(
+                "RX0674", f"rank {self._rank} resumes with other weights than it had when the plan's state was saved; "
+                "by this plan each worker has its own",
+                f"{OWN_FILE}; to start anew from common weights, don't load the plan's state",
+            )  # fmt: skip
+        if differ:
+            advise(f"rank {self._rank} resumes with another state of the optimizer than it had: {OWN_FILE}")
+
+    def _current(self) -> dict[str, int]:
+        if not self._replicas_differ:
+            return {}
+        sums = {"weights": int(checksum(self._parameters.local))}
+        # An optimizer casts the states that it loads to the dtype of their parameter.
+        states = [
+            local_part(value).to(parameter.dtype)
+            for optimizer in self._optimizers
+            for parameter, state in optimizer.state.items()
+            for value in state.values()
+            if type(value) in {torch.Tensor, type(parameter)} and value.shape == parameter.shape
+        ]
+        return sums | ({"optimizers": int(checksum(states))} if states else {})

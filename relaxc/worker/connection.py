@@ -1,0 +1,238 @@
+"""The results of the three steps of `plan.attach` (setup/steps.py)."""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, NamedTuple
+from zlib import crc32
+
+import torch
+
+from relaxc.build import native
+from relaxc.comm.failure import FailureMonitor
+from relaxc.comm.process_groups import ProcessGroups
+from relaxc.comm.transport import TransportChoice
+from relaxc.model.parameters import ModelParameters
+from relaxc.model.training_objects import OptimizerGroup, TrainingObjects
+from relaxc.plan.manifest import BodyPlan, Manifest
+from relaxc.plan.schedule.hosts import Placement
+from relaxc.plan.schedule.mean_bytes import host_mean_bytes, own_mean_bytes
+from relaxc.plan.schedule.plan_schedule import Schedule, schedule_plan
+from relaxc.plan.schedule.shares import Shares, shares_of
+from relaxc.worker.exchange.gradients import GradientBuckets
+from relaxc.worker.exchange.host_mean import HostMean
+from relaxc.worker.exchange.host_shares import HostShares
+from relaxc.worker.exchange.kernel_calls import BoundBucket
+from relaxc.worker.execution.plan_programs import PlanPrograms
+
+
+@dataclass(frozen=True)
+class LoadedKernels:
+    """The plan's kernels for the device of the model, or for the CPU if this worker offloads."""
+
+    library: str | None
+    """The path of the kernels for a CPU. None if there are none, or if they run on another device."""
+    device_library: native.DeviceLibrary | None
+    """The kernels for a GPU. None for a CPU."""
+    copy_stream: torch.Stream | None = None
+    """The stream that copies gradients to the host. None unless this worker offloads."""
+    warning: str = ""
+    """Why this worker offloads, if the user has not asked for it."""
+
+
+@dataclass(frozen=True)
+class CheckedModel:
+    """The result of `check_model`: a model that the plan can serve. It doesn't depend on other workers."""
+
+    compiled: Manifest
+    training: TrainingObjects
+    parameters: ModelParameters
+    kernels: LoadedKernels
+    warnings: tuple[str, ...]
+
+    @property
+    def offloads(self) -> bool:
+        """Whether the model is on an accelerator, and the plan's kernels and memory are on the host."""
+        return self.kernels.copy_stream is not None
+
+    @property
+    def device(self) -> torch.device:
+        """The device of the plan's kernels, states and messages."""
+        return torch.device("cpu") if self.offloads else self.parameters.device
+
+
+@dataclass(frozen=True)
+class ScheduledPlan:
+    """The result of `prepare`: the buckets and messages of one rank among a number of workers."""
+
+    manifest: Manifest
+    parameters: ModelParameters
+    schedule: Schedule
+    optimizer_groups: tuple[OptimizerGroup, ...]
+    """The optimizer group of each parameter."""
+    hosts: Placement
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def worker_hosts(self) -> Placement | None:
+        """The hosts, if each host is one worker of the schedule. None if each process is a worker."""
+        return self.hosts if self.schedule.workers < len(self.hosts.by_rank) else None
+
+    @cached_property
+    def shares(self) -> Shares | None:
+        """The shares of the processes, if each host is one worker and the plan only compresses gradients."""
+        return shares_of(self.manifest, self.parameters.parameters, self.worker_hosts)
+
+    @cached_property
+    def own_schedule(self) -> Schedule:
+        """The schedule of this process's share. Without shares it is the schedule of the worker."""
+        whole = self.schedule
+        if self.shares is None:
+            return whole
+        return schedule_plan(
+            self.manifest, self.parameters.parameters, whole.workers, whole.rank, parts=self.shares.parts
+        )
+
+    @cached_property
+    def workers(self) -> Placement:
+        """The worker of each process, as a placement in which each worker counts as one host."""
+        return self.worker_hosts or Placement.of_size(self.schedule.workers, 1, self.schedule.rank)
+
+    @property
+    def grouping(self) -> int:
+        """A checksum of which processes form each worker, for checkpoints. It is 0 if each process is a worker."""
+        return 0 if self.worker_hosts is None else crc32(str(self.worker_hosts.by_rank).encode())
+
+    @cached_property
+    def host_factor(self) -> float:
+        """The bytes that leave this host for each byte that this worker sends in an exchange."""
+        if self.worker_hosts is not None or len(self.hosts.local) == 1:
+            return 1.0
+        return host_mean_bytes(self.schedule, len(self.hosts.local)).size / max(own_mean_bytes(self.schedule).size, 1)
+
+    @cached_property
+    def bodies_by_name(self) -> dict[str, BodyPlan]:
+        """The body that governs each parameter."""
+        pairs = zip(self.parameters.parameters, self.schedule.bodies, strict=True)
+        return {parameter.name: self.manifest.bodies[body] for parameter, body in pairs}
+
+    @cached_property
+    def has_local_gradients(self) -> bool:
+        """Whether some gradients differ between the workers after backward()."""
+        return not all(body.has_replicated_gradient for body in self.manifest.bodies)
+
+    def weights_with(self, *replications: str) -> list[torch.Tensor]:
+        """Return this rank's weights of the bodies whose `BodyPlan.replication` is one of `replications`."""
+        bodies = zip(self.schedule.bodies, self.parameters.local, strict=True)
+        return [tensor for body, tensor in bodies if self.manifest.bodies[body].replication in replications]
+
+
+@dataclass
+class HostConnection:
+    """Connects the processes of a host that is one worker."""
+
+    mean: HostMean | HostShares
+    groups: ProcessGroups
+    matching: ProcessGroups | None
+    """Connects this process with the matching process of each other host. With shares it carries the gradient exchange,
+    and is None if the share is empty. Otherwise only the leaders have it, for the messages about local values."""
+    leader_bytes: int = 0
+    """The bytes that the leader of this host has sent over `matching`. The followers count them too."""
+
+    @property
+    def all_groups(self) -> list[ProcessGroups]:
+        return [self.groups] if self.matching is None else [self.groups, self.matching]
+
+
+@dataclass(eq=False)
+class Connection:
+    """The result of `connect`: the objects that exchange values with one set of connected workers."""
+
+    groups: ProcessGroups
+    failures: FailureMonitor
+    sources: tuple[native.GradientSource, ...]
+    """The weights of each parameter, and its gradient while the plan may use it."""
+    buckets: tuple[BoundBucket, ...]
+    """The buckets of gradients and the buckets of programs, with their memory."""
+    gradients: GradientBuckets
+    """The gradient exchange. It has its own queue, so it never waits behind a delayed exchange of a program."""
+    programs: PlanPrograms
+    """Empty if no parameter has a program."""
+    transport: TransportChoice
+    window: int
+    """The most bytes that a worker has in flight over Gloo."""
+    host: HostConnection | None = None
+    """None if each process is a worker."""
+    _finalizer: weakref.finalize[..., Connection] | None = None
+
+    @property
+    def all_groups(self) -> list[ProcessGroups]:
+        return [self.groups, *(self.host.all_groups if self.host else ())]
+
+    @property
+    def remaining_groups(self) -> ProcessGroups:
+        """The groups of the workers that take part. An asynchronous plan may have gone on without some workers."""
+        exchanges = self.programs.async_exchanges
+        return self.groups if exchanges is None else exchanges.groups
+
+    def collective(self, name: str = "", reraise: bool = False) -> AbstractContextManager[None]:
+        """Run a block that needs other workers. See FailureMonitor.collective."""
+        return self.failures.collective(name, lambda: self.gradients.passes, reraise)
+
+    def attempt(self, call: Callable[..., None], *arguments: Any) -> None:
+        """Call `call(*arguments)`, unless the step is void. With a membership, a lost worker makes the step void."""
+        if not self.failures.is_fault_tolerant:
+            call(*arguments)
+        elif not self.failures.is_void:
+            with self.failures.collective():
+                call(*arguments)
+
+    # --- the threads
+
+    def start(self) -> None:
+        """Start the remaining threads. All threads stop at the latest when this object is freed."""
+        engines = [*([self.host.mean.engine] if self.host else []), self.gradients.engine]
+        queues = [*engines, *filter(None, [self.programs.async_exchanges]), self.programs.engine]
+        self._finalizer = weakref.finalize(self, _stop, queues, self.failures)
+        self.failures.start()
+        if self.programs.async_exchanges is not None:
+            self.programs.async_exchanges.start()
+
+    @property
+    def is_stopped(self) -> bool:
+        return self._finalizer is None or not self._finalizer.alive
+
+    def stop(self) -> None:
+        """End the threads."""
+        if self._finalizer is not None:
+            self._finalizer()
+
+    def close(self) -> None:
+        """End the threads, and close the connections."""
+        self.stop()
+        if self.failures.is_fault_tolerant:
+            self.groups.abort()  # `lazy_gloo` says why
+        for groups in self.all_groups:
+            groups.close()
+
+
+def _stop(queues: Sequence[Any], failures: FailureMonitor) -> None:
+    if not threading.main_thread().is_alive():  # A script for DDP never calls detach().
+        for engine in (queue for queue in queues if isinstance(queue, native.Engine)):
+            failures.deliver_at_exit(engine.drain)
+    for queue in queues:
+        queue.stop()
+    failures.stop()
+
+
+class ConnectedPlan(NamedTuple):
+    """The results of all three steps. A `Worker` starts from them."""
+
+    checked: CheckedModel
+    scheduled: ScheduledPlan
+    connection: Connection

@@ -1,0 +1,141 @@
+"""Runs the reduce-scatter and the all-gather of a host, in place in the gradients (see relaxc/plan/schedule/shares.py).
+
+As in host_mean.py, a process starts a piece and then completes the piece before it. So two buffers serve all pieces,
+and all processes launch their messages in the same order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import torch
+
+from relaxc.base.torch_compat.tensors import copy_each
+from relaxc.build import native
+from relaxc.model.parameters import flat_view
+from relaxc.plan.schedule.shares import PIECES_IN_FLIGHT, HostPiece, Shares
+from relaxc.plan.schedule.transfers import Area
+from relaxc.worker.exchange.buffers import real_type
+from relaxc.worker.exchange.gradients import TAG
+from relaxc.worker.exchange.messages import buffers_of, runtime_piece
+
+
+class BoundPiece:
+    """A piece with its memory and its two jobs. The lists of views have a tensor for each range of the piece."""
+
+    def __init__(self, piece: HostPiece, engine: native.Engine, memory: torch.Tensor, dtype: torch.dtype) -> None:
+        self.piece = piece
+        areas = {Area.TRANSIENT: memory[: sum(piece.buffers)]}
+        self.reduce_scatter, self.all_gather = (
+            engine.make_exchange([runtime_piece(each, buffers_of(each, areas))])
+            for each in (piece.reduce_scatter(), piece.all_gather())
+        )
+        values = areas[Area.TRANSIENT].view(dtype)
+        sizes = [each.elements for each in piece.ranges]
+        self.views = list(torch.split(values[: sum(sizes)], sizes))
+        self.gradients: list[torch.Tensor] = []
+        """The views of the gradients, during a pass."""
+        first_own = len(sizes) - len(piece.chunks[piece.own])
+        self.of_peers, self.own = slice(first_own), slice(first_own, None)
+        self.summands = values[sum(sizes[self.of_peers]) :].view(len(piece.chunks), piece.own_elements)
+        """The values of all processes for the own chunk. The first row is the memory of the own views."""
+
+    def read(self, part: slice) -> None:
+        if views := self.views[part]:
+            copy_each(views, self.gradients[part])
+
+    def write(self, part: slice) -> None:
+        if views := self.views[part]:
+            copy_each(self.gradients[part], views)
+
+
+class HostShares:
+    """Runs the pieces on `engine`, which connects the processes of the host. Its buffers are on `device`."""
+
+    def __init__(
+        self,
+        engine: native.Engine,
+        device: torch.device,
+        sources: Sequence[native.GradientSource],
+        buckets: Sequence[Sequence[int]],
+        shares: Shares,
+    ) -> None:
+        """`sources` have the whole parameters, and `buckets` the numbers of the parameters in the gradient exchange."""
+        self.engine = engine
+        self.buckets = buckets
+        self.started = 0
+        """The number of buckets that this pass has started."""
+        self.own_sources = tuple(
+            native.GradientSource(source.parameter, flat_view(source.local).narrow(0, r.first, r.elements), r.first)
+            for source, r in zip(sources, shares.own, strict=True)
+        )
+        """This process's share of each parameter. The exchange between the hosts reads and writes these gradients."""
+        self._sources = sources
+        self._shares = shares
+        # All processes get equal weights. With two hosts of 1 and 3 processes, each process adds 2/4 of its gradient,
+        # and the mean over the two hosts makes that 1/4.
+        self._factor = shares.hosts.count / len(shares.hosts.by_rank)
+        pieces = shares.pieces(buckets)
+        size = max(sum(piece.buffers) for piece in pieces)
+        memory = [torch.empty(size, dtype=torch.uint8, device=device) for _ in range(PIECES_IN_FLIGHT)]
+        self._pieces: list[list[BoundPiece]] = [[] for _ in buckets]
+        for number, piece in enumerate(pieces):
+            dtype = sources[buckets[piece.bucket][0]].local.dtype
+            self._pieces[piece.bucket].append(BoundPiece(piece, engine, memory[number % PIECES_IN_FLIGHT], dtype))
+        self._in_flight: BoundPiece | None = None
+
+    def send(self, count: int, iteration: int) -> Iterator[Sequence[int]]:
+        """Start to reduce-scatter the first `count` buckets. Yield the parameters whose shares have got their means."""
+        while self.started < count:
+            gradients = {p: self._lend_share(p) for p in self.buckets[self.started]}
+            self.started += 1
+            for bound in self._pieces[self.started - 1]:
+                bound.gradients = [gradients[r.parameter].narrow(0, r.first, r.elements) for r in bound.piece.ranges]
+                bound.read(slice(None))
+                self.engine.start(bound.reduce_scatter, iteration, tag=TAG)
+                averaged = self._complete_mean()
+                self._in_flight = bound
+                yield averaged
+
+    def finish(self, iteration: int) -> Iterator[Sequence[int]]:
+        """Like `send` for all buckets, but also wait for the last piece."""
+        yield from self.send(len(self.buckets), iteration)
+        self.started = 0
+        yield self._complete_mean()
+
+    def _lend_share(self, parameter: int) -> torch.Tensor:
+        """Give the own source of a parameter its part of the gradient, and return the whole gradient as a flat view."""
+        gradient, own = self._sources[parameter].grad, self._shares.own[parameter]
+        assert gradient is not None
+        flat = flat_view(gradient)
+        self.own_sources[parameter].grad = flat.narrow(0, own.first, own.elements)
+        return flat
+
+    def _complete_mean(self) -> Sequence[int]:
+        """Write the means of the piece in flight. Return the parameters of its bucket, if it is the last piece."""
+        bound, self._in_flight = self._in_flight, None
+        if bound is None:
+            return ()
+        self.engine.wait_reusable(bound.reduce_scatter)
+        bound.summands[0].copy_(bound.summands.sum(0, dtype=real_type(bound.piece.dtype)).mul_(self._factor))
+        bound.write(bound.own)
+        return self.buckets[bound.piece.bucket] if bound is self._pieces[bound.piece.bucket][-1] else ()
+
+    def gather(self, bucket: int, iteration: int) -> None:
+        """All-gather a bucket whose share has its result. After the last bucket, all gradients are complete."""
+        for bound in self._pieces[bucket]:
+            bound.read(bound.own)
+            self.engine.start(bound.all_gather, iteration, tag=TAG)
+            self._complete_gather()
+            self._in_flight = bound
+        for parameter in self.buckets[bucket]:
+            self.own_sources[parameter].grad = None
+        if bucket == len(self.buckets) - 1:
+            self._complete_gather()
+
+    def _complete_gather(self) -> None:
+        bound, self._in_flight = self._in_flight, None
+        if bound is not None:
+            self.engine.wait_reusable(bound.all_gather)
+            bound.write(bound.of_peers)
+            bound.gradients = []

@@ -1,0 +1,86 @@
+"""Runs a function of matrices on the memory of a bucket, one parameter after the other."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+
+from relaxc.plan.enums import WHOLE, Extent, OperandKind
+from relaxc.plan.extents import size_of
+from relaxc.plan.manifest import GRAD, WEIGHT, FusedKernelPlan, Operand
+from relaxc.plan.matrices import as_matrix, compute, full_precision
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.random_numbers import matrix_key
+from relaxc.worker.exchange.buffers import F8, F8_SCALE, real_type
+from relaxc.worker.exchange.kernel_calls import BoundBucket, BufferVersions
+
+ALIGNMENT = 64
+"""The alignment of torch's own memory in bytes. At other addresses MKL adds in another order than the interpreter."""
+
+
+class MatrixCall:
+    """A function of matrices that is bound to the buffers of a bucket. The buffers must have memory when it is made."""
+
+    def __init__(self, bucket: BoundBucket, kernel: FusedKernelPlan, versions: BufferVersions, seed: int) -> None:
+        assert kernel.matrix is not None
+        self._bucket, self._plan, self._extent = bucket, kernel.matrix, kernel.extent
+        self._versions, self._seed = versions, seed
+        self._real = real_type(bucket.dtype)
+        (target,) = kernel.writes
+        if kernel.writes_scalars:
+            side = WHOLE.index(self._plan.function)
+            self._numbers = bucket.memory.of(target, 0).tensor
+            self._lengths = self._numbers.new_tensor([size_of(p, WHOLE)[side] for p in bucket.members])
+            return
+        self._results = [(p, self._view(target, p, kernel.extent)) for p in bucket.members]
+        self._readers = [[self._reader(a.operand, p, a.extent) for a in self._plan.arguments] for p in bucket.members]
+
+    @torch.no_grad()
+    def run(self, iteration: int) -> None:
+        plan, device = self._plan, self._bucket.device
+        if plan.function in WHOLE:
+            self._numbers.copy_(self._lengths)
+            return
+        label = f"relaxc::{plan.label}/bucket{self._bucket.number}"
+        with torch.profiler.record_function(label), full_precision(device):
+            for (p, result), readers in zip(self._results, self._readers, strict=True):
+                pairs = zip(plan.arguments, readers, strict=True)
+                matrices = [
+                    (as_matrix(_contiguous_and_aligned(read()), p, a.extent), a.is_transposed) for a, read in pairs
+                ]
+                dense = _contiguous_and_aligned(result)
+                key = matrix_key(self._seed, iteration, plan.random_id, p.number)
+                arguments = [matrix.T if is_transposed else matrix for matrix, is_transposed in matrices]
+                compute(plan.function, arguments, as_matrix(dense, p, self._extent), key)
+                if dense is not result:
+                    result.copy_(dense)
+
+    def _view(self, operand: Operand, parameter: Parameter, extent: Extent) -> torch.Tensor:
+        """Return the elements of a parameter in one of the plan's buffers."""
+        flat = self._bucket.memory.of(operand, self._versions.get(operand, 0)).view(parameter.number)
+        return self._like_weight(flat, parameter) if extent == WHOLE else flat
+
+    def _like_weight(self, flat: torch.Tensor, parameter: Parameter) -> torch.Tensor:
+        weight = self._bucket.kernel_sources[parameter.number].local
+        return flat.as_strided(weight.shape, weight.stride())
+
+    def _reader(self, operand: Operand, parameter: Parameter, extent: Extent) -> Callable[[], torch.Tensor]:
+        """Return a function that gives an argument in the arithmetic type. Each step may replace the user's tensors."""
+        bucket, real = self._bucket, self._real
+        source = bucket.kernel_sources[parameter.number]
+        if operand == WEIGHT:
+            return lambda: source.local.to(real)
+        if operand == GRAD:
+            return lambda: torch.zeros_like(source.local, dtype=real) if source.grad is None else source.grad.to(real)
+        if operand.kind == OperandKind.OPTIMIZER:
+            return lambda: self._like_weight(bucket.optimizer_state(operand, parameter.number), parameter).to(real)
+        view = self._view(operand, parameter, extent)
+        return (lambda: view.to(real) / F8_SCALE) if view.dtype == F8 else (lambda: view)
+
+
+def _contiguous_and_aligned(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the tensor, or a copy if it has another memory order, or if it isn't aligned on a CPU."""
+    if tensor.is_cpu and tensor.data_ptr() % ALIGNMENT:
+        return tensor.clone(memory_format=torch.contiguous_format)
+    return tensor.contiguous()

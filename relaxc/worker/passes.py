@@ -1,0 +1,140 @@
+"""Follows the gradients from the end of a backward pass to the step that uses them.
+
+With local gradients one worker may drop its gradients and skip the step alone, for example because their norm is
+large. The other workers then wait for its part of the step's exchanges, so `Passes` reports the skip.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import torch
+
+from relaxc.base.log import advise
+from relaxc.base.torch_compat.sharded_parameter import local_gradient, set_local_gradient
+from relaxc.build import native
+from relaxc.model.parameters import change_mark
+from relaxc.model.training_objects import add_momentum_buffers
+from relaxc.plan.manifest import Manifest
+from relaxc.worker.connection import ConnectedPlan
+
+UNCAPPED_FEEDBACK = (
+    "two backward passes have exchanged their gradients without a step between them. If the loop drops the gradients "
+    "of a pass, the spec's error feedback still applies their rounding error. Run such a pass within no_sync(), or "
+    "take a spec with `feedback = capped`, such as four_bits"
+)
+
+
+class UnusedGradient(NamedTuple):
+    """The gradient of one parameter, as a backward pass has left it."""
+
+    parameter: torch.Tensor
+    gradient: weakref.ref[torch.Tensor]
+    mark: object
+
+
+class Passes:
+    """Notices a backward pass that no step follows, and prepares the gradients for a step."""
+
+    def __init__(self, plan: ConnectedPlan) -> None:
+        self._sources = plan.connection.sources
+        self._optimizers = plan.checked.training.optimizers
+        self._programs = programs = plan.connection.programs
+        has_exchanges = any(group.program.transfers for group in programs.lockstep_groups)
+        self._awaited = [s.parameter for each in programs.per_optimizer for s in each.sources] if has_exchanges else []
+        """The parameters for whose steps other workers may wait."""
+        self._unused: UnusedGradient | None = None
+        """The gradient of one of `_awaited`, after a pass that no step has followed."""
+        self._hidden: dict[int, list[tuple[torch.Tensor, torch.Tensor | None]]] = {}
+        """By optimizer, the gradients that its running step must not see."""
+        self.has_changed_state = False
+        """Whether a backward pass has changed the state of the plan, and no step has followed."""
+        self.passes_since_step = 0
+        """The passes outside of no_sync() since the last step of the model's own optimizers."""
+        self._has_uncapped_feedback = _has_uncapped_feedback(plan.scheduled.manifest)
+
+    # --- skipped steps
+
+    def after_backward(self, has_exchanged: bool) -> None:
+        self.has_changed_state = has_exchanged
+        self.passes_since_step += 1
+        if self.passes_since_step == 2 and self._optimizers and self._has_uncapped_feedback:
+            advise(UNCAPPED_FEEDBACK)
+        gradients = ((p, p.grad) for p in self._awaited if p.grad is not None)
+        self._unused = next((UnusedGradient(p, weakref.ref(g), change_mark(g)) for p, g in gradients), None)
+
+    @property
+    def awaits_step(self) -> bool:
+        """Whether neither a step of any optimizer nor a skip has followed the last pass outside no_sync()."""
+        return self._unused is not None
+
+    def has_skipped(self) -> bool:
+        """Between two passes, whether the loop has cleared the gradients of the last pass without using them."""
+        unused = self._unused
+        if unused is None or change_mark(unused.parameter.grad) == unused.mark or not self._may_skip():
+            return False
+        return not any(g is not None and bool(g.any()) for g in map(local_gradient, self._awaited))
+
+    def has_skipped_late(self) -> bool:
+        """At the end of a pass, whether the loop has called zero_grad() between this forward and backward pass."""
+        unused = self._unused
+        if unused is None or unused.gradient() is unused.parameter.grad:
+            return False
+        return self._may_skip()
+
+    def _may_skip(self) -> bool:
+        """Whether a dropped pass counts as a skipped step.
+
+        A program that runs in backward() repeats its stage or raises an error. If the weights have changed, the loop
+        has used the gradients without a step, as SAM does.
+        """
+        has_changed = any(programs.versions.changed_since_backward for programs in self._programs.per_optimizer)
+        return not (self._programs.has_backward_stage or has_changed)
+
+    def expect_no_step(self) -> None:
+        """Don't report a skipped step for the last pass. In a GAN, a pass of the critic may serve the generator."""
+        self._unused = None
+        self.has_changed_state = False
+
+    # --- steps
+
+    @contextmanager
+    def lending_gradients(self) -> Iterator[None]:
+        """Within the block, let the kernels read and write `.grad` of the parameters."""
+        lent = [local_gradient(source.parameter) for source in self._sources]
+        for source, gradient in zip(self._sources, lent, strict=True):
+            source.grad = gradient
+        try:
+            yield
+        finally:
+            for source, gradient in zip(self._sources, lent, strict=True):
+                if source.grad is not gradient:
+                    set_local_gradient(source.parameter, source.grad)
+                source.grad = None
+
+    def hide(self, number: int, sources: Sequence[native.GradientSource]) -> None:
+        """Set `.grad` to None, so that optimizer `number` skips `sources`, as every optimizer of torch then does.
+
+        A fused SGD also gets the momentum buffers that it would otherwise miss.
+        """
+        self.unhide(number)
+        self._hidden[number] = [(source.parameter, source.parameter.grad) for source in sources]
+        for source in sources:
+            source.parameter.grad = None
+        optimizer = self._optimizers[number]
+        for group in optimizer.param_groups:
+            if group.get("fused") and group.get("momentum") and len(optimizer.state) < len(self._sources):
+                add_momentum_buffers(optimizer, group)
+
+    def unhide(self, number: int) -> None:
+        for parameter, gradient in self._hidden.pop(number, ()):
+            parameter.grad = gradient
+
+
+def _has_uncapped_feedback(manifest: Manifest) -> bool:
+    """Whether a backward pass adds to residuals whose size has no limit."""
+    exchanges = (exchange for body in manifest.bodies if body.has_replicated_gradient for exchange in body.exchanges)
+    return any(e.feedback != "none" and not e.is_capped and e.codec for e in exchanges)

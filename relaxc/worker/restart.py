@@ -1,0 +1,65 @@
+"""Lets all workers restart a plan together, after a load or with a new optimizer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from relaxc.errors import ExchangeError
+from relaxc.model.parameters import gather_over_replica
+from relaxc.worker.worker import Worker
+
+RESTART_TAG = 17
+"""No other message of the group `control` has this tag."""
+EARLY_RESTARTS = 10
+"""A plan with delayed gradients raises an error after this many restarts in a row without an applied gradient."""
+
+
+def gather_for_restart(worker: Worker, call: str, value: Any) -> list[Any]:
+    """Wait until all workers are about to restart, and return the `value` of each process. Collective.
+
+    `call` names the cause of the restart in errors. No asynchronous round starts until the plan has restarted.
+
+    Raises ExchangeError (RX0603) if another worker trains on instead.
+    """
+    of_replica = gather_over_replica(value, worker.checked.parameters)
+    worker.connection.failures.loop.enter_call(call)
+    with worker.connection.collective(call):
+        worker.programs.quiesce(applies_received_rounds=False)
+        groups = worker.connection.remaining_groups
+        # These messages have their own tag. Gloo would pair a collective call with another call of a worker that
+        # trains on, and abort the process.
+        messages = groups.start_gather(torch.zeros(groups.workers, 1, device="cpu"), RESTART_TAG)
+        while messages:
+            groups.collective(messages.pop, sent=0)
+        return [each for values in groups.gather(of_replica) for each in values]
+
+
+def prepare_new_start(worker: Worker, call: str) -> None:
+    """Give all workers the average of their weights, after `gather_for_restart`. Collective.
+
+    Raises ExchangeError (RX0616) if the plan restarts so often that it applies no gradient.
+    """
+    _count_restart(worker, call)
+    worker.training.drop_gathered_weights()
+    with worker.connection.collective(call):
+        worker.programs.end_interrupted_steps()
+        worker.consensus.average_weights(worker.connection.remaining_groups)
+
+
+def _count_restart(worker: Worker, call: str) -> None:
+    progress = worker.progress
+    delay = max(
+        (body.staleness or 0 for body in worker.scheduled.manifest.bodies if body.has_replicated_gradient), default=0
+    )
+    if steps := progress.iterations - progress.restarted_at:
+        progress.early_restarts = progress.early_restarts + 1 if 0 < steps <= delay else 0
+    progress.restarted_at = progress.iterations
+    if progress.early_restarts >= EARLY_RESTARTS:
+        raise ExchangeError(
+            "RX0616",
+            f"the script has called {call} {EARLY_RESTARTS} times in a row before a delayed gradient could arrive. "
+            "Each call restarts the plan, so the model doesn't train",
+            "write to the weights with copy_() and keep the optimizer, or take a spec without a delay",
+        )

@@ -1,0 +1,278 @@
+"""Saves the state of a plan with the optimizers, and restarts the plan when the script has loaded something.
+
+The entry of each optimizer (state/in_optimizer.py) has `plan`, the hash of the plan, and `iterations` and `asked` from
+`Progress`.
+Between two steps, the first optimizer's entry also has:
+
+    state       this worker's `State`, with the weights that differ between the workers
+    place       this rank, and then the worker of each rank
+    part        the position of this process within a sharded worker, and the number of these processes
+    checksum    the checksum of the weights in the model
+
+At the first training pass after a load of the model or an optimizer, the workers decide together how they go on:
+
+    each rank has loaded its own entry     The run continues with the same bits.
+    a rank has the entry of another rank   It continues as a copy of that rank. All compression errors are cleared.
+    a rank has no entry that fits          The plan starts anew from the average of the weights in the models.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from relaxc.base.log import advise, logger
+from relaxc.errors import ExchangeError, RelaxError
+from relaxc.model.parameters import gather_over_replica, is_first_process
+from relaxc.plan.enums import Stage
+from relaxc.worker.checks.replica_checks import CHECKSUM
+from relaxc.worker.connection import ScheduledPlan
+from relaxc.worker.execution.optimizer_programs import Reached
+from relaxc.worker.restart import gather_for_restart, prepare_new_start
+from relaxc.worker.state.checkpoint import (
+    FORMAT,
+    INCOMPLETE,
+    USE_OPTIMIZER,
+    fit_saved,
+    from_state_dict,
+    to_state_dict,
+)
+from relaxc.worker.state.counters import with_prefix
+from relaxc.worker.state.fitting import depends_on_neighbours, without_errors
+from relaxc.worker.state.in_optimizer import LazySavedState, Saved, forget_loads, loaded_entry, state_of_entry
+from relaxc.worker.state.state import State
+from relaxc.worker.state.taking import own_weights, take_kept
+from relaxc.worker.worker import Phase, Worker
+
+LOAD = "load_state_dict()"
+FIRST_WRITE = "a function that changes the weights"
+
+
+class LoadReport(NamedTuple):
+    """Describes the checkpoint that one process has loaded. All processes compare these descriptions."""
+
+    problem: str
+    """Why the process has no state that fits the plan, or an empty string."""
+    iterations: int
+    """The iterations of the entry, or -1 without an entry."""
+    is_own: bool
+    saved_checksum: int
+    checksum: int
+    """The checksum of the weights that are in the model now."""
+
+
+def finished_iterations(worker: Worker) -> int:
+    """Return the iterations that the run has finished. After a load, they are the iterations of the checkpoint."""
+    training = worker.training
+    saved = None if worker.options.is_fault_tolerant else loaded_entry(training.model, training.optimizers)
+    return int(saved["iterations"] if saved else worker.progress.iterations)
+
+
+# --- saving with the optimizers
+
+
+def make_entry(worker: Worker, with_state: bool) -> LazySavedState | None:
+    """Return the entry for an optimizer's `state_dict()`, or None before the first step."""
+    head = _entry_without_state(worker)
+
+    def read() -> Saved:
+        # Another thread would race with the next step, and a forked process lacks the threads that exchange.
+        is_safe = worker.connection.groups.traffic.is_in_training_thread()
+        return head | _read_state(worker) if with_state and is_safe and _entry_without_state(worker) == head else head
+
+    return LazySavedState(read) if head["iterations"] else None
+
+
+def _entry_without_state(worker: Worker) -> dict[str, Any]:
+    progress = worker.progress
+    return {
+        "plan": worker.scheduled.manifest.hash,
+        "iterations": progress.iterations,
+        "asked": dict(progress.asked),
+    }
+
+
+def _read_state(worker: Worker) -> dict[str, Any]:
+    """Return the state, or nothing if the plan has no complete state now. This sends nothing and raises no error."""
+    is_usable = not (worker.connection.is_stopped or worker.connection.failures.has_failed or worker.loads.weights)
+    if not (is_usable and _is_between_steps(worker)):
+        return {}
+    try:
+        with worker.connection.collective("optimizer.state_dict()"):
+            return _entry_of(take_kept(worker.scheduled, worker.connection), worker)
+    except (RelaxError, RuntimeError) as error:  # A script may save because a worker or a device has failed.
+        logger.warning("the optimizer is saved without the plan's state: %s", error)
+    return {}
+
+
+def _is_between_steps(worker: Worker) -> bool:
+    """Whether the plan has a complete state. An open iteration has one until it sends anything or reaches a step."""
+    if worker.options.is_fault_tolerant or worker.phase not in (Phase.OPEN, Phase.TRAINING):
+        return worker.phase is Phase.BETWEEN
+    for programs in worker.programs.per_optimizer:
+        has_begun = programs.reached is Reached.STARTED and not programs.has_work(Stage.START)
+        awaits_step = worker.phase is Phase.TRAINING and programs.backwards
+        if awaits_step or not (has_begun or programs.reached is Reached.IDLE):
+            return False
+    return not (worker.backward.is_open or worker.passes.has_changed_state)
+
+
+def _entry_of(state: State, worker: Worker) -> dict[str, Any]:
+    scheduled = worker.scheduled
+    state = state.updated(own_weights(scheduled))
+    for group in worker.programs.lockstep_groups:
+        # The workers are in different asynchronous rounds, and must agree on the number of the next one.
+        state = state.updated(with_prefix(group, {f"runs/{block}": 0.0 for block in group.async_exchanges}))
+    return {
+        "state": {"format": FORMAT, "shared": state.shared, "private": state.private, "passes": state.passes},
+        "place": _place(scheduled),
+        "part": list(scheduled.parameters.part),
+        "checksum": worker.weights_checksum(),
+    }
+
+
+def _place(scheduled: ScheduledPlan) -> list[int]:
+    return [scheduled.hosts.rank, *scheduled.workers.by_rank]
+
+
+# --- restarting after a load
+
+
+def restart_if_loaded(worker: Worker, follows_pass: bool = False) -> None:
+    """Restart the plan if the script has loaded the model or an optimizer, or has changed the initial weights.
+
+    The restart is collective, unless the plan only compresses gradients and no state of it was loaded.
+    `follows_pass` says that the backward pass of this step has already run, so a saved state would come too late.
+    """
+    training = worker.training
+    if worker.phase is Phase.CONSENSUS:
+        return
+    saved = loaded_entry(training.model, training.optimizers)
+    has_weights, has_state = worker.loads.weights, worker.loads.plan_state
+    worker.loads.weights = worker.loads.plan_state = False
+    is_loaded = saved is not None or has_weights
+    if not is_loaded and not _has_changed_initial_weights(worker):
+        return
+    forget_loads(training.model, training.optimizers)
+    if worker.options.is_fault_tolerant:  # Members can't all return to a checkpoint in the same step.
+        advise("a member's plan doesn't restart after a load, so load a checkpoint before attach")
+    elif has_state:
+        _take_progress(worker, saved or {})
+    elif not saved and worker.scheduled.manifest.only_compresses_gradients:
+        worker.restart(None)
+    else:
+        _restart_together(worker, saved or {}, follows_pass, LOAD if is_loaded else FIRST_WRITE)
+
+
+def _has_changed_initial_weights(worker: Worker) -> bool:
+    """Whether the script has changed the weights of any shard between attach and the first training pass."""
+    if (first := worker.loads.first_checksum) is None:
+        return False
+    return any(gather_over_replica(worker.weights_checksum() != first, worker.checked.parameters))
+
+
+def _take_progress(worker: Worker, saved: Saved) -> None:
+    if saved:
+        worker.progress.iterations = saved["iterations"]
+        worker.progress.asked = dict(saved["asked"])
+
+
+def _restart_together(worker: Worker, saved: Saved, follows_pass: bool, call: str) -> None:
+    """Continue from the entries that the workers have loaded, or else start anew.
+
+    `saved` is empty without an entry. `call` names the cause of the restart in errors.
+    """
+    scheduled = worker.scheduled
+    state, problem = _check_entry(saved, worker, follows_pass)
+    is_own = saved.get("place") == _place(scheduled)
+    checksums = saved.get("checksum", 0), worker.weights_checksum()
+    own = LoadReport(problem, saved.get("iterations", -1), is_own, *checksums)
+    reports = [LoadReport(*report) for report in gather_for_restart(worker, call, own)]
+    if all(report.iterations >= 0 for report in reports):
+        _take_progress(worker, {**saved, "iterations": max(report.iterations for report in reports)})
+    if (obstacle := why_not_resumable(reports, scheduled)) or state is None:
+        prepare_new_start(worker, call)
+        worker.restart(None)
+        event = f"the plan starts anew from the weights in the model, since {obstacle}"
+    elif all(report.is_own for report in reports):
+        worker.restart(state)
+        event = "the plan resumes from each rank's own state"
+    else:
+        worker.restart(without_errors(state, scheduled, worker.connection))
+        event = "the plan resumes from the loaded state, without its compression errors"
+    worker.checks.replicas.was_loaded = True
+    if worker.progress.iterations and is_first_process(scheduled.hosts.rank, scheduled.parameters):
+        logger.info("step %d: %s", worker.progress.iterations, event)
+
+
+def _check_entry(saved: Saved, worker: Worker, follows_pass: bool) -> tuple[State | None, str]:
+    """Return the state in an entry, or the reason why it doesn't fit. Nothing changes yet."""
+    scheduled = worker.scheduled
+    if not saved:
+        return None, "the script has called load_state_dict() without a state of the plan"
+    if saved["plan"] != scheduled.manifest.hash:
+        return None, "the optimizer was saved with another plan"
+    if "state" not in saved:
+        return None, "the optimizer was saved without a complete state of the plan, for example within a step"
+    if follows_pass:
+        return None, "relaxc has seen no forward pass between the load and the step"
+    if saved["state"]["format"] != FORMAT or saved["part"] != list(scheduled.parameters.part):
+        return None, "the state belongs to another shard or version of relaxc"
+    state = state_of_entry(saved)
+    if saved["place"] != _place(scheduled):
+        state = without_errors(state, scheduled, worker.connection)
+    try:
+        return fit_saved(state, scheduled, worker.connection), ""
+    except ExchangeError as error:
+        return None, error.message
+
+
+def why_not_resumable(reports: Sequence[LoadReport], scheduled: ScheduledPlan) -> str:
+    """Return why the workers can't go on from the states that they have loaded, or an empty string."""
+    is_asynchronous = scheduled.manifest.has_asynchronous_exchanges
+    if problem := next((report.problem for report in reports if report.problem), ""):
+        return problem
+    if len({report.iterations for report in reports}) > 1 and not is_asynchronous:
+        return "the ranks have loaded optimizers of different steps"
+    # A script may save the model only on rank 0, and an optimizer on each rank.
+    if not {report.checksum for report in reports} <= {report.saved_checksum for report in reports}:
+        return "the model had other weights when the optimizer was saved"
+    # With choco, rank 0 has a copy of rank 1's weights. The copy is wrong if rank 1 continues from another state.
+    is_exact = all(report.is_own for report in reports) and not is_asynchronous
+    if not is_exact and any(map(depends_on_neighbours, scheduled.manifest.bodies)):
+        return "the states of this spec are valid only together with the exact states of the neighbours"
+    return ""
+
+
+# --- `AttachedPlan.state_dict`, for torch.distributed.checkpoint and for other numbers of workers
+
+
+def state_dict(worker: Worker) -> dict[str, Any]:
+    """See AttachedPlan.state_dict."""
+    if not worker.is_void:
+        with worker.connection.collective():
+            worker.finish_skipped_step()
+            restart_if_loaded(worker)
+            worker.programs.quiesce()
+            state = take_kept(worker.scheduled, worker.connection)
+            if worker.programs.async_exchanges is not None:
+                # A worker that continued now could complete a round that a slower worker would still save as applied.
+                worker.programs.async_exchanges.barrier()
+                worker.programs.resume_async()
+            values = to_state_dict(state, worker.scheduled, worker.connection)
+            return values | worker.checks.resumed.checksums()
+    logger.warning("the members of the run are changing, so this state_dict() can't be loaded")
+    return {INCOMPLETE: 1}
+
+
+def load_state_dict(worker: Worker, values: Mapping[str, Any]) -> None:
+    """See AttachedPlan.load_state_dict."""
+    # A restarted worker would return to the checkpoint while the other members train on.
+    if worker.options.is_fault_tolerant and worker.progress.iterations:
+        message = "with a membership, load_state_dict() can't be called after the run has begun to train"
+        raise ExchangeError("RX0606", message, USE_OPTIMIZER)
+    without_checksums = {key: value for key, value in values.items() if not key.startswith(CHECKSUM)}
+    worker.restart(from_state_dict(without_checksums, worker.scheduled, worker.connection))
+    worker.checks.replicas.was_loaded = True
+    worker.checks.resumed.expect(values)
+    worker.loads.plan_state = True

@@ -1,0 +1,122 @@
+"""Decides whether the processes of each host act as one worker (plan/schedule/hosts.py), and connects them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from relaxc.base.torch_compat.distributed import PrefixStore
+from relaxc.build import native
+from relaxc.comm.failure import FailureMonitor, SubgroupFailures
+from relaxc.comm.process_groups import CollectiveError, ProcessGroups, gloo_channels, make_groups
+from relaxc.comm.rendezvous import Rendezvous, during_attach, withdraw
+from relaxc.comm.transport import nccl_channels
+from relaxc.errors import ExchangeError
+from relaxc.model.remedies import WORKER_PER_PROCESS
+from relaxc.plan.schedule.buckets import Bucket, buckets_by_size
+from relaxc.plan.schedule.hosts import Obstacle, Placement, plan_obstacle
+from relaxc.worker.connection import CheckedModel, HostConnection, ScheduledPlan
+from relaxc.worker.exchange.host_mean import HostMean
+from relaxc.worker.exchange.host_shares import HostShares
+from relaxc.worker.setup.binding import make_engine
+from relaxc.worker.setup.checks import AttachOptions
+from relaxc.worker.setup.consistency import prefers_nccl_within_host
+
+BUCKETS = 16
+"""The number of buckets for the host mean of a small model. The exchange between hosts lags by one such bucket."""
+FAULT_TOLERANT = Obstacle("the run has a membership", "shard the model over each host, with membership(sharded=True)")
+
+
+def hosts_of(groups: ProcessGroups) -> Placement:
+    return Placement.named([process.machine for process in groups.detector.processes], groups.rank)
+
+
+def worker_hosts_obstacle(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> Obstacle | None:
+    """Return why each process stays a worker, or None if each host is a worker.
+
+    Raises ExchangeError (RX0607) if the user has asked for hosts as workers, and the run can't have them.
+    """
+    obstacle = _find_obstacle(checked, options, hosts)
+    if options.worker_per != "host" or obstacle is None:
+        return obstacle
+    # A process that joins later must not end the run, so such a run is judged without its present hosts.
+    refused = obstacle
+    if options.is_fault_tolerant:
+        refused = Obstacle() if checked.parameters.sharded else FAULT_TOLERANT
+    if refused.reason:
+        raise ExchangeError(
+            "RX0607",
+            f'worker_per is "host", but the processes of a host can\'t act as one worker: {refused.reason}',
+            f"{refused.remedy}, or {WORKER_PER_PROCESS}",
+        )
+    return obstacle
+
+
+def _find_obstacle(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> Obstacle | None:
+    if options.worker_per == "process" or not hosts.have_shared_links:
+        return Obstacle()
+    if (of_plan := plan_obstacle(checked.compiled, hosts.count, options.worker_per == "auto")) is not None:
+        return of_plan
+    if checked.parameters.sharded:
+        return Obstacle("a host has several sharded replicas", "shard the model over all processes of a host")
+    return FAULT_TOLERANT if options.is_fault_tolerant else None
+
+
+def connect_host(
+    checked: CheckedModel,
+    scheduled: ScheduledPlan,
+    options: AttachOptions,
+    groups: ProcessGroups,
+    failures: FailureMonitor,
+    sources: Sequence[native.GradientSource],
+) -> HostConnection:
+    """Connect the processes of this host. Their engine may use NCCL even if Gloo connects the hosts."""
+    hosts, shares = scheduled.hosts, scheduled.shares
+    of_host = Rendezvous(PrefixStore(f"host/{hosts.number}", groups.store), hosts.position, len(hosts.local), 0.0)
+    of_matching = Rendezvous(PrefixStore(f"matching/{hosts.position}", groups.store), hosts.number, hosts.count, 0.0)
+    has_local_values = scheduled.has_local_gradients or scheduled.weights_with("local", "runs")
+    make = partial(make_groups, detector=groups.detector, gloo=groups.gloo, connect_seconds=groups.connect_seconds)
+    try:
+        local = make(of_host, groups.timeout)
+        with during_attach(groups.rank, CollectiveError):
+            takes_nccl = local.workers > 1 and all(local.gather(prefers_nccl_within_host(checked, options)))
+        channels = nccl_channels(None, local, checked.device) if takes_nccl else gloo_channels(local, window=0)
+        matching = None
+        if hosts.matching if shares else (hosts.position == 0 and has_local_values):
+            connections = scheduled.manifest.connections if shares else 1
+            matching = make(of_matching, groups.timeout, connections=connections)
+    except Exception:
+        withdraw(of_host)
+        withdraw(of_matching)
+        raise
+    engine = make_engine(checked, local, SubgroupFailures(failures, hosts.local), channels.gradients)
+    if shares is not None:
+        buckets = [bucket.parameters for bucket in scheduled.schedule.gradient_buckets]
+        return HostConnection(HostShares(engine, checked.device, sources, buckets, shares), local, matching)
+    return HostConnection(_host_mean(engine, checked, scheduled, sources), local, matching)
+
+
+def _host_mean(
+    engine: native.Engine, checked: CheckedModel, scheduled: ScheduledPlan, sources: Sequence[native.GradientSource]
+) -> HostMean:
+    """Make the mean within a host that has a leader.
+
+    If the hosts then average the gradients, each host is weighted by its size, so that all processes count equally.
+    With hosts of 1 and 3 processes, each process adds 2/4 of its gradient, and the mean of the 2 hosts halves that.
+    """
+    hosts, buckets = scheduled.hosts, host_buckets(scheduled)
+    factors = 1 / len(hosts.local), hosts.count / len(hosts.by_rank)
+    return HostMean(
+        engine, checked.device, sources, [b.parameters for b in buckets], [factors[b.body] for b in buckets]
+    )
+
+
+def host_buckets(scheduled: ScheduledPlan) -> Sequence[Bucket]:
+    """Return the buckets of the host mean. Their `body` is 1 if the hosts average these gradients too, and else 0."""
+    manifest = scheduled.manifest
+    parameters = scheduled.parameters.parameters
+    if (trace := manifest.trace) is not None and not trace.failure:
+        parameters = tuple(sorted(parameters, key=lambda p: trace.ready(p.name), reverse=True))
+    kinds = [int(manifest.bodies[scheduled.schedule.bodies[p.number]].has_replicated_gradient) for p in parameters]
+    size = min(max(sum(p.bytes for p in parameters) // BUCKETS, manifest.first_bucket_bytes), manifest.bucket_bytes)
+    return buckets_by_size(parameters, kinds, manifest.first_bucket_bytes, [size, size])

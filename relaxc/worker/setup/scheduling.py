@@ -1,0 +1,181 @@
+"""Schedules a plan for the user's model, optimizers and number of workers, and checks that the plan can serve them.
+
+The buckets follow the trace of the model, so all workers must have the same trace.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import nn
+
+from relaxc.errors import ExchangeError, ModelError
+from relaxc.model.parameters import ModelParameters
+from relaxc.model.trace.graph import as_sample
+from relaxc.model.trace.tracer import trace_model
+from relaxc.model.training_objects import OptimizerGroup, find_groups, refuse_settings
+from relaxc.plan.enums import ExchangeKind
+from relaxc.plan.manifest import BodyPlan, Manifest, ModelTrace, ProgramPlan
+from relaxc.plan.parameters import Parameter, names_parts
+from relaxc.plan.schedule.plan_schedule import Schedule, govern, schedule_plan, unused_bodies
+from relaxc.plan.topology.mixing import EIGENVALUE_MARGIN, EIGENVALUE_TOLERANCE, connected, smallest_eigenvalue
+from relaxc.plan.topology.registry import changes, directed, unsupported_size
+from relaxc.plan.topology.topology import from_plain
+from relaxc.worker.setup.facts import hash_of
+
+WORKER_COUNTS = 16
+"""How many numbers of workers are tried for a run whose workers come and go."""
+
+LARGEST_BLOCK = 2**31 - 2**13
+"""The most elements of one codec block: kernels count them in 32 bits, and may count past the last one."""
+
+
+def refuse_topologies(program: ProgramPlan, workers: int) -> None:
+    """Raises ExchangeError (RX0608) if a topology does not exist for this number of workers."""
+    for transfer in program.transfers:
+        if transfer.exchange.topology is not None:
+            reason = unsupported_size(from_plain(transfer.exchange.topology), workers)
+            if reason is not None:
+                raise ExchangeError("RX0608", reason, "start another number of workers, or take another topology")
+
+
+def refuse_worker_counts(manifest: Manifest, least: int) -> None:
+    """Raises ExchangeError (RX0370, RX0608) if the plan doesn't suit some number of workers from `least` on."""
+    for workers in range(least, least + WORKER_COUNTS):
+        try:
+            for program in manifest.programs:
+                refuse_topologies(program, workers)
+            mixing_warnings(manifest, workers)
+        except ExchangeError as error:
+            raise ExchangeError(
+                error.code,
+                f"a run with min_workers = {least} may come to {workers} workers: {error.message}",
+                "take a spec that suits any number of workers, such as one with topology = ring",
+            ) from error
+
+
+def selector_warnings(manifest: Manifest, parameters: Sequence[Parameter]) -> list[str]:
+    """Warn of each statement for a name or a role that governs nothing. It is normal for a shape to match nothing."""
+    unused = (body for body in unused_bodies(manifest, govern(manifest, parameters)) if names_parts(body.selector))
+    return [f"`{body.statement}` governs no parameter of this model" for body in unused]
+
+
+def mixing_warnings(manifest: Manifest, workers: int) -> list[str]:
+    """Warn of topologies whose replicas never reach consensus. Raises ExchangeError (RX0370) if they would diverge."""
+    plain = [exchange.topology for exchange in manifest.exchanges if exchange.topology is not None]
+    disconnected = [
+        f"{topology} never connects all {workers} workers, so replicas never reach consensus"
+        for topology in dict.fromkeys(map(from_plain, plain))
+        if not connected(topology, workers)
+    ]
+    unstable = [message for body in manifest.bodies for message in _unstable_mixing(body, workers)]
+    return [*disconnected, *dict.fromkeys(unstable)]
+
+
+def _unstable_mixing(body: BodyPlan, workers: int) -> Iterator[str]:
+    """Compare the smallest eigenvalue of each fixed, symmetric mixing matrix with the bound of the body."""
+    if body.program is None or body.min_eigenvalue == 1 or workers == 1:  # the compiler warns of a bound of 1
+        return
+    mixes = (t.exchange for t in body.program.transfers if t.exchange.kind == ExchangeKind.MIX)
+    for topology in dict.fromkeys(from_plain(mix.topology) for mix in mixes):
+        if changes(topology) or directed(topology):
+            continue
+        eigenvalue = smallest_eigenvalue(topology, workers)
+        condition = f"the smallest eigenvalue of {topology} of {workers} workers is {eigenvalue:.3g}, and must be above"
+        if eigenvalue < body.min_eigenvalue - EIGENVALUE_MARGIN:
+            raise ExchangeError(
+                "RX0370",
+                f"{condition} {body.min_eigenvalue:.3g}: replicas would diverge",
+                f"use lazy({topology}), or start another number of workers",
+            )
+        if eigenvalue < body.min_eigenvalue + EIGENVALUE_TOLERANCE:
+            yield f"{condition} {body.min_eigenvalue:.3g}: replicas may never reach consensus; use lazy({topology})"
+
+
+def schedule_model(
+    manifest: Manifest,
+    parameters: ModelParameters,
+    optimizers: Sequence[torch.optim.Optimizer],
+    workers: int,
+    rank: int,
+) -> tuple[Schedule, tuple[OptimizerGroup, ...]]:
+    """Return the schedule, and the optimizer group of each parameter.
+
+    Raises ModelError (RX0401, RX0414 to RX0417) or ExchangeError (RX0608, RX0614) if the plan can't serve the model.
+    """
+    bodies = govern(manifest, parameters.parameters)
+    groups = find_groups(manifest, parameters, bodies, optimizers, workers)
+    refuse_settings(manifest, bodies, groups, optimizers)
+    _refuse_large(manifest, parameters, bodies)
+    for program in filter(None, (manifest.bodies[body].program for body in dict.fromkeys(bodies))):
+        _refuse_lbfgs(optimizers)
+        refuse_topologies(program, workers)
+    keys = [_lockstep_key(manifest.bodies[body].program, group) for body, group in zip(bodies, groups, strict=True)]
+    return schedule_plan(manifest, parameters.parameters, workers, rank, keys), tuple(groups)
+
+
+def _lockstep_key(program: ProgramPlan | None, group: OptimizerGroup) -> OptimizerGroup:
+    """Return the key of a parameter's lockstep group. The optimizer's group counts only if settings are read."""
+    return group if program is not None and program.settings else replace(group, group=0)
+
+
+def _refuse_large(manifest: Manifest, parameters: ModelParameters, bodies: Sequence[int]) -> None:
+    for parameter, body in zip(parameters.parameters, bodies, strict=True):
+        if parameter.elements > LARGEST_BLOCK and _has_tensor_blocks(manifest.bodies[body]):
+            raise ModelError(
+                "RX0416",
+                f"parameter {parameter.name} has {parameter.elements:,} elements, too many to be one block",
+                "use a codec `per block`, or exclude the parameter with a selector",
+            )
+
+
+def _has_tensor_blocks(body: BodyPlan) -> bool:
+    """Whether some kernel treats a tensor, or a worker's chunk of it, as one block."""
+    fused_kernels = body.program.fused_kernels if body.program is not None else ()
+    norms = any(kernel.computes_norm for kernel in fused_kernels)
+    return norms or any(e.codec is not None and e.codec.layout.unit != "block" for e in body.exchanges)
+
+
+def _refuse_lbfgs(optimizers: Sequence[torch.optim.Optimizer]) -> None:
+    if any(isinstance(o, torch.optim.LBFGS) for o in optimizers):
+        raise ExchangeError(
+            "RX0614",
+            "LBFGS evaluates the loss several times in a step, and a program runs once a step",
+            "use another optimizer",
+        )
+
+
+class TracesDifferError(Exception):
+    """Raised on all workers. They go on with `trace`, which has the reason and no order."""
+
+    def __init__(self, reason: str) -> None:
+        self.trace = ModelTrace(failure=reason)
+
+
+def trace_sample(model: nn.Module, sample: Any) -> ModelTrace:
+    """Trace the argument `sample` of attach. The wrapper passes a trace instead, so that it keeps no batch."""
+    return sample if isinstance(sample, ModelTrace) else trace_model(model, lambda: as_sample(sample))
+
+
+def trace_facts(manifest: Manifest) -> tuple[str, str]:
+    """Return a hash of the orders and the roles in the trace, or else the reason why there is no trace.
+
+    The times in the trace are left out, since they depend on the size of the batch.
+    """
+    trace = manifest.trace or ModelTrace(failure="attach got no sample")
+    if trace.failure:
+        return "", trace.failure
+    names = list(trace.weights)
+    reads = sorted(names, key=trace.needed)
+    gradients = sorted(names, key=trace.ready)
+    return hash_of({"reads": reads, "gradients": gradients, "roles": str(sorted(trace.roles.items()))}), ""
+
+
+def compare_traces(facts: Sequence[Sequence[str]]) -> None:
+    """Raises TracesDifferError unless all workers have the same order. `facts` has `trace_facts` of each rank."""
+    if (other := next((rank for rank, (order, _) in enumerate(facts) if order != facts[0][0]), None)) is not None:
+        failures = (f"on rank {rank} {failure}" for rank, (_, failure) in enumerate(facts) if failure)
+        raise TracesDifferError(next(failures, f"ranks 0 and {other} use the weights in different orders"))

@@ -1,0 +1,217 @@
+"""Takes the three steps of `plan.attach`, and logs what they have set up. attach_results.py has their results.
+
+`check_model` needs no other worker. `prepare` depends on this worker's rank and the number of workers, and `connect`
+belongs to one set of connected workers: both are repeated when the members of the run change.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+
+import msgspec
+import torch
+
+from relaxc.base.torch_compat.distributed import timeout_of
+from relaxc.base.torch_compat.sharded_parameter import first_element, local_part
+from relaxc.base.units import format_bytes
+from relaxc.build import native
+from relaxc.comm.collectives import broadcast_model
+from relaxc.comm.failure import FailureMonitor, SubgroupFailures
+from relaxc.comm.failure_detector import own_socket
+from relaxc.comm.process_groups import (
+    Channels,
+    CollectiveError,
+    Gloo,
+    ProcessGroups,
+    gloo_channels,
+    make_groups,
+)
+from relaxc.comm.rendezvous import (
+    at_most,
+    during_attach,
+    find_interface,
+    rendezvous_of,
+    to_timedelta,
+    withdrawing_after_error,
+)
+from relaxc.comm.transport import TransportChoice, nccl_channels
+from relaxc.model.parameters import ModelParameters, read_trained, refuse_attached, refuse_other_model
+from relaxc.model.remedies import WORKER_PER_PROCESS
+from relaxc.model.training_objects import TrainingObjects
+from relaxc.plan.manifest import Manifest
+from relaxc.plan.schedule.hosts import Obstacle, Placement
+from relaxc.plan.schedule.mean_bytes import MeanBytes, ddp_bytes, host_mean_bytes, own_mean_bytes
+from relaxc.plan.schedule.plan_schedule import schedule_plan
+from relaxc.worker.connection import CheckedModel, Connection, ScheduledPlan
+from relaxc.worker.exchange.gradients import GradientBuckets
+from relaxc.worker.exchange.host_shares import HostShares
+from relaxc.worker.exchange.transfers import TransferCache
+from relaxc.worker.setup.binding import bind_bucket, make_engine, make_programs
+from relaxc.worker.setup.checks import AttachOptions, check_optimizers, check_sharding
+from relaxc.worker.setup.consistency import compare_workers, confirm_success, need_of_gloo
+from relaxc.worker.setup.hosts import connect_host, worker_hosts_obstacle
+from relaxc.worker.setup.kernels import KernelFiles, large_block_warnings, load_kernels
+from relaxc.worker.setup.memory_check import check_host_memory, check_memory
+from relaxc.worker.setup.scheduling import mixing_warnings, schedule_model, selector_warnings
+
+
+def join_workers(
+    manifest: Manifest, options: AttachOptions, has_runtime: bool, gloo: Gloo | None = None
+) -> ProcessGroups:
+    """Make the plan's own process groups with the members of the user's group. By default the plan decides on `gloo`.
+
+    Raises ExchangeError: RX0600 if torch.distributed is not initialized, RX0602 if a worker doesn't arrive.
+    """
+    rendezvous = rendezvous_of(options.group)
+    timeout = options.timeout if options.timeout is not None else timeout_of(options.group)
+    limit = at_most(to_timedelta(timeout), options.connect_seconds)
+    with withdrawing_after_error(rendezvous, limit):
+        find_interface(rendezvous, limit)
+        if has_runtime:
+            own_socket().start()
+    gloo = gloo or need_of_gloo(manifest, options)
+    has_programs, seconds = bool(manifest.programs), options.connect_seconds
+    return make_groups(rendezvous, timeout, has_programs, manifest.connections, gloo=gloo, connect_seconds=seconds)
+
+
+def summary(scheduled: ScheduledPlan, transport: TransportChoice) -> str:
+    """Name the spec, the workers, the transport, and the bytes on the link relative to DistributedDataParallel."""
+    manifest = scheduled.manifest
+    hosts = scheduled.hosts
+    workers = scheduled.schedule.workers
+    spec = manifest.title
+    if workers == 1:
+        return f"attached {spec} on 1 worker, which sends nothing"
+    processes = len(hosts.by_rank)
+    of_hosts = f"{workers} hosts, which act as one worker each, with {processes} processes"
+    where = of_hosts if scheduled.worker_hosts else f"{workers} workers"
+    sent = _link_bytes(scheduled)
+    share = sent.size / max(ddp_bytes(scheduled.parameters.parameters, processes), 1)
+    return (
+        f"attached {spec} on {where} over {transport}; this "
+        f"{'host' if hosts.have_shared_links else 'worker'} sends {_size(sent)} per iteration, {100 * share:.3g} % of "
+        "DDP's bytes"
+    )
+
+
+def obstacle_warning(scheduled: ScheduledPlan, obstacle: Obstacle) -> str:
+    """Say why the processes of a host send their own messages, how many bytes that costs, and what to do."""
+    shared = ""
+    with suppress(ValueError):  # the topology doesn't exist for this number of hosts
+        schedule = schedule_plan(scheduled.manifest, scheduled.parameters.parameters, scheduled.hosts.count, 0)
+        shared = f" instead of {_size(own_mean_bytes(schedule))}"
+    return (
+        f"the processes of a host can't act as one worker, since {obstacle.reason}. So this host sends "
+        f"{_size(_link_bytes(scheduled))} per iteration{shared}. To send less, {obstacle.remedy}. "
+        f"To turn this warning off, {WORKER_PER_PROCESS}"
+    )
+
+
+def _link_bytes(scheduled: ScheduledPlan) -> MeanBytes:
+    """Return the bytes that leave this host. On a single machine, return the bytes that leave this process."""
+    is_one_worker = scheduled.worker_hosts is not None or not scheduled.hosts.have_shared_links
+    return host_mean_bytes(scheduled.schedule, 1 if is_one_worker else len(scheduled.hosts.local))
+
+
+def _size(sent: MeanBytes) -> str:
+    size = format_bytes(sent.size) if sent.size >= 10_000 else f"{sent.size:,.0f} bytes"  # not "0.00 MB"
+    return f"at most {size}" if sent.is_limit else size
+
+
+def check_model(
+    files: KernelFiles, training: TrainingObjects, options: AttachOptions, parameters: ModelParameters | None = None
+) -> CheckedModel:
+    """Read the parameters of the model, unless they are given, and load the kernels for its device.
+
+    Raises ModelError or BuildError if the plan can't serve the model.
+    """
+    if parameters is None:
+        parameters = read_trained(training.model, options.group, options.trace, training.trained)
+        check_sharding(files.manifest, training.model, parameters)
+    refuse_attached(parameters.tensors)
+    compiled = msgspec.structs.replace(files.manifest, trace=options.trace)
+    refuse_other_model(compiled, parameters)
+    warnings = (*compiled.cautions, *check_optimizers(compiled, parameters, training.optimizers))
+    return CheckedModel(compiled, training, parameters, load_kernels(files, parameters, options.offload), warnings)
+
+
+def prepare(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> ScheduledPlan:
+    """Decide whether the workers are the hosts or their processes, and schedule the plan for these workers.
+
+    Raises ModelError or ExchangeError if the plan can't serve this number of workers.
+    """
+    obstacle = worker_hosts_obstacle(checked, options, hosts)
+    rank, workers = (hosts.number, hosts.count) if obstacle is None else (hosts.rank, len(hosts.by_rank))
+    manifest, parameters = checked.compiled, checked.parameters
+    schedule, optimizer_groups = schedule_model(manifest, parameters, checked.training.optimizers, workers, rank)
+    is_named = bool(checked.training.optimizers)  # The user can't change a plan that the run has chosen.
+    warnings = (
+        *(selector_warnings(manifest, parameters.parameters) if is_named else ()),
+        *mixing_warnings(manifest, workers),
+        *(large_block_warnings(manifest, schedule) if checked.device.type == "cuda" else ()),
+    )
+    scheduled = ScheduledPlan(manifest, parameters, schedule, optimizer_groups, hosts, warnings)
+    if obstacle is not None and obstacle.reason and hosts.rank == 0:
+        scheduled = replace(scheduled, warnings=(*warnings, obstacle_warning(scheduled, obstacle)))
+    check_memory(scheduled, checked.device)
+    if checked.offloads:
+        check_host_memory(scheduled.own_schedule)
+    return scheduled
+
+
+def connect(
+    checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups
+) -> Connection:
+    """Compare the plan with the other workers' plans, give all workers the weights of rank 0, and make the engines."""
+    if checked.device.type == "cuda":
+        torch.cuda.empty_cache()  # NCCL allocates outside of torch's cache, which may fill the device.
+    models_are_equal, window, transport = compare_workers(checked, scheduled, options, groups)
+    if not models_are_equal:
+        try:
+            with during_attach(groups.rank, CollectiveError):
+                broadcast_model(checked.training.model, groups)
+        except Exception:
+            groups.abort()  # The other workers wait in a broadcast, in which they can't receive a report.
+            raise
+    return make_connection(checked, scheduled, options, groups, FailureMonitor(groups), window, transport)
+
+
+def make_connection(
+    checked: CheckedModel,
+    scheduled: ScheduledPlan,
+    options: AttachOptions,
+    groups: ProcessGroups,
+    failures: FailureMonitor,
+    window: int,
+    transport: TransportChoice,
+) -> Connection:
+    """Make the engines that exchange gradients and weights, with the results of `compare_workers`. Collective."""
+    parameters = checked.parameters
+    sources = tuple(native.GradientSource(p, local_part(p), first_element(p)) for p in parameters.tensors)
+    schedule, hosts = scheduled.own_schedule, scheduled.worker_hosts
+
+    def channels_over(peers: ProcessGroups) -> Channels:
+        is_nccl = transport.name == "nccl"
+        return nccl_channels(schedule, peers, parameters.device) if is_nccl else gloo_channels(peers, window)
+
+    host = None
+    if hosts is not None:
+        host = connect_host(checked, scheduled, options, groups, failures, sources)
+        confirm_success(groups)  # A process that has failed there would not arrive to connect over NCCL.
+    if host is not None and isinstance(host.mean, HostShares):
+        # A process with an empty share has no peer on the other hosts, and its buckets have no messages.
+        channels = Channels(native.Channel(None), native.Channel(None))
+        channels = channels if host.matching is None else channels_over(host.matching)
+        of_matching = SubgroupFailures(failures, scheduled.hosts.matching)
+        engine = make_engine(checked, host.matching or groups, of_matching, channels.gradients)
+        exchanged, transfers = host.mean.own_sources, TransferCache(engine)
+    else:
+        channels = channels_over(groups)
+        engine = make_engine(checked, groups, failures, channels.gradients, hosts=hosts)
+        exchanged, transfers = sources, TransferCache(engine, hosts)
+    buckets = [bind_bucket(checked, bucket, exchanged, engine) for bucket in schedule.gradient_buckets]
+    gradients = GradientBuckets(engine, transfers, tuple(buckets))
+    programs = make_programs(checked, scheduled, sources, groups, failures, channels.programs, window)
+    buckets += [bucket for group in programs.lockstep_groups for bucket in group.buckets]
+    return Connection(groups, failures, sources, tuple(buckets), gradients, programs, transport, window, host)

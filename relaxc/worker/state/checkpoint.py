@@ -1,0 +1,264 @@
+"""Converts between a `State` and the dictionary of `relaxed.state_dict()`, which other workers can load too.
+
+The dictionary is flat. It has the keys of the state, each with the end `/rankR`, and the keys `workers`, `iterations`,
+`hosts` and `format`. If another number of workers loads it, each worker gets the replicated values,
+and the mean of each local value. `SavedState.worker_residual` explains the residuals.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from relaxc.errors import ExchangeError
+from relaxc.plan.enums import WHOLE
+from relaxc.plan.extents import resized
+from relaxc.plan.manifest import ExchangePlan
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.schedule.hosts import Placement
+from relaxc.plan.schedule.routes import on_route, residual_of
+from relaxc.plan.schedule.shares import shares_of
+from relaxc.worker.connection import Connection, ScheduledPlan
+from relaxc.worker.exchange.buffers import real_type
+from relaxc.worker.execution.lockstep_group import LockstepGroup
+from relaxc.worker.state.counters import control_prefix
+from relaxc.worker.state.entries import KINDS, Entry, Key, entries, values_of_rank
+from relaxc.worker.state.sharding import DTensorConverter
+from relaxc.worker.state.state import State
+
+HOSTS = "hosts"
+"""The key of the host of each rank, if the hosts were the workers."""
+STATE_DICT = "pass the result of relaxed.state_dict()"
+
+FORMAT = 4
+INCOMPLETE = "incomplete"
+"""The only key of a state that was saved while the members of a run changed."""
+USE_OPTIMIZER = "with a membership, load the model and the optimizer before attach"
+
+
+class SavedState:
+    """Reads the values of this worker from a saved state. `scheduled` describes the current run.
+
+    If each host was one worker, a run with other workers reads only the values of the saved leaders, or else joins the
+    shares of all processes.
+
+    Keys end in `/rankR`, where R is the rank that saved the value. All methods take keys without this end. They raise
+    ExchangeError RX0606 if a value is missing or has another size.
+    """
+
+    def __init__(self, state: Mapping[str, Any], scheduled: ScheduledPlan) -> None:
+        workers = scheduled.workers
+        self.state = state
+        self._saved = saved_workers(state)
+        self._shares = shares_of(scheduled.manifest, scheduled.parameters.parameters, self._saved)
+        self.workers = self._saved.count
+        """The number of workers that saved the state."""
+        self.same_workers = self._saved.by_rank == workers.by_rank
+        self._rank, self._worker, self._new_workers = workers.rank, workers.number, workers.count
+
+    def own(self, key: str, elements: int) -> torch.Tensor:
+        """Return the value that this rank saved."""
+        return self.of_rank(key, self._rank, elements)
+
+    def of_rank(self, key: str, rank: int, elements: int) -> torch.Tensor:
+        tensor = self.state.get(f"{key}/rank{rank}")
+        if tensor is None:
+            if not any(saved.startswith(f"{key}/rank") for saved in self.state):
+                raise another_plan(f"no {key}, which this plan needs")
+            raise ExchangeError(
+                "RX0606",
+                f"the state has no {key}/rank{rank}: it was saved by {self.workers} workers with another rank's keys",
+                f"pass the union of the state_dicts of all {self.workers} workers",
+            )  # fmt: skip
+        return _check_size(key, tensor, elements)
+
+    def of_any_rank(self, key: str, elements: int) -> torch.Tensor:
+        """Return a value that is equal on all workers."""
+        return _check_size(key, self.state[f"{key}/rank{self.find_rank(key)}"], elements)
+
+    def find_rank(self, key: str) -> int:
+        """Return a rank that has saved a value for `key`, if possible this worker's rank."""
+        ranks = [self._rank, *range(len(self._saved.by_rank))] if self.same_workers else self._saved.leaders
+        rank: int | None = next((r for r in ranks if f"{key}/rank{r}" in self.state), None)
+        if rank is None:
+            raise ExchangeError("RX0606", f"the state has no {key}", STATE_DICT)
+        return rank
+
+    def mean(self, key: str, elements: int, replicated: bool) -> torch.Tensor:
+        """Return this worker's value. For another number of workers it is the mean, or any copy if `replicated`."""
+        if self.same_workers:
+            return self.own(key, elements)
+        if replicated:
+            return self.of_any_rank(key, elements)
+        values = [self.of_rank(key, rank, elements) for rank in self._saved.leaders]
+        if all(torch.equal(values[0], value) for value in values):
+            return values[0]  # the mean could differ in the last bit
+        total = sum((value.double() for value in values), torch.zeros(elements, dtype=torch.float64, device="cpu"))
+        return (total / self.workers).to(values[0].dtype)
+
+    def worker_residual(self, key: str, parameter: Parameter) -> torch.Tensor:
+        """Return the residual of this worker's messages for a whole parameter, if other workers have saved the state.
+
+        Another number of workers keeps the mean of the residuals, since error feedback has yet to add it to results.
+        If 4 workers saved 1, 2, 3 and 6, then of 2 workers rank 0 gets (1 + 3) / 2, and rank 1 gets (2 + 6) / 2.
+        """
+        residual = torch.zeros(parameter.elements, dtype=real_type(parameter.dtype), device="cpu")
+        for worker in range(self._worker, self.workers, self._new_workers):
+            for rank, first, part in self._parts(worker, parameter):
+                residual[first : first + part.elements] += self.of_rank(key, rank, part.elements)
+        return residual * (self._new_workers / self.workers)
+
+    def owner_residual(self, key: str, parameter: Parameter, exchange: ExchangePlan) -> torch.Tensor:
+        """Return the residuals of all owners for a whole parameter. `exchange` has the route of the saved run."""
+        residual = torch.zeros(parameter.elements, dtype=real_type(parameter.dtype), device="cpu")
+        for worker in range(self.workers):
+            for rank, offset, part in self._parts(worker, parameter):
+                first, end = residual_of(exchange, part, self.workers, worker).owner
+                if end > first:
+                    residual[offset + first : offset + end] = self.of_rank(key, rank, end - first)
+        return residual
+
+    def _parts(self, worker: int, parameter: Parameter) -> Iterator[tuple[int, int, Parameter]]:
+        """Yield each rank that has saved a part of a worker's residual, the part's first element, and the part."""
+        ranks = [rank for rank, host in enumerate(self._saved.by_rank) if host == worker]
+        if self._shares is None:
+            yield ranks[0], 0, parameter
+            return
+        for position, rank in enumerate(ranks):
+            if (share := self._shares.range_of(parameter.number, position)).elements:
+                yield rank, share.first, replace(parameter, shape=(share.elements,))
+
+
+def saved_workers(state: Mapping[str, Any]) -> Placement:
+    """Return the worker of each process that saved a state, as a placement in which each worker counts as a host."""
+    return Placement.named(state[HOSTS].tolist() if HOSTS in state else range(int(state["workers"])))
+
+
+def _check_size(key: str, tensor: torch.Tensor, elements: int) -> torch.Tensor:
+    if tensor.numel() != elements:
+        raise ExchangeError(
+            "RX0606", f"{key} has {tensor.numel()} elements in the state and {elements} here",
+            "load a state of the same model",
+        )  # fmt: skip
+    return torch.as_tensor(tensor, device="cpu")  # a state may be loaded to any device
+
+
+def another_plan(difference: str) -> ExchangeError:
+    message = f"the state belongs to another plan: it has {difference}"
+    return ExchangeError("RX0606", message, "load it with the plan that saved it")
+
+
+def saved_scalars(saved: SavedState, group: LockstepGroup, scheduled: ScheduledPlan) -> dict[str, float]:
+    """Return the saved host scalars and counters of a lockstep group, by the stems of their keys.
+
+    The lockstep groups follow the groups of the optimizers, which may have changed since the save. A new group takes
+    the values of a saved group that has the same body and the same staggered offsets, and so has taken the same paths.
+    """
+    start = control_prefix(group)
+    bodies = scheduled.schedule.bodies
+    groups = scheduled.optimizer_groups
+    first = group.buckets[0].members[0].number
+    alike = (
+        f"control/{p.name}/"
+        for p in scheduled.parameters.parameters
+        if (bodies[p.number], groups[p.number].stagger_offsets) == (bodies[first], groups[first].stagger_offsets)
+    )
+    stems = {Key.parse(key).stem for key in saved.state}
+    source = next((prefix for prefix in (start, *alike) if f"{prefix}t" in stems), start)
+    of_group = {key: value for key, value in saved.state.items() if key.startswith(source)}
+    values = values_of_rank(of_group, saved.find_rank(f"{source}t"))
+    scalars = {start + key.removeprefix(source): value for key, value in values.items()}
+    if missing := [name for name in group.scalars if f"{start}number/{name}" not in scalars]:
+        raise another_plan(f"no host scalar {missing[0]}")
+    return scalars
+
+
+def to_state_dict(state: State, scheduled: ScheduledPlan, connection: Connection) -> dict[str, Any]:
+    """Return the dictionary of this worker's state. The values of sharded parameters become DTensors."""
+    return _converter(scheduled, connection).to_distributed(_with_rank(state, scheduled))
+
+
+def from_state_dict(state_dict: Mapping[str, Any], scheduled: ScheduledPlan, connection: Connection) -> State:
+    """Return this worker's state from the dictionaries of one or several ranks.
+
+    Raises ExchangeError (RX0606) if the dictionary belongs to another plan or model.
+    """
+    if INCOMPLETE in state_dict:
+        raise ExchangeError("RX0606", "this state was saved while the members of a run changed", USE_OPTIMIZER)
+    numbers = [state_dict.get(key) for key in ("workers", "iterations")]
+    if state_dict.get("format") != FORMAT or not all(isinstance(n, int) for n in numbers) or state_dict["workers"] < 1:
+        raise ExchangeError("RX0606", "this is not the state of a plan", STATE_DICT)
+    local = _converter(scheduled, connection).to_local(state_dict)
+    return _read(SavedState(local, scheduled), scheduled, connection)
+
+
+def fit_saved(state: State, scheduled: ScheduledPlan, connection: Connection) -> State:
+    """Return a state from a file with the counters of the present lockstep groups.
+
+    Raises ExchangeError (RX0606) unless the state has exactly the values that the connection needs.
+    """
+    fitted = _read(SavedState(_with_rank(state, scheduled), scheduled), scheduled, connection)
+    return fitted.updated(state.where(lambda key: key.kind == "weight").values)
+
+
+def _converter(scheduled: ScheduledPlan, connection: Connection) -> DTensorConverter:
+    scalars = frozenset(entry.key for entry in entries(connection) if entry.buffer.flat.is_scalar)
+    factors = frozenset(entry.key for entry in entries(connection) if entry.buffer.flat.extent != WHOLE)
+    return DTensorConverter(scheduled.parameters.parameters, connection.sources, scalars, factors)
+
+
+def _with_rank(state: State, scheduled: ScheduledPlan) -> dict[str, Any]:
+    """Return a dictionary that has `state` as the state of this rank."""
+    common: dict[str, Any] = {
+        "format": FORMAT,
+        "workers": len(scheduled.hosts.by_rank),
+        "iterations": state.passes,
+    }
+    if scheduled.worker_hosts is not None:
+        common[HOSTS] = torch.tensor(scheduled.worker_hosts.by_rank, device="cpu")
+    return common | {str(Key(key, scheduled.hosts.rank)): value for key, value in state.values.items()}
+
+
+def _read(saved: SavedState, scheduled: ScheduledPlan, connection: Connection) -> State:
+    own = list(entries(connection))
+    _refuse_unknown_keys(saved, own, connection)
+    values: dict[str, Any] = {entry.key: _value(saved, entry, scheduled) for entry in own if entry.elements}
+    for group in connection.programs.lockstep_groups:
+        values |= saved_scalars(saved, group, scheduled)
+    return State.of(scheduled, values, saved.state["iterations"])
+
+
+def _refuse_unknown_keys(saved: SavedState, own: Sequence[Entry], connection: Connection) -> None:
+    """Raises ExchangeError RX0606 if the state has something that this plan would ignore."""
+    known = {entry.key for entry in own}
+    control = tuple(f"control/{p.name}/" for programs in connection.programs.per_optimizer for p in programs.parameters)
+    for key in map(Key.parse, saved.state):
+        if key.kind in {*KINDS, "control"} and key.stem not in known and not key.stem.startswith(control):
+            raise another_plan(f"{key}, which this plan does not use")
+
+
+def _value(saved: SavedState, entry: Entry, scheduled: ScheduledPlan) -> torch.Tensor:
+    """Return this worker's saved value of an entry."""
+    parameter = resized(scheduled.parameters.parameters[entry.parameter.number], entry.buffer.flat.extent)
+    transfer = entry.buffer.transfer
+    if transfer is None or not entry.is_residual:
+        if entry.bucket.holds_gradients:
+            return saved.mean(entry.key, entry.elements, replicated=entry.buffer.kind == "buffer")
+        body = scheduled.manifest.bodies[entry.bucket.body]
+        is_replicated = body.replication == "replicated" and not entry.is_error_state(scheduled)
+        return saved.mean(entry.key, entry.elements, is_replicated)
+    if saved.same_workers:
+        return saved.own(entry.key, entry.elements)
+    first = entry.first + (0 if scheduled.shares is None else scheduled.shares.own[parameter.number].first)
+    as_saved = on_route(transfer.exchange, saved.workers)
+    if entry.buffer.kind == "owner":
+        residual = saved.owner_residual(entry.key, parameter, as_saved)
+    else:
+        residual = saved.worker_residual(entry.key, parameter)
+        if as_saved.route != transfer.exchange.route:
+            # On the route `gather` no owner is left to send the residual of the mean, so each worker sends it.
+            residual += saved.owner_residual(entry.key.replace("residual", "owner", 1), parameter, as_saved)
+    return residual[first : first + entry.elements]

@@ -1,0 +1,61 @@
+"""Adapts a `State` to a connection with other workers, before that connection starts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import torch
+
+from relaxc.plan.extents import resized
+from relaxc.plan.manifest import BodyPlan
+from relaxc.worker.connection import Connection, ScheduledPlan
+from relaxc.worker.execution.lockstep_group import flatten, take_snapshot
+from relaxc.worker.execution.plan_programs import PlanPrograms
+from relaxc.worker.state.counters import control_prefix, with_prefix
+from relaxc.worker.state.entries import RESIDUAL_KINDS, entries
+from relaxc.worker.state.state import CONTROL, State
+
+
+def fit_state(state: State, connection: Connection) -> State:
+    """Return `state` with the keys and sizes of a connection that has not started."""
+    return with_all_counters(_fit_to_owners(state, connection), connection.programs)
+
+
+def _fit_to_owners(state: State, connection: Connection) -> State:
+    """Keep each residual of an owner for the elements that this worker still owns."""
+    values = {}
+    for entry in entries(connection):
+        if entry.key in state.owned_from and (old := state.private.get(entry.key)) is not None:
+            first = state.owned_from[entry.key]
+            elements = resized(entry.parameter, entry.buffer.flat.extent).elements
+            whole = torch.nn.functional.pad(old, (first, elements - first - old.numel()))
+            values[entry.key] = whole[entry.first : entry.first + entry.elements].clone()
+    return replace(state.updated(values), owned_from={})
+
+
+def with_all_counters(state: State, programs: PlanPrograms) -> State:
+    """Return the state with counters for exactly these lockstep groups, which depend on the number of workers."""
+    counters = state.below(CONTROL)
+    t = next((value for key, value in counters.items() if key.split("/")[1:] == ["t"]), 0.0)
+    for group in programs.lockstep_groups:
+        if f"{control_prefix(group)}t" not in state.shared:
+            state = state.updated(with_prefix(group, flatten(take_snapshot(group)) | {"t": t}))
+    prefixes = tuple(map(control_prefix, programs.lockstep_groups))
+    return state.where(lambda key: key.kind != "control" or key.stem.startswith(prefixes))
+
+
+def without_errors(state: State, scheduled: ScheduledPlan, connection: Connection) -> State:
+    """Return the state with zeros as its residuals and error states. The rest can then serve any other worker."""
+    zero = torch.zeros((), device="cpu")
+    errors = (entry for entry in entries(connection) if entry.is_residual or entry.is_error_state(scheduled))
+    zeros = {entry.key: zero.expand(entry.elements) for entry in errors}
+    return state.where(lambda key: key.kind not in RESIDUAL_KINDS).updated(zeros)
+
+
+def depends_on_neighbours(body: BodyPlan) -> bool:
+    """Whether the states of a program are valid only together with the states of the worker's neighbours."""
+    program = body.program
+    if program is None or all(t.exchange.topology is None for t in program.transfers):
+        return False
+    codecs = any(t.exchange.codec is not None and t.exchange.codec.states for t in program.transfers)
+    return codecs or bool(program.states)

@@ -1,0 +1,37 @@
+"""Replaces the state of a plan: by a `State`, or by the state with which the plan begins. `Worker` calls this."""
+
+from __future__ import annotations
+
+import torch
+
+from relaxc.model.parameters import copy_into_weights
+from relaxc.worker.connection import Connection, ScheduledPlan
+from relaxc.worker.state.counters import load_counters
+from relaxc.worker.state.entries import entries
+from relaxc.worker.state.state import WEIGHT, State
+
+
+@torch.no_grad()
+def load_state(state: State, scheduled: ScheduledPlan, connection: Connection) -> None:
+    """Write a state that fits the connection, in which no iteration has started and no exchange is in flight.
+
+    An entry for which `state` has no value of its size stays as it is.
+    """
+    programs = connection.programs
+    values = state.values
+    connection.gradients.passes = state.passes
+    copy_into_weights(state.below(WEIGHT), scheduled.parameters)
+    for entry in entries(connection):
+        if (value := values.get(entry.key)) is not None and value.numel() == entry.elements:
+            entry.view.copy_(value if entry.scale == 1 else value * entry.scale)
+    load_counters(state, programs)
+
+
+@torch.no_grad()
+def reset_state(connection: Connection) -> None:
+    """Clear the residuals, and start all states from the weights in the model. No exchange may be in flight."""
+    for entry in entries(connection):
+        if entry.is_residual or entry.buffer.kind == "state":
+            entry.view.zero_()
+    for programs in connection.programs.per_optimizer:
+        programs.initialize()

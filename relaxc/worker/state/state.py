@@ -1,0 +1,95 @@
+"""The state of a plan on one worker, as plain data: no process group, thread or hook belongs to it.
+
+Residuals are stored without the loss scale. A key has one of the forms in entries.py, or one of these forms:
+
+    control/NAME/KEY        a host scalar or counter of the lockstep group whose first parameter is NAME
+    weight/NAME             the weights, if they differ between the workers
+
+The host scalars and counters belong to the last complete iteration. An iteration that has started, but not stepped, is
+not part of the state: it starts again. taking.py makes a state, fitting.py adapts it, and loading.py puts it to use.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from relaxc.plan.manifest import BodyPlan
+from relaxc.worker.connection import ScheduledPlan
+from relaxc.worker.state.entries import Key
+
+CONTROL = "control/"
+WEIGHT = "weight/"
+
+
+@dataclass(frozen=True)
+class State:
+    """The values that a plan keeps from one iteration to the next. Tensors are flat, in memory order."""
+
+    plan: str
+    """The hash of the plan that the values belong to."""
+    shared: Mapping[str, Any] = field(default_factory=dict)
+    """The values that are equal on all workers: counters, an outer momentum, and means in flight."""
+    private: Mapping[str, Any] = field(default_factory=dict)
+    """The values that may differ between workers: own weights, residuals and local states."""
+    passes: int = 0
+    """How many backward passes have exchanged gradients."""
+    owned_from: Mapping[str, int] = field(default_factory=dict)
+    """After `take_dropped`, the position in its parameter of each residual that this worker keeps as an owner."""
+    has_lost_a_round: bool = False
+    """Whether `take_dropped` has left states that differ between the workers. For example, ranks 0 and 1 start a round
+    by adding their own updates, 3 and 5, to a state. The round's result would replace both by the mean, 4, but it never
+    arrives. So one worker must take over the whole state of the other."""
+    is_outvoted: bool = False
+    """After `take_dropped`, whether this worker has found that its values differ from the values of the majority."""
+
+    @classmethod
+    def of(cls, scheduled: ScheduledPlan, values: Mapping[str, Any], passes: int = 0) -> State:
+        """Divide the `values` of a plan into the shared and the private part."""
+        bodies = scheduled.bodies_by_name
+        shared = {key: value for key, value in values.items() if _is_shared(Key(key), bodies)}
+        private = {key: value for key, value in values.items() if key not in shared}
+        return cls(scheduled.manifest.hash, shared, private, passes)
+
+    @property
+    def values(self) -> dict[str, Any]:
+        return {**self.shared, **self.private}
+
+    def below(self, prefix: str) -> dict[str, Any]:
+        """Return the values whose keys begin with `prefix`, by the rest of their keys."""
+        return {key.removeprefix(prefix): value for key, value in self.values.items() if key.startswith(prefix)}
+
+    def where(self, keep: Callable[[Key], bool]) -> State:
+        """Return the state with only some of its values."""
+        shared = {key: value for key, value in self.shared.items() if keep(Key(key))}
+        private = {key: value for key, value in self.private.items() if keep(Key(key))}
+        return replace(self, shared=shared, private=private)
+
+    def updated(self, values: Mapping[str, Any]) -> State:
+        """Return the state with other values for some keys. A new key is private, unless it is a counter."""
+        shared = {key: v for key, v in values.items() if key in self.shared or Key(key).kind == "control"}
+        private = {key: value for key, value in values.items() if key not in shared}
+        return replace(self, shared={**self.shared, **shared}, private={**self.private, **private})
+
+
+def _is_shared(key: Key, bodies: Mapping[str, BodyPlan]) -> bool:
+    if key.kind == "state":
+        return key.stem.split("/")[1] in bodies[key.parameter].replicated_states
+    if key.kind == "buffer":
+        return all(exchange.topology is None for exchange in bodies[key.parameter].exchanges)
+    return key.kind == "control"
+
+
+@dataclass
+class Progress:
+    """How far a worker has come in the run. Unlike a `State`, it doesn't depend on the plan."""
+
+    iterations: int = 0
+    """The iterations that the run has completed. Each ends with the step of the last optimizer."""
+    asked: dict[int, int] = field(default_factory=dict)
+    """By period, the iteration in which `AttachedPlan.every` last returned True."""
+    restarted_at: int = 0
+    """The iterations at the last restart that has dropped the exchanges in flight."""
+    early_restarts: int = 0
+    """How many restarts in a row have come before the first delayed gradient was applied."""

@@ -1,0 +1,120 @@
+"""Takes the `State` of a plan, and keeps or drops its exchanges in flight."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from relaxc.model.parameters import flat_view
+from relaxc.plan.enums import OperationKind
+from relaxc.plan.manifest import Operand, ProgramPlan
+from relaxc.worker.connection import Connection, ScheduledPlan
+from relaxc.worker.exchange import buffers
+from relaxc.worker.state.counters import running_counters, stopped_counters
+from relaxc.worker.state.entries import Key, entries
+from relaxc.worker.state.state import WEIGHT, State
+
+IN_FLIGHT = ("saved", "buffer")
+"""The kinds of entries that only exchanges in flight need."""
+QUEUE = "/queue/"
+CAPTURED = "/captured/"
+"""A key that contains QUEUE or CAPTURED names a counter or a host scalar of a delayed exchange."""
+
+
+def take_kept(scheduled: ScheduledPlan, connection: Connection) -> State:
+    """Wait for the synchronous exchanges, and return a copy of the state. Asynchronous rounds in flight are left out.
+
+    The copy is in host memory, since a device may have no room for a second set of states.
+    """
+    programs = connection.programs
+    connection.gradients.engine.drain()
+    programs.end_interrupted_steps()
+    programs.complete()
+    programs.drain()
+    values: dict[str, Any] = {entry.key: entry.host_copy() for entry in entries(connection) if entry.elements}
+    return State.of(scheduled, values | running_counters(programs), connection.gradients.passes)
+
+
+def own_weights(scheduled: ScheduledPlan) -> dict[str, torch.Tensor]:
+    """Return the keys `weight/` of a state: copies of the model's weights that differ between the workers."""
+    return {
+        WEIGHT + parameter.name: flat_view(weights).to("cpu", copy=True)
+        for parameter, weights in zip(scheduled.parameters.parameters, scheduled.parameters.local, strict=True)
+        if scheduled.bodies_by_name[parameter.name].replication != "replicated"
+    }
+
+
+def take_dropped(scheduled: ScheduledPlan, connection: Connection) -> State:
+    """Return the state of a connection that is never used again, without its exchanges in flight.
+
+    The error states are left out too, since they cancel only over the old set of workers. They restart as zeros.
+
+    The engines must have stopped. Tensors may share the memory of the old buffers.
+    """
+    free_device(connection)
+    kept = [entry for entry in entries(connection) if entry.buffer.kind not in IN_FLIGHT]
+    kept = [entry for entry in kept if not entry.is_error_state(scheduled)]
+    values = {entry.key: entry.unscaled() for entry in kept} | stopped_counters(connection.programs)
+    state = State.of(scheduled, values, connection.gradients.passes)
+    owned_from = {entry.key: entry.first for entry in kept if entry.buffer.kind == "owner"}
+    return drop_rounds(replace(state, owned_from=owned_from), scheduled)
+
+
+def free_device(connection: Connection) -> None:
+    """Make room for the buffers of the next connection, since a device may be too small for both."""
+    if not any(bucket.memory.on_demand for bucket in connection.buckets):
+        return
+    connection.gradients.transfers.release_messages()
+    connection.programs.transfers.release_messages()
+    for bucket in connection.buckets:
+        for buffer in bucket.memory.named():
+            if buffer.temporary is None:
+                buffers.move_to_host(buffer.flat.tensor)
+            else:
+                buffers.release(buffer.flat.tensor)
+
+
+def drop_rounds(state: State, scheduled: ScheduledPlan) -> State:
+    """Return `state` without the exchanges in flight, and undo the start of their rounds.
+
+    A local state that is initialized to the weights is reset to the anchor: the replicated state with the same initial
+    value. Any other state that the start has changed can't be restored, and sets `has_lost_a_round`. For example, in
+    `relax updates` with a delay:
+
+        Rank 0 has `anchor` 10, `start` 10 and `weight` 7. It sends `start - weight` = 3, and sets `start` to 7.
+        Rank 1 leaves, so the round is dropped. Rank 0 resets `start` to 10.
+        Rank 0 trains on until `weight` is 5. Its next round sends 5, which includes the 3 that were dropped.
+    """
+    dropped = state.where(lambda key: not _is_in_flight(key))
+    values = dropped.values
+    has_lost_a_round = False
+    queued = {Key(key).parameter for key in state.shared if QUEUE in key}
+    for body in {id(body): body for name, body in scheduled.bodies_by_name.items() if name in queued}.values():
+        changed = set() if body.program is None else states_changed_at_start(body.program)
+        anchors = [name for name in body.weight_states if name in body.replicated_states]
+        if len(anchors) != 1 or not changed <= {*body.weight_states} - {*anchors}:
+            has_lost_a_round |= bool(changed)
+            continue
+        for parameter, of_parameter in scheduled.bodies_by_name.items():
+            if of_parameter is body and (common := f"state/{anchors[0]}/{parameter}") in values:
+                values |= {f"state/{name}/{parameter}": values[common] for name in changed}
+    return replace(dropped.updated(values), has_lost_a_round=has_lost_a_round)
+
+
+def _is_in_flight(key: Key) -> bool:
+    if key.kind == "control":
+        return QUEUE in key.stem or CAPTURED in key.stem
+    return key.kind in IN_FLIGHT
+
+
+def states_changed_at_start(program: ProgramPlan) -> set[str]:
+    """Return the states that a program changes when it starts a mean or sum, before the mean or sum has arrived."""
+    if any(transfer.exchange.topology is not None for transfer in program.transfers):
+        return set()
+    starting = (path for path in program.paths if program.starts_exchange(path))
+    operations = (operation for path in starting for stage in path.stages.values() for operation in stage)
+    kernels = (program.fused_kernels[o.number] for o in operations if o.kind == OperationKind.COMPUTE)
+    written = {operand for kernel in kernels if not kernel.delayed_operands for operand in kernel.writes}
+    return {state.name for state in program.states if Operand.state(state.name) in written}

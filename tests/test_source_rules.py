@@ -1,0 +1,78 @@
+"""Rules that are checked on the sources. import-linter checks the imports between folders (see pyproject.toml)."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+PACKAGE = ROOT / "relaxc"
+PRIVATE = re.compile(r"_[a-zA-Z]\w*")
+OF_PYTHON = {"_asdict", "_current_frames", "_exit", "_fields", "_getframe", "_replace"}
+OF_RELAXC = {"_relaxc_keep_alive", "_relaxc_model", "_watcher"}
+"""relaxc gives these attributes to objects that it doesn't define."""
+PARTS_OF_NAMES = {"_as", "_assert", "_global", "_like", "_transpose"}
+"""These strings are only the beginning or the end of a name."""
+MAY_USE_PRIVATE_NAMES = ("base/torch_compat/", "attach/", "integrations/")
+
+
+def is_own(node: ast.Attribute, classes: set[str]) -> bool:
+    return ast.unparse(node.value) in {"self", "cls", "earlier", *classes}
+
+
+def dotted_names(tree: ast.Module) -> Iterator[str]:
+    """Yield the attributes of other objects, the imports from torch, and the strings that consist of a name."""
+    classes = {node.name for node in ast.walk(tree) if isinstance(node, ast.ClassDef)}
+    for node in ast.walk(tree):
+        match node:
+            case ast.Attribute() if not is_own(node, classes):
+                yield node.attr
+            case ast.ImportFrom(module=str(module)) if module.startswith("torch"):
+                yield from (f"{module}.{alias.name}" for alias in node.names)
+            case ast.Import():
+                yield from (alias.name for alias in node.names if alias.name.startswith("torch"))
+            case ast.Constant(value=str(text)) if re.fullmatch(r"(torch\.[\w.]*)?\w+", text):
+                yield text
+
+
+def private_names() -> dict[str, set[str]]:
+    """Return the private names by file, for each file that imports torch."""
+    found = {}
+    for path in PACKAGE.rglob("*.py"):
+        file, text = path.relative_to(PACKAGE).as_posix(), path.read_text()
+        if re.search(r"^\s*(from|import) torch\b", text, re.MULTILINE):
+            parts = {part for name in dotted_names(ast.parse(text)) for part in name.split(".")}
+            found[file] = set(filter(PRIVATE.fullmatch, parts)) - OF_PYTHON - OF_RELAXC - PARTS_OF_NAMES
+    return found
+
+
+def test_only_the_listed_folders_use_private_names_of_torch() -> None:
+    elsewhere = {file: names for file, names in private_names().items() if not file.startswith(MAY_USE_PRIVATE_NAMES)}
+    assert not {file: names for file, names in elsewhere.items() if names}
+
+
+def test_only_the_worker_replaces_the_state_of_a_plan() -> None:
+    writers = re.compile(r"\b(load_state|reset_state)\(")
+    files = {path.relative_to(PACKAGE).as_posix() for path in PACKAGE.rglob("*.py") if writers.search(path.read_text())}
+    assert files == {"worker/state/loading.py", "worker/worker.py"}
+
+
+def test_generated_code_reaches_no_torch_header() -> None:
+    for header in (ROOT / "runtime" / "relaxrt").rglob("*"):
+        included = (
+            re.findall(r'^\s*#\s*include\s*[<"]([^>"]+)', header.read_text(), re.MULTILINE) if header.is_file() else []
+        )
+        for path in included:
+            assert not path.startswith(("torch/", "ATen/", "c10/", "pybind11/", "Python.h")), (
+                f"{header.name} includes {path}"
+            )
+            beside = (header.parent / path).is_file() or (ROOT / "runtime" / path).is_file()
+            assert not beside or "relaxrt" in str((header.parent / path).resolve()) or path.startswith("relaxrt/")
+
+
+def test_templates_include_relaxrt_only() -> None:
+    for template in (ROOT / "codegen").glob("*.j2"):
+        quoted = re.findall(r'^\s*#\s*include\s*"([^"]+)"', template.read_text(), re.MULTILINE)
+        assert all(path.startswith("relaxrt/") for path in quoted), template.name
