@@ -12,6 +12,7 @@ import pytest
 import quick_kernels
 from hypothesis import HealthCheck, settings
 from pool import Pool
+from worker_processes import WorkerProcesses
 
 MALLOC_SETTINGS = "glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=268435456:glibc.malloc.hugetlb=1"
 """Subprocesses keep freed memory and use huge pages, which saves page faults."""
@@ -75,6 +76,14 @@ def pool() -> Iterator[Pool]:
     workers = Pool()
     yield workers
     workers.close()
+
+
+@pytest.fixture
+def processes(tmp_path: Path) -> Iterator[WorkerProcesses]:
+    """Workers that the test may kill or stop."""
+    started = WorkerProcesses(tmp_path)
+    yield started
+    started.close()
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-# The types of the module that runtime/binding/ defines. tests/unit/build/test_native.py compares the two.
+# The types of the module that runtime/binding/ defines. tests/build/test_native.py compares the two.
 
 from collections.abc import Mapping, Sequence
 from typing import Literal, Protocol, TypeAlias, overload, type_check_only

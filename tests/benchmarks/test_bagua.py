@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
+from folders import ROOT
 
 from benchmarks.bagua import prediction, settings
 from benchmarks.bagua.layers import layers_of
@@ -18,7 +18,6 @@ from benchmarks.bagua.timing import steps_per_average
 from relaxc.compiler import pipeline
 from relaxc.predict.traffic import gpt2_parameters
 
-ROOT = Path(__file__).resolve().parents[2]
 TWO_VARIANTS = """
 import json
 from benchmarks.bagua import settings, timing

@@ -5,13 +5,11 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
+from folders import ROOT
 
 from relaxc.tools.hosts.hosts import Link, Unavailable, linked_hosts
-
-ROOT = Path(__file__).resolve().parents[2]
 
 
 @pytest.mark.slow

@@ -1,13 +1,12 @@
 """Each figure of the README, which is also the site's front page, comes from a result file."""
 
 import re
-from pathlib import Path
 
 import pytest
+from folders import ROOT
 
 from benchmarks.publish import BLOCK, folders, with_results
 
-ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "README.md").read_text()
 CODE_OR_TARGET = re.compile(r"```.*?```|`[^`]*`|<!--.*?-->|\]\([^)]*\)", re.DOTALL)
 FIGURE = re.compile(r"(?<![\w.-])\d[\d.,]*(?: [\w%]+)?|\b(?:half|twice|a (?:third|quarter|tenth)|\w+ times)\b")

@@ -19,8 +19,8 @@ from pathlib import Path
 
 from run import uses_card
 
-sys.path.append(str(Path(__file__).parents[1]))
-from versions.environments import NEWEST
+sys.path.append(str(Path(__file__).parents[1] / "support"))
+from environments import NEWEST
 
 UNUSED_FUNCTIONS = ("cublas", "cudnn", "cufft", "curand", "cusparse", "cuFile", "nvshmem")
 UNUSED_LIBRARIES = tuple(f"lib{prefix.lower()}" for prefix in UNUSED_FUNCTIONS)

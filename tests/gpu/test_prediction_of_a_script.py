@@ -6,10 +6,11 @@ import sys
 from pathlib import Path
 
 import pytest
+from folders import DDP_SCRIPTS
 
 from relaxc.cli.main import status
 
-SCRIPT = Path(__file__).parents[1] / "product" / "ddp_scripts" / "to_predict.py"
+SCRIPT = DDP_SCRIPTS / "to_predict.py"
 
 
 def test_a_script_on_a_gpu_is_measured(

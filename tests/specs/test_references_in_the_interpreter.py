@@ -1,4 +1,4 @@
-"""The interpreter, which defines the meaning of programs, against tests/references/."""
+"""The interpreter, which defines the meaning of programs, against tests/specs/references/."""
 
 from __future__ import annotations
 

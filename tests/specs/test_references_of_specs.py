@@ -1,4 +1,4 @@
-"""Every spec on real workers against tests/references/NAME.py, an independent implementation of its paper.
+"""Every spec on real workers against tests/specs/references/NAME.py, an independent implementation of its paper.
 
 References run in plain torch in float64 and share no code with relaxc. They are given its random numbers, mixing
 matrices and owners. Weights must agree to 1e-9 after each step.
@@ -19,10 +19,10 @@ from references.harness.variants import FIVE, UNEVEN, VARIANTS
 
 from relaxc.base.resources import folder
 
-REFERENCES = Path(__file__).parents[1] / "references"
+REFERENCES = Path(__file__).with_name("references")
 SPECS = sorted(path.stem for path in folder("specs").glob("*.relax"))
 ASYNCHRONOUS = {"adpsgd", "async_average", "async_bytegrad", "swarm", "swarm_8bit"}
-"""Results of these depend on timing. tests/unit/reference/test_replay.py scripts it, and test_async_replay.py
+"""Results of these depend on timing. tests/compiler/reference/test_replay.py scripts it, and test_async_replay.py
 uses records of real workers."""
 KNOWN = sorted(path.stem for path in REFERENCES.glob("*.py") if path.stem != "asynchronous")
 
@@ -101,7 +101,7 @@ def test_a_variant_equals_its_reference(pool: Pool, variant: str, workers: int, 
 
 def test_specs_and_references_belong_together() -> None:
     for name in SYNCHRONOUS:
-        assert name in KNOWN, f"write tests/references/{name}.py: an implementation of the paper in plain torch"
+        assert name in KNOWN, f"write tests/specs/references/{name}.py: an implementation of the paper in plain torch"
     assert set(KNOWN) <= set(SPECS), f"references without a spec: {set(KNOWN) - set(SPECS)}"
     assert not ASYNCHRONOUS & set(KNOWN), (
         f"these specs have a reference, so remove them from ASYNCHRONOUS: {ASYNCHRONOUS & set(KNOWN)}"

@@ -1,4 +1,4 @@
-"""Reads the code blocks of a Markdown page. tests/product/test_docs.py describes the comments before a block."""
+"""Reads the code blocks of a Markdown page. tests/docs/test_docs.py describes the comments before a block."""
 
 from __future__ import annotations
 

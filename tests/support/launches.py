@@ -12,11 +12,12 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
-from torchrun import ROOT, output_of, start
+from folders import FSDP_SCRIPTS
+from torchrun import output_of, start
 
 from relaxc.tools.hosts.hosts import Link, Unavailable, linked_hosts
 
-LAUNCH = ROOT / "tests" / "product" / "fsdp_scripts" / "launch.py"
+LAUNCH = FSDP_SCRIPTS / "launch.py"
 RULE = "If the script sums or counts local shards, it must do so over"
 """The line of the log with the rule of `--shards`."""
 

@@ -1,4 +1,4 @@
-"""Runs the unchanged scripts of Trainer, accelerate and Lightning in tests/product/ddp_scripts/libraries.py."""
+"""Runs the unchanged scripts of Trainer, accelerate and Lightning in tests/support/scripts/ddp/libraries.py."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from pathlib import Path
 from unittest.mock import patch
 
 import pytest
-from torchrun import ROOT, output_of, start
+from folders import DDP_SCRIPTS
+from torchrun import output_of, start
 
-SCRIPTS = ROOT / "tests" / "product" / "ddp_scripts"
 NOISE = 0.01
 """The relative difference of the held-out loss that local steps or a resume from rank 0's state may cause."""
 
@@ -23,7 +23,7 @@ def train_and_resume(library: str, spec: str | None, folder: Path, imports: Sequ
 
     Return its output.
     """
-    command = [sys.executable, str(SCRIPTS / "launch.py"), str(SCRIPTS / "libraries.py"), *imports]
+    command = [sys.executable, str(DDP_SCRIPTS / "launch.py"), str(DDP_SCRIPTS / "libraries.py"), *imports]
     with chdir(folder), patch.dict(os.environ, LIBRARY=library):
         output = output_of(start("-m", "relaxc", "run", *(["--spec", spec] if spec else []), "--", *command))
     losses, of_rank_1 = (json.loads((folder / f"rank{rank}.json").read_text()) for rank in range(2))

@@ -1,4 +1,4 @@
-"""A run with a real membership, whose workers are processes of tests/faults/programs/interrupted.py."""
+"""A run with a real membership, whose workers are processes of tests/support/scripts/faults/interrupted.py."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Gives each Gloo group of torch.distributed one thread instead of two. Import it before `init_process_group`.
 
-With two threads, `DTensor.full_tensor()` of PyTorch 2.13 can corrupt the heap: see tests/versions/gloo_heap_race.py.
+With two threads, `DTensor.full_tensor()` of PyTorch 2.13 can corrupt the heap: see tests/e2e/versions/gloo_heap_race.py.
 """
 
 import os

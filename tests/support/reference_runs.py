@@ -1,4 +1,4 @@
-"""Run the references of tests/references/ on simulated workers, with the random numbers and settings of relaxc."""
+"""Run the references of tests/specs/references/ on simulated workers, with the random numbers and settings of relaxc."""
 
 from __future__ import annotations
 

@@ -7,4 +7,4 @@ import atexit
 import gc
 
 gc.set_threshold(200_000)
-atexit.register(gc.freeze)  # skips the collections at exit; the programs of tests/faults undo this
+atexit.register(gc.freeze)  # skips the collections at exit; the scripts of scripts/faults/ undo this

@@ -17,7 +17,6 @@ from pool import FORK_SERVER
 from ports import free_port
 from waiting import HANG
 
-ROOT = Path(__file__).resolve().parents[2]
 GPT2 = "transformers.models.gpt2.modeling_gpt2"
 
 

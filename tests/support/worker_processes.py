@@ -1,4 +1,4 @@
-"""Workers that tests may kill or stop. Each runs a function of tests/faults/programs/behaviours.py.
+"""Workers that tests may kill or stop. Each runs a function of tests/support/scripts/faults/behaviours.py.
 
 The workers are forked from the fork server of the pool, which has imported torch. A worker writes events to its log,
 and a test waits for these events. A worker in turn can wait until the test tells it to go on.
@@ -18,12 +18,12 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, TypeVar
 
+from folders import FAULTS_SCRIPTS
 from pool import FORK_SERVER
 from ports import free_port
 from waiting import HANG
 
 T = TypeVar("T")
-PROGRAMS = Path(__file__).parents[1] / "faults" / "programs"
 NEVER = 1000
 """A timeout in seconds that no test reaches. A wait that only this timeout would end fails its test."""
 
@@ -55,7 +55,7 @@ def _run_worker(job: dict[str, Any]) -> None:
     for descriptor, suffix in ((1, "out"), (2, "err")):
         os.dup2(os.open(f"{job['log']}.{suffix}", os.O_WRONLY | os.O_CREAT, 0o600), descriptor)
     signal.signal(signal.SIGINT, signal.default_int_handler)  # SIGINT is ignored if pytest runs in the background
-    sys.path.insert(0, str(PROGRAMS))
+    sys.path.insert(0, str(FAULTS_SCRIPTS))
     importlib.import_module("behaviours").run(job)
 
 

@@ -1,4 +1,4 @@
-"""Runs the scripts of tests/product/zero_scripts/ with DeepSpeed, on 2 hosts of 2 ranks."""
+"""Runs the scripts of tests/support/scripts/deepspeed/ with DeepSpeed, on 2 hosts of 2 ranks."""
 
 from __future__ import annotations
 
@@ -10,11 +10,10 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+from folders import DEEPSPEED_SCRIPTS, ROOT
 from launches import launch
-from torchrun import ROOT
 
 DEEPSPEED = ROOT / "build" / "deepspeed"
-SCRIPTS = ROOT / "tests" / "product" / "zero_scripts"
 IMPORTS = {
     "engines": "shims",
     "choice": "shims,simulated_link",
@@ -26,7 +25,9 @@ IMPORTS = {
 def with_deepspeed() -> AbstractContextManager[Any]:
     """Let the processes that start within the block import DeepSpeed."""
     assert DEEPSPEED.is_dir(), "`make set-up` installs DeepSpeed"
-    return patch.dict(os.environ, PYTHONPATH=os.pathsep.join([os.environ["PYTHONPATH"], str(DEEPSPEED), str(SCRIPTS)]))
+    return patch.dict(
+        os.environ, PYTHONPATH=os.pathsep.join([os.environ["PYTHONPATH"], str(DEEPSPEED), str(DEEPSPEED_SCRIPTS)])
+    )
 
 
 @cache
@@ -36,7 +37,7 @@ def run(
     """Return the result of each case, with the `log` before it and the whole `output`. Without `options`, relaxc has no part."""
     imports = "torch._dynamo" if "TEST_GPU" in os.environ else IMPORTS[script]  # A fork after DeepSpeed can't use CUDA.
     with with_deepspeed():
-        return launch(options, imports, SCRIPTS / f"{script}.py", cases, network, folder)
+        return launch(options, imports, DEEPSPEED_SCRIPTS / f"{script}.py", cases, network, folder)
 
 
 def assert_same_training(found: dict[str, Any], expected: dict[str, Any], tolerance: float = 1e-5) -> None:

@@ -1,0 +1,215 @@
+"""Code blocks of README.md and docs/ work as they stand.
+
+The blocks of a page run in one folder, in their order:
+- `relax` blocks pass `relaxc check` without a warning.
+- `sh` blocks run line by line.
+- `python` blocks are fragments of one loop, which two workers run after the commands.
+- `diff` blocks are fragments, too: their new version runs.
+
+An HTML comment before a block changes that. `<!-- file: NAME -->` saves the block as NAME, or applies a diff to NAME.
+`<!-- not run: REASON -->` leaves the block out.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+from contextlib import chdir
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+from code_blocks import blocks, save, version
+from folders import ROOT
+from pool import Pool
+from ports import free_port
+from waiting import HANG
+
+from relaxc.cli.main import status
+from relaxc.compiler import pipeline
+from relaxc.compiler.check.knobs import KNOBS
+from relaxc.compiler.spec import library
+from relaxc.compiler.spec.builtins import FUNCTIONS, Where, arity
+from relaxc.compiler.syntax.diagnostics import Source
+from relaxc.compiler.syntax.formatter import expression
+from relaxc.compiler.syntax.tree import Algorithm
+from relaxc.plan.topology.registry import TOPOLOGIES
+
+LANGUAGE = ROOT / "docs" / "reference" / "language.md"
+ERRORS = (
+    ROOT / "docs" / "reference" / "errors.md"
+)  # its examples must fail; tests/cli/test_error_reference.py runs them
+WRITTEN = {path for path in (ROOT / "docs").rglob("*.md") if path.parent.name != "generated"}
+PAGES = [ROOT / "README.md", *sorted(WRITTEN - {ERRORS})]
+READ_BY_USERS = ("README.md", "docs/**/*.md", "docs/**/*.svg", "specs/**/*.*", "relaxc/**/*.py", "benchmarks/**/*.md")
+
+
+def run(command: str, folder: Path) -> subprocess.CompletedProcess[str]:
+    environment = {
+        **os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "PYTHONPATH": f"{folder}:{os.environ['PYTHONPATH']}",
+        "PET_MASTER_PORT": str(free_port()),
+    }  # fmt: skip
+    command = command.replace("MASTER_PORT=29501", f"MASTER_PORT={free_port()}")  # another test may use it
+    command = command.replace("--nproc-per-node 4", "--nproc-per-node 2")  # takes half of the time
+    done = subprocess.run(
+        ["bash", "-euc", command],
+        cwd=folder,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=HANG,
+        check=False,
+    )
+    assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
+    return done
+
+
+def run_fragments(rank: int, _workers: int, fragments: list[str], folder: str) -> None:
+    """Run the Python blocks of a page, with the names that every loop has. `relaxed` is an attached plan, which a
+    block that attaches another one replaces."""
+    import torch
+    import torch.distributed as dist
+
+    import relaxc
+
+    model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Linear(16, 1))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    names = {
+        "torch": torch, "dist": dist, "relaxc": relaxc, "model": model, "optimizer": optimizer, "rank": rank,
+        "loader": [(torch.randn(4, 8), torch.randn(4, 1))] * 4, "loss_fn": torch.nn.functional.mse_loss,
+    }  # fmt: skip
+    names["relaxed"] = relaxc.compile("four_bits").attach(model, optimizer)
+    with chdir(folder), patch.object(dist, "init_process_group"), patch.object(dist, "destroy_process_group"):
+        for fragment in fragments:
+            if re.search(r"(?<!model)\.attach\(|relaxc\.DistributedDataParallel\(", fragment):
+                names["relaxed"].detach()
+            exec(compile(fragment, "<docs>", "exec"), names)
+    names["relaxed"].detach()
+    if isinstance(names["model"], relaxc.DistributedDataParallel):
+        names["model"].detach()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_the_blocks_of_a_page_run(page: Path, tmp_path: Path, pool: Pool, capsys: pytest.CaptureFixture[str]) -> None:
+    fragments = []
+    for number, block in enumerate(blocks(page)):
+        if block.file is not None:
+            save(block, tmp_path / block.file)
+        if block.language == "relax":
+            name = block.file or f"block{number}.relax"
+            (tmp_path / name).write_text(block.text)
+            assert (status(["check", str(tmp_path / name)]), capsys.readouterr().err) == (0, "")
+        elif block.language == "sh":
+            run(block.text, tmp_path)
+        elif block.file is None and block.language in ("python", "diff"):
+            fragments.append(version(block.text, "+") if block.language == "diff" else block.text)
+    if fragments:
+        pool.run(run_fragments, 2, fragments, str(tmp_path))
+
+
+@pytest.mark.slow
+def test_the_algorithm_of_the_tutorial_converges_in_its_simulation(tmp_path: Path) -> None:
+    page = list(blocks(ROOT / "docs" / "tutorial-spec.md"))
+    *_, algorithm = (block for block in page if block.file == "gentle.relax")
+    (command,) = (block.text.split() for block in page if block.text.startswith("relaxc simulate"))
+    save(algorithm, tmp_path / "gentle.relax")
+    with chdir(tmp_path):
+        assert status([*command[1:], "-o", "losses.json"]) == 0
+    curves = json.loads((tmp_path / "losses.json").read_text())["curves"]
+    own, of_allreduce = (curve["seeds"][0][-1][1] for curve in curves)
+    assert own < 5 * of_allreduce
+
+
+@pytest.mark.slow
+def test_the_site_builds(tmp_path: Path) -> None:
+    """The build must give no warning, for example about a broken link."""
+    pytest.importorskip("sphinx")
+    run(f"sphinx-build --fail-on-warning --quiet --conf-dir {ROOT}/docs {ROOT} {tmp_path}/site", tmp_path)
+
+
+@pytest.mark.parametrize("page", ["tutorial", "how-to/several-machines", "how-to/internet", "how-to/failed-worker"])
+def test_the_commands_for_several_machines_use_the_default(page: str) -> None:
+    text = (ROOT / "docs" / f"{page}.md").read_text()
+    assert "relaxc run -- torchrun --nnodes" in text and "relaxc run --spec" not in text
+
+
+@pytest.mark.parametrize("pattern", READ_BY_USERS)
+def test_users_read_of_no_rung_ladder_or_tier(pattern: str) -> None:
+    """A run has a default, and anything else is a spec. Whole modules are searched, since they hold the messages."""
+    paths = sorted(ROOT.glob(pattern))
+    assert paths
+    found = [
+        f"{path.relative_to(ROOT)}:{number}"
+        for path in paths
+        for number, line in enumerate(path.read_text().splitlines(), 1)
+        if re.search(r"\b(rung|ladder|tier)s?\b|--up-to\b", line, re.IGNORECASE)
+    ]
+    assert not found
+
+
+def test_the_reference_names_every_codec_and_topology() -> None:
+    names = {*library.codecs(), *TOPOLOGIES} - {"exact"}
+    documented = set(re.findall(r"[a-z]\w*", " ".join(re.findall(r"`([^`\n]+)`", LANGUAGE.read_text()))))
+    assert names <= documented, names - documented
+
+
+def test_the_reference_names_every_function() -> None:
+    pages = [ROOT / "grammar" / "relax.lark", ROOT / "docs" / "reference" / "algorithms.md"]
+    algorithm_functions = {name for name in FUNCTIONS if arity(name, Where.ALGORITHM) is not None}
+    for page, names in zip(pages, (set(FUNCTIONS), algorithm_functions), strict=True):
+        missing = names - set(re.findall(r"\w+", page.read_text()))
+        assert not missing, (page.name, missing)
+
+
+@pytest.mark.parametrize("quantity", KNOBS)
+def test_the_reference_has_the_settings_of_a_statement(quantity: str) -> None:
+    """The table names every setting, with the default of the algorithm that the statement stands for."""
+    knobs = KNOBS[quantity]
+    (row,) = [line for line in LANGUAGE.read_text().splitlines() if line.startswith(f"| `relax {quantity}` |")]
+    documented = dict(re.findall(r"`(\w+) = ([^`]+)`", row))
+    assert set(documented) == set(knobs.names)
+    files = sorted((ROOT / "specs" / "knobs").glob(f"{quantity}*.relax"))
+    algorithms = [item for f in files for item in library.knobs(f.stem).items if isinstance(item, Algorithm)]
+    defaults = {(p.name, expression(p.default)) for a in algorithms for p in a.parameters if p.default is not None}
+    defaults |= {(knob, switch.words[0]) for knob, switch in knobs.switches.items()}
+    for knob, default in documented.items():
+        assert (knobs.parameters[knob], default) in defaults or default in ("0", "none"), knob
+
+
+def test_architecture_names_files_that_exist() -> None:
+    paths = re.findall(r"`(\w+/[\w/.]*)`", (ROOT / "ARCHITECTURE.md").read_text())
+    assert not [path for path in paths if "NAME" not in path and not (ROOT / path).exists()]
+    assert not {f"relaxc/{path.parent.name}/" for path in ROOT.glob("relaxc/*/__init__.py")} - set(paths)
+
+
+def test_contributing_names_files_that_exist() -> None:
+    paths = re.findall(r"`((?:relaxc|runtime)/[\w/.]*)`", (ROOT / "CONTRIBUTING.md").read_text())
+    assert not [path for path in paths if path != "relaxc/X/" and not (ROOT / path).exists()]
+
+
+def test_architecture_names_classes_and_functions_that_exist() -> None:
+    """A name that stands before a file in parentheses must be defined in this file."""
+    page = (ROOT / "ARCHITECTURE.md").read_text()
+    for name, path in re.findall(r"`(\w+)`\s+\(`([\w/.]+)`\)", page):
+        assert re.search(rf"^(class|def) {name}\b", (ROOT / path).read_text(), re.MULTILINE), (name, path)
+    sources = "".join(path.read_text() for path in (*ROOT.glob("relaxc/**/*.py"), *ROOT.glob("runtime/**/*.h")))
+    named = re.findall(r"`([A-Z][a-z]\w+(?:\.\w+)?)`", page)
+    assert set(".".join(named).split(".")) <= set(re.findall(r"(?:class|def|void) (\w+)", sources))
+
+
+def test_migration_names_specs_that_exist() -> None:
+    first_section = (ROOT / "docs/how-to/migrate.md").read_text().split("\n## ")[1]
+    rows = re.findall(r"^\|[^|\n]+\|([^|\n]+)\|$", first_section, re.MULTILINE)[2:]
+    assert rows
+    for row in rows:
+        name, settings = re.search(r"`(?:relax )?(\w+)( \{[^}]*\})?`", row).groups()
+        if settings is None:
+            assert (ROOT / "specs" / f"{name}.relax").is_file(), row
+            continue
+        text = f"relax {name if name == 'gradients' else f'with {name}'}{settings}"
+        pipeline.to_checked(pipeline.to_spec(Source(row, text), {}))

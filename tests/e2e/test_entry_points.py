@@ -1,0 +1,121 @@
+"""Each spec of the library, and each line of the table in the language's reference, trains by each entry point.
+
+The entry points are `relaxc run --spec`, the wrapper with a compiled folder, and `attach`. Each case runs until the
+workers have learned from each other.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import runpy
+import signal
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+from cases import some_of
+from folders import DDP_SCRIPTS, ROOT
+from pool import Pool
+from torchrun import start
+from waiting import HANG
+
+import relaxc
+from relaxc.cli.main import status
+from relaxc.compiler.spec import library
+
+SCRIPT = DDP_SCRIPTS / "until_exchange.py"
+SERVER = SCRIPT.with_name("launch_server.py")
+LINES = re.findall(
+    r"^\| `(compress=[^`]*)` \| `relax ", (ROOT / "docs/reference/language.md").read_text(), re.MULTILINE
+)
+SPECS = [*library.specs(), *LINES]
+BAGUA = ("allreduce", "bytegrad", "shift_one", "dcd_psgd", "qadam", "async_average")
+SWARM_SGD = ("swarm", "swarm_8bit")
+
+
+def test_the_table_has_all_its_lines() -> None:
+    assert len(set(LINES)) == 45
+
+
+# --- relaxc run
+
+
+def check_command(spec: str, command: list[str | Path], capfd: pytest.CaptureFixture[str]) -> None:
+    code = status(["run", "--spec", spec, "--", sys.executable, *map(str, command)])
+    output = "".join(capfd.readouterr())
+    assert code == 0 and output.count("has learned from the other workers") == 2, output
+    # Without the spec, DDP would train the script just as well.
+    assert not re.search("no effect|no process|torch's DDP|Traceback", output), output
+
+
+def test_an_asynchronous_line_trains_under_torchrun(capfd: pytest.CaptureFixture[str]) -> None:
+    torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", SCRIPT]
+    check_command("compress=8bit, topology=ring, delay=async", torchrun, capfd)
+
+
+@pytest.fixture(scope="module")
+def launch_server() -> Iterator[Path]:
+    """The socket of a process that forks workers."""
+    with TemporaryDirectory() as folder:
+        address = Path(folder, "socket")
+        with start("-m", "relaxc", "run", "--", sys.executable, str(SERVER), "serve", str(address)) as server:
+            try:
+                assert "listening\n" in iter(server.stdout.readline, "")
+                yield address
+            finally:
+                os.killpg(server.pid, signal.SIGTERM)
+                server.wait(HANG)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("spec", SPECS)
+def test_a_spec_trains_by_the_command(spec: str, launch_server: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    check_command(spec, [SERVER, "run", launch_server, SCRIPT], capfd)
+
+
+# --- in the script
+
+
+def with_wrapper(_rank: int, _workers: int, folder: str) -> None:
+    script = runpy.run_path(str(SCRIPT))
+    module = script["Model"]()
+    model = relaxc.DistributedDataParallel(module, spec=folder)
+    script["train"](model, module, script["make_optimizer"](module))
+    assert model.is_attached
+    model.detach()
+
+
+@pytest.mark.parametrize("spec", some_of(SPECS, *BAGUA, *SWARM_SGD))
+def test_a_compiled_folder_trains_in_the_wrapper(spec: str, pool: Pool, tmp_path: Path) -> None:
+    assert status(["compile", spec, "-o", str(tmp_path / "plan")]) == 0
+    pool.run(with_wrapper, 2, str(tmp_path / "plan"))
+
+
+def with_attach(_rank: int, _workers: int, spec: str) -> None:
+    script = runpy.run_path(str(SCRIPT))
+    module = script["Model"]()
+    optimizer = script["make_optimizer"](module)
+    relaxed = relaxc.compile(spec).attach(module, optimizer)
+    script["train"](module, module, optimizer)
+    relaxed.detach()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("spec", SPECS)
+def test_a_spec_trains_after_attach(spec: str, pool: Pool) -> None:
+    pool.run(with_attach, 2, spec)
+
+
+def without_exchange(_rank: int, _workers: int) -> None:
+    script = runpy.run_path(str(SCRIPT))
+    module = script["Model"]()
+    with pytest.raises(AssertionError, match="the errors for the data of other workers"):
+        script["train"](module, module, script["make_optimizer"](module), max_steps=200)
+
+
+@pytest.mark.slow
+def test_the_script_fails_without_an_exchange(pool: Pool) -> None:
+    pool.run(without_exchange, 2)

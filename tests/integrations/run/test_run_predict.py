@@ -1,0 +1,239 @@
+"""`relaxc run --predict` measures an unchanged script on one machine, ends it, and predicts several machines."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+from folders import DDP_SCRIPTS, DEEPSPEED_SCRIPTS, FSDP_SCRIPTS
+from invented_efficiencies import invent
+from launches import launch as run_sharded
+from ports import free_port
+from sample_plans import profile_of
+from torchrun import start
+from waiting import HANG, until
+from zero_runs import with_deepspeed
+
+from relaxc.cli.main import status
+from relaxc.predict.script_profile import ScriptProfile
+
+SCRIPT = str(DDP_SCRIPTS / "to_predict.py")
+LAUNCH = str(DDP_SCRIPTS / "launch.py")
+PREDICT = ["run", "--predict", "1Mbps, 1ms", "--hosts", "2"]
+
+
+@pytest.fixture(autouse=True)
+def _in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def predict(*command: str, habits: str = "", options: tuple[str, ...] = (), code: int = 0) -> str:
+    """Predict Python with the arguments `command`, check that it has ended without a trace, and return the output."""
+    process = start("-m", "relaxc", *PREDICT, *options, "--", f"HABITS={habits}", sys.executable, *command)
+    output, _ = process.communicate(timeout=HANG)
+    print(output)
+    assert process.returncode == code and "Traceback" not in output and "no effect so far" not in output
+    assert not Path("saved").exists(), "a handler of the script has run"
+    assert not [file for file in Path().glob("*.pid") if Path("/proc", file.stem).exists()]
+    return " ".join(output.split())
+
+
+def with_two_processes(habits: str, code: int = 0) -> str:
+    return predict(LAUNCH, SCRIPT, "torch._dynamo", habits=habits, code=code)
+
+
+def with_zero(habits: str, code: int = 0) -> str:
+    with with_deepspeed():
+        return predict(LAUNCH, str(DEEPSPEED_SCRIPTS / "to_predict.py"), "shims", habits=habits, code=code)
+
+
+def commands_of(output: str) -> list[str]:
+    """Return the options of each command in the table."""
+    return [options.strip() for options in re.findall(r" relaxc run((?: --\w+ \w+)*) ", output)]
+
+
+def step_of_torch(output: str) -> float:
+    """Return the seconds by which the row of torch's own exchange exceeds the row of one machine."""
+    rows = re.search(r"one machine alone (\S+) (\w+) 1.00 (?:DDP|hybrid sharding) (\S+) (\w+)", output)
+    assert rows is not None
+    alone, of_torch = (float(rows[n]) * {"s": 1, "ms": 1e-3, "us": 1e-6}[rows[n + 1]] for n in (1, 3))
+    return of_torch - alone
+
+
+@pytest.mark.slow
+def test_one_process_without_a_wrapper_gets_an_answer_with_its_condition() -> None:
+    output = predict(SCRIPT, habits="accumulate two_models two_optimizers checkpoint")
+    assert re.search(r"step 6 2 machines would ", output)
+    assert "This holds only if the script uses DDP" in output and "start two processes" in output
+    assert "20,000 trained parameters, 1 process on cpu" in output and "exchanges the gradients" not in output
+
+
+@pytest.mark.parametrize(
+    ("network", "changes", "answer", "commands"),
+    [
+        ("100Gbps, 1us", {}, r"would pay: with `relaxc run` they .* alone, but no faster than with DDP\.", []),
+        ("50Mbps", {}, r"would pay: with `relaxc run` they .* alone, and \S+ times as fast as with DDP\.", [""]),
+        ("3Mbps", {}, r"would pay only with a named spec: with `relaxc run --spec late_.*", ["", "--spec late"]),
+        ("3Mbps", {"suits_local_steps": False}, r"would not pay: one machine alone .* with `relaxc run`\.", [""]),
+        ("50Mbps", {"is_sharded": True, "has_one_replica": True}, r".* with hybrid sharding\.", ["--shards host"]),
+    ],
+)
+def test_the_output_begins_with_its_answer_and_is_short(
+    network: str,
+    changes: dict[str, bool],
+    answer: str,
+    commands: list[str],
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """The script has 101,000 parameters, and its step takes 0.1 s."""
+    profile = profile_of([1000, 100_000], forward=0.05, backward=0.05, ready=[0.05, 0.05])
+    measured = ScriptProfile(profile=profile, is_wrapped=True, **{"suits_local_steps": True} | changes)
+    monkeypatch.setattr("relaxc.cli.run_prediction._measure", lambda *_: (measured, 0))
+    invent(monkeypatch)
+    assert status([*PREDICT, "--predict", network, "--", "true"]) == 0
+    first, table, notes = (" ".join(part.split()) for part in capsys.readouterr().out.strip().split("\n\n"))
+    assert re.fullmatch(f"2 machines {answer}", first), first
+    assert "one machine alone" in table and [each.split("_")[0] for each in commands_of(table)] == commands
+    assert len(f"{first} {table} {notes}".split()) <= 130
+
+
+@pytest.mark.slow
+def test_torchrun_ends_without_a_word() -> None:
+    output = predict("-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}", SCRIPT)
+    assert "2 processes on cpu" in output and "Assumed: 1 Mbit/s, 1 ms, 2 per node" in output
+    assert "SIG" not in output and "This holds only" not in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("habits", "exchanges"),
+    [("accumulate", "3"), ("accumulate no_sync compile", ""), ("two_models two_optimizers", "")],
+)
+def test_each_exchange_of_ddp_counts(habits: str, exchanges: str) -> None:
+    assert "".join(re.findall(r"exchanges the gradients (\S+) times", with_two_processes(habits))) == exchanges
+
+
+@pytest.mark.slow
+def test_a_flat_mesh_becomes_a_replica_on_each_machine_and_each_command_trains() -> None:
+    habits, slow_link = "fsdp accumulate two_optimizers", ("--predict", "1kbps")  # Local steps pay on any machine.
+    output = predict(LAUNCH, SCRIPT, "torch._dynamo", habits=habits, options=slow_link)
+    assert "10,000 trained parameters, 2 processes on cpu. A step exchanges the gradients 3 times" in output
+    default, local = commands_of(output)
+    assert default == "--shards host" and local.startswith("--shards host --spec late_")
+    for options in (default, local):
+        found = run_sharded(options, "torch._dynamo", FSDP_SCRIPTS / "plain.py", ["flat"])["flat"]
+        assert "error" not in found and "no effect" not in found["output"], found
+
+
+@pytest.mark.slow
+def test_a_mesh_that_shards_cannot_cut_gets_the_setting_for_replicas() -> None:
+    output = with_two_processes("mesh_dims")
+    assert "data_parallel_replicate_degree" in output and "--shards" not in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("habits", ["own_optimizer", "scripted"])
+def test_local_steps_are_not_offered_to_a_script_that_may_refuse_them(habits: str) -> None:
+    assert commands_of(predict(SCRIPT, habits=habits)) == [""]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("habits", ["in_16_bits", "in_16_bits fsdp"])
+def test_gradients_that_torch_sends_in_16_bits_count_so(habits: str) -> None:
+    """At 1 kbit/s, gradients in 32 bits would take at least 320 s, and the measured step hardly matters."""
+    output = predict(LAUNCH, SCRIPT, "torch._dynamo", habits=habits, options=("--predict", "1kbps"))
+    assert step_of_torch(output) < 300
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("habits", ["1", "3 bf16 adam"])
+def test_zero_is_predicted_with_a_replica_on_each_machine(habits: str) -> None:
+    """A step has two passes, and updates two groups of parameters. ZeRO takes no spec with local steps."""
+    output = with_zero(habits)
+    assert "2,343 trained parameters, 2 processes on cpu. Assumed" in output and "This holds only" not in output
+    assert "with `relaxc run --shards host`" in output and "--spec" not in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("habits", "reason"),
+    [
+        ("by_hand", "exchanges its gradients by hand"),
+        ("bypass", "exchanges its gradients by hand"),
+        ("fsdp1", r"FSDP1\) = help: .*fsdp_version: 2"),
+        ("megatron", "Megatron"),
+        ("own_spec", "names a spec itself"),
+        ("powersgd", "communication hook powerSGD_hook"),
+        ("sparse", "sparse gradients"),
+        ("0", "DeepSpeed, but ZeRO doesn't shard"),
+        ("3 plusplus", r"ZeRO\+\+"),
+    ],
+)
+def test_a_script_that_a_run_would_not_speed_up_gets_no_figures(habits: str, reason: str) -> None:
+    output = (with_zero if habits[0].isdecimal() else with_two_processes)(habits, code=1)
+    assert re.search(rf"RX0491\]: `relaxc run` would not speed up this script: .*{reason}", output)
+    assert "times as fast" not in output
+
+
+@pytest.mark.slow
+def test_the_options_describe_larger_machines() -> None:
+    output = predict(SCRIPT, options=("--predict", "1Mbps, per_machine=8", "--hosts", "3"))
+    assert "3 machines would" in output and "1 Mbit/s, 50 us, 8 per node" in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "processes"), [("with_trainer", "1 process"), ("with_lightning", "2 processes")])
+def test_frameworks_are_measured(name: str, processes: str) -> None:
+    text = (
+        (DDP_SCRIPTS / f"{name}.py").read_text().replace('ddp_backend="gloo", ', "").replace("(True, 4)", "(True, 50)")
+    )
+    Path("train.py").write_text(text.replace("max_steps=7", "max_steps=50"))
+    output = predict("train.py")
+    assert f"161 trained parameters, {processes} on cpu. Assumed" in output
+
+
+@pytest.mark.parametrize(
+    ("command", "message"),
+    [
+        (["true"], "no torch.optim.Optimizer has made a step"),
+        (["sh", "-c", "exit 3"], "has failed with the status 3, after 0 of 7 steps"),
+        pytest.param(["env", "HABITS=short", sys.executable, SCRIPT], "after 3 of the 7 steps", marks=pytest.mark.slow),
+        pytest.param(["env", "HABITS=never_steps", sys.executable, SCRIPT], "without a step", marks=pytest.mark.slow),
+    ],
+)
+def test_a_script_that_makes_too_few_steps(
+    command: list[str], message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert status([*PREDICT, "--", *command]) == 1
+    assert re.search(rf"error\[RX0491\]: .*{message}", capsys.readouterr().err)
+
+
+def test_a_signal_ends_the_measurement() -> None:
+    process = start("-m", "relaxc", *PREDICT, "--", "sh", "-c", f"touch started; exec sleep {HANG}")
+    until(Path("started").exists)
+    os.kill(process.pid, signal.SIGTERM)
+    output, _ = process.communicate(timeout=HANG)
+    assert process.returncode == 128 + signal.SIGTERM and "RX0491" not in output
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ([*PREDICT[:3], "--", "touch", "ran"], "--predict requires --hosts"),
+        (["run", "--hosts", "2", "--", "touch", "ran"], "--hosts requires --predict"),
+        ([*PREDICT, "--spec", "bf16", "--", "touch", "ran"], "takes neither --spec nor --set"),
+        ([*PREDICT, "--worker-per", "process", "--", "touch", "ran"], "doesn't take --worker-per"),
+        ([*PREDICT, "--predict", "fast", "--", "touch", "ran"], "RX0440"),
+        ([*PREDICT, "--", "sbatch", "job.sh"], "measures on this machine"),
+    ],
+)
+def test_wrong_options_are_refused_before_the_command_starts(
+    arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert status(arguments) != 0
+    assert message in capsys.readouterr().err and not Path("ran").exists()

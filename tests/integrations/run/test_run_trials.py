@@ -1,0 +1,66 @@
+"""Under `relaxc run` a script is torch's own until a plan pays, can go back, and ends with an account."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from pathlib import Path
+
+import pytest
+import torch.distributed as dist
+from folders import DDP_SCRIPTS
+from torchrun import output_of, start, torchrun
+
+
+def relaxc_run(script: str, imports: str, *options: str, is_reached: bool = True) -> str:
+    command = [str(DDP_SCRIPTS / "launch.py"), str(DDP_SCRIPTS / script), *imports.split()]
+    launcher = ["-m", "relaxc", "run", *options, "--", sys.executable] if is_reached else []
+    return output_of(start(*launcher, *command))
+
+
+@pytest.mark.slow
+def test_a_run_that_never_switches_has_the_bits_of_torch_without_a_compiler(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv("CXX", raising=False)
+    monkeypatch.setenv("RELAXC_CACHE", str(cache := tmp_path / "cache"))
+    imports = "torch._dynamo torch.distributed.fsdp torch.distributed.checkpoint"
+    output, of_torch = (relaxc_run("on_fast_link.py", imports, is_reached=each) for each in (True, False))
+    found, wanted = (re.findall(r"^case .*", each, re.MULTILINE) for each in (output, of_torch))
+    assert found == wanted and len(found) == 5, output
+    assert "case checkpoint: rank 0 writes 50%" in found
+    assert "no effect" not in output and "no process on this machine" not in output, output
+    assert not [file for file in cache.rglob("*") if file.is_file()]
+
+
+@pytest.mark.slow
+def test_a_run_ends_with_its_account_and_writes_it_into_the_report(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CXX", "false")  # On a busy machine, the run could otherwise switch.
+    monkeypatch.setenv("RELAXC_CACHE", str(tmp_path / "cache"))
+    launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", str(DDP_SCRIPTS / "short.py")]
+    options = ["--report", str(file := tmp_path / "report.json")]
+    output = output_of(start("-m", "relaxc", "run", *options, "--", sys.executable, *launcher))
+    assert re.search(r"relaxc: steps 1 to 6: torch's DDP, .* per step, of which \d+% was waiting\n", output), output
+    report = json.loads(file.read_text())
+    assert [(plan["plan"], plan["steps"]) for plan in report["plans"]] == [("torch's DDP", 6)]
+    assert report["bytes"] == report["torch_bytes"] == 6 * 4 * (64 * 64 + 64)
+
+
+@pytest.mark.skipif(not hasattr(dist.Store, "clone"), reason="this torch can't clone a store")
+def test_a_thread_that_waits_in_the_scripts_store_holds_up_no_step() -> None:
+    assert "trained" in torchrun(DDP_SCRIPTS / "waiting_thread.py")
+
+
+@pytest.mark.slow
+def test_trainer_and_lightning_follow_a_link_that_falls_and_recovers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    output = relaxc_run("changing_link.py", "transformers.trainer lightning")
+    for library in ("trainer", "lightning"):
+        assert f"with_{library}: allreduce four_bits allreduce\n" in output, output

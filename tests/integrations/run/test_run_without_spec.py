@@ -1,0 +1,120 @@
+"""`relaxc run` chooses a plan for the link that it finds. The links are so slow that the outcome is certain."""
+
+from __future__ import annotations
+
+import importlib.util
+import re
+import shlex
+import subprocess
+import sys
+import threading
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+import torch
+from folders import DDP_SCRIPTS, ROOT
+from waiting import HANG
+
+from relaxc.build.compiler import find
+from relaxc.build.runtime_library import build_runtime
+from relaxc.cli.main import status
+from relaxc.tools.hosts.hosts import Link, hosts_or_loopback
+
+pytestmark = pytest.mark.slow
+
+SWITCH, KEEPS = "the run switches to", "the run keeps"
+VALUE = re.compile(
+    r"\d[\d.]*(?: m?s\b| Mbit/s| steps?| bits?)?|(?<=switches to )\w+|(?<=--spec )\w+|four_bits|three_bits|two_bits|\.\.\."
+)
+
+
+def documented_lines(page: str) -> list[str]:
+    """Return a pattern for each line of the log that a page shows about the choice. Figures and specs may differ."""
+    text = (ROOT / page).read_text().replace("\n  ", " ")
+    lines = re.findall(rf"^relaxc: ((?:step \d+:|{KEEPS}|`--spec) .*)", text, re.MULTILINE)
+    return [".+".join(map(re.escape, VALUE.split(line))) for line in lines]
+
+
+def run_on_hosts(
+    options: list[str],
+    script: list[str],
+    link: str = "20Mbps, 1ms",
+    prefix: Sequence[str] = (),
+) -> str:
+    """Run a script with its arguments under `relaxc run` on two hosts, and return the output of rank 0."""
+    python = [sys.executable, str(DDP_SCRIPTS / script[0]), *script[1:]]
+    command = [*prefix, sys.executable, "-m", "relaxc", "run", *options, "--", *python]
+    with hosts_or_loopback(2, Link.parse(link)) as hosts:
+        if hosts.link is None:
+            pytest.skip(hosts.reason)
+        port = hosts.free_port()
+        first = hosts.spawn(0, command, env=hosts.rendezvous(0, port), stdout=subprocess.PIPE)
+        second = hosts.spawn(1, command, env=hosts.rendezvous(1, port))
+        (watchdog := threading.Timer(HANG, hosts.close)).start()
+        try:
+            with first.stdout:
+                output = first.stdout.read().decode()
+            assert first.wait() == second.wait() == 0 and "reached the loss" in output, output
+        finally:
+            watchdog.cancel()
+    print(output)
+    return output
+
+
+def test_without_an_option_a_training_rounds_its_gradients_and_logs_the_lines_of_the_documents() -> None:
+    output = run_on_hosts([], ["until_lines.py", SWITCH, KEEPS, "times as fast", "of the time"], link="5Mbps, 1ms")
+    assert re.findall(rf"{SWITCH} (\w+)", output) == ["two_bits"]
+    assert output.count("times as fast") == 1
+    assert status(["run", *shlex.split(re.findall("`(.*)` may reach a loss", output)[0]), "--", "true"]) == 0
+    for page in ("docs/tutorial.md", "docs/how-to/run.md"):
+        patterns = documented_lines(page)
+        assert len(patterns) >= 2 and not [pattern for pattern in patterns if not re.search(pattern, output)], page
+
+
+@pytest.mark.parametrize("options", [[], ["--spec", "late_updates"]])
+def test_a_run_on_a_link_with_a_long_delay_ends_with_the_status_0(options: list[str]) -> None:
+    run_on_hosts(options, ["short.py"], link="20Mbps, 400ms")
+
+
+@pytest.mark.skipif(importlib.util.find_spec("transformers") is None, reason="transformers is not installed")
+def test_a_trainer_switches_evaluates_saves_and_resumes(tmp_path: Path) -> None:
+    output = run_on_hosts([], ["resuming_trainer.py", str(tmp_path)])
+    first, resumed = output.split("a new run\n")[1:]
+    assert SWITCH in first and SWITCH in resumed
+    assert "relaxc" not in torch.load(next(tmp_path.glob("*/optimizer.pt")), weights_only=True)
+    saved, loaded = re.search("last evaluation: (.*)", first), re.search("first evaluation: (.*)", resumed)
+    assert float(loaded[1]) == pytest.approx(float(saved[1]), rel=0.01)
+
+
+def test_a_worker_that_ends_delivers_the_round_that_rank_0_saves(tmp_path: Path) -> None:
+    file = tmp_path / "optimizer.pt"
+    run_on_hosts(["--spec", "late_updates"], ["short.py", str(file)], link="100kbps, 100ms")
+    assert "state" in torch.load(file, weights_only=True)["relaxc"]
+
+
+def test_a_run_goes_on_with_ddp_if_the_ports_of_a_plan_are_blocked() -> None:
+    output = run_on_hosts([], ["blocked_ports.py"])
+    assert "the run stays with torch's DDP, since a plan can't connect: rank 0 can't connect to rank 1" in output
+
+
+HELD_COMPILER = """#!/bin/sh
+case "$*" in
+    *unit.cpp*) touch {folder}/compiles object.o; until [ -e {folder}/go ]; do sleep 0.1; done ;;
+    *{runtime.name}*) cp {runtime} . ;;
+    *) exec {compiler} "$@" ;;
+esac
+"""
+"""Compiles the runtime only when the file `go` exists. A real build would take minutes, so it copies the library."""
+
+
+def test_no_step_waits_for_a_missing_runtime(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    compiler = tmp_path / "compiler"
+    compiler.write_text(
+        HELD_COMPILER.format(folder=tmp_path, runtime=build_runtime(), compiler=shlex.join(find().command))
+    )
+    compiler.chmod(0o755)
+    # The switch of the emulated hosts is compiled too, so only the workers get the empty cache.
+    variables = ["env", f"CXX={compiler}", f"RELAXC_CACHE={tmp_path / 'cache'}"]
+    run_on_hosts([], ["until_files.py", str(tmp_path)], prefix=variables)
+    assert SWITCH in (tmp_path / "log").read_text()

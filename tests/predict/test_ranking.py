@@ -1,0 +1,142 @@
+"""The ranking of the recommended plans, and its predictions against the measured steps of benchmarks/steps."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from dataclasses import replace
+from statistics import median
+
+import msgspec
+import pytest
+from folders import ROOT
+from invented_efficiencies import DELAYED, invent
+
+from relaxc.model.profile.profile import estimated_profile
+from relaxc.plan.parameters import Parameter
+from relaxc.predict.cost_model import PRECISIONS
+from relaxc.predict.network import network_from_rates
+from relaxc.predict.network_text import parse_network
+from relaxc.predict.ranking import RECOMMENDED, Target, efficiency_of, manifest_of, predict_plan, rank
+from relaxc.predict.simulator.forecast import Forecast
+from relaxc.predict.traffic import gpt2_parameters
+
+GPT2 = gpt2_parameters()
+STEPS = [json.loads(line) for line in (ROOT / "benchmarks/steps/links.jsonl").open()]
+
+
+def target(network: str, seconds: float = 0.5, workers: int = 4) -> Target:
+    return Target(estimated_profile(GPT2, seconds, "cuda"), parse_network(network), workers)
+
+
+@pytest.mark.parametrize(
+    ("network", "without_spec", "much_faster"),
+    [
+        ("400Gbps, 5us", "allreduce", None),
+        ("10Gbps", "four_bits", None),
+        ("1Gbps", "two_bits", "late_updates"),
+        ("100Mbps, 25ms", "two_bits", "late_signs"),
+    ],
+)
+def test_a_slower_link_needs_a_coarser_plan(
+    monkeypatch: pytest.MonkeyPatch, network: str, without_spec: str, much_faster: str | None
+) -> None:
+    invent(monkeypatch)
+    ranking = rank(target(network))
+    assert ranking.without_spec.spec == without_spec
+    assert (ranking.much_faster and ranking.much_faster.spec) == much_faster
+    assert ranking.best.spec != "late_moments", "it has the highest efficiency, but it is for data by site"
+
+
+def test_a_run_without_a_spec_stays_with_ddp_for_a_small_gain(monkeypatch: pytest.MonkeyPatch) -> None:
+    invent(monkeypatch)
+    ranking = rank(target("40Gbps, 5us"))
+    assert ranking.best.spec == "four_bits" and ranking.without_spec is ranking.ddp
+
+
+def test_each_recommended_spec_is_measured() -> None:
+    assert all(efficiency_of(spec, 4) for spec in RECOMMENDED)
+
+
+@pytest.mark.parametrize("spec", [each.spec for each in PRECISIONS])
+def test_the_plans_of_a_run_without_a_spec_change_only_the_precision_of_gradients(spec: str) -> None:
+    """Each step gets the mean of its own batch's gradients, and no program can write to a weight."""
+    for body in manifest_of(spec).bodies:
+        assert body.gradient is not None and body.staleness == 0
+        assert body.gradient.exchange.topology is None and body.replication == "replicated" and body.program is None
+
+
+def test_one_bad_task_does_not_decide_the_rank_of_a_plan(monkeypatch: pytest.MonkeyPatch) -> None:
+    invent(monkeypatch, late_updates=(0.3, 0.9, 1.2), late_signs=(0.8,))
+    best = rank(target("2Gbps")).best
+    assert (best.spec, str(best.efficiency)) == ("late_updates", "0.90 (0.30 to 1.00)")
+
+
+def test_one_machine_alone_can_be_faster(monkeypatch: pytest.MonkeyPatch) -> None:
+    invent(monkeypatch)
+    assert rank(target("10Mbps")).alone_is_faster
+    assert not rank(target("10Gbps")).alone_is_faster
+    assert not rank(target("10Mbps, per_machine=4")).alone_is_faster, "there is only one machine"
+
+
+def test_more_workers_lower_the_efficiency_of_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    invent(monkeypatch, local_sgd=(0.5, 0.8, 1.0))
+    found = [str(efficiency_of("local_sgd", workers)) for workers in (2, 4, 7)]
+    assert found == ["0.80 (0.50 to 1.00)", "0.80 (0.50 to 1.00)", "0.67 (0.33 to 1.00)"]
+    assert efficiency_of(DELAYED, 64) == efficiency_of(DELAYED, 4), "all workers have the same weights"
+    assert efficiency_of("alone", 2).median > 0.5
+    by_host = predict_plan("local_sgd", manifest_of("local_sgd"), target("1Gbps, per_machine=4", workers=16))
+    assert by_host.efficiency == (0.8, 0.5, 1.0)
+
+
+def test_a_step_is_no_shorter_than_three_delays_if_each_step_starts_an_exchange() -> None:
+    assert predict_plan("", manifest_of("late_signs"), target("10Gbps, 200ms", 0.2)).step == pytest.approx(0.6, rel=0.1)
+
+
+def test_a_large_model_is_predicted_with_few_pieces() -> None:
+    """The prediction is close to the prediction with the real buckets, which takes much longer for a larger model."""
+    parameters = [Parameter(number, str(number), (4096, 4096), "f32") for number in range(48)]
+    large = Target(estimated_profile(parameters, 2.0, "cuda"), parse_network("2Gbps"), 4)
+    exact = Forecast(manifest_of("four_bits"), large.profile, 4).seconds(large.network)
+    assert predict_plan("", manifest_of("four_bits"), large).step == pytest.approx(exact, rel=0.05)
+
+
+@pytest.mark.parametrize("row", STEPS, ids=lambda row: f"{row['hosts']}x{row['per_host']}-{row['mbit']}")
+def test_predictions_hold_against_measured_steps(row: dict) -> None:
+    """The benchmark divides the model, the buckets and the link by 64. Its output layer reads the first embedding."""
+    parameters = gpt2_parameters(12, 96, 50257 // 8, 1024 // 8)
+    profile = estimated_profile(parameters, median(row["no exchange"]))
+    network = network_from_rates(row["mbit"] * 1e6 / 64, parse_network(f"1Gbps, {row['delay']}").link.fixed)
+    scaled = Target(profile, replace(network, per_machine=row["per_host"]), row["hosts"] * row["per_host"])
+    for name in ("DDP", "four_bits", "late_gradients", "late_updates"):
+        manifest = manifest_of(name.replace("DDP", "allreduce"))
+        sizes = {key: size // 64 for key, size in msgspec.structs.asdict(manifest).items() if "_bytes" in key}
+        manifest = msgspec.structs.replace(manifest, **sizes)
+        step = Forecast(manifest, profile, scaled.workers, row["per_host"]).seconds(scaled.network)
+        assert step == pytest.approx(median(row[name]), rel=0.2), name
+
+
+@pytest.mark.slow
+def test_the_ranking_needs_no_torch_and_is_the_same_in_each_process() -> None:
+    program = """
+import sys
+from relaxc.predict import network_text, ranking, traffic
+from relaxc.model.profile.profile import estimated_profile
+profile = estimated_profile(traffic.gpt2_parameters(), 0.5, "cuda")
+print(ranking.rank(ranking.Target(profile, network_text.parse_network("1Gbps"), 4)))
+assert "torch" not in sys.modules
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert done.stdout.strip() == str(rank(target("1Gbps")))
+
+
+def test_the_processes_of_a_host_divide_the_kernels_and_the_memory() -> None:
+    """The link is so fast that a step waits only for the kernels."""
+    alone, shared = (
+        predict_plan(
+            "four_bits", manifest_of("four_bits"), target(f"4000Gbps, 1us, per_machine={size}", 0.001, 2 * size)
+        )
+        for size in (1, 8)
+    )
+    assert shared.step < alone.step / 2 and shared.memory < alone.memory / 3 and shared.bytes == alone.bytes
