@@ -207,7 +207,7 @@ class AttachedPlan:
         - `steps`: steps of the last optimizer. `ddp_bytes`: the bytes that DDP would have sent for these steps.
         - `exchanges`: exchanges of gradients. `program_exchanges`: exchanges of programs.
         - `bytes_sent`: all messages to other workers. `control_bytes` of them are not exchanges of the plan: they
-          belong to attach, `consensus()`, checks and handovers of state.
+          belong to attach, `consensus()`, checks and state transfers.
         - `host_bytes`: on several hosts, the bytes that have left this host, from all its processes.
         - `predicted_bytes`: the plan's prediction for its exchanges. `predicted_bytes_per_iteration` is the
           prediction for one gradient exchange.

@@ -254,7 +254,7 @@ class ProcessGroups:
         self.traffic.bytes_sent += sent
         start = time.perf_counter()
         try:
-            with self.detector.waiting() if peer is None else self.detector.waiting("a handover of state", [peer]):
+            with self.detector.waiting() if peer is None else self.detector.waiting("a state transfer", [peer]):
                 work = call(*args)
                 if self.waiter is None:
                     work.wait()

@@ -15,9 +15,10 @@ from relaxc.worker.checks.replica_checks import LARGEST_NORM, REMEDY, FiniteValu
 from relaxc.worker.connection import CheckedModel, Connection
 
 MAX_FAULTS = 100
-FAULTS_PER_HANDOVER = 25
+FAULTS_PER_STATE_TRANSFER = 25
 """A member ends if its count of faults exceeds `MAX_FAULTS`. An iteration with a bad gradient adds
-1, and a good iteration subtracts 1. A handover adds `FAULTS_PER_HANDOVER`, because all members stop for it."""
+1, and a good iteration subtracts 1. A state transfer adds `FAULTS_PER_STATE_TRANSFER`, because all members stop for
+it."""
 
 
 class GradientGuard:
@@ -65,13 +66,13 @@ class GradientGuard:
         flags, self._flags = self._flags, []
         if not _all(flags):
             if not self.values.all_are_finite():
-                return self._request_handover()
+                return self._request_state_transfer()
             if not self._scaler_skips:
                 if not self._faults:
                     logger.warning("%s has a gradient that isn't finite, and uses zeros instead", self._name)
                 self._count_faults(1)
         if has_stepped and self._may_send() and not self.values.weights_are_finite():
-            return self._request_handover()
+            return self._request_state_transfer()
         return True
 
     def end_iteration(self) -> None:
@@ -84,8 +85,8 @@ class GradientGuard:
         groups = self._programs.lockstep_groups
         return self._sends_at_start or any(group.path.numbers_of(OperationKind.START) for group in groups)
 
-    def _request_handover(self) -> bool:
-        self._count_faults(FAULTS_PER_HANDOVER)
+    def _request_state_transfer(self) -> bool:
+        self._count_faults(FAULTS_PER_STATE_TRANSFER)
         logger.warning("%s has values that aren't finite, and asks for the state of another member", self._name)
         return False
 

@@ -13,11 +13,11 @@ from typing import Any
 
 from relaxc.base.torch_compat.callbacks import weak_call
 from relaxc.elastic.guard import GradientGuard
-from relaxc.elastic.handover import CarriedState, replicated_checksum
 from relaxc.elastic.member import announce_detach, finish, wait_for_weights
 from relaxc.elastic.membership import Membership
 from relaxc.elastic.next_view import JoinedView, join_next_view, join_run
 from relaxc.elastic.protocol import MemberProgress
+from relaxc.elastic.state_transfer import CarriedState, replicated_checksum
 from relaxc.errors import ExchangeError
 from relaxc.worker.connection import CheckedModel
 from relaxc.worker.setup.checks import AttachOptions
@@ -117,7 +117,7 @@ class Elastic:
             self._progress.add_results(self._membership.view.number, 1)
 
     def _void_if_not_finite(self, worker: Worker, has_stepped: bool) -> None:
-        """End the view before this worker sends values that aren't finite. The next handover replaces them."""
+        """End the view before this worker sends values that aren't finite. The next state transfer replaces them."""
         if not worker.is_void and not self._guard.is_healthy(has_stepped):
             worker.connection.failures.void_step("values aren't finite")
 
@@ -176,5 +176,5 @@ class ShardedElastic(Elastic):
 
     def _must_change_view(self, worker: Worker) -> bool:
         if self._changes_view:
-            worker.training.drop_gathered_weights()  # a handover may replace the weights
+            worker.training.drop_gathered_weights()  # a state transfer may replace the weights
         return self._changes_view

@@ -15,7 +15,7 @@ from log_lines import warned
 from pool import Pool
 from ports import free_port
 
-from relaxc.elastic import handover_messages
+from relaxc.elastic import state_transfer_messages
 from relaxc.errors import ExchangeError
 from relaxc.worker.state.entries import entries
 
@@ -122,7 +122,7 @@ def test_a_tie_goes_to_the_lowest_rank(pool: Pool) -> None:
 
 
 def receive_a_wrong_bit(number: int, workers: int, port: int) -> tuple[list[torch.Tensor], list[str]]:
-    receive, damaged = handover_messages.receive, []
+    receive, damaged = state_transfer_messages.receive, []
 
     def damage_once(*arguments: Any) -> torch.Tensor:
         message = receive(*arguments)
@@ -131,7 +131,7 @@ def receive_a_wrong_bit(number: int, workers: int, port: int) -> tuple[list[torc
         return message
 
     training = Training("exact", join(number, workers, port), check_every=0)
-    with patch.object(handover_messages, "receive", damage_once), warned() as lines:
+    with patch.object(state_transfer_messages, "receive", damage_once), warned() as lines:
         while (t := training.relaxed.iterations) < 4:
             training.step(t, spoil(training, "weights") if t == 2 and training.rank == 1 and not damaged else 1.0)
         training.relaxed.detach()

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from relaxc.elastic.handover import MemberStatus, choose_donor
+from relaxc.elastic.state_transfer import MemberStatus, choose_donor
 from relaxc.errors import ExchangeError
 
 NEW = MemberStatus(False, [0, 0], 0)

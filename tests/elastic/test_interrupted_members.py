@@ -19,7 +19,7 @@ from worker_processes import NEVER
 
 
 @pytest.mark.parametrize("signal", [SIGSTOP, SIGKILL])
-@pytest.mark.parametrize("place", ["agreeing", "connecting", "handover"])
+@pytest.mark.parametrize("place", ["agreeing", "connecting", "state_transfer"])
 @pytest.mark.slow
 def test_a_member_fails_while_another_one_joins(run: Run, place: str, signal: int) -> None:
     healthy, faulty = run.begin("coded", place=place, signal=signal)

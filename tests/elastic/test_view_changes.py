@@ -322,7 +322,7 @@ def dropped_rounds(rank: int, workers: int, spec: str) -> tuple[float, float]:
         *(f"relax updates {{ every = 2, delay = {delay}, rate = 1, momentum = 0 }}" for delay in one_in(2, [1, 3])),
     ],
 )
-def test_a_dropped_round_is_sent_again_and_costs_no_handover(pool: Pool, spec: str) -> None:
+def test_a_dropped_round_is_sent_again_and_costs_no_state_transfer(pool: Pool, spec: str) -> None:
     for result, sent in pool.run(dropped_rounds, 2, spec):
         assert result == -8 * 1.5 and sent < 2
 

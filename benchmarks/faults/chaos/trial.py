@@ -63,7 +63,7 @@ class Trial:
         self._cluster, self._draw = cluster, random.Random(seed)
         self.result = Result(cluster.case.spec)
         self._excused: set[Row] = set()
-        """The rows of processes with injected wrong values, until a handover replaced the values."""
+        """The rows of processes with injected wrong values, until a state transfer replaced the values."""
 
     def run(self, kinds: Sequence[Kind], first: Sequence[Kind], seconds: float, count: int) -> None:
         """Cause `count` faults, evenly spread over the time. No kind is repeated until all kinds have happened."""

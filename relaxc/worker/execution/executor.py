@@ -113,7 +113,7 @@ class Executor:
         self.temporaries = TemporaryMemory(transfers)
         self.results = 0
         """Counts the kernels that have changed weights, gradients or states in iterations with a mean or sum over all
-        workers. In a handover, the worker with the highest count has the newest state."""
+        workers. In a state transfer, the worker with the highest count has the newest state."""
         self._parts: dict[Hashable, list[Part]] = {}
         """The parts of a stage, by group and path. The combinations of the paths of many groups may never repeat."""
         self._calls: dict[Hashable, list[native.Call]] = {}

@@ -1,6 +1,6 @@
 """The tensors that a plan keeps from one iteration to the next, as one list of named entries.
 
-Checkpoints and the handover to new members both walk this list. A key ends in `/NAME`, the
+Checkpoints and state transfers to new members both walk this list. A key ends in `/NAME`, the
 parameter. T is the number of a transfer in its program, or `grad` for the gradient exchange.
 
     state/STATE        a state of the program

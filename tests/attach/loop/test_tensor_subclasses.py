@@ -12,8 +12,8 @@ from torch import nn
 
 import relaxc
 from relaxc.comm.collectives import decode, encode
-from relaxc.elastic.handover_messages import _copy
 from relaxc.elastic.optimizer_states import plain_tensors, without_data
+from relaxc.elastic.state_transfer_messages import _copy
 
 pytestmark = pytest.mark.slow
 

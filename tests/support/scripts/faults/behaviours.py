@@ -286,7 +286,7 @@ def elastic(job, log):
     if "fault" in job:
         FAULTS[job["fault"]](log, membership)
     if job.get("holds_state"):
-        control.call_before("relaxc.elastic.handover_messages.send", lambda: log.wait_for("send"), lambda: True)
+        control.call_before("relaxc.elastic.state_transfer_messages.send", lambda: log.wait_for("send"), lambda: True)
     relaxed = job["plan"].attach(model, optimizer, membership=membership, state=[scheduler])
     log("attached", iteration=relaxed.iterations)
     view = 0
@@ -378,7 +378,7 @@ def leave_a_round(log, membership):
 
 def die_as_donor(_log, membership):
     """End when another worker asks for this one's state."""
-    control.call_before("relaxc.elastic.handover_messages._send", die, lambda: membership.workers == 3)
+    control.call_before("relaxc.elastic.state_transfer_messages._send", die, lambda: membership.workers == 3)
 
 
 FAULTS = {"dies amid a round": die_amid_a_round, "leaves a round": leave_a_round, "dies as donor": die_as_donor}

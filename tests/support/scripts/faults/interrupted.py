@@ -24,7 +24,7 @@ PLACES = {
     "step": "torch.optim.Adam.zero_grad",
     "agreeing": "relaxc.elastic.membership.Membership._agree",
     "connecting": "relaxc.comm.group_addresses._read_all",
-    "handover": "relaxc.elastic.handover.broadcast_object",
+    "state_transfer": "relaxc.elastic.state_transfer.broadcast_object",
     "every": "relaxc.attach.attached_plan.AttachedPlan.every",
     "consensus": "relaxc.worker.blocks.consensus",
     "clipping": "relaxc.worker.replicated_gradients.average",
@@ -48,7 +48,7 @@ def differing(respect, plan, model):
 
 def send_once(what, armed):
     """As a donor, send one bad message in place of the description of the state."""
-    from relaxc.elastic import handover_messages
+    from relaxc.elastic import state_transfer_messages
 
     def send_object(value, rank, groups):
         if not armed.exists() or not isinstance(value, dict):
@@ -63,21 +63,21 @@ def send_once(what, armed):
         collectives.send(torch.tensor([1 << 60 if what == "large object" else 9]), rank, groups, collectives.SIZE_TAG)
         return collectives.send(torch.ones(9, dtype=torch.uint8), rank, groups)
 
-    handover_messages.send_object = send_object
+    state_transfer_messages.send_object = send_object
 
 
 def stop_in_large_message(log):
     """As a new member, stop when the first large message of the state begins. It exceeds the sockets' buffers."""
-    from relaxc.elastic import handover_messages
+    from relaxc.elastic import state_transfer_messages
 
     def receive(tensor, rank, groups):
-        if tensor.nbytes == handover_messages.MESSAGE_BYTES:
+        if tensor.nbytes == state_transfer_messages.MESSAGE_BYTES:
             _message = groups.control.recv([tensor], rank, collectives.BYTES_TAG)
             log("fault")
             signal.raise_signal(signal.SIGSTOP)
         return collectives.receive(tensor, rank, groups)
 
-    handover_messages.receive = receive
+    state_transfer_messages.receive = receive
 
 
 def set_up_process(job):

@@ -15,7 +15,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import relaxc
-from relaxc.elastic.handover import Handover
+from relaxc.elastic.state_transfer import StateTransfer
 from relaxc.elastic.store import StaleViewError
 
 
@@ -49,14 +49,14 @@ def lose_the_round(connection):
 
 def lose_links(connection):
     """Break this shard's connections, and fail once more in the next view, in which the other shard connects."""
-    finish = Handover.finish
+    finish = StateTransfer.finish
 
     def fail(*arguments):
-        Handover.finish = finish
+        StateTransfer.finish = finish
         finish(*arguments)
         raise StaleViewError("a broken link")
 
-    Handover.finish = fail
+    StateTransfer.finish = fail
     connection.groups.abort()
 
 

@@ -1,7 +1,7 @@
 """Sends the state of a run to workers that lack it, in a thread, while this worker trains on.
 
-In a sharded replica, each shard has a handover and a donor of its own. The donors differ if a round has completed for
-shard 0 in one replica only, and for shard 1 in another.
+In a sharded replica, each shard has a state transfer and a donor of its own. The donors differ if a round has completed
+for shard 0 in one replica only, and for shard 1 in another.
 """
 
 from __future__ import annotations
@@ -43,11 +43,11 @@ from relaxc.worker.state.sharding import unwrap
 from relaxc.worker.state.state import CONTROL, Progress, State
 
 MESSAGE_BYTES = 1 << 24
-"""The largest size of a message. It limits the bytes that an aborted handover still sends."""
+"""The largest size of a message. It limits the bytes that an aborted state transfer still sends."""
 
 
 def align_shards(replica: Replica, training: TrainingObjects, progress: Progress, state: State) -> State:
-    """Give all shards the counters and settings of one shard, after their handovers. Return this shard's new state.
+    """Give all shards the counters and settings of one shard, after the transfers. Return this shard's new state.
 
     The shard that has completed the fewest rounds is chosen, and then the shard with the most iterations. For example:
 

@@ -1,7 +1,8 @@
-"""How all members of a view come to the same state.
+"""Transfers the state of the run, so that all members of a view have the same state.
 
 `choose_donor` is pure, so all members choose the same donor. Workers that lack its latest result or whose values are
-damaged, and processes that join, take over all of the donor's state (handover_messages.py). The others don't wait for
+damaged, and processes that join, take over all of the donor's state (state_transfer_messages.py). The others don't wait
+for
 that: they go on until an exchange needs all workers.
 
 A left-out iteration may also have changed something on some workers only. So all workers take over the donor's
@@ -20,9 +21,9 @@ import torch
 from relaxc.base.log import logger
 from relaxc.comm.collectives import average, broadcast_model, broadcast_object, checksum, received_from
 from relaxc.comm.process_groups import ProcessGroups
-from relaxc.elastic.handover_messages import StateSender, copy_state, receive_state
 from relaxc.elastic.membership import Membership
 from relaxc.elastic.protocol import MemberProgress
+from relaxc.elastic.state_transfer_messages import StateSender, copy_state, receive_state
 from relaxc.errors import ExchangeError
 from relaxc.model.training_objects import TrainingObjects
 from relaxc.worker.connection import ScheduledPlan
@@ -137,8 +138,8 @@ def _continue_run(statuses: Sequence[MemberStatus], trained: Sequence[int]) -> D
     return DonorChoice(donor, [rank for rank in range(len(statuses)) if rank not in winners], differing)
 
 
-class Handover:
-    """The handover of one view. All members create it together."""
+class StateTransfer:
+    """The state transfer of one view. All members create it together."""
 
     def __init__(
         self,
@@ -241,7 +242,7 @@ class Handover:
 
 
 def _log_choice(choice: DonorChoice, statuses: Sequence[MemberStatus], own_rank: int) -> None:
-    """Log each unusual handover, on the donor and on the worker that it concerns."""
+    """Log each unusual state transfer, on the donor and on the worker that it concerns."""
     donor = statuses[choice.donor]
     for rank in choice.behind:
         if own_rank not in (rank, choice.donor):
