@@ -16,7 +16,7 @@ ATTACH = "RELAXC_RUN_ATTACH"
 """Keyword arguments of `Plan.attach` as JSON. The arguments that a script gives to the wrapper take precedence."""
 
 SHARDS = "RELAXC_RUN_SHARDS"
-"""The value of `--shards`: the ranks of each replica into which a flat mesh is cut, or `host`. It may be empty."""
+"""The value of `--shards`: the ranks of each replica into which a flat mesh is split, or `host`. It may be empty."""
 
 PREDICT = "RELAXC_RUN_PREDICT"
 """With `--predict`, the file to which the script's measurement is written. torch's classes then stay as they are."""

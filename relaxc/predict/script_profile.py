@@ -30,7 +30,7 @@ class ScriptProfile(msgspec.Struct, frozen=True, kw_only=True):
     has_one_replica: bool = False
     """Whether the model is sharded over all processes, so that several machines need `--shards`."""
     mesh_remedy: str = ""
-    """How the script gets replicas if `--shards` can't cut its mesh."""
+    """How the script gets replicas if `--shards` can't split its mesh."""
     suits_local_steps: bool = False
     refusal: str = ""
     """Why the script gets no prediction."""

@@ -204,7 +204,7 @@ def _required_model(wrapper: nn.Module) -> WrappedModel:
 def advise_unused_shards(subject: str) -> None:
     """Warn that `--shards`, if it was given, doesn't apply to `subject`."""
     if os.environ.get(SHARDS) and dist.is_initialized() and dist.get_rank() == 0:
-        log.advise(f"--shards doesn't change {subject}: it only cuts a flat mesh of fully_shard into replicas")
+        log.advise(f"--shards doesn't change {subject}: it only splits a flat mesh of fully_shard into replicas")
 
 
 def plan_of(spec: str | Path | Plan | None, settings: Mapping[str, Any] | None) -> Plan | None:

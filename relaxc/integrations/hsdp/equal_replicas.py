@@ -20,7 +20,7 @@ from relaxc.base.torch_compat.sharded_parameter import drop_gathered_weights, sh
 from relaxc.comm.collectives import checksum, own_calls
 from relaxc.comm.replicas import Replicas
 from relaxc.errors import ModelError
-from relaxc.integrations.hsdp.meshes import OWN_MESH, Cut, is_cut
+from relaxc.integrations.hsdp.meshes import OWN_MESH, HsdpMesh, is_on_hsdp_mesh
 from relaxc.model.parameters import attached_workers, is_attached, plain_parts
 
 COMPARE_EVERY = 128
@@ -32,11 +32,11 @@ def is_compared(step: int) -> bool:
     return step % COMPARE_EVERY == 0 or (step < COMPARE_EVERY and step.bit_count() == 1)
 
 
-class CutModels:
-    """Compares the models on one cut mesh, and copies the first replica to the others. The methods are collective."""
+class HsdpModels:
+    """Compares the models on one HSDP mesh, and copies the first replica to the others. The methods are collective."""
 
-    def __init__(self, cut: Cut) -> None:
-        self._cut = cut
+    def __init__(self, hsdp: HsdpMesh) -> None:
+        self._hsdp = hsdp
         self._numbers = count()
         self._models = weakref.WeakValueDictionary[int, nn.Module]()
         """The outermost modules. Ranks free a model at different times, so they refer to it by its number."""
@@ -86,10 +86,10 @@ class CutModels:
         """Raise ModelError (RX0496) if the script has replaced a weight of FSDP by a DTensor on the flat mesh."""
         for name, module in model.named_modules():
             for key, weight in module.named_parameters(name, recurse=False):
-                if self._cut.is_on_flat_mesh(weight) and getattr(module, "_is_fsdp_managed_module", False):
+                if self._hsdp.is_on_flat_mesh(weight) and getattr(module, "_is_fsdp_managed_module", False):
                     raise ModelError(
                         "RX0496",
-                        f"the script has put {key} on its own mesh, but --shards has cut this mesh into replicas",
+                        f"the script has put {key} on its own mesh, but --shards has split this mesh into replicas",
                         f"use load_state_dict, or the `device_mesh` and `placements` of the parameter, or {OWN_MESH}",
                     )
 
@@ -101,17 +101,17 @@ class CutModels:
         differing = self._differing({number: int(checksum(found)) for number, found in parts.items()})
         for number in differing:
             drop_gathered_weights(models[number])
-            Replicas(self._cut.peers, self._cut.device).copy_from(0, [p.view(-1) for p in parts[number] if p.numel()])
+            Replicas(self._hsdp.peers, self._hsdp.device).copy_from(0, [p.view(-1) for p in parts[number] if p.numel()])
         return bool(differing)
 
     def _differing(self, checksums: dict[int, int]) -> list[int]:
         """Return the numbers of the models whose replicas differ. A model that some ranks have freed is left out."""
-        group = self._cut.flat.get_group()
+        group = self._hsdp.flat.get_group()
         ranks: list[Any] = [None] * group.size()
         with own_calls(group):
-            dist.all_gather_object(ranks, (self._cut.shard, checksums), group)
+            dist.all_gather_object(ranks, (self._hsdp.shard, checksums), group)
         common = [number for number in sorted(checksums) if all(number in sums for _, sums in ranks)]
-        shards = self._cut.mesh.size(1)
+        shards = self._hsdp.mesh.size(1)
         return [number for number in common if len({(shard, sums[number]) for shard, sums in ranks}) > shards]
 
 
@@ -124,6 +124,6 @@ def _parts_without_plan(model: nn.Module) -> list[torch.Tensor]:
 
     An attached plan checks its own model, and weights on the device `meta` have no values.
     """
-    weights = [weight for weight in sharded_parameters(model) if is_cut(weight)]
+    weights = [weight for weight in sharded_parameters(model) if is_on_hsdp_mesh(weight)]
     parts = [part for weight in weights for part in plain_parts(weight)]
     return [] if any(map(is_attached, weights)) or any(part.is_meta for part in parts) else parts

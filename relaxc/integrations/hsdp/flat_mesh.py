@@ -1,4 +1,4 @@
-"""Cuts a *flat* mesh, which has one replica, into several replicas for `relaxc run --shards`.
+"""Splits a *flat* mesh, which has one replica, into several replicas for `relaxc run --shards`.
 
 This is not the default, because each rank then holds more of the model. Without the option, the log says what it
 would change. relaxc/integrations/deepspeed/ uses `count_shards`, `log_replicas` and `advise_one_replica` for ZeRO too.
@@ -25,7 +25,7 @@ from relaxc.base.units import format_bytes
 from relaxc.errors import ModelError, RelaxError
 from relaxc.integrations.ddp.wrapper import advise_unused_shards, plan_of
 from relaxc.integrations.find_optimizers import find_optimizers
-from relaxc.integrations.hsdp.meshes import NAMES, OWN_MESH, Cut
+from relaxc.integrations.hsdp.meshes import NAMES, OWN_MESH, HsdpMesh
 
 if TYPE_CHECKING:
     from relaxc.plan.manifest import Manifest
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 LIKELY_SPEC = "four_bits"
 """The spec that a run without `--spec` chooses on a slow link."""
 
-HAS_DIMENSIONS = "--shards can't cut a mesh with dp_mesh_dims, on which the parameters lie"
-HAS_SOME_RANKS = "--shards can't cut this mesh, which has only some of the ranks"
+HAS_DIMENSIONS = "--shards can't split a mesh with dp_mesh_dims, on which the parameters lie"
+HAS_SOME_RANKS = "--shards can't split this mesh, which has only some of the ranks"
 
 has_advised = False
 """Whether the log has said why the spec has no effect on a sharded model."""
@@ -51,7 +51,7 @@ def with_replicas(fully_shard: Callable[..., Any]) -> Callable[..., Any]:
         if flat is None:
             advise_unused_shards("a mesh that already has replicas")
             return fully_shard(module, mesh=mesh, **arguments)
-        mesh = _cut(flat, option)
+        mesh = _with_replicas(flat, option)
         ranks = arguments.get("reshard_after_forward")
         if type(ranks) is int and ranks >= mesh.size(-1):
             arguments["reshard_after_forward"] = True
@@ -60,7 +60,7 @@ def with_replicas(fully_shard: Callable[..., Any]) -> Callable[..., Any]:
             from relaxc.integrations.hsdp.watch import watch_modules  # It imports FSDP, which imports this module.
 
             log_replicas(mesh.size(0), mesh.size(1), "the last dimension of `parameter.device_mesh`")
-            watch_modules([module] if isinstance(module, nn.Module) else module, Cut(flat, mesh))
+            watch_modules([module] if isinstance(module, nn.Module) else module, HsdpMesh(flat, mesh))
         return sharded
 
     return replaced
@@ -95,7 +95,7 @@ def _flat(mesh: Any, dimensions: Any) -> Any:
 
 
 @cache
-def _cut(mesh: Any, option: str) -> Any:
+def _with_replicas(mesh: Any, option: str) -> Any:
     """Return a mesh of replicas and shards with the ranks of `mesh`. Collective."""
     ranks, shards = mesh.size(), count_shards(mesh.get_group(), option)
     if _can_unflatten(mesh):  # The result can be joined with a mesh of tensor parallelism.
@@ -166,12 +166,12 @@ def advise_replicas(model: nn.Module, others: Sequence[nn.Module]) -> None:
     ranks = getattr(next(iter(fsdp_groups(model).values())).mesh_info, "shard_process_group", None)
     advise_one_replica(
         ranks,
-        lambda: _refuse_cut(model),
+        lambda: _refuse_unsupported(model),
         lambda shards: _costs_of_fsdp(model, others, ranks.size(), shards),  # type: ignore[union-attr]
     )
 
 
-def _refuse_cut(model: nn.Module) -> None:
+def _refuse_unsupported(model: nn.Module) -> None:
     """Raise the ModelError that would end a run with `--shards`, or keep it from a plan."""
     from relaxc.model.parameters import read_parameters
     from relaxc.worker.setup.checks import check_sharding

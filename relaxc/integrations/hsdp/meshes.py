@@ -1,4 +1,4 @@
-"""Describes a mesh that `--shards` has cut into replicas, and recognizes the tensors on it."""
+"""Describes the HSDP mesh that `--shards` makes from a flat mesh, and recognizes the tensors on it."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ import torch.distributed as dist
 from relaxc.base.torch_compat.sharded_parameter import is_sharded
 
 NAMES = ("relaxc_replicate", "relaxc_shard")
-"""The names of the two dimensions of a cut mesh."""
+"""The names of the two dimensions of an HSDP mesh."""
 OWN_MESH = "give the script a mesh with replicas, such as data_parallel_replicate_degree in torchtitan"
 """A remedy that several errors name."""
 
 
-class Cut(NamedTuple):
+class HsdpMesh(NamedTuple):
     """The script's `flat` mesh, and the `mesh` of replicas and shards that FSDP gets in its place."""
 
     flat: Any
@@ -40,7 +40,7 @@ class Cut(NamedTuple):
         return is_sharded(value) and value.device_mesh.mesh.tolist() == self.flat.mesh.tolist()
 
 
-def is_cut(value: Any) -> bool:
+def is_on_hsdp_mesh(value: Any) -> bool:
     """Whether `value` is a DTensor on a mesh that `--shards` has made."""
     return is_sharded(value) and NAMES[0] in (value.device_mesh.mesh_dim_names or ())
 

@@ -1,4 +1,4 @@
-"""Patches FSDP and the optimizers, so that the script's calls run the checks of each cut mesh."""
+"""Patches FSDP and the optimizers, so that the script's calls run the checks of each HSDP mesh."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from torch.optim import Optimizer
 from relaxc.attach.step_watchers import watch_steps
 from relaxc.base.torch_compat.objects import never_compiled
 from relaxc.base.torch_compat.sharded_parameter import sharded_parameters
-from relaxc.integrations.hsdp.equal_replicas import CutModels
+from relaxc.integrations.hsdp.equal_replicas import HsdpModels
 from relaxc.integrations.hsdp.loads import move_state
-from relaxc.integrations.hsdp.meshes import Cut, is_cut
+from relaxc.integrations.hsdp.meshes import HsdpMesh, is_on_hsdp_mesh
 from relaxc.model.training_objects import parameters_of
 
 
 class MeshWatch:
-    """The checks of one cut mesh."""
+    """The checks of one HSDP mesh."""
 
-    def __init__(self, cut: Cut) -> None:
-        self.cut = cut
-        self.models = CutModels(cut)
+    def __init__(self, hsdp: HsdpMesh) -> None:
+        self.hsdp = hsdp
+        self.models = HsdpModels(hsdp)
         self._steps = 0
 
     def before_first_pass(self, model: nn.Module) -> None:
@@ -41,18 +41,18 @@ class MeshWatch:
 
 
 _watches: dict[Any, MeshWatch] = {}
-"""Maps a cut mesh, and each mesh of a parameter that includes it, to its checks."""
+"""Maps an HSDP mesh, and each mesh of a parameter that includes it, to its checks."""
 
 
-def watch_modules(modules: Sequence[nn.Module], cut: Cut) -> None:
-    """Start the checks of the modules that one call of `fully_shard` has put on a cut mesh. Collective."""
+def watch_modules(modules: Sequence[nn.Module], hsdp: HsdpMesh) -> None:
+    """Start the checks of the modules that one call of `fully_shard` has put on an HSDP mesh. Collective."""
     _change_torch()
-    if cut.mesh not in _watches:
-        _watches[cut.mesh] = MeshWatch(cut)
-    watch = _watches[cut.mesh]
+    if hsdp.mesh not in _watches:
+        _watches[hsdp.mesh] = MeshWatch(hsdp)
+    watch = _watches[hsdp.mesh]
     for module in modules:
-        module.register_load_state_dict_pre_hook(lambda _, state, prefix, *_rest: move_state(cut, state, prefix))  # type: ignore[no-untyped-call]
-        for mesh in {weight.device_mesh for weight in sharded_parameters(module) if is_cut(weight)}:  # type: ignore[attr-defined]
+        module.register_load_state_dict_pre_hook(lambda _, state, prefix, *_rest: move_state(hsdp, state, prefix))  # type: ignore[no-untyped-call]
+        for mesh in {weight.device_mesh for weight in sharded_parameters(module) if is_on_hsdp_mesh(weight)}:  # type: ignore[attr-defined]
             _watches[mesh] = watch
     watch.models.add(modules)
 
@@ -94,7 +94,7 @@ def _with_moved_states(load_state_dict: Callable[..., None]) -> Callable[..., No
         for number, weight in zip(numbers, parameters_of(optimizer), strict=False):
             for watch in _watches_of([weight]) if number in states else ():
                 states[number] = dict(states[number])
-                move_state(watch.cut, states[number])
+                move_state(watch.hsdp, states[number])
                 state_dict = {**state_dict, "state": states}
         load_state_dict(optimizer, state_dict)
 

@@ -72,14 +72,14 @@ def test_scripts_that_would_train_wrongly_are_refused() -> None:
 
 
 @pytest.mark.parametrize("shards", ["host", "2"])
-def test_the_option_cuts_a_flat_mesh_into_replicas(shards: str) -> None:
+def test_the_option_splits_a_flat_mesh_into_replicas(shards: str) -> None:
     cases = ("flat", "flat_tensor_parallel", "flat_named_dimensions", "hsdp", "replicate")
     found = run(f"--spec allreduce --shards {shards}", "plain", *cases)
     assert "--shards doesn't change" not in found["flat"]["log"]
     assert "--shards doesn't change a mesh that already has replicas" in found["hsdp"]["log"]
     assert "--shards doesn't change a model of DistributedDataParallel" in found["replicate"]["log"]
     assert found["flat"]["exchanges"] == 3 and found["flat"]["bits"] == without_relaxc("hsdp")["bits"]
-    assert "RX0490: --shards can't cut a mesh with dp_mesh_dims" in found["flat_named_dimensions"]["error"]
+    assert "RX0490: --shards can't split a mesh with dp_mesh_dims" in found["flat_named_dimensions"]["error"]
     parallel = found["flat_tensor_parallel"]
     if shards == "host":  # The ranks of a host are the ranks of tensor parallelism, so a replica has one shard.
         assert parallel["exchanges"] == 3 and parallel["bits"] == without_relaxc("tensor_parallel")["bits"]
@@ -166,7 +166,7 @@ def test_without_a_spec_all_shards_switch_to_one_plan_on_a_slow_link(options: st
 
 SEEDS = ("own_seeds", "own_seeds_on_meta")
 NORMS = ("norm_over_all", "norm_over_last")
-CUT_CASES = {
+HSDP_CASES = {
     "--shards 2": (*SEEDS, *NORMS, *PENALTIES, "noise_once", "noise_always", "distributed", "assigned", "load_by_rank"),
     "--shards 2 --spec allreduce": (*SEEDS, *NORMS, *PENALTIES, "distributed", "assigned", "load_by_rank"),
     "--shards 1": (*SEEDS, *NORMS),
@@ -183,35 +183,35 @@ def of_torch(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any
         yield run(None, "plain", "save_by_rank", "distributed", *PENALTIES)
 
 
-def cut(options: str, case: str) -> dict[str, Any]:
-    return run(options, "plain", *CUT_CASES[options])[case]
+def hsdp(options: str, case: str) -> dict[str, Any]:
+    return run(options, "plain", *HSDP_CASES[options])[case]
 
 
 @pytest.mark.usefixtures("of_torch")
 @pytest.mark.parametrize("options", [*EXACT, "--shards 1"])
 def test_replicas_and_their_copies_are_equal_although_each_rank_has_its_own_seed(options: str) -> None:
     for case in SEEDS:
-        found = cut(options, case)
+        found = hsdp(options, case)
         assert found["distances"] == [0] * 4 and len(set(found["bits"])) == len(set(found["average"])) == 1
-    assert len(set(cut(options, "own_seeds")["clones"])) == 1
-    assert "take the weights of the first replica" in cut(options, "own_seeds_on_meta")["log"]
+    assert len(set(hsdp(options, "own_seeds")["clones"])) == 1
+    assert "take the weights of the first replica" in hsdp(options, "own_seeds_on_meta")["log"]
 
 
 @pytest.mark.usefixtures("of_torch")
 def test_replicas_that_come_to_differ_are_repaired_once_and_then_refused() -> None:
-    once = cut("--shards 2", "noise_once")
+    once = hsdp("--shards 2", "noise_once")
     assert len(set(once["bits"])) == 1 and "differently before step" in once["log"]
-    assert "RX0496: the replicas that --shards has made differ again" in cut("--shards 2", "noise_always")["error"]
+    assert "RX0496: the replicas that --shards has made differ again" in hsdp("--shards 2", "noise_always")["error"]
 
 
 @pytest.mark.usefixtures("of_torch")
 @pytest.mark.parametrize("options", [*EXACT, "--shards 1"])
 def test_the_log_states_the_rule_for_sums_of_local_shards_once(options: str) -> None:
-    over_all, replicas = cut(options, "norm_over_all"), 4 // int(options.split()[1])
+    over_all, replicas = hsdp(options, "norm_over_all"), 4 // int(options.split()[1])
     (line,) = [line for line in over_all["output"].splitlines() if RULE in line]
     assert f"has made {replicas} replicas" in line and "the last dimension of `parameter.device_mesh`" in line
     assert over_all["ratios"] == pytest.approx([replicas] * 3, rel=1e-5)
-    assert cut(options, "norm_over_last")["ratios"] == pytest.approx([1] * 3, rel=1e-5)
+    assert hsdp(options, "norm_over_last")["ratios"] == pytest.approx([1] * 3, rel=1e-5)
 
 
 def test_a_compiled_model_and_optimizer_train_with_shards() -> None:
@@ -220,9 +220,9 @@ def test_a_compiled_model_and_optimizer_train_with_shards() -> None:
 
 @pytest.mark.parametrize("options", EXACT)
 def test_tensors_on_the_flat_mesh_are_loaded(options: str, of_torch: dict[str, Any]) -> None:
-    assert cut(options, "distributed")["weights"] == pytest.approx(of_torch["distributed"]["weights"], abs=1e-5)
-    assert cut(options, "load_by_rank")["weights"] == pytest.approx(of_torch["save_by_rank"]["weights"], abs=1e-5)
-    assert "RX0496: the script has put head.weight on its own mesh" in cut(options, "assigned")["error"]
+    assert hsdp(options, "distributed")["weights"] == pytest.approx(of_torch["distributed"]["weights"], abs=1e-5)
+    assert hsdp(options, "load_by_rank")["weights"] == pytest.approx(of_torch["save_by_rank"]["weights"], abs=1e-5)
+    assert "RX0496: the script has put head.weight on its own mesh" in hsdp(options, "assigned")["error"]
 
 
 @pytest.mark.parametrize("case", PENALTIES)
@@ -230,14 +230,14 @@ def test_tensors_on_the_flat_mesh_are_loaded(options: str, of_torch: dict[str, A
 def test_a_penalty_on_the_sharded_weights_trains_as_with_hsdp(
     options: str, case: str, of_torch: dict[str, Any]
 ) -> None:
-    found = cut(options, case)
+    found = hsdp(options, case)
     assert found["weights"] == pytest.approx(of_torch[case]["weights"], abs=1e-6) and len(set(found["bits"])) == 1
 
 
 @pytest.mark.usefixtures("of_torch")
 @pytest.mark.parametrize("case", ["penalty_first", "penalty_last"])
 def test_a_penalty_trains_with_local_steps(case: str) -> None:
-    found = cut("--shards 2 --spec late_updates", case)
+    found = hsdp("--shards 2 --spec late_updates", case)
     assert found["exchanges"] == 3 and len(set(found["bits"])) == 2, "each of the two replicas has its own weights"
 
 

@@ -131,7 +131,7 @@ def test_a_flat_mesh_becomes_a_replica_on_each_machine_and_each_command_trains()
 
 
 @pytest.mark.slow
-def test_a_mesh_that_shards_cannot_cut_gets_the_setting_for_replicas() -> None:
+def test_a_mesh_that_shards_cannot_split_gets_the_setting_for_replicas() -> None:
     output = with_two_processes("mesh_dims")
     assert "data_parallel_replicate_degree" in output and "--shards" not in output
 
