@@ -11,7 +11,7 @@ import msgspec
 import torch
 import torch.distributed as dist
 
-from relaxc.base.torch_compat.sharded_parameter import local_part
+from relaxc.base.torch_compat.sharded_parameter import local_shard
 from relaxc.comm.failure_detector import machine
 from relaxc.comm.replicas import Replicas
 from relaxc.plan.parameters import Parameter
@@ -69,7 +69,7 @@ def device_for(group: dist.ProcessGroup | None, preferred: torch.device) -> torc
 
 def gradient_bytes(tensors: Iterable[torch.Tensor], dtype: torch.dtype | None = None) -> int:
     """Return the size of this process's gradients of `tensors`, in `dtype` or else in their own dtypes."""
-    return sum(local_part(tensor).numel() * (dtype or tensor.dtype).itemsize for tensor in tensors)
+    return sum(local_shard(tensor).numel() * (dtype or tensor.dtype).itemsize for tensor in tensors)
 
 
 class StepSize(msgspec.Struct, frozen=True):

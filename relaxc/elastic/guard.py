@@ -8,7 +8,7 @@ import torch
 
 from relaxc.base.log import logger
 from relaxc.errors import ExchangeError
-from relaxc.model.parameters import is_plain, local_part
+from relaxc.model.parameters import is_plain, local_shard
 from relaxc.plan.enums import OperationKind, Stage
 from relaxc.plan.manifest import ProgramPlan
 from relaxc.worker.checks.replica_checks import LARGEST_NORM, REMEDY, FiniteValues
@@ -49,7 +49,7 @@ class GradientGuard:
 
     def check_gradient(self, parameter: torch.Tensor) -> None:
         """Replace `.grad` by zeros if it isn't finite, without waiting for the GPU. Runs before the plan gets it."""
-        if parameter.grad is None or not is_plain(gradient := local_part(parameter.grad).detach()):
+        if parameter.grad is None or not is_plain(gradient := local_shard(parameter.grad).detach()):
             return
         is_bounded = _is_bounded(gradient)
         if gradient.is_cpu and is_bounded:

@@ -23,7 +23,7 @@ from relaxc.autotune.traffic import find_layout, gradient_bytes
 from relaxc.autotune.watched_model import WatchedModel
 from relaxc.base.log import logger
 from relaxc.base.run_environment import note_attached
-from relaxc.base.torch_compat.sharded_parameter import local_part
+from relaxc.base.torch_compat.sharded_parameter import local_shard
 from relaxc.errors import ModelError
 from relaxc.integrations.find_optimizers import find_optimizers
 from relaxc.integrations.script_hooks import dtype_of_hook, obstacle_of_hook, obstacle_of_state
@@ -47,7 +47,7 @@ def stay_with_torch(name: str, reason: str) -> PlanPeriod:
 
 def only_observe(adapter: Adapter, period: PlanPeriod, tensors: Sequence[torch.Tensor], group: Any) -> None:
     """Keep the account of a model that no plan can train. Collective for `group`."""
-    device = local_part(tensors[0]).device
+    device = local_shard(tensors[0]).device
     torch_bytes = find_layout(group, device, shards=1).torch_bytes(gradient_bytes(tensors))
     adapter.watcher = ObservedModel(period, device, torch_bytes)
 

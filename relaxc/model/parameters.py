@@ -21,7 +21,7 @@ from relaxc.base.torch_compat.sharded_parameter import (
     part_of,
     sharded_parameters,
 )
-from relaxc.base.torch_compat.sharded_parameter import local_part as local_part  # noqa: PLC0414 - for the other folders
+from relaxc.base.torch_compat.sharded_parameter import local_shard as local_shard  # noqa: PLC0414 - for the other folders
 from relaxc.base.torch_compat.tensors import stored_values, version_of
 from relaxc.errors import ModelError
 from relaxc.model.remedies import COMPOSED_KEY, USE_BARE_MODEL
@@ -78,7 +78,7 @@ class ModelParameters:
     @property
     def local(self) -> tuple[torch.Tensor, ...]:
         """The tensors in the memory of this rank: whole parameters, or its parts of sharded ones."""
-        return tuple(map(local_part, self.tensors))
+        return tuple(map(local_shard, self.tensors))
 
     @property
     def device(self) -> torch.device:
@@ -180,13 +180,13 @@ def read_parameters(
     named = [(plain_name(name), tensor) for name, tensor in model.named_parameters()]
     ids = set(map(id, (tensor for _, tensor in named if tensor.requires_grad) if trained is None else trained))
     for name, tensor in named:
-        _refuse_storage(name, local_part(tensor), needs_data)
+        _refuse_storage(name, local_shard(tensor), needs_data)
         if id(tensor) in ids:
-            _refuse_layout(name, local_part(tensor))
+            _refuse_layout(name, local_shard(tensor))
     for name, buffer in model.named_buffers():
         if is_plain(buffer) and not dense(buffer):
             raise ModelError("RX0408", f"buffer {name} overlaps itself or has gaps in memory", "make it contiguous()")
-    _refuse_several_devices([(name, local_part(tensor)) for name, tensor in named])
+    _refuse_several_devices([(name, local_shard(tensor)) for name, tensor in named])
     _refuse_sparse_modules(model)
     if not ids:
         raise ModelError("RX0402", "the model has no parameter that requires a gradient", "leave a parameter unfrozen")
@@ -208,7 +208,7 @@ def describe_parameters(trained: Mapping[str, nn.Parameter], roles: Mapping[str,
     """Describe tensors, which need not belong to a model. Both arguments are by name."""
     parameters = tuple(
         Parameter(
-            number, name, tuple(local_part(tensor).shape), DTYPES[tensor.dtype], _unsharded_shape(tensor), roles[name]
+            number, name, tuple(local_shard(tensor).shape), DTYPES[tensor.dtype], _unsharded_shape(tensor), roles[name]
         )
         for number, (name, tensor) in enumerate(trained.items())
     )

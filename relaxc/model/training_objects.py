@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from relaxc.base.torch_compat.objects import has_scaled
-from relaxc.base.torch_compat.sharded_parameter import drop_gathered_weights, local_part
+from relaxc.base.torch_compat.sharded_parameter import drop_gathered_weights, local_shard
 from relaxc.errors import ModelError
 from relaxc.model.parameters import ModelParameters, is_plain
 from relaxc.plan.enums import OperationKind
@@ -248,5 +248,5 @@ def optimizer_state(optimizer: torch.optim.Optimizer | None, parameter: torch.Te
         raise ModelError("RX0417", message, f"it keeps {', '.join(sorted(map(str, states)))}")
     if states.get(name) is None:
         return None
-    value = local_part(torch.as_tensor(states[name])).detach()
+    value = local_shard(torch.as_tensor(states[name])).detach()
     return value if is_plain(value) else value.dequantize()  # torchao's optimizers keep quantized states

@@ -31,7 +31,7 @@ import relaxc
 from relaxc.autotune import model as chosen
 from relaxc.autotune import tuner
 from relaxc.autotune.check import BLOCK
-from relaxc.base.torch_compat.sharded_parameter import local_part
+from relaxc.base.torch_compat.sharded_parameter import local_shard
 from relaxc.errors import ExchangeError
 from relaxc.worker.worker import Worker
 
@@ -142,7 +142,7 @@ def with_damaged_means(rank: int, workers: int, damage: str, is_sharded: bool) -
         assert train(model, optimizer, link, 1) == ["four_bits"]
         with damaging(damage) if rank == workers - 1 else nullcontext():
             assert train(model, optimizer, link, 1) == [TORCH]
-        assert not any(local_part(weight.grad).any() for weight in module.parameters())
+        assert not any(local_shard(weight.grad).any() for weight in module.parameters())
         assert set(train(model, optimizer, link, 20)) == {TORCH}
     assert count("since a plan has returned a mean that is far from the exact mean", link) == 1
     assert_equal_on_all_ranks(module.parameters(), replicas)

@@ -31,7 +31,7 @@ from relaxc.autotune import search, tuner
 from relaxc.autotune.builds import PlanBuild
 from relaxc.autotune.memory import MemoryMeter
 from relaxc.autotune.times import StepSample, merge_samples
-from relaxc.base.torch_compat.sharded_parameter import local_part
+from relaxc.base.torch_compat.sharded_parameter import local_shard
 from relaxc.comm import transport
 from relaxc.integrations.ddp.wrapper import model_of
 from relaxc.integrations.fsdp.patch import reach_fully_shard
@@ -82,7 +82,7 @@ class Training:
     def tensors(self) -> list[torch.Tensor]:
         """Return this rank's weights and Adam's moments."""
         moments = [state[name] for state in self.optimizer.state.values() for name in ("exp_avg", "exp_avg_sq")]
-        return [local_part(tensor).detach().cpu() for tensor in (*self.model.parameters(), *moments)]
+        return [local_shard(tensor).detach().cpu() for tensor in (*self.model.parameters(), *moments)]
 
 
 def ddp(module: nn.Module, device: torch.device, is_torch: bool = False) -> nn.Module:

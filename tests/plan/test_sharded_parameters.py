@@ -11,7 +11,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Placement, Replicate, Shard, distribute_tensor
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from relaxc.base.torch_compat.sharded_parameter import first_element, local_part, part_of
+from relaxc.base.torch_compat.sharded_parameter import first_element, local_shard, part_of
 from relaxc.plan.parameters import Parameter, elements_before, largest_part, matches
 from relaxc.plan.schedule.buckets import buckets_by_size
 
@@ -59,4 +59,4 @@ def test_shards_have_distinct_element_positions(
     assert (number, count) == (rank % parts, parts)
     assert first_element(part) == number * weights.numel() // parts
     if placements[-1] == Shard(0):
-        assert first_element(part) == local_part(part).flatten()[0]
+        assert first_element(part) == local_shard(part).flatten()[0]

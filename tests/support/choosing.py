@@ -16,7 +16,7 @@ import torch.distributed as dist
 from simulated_link import Link, name_of
 from torch import nn
 
-from relaxc.base.torch_compat.sharded_parameter import local_part
+from relaxc.base.torch_compat.sharded_parameter import local_shard
 from relaxc.integrations.ddp.wrapper import model_of
 
 FAST_LINK, SLOW_LINK = 0.005, 1.0
@@ -55,7 +55,7 @@ def count(text: str, link: Link) -> int:
 
 
 def assert_equal_on_all_ranks(tensors: Iterable[torch.Tensor], group: Any = None) -> None:
-    own = [local_part(tensor).detach() for tensor in tensors]
+    own = [local_shard(tensor).detach() for tensor in tensors]
     gathered: list[Any] = [None] * dist.get_world_size(group)
     dist.all_gather_object(gathered, own, group)
     for other in gathered:

@@ -22,7 +22,7 @@ def is_sharded(tensor: Any) -> bool:
     return module is not None and isinstance(tensor, module.DTensor)
 
 
-def local_part(tensor: torch.Tensor) -> torch.Tensor:
+def local_shard(tensor: torch.Tensor) -> torch.Tensor:
     """Return this rank's part of a DTensor, without a copy. Other tensors are returned as they are."""
     return tensor._local_tensor if is_sharded(tensor) else tensor  # type: ignore[attr-defined]  # noqa: SLF001 - to_local() takes longer
 
@@ -30,7 +30,7 @@ def local_part(tensor: torch.Tensor) -> torch.Tensor:
 def local_gradient(parameter: torch.Tensor) -> torch.Tensor | None:
     """Return this rank's part of `.grad`, or None."""
     gradient = parameter.grad
-    return None if gradient is None else local_part(gradient)
+    return None if gradient is None else local_shard(gradient)
 
 
 def set_local_gradient(parameter: Any, value: torch.Tensor | None) -> None:
@@ -44,7 +44,7 @@ def set_local_gradient(parameter: Any, value: torch.Tensor | None) -> None:
 
 
 def as_dtensor(part: torch.Tensor, like: Any) -> Any:
-    """Return a DTensor whose local part is `part`, with the mesh and the layout of `like`.
+    """Return a DTensor whose local shard is `part`, with the mesh and the layout of `like`.
 
     Unlike `DTensor.from_local`, this function doesn't move a part from host memory to the device.
     """

@@ -18,11 +18,11 @@ import torch.distributed as dist
 from relaxc.base.run_environment import SHARDS
 from relaxc.errors import ModelError
 from relaxc.integrations.deepspeed import advice, checkpoints, internals, launcher
-from relaxc.integrations.deepspeed.refusals import refuse_engine, refuse_local_part, refuse_optimizer
+from relaxc.integrations.deepspeed.refusals import refuse_engine, refuse_local_shard, refuse_optimizer
 from relaxc.integrations.deepspeed.replicas import WorldBroadcasts, own_groups
 
 FULL_GRADIENTS = ("safe_get_full_grad", "safe_set_full_grad", "safe_update_full_grad_vectorized")
-LOCAL_PARTS = [
+LOCAL_SHARD_ACCESSORS = [
     f"safe_{verb}_local_{part}" for verb in ("get", "set") for part in ("grad", "fp32_param", "optimizer_state")
 ]
 
@@ -47,8 +47,8 @@ def reach_deepspeed(deepspeed: Any) -> None:
     for module in (deepspeed.utils, sys.modules["deepspeed.utils.tensor_fragment"]):  # A class shadows this name.
         for name in FULL_GRADIENTS:
             internals.wrap(module, name, _after_exchange)
-        for name in LOCAL_PARTS:
-            internals.wrap(module, name, partial(refuse_local_part, name))
+        for name in LOCAL_SHARD_ACCESSORS:
+            internals.wrap(module, name, partial(refuse_local_shard, name))
 
 
 def _init_and_advise(init: Callable[..., None], engine: Any, *args: Any, **kwargs: Any) -> None:

@@ -87,7 +87,7 @@ def _refuse_first(features: Mapping[str, Any]) -> None:
             )
 
 
-def refuse_local_part(name: str, access: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+def refuse_local_shard(name: str, access: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     """Refuse a `safe_*_local_*` call with RX0495 if there are replicas, since several ranks then have each part."""
     if own_groups() is not None:
         raise ModelError(

@@ -11,7 +11,7 @@ from relaxc.attach.start import BuiltPlan, log_attach, start_worker
 from relaxc.base.log import advise
 from relaxc.errors import ExchangeError
 from relaxc.integrations.explicit.tensors import Templates, checked_tensor
-from relaxc.model.parameters import Gradients, dense, is_plain, local_part, read_tensors
+from relaxc.model.parameters import Gradients, dense, is_plain, local_shard, read_tensors
 from relaxc.model.training_objects import TrainingObjects
 from relaxc.worker.setup.scheduling import selector_warnings
 from relaxc.worker.state.checkpoint import from_state_dict, to_state_dict
@@ -102,5 +102,5 @@ class TensorAverager:
 
 def _key_of(template: torch.Tensor) -> torch.Tensor:
     """Return an alias of this process's part of a template, or a dense copy if the part has gaps in memory."""
-    part = local_part(template).detach()
+    part = local_shard(template).detach()
     return part.contiguous() if is_plain(part) and not dense(part) else part

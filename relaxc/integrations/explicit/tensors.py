@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from relaxc.base.torch_compat.sharded_parameter import is_sharded
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.model.parameters import dense, is_plain, local_part
+from relaxc.model.parameters import dense, is_plain, local_shard
 from relaxc.model.trace.module_roles import roles_of
 from relaxc.plan.manifest import ModelTrace
 from relaxc.plan.parameters import plain_name
@@ -97,7 +97,7 @@ def checked_tensor(name: str, template: torch.Tensor, given: torch.Tensor | None
     if isinstance(given, nn.Parameter):
         remedy = "pass its `.grad`. If you do want to compress and average the weights, pass its `.data`"
         raise ExchangeError("RX0640", f"tensor {name} is a parameter, and not a gradient", remedy)
-    tensor = local_part(given)
+    tensor = local_shard(given)
     if _describe(tensor) != _describe(template):
         raise ExchangeError(
             "RX0640",

@@ -20,7 +20,7 @@ from torch import nn
 from relaxc.base.log import advise, logger
 from relaxc.base.run_environment import SHARDS
 from relaxc.base.torch_compat.objects import all_parameters
-from relaxc.base.torch_compat.sharded_parameter import fsdp_groups, fsdp_policies, local_part, sharded_parameters
+from relaxc.base.torch_compat.sharded_parameter import fsdp_groups, fsdp_policies, local_shard, sharded_parameters
 from relaxc.base.units import format_bytes
 from relaxc.errors import ModelError, RelaxError
 from relaxc.integrations.ddp.wrapper import advise_unused_shards, plan_of
@@ -246,7 +246,7 @@ def _memory_of(model: nn.Module) -> int:
     """Return the bytes of this rank's weights. A weight that trains also has a gradient and Adam's two states."""
     weights = sharded_parameters(model)
     is_trained = bool(find_optimizers([p for p in weights if p.requires_grad]))
-    return sum(local_part(p).nbytes * (4 if is_trained and p.requires_grad else 1) for p in weights)
+    return sum(local_shard(p).nbytes * (4 if is_trained and p.requires_grad else 1) for p in weights)
 
 
 def _bytes_of_fsdp(parameter: torch.Tensor, policy: Any) -> int:

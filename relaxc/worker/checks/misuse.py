@@ -22,7 +22,7 @@ from relaxc.base.torch_compat.sharded_parameter import local_gradient
 from relaxc.build import native
 from relaxc.comm.collectives import checksums, count_user_calls
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.model.parameters import is_attached, local_part
+from relaxc.model.parameters import is_attached, local_shard
 from relaxc.model.remedies import begin_again, name_the_scaler
 from relaxc.model.training_objects import TrainingObjects, parameters_of
 from relaxc.worker.connection import Connection, ScheduledPlan
@@ -98,7 +98,7 @@ class StepChecks:
         """Refuse a weight with another dtype, and a shard that has left the memory which the kernels use."""
         for name, parameter, local, dtype in self._weights:
             if parameter.dtype != dtype or (
-                parameter is not local and local_part(parameter).data_ptr() != local.data_ptr()
+                parameter is not local and local_shard(parameter).data_ptr() != local.data_ptr()
             ):
                 raise ModelError(
                     "RX0409",
@@ -249,8 +249,8 @@ class MasterWeights:
         return is_tensor and value.is_floating_point() and value.shape == self._parameter.shape
 
     def _sample(self, tensor: torch.Tensor) -> torch.Tensor:
-        like = local_part(self._parameter)
-        return local_part(tensor).detach().reshape(-1)[:SAMPLE].to(like.device, like.dtype)
+        like = local_shard(self._parameter)
+        return local_shard(tensor).detach().reshape(-1)[:SAMPLE].to(like.device, like.dtype)
 
 
 class BlockingCalls:

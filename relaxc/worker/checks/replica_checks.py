@@ -17,7 +17,7 @@ from relaxc.base.log import advise, logger
 from relaxc.base.torch_compat.tensors import norm_of_each, tree_leaves
 from relaxc.comm.collectives import checksum, checksums
 from relaxc.errors import ExchangeError
-from relaxc.model.parameters import is_plain, local_part
+from relaxc.model.parameters import is_plain, local_shard
 from relaxc.model.training_objects import TrainingObjects, optimizer_settings
 from relaxc.plan.enums import OperationKind, Shape
 from relaxc.worker.checks.drift import make_sketch, relative_drift
@@ -291,7 +291,7 @@ class FiniteValues:
             )  # fmt: skip
 
     def _buffers(self) -> Iterator[tuple[str, torch.Tensor]]:
-        buffers = ((name, local_part(buffer)) for name, buffer in self._training.model.named_buffers())
+        buffers = ((name, local_shard(buffer)) for name, buffer in self._training.model.named_buffers())
         return ((name, buffer) for name, buffer in buffers if _is_summable(buffer))
 
 
@@ -300,7 +300,7 @@ def _is_summable(tensor: torch.Tensor) -> bool:
 
 
 def _summable(state: Any) -> list[torch.Tensor]:
-    tensors = (local_part(leaf) for leaf in tree_leaves(state) if isinstance(leaf, torch.Tensor))
+    tensors = (local_shard(leaf) for leaf in tree_leaves(state) if isinstance(leaf, torch.Tensor))
     return list(filter(_is_summable, tensors))
 
 
@@ -359,7 +359,7 @@ class ResumedReplica:
         sums = {"weights": int(checksum(self._parameters.local))}
         # An optimizer casts the states that it loads to the dtype of their parameter.
         states = [
-            local_part(value).to(parameter.dtype)
+            local_shard(value).to(parameter.dtype)
             for optimizer in self._optimizers
             for parameter, state in optimizer.state.items()
             for value in state.values()

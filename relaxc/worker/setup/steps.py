@@ -13,7 +13,7 @@ import msgspec
 import torch
 
 from relaxc.base.torch_compat.distributed import timeout_of
-from relaxc.base.torch_compat.sharded_parameter import first_element, local_part
+from relaxc.base.torch_compat.sharded_parameter import first_element, local_shard
 from relaxc.base.units import format_bytes
 from relaxc.build import native
 from relaxc.comm.collectives import broadcast_model
@@ -188,7 +188,7 @@ def make_connection(
 ) -> Connection:
     """Make the engines that exchange gradients and weights, with the results of `compare_workers`. Collective."""
     parameters = checked.parameters
-    sources = tuple(native.GradientSource(p, local_part(p), first_element(p)) for p in parameters.tensors)
+    sources = tuple(native.GradientSource(p, local_shard(p), first_element(p)) for p in parameters.tensors)
     schedule, hosts = scheduled.own_schedule, scheduled.worker_hosts
 
     def channels_over(peers: ProcessGroups) -> Channels:

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from relaxc.base.torch_compat.sharded_parameter import as_dtensor, is_sharded, local_part, part_of
+from relaxc.base.torch_compat.sharded_parameter import as_dtensor, is_sharded, local_shard, part_of
 from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.model.parameters import flat_view
@@ -81,7 +81,7 @@ def _flat(value: Any, source: native.GradientSource | None) -> Any:
     """Return this rank's part of a saved value, in the memory order of the weights."""
     if not is_sharded(value):
         return value.flatten() if isinstance(value, torch.Tensor) else value
-    part = local_part(value)
+    part = local_shard(value)
     if source is None or part.shape != source.local.shape:
         raise _other_shards()
     flat = torch.empty_strided(part.shape, source.local.stride(), dtype=part.dtype, device=part.device).copy_(part)
@@ -102,7 +102,7 @@ def unwrap(value: Any) -> Any:
     if not is_sharded(value):
         return value
     dimensions = [getattr(placement, "dim", None) for placement in value.placements]
-    return {PART: local_part(value), "dimensions": dimensions, "shape": tuple(value.shape), "stride": value.stride()}
+    return {PART: local_shard(value), "dimensions": dimensions, "shape": tuple(value.shape), "stride": value.stride()}
 
 
 def is_unwrapped(value: Any) -> bool:
