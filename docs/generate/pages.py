@@ -57,7 +57,7 @@ def statements() -> str:
         "The settings of the statement choose the file. `relaxc explain SPEC` prints the algorithm that your spec "
         "stands for, with its values."
     )
-    return "\n\n".join(["# What the statements stand for", intro, *sections_of("specs/knobs")])
+    return "\n\n".join(["# What the statements stand for", intro, *sections_of("specs/builtin")])
 
 
 def sections_of(name: str) -> list[str]:

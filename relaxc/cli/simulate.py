@@ -144,7 +144,7 @@ def _selector_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
 
 def _optimizer_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
     """Warn as `attach` does if the task's optimizer has too little momentum for a compensated delay."""
-    from relaxc.compiler.check.knobs import COMPENSATED_DELAY
+    from relaxc.compiler.check.clauses import COMPENSATED_DELAY
     from relaxc.plan.parameters import assign
     from relaxc.plan.weight_prediction import momentum_warnings
 

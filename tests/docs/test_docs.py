@@ -30,7 +30,7 @@ from waiting import HANG
 
 from relaxc.cli.main import status
 from relaxc.compiler import pipeline
-from relaxc.compiler.check.knobs import KNOBS
+from relaxc.compiler.check.clauses import BUILTIN_STATEMENTS
 from relaxc.compiler.spec import library
 from relaxc.compiler.spec.builtins import FUNCTIONS, Where, arity
 from relaxc.compiler.syntax.diagnostics import Source
@@ -166,19 +166,19 @@ def test_the_reference_names_every_function() -> None:
         assert not missing, (page.name, missing)
 
 
-@pytest.mark.parametrize("quantity", KNOBS)
+@pytest.mark.parametrize("quantity", BUILTIN_STATEMENTS)
 def test_the_reference_has_the_settings_of_a_statement(quantity: str) -> None:
     """The table names every setting, with the default of the algorithm that the statement stands for."""
-    knobs = KNOBS[quantity]
+    builtin = BUILTIN_STATEMENTS[quantity]
     (row,) = [line for line in LANGUAGE.read_text().splitlines() if line.startswith(f"| `relax {quantity}` |")]
     documented = dict(re.findall(r"`(\w+) = ([^`]+)`", row))
-    assert set(documented) == set(knobs.names)
-    files = sorted((ROOT / "specs" / "knobs").glob(f"{quantity}*.relax"))
-    algorithms = [item for f in files for item in library.knobs(f.stem).items if isinstance(item, Algorithm)]
+    assert set(documented) == set(builtin.names)
+    files = sorted((ROOT / "specs" / "builtin").glob(f"{quantity}*.relax"))
+    algorithms = [item for f in files for item in library.builtin(f.stem).items if isinstance(item, Algorithm)]
     defaults = {(p.name, expression(p.default)) for a in algorithms for p in a.parameters if p.default is not None}
-    defaults |= {(knob, switch.words[0]) for knob, switch in knobs.switches.items()}
-    for knob, default in documented.items():
-        assert (knobs.parameters[knob], default) in defaults or default in ("0", "none"), knob
+    defaults |= {(key, switch.words[0]) for key, switch in builtin.switches.items()}
+    for key, default in documented.items():
+        assert (builtin.parameters[key], default) in defaults or default in ("0", "none"), key
 
 
 def test_architecture_names_files_that_exist() -> None:

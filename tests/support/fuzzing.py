@@ -112,9 +112,9 @@ def _show(error: SpecError) -> None:
 
 
 def library_texts() -> list[str]:
-    """The text of each shipped spec, of each algorithm behind the knobs with a use of it, and of each codec."""
+    """The text of each shipped spec, of each built-in algorithm with a use of it, and of each codec."""
     specs = [file.source.text for name in library.specs() if (file := library.spec(name)) is not None]
-    forms = [library.knobs(name).source.text + f"relax with {name}" for name in ("weights", "updates", "momentum")]
+    forms = [library.builtin(name).source.text + f"relax with {name}" for name in ("weights", "updates", "momentum")]
     codecs = [
         c.span.source.text + f"relax gradients {{ compress = {c.name} }}"
         for c in map(library.codec, library.codecs())
@@ -188,7 +188,7 @@ CODECS = (
     "mine",
     "2bit",
 )
-KNOBS = ("compress", "feedback", "delay", "route", "topology", "every", "gamma", "rate", "warmup")
+CLAUSES = ("compress", "feedback", "delay", "route", "topology", "every", "gamma", "rate", "warmup")
 OPERATORS = ("+", "-", "*", "/", "^", "<", "<=", "==", "!=", "and", "or")
 ALGORITHM_FUNCTIONS = [name for name, f in FUNCTIONS.items() if Where.ALGORITHM in f.arities]
 CODEC_FUNCTIONS = [name for name, f in FUNCTIONS.items() if Where.CODEC in f.arities]
@@ -207,7 +207,7 @@ class Writer:
     def spec(self) -> str:
         items = [self.algorithm() if self.chance(0.8) else self.codec() for _ in range(self.draw.randint(1, 2))]
         if self.chance(0.1):
-            statements = [self.clauses(KNOBS).strip("{ }")]  # bare clauses
+            statements = [self.clauses(CLAUSES).strip("{ }")]  # bare clauses
         else:
             statements = [self.relax() for _ in range(self.draw.randint(1, 3))]
         return "\n".join([self.param(), *items, *statements]) + "\n"
@@ -219,7 +219,7 @@ class Writer:
         selector = self.draw.choice(["", "", ' for "a.*"', " for ndim < 2", " for not numel >= 10 or dtype == f32"])
         if self.chance(0.5):
             return f"relax with a{selector}" + self.clauses(("b", "c", "g", "k"))
-        return f"relax {self.draw.choice(QUANTITIES)}{selector}" + self.clauses(KNOBS)
+        return f"relax {self.draw.choice(QUANTITIES)}{selector}" + self.clauses(CLAUSES)
 
     def clauses(self, known: Sequence[str]) -> str:
         keys = [key for key in known if self.chance(0.25)]

@@ -47,7 +47,7 @@ class WeightClauses:
     names: FileNames
 
     def algorithm(self) -> str:
-        """Return the name of the file in specs/knobs/."""
+        """Return the name of the file in specs/builtin/."""
         value = self._folded_codec
         if "compress" not in self.clauses or (isinstance(value, tree.Name) and value.name == "none"):
             return "weights"

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from functools import cache
 
+from relaxc.compiler.check.clauses import BUILTIN_STATEMENTS
 from relaxc.compiler.check.codec_bodies import INTEGER_TYPES, NUMBER_TYPES
-from relaxc.compiler.check.knobs import KNOBS
 from relaxc.compiler.spec import builtins, library, params
 from relaxc.compiler.syntax.parser import grammar_vocabulary
 
@@ -79,7 +79,7 @@ def _any_word(words: Iterable[str]) -> str:
 
 
 def _settings() -> set[str]:
-    of_statements = (knob for knobs in KNOBS.values() for knob in knobs.parameters)
+    of_statements = (key for builtin in BUILTIN_STATEMENTS.values() for key in builtin.parameters)
     of_functions = (keyword for function in builtins.FUNCTIONS.values() for keyword in function.keywords)
     return {*of_statements, *of_functions, *params.KEYS}
 

@@ -18,14 +18,14 @@ from relaxc.compiler.syntax.diagnostics import Collector, Diagnostic, Source, Sp
 from relaxc.plan.topology.registry import Edges, metropolis
 
 D2 = "relax with d2"
-KNOBS = [
+BUILTIN_STATEMENTS = [
     "relax gradients { compress = 4bit, delay = 2, route = gather }",
     "relax weights", "relax weights { every = 4, delay = 3, topology = torus }", "relax weights { compress = 8bit }",
     "relax weights { compress = 1bit, every = 2, delay = 1, topology = exponential }",
     "relax weights { compress = modulo(8), topology = random_pairs }",
     "relax updates", "relax updates { every = 8, delay = 8, compress = 4bit }", "relax momentum { warmup = 100 }",
 ]  # fmt: skip
-"""Statements with all algorithms that knobs can choose."""
+"""Statements with all algorithms that clauses can choose."""
 
 
 def said(text: str, *workers: int) -> list[str]:
@@ -49,8 +49,8 @@ def test_shipped_specs_have_no_warnings_for_any_number_of_workers(name: str) -> 
     assert check_worker_counts(typed.program, (2, 4, 8, 16)) == ()
 
 
-@pytest.mark.parametrize("text", KNOBS)
-def test_knobs_have_no_warnings_for_any_number_of_workers(text: str) -> None:
+@pytest.mark.parametrize("text", BUILTIN_STATEMENTS)
+def test_builtin_statements_have_no_warnings_for_any_number_of_workers(text: str) -> None:
     assert pipeline.to_checked(pipeline.to_spec(Source("spec", text), {})).warnings == ()
     assert said(text, 4, 8, 16) == []
 

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from relaxc.compiler import pipeline
-from relaxc.compiler.check.knobs import KNOBS
+from relaxc.compiler.check.clauses import BUILTIN_STATEMENTS
 from relaxc.compiler.spec.spec import Spec
 from relaxc.compiler.syntax.diagnostics import Diagnostic, Source, SpecError
 from relaxc.compiler.syntax.formatter import format
@@ -135,11 +135,13 @@ def test_an_offer_is_checked_with_the_params_of_the_file() -> None:
     assert error.help == "write `relax gradients { compress = width }`"
 
 
-def test_the_clauses_of_these_tests_have_each_knob() -> None:
-    assert {clause.split()[0] for clause in CLAUSES} >= {knob for knobs in KNOBS.values() for knob in knobs.names}
+def test_these_tests_have_each_clause() -> None:
+    assert {clause.split()[0] for clause in CLAUSES} >= {
+        key for builtin in BUILTIN_STATEMENTS.values() for key in builtin.names
+    }
 
 
-@pytest.mark.parametrize("target", KNOBS)
+@pytest.mark.parametrize("target", BUILTIN_STATEMENTS)
 def test_each_clause_compiles_in_a_statement_or_gets_offers_that_compile(target: str) -> None:
     for clause in CLAUSES:
         clauses = clause if clause.startswith("compress") else f"compress = 8bit, {clause}"

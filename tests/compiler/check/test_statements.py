@@ -56,7 +56,7 @@ def _text(value: object) -> str:
 def test_statements_run_algorithms_of_the_library(written: str, algorithm: str) -> None:
     checked = use(f"relax {written}")
     assert checked.definition.name == algorithm
-    (definition,) = [item for item in library.knobs(algorithm).items if isinstance(item, tree.Algorithm)]
+    (definition,) = [item for item in library.builtin(algorithm).items if isinstance(item, tree.Algorithm)]
     assert checked.definition.body is definition.body
 
 
@@ -74,7 +74,7 @@ def test_a_codec_of_the_file_chooses_the_algorithm() -> None:
     assert use(near + "relax weights { compress = c }").definition.name == "weights_near"
 
 
-def test_knobs_of_weights() -> None:
+def test_clauses_of_weights() -> None:
     checked = use("relax weights { topology = torus, every = 4, delay = 2, compress = 2bit, gamma = 10% }")
     assert texts(checked) == {
         "compress": "two_means(block = 64)",
@@ -86,7 +86,7 @@ def test_knobs_of_weights() -> None:
     assert checked.title == "relax weights { topology = torus, every = 4, delay = 2, compress = 2bit, gamma = 10% }"
 
 
-def test_knobs_of_updates() -> None:
+def test_clauses_of_updates() -> None:
     checked = use("relax updates { every = staggered(100), rate = 0.5, momentum = 0.8, delay = 5, route = gather }")
     assert texts(checked) == {
         "late": "5", "period": "staggered 100", "compress": "None", "feedback": "auto", "route": "gather", "rate": "0.5",
@@ -103,7 +103,7 @@ def test_updates_leave_the_route_to_the_codec(delay: str) -> None:
                                   "updates", "updates_late", "momentum"])  # fmt: skip
 def test_algorithms_of_statements_have_no_errors(path: str) -> None:
     """A `relax` statement doesn't check names, functions and structure of the library's algorithms."""
-    source = library.knobs(path).source
+    source = library.builtin(path).source
     arguments = {
         "gradients_late": "late = 1",
         "weights_compressed": "compress = 1bit",

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from relaxc.compiler.check.knobs import KNOBS
+from relaxc.compiler.check.clauses import BUILTIN_STATEMENTS
 from relaxc.compiler.spec import builtins, library, params
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.tools.editor.analysis import diagnose
 from relaxc.tools.editor.completion import suggest
 
-ALL_KNOBS = {knob for knobs in KNOBS.values() for knob in knobs.names}
+ALL_CLAUSES = {key for builtin in BUILTIN_STATEMENTS.values() for key in builtin.names}
 OWN = "algorithm mine(graph = ring, n = 2) { every n { weight = mix(weight, graph) } step }\n"
 
 
@@ -21,8 +21,8 @@ def words(text: str) -> set[str]:
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("|", {"relax", "param", "cluster", "algorithm", "codec", *ALL_KNOBS}),
-        ("compress=8bit, topology=ring, |", ALL_KNOBS - {"compress", "topology"}),
+        ("|", {"relax", "param", "cluster", "algorithm", "codec", *ALL_CLAUSES}),
+        ("compress=8bit, topology=ring, |", ALL_CLAUSES - {"compress", "topology"}),
         ("compress=8bit, topology=r|", {*builtins.TOPOLOGIES}),
         ("param late = 2\ndelay = |", {"async", "late"}),
         ("relax gr|", {"with", *builtins.QUANTITIES}),

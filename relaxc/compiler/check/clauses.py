@@ -1,7 +1,7 @@
-"""The knobs of the statements `relax gradients`, `weights`, `updates` and `momentum`.
+"""The clauses of the built-in statements `relax gradients`, `weights`, `updates` and `momentum`.
 
-Each of these statements runs an algorithm of specs/knobs/. Its knobs (`compress`, `every`, ...) choose the algorithm,
-and set its parameters.
+Each of these statements runs an algorithm of specs/builtin/. Its clauses (`compress`, `every`, ...) choose the
+algorithm, and set its parameters.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ class Interval:
 
 @dataclass(frozen=True)
 class Switch:
-    """A knob whose value is one of `words`; the first word is the default.
+    """A clause whose value is one of `words`; the first word is the default.
 
-    `why_no_effect` returns the reason why the knob has no effect beside the other clauses, or None if it has an effect.
+    `why_no_effect` returns the reason why the clause has no effect beside the others, or None if it has an effect.
     """
 
     words: tuple[str, ...]
@@ -57,18 +57,18 @@ class Switch:
 
 
 @dataclass(frozen=True)
-class Knobs:
-    """The knobs of one statement."""
+class BuiltinStatement:
+    """A built-in statement, with the clauses that it accepts."""
 
     parameters: Mapping[str, str]
-    """The parameter that each knob sets."""
+    """The parameter that each clause sets."""
     choose_algorithm: Callable[[Clauses, FileNames], str]
-    """Returns the name of a file in specs/knobs/. Its algorithm may lack some of the parameters."""
+    """Returns the name of a file in specs/builtin/. Its algorithm may lack some of the parameters."""
     lacks: Mapping[str, str] = field(default_factory=dict)
-    """Knobs of other statements, each with the reason why this statement doesn't have it."""
+    """Clauses of other statements, each with the reason why this statement doesn't have it."""
     ranges: Mapping[str, Interval] = field(default_factory=dict)
     switches: Mapping[str, Switch] = field(default_factory=dict)
-    """Knobs that only choose the algorithm, and set none of its parameters."""
+    """Clauses that only choose the algorithm, and set none of its parameters."""
     implied_clauses: Callable[[Clauses, FileNames], Clauses] = lambda clauses, names: {}
     """Returns the clauses that the compiler adds to the written ones, or that give a written value its exact form."""
 
@@ -129,8 +129,8 @@ def _delay(clauses: Clauses, names: FileNames) -> int | Async | None:
 
 MOMENTUM = Interval(0.0, 1.0, "the momentum would grow without bound, or change its sign in each step")
 NO_TOPOLOGY = "only a mix of weights has a topology; this statement takes the mean over all workers"
-KNOBS = {
-    "gradients": Knobs(
+BUILTIN_STATEMENTS = {
+    "gradients": BuiltinStatement(
         {"compress": "compress", "feedback": "feedback", "delay": "late", "compensate": "compensate",
          "route": "route"},
         _gradients,
@@ -138,14 +138,14 @@ KNOBS = {
         switches={"compensate": Switch(("auto", "none"), _without_delay)},
         implied_clauses=_implied_by_width,
     ),
-    "weights": Knobs(
+    "weights": BuiltinStatement(
         {"topology": "topology", "every": "period", "delay": "late", "compress": "compress", "gamma": "gamma"},
         lambda clauses, names: WeightClauses(clauses, names).algorithm(),
         {"route": "weights are sent to the neighbours in `topology`",
          "feedback": "the algorithm corrects the compression error itself"},
         implied_clauses=lambda clauses, names: WeightClauses(clauses, names).implied(),
     ),
-    "updates": Knobs(
+    "updates": BuiltinStatement(
         {"every": "period", "compress": "compress", "rate": "rate", "momentum": "momentum", "ramp": "ramp",
          "delay": "late", "feedback": "feedback", "route": "route"},
         _updates,
@@ -155,7 +155,7 @@ KNOBS = {
                 "momentum": MOMENTUM,
                 "ramp": Interval(0.0, math.inf, "the momentum of the first rounds would be negative or undefined")},
     ),
-    "momentum": Knobs(
+    "momentum": BuiltinStatement(
         {"warmup": "warmup", "compress": "compress", "feedback": "feedback", "b1": "b1", "b2": "b2", "eps": "eps"},
         lambda clauses, names: "momentum",
         {"topology": NO_TOPOLOGY},
@@ -164,4 +164,4 @@ KNOBS = {
 }  # fmt: skip
 
 NOT_IN_ALGORITHM = {"gamma": "only workers that send compressed changes of their weights use gamma"}
-"""Why a knob has no effect if the chosen algorithm lacks its parameter."""
+"""Why a clause has no effect if the chosen algorithm lacks its parameter."""
