@@ -121,8 +121,8 @@ class AttachedPlan:
             # If a worker is lost, the all-gather fails, and all workers try again after the next iteration.
             with self._worker.connection.collective():
                 self._worker.connection.groups.gather_tensors(torch.zeros(1, device="cpu"))
-            self._failures.share_void_step()
-            if self._failures.is_void:
+            self._failures.share_aborted_step()
+            if self._failures.is_step_aborted:
                 return False
         progress.asked[period] = progress.iterations
         return True

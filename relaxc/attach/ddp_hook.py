@@ -109,7 +109,7 @@ class BucketAdapter(Adapter):
         for work in in_flight:
             work.wait()
         if self.worker is not None:
-            # Some results are not in DDP's buckets, such as the zeros of a step that a membership leaves out.
+            # Some results are not in DDP's buckets, such as the zeros of an aborted step.
             results = dict(self.worker.finish())
             for parameter, gradient in gradients if results else ():
                 gradient.copy_(results.get(parameter, gradient))

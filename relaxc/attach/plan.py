@@ -68,7 +68,7 @@ class Plan:
         If it fails on one worker, it raises an error on all workers, and leaves no hook on the model.
 
         With a `membership`, the run goes on when workers fail, and takes them back. An iteration in which a worker is
-        lost is left out: backward() returns, and the optimizer changes nothing. A worker that joins takes over the
+        lost is aborted: backward() returns, and the optimizer changes nothing. A worker that joins takes over the
         state of the run here, unless its model and its optimizer have loaded a checkpoint that is ahead of the run.
 
         Args:

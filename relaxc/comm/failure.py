@@ -248,7 +248,7 @@ class FailureMonitor:
     """
 
     _survivable: tuple[type[Exception], ...] = ()
-    """The errors that make the step void, and don't end the run."""
+    """The errors that abort the step, and don't end the run."""
 
     def __init__(self, groups: ProcessGroups) -> None:
         self._rank = groups.rank
@@ -259,7 +259,7 @@ class FailureMonitor:
         self._log = FailureLog(groups.store, groups.detector, weak_call(groups.abort))
         self.loop = self._log.loop
         self._failure: ExchangeError | None = None
-        """Why no more exchanges can succeed. Only `on_failure`, `void_step` and `report_interrupted` set it."""
+        """Why no more exchanges can succeed. Only `on_failure`, `abort_step` and `report_interrupted` set it."""
         self._wait: Wait | None = None
         """The last wait in the C++ runtime."""
         self._wait_seen = 0.0
@@ -272,13 +272,13 @@ class FailureMonitor:
         return self._failure is not None
 
     @property
-    def is_void(self) -> bool:
-        """Whether the failure has only made the step void, so that training goes on with other workers."""
+    def is_step_aborted(self) -> bool:
+        """Whether the failure has only aborted the step, so that training goes on with other workers."""
         return isinstance(self._failure, self._survivable)
 
     @property
     def is_fault_tolerant(self) -> bool:
-        """Whether a lost worker makes the step void, and doesn't end the run."""
+        """Whether a lost worker aborts the step, and doesn't end the run."""
         return bool(self._survivable)
 
     @property
@@ -312,7 +312,7 @@ class FailureMonitor:
         """Run a block that needs other workers.
 
         If a call in the block fails, find out which worker has failed, and raise WorkerLost. A fault-tolerant run
-        makes the step void, and leaves the block without an error instead.
+        aborts the step, and leaves the block without an error instead.
 
         Args:
             name: The user's call, such as "consensus()", for reports and for the lines about long waits.
@@ -327,20 +327,20 @@ class FailureMonitor:
             except CollectiveError as error:
                 self.on_failure(iteration(), -1, -1, str(error))
         except self._survivable as error:
-            self.void_step(first_line(str(error)))
+            self.abort_step(first_line(str(error)))
             if reraise:
                 raise
         finally:
             self._detector.call = outer
 
-    def void_step(self, reason: str) -> None:
+    def abort_step(self, reason: str) -> None:
         """Give up all exchanges with the present workers. The next iteration begins with a restart."""
         if self._failure is None:
-            logger.debug("rank %d makes its step void: %s", self._rank, reason)
+            logger.debug("rank %d aborts its step: %s", self._rank, reason)
             self._failure = WorkerLost("RX0603", reason)
 
-    def share_void_step(self) -> None:
-        """Make the step void on all processes of this worker if it is void on one. All of them call it."""
+    def share_aborted_step(self) -> None:
+        """Abort the step on all processes of this worker if it is aborted on one. All of them call it."""
 
     def on_wait(self, seconds: float, peer: int) -> None:
         """Called many times while this worker waits in the C++ runtime for `peer`, or for all ranks if `peer` is -1.

@@ -116,7 +116,7 @@ class RecoverableStore(Store):
         raise NotImplementedError
 
     def raise_if_stale(self, error: Exception | None) -> None:
-        """Raises the error that makes a step void, if new keys would mend the `error` of a reader of this store."""
+        """Raises the error that aborts a step, if new keys would mend the `error` of a reader of this store."""
         raise NotImplementedError
 
 

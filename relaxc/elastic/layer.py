@@ -1,6 +1,6 @@
 """Lets a `Worker` go on when the members of its run change.
 
-An iteration is left out (void) if an exchange can't complete, because a worker has failed or wants to join. The next
+An iteration is aborted if an exchange can't complete, because a worker has failed or wants to join. The next
 iteration then begins with a new view: the layer takes the worker's state, connects the plan with the new members, and
 restarts the worker. An iteration ends with the step of the last optimizer that attach was given.
 """
@@ -51,7 +51,7 @@ class Elastic:
         self._stepped: list[int] = []
         """The optimizers that have made a step in this iteration."""
         self._earlier_settings: dict[str, Any] | None = None
-        """The settings that the next iteration restores, so that a scheduler doesn't count a left-out iteration."""
+        """The settings that the next iteration restores, so that a scheduler doesn't count an aborted iteration."""
         check = weak_call(self._guard.check_gradient)
         self._handles = [p.register_post_accumulate_grad_hook(check) for p in self._checked.parameters.tensors]  # type: ignore[no-untyped-call]
         self._enter(view)
@@ -80,7 +80,7 @@ class Elastic:
         self._membership.current.begun = self._progress.iterations + 1
 
     def _must_change_view(self, worker: Worker) -> bool:
-        return worker.is_void or self._membership.change_requested
+        return worker.is_step_aborted or self._membership.change_requested
 
     def _change_view(self, worker: Worker) -> None:
         state = worker.stop_for_other_workers()
@@ -109,30 +109,30 @@ class Elastic:
         """Do nothing, since this member is one process."""
 
     def before_step(self, worker: Worker) -> None:
-        self._void_if_not_finite(worker, has_stepped=False)
+        self._abort_if_not_finite(worker, has_stepped=False)
 
     def after_update(self, worker: Worker) -> None:
-        self._void_if_not_finite(worker, has_stepped=True)
-        if self._checked.compiled.exchanges_gradients and not worker.is_void:
+        self._abort_if_not_finite(worker, has_stepped=True)
+        if self._checked.compiled.exchanges_gradients and not worker.is_step_aborted:
             self._progress.add_results(self._membership.view.number, 1)
 
-    def _void_if_not_finite(self, worker: Worker, has_stepped: bool) -> None:
+    def _abort_if_not_finite(self, worker: Worker, has_stepped: bool) -> None:
         """End the view before this worker sends values that aren't finite. The next state transfer replaces them."""
-        if not worker.is_void and not self._guard.is_healthy(has_stepped):
-            worker.connection.failures.void_step("values aren't finite")
+        if not worker.is_step_aborted and not self._guard.is_healthy(has_stepped):
+            worker.connection.failures.abort_step("values aren't finite")
 
     def after_step(self, worker: Worker, number: int) -> None:
         self.agree(worker)
         self._stepped.append(number)
-        is_void = worker.is_void
-        if is_void and self._earlier_settings is None:
+        is_step_aborted = worker.is_step_aborted
+        if is_step_aborted and self._earlier_settings is None:
             self._earlier_settings = worker.training.copy_settings()
         if number < len(worker.training.optimizers) - 1:
             if len(self._stepped) > MAX_STEPS_PER_ITERATION:
                 self._check_steps()
             return
         self._guard.end_iteration()
-        if is_void:
+        if is_step_aborted:
             self._membership.left_out_count += 1
         else:
             self._membership.iteration = self._progress.iterations + 1  # The worker counts the iteration next.
@@ -170,9 +170,9 @@ class ShardedElastic(Elastic):
     def agree(self, worker: Worker) -> None:
         """Share the end of the view, and decide whether the next iteration begins with a change of the members."""
         failures = self._plan.connection.failures
-        self._changes_view = self._membership.replica.any(failures.is_void or self._membership.change_requested)
+        self._changes_view = self._membership.replica.any(failures.is_step_aborted or self._membership.change_requested)
         if self._changes_view:
-            failures.share_void_step()
+            failures.share_aborted_step()
 
     def _must_change_view(self, worker: Worker) -> bool:
         if self._changes_view:

@@ -22,7 +22,7 @@ GRACE = 0.5
 
 
 class ViewMonitor(FailureMonitor):
-    """Raises WorkerLost if an exchange fails or the members change. `is_void` is True from then on."""
+    """Raises WorkerLost if an exchange fails or the members change. `is_step_aborted` is True from then on."""
 
     _survivable = (WorkerLost, StaleViewError)
 
@@ -35,9 +35,9 @@ class ViewMonitor(FailureMonitor):
         """Start no thread, since the membership's watcher writes and reads the verdicts."""
         self._detector.call = ""
 
-    def share_void_step(self) -> None:
-        if self._membership.replica.any(self.is_void):
-            self.void_step("it has ended on another shard")
+    def share_aborted_step(self) -> None:
+        if self._membership.replica.any(self.is_step_aborted):
+            self.abort_step("it has ended on another shard")
 
     def raise_if_failed(self) -> None:
         super().raise_if_failed()
@@ -50,7 +50,7 @@ class ViewMonitor(FailureMonitor):
             self.on_failure(-1, -1, -1, "the view has ended")
 
     def on_failure(self, _iteration: int, _bucket: int, _peer: int, error: str) -> NoReturn:
-        self.void_step(first_line(error))
+        self.abort_step(first_line(error))
         message = f"rank {self._rank}: a worker was lost or wants to join during an exchange ({first_line(error)})"
         raise WorkerLost("RX0603", message, "call it again after the next iteration, in which all members take part")
 

@@ -158,7 +158,7 @@ class Membership:
         if min_workers < 1:
             raise ExchangeError("RX0653", f"min_workers is {min_workers}", "give a number from 1")
         self.left_out_count = 0
-        """How many iterations this worker has left out, because the members changed."""
+        """How many iterations this worker has aborted, because the members changed."""
         self.min_workers = min_workers
         self.timeout = to_timedelta(timeout)
         self.backend = backend
@@ -412,7 +412,7 @@ class Membership:
     def _announce_leave(self) -> bool:
         """Announce an iteration after which this worker leaves. Return False if this worker isn't training.
 
-        The iteration is so far ahead that all members read the record in time, and so leave out no iteration.
+        The iteration is so far ahead that all members read the record in time, and so abort no iteration.
         """
         agreement = self.watcher.agreement
         current = self.current

@@ -53,11 +53,11 @@ class ElasticBatchSampler(Sampler[list[int]]):
         """Yield the number of each batch. The iteration is only a lower bound, since a DataLoader prefetches."""
         membership = self._membership
         number = 0
-        left_out = membership.left_out_count
+        aborted = membership.left_out_count
         while True:
-            number -= (membership.left_out_count - left_out) * self._per_iteration  # a left-out iteration is repeated
+            number -= (membership.left_out_count - aborted) * self._per_iteration  # an aborted iteration is repeated
             number = max(number, membership.iteration * self._per_iteration)  # this worker may have been excluded
-            left_out = membership.left_out_count
+            aborted = membership.left_out_count
             yield number
             number += 1
 

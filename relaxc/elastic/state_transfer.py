@@ -5,7 +5,7 @@ damaged, and processes that join, take over all of the donor's state (state_tran
 for
 that: they go on until an exchange needs all workers.
 
-A left-out iteration may also have changed something on some workers only. So all workers take over the donor's
+An aborted iteration may also have changed something on some workers only. So all workers take over the donor's
 counters, the settings of its optimizers, and the user's shared objects.
 """
 

@@ -36,13 +36,13 @@ def _average_replicas(worker: Worker, call: str) -> Tensors:
     worker.connection.failures.loop.enter_call(call)
     worker.programs.end_interrupted_steps()
     means = None
-    if not worker.is_void:
+    if not worker.is_step_aborted:
         with worker.connection.collective(call):
             worker.programs.complete()
             worker.programs.quiesce()
             means = worker.consensus.average(worker.connection.remaining_groups)
-    worker.connection.failures.share_void_step()
-    if means is not None and not worker.is_void:
+    worker.connection.failures.share_aborted_step()
+    if means is not None and not worker.is_step_aborted:
         return means
     # A second attempt could wait in vain: other workers may have got the average and gone on.
     logger.warning("consensus() could not average, since the members change: it uses this worker's weights")

@@ -185,10 +185,10 @@ class Connection:
         return self.failures.collective(name, lambda: self.gradients.passes, reraise)
 
     def attempt(self, call: Callable[..., None], *arguments: Any) -> None:
-        """Call `call(*arguments)`, unless the step is void. With a membership, a lost worker makes the step void."""
+        """Call `call(*arguments)`, unless the step is aborted. With a membership, a lost worker aborts the step."""
         if not self.failures.is_fault_tolerant:
             call(*arguments)
-        elif not self.failures.is_void:
+        elif not self.failures.is_step_aborted:
             with self.failures.collective():
                 call(*arguments)
 

@@ -249,7 +249,7 @@ def why_not_resumable(reports: Sequence[LoadReport], scheduled: ScheduledPlan) -
 
 def state_dict(worker: Worker) -> dict[str, Any]:
     """See AttachedPlan.state_dict."""
-    if not worker.is_void:
+    if not worker.is_step_aborted:
         with worker.connection.collective():
             worker.finish_skipped_step()
             restart_if_loaded(worker)

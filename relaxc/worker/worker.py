@@ -80,7 +80,7 @@ class Loads:
 class Recovery(Protocol):
     """A layer that lets the run go on when another worker is lost.
 
-    With such a layer, a lost worker makes the current step *void* instead of raising an error: its remaining calls do
+    With such a layer, a lost worker *aborts* the current step instead of raising an error: its remaining calls do
     nothing, and the optimizer gets no gradients. The layer then restarts the plan with other workers.
     """
 
@@ -88,7 +88,7 @@ class Recovery(Protocol):
         """Before an iteration's first training pass. The layer may restart the plan only here and in `finish`."""
 
     def agree(self, worker: Worker) -> None:
-        """Make the step void on all processes of this worker, or on none."""
+        """Abort the step on all processes of this worker, or on none."""
 
     def before_step(self, worker: Worker) -> None:
         """Before the plan's part of a step that is made or skipped."""
@@ -97,7 +97,7 @@ class Recovery(Protocol):
         """After the optimizer's update, and before the plan sends anything that depends on it."""
 
     def after_step(self, worker: Worker, number: int) -> None:
-        """After the step of optimizer `number`, also if it was skipped or void."""
+        """After the step of optimizer `number`, also if it was skipped or aborted."""
 
     def before_detach(self) -> None:
         """Before the worker waits for its last exchanges."""
@@ -213,8 +213,8 @@ class Worker:
         self.connection.attempt(self._finish_pass)
         if self.recovery is not None:
             self.recovery.agree(self)
-        if self.is_void:
-            return self._void_gradients()
+        if self.is_step_aborted:
+            return self._end_aborted_pass()
         created = self.backward.close()
         if not self.training.optimizers:
             self._end_iteration()
@@ -238,8 +238,8 @@ class Worker:
             self.recovery.agree(self)
         self.checks.before_update(number)
         programs = self.programs.for_optimizer(number)
-        updated_by_programs = () if programs is None or self.is_void else programs.updated_by_programs
-        self.passes.hide(number, self.connection.sources if self.is_void else updated_by_programs)
+        updated_by_programs = () if programs is None or self.is_step_aborted else programs.updated_by_programs
+        self.passes.hide(number, self.connection.sources if self.is_step_aborted else updated_by_programs)
 
     def after_step(self, number: int) -> None:
         """Run the plan's part after the update of optimizer `number`. The weights are then complete."""
@@ -284,8 +284,8 @@ class Worker:
         if self.phase is Phase.TRAINING:
             self.passes.after_backward(bool(gradients.buckets) or programs.has_backward_stage)
 
-    def _void_gradients(self) -> Gradients:
-        """End a void pass. All parameters get zeros, since the shards may disagree on which ones have a gradient."""
+    def _end_aborted_pass(self) -> Gradients:
+        """End an aborted pass. All parameters get zeros, since the shards may disagree on which ones have gradients."""
         for source in self.connection.sources:
             source.grad = torch.zeros_like(source.local) if source.grad is None else source.grad.zero_()
         return self.backward.close()
@@ -376,10 +376,10 @@ class Worker:
             self._end_iteration()
 
     def _end_iteration(self) -> None:
-        """Count an iteration, unless it is void."""
+        """Count an iteration, unless it is aborted."""
         if self.phase is not Phase.CONSENSUS:
             self.phase = Phase.BETWEEN
-        if self.is_void:
+        if self.is_step_aborted:
             self.programs.end_interrupted_steps()
             return
         self.progress.iterations += 1
@@ -420,9 +420,9 @@ class Worker:
     # --- other workers
 
     @property
-    def is_void(self) -> bool:
+    def is_step_aborted(self) -> bool:
         """Whether this worker has given up its exchanges with the present workers, until the next restart."""
-        return self.connection.failures.is_void
+        return self.connection.failures.is_step_aborted
 
     def between_steps(self) -> None:
         """Let the recovery restart the plan, if a training pass is about to begin an iteration."""
@@ -439,7 +439,7 @@ class Worker:
         connection.attempt(connection.gradients.engine.drain)  # Another worker may still wait for a message.
         connection.groups.abort()
         connection.stop()
-        connection.failures.void_step("the workers change")  # the calls do nothing from now on
+        connection.failures.abort_step("the workers change")  # the calls do nothing from now on
         state = replace(take_dropped(self.scheduled, connection), is_outvoted=self.checks.replicas.is_outvoted)
         connection.groups.close()
         for source in connection.sources:
@@ -482,11 +482,11 @@ class Worker:
         self._skips.forget()
 
     def drain(self, applies_received_rounds: bool = True) -> None:
-        """Wait until no exchange is in flight, unless the step is void. Collective if exchanges are asynchronous.
+        """Wait until no exchange is in flight, unless the step is aborted. Collective if exchanges are asynchronous.
 
         With `applies_received_rounds`, the asynchronous rounds that have arrived change the weights.
         """
-        if self.is_void:
+        if self.is_step_aborted:
             return
         with self.connection.collective():
             if self.backward.is_open:  # An exception has ended the pass.

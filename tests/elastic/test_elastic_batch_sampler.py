@@ -58,7 +58,7 @@ def test_an_excluded_worker_resumes_at_the_position_of_the_run() -> None:
     assert next(batches) == next(iter(sampler))
 
 
-def test_a_newcomer_draws_the_batch_of_the_others_after_a_left_out_iteration() -> None:
+def test_a_newcomer_draws_the_batch_of_the_others_after_an_aborted_iteration() -> None:
     member = make_member(iteration=0, rank=1, workers=3)
     sampler = ElasticBatchSampler(range(SAMPLES), BATCH, member, batches_per_iteration=2)
     batches = iter(sampler)

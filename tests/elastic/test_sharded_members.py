@@ -40,7 +40,7 @@ class Run(member_runs.Run):
 
 
 def history(worker: Worker) -> list[tuple[Any, ...]]:
-    return [(s["view"], s["iteration"], s["left_out"], s["rate"]) for s in worker.events("step")]
+    return [(s["view"], s["iteration"], s["aborted"], s["rate"]) for s in worker.events("step")]
 
 
 def equal_steps(replicas: list[list[Worker]], key: str, count: int = 8) -> int:
@@ -81,9 +81,9 @@ def test_all_shards_leave_out_an_iteration_whose_exchange_fails_on_one(run: Run,
     run.job |= {"spec": "exact", "closure": has_closure}
     first, second = run.start(), run.start({1: "loses its links"}, uses_extra=False)
     run.until_members(first, second)
-    before = last_step(second[0])["left_out"]
+    before = last_step(second[0])["aborted"]
     run.arm()
-    run.until(lambda: last_step(second[0])["left_out"] > before)
+    run.until(lambda: last_step(second[0])["aborted"] > before)
     run.end(first, second)
     assert equal_steps([first, second], "weights") == 8
 
@@ -94,9 +94,9 @@ def test_a_round_that_completes_on_some_shards(run: Run, shard: int) -> None:
     run.job["spec"] = "updates"
     first, second = run.start({shard: "loses the round"}), run.start({1: "loses the round"})
     run.until_members(first, second)
-    before = last_step(second[0])["left_out"]
+    before = last_step(second[0])["aborted"]
     run.arm()
-    run.until(lambda: last_step(second[0])["left_out"] > before)
+    run.until(lambda: last_step(second[0])["aborted"] > before)
     run.end(first, second)
     assert equal_steps([first, second], "weights") == 2, "each fourth step ends a round"
 

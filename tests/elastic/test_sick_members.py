@@ -91,14 +91,14 @@ def test_a_member_leaves_with_detach(run: Run, spec: str) -> None:
 
 @pytest.mark.parametrize("spec", ["exact", "updates", "swarm"])
 def test_after_sigterm_a_member_leaves_between_two_iterations(run: Run, spec: str) -> None:
-    """After a kill the others would leave an iteration out.
+    """After a kill the others would abort an iteration.
 
     The product gives the others some time to read the announcement and to finish the last iteration, but does not wait
     for them. With the exact spec, the workers therefore pause at both places.
     """
     run.job["pauses_for_leave"] = spec == "exact"
     healthy, leaver = run.begin(spec, may_end=True, patches=SAYS_GOODBYE)
-    left_out = [last_step(worker)["left_out"] for worker in healthy]
+    aborted = [last_step(worker)["aborted"] for worker in healthy]
     os.kill(leaver.pid, SIGTERM)
     if spec == "exact":
         for event, answer in (("announced", "go"), ("last iteration", "leave")):
@@ -109,4 +109,4 @@ def test_after_sigterm_a_member_leaves_between_two_iterations(run: Run, spec: st
     run.until(lambda: leaver.status == -SIGTERM)
     run.until_members(*healthy)
     assert "/2 has left the run" in logs(*healthy) and "is lost" not in logs(*healthy, leaver)
-    assert spec != "exact" or [last_step(worker)["left_out"] for worker in healthy] == left_out
+    assert spec != "exact" or [last_step(worker)["aborted"] for worker in healthy] == aborted

@@ -175,7 +175,7 @@ def load_old_states(_rank: int, workers: int) -> None:
     with same_members(workers) as membership:
         relaxed, step = training(SPECS[0], membership)
         old = relaxed.state_dict()
-        relaxed._failures.void_step("a test")
+        relaxed._failures.abort_step("a test")
         with warned("can't be loaded"):
             incomplete = relaxed.state_dict()
         with pytest.raises(ExchangeError, match="saved while the members of a run changed"):
@@ -199,14 +199,14 @@ def leave_one_out(_rank: int, workers: int) -> tuple[int, int]:
         for n in range(4):
             model(torch.ones(2)).backward()
             if n == 1:
-                relaxed._failures.void_step("a test")
+                relaxed._failures.abort_step("a test")
             optimizer.step()
             scheduler.step()
         relaxed.detach()
     return relaxed.iterations, scheduler.last_epoch
 
 
-def test_a_scheduler_does_not_count_a_left_out_iteration(pool: Pool) -> None:
+def test_a_scheduler_does_not_count_an_aborted_iteration(pool: Pool) -> None:
     assert pool.run(leave_one_out, 1) == [(3, 3)]
 
 
@@ -266,7 +266,7 @@ def test_a_step_that_one_worker_skips_counts_as_an_iteration(pool: Pool, spec: s
 
 
 def first_optimizer_overflows(rank: int, workers: int, updates_between: bool) -> tuple[int, int]:
-    """Return the counted and the left-out iterations. With `updates_between`, the loop is like that of a GAN."""
+    """Return the counted and the aborted iterations. With `updates_between`, the loop is like that of a GAN."""
     model = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.Linear(3, 2))
     first, second = optimizers = [torch.optim.SGD(layer.parameters(), 0.1) for layer in model]
     scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
@@ -334,7 +334,7 @@ UPDATES = -1.5 * (1 + 1.0625 + 6 * 1.125)
 def disturbed_step(rank: int, workers: int, disturbance: str) -> tuple[list[float], int]:
     """Train on constant gradients and then without gradients. Two steps are disturbed.
 
-    Return the mean of each parameter, and the number of iterations that were left out.
+    Return the mean of each parameter, and the number of iterations that were aborted.
     """
     model = torch.nn.ParameterList(torch.zeros(1000) for _ in range(2))
     model.forward = lambda: sum(weight.sum() for weight in model)  # type: ignore[method-assign]

@@ -14,7 +14,7 @@ import relaxc
 
 
 def disturbed(rank: int, workers: int, spec: str, of_ddp: dict[str, Any] | None) -> list[torch.Tensor]:
-    """Return the weights after a change of the view, a left-out step, and a gradient that isn't finite."""
+    """Return the weights after a change of the view, an aborted step, and a gradient that isn't finite."""
     model = called = loops.mlp()
     optimizer = loops.sgd(model)
     with same_members(workers) as membership:
@@ -27,7 +27,7 @@ def disturbed(rank: int, workers: int, spec: str, of_ddp: dict[str, Any] | None)
             optimizer.zero_grad()
             loss = called(loops.batch(rank, number)[0]).square().mean()
             if number == 4:
-                relaxed._failures.void_step("a test")
+                relaxed._failures.abort_step("a test")
             (loss * torch.nan if (rank, number) == (1, 6) else loss).backward()
             assert number != 4 or not any(p.grad.any() for p in model.parameters())
             optimizer.step()

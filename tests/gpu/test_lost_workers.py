@@ -175,7 +175,7 @@ def train_as_a_member(
         ("asynchronous", "nccl", "killed"),
     ],
 )
-def test_an_iteration_that_is_left_out_leaves_no_race(
+def test_an_aborted_iteration_leaves_no_race(
     pool: Pool, store: dist.TCPStore, family: str, backend: str, how: str
 ) -> None:
     """A membership uses Gloo, whatever the backend of the user's group is."""

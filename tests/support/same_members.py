@@ -30,6 +30,6 @@ def same_members(workers: int) -> Iterator[relaxc.Membership]:
 
 
 def end_view(membership: relaxc.Membership) -> None:
-    """Let the next iteration begin with a new view. All workers call this, so that none leaves an iteration out."""
+    """Let the next iteration begin with a new view. All workers call this, so that none aborts an iteration."""
     dist.barrier()
     membership.current.has_ended = True

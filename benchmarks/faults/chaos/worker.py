@@ -137,9 +137,9 @@ class Worker:
                     words = json.loads(order.read_text())
                     order.unlink()
                     self._carry_out(*words)
-                left_out = self._membership.left_out_count
+                aborted = self._membership.left_out_count
                 self._step()
-                if self._membership.left_out_count == left_out:
+                if self._membership.left_out_count == aborted:
                     log.write(json.dumps(self._observe()) + "\n")
                 if relaxed.every(SAVE_EVERY):
                     self._save()

@@ -61,7 +61,7 @@ class EqualReplicas:
     """Sends a checksum to all other workers every `check_every` iterations, in the next iteration with an exchange.
 
     The checksums are compared when the result of that exchange is due, so the check adds no wait for a slow worker.
-    In a fault-tolerant run, a worker in the minority makes the step void, and so gets the majority's state.
+    In a fault-tolerant run, a worker in the minority aborts the step, and so gets the majority's state.
 
     If the weights differ between workers, a sketch of them travels with the checksum, and gives the `drift`.
     """
@@ -145,7 +145,7 @@ class EqualReplicas:
     def _send(self, moment: str, iteration: int, delay: int, sketch: torch.Tensor | None = None) -> None:
         """Start to exchange the checksums."""
         groups, failures = self._connection.groups, self._connection.failures
-        if failures.is_void:
+        if failures.is_step_aborted:
             return
         values = replicated_values(self._scheduled, self._connection)
         facts = {
@@ -181,7 +181,7 @@ class EqualReplicas:
                 self._refuse(totals, pending)
 
     def _leave_if_outvoted(self, totals: list[int], moment: str) -> None:
-        """Make the step void if this worker is in the minority.
+        """Abort the step if this worker is in the minority.
 
         With the checksums 7, 7 and 9, only rank 2 does so. If rank 0 did so too, rank 2 might not have received all
         checksums yet, and would not learn that it is in the minority.
@@ -189,7 +189,7 @@ class EqualReplicas:
         common, rank = majority(totals), self._connection.groups.rank
         if totals[rank] != common:
             self.is_outvoted = True
-            self._connection.failures.void_step("this replica differs from the majority")
+            self._connection.failures.abort_step("this replica differs from the majority")
         if totals[rank] != common or rank == totals.index(common):
             minority = ", ".join(str(other) for other, total in enumerate(totals) if total != common)
             winner = "the majority" if 2 * totals.count(common) > len(totals) else f"rank {totals.index(common)}"

@@ -169,7 +169,7 @@ class OptimizerPrograms:
             source.grad = gradient
 
     def end_interrupted_step(self) -> None:
-        """After a step that has failed or was left out, run the kernels that follow it, without their exchanges.
+        """After a step that has failed or was aborted, run the kernels that follow it, without their exchanges.
 
         During the step the lead of `late_gradients` and the weights of `late_updates` hold intermediate values.
         """

@@ -304,7 +304,7 @@ def elastic(job, log):
 
     model.register_forward_pre_hook(first_forward)
     while relaxed.iterations < job.get("steps", 1e9):
-        left_out = membership.left_out_count
+        aborted = membership.left_out_count
         if relaxed.iterations == job.get("dies_at"):
             die()
         if job.get("accumulate"):
@@ -315,7 +315,7 @@ def elastic(job, log):
         scheduler.step()
         optimizer.zero_grad(set_to_none=not job.get("keep_gradients"))
         weights = digest(model.parameters())
-        if membership.left_out_count == left_out:
+        if membership.left_out_count == aborted:
             log("step", iteration=relaxed.iterations, view=view, workers=membership.workers, weights=weights)
         log("scheduler", ahead=scheduler.last_epoch - relaxed.iterations)
         if "every" in job and relaxed.every(job["every"]):

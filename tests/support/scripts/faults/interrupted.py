@@ -161,7 +161,7 @@ def member(job, log):
         optimizer.step()
         optimizer.zero_grad()
         place = {"view": membership.view.number, "workers": membership.workers, "rank": membership.rank}
-        log("step", iteration=relaxed.iterations, left_out=membership.left_out_count, **place)
+        log("step", iteration=relaxed.iterations, aborted=membership.left_out_count, **place)
         if job.get("every") and relaxed.every(job["every"]):
             log("consensus", iteration=relaxed.iterations)
             with relaxed.consensus():
