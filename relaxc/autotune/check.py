@@ -73,8 +73,8 @@ class CheckedWorker:
     def _is_wrong(self) -> bool:
         workers = self._group.size()
         own = self._table(self._samples).nan_to_num(0.0, 0.0, 0.0)
-        shares = torch.cat([own.flatten(), (self._limits * own).norm().reshape(1) / workers**0.5]) / workers
-        sums = _reduce(shares.float(), dist.ReduceOp.SUM, self._group, self._device)
+        terms = torch.cat([own.flatten(), (self._limits * own).norm().reshape(1) / workers**0.5]) / workers
+        sums = _reduce(terms.float(), dist.ReduceOp.SUM, self._group, self._device)
         exact, noise = sums[:-1], sums[-1]
         own_peak = _largest(self._peaks).nan_to_num(torch.inf, torch.inf)
         peak = _reduce(own_peak, dist.ReduceOp.MAX, self._group, self._device)

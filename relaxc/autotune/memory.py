@@ -22,12 +22,14 @@ NCCL_RESERVE, NCCL_RESERVE_OF_DIRECT_LINK = 500_000_000, 3_200_000_000
 Without such a link, NCCL keeps its buffers in the memory of the host."""
 
 
-def needed_bytes(manifest: Manifest, parameters: Sequence[Parameter], layout: ReplicaLayout, has_shares: bool) -> int:
+def needed_bytes(
+    manifest: Manifest, parameters: Sequence[Parameter], layout: ReplicaLayout, has_host_slices: bool
+) -> int:
     """Return the memory that must be free for a plan. DDP's buckets and any other plan keep their memory.
 
-    `has_shares` is False if each process stays a worker.
+    `has_host_slices` is False if each process stays a worker.
     """
-    if has_shares and (hosts := layout.placement) is not None and hosts.have_shared_links:
+    if has_host_slices and (hosts := layout.placement) is not None and hosts.have_shared_links:
         counted = count_memory(manifest, parameters, hosts.count, hosts.number, hosts).total
     else:
         counted = count_memory(manifest, parameters, layout.replicas).total

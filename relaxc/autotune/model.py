@@ -98,8 +98,10 @@ class ChosenModel:
             return 0
         if (key := plan.manifest.hash) not in self._needed_bytes:
             parameters = self.parameters
-            has_shares = self.arguments.get("worker_per") != "process" and not parameters.sharded
-            self._needed_bytes[key] = memory.needed_bytes(plan.manifest, parameters.parameters, self.layout, has_shares)
+            has_host_slices = self.arguments.get("worker_per") != "process" and not parameters.sharded
+            self._needed_bytes[key] = memory.needed_bytes(
+                plan.manifest, parameters.parameters, self.layout, has_host_slices
+            )
         return self._needed_bytes[key]
 
     def worker_of(self, precision: Precision) -> Worker | None:

@@ -75,7 +75,7 @@ def _optimizers_of(parameter_ids: Collection[int]) -> list[Optimizer]:
 def _without_wrappers(optimizers: list[Optimizer]) -> list[Optimizer]:
     """Keep either an optimizer or the optimizers that it wraps.
 
-    The inner optimizers make the updates, so they are kept, unless they have only this worker's share of the
+    The inner optimizers make the updates, so they are kept, unless they have only this worker's shard of the
     parameters, as in ZeroRedundancyOptimizer.
     """
     left_out: list[Optimizer] = []

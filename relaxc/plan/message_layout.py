@@ -173,10 +173,10 @@ EXACT = Layout(512, (Field("value", WireType("real"), True),))
 """Uncompressed values in the type of the arithmetic."""
 
 
-def shares(parameter: int, elements: int, layout: Layout, workers: int) -> list[tuple[int, int]]:
+def chunk_ranges(parameter: int, elements: int, layout: Layout, workers: int) -> list[tuple[int, int]]:
     """The range of elements [first, end) that each rank owns in a parameter, for an exchange with this layout.
 
-    `parameter` is its number. With a codec `per tensor`, one rank owns the whole parameter.
+    `parameter` is its index. With a codec `per tensor`, one rank owns the whole parameter.
     """
     block = {"block": layout.block, "tensor": max(elements, 1), "chunk": CHUNK_BORDER}[layout.unit]
     return owned(parameter, elements, block, workers)

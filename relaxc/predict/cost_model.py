@@ -28,7 +28,7 @@ FASTEST_LINK = 400e9
 """The highest rate that is inferred for a link, in bits per second."""
 CPU_KERNEL_SECONDS = 5e-9
 """The time for which the kernels of one exchange take a core, for each element. They encode the element with feedback,
-average the owner's share, and decode the mean. The three widths of `fitted` were measured at 4 to 7 ns."""
+average the owner's chunk, and decode the mean. The three widths of `fitted` were measured at 4 to 7 ns."""
 GPU_KERNEL_SECONDS = 5e-11
 """The same for a GPU. It is an estimate for a recent card, and the trial corrects it. The kernels are limited by
 their instructions, about 900 for each element, and not by memory bandwidth."""

@@ -11,8 +11,8 @@ import torch
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.model.parameters import Gradients
 from relaxc.worker.connection import ConnectedPlan, Connection, ScheduledPlan
-from relaxc.worker.exchange.host_shares import HostShares
 from relaxc.worker.exchange.kernel_calls import BoundBucket
+from relaxc.worker.exchange.sliced_host_mean import SlicedHostMean
 from relaxc.worker.host_processes import HostProcesses
 from relaxc.worker.setup.checks import AttachOptions
 
@@ -170,7 +170,7 @@ class BackwardPass:
         if unsent and connection.programs.early_optimizer in self.optimizers():
             self._send_buckets(unsent)  # A worker that had all gradients has already sent these buckets in this order.
         mean = connection.host and connection.host.mean
-        connection.gradients.finish(mean.gather if isinstance(mean, HostShares) else None)
+        connection.gradients.finish(mean.gather if isinstance(mean, SlicedHostMean) else None)
 
     def optimizers(self) -> set[int]:
         """Return the optimizers whose parameters take part in this pass. The processes of a host must agree on them."""

@@ -20,14 +20,14 @@ from relaxc.comm.transport import TransportChoice
 from relaxc.model.parameters import ModelParameters
 from relaxc.model.training_objects import OptimizerGroup, TrainingObjects
 from relaxc.plan.manifest import BodyPlan, Manifest
+from relaxc.plan.schedule.host_slices import HostSlices, host_slices_of
 from relaxc.plan.schedule.hosts import Placement
 from relaxc.plan.schedule.mean_bytes import host_mean_bytes, own_mean_bytes
 from relaxc.plan.schedule.plan_schedule import Schedule, schedule_plan
-from relaxc.plan.schedule.shares import Shares, shares_of
 from relaxc.worker.exchange.gradients import GradientBuckets
 from relaxc.worker.exchange.host_mean import HostMean
-from relaxc.worker.exchange.host_shares import HostShares
 from relaxc.worker.exchange.kernel_calls import BoundBucket
+from relaxc.worker.exchange.sliced_host_mean import SlicedHostMean
 from relaxc.worker.execution.plan_programs import PlanPrograms
 
 
@@ -84,18 +84,18 @@ class ScheduledPlan:
         return self.hosts if self.schedule.workers < len(self.hosts.by_rank) else None
 
     @cached_property
-    def shares(self) -> Shares | None:
-        """The shares of the processes, if each host is one worker and the plan only compresses gradients."""
-        return shares_of(self.manifest, self.parameters.parameters, self.worker_hosts)
+    def host_slices(self) -> HostSlices | None:
+        """The host slices of the processes, if each host is one worker and the plan only compresses gradients."""
+        return host_slices_of(self.manifest, self.parameters.parameters, self.worker_hosts)
 
     @cached_property
     def own_schedule(self) -> Schedule:
-        """The schedule of this process's share. Without shares it is the schedule of the worker."""
+        """The schedule of this process's host slice. Without host slices it is the schedule of the worker."""
         whole = self.schedule
-        if self.shares is None:
+        if self.host_slices is None:
             return whole
         return schedule_plan(
-            self.manifest, self.parameters.parameters, whole.workers, whole.rank, parts=self.shares.parts
+            self.manifest, self.parameters.parameters, whole.workers, whole.rank, parts=self.host_slices.parts
         )
 
     @cached_property
@@ -136,11 +136,12 @@ class ScheduledPlan:
 class HostConnection:
     """Connects the processes of a host that is one worker."""
 
-    mean: HostMean | HostShares
+    mean: HostMean | SlicedHostMean
     groups: ProcessGroups
     matching: ProcessGroups | None
-    """Connects this process with the matching process of each other host. With shares it carries the gradient exchange,
-    and is None if the share is empty. Otherwise only the leaders have it, for the messages about local values."""
+    """Connects this process with the matching process of each other host. With host slices it carries the gradient
+    exchange, and is None if the host slice is empty. Otherwise only the leaders have it, for the messages about local
+    values."""
     leader_bytes: int = 0
     """The bytes that the leader of this host has sent over `matching`. The followers count them too."""
 

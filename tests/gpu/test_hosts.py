@@ -58,7 +58,7 @@ def test_hosts_as_workers_have_the_bits_of_the_cpu(pool: Pool, spec: str, hosts:
     pool.run(compare_with_cpu, len(hosts), spec, hosts)
 
 
-def with_shares(rank: int, workers: int, hosts: str) -> float:
+def with_host_slices(rank: int, workers: int, hosts: str) -> float:
     """Compare a small model with the CPU, and return the measured bytes per parameter of a larger model."""
     wanted, _ = train(rank, "four_bits", hosts, "cpu")
     found, transport = train(rank, "four_bits", hosts, gpu.use_device(rank), transport="nccl")
@@ -75,4 +75,6 @@ def test_a_host_of_four_processes_over_nccl_has_the_counted_memory(pool: Pool) -
     places = [Placement.named(hosts, rank) for rank in range(len(hosts))]
     counted = [count_memory(manifest, MODEL, 2, place.number, place).total for place in places]
     elements = sum(p.elements for p in MODEL)
-    assert pool.run(with_shares, len(hosts), hosts) == pytest.approx([size / elements for size in counted], rel=0.1)
+    assert pool.run(with_host_slices, len(hosts), hosts) == pytest.approx(
+        [size / elements for size in counted], rel=0.1
+    )

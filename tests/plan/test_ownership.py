@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from relaxc.plan.message_layout import Field, Layout, WireType, owned, shares
+from relaxc.plan.message_layout import Field, Layout, WireType, chunk_ranges, owned
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 5, 8])
@@ -34,19 +34,19 @@ def layout(block: int, unit: str) -> Layout:
 @pytest.mark.parametrize("elements", [0, 1, 511, 512, 100_000])
 def test_a_tensor_has_one_owner(elements: int) -> None:
     for number in range(4):
-        ranges = [r for r in shares(number, elements, layout(0, "tensor"), 3) if r[1] > r[0]]
+        ranges = [r for r in chunk_ranges(number, elements, layout(0, "tensor"), 3) if r[1] > r[0]]
         assert ranges == ([(0, elements)] if elements else [])
 
 
 def test_tensors_are_spread_over_all_ranks() -> None:
-    owners = [[b > a for a, b in shares(n, 10, layout(0, "tensor"), 4)].index(True) for n in range(8)]
+    owners = [[b > a for a, b in chunk_ranges(n, 10, layout(0, "tensor"), 4)].index(True) for n in range(8)]
     assert sorted(owners[:4]) == [0, 1, 2, 3] and owners[4:] == owners[:4]
 
 
 def test_chunks_have_fixed_borders() -> None:
-    assert shares(0, 1500, layout(0, "chunk"), 2) == [(0, 512), (512, 1500)]
-    assert shares(3, 5000, layout(0, "chunk"), 3) == owned(3, 5000, 512, 3)
+    assert chunk_ranges(0, 1500, layout(0, "chunk"), 2) == [(0, 512), (512, 1500)]
+    assert chunk_ranges(3, 5000, layout(0, "chunk"), 3) == owned(3, 5000, 512, 3)
 
 
-def test_shares_of_a_codec_per_block() -> None:
-    assert shares(2, 5000, layout(7, "block"), 3) == owned(2, 5000, 7, 3)
+def test_chunks_of_a_codec_per_block() -> None:
+    assert chunk_ranges(2, 5000, layout(7, "block"), 3) == owned(2, 5000, 7, 3)

@@ -76,8 +76,8 @@ def test_stagger_offsets_are_spread_evenly(total, period):
     offsets = [stagger_offset(n, total, period) for n in range(total)]
     assert offsets[0] == 0 and max(offsets) < period and offsets == sorted(offsets)
     counts = Counter(offsets)
-    shares = [counts[offset] for offset in range(period)]
-    assert max(shares) - min(shares) <= 1
+    per_offset = [counts[offset] for offset in range(period)]
+    assert max(per_offset) - min(per_offset) <= 1
 
 
 @given(st.lists(st.integers(0, 1000), min_size=1, max_size=50), st.integers(1, 50))

@@ -65,7 +65,7 @@ def trained(program: Program) -> float:
     data = load_digits()
     images, labels = torch.tensor(data.data, dtype=torch.float32) / 16, torch.tensor(data.target)
     held_out = torch.arange(len(labels)) % 5 == 0
-    shares = [(~held_out & (labels % len(SPEEDS) == w)).nonzero().flatten() for w in range(len(SPEEDS))]
+    samples_of = [(~held_out & (labels % len(SPEEDS) == w)).nonzero().flatten() for w in range(len(SPEEDS))]
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(64, HIDDEN), torch.nn.ReLU(), torch.nn.Linear(HIDDEN, 10))
     tensors = list(model.parameters())
@@ -79,7 +79,7 @@ def trained(program: Program) -> float:
     draws = [torch.Generator().manual_seed(w) for w in range(len(SPEEDS))]
     for w in turns():
         take(world.weights(w))
-        batch = shares[w][torch.randint(len(shares[w]), (32,), generator=draws[w])]
+        batch = samples_of[w][torch.randint(len(samples_of[w]), (32,), generator=draws[w])]
         made = torch.autograd.grad(functional.cross_entropy(model(images[batch]), labels[batch]), tensors)
         world.advance(w, [g.numpy().ravel() for g in made])
     take([np.mean([world.weights(w)[n] for w in range(len(SPEEDS))], axis=0) for n in range(len(tensors))])

@@ -20,7 +20,7 @@ from relaxc.compiler.ir.program import Assign, Encode, Every, Exchange, Let, Mat
 from relaxc.compiler.numerics.codecs import chosen
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.plan.matrices import compute
-from relaxc.plan.message_layout import Layout, shares
+from relaxc.plan.message_layout import Layout, chunk_ranges
 from relaxc.plan.random_numbers import (
     ALL_RANKS,
     geometric,
@@ -137,7 +137,7 @@ def given(program: Program, workers: int, number: int, of: Setup) -> Given:
         places,
         lambda count, mean: geometric(SEED, blocks[0], count, mean),
         lambda period: stagger_offset(sum(map(prod, of.shapes[:number])), sum(map(prod, of.shapes)), period),
-        shares(number, elements, codec.layout if codec else Layout(1, ()), workers),
+        chunk_ranges(number, elements, codec.layout if codec else Layout(1, ()), workers),
         normal,
     )
 

@@ -132,7 +132,7 @@ def on_bare_tensors(rank: int, _workers: int, hosts: str) -> tuple[list[float], 
     return [float(extreme) for mean in means for extreme in mean.aminmax()], sizes
 
 
-def test_each_process_has_its_share_of_the_messages_and_the_residuals(pool: Pool) -> None:
+def test_each_process_has_its_slice_of_the_messages_and_the_residuals(pool: Pool) -> None:
     elements = 64 * 64 * 65
     for rank, (extremes, sizes) in enumerate(pool.run(on_bare_tensors, 5, "aaabb")):
         share = 0 if rank == 2 else 1 / 2
@@ -542,7 +542,7 @@ def uneven(rank: int, _workers: int) -> tuple[list[float], int]:
     return flat(model), relaxed.stats()["workers"]
 
 
-def test_join_of_the_wrapper_works_with_shares(pool: Pool) -> None:
+def test_join_of_the_wrapper_works_with_host_slices(pool: Pool) -> None:
     first, *others = pool.run(uneven, 4)
     assert others == [first] * 3 and first[1] == 2
 
@@ -608,7 +608,7 @@ def continued(rank: int, _workers: int, hosts: str, state: dict[str, Any] | None
 @pytest.mark.parametrize(
     ("before", "after"), [("aabb", "ab"), pytest.param("aabbcc", "abc", marks=slow), pytest.param("abc", "abcabc", marks=slow)]
 )  # fmt: skip
-def test_the_residuals_of_shares_load_on_hosts_of_another_size(pool: Pool, before: str, after: str) -> None:
+def test_the_residuals_of_host_slices_load_on_hosts_of_another_size(pool: Pool, before: str, after: str) -> None:
     answers = pool.run(continued, len(before), before, None)
     state = {key: value for saved, _ in answers for key, value in saved.items()}
     assert {means for _, means in pool.run(continued, len(after), after, state)} == {answers[0][1]}

@@ -264,7 +264,7 @@ def _apply(function: str, arguments: list[Combination]) -> Combination:
 def _scaled(a: Combination, factor: complex) -> Combination:
     if a.number is not None:
         return NOTHING
-    return Combination({name: factor * share for name, share in a.coefficients.items()})
+    return Combination({name: factor * value for name, value in a.coefficients.items()})
 
 
 def _sum(a: Combination, b: Combination, sign: int) -> Combination:

@@ -41,7 +41,7 @@ from relaxc.compiler.ir.program import EXACT, Codec, Exchange
 from relaxc.compiler.numerics.codecs import NO_KEYS, States, decode, decode_reference, encode, round_to, update_states
 from relaxc.compiler.numerics.functions import ALGORITHM, Array, ordered_sum
 from relaxc.plan.enums import ExchangeKind
-from relaxc.plan.message_layout import LARGEST_BF16, shares
+from relaxc.plan.message_layout import LARGEST_BF16, chunk_ranges
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.random_numbers import ALL_RANKS, message_key, parameter_keys, shared_key
 from relaxc.plan.routes import EXTREMES, gathers, route_for
@@ -197,7 +197,7 @@ class ExchangeInstance:
 
     def chunk(self, owner: int) -> slice:
         parameter = self.parameter
-        return slice(*shares(parameter.number, parameter.elements, self.codec.layout, self.workers)[owner])
+        return slice(*chunk_ranges(parameter.number, parameter.elements, self.codec.layout, self.workers)[owner])
 
     def row(self, worker: int) -> Row:
         """The workers that `worker` receives from, with their weights. In a mean or sum each has the weight 1."""

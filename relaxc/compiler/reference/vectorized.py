@@ -48,7 +48,7 @@ from relaxc.compiler.reference.exchange import (
 )
 from relaxc.compiler.reference.interpreter import Interpreter
 from relaxc.plan.enums import ExchangeKind
-from relaxc.plan.message_layout import shares
+from relaxc.plan.message_layout import chunk_ranges
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.routes import EXTREMES, gathers, route_for
 from relaxc.plan.topology.mixing import self_weight
@@ -188,7 +188,7 @@ class VectorizedExchange:
     def _reduce_to_owners(self, values: Rows, codec: Codec) -> Array:
         result: Array = np.zeros_like(values[0])
         workers = len(values)
-        for start, stop in shares(self.parameter.number, self.parameter.elements, codec.layout, workers):
+        for start, stop in chunk_ranges(self.parameter.number, self.parameter.elements, codec.layout, workers):
             if start < stop:
                 result[start:stop] = self._reduce_chunk(values, codec, slice(start, stop))
         return result

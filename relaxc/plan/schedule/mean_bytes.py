@@ -123,7 +123,7 @@ def _host_bytes(bucket: ScheduledBucket, number: int, per_host: int) -> float:
     sent = _mean_sends(bucket, number, per_host)
     if exchange.topology and not has_dynamic_pairs(from_plain(exchange.topology)):
         return per_host * sent.get(True, 0)
-    return per_host * sum(sent.values()) * (workers - per_host) / (workers - 1)  # all peers get the same share
+    return per_host * sum(sent.values()) * (workers - per_host) / (workers - 1)  # all peers get the same amount
 
 
 def _bytes_to_one_peer(bucket: ScheduledBucket, number: int) -> int:

@@ -34,10 +34,10 @@ from relaxc.plan.message_layout import EXACT
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.buckets import Bucket, with_grown_buckets
 from relaxc.plan.schedule.control_flow import DelayedEntry, LockstepParameters, early_operations, parts_of
+from relaxc.plan.schedule.host_slices import host_slices_of, memory_of
 from relaxc.plan.schedule.hosts import Placement, planned_workers, schedule_of_process
 from relaxc.plan.schedule.plan_schedule import ScheduledBucket, govern, gradient_programs, plan_buckets
 from relaxc.plan.schedule.routes import PeerSchedule, on_routes, residual_of
-from relaxc.plan.schedule.shares import memory_of, shares_of
 from relaxc.plan.schedule.transfers import (
     Area,
     messages_in_saved_value,
@@ -149,7 +149,7 @@ def count_memory(
         parameters: The trainable parameters of the model, in registration order.
         workers: The number of workers.
         rank: The worker whose memory is counted. Workers with more neighbours need more.
-        hosts: If each host is a worker, the place of the process. It has only its share of a plan without programs.
+        hosts: If each host is a worker, the place of the process. Without programs it has only its host slice.
             With programs, a follower has other messages than its leader.
 
     Raises:
@@ -158,9 +158,9 @@ def count_memory(
     manifest = with_grown_buckets(manifest, parameters, workers)
     of_gradients, of_programs = plan_buckets(manifest, parameters, govern(manifest, parameters), workers)
     total = MemoryUse()
-    if (shares := shares_of(manifest, parameters, hosts)) is not None:
-        total = MemoryUse(workspace=memory_of(shares.pieces([bucket.parameters for bucket in of_gradients])))
-        parameters, hosts = shares.parts, None
+    if (slices := host_slices_of(manifest, parameters, hosts)) is not None:
+        total = MemoryUse(workspace=memory_of(slices.pieces([bucket.parameters for bucket in of_gradients])))
+        parameters, hosts = slices.parts, None
     scratch = 0
     for buckets, programs in (
         (of_gradients, gradient_programs(manifest)),

@@ -132,7 +132,7 @@ def schedule_plan(
         rank: The worker whose messages are scheduled.
         groups: A key for each parameter. Parameters with different keys share no bucket of a program. By default the
             keys are the staggered offsets.
-        parts: The share of each parameter that this process exchanges (shares.py). By default it exchanges all
+        parts: The host slice of each parameter that this process exchanges. By default it exchanges all
             elements. Statements and buckets always follow the whole parameters.
 
     Raises:

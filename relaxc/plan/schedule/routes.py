@@ -16,7 +16,7 @@ from functools import lru_cache
 from msgspec.structs import replace
 
 from relaxc.plan.manifest import ExchangePlan, ProgramPlan
-from relaxc.plan.message_layout import EXACT, Layout, shares
+from relaxc.plan.message_layout import EXACT, Layout, chunk_ranges
 from relaxc.plan.parameters import ITEM_BYTES, Parameter
 from relaxc.plan.routes import (
     NEIGHBOURLY,
@@ -71,7 +71,7 @@ def cut_pieces(
     """The pieces of a bucket, each with one chunk per worker. `piece_bytes` counts the bytes of parameters."""
     by_owner: list[list[Range]] = [[] for _ in range(workers)]
     for p in parameters:
-        for ranges, (first, end) in zip(by_owner, shares(p.number, p.elements, layout, workers), strict=True):
+        for ranges, (first, end) in zip(by_owner, chunk_ranges(p.number, p.elements, layout, workers), strict=True):
             if end > first:
                 ranges.append(Range(p.number, first, end - first))
     return cut_ranges(by_owner, parameters, layout, piece_bytes)
@@ -195,7 +195,7 @@ def residual_of(exchange: ExchangePlan, parameter: Parameter, workers: int, rank
     kernels = kernels_of(exchange.kind, exchange.route, exchange.feedback, exchange.encoded)
     as_worker = any(k.residual and not k.owner for k in kernels)
     as_owner = any(k.residual and k.owner for k in kernels)
-    owned = shares(parameter.number, parameter.elements, exchange.codec.layout, workers)[rank]
+    owned = chunk_ranges(parameter.number, parameter.elements, exchange.codec.layout, workers)[rank]
     return ResidualElements(parameter.elements if as_worker else 0, owned if as_owner else (0, 0))
 
 

@@ -165,7 +165,7 @@ class Forecast:
         hosts = planned_workers(manifest, workers, per_machine, profile.shards)
         count = hosts.count
         self._hosts_are_workers = count < workers
-        self._shares = hosts.smallest if manifest.only_compresses_gradients else 1
+        self._slices = hosts.smallest if manifest.only_compresses_gradients else 1
         """The processes of a host that encode and send at the same time. They are simulated as one faster process."""
         self.schedule = _schedule(encode(manifest), parameters_of(profile), count)
         self._schedules = cache(ScheduledBucket.schedule)
@@ -184,8 +184,8 @@ class Forecast:
     def simulate(self, network: Network, iterations: int, processor: Processor | None = None) -> Simulation:
         profile = self._profile
         processor = processor or processor_of(self._profile, network)
-        network = network.of_one_rank(profile.shards, self.manifest.connections * self._shares)
-        processor = replace(processor, kernel=LinearCost(processor.kernel.fixed, processor.kernel.each / self._shares))
+        network = network.of_one_rank(profile.shards, self.manifest.connections * self._slices)
+        processor = replace(processor, kernel=LinearCost(processor.kernel.fixed, processor.kernel.each / self._slices))
         if self._hosts_are_workers:
             profile = _with_host_mean(profile, network)
             network = replace(network, per_machine=1)

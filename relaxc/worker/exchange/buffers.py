@@ -194,11 +194,11 @@ def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketM
 
     def residuals(transfer: TransferPlan) -> ErrorFeedback:
         exchange = transfer.exchange
-        shares = {p.number: residual_of(exchange, resized(p, transfer.extent), workers, rank) for p in members}
-        owned = {number: share.owner for number, share in shares.items()}
+        sizes = {p.number: residual_of(exchange, resized(p, transfer.extent), workers, rank) for p in members}
+        owned = {number: size.owner for number, size in sizes.items()}
         firsts = {number: first for number, (first, _) in owned.items()}
         dtype = torch.bfloat16 if exchange.codec and exchange.codec.layout.has_bf16_residuals(bucket.dtype) else real
-        worker = allocate(lambda p: shares[p.number].worker, dtype=dtype)
+        worker = allocate(lambda p: sizes[p.number].worker, dtype=dtype)
         owner = allocate(lambda p: owned[p.number][1] - owned[p.number][0], firsts, dtype)
         return ErrorFeedback(replace(worker, extent=transfer.extent), replace(owner, extent=transfer.extent))
 

@@ -32,7 +32,7 @@ class GradientBuckets:
         self.passes = 0
         """The number of backward passes that have ended, also if the plan has no bucket of gradients."""
         self.exchanges = 0
-        """The number of exchanges that this object has started, also if this process's share is empty."""
+        """The number of exchanges that this object has started, also if this process's host slice is empty."""
         self.scale = 1.0
         """The loss scale that the gradients and the residuals are multiplied by."""
         bound = [transfers.bound_transfer(bucket, 0, ALL_RANKS, 0) for bucket in buckets]

@@ -269,7 +269,7 @@ def optimizer_facts(
         return {}
     names = {id(t): p.name for p, t in zip(model.parameters, model.tensors, strict=True)}
     states = []
-    # After a load, ZeroRedundancyOptimizer has only this rank's share of the states.
+    # After a load, ZeroRedundancyOptimizer has only this rank's shard of the states.
     for optimizer in (optimizer for optimizer in optimizers if not inner_optimizers(optimizer)):
         for parameter, state in optimizer.state.items():
             if id(parameter) in names:

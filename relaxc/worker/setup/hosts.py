@@ -17,7 +17,7 @@ from relaxc.plan.schedule.buckets import Bucket, buckets_by_size
 from relaxc.plan.schedule.hosts import Obstacle, Placement, plan_obstacle
 from relaxc.worker.connection import CheckedModel, HostConnection, ScheduledPlan
 from relaxc.worker.exchange.host_mean import HostMean
-from relaxc.worker.exchange.host_shares import HostShares
+from relaxc.worker.exchange.sliced_host_mean import SlicedHostMean
 from relaxc.worker.setup.binding import make_engine
 from relaxc.worker.setup.checks import AttachOptions
 from relaxc.worker.setup.consistency import prefers_nccl_within_host
@@ -71,7 +71,7 @@ def connect_host(
     sources: Sequence[native.GradientSource],
 ) -> HostConnection:
     """Connect the processes of this host. Their engine may use NCCL even if Gloo connects the hosts."""
-    hosts, shares = scheduled.hosts, scheduled.shares
+    hosts, slices = scheduled.hosts, scheduled.host_slices
     of_host = Rendezvous(PrefixStore(f"host/{hosts.number}", groups.store), hosts.position, len(hosts.local), 0.0)
     of_matching = Rendezvous(PrefixStore(f"matching/{hosts.position}", groups.store), hosts.number, hosts.count, 0.0)
     has_local_values = scheduled.has_local_gradients or scheduled.weights_with("local", "runs")
@@ -82,17 +82,17 @@ def connect_host(
             takes_nccl = local.workers > 1 and all(local.gather(prefers_nccl_within_host(checked, options)))
         channels = nccl_channels(None, local, checked.device) if takes_nccl else gloo_channels(local, window=0)
         matching = None
-        if hosts.matching if shares else (hosts.position == 0 and has_local_values):
-            connections = scheduled.manifest.connections if shares else 1
+        if hosts.matching if slices else (hosts.position == 0 and has_local_values):
+            connections = scheduled.manifest.connections if slices else 1
             matching = make(of_matching, groups.timeout, connections=connections)
     except Exception:
         withdraw(of_host)
         withdraw(of_matching)
         raise
     engine = make_engine(checked, local, SubgroupFailures(failures, hosts.local), channels.gradients)
-    if shares is not None:
+    if slices is not None:
         buckets = [bucket.parameters for bucket in scheduled.schedule.gradient_buckets]
-        return HostConnection(HostShares(engine, checked.device, sources, buckets, shares), local, matching)
+        return HostConnection(SlicedHostMean(engine, checked.device, sources, buckets, slices), local, matching)
     return HostConnection(_host_mean(engine, checked, scheduled, sources), local, matching)
 
 

@@ -76,7 +76,7 @@ def check_memory(scheduled: ScheduledPlan, device: torch.device) -> None:
     parameters = scheduled.parameters.parameters
     hosts = scheduled.worker_hosts
     needed = count_memory(scheduled.manifest, parameters, schedule.workers, schedule.rank, hosts).total
-    if hosts and scheduled.shares is None:
+    if hosts and scheduled.host_slices is None:
         sizes = sorted(sum(parameters[p].bytes for p in bucket.parameters) for bucket in host_buckets(scheduled))
         needed += sum(sizes[-2:])  # two buckets of the host mean are in flight
     require_free_memory(needed, device)

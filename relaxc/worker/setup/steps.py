@@ -45,7 +45,7 @@ from relaxc.plan.schedule.mean_bytes import MeanBytes, ddp_bytes, host_mean_byte
 from relaxc.plan.schedule.plan_schedule import schedule_plan
 from relaxc.worker.connection import CheckedModel, Connection, ScheduledPlan
 from relaxc.worker.exchange.gradients import GradientBuckets
-from relaxc.worker.exchange.host_shares import HostShares
+from relaxc.worker.exchange.sliced_host_mean import SlicedHostMean
 from relaxc.worker.exchange.transfers import TransferCache
 from relaxc.worker.setup.binding import bind_bucket, make_engine, make_programs
 from relaxc.worker.setup.checks import AttachOptions, check_optimizers, check_sharding
@@ -199,8 +199,8 @@ def make_connection(
     if hosts is not None:
         host = connect_host(checked, scheduled, options, groups, failures, sources)
         confirm_success(groups)  # A process that has failed there would not arrive to connect over NCCL.
-    if host is not None and isinstance(host.mean, HostShares):
-        # A process with an empty share has no peer on the other hosts, and its buckets have no messages.
+    if host is not None and isinstance(host.mean, SlicedHostMean):
+        # A process with an empty host slice has no peer on the other hosts, and its buckets have no messages.
         channels = Channels(native.Channel(None), native.Channel(None))
         channels = channels if host.matching is None else channels_over(host.matching)
         of_matching = SubgroupFailures(failures, scheduled.hosts.matching)

@@ -18,9 +18,9 @@ from relaxc.plan.enums import WHOLE
 from relaxc.plan.extents import resized
 from relaxc.plan.manifest import ExchangePlan
 from relaxc.plan.parameters import Parameter
+from relaxc.plan.schedule.host_slices import host_slices_of
 from relaxc.plan.schedule.hosts import Placement
 from relaxc.plan.schedule.routes import on_route, residual_of
-from relaxc.plan.schedule.shares import shares_of
 from relaxc.worker.connection import Connection, ScheduledPlan
 from relaxc.worker.exchange.buffers import real_type
 from relaxc.worker.execution.lockstep_group import LockstepGroup
@@ -43,7 +43,7 @@ class SavedState:
     """Reads the values of this worker from a saved state. `scheduled` describes the current run.
 
     If each host was one worker, a run with other workers reads only the values of the saved leaders, or else joins the
-    shares of all processes.
+    host slices of all processes.
 
     Keys end in `/rankR`, where R is the rank that saved the value. All methods take keys without this end. They raise
     ExchangeError RX0606 if a value is missing or has another size.
@@ -53,7 +53,7 @@ class SavedState:
         workers = scheduled.workers
         self.state = state
         self._saved = saved_workers(state)
-        self._shares = shares_of(scheduled.manifest, scheduled.parameters.parameters, self._saved)
+        self._slices = host_slices_of(scheduled.manifest, scheduled.parameters.parameters, self._saved)
         self.workers = self._saved.count
         """The number of workers that saved the state."""
         self.same_workers = self._saved.by_rank == workers.by_rank
@@ -124,12 +124,12 @@ class SavedState:
     def _parts(self, worker: int, parameter: Parameter) -> Iterator[tuple[int, int, Parameter]]:
         """Yield each rank that has saved a part of a worker's residual, the part's first element, and the part."""
         ranks = [rank for rank, host in enumerate(self._saved.by_rank) if host == worker]
-        if self._shares is None:
+        if self._slices is None:
             yield ranks[0], 0, parameter
             return
         for position, rank in enumerate(ranks):
-            if (share := self._shares.range_of(parameter.number, position)).elements:
-                yield rank, share.first, replace(parameter, shape=(share.elements,))
+            if (own := self._slices.range_of(parameter.number, position)).elements:
+                yield rank, own.first, replace(parameter, shape=(own.elements,))
 
 
 def saved_workers(state: Mapping[str, Any]) -> Placement:
@@ -252,7 +252,7 @@ def _value(saved: SavedState, entry: Entry, scheduled: ScheduledPlan) -> torch.T
         return saved.mean(entry.key, entry.elements, is_replicated)
     if saved.same_workers:
         return saved.own(entry.key, entry.elements)
-    first = entry.first + (0 if scheduled.shares is None else scheduled.shares.own[parameter.number].first)
+    first = entry.first + (0 if scheduled.host_slices is None else scheduled.host_slices.own[parameter.number].first)
     as_saved = on_route(transfer.exchange, saved.workers)
     if entry.buffer.kind == "owner":
         residual = saved.owner_residual(entry.key, parameter, as_saved)

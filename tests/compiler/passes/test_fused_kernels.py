@@ -80,8 +80,8 @@ def test_one_bit_adam_updates_in_the_kernel_that_decodes() -> None:
     step = Apply("/", (times(Read("lr"), Read("m@1")), plus(Apply("sqrt", (Read("v"),)), Constant(1.0))))
     assert receive.stores[1].value == minus(WEIGHT, step)
 
-    share, apply, update = computed(made, dense)
-    assert share.stores == (store_to("buffer.0", GRAD),)
+    contribute, apply, update = computed(made, dense)
+    assert contribute.stores == (store_to("buffer.0", GRAD),)
     assert apply.stores == (store_to("grad", times(Read("buffer.0"), Read("number.0"))),)
     assert update.lets[0] == Let(
         "v@1", finite(plus(times(half, Read("v")), times(half, Apply("^", (GRAD, Constant(2.0))))), "v")

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from relaxc.compiler.ir.program import Codec
 from relaxc.compiler.numerics.codecs import decode, encode, transform
-from relaxc.plan.message_layout import shares
+from relaxc.plan.message_layout import chunk_ranges
 
 Array = np.ndarray[Any, Any]
 
@@ -106,10 +106,10 @@ def test_modulo_decodes_within_a_unit_if_the_reference_is_in_range(bits: int, pa
 
 @settings(max_examples=examples(200))
 @given(CODECS, st.integers(0, 3000), st.integers(1, 6), st.integers(0, 20))
-def test_shares_cut_no_block(codec: Codec, elements: int, workers: int, number: int) -> None:
-    """A tensor that is encoded share by share has the same blocks as the whole tensor."""
+def test_chunks_cut_no_block(codec: Codec, elements: int, workers: int, number: int) -> None:
+    """A tensor that is encoded chunk by chunk has the same blocks as the whole tensor."""
     x = np.random.default_rng(elements).standard_normal(elements)
-    owned = sorted(s for s in shares(number, elements, codec.layout, workers) if s[1] > s[0])
+    owned = sorted(s for s in chunk_ranges(number, elements, codec.layout, workers) if s[1] > s[0])
     parts = [encode(codec, x[start:end], (3, 4), start) for start, end in owned]
     assert b"".join(parts) == encode(codec, x, (3, 4))
 

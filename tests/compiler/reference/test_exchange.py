@@ -276,7 +276,7 @@ def test_modulo_mixes_large_values_that_are_close_together() -> None:
 
 
 @pytest.mark.parametrize("unit", ["tensor", "chunk"])
-def test_a_tensor_or_a_share_is_one_block(unit: str) -> None:
+def test_a_tensor_or_a_chunk_is_one_block(unit: str) -> None:
     """Two workers exchange 1500 elements. `per tensor` makes one block, and `per chunk` one for each owner."""
     codec = per(codecs.minmax(8), unit)
     x = drawn(1500, 1)[0]

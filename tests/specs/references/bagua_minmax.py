@@ -1,4 +1,4 @@
-"""Bagua's MinMaxUInt8, with each worker's share of the bucket as a block. Contributions and their mean are encoded."""
+"""Bagua's MinMaxUInt8, with each worker's chunk of the bucket as a block. Contributions and their mean are encoded."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ def code(x: Tensor) -> Tensor:
 
 
 def rule(team: Team, given: Given) -> Iterator[None]:
-    def by_share(x: Tensor) -> Tensor:
+    def by_chunk(x: Tensor) -> Tensor:
         flat, out = x.reshape(-1), torch.empty(x.numel(), dtype=x.dtype)
-        for first, end in given.shares:
+        for first, end in given.chunks:
             if end > first:
                 out[first:end] = code(flat[first:end])
         return out.reshape(x.shape)
 
-    return coded_gradients(team, by_share)
+    return coded_gradients(team, by_chunk)

@@ -1,5 +1,5 @@
 """Overlap SGP (Assran et al. 2019, algorithm 2): the value and mass that are sent in iteration k are added in iteration
-k + late. A worker's own share is not delayed."""
+k + late. A worker's own part is not delayed."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ def rule(team: Team, given: Given, late: int = 1) -> Iterator[None]:
             before = worker.weight
             worker.step(worker.gradient)
             values[i] = values[i] + (worker.weight - before)
-        shares = given.matrix(k)
+        matrix = given.matrix(k)
         for i in range(n):
             others = [j for j in range(n) if j != i]
-            sent = sum((shares[i, j] * values[j] for j in others), 0 * values[i])
-            in_flight[i].append((k + late, sent, sum(float(shares[i, j]) * masses[j] for j in others)))
+            sent = sum((matrix[i, j] * values[j] for j in others), 0 * values[i])
+            in_flight[i].append((k + late, sent, sum(float(matrix[i, j]) * masses[j] for j in others)))
         for i, worker in enumerate(team):
-            values[i], masses[i] = shares[i, i] * values[i], float(shares[i, i]) * masses[i]
+            values[i], masses[i] = matrix[i, i] * values[i], float(matrix[i, i]) * masses[i]
             while in_flight[i] and in_flight[i][0][0] == k:
                 _, value, mass = in_flight[i].popleft()
                 values[i], masses[i] = values[i] + value, masses[i] + mass

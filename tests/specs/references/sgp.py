@@ -15,9 +15,9 @@ def rule(team: Team, given: Given) -> Iterator[None]:
             before = worker.weight
             worker.step(worker.gradient)
             values[i] = values[i] + (worker.weight - before)
-        shares = given.matrix(k)
-        values = [sum(p * x for p, x in zip(row, values, strict=True)) for row in shares]
-        masses = [sum(float(p) * w for p, w in zip(row, masses, strict=True)) for row in shares]
+        matrix = given.matrix(k)
+        values = [sum(p * x for p, x in zip(row, values, strict=True)) for row in matrix]
+        masses = [sum(float(p) * w for p, w in zip(row, masses, strict=True)) for row in matrix]
         for worker, value, mass in zip(team, values, masses, strict=True):
             worker.weight = value / mass
         yield

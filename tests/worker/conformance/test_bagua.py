@@ -1,6 +1,6 @@
 """Specs against Bagua's published algorithms, which are written out here from their description.
 
-The only parameter is a bucket with a multiple of 512 * workers elements, so that a worker's share is the same as in
+The only parameter is a bucket with a multiple of 512 * workers elements, so that a worker's chunk is the same as in
 Bagua: the bucket divided by the number of workers.
 """
 
@@ -133,12 +133,12 @@ def coded(x: Any) -> Any:
 
 
 def scatter_gather(values: list[Any]) -> Any:
-    """Quantised before the all-to-all, each worker's share averaged, quantised again before the all-gather."""
+    """Quantised before the all-to-all, each worker's chunk averaged, quantised again before the all-gather."""
     import torch
 
     workers = len(values)
-    shares = [value.chunk(workers) for value in values]
-    means = [sum(coded(shares[peer][owner]) for peer in range(workers)) * (1 / workers) for owner in range(workers)]
+    chunks = [value.chunk(workers) for value in values]
+    means = [sum(coded(chunks[peer][owner]) for peer in range(workers)) * (1 / workers) for owner in range(workers)]
     return torch.cat([coded(mean) for mean in means])
 
 
@@ -171,7 +171,7 @@ def test_the_bytes_of_the_codec(made: Callable[[Any], Any]) -> None:
     assert encode(bagua_s_codec(), x) == wanted
 
 
-def test_a_constant_share_arrives() -> None:
+def test_a_constant_chunk_arrives() -> None:
     """Its scale is 255 / 1e-7, where f32 has no room for 255 steps and Bagua's level overflows its byte."""
     codec, x = bagua_s_codec(), np.full(33, 0.75, np.float32)
     np.testing.assert_allclose(decode(codec, encode(codec, x), 33, np.float32), x, rtol=1e-6)
@@ -204,7 +204,7 @@ def test_byte_grad_to_the_bit(pool: Pool, workers: int) -> None:
 
 @pytest.mark.parametrize("workers", [2, 4])
 def test_bytegrad_is_byte_grad_on_a_finer_grid(pool: Pool, workers: int) -> None:
-    """Each value is rounded twice, by half a level, without error feedback. Blocks are parts of Bagua's shares, so no
+    """Each value is rounded twice, by half a level, without error feedback. Blocks are parts of Bagua's chunks, so no
     level is wider."""
     import torch
 

@@ -183,7 +183,7 @@ def same_gradient(found: Any, wanted: Any, exact: bool, where: str) -> None:
 
 
 def same_residuals(state: dict[str, Any], interpreter: Interpreter, rank: int, workers: int) -> None:
-    from relaxc.plan.message_layout import shares
+    from relaxc.plan.message_layout import chunk_ranges
 
     for (_place, number), losses in interpreter.residuals.items():
         body = interpreter.program.bodies[interpreter.bodies[number]]
@@ -194,5 +194,5 @@ def same_residuals(state: dict[str, Any], interpreter: Interpreter, rank: int, w
             assert np.isfinite(losses.worker[rank]).all()
         if f"owner/{name}/rank{rank}" in state:
             codec = gradients_of(interpreter)[interpreter.bodies[number]].codec
-            start, end = shares(number, PARAMETERS[number].elements, codec.layout, workers)[rank]
+            start, end = chunk_ranges(number, PARAMETERS[number].elements, codec.layout, workers)[rank]
             np.testing.assert_array_equal(state[f"owner/{name}/rank{rank}"], losses.owner[start:end])

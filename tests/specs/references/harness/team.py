@@ -91,7 +91,7 @@ class Given:
     - `chosen(iteration, block)`: the elements that all workers draw, one of each block.
     - `drawn(count, mean)`: whether a random period ends at its count-th evaluation.
     - `stagger_offset(period)`: the initial offset of a staggered period.
-    - `shares`: the ranges of elements that the workers sum.
+    - `chunks`: the ranges of elements that the workers sum.
     - `normal(count)`: the first `random` matrix of a state, row by row.
     """
 
@@ -100,7 +100,7 @@ class Given:
     chosen: Callable[[int, int], list[int]]
     drawn: Callable[[int, float], bool]
     stagger_offset: Callable[[float], float]
-    shares: list[tuple[int, int]]
+    chunks: list[tuple[int, int]]
     normal: Callable[[int], Tensor]
 
 

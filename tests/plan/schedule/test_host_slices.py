@@ -1,4 +1,4 @@
-"""With a plan that only compresses gradients, each process of a host exchanges its own share."""
+"""With a plan that only compresses gradients, each process of a host exchanges its own host slice."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import pytest
 from relaxc.compiler import pipeline
 from relaxc.plan.enums import ActionKind
 from relaxc.plan.manifest import Manifest
+from relaxc.plan.schedule.host_slices import HostSlices
 from relaxc.plan.schedule.hosts import Placement
 from relaxc.plan.schedule.memory_use import planned_memory
 from relaxc.plan.schedule.plan_schedule import schedule_plan
-from relaxc.plan.schedule.shares import Shares
 from relaxc.predict.traffic import describe_memory, gpt2_parameters
 
 GPT2 = gpt2_parameters()
@@ -27,19 +27,19 @@ def manifest_of(spec: str) -> Manifest:
 @pytest.mark.parametrize("spec", DEFAULT_PLANS)
 @pytest.mark.parametrize("names", ["a" * 8 + "b" * 8, "abcabc", "aaaabb"])
 def test_no_process_forwards_anything(spec: str, names: str) -> None:
-    """A process sends its gradients to their owners, its share's messages to other hosts, and its share's result."""
+    """A process sends its gradients to their owners, its slice's messages to other hosts, and its slice's result."""
     manifest, size = manifest_of(spec), sum(p.bytes for p in SMALL)
     messages: dict[ActionKind, Counter[tuple[int, ...]]] = {ActionKind.SEND: Counter(), ActionKind.RECEIVE: Counter()}
     for rank in range(len(names)):
         hosts = Placement.named(names, rank)
-        shares = Shares(manifest, SMALL, hosts)
+        slices = HostSlices(manifest, SMALL, hosts)
         whole = schedule_plan(manifest, SMALL, hosts.count, hosts.number)
-        own = schedule_plan(manifest, SMALL, hosts.count, hosts.number, parts=shares.parts)
-        share = 1 / hosts.smallest if hosts.matching else 0
-        assert own.sent_bytes == pytest.approx(share * whole.sent_bytes, rel=0.02)
-        of_host = shares.pieces([bucket.parameters for bucket in whole.buckets])
+        own = schedule_plan(manifest, SMALL, hosts.count, hosts.number, parts=slices.parts)
+        fraction = 1 / hosts.smallest if hosts.matching else 0
+        assert own.sent_bytes == pytest.approx(fraction * whole.sent_bytes, rel=0.02)
+        of_host = slices.pieces([bucket.parameters for bucket in whole.buckets])
         within = [piece for each in of_host for piece in (each.reduce_scatter(), each.all_gather())]
-        own_bytes = sum(part.bytes for part in shares.parts)
+        own_bytes = sum(part.bytes for part in slices.parts)
         assert sum(piece.sent for piece in within) == size - own_bytes + (len(hosts.local) - 1) * own_bytes
         for pieces, ranks in ((within, hosts.local), (own.pieces, hosts.matching)):
             for number, piece in enumerate(pieces):
@@ -63,7 +63,7 @@ def test_the_memory_that_a_default_plan_adds_to_gpt2(spec: str, hosts: int, per_
     assert use.total <= limit * sum(p.elements for p in GPT2)
 
 
-def test_explain_gives_the_memory_of_a_share() -> None:
+def test_explain_gives_the_memory_of_a_host_slice() -> None:
     manifest = manifest_of("four_bits")
     each = planned_memory(manifest, GPT2, 16, 8).total / sum(p.elements for p in GPT2)
     assert f"on 2 hosts with 8 GPUs, each needs {each:.1f}" in describe_memory(manifest, None, [2])

@@ -1,4 +1,4 @@
-"""Runs the reduce-scatter and the all-gather of a host, in place in the gradients (see relaxc/plan/schedule/shares.py).
+"""Runs the reduce-scatter and the all-gather of a host, in place in the gradients (plan/schedule/host_slices.py).
 
 As in host_mean.py, a process starts a piece and then completes the piece before it. So two buffers serve all pieces,
 and all processes launch their messages in the same order.
@@ -13,7 +13,7 @@ import torch
 from relaxc.base.torch_compat.tensors import copy_each
 from relaxc.build import native
 from relaxc.model.parameters import flat_view
-from relaxc.plan.schedule.shares import PIECES_IN_FLIGHT, HostPiece, Shares
+from relaxc.plan.schedule.host_slices import PIECES_IN_FLIGHT, HostPiece, HostSlices
 from relaxc.plan.schedule.transfers import Area
 from relaxc.worker.exchange.buffers import real_type
 from relaxc.worker.exchange.gradients import TAG
@@ -49,7 +49,7 @@ class BoundPiece:
             copy_each(self.gradients[part], views)
 
 
-class HostShares:
+class SlicedHostMean:
     """Runs the pieces on `engine`, which connects the processes of the host. Its buffers are on `device`."""
 
     def __init__(
@@ -58,7 +58,7 @@ class HostShares:
         device: torch.device,
         sources: Sequence[native.GradientSource],
         buckets: Sequence[Sequence[int]],
-        shares: Shares,
+        slices: HostSlices,
     ) -> None:
         """`sources` have the whole parameters, and `buckets` the numbers of the parameters in the gradient exchange."""
         self.engine = engine
@@ -67,15 +67,15 @@ class HostShares:
         """The number of buckets that this pass has started."""
         self.own_sources = tuple(
             native.GradientSource(source.parameter, flat_view(source.local).narrow(0, r.first, r.elements), r.first)
-            for source, r in zip(sources, shares.own, strict=True)
+            for source, r in zip(sources, slices.own, strict=True)
         )
-        """This process's share of each parameter. The exchange between the hosts reads and writes these gradients."""
+        """This process's slice of each parameter. The exchange between the hosts reads and writes these gradients."""
         self._sources = sources
-        self._shares = shares
+        self._slices = slices
         # All processes get equal weights. With two hosts of 1 and 3 processes, each process adds 2/4 of its gradient,
         # and the mean over the two hosts makes that 1/4.
-        self._factor = shares.hosts.count / len(shares.hosts.by_rank)
-        pieces = shares.pieces(buckets)
+        self._factor = slices.hosts.count / len(slices.hosts.by_rank)
+        pieces = slices.pieces(buckets)
         size = max(sum(piece.buffers) for piece in pieces)
         memory = [torch.empty(size, dtype=torch.uint8, device=device) for _ in range(PIECES_IN_FLIGHT)]
         self._pieces: list[list[BoundPiece]] = [[] for _ in buckets]
@@ -85,9 +85,9 @@ class HostShares:
         self._in_flight: BoundPiece | None = None
 
     def send(self, count: int, iteration: int) -> Iterator[Sequence[int]]:
-        """Start to reduce-scatter the first `count` buckets. Yield the parameters whose shares have got their means."""
+        """Start to reduce-scatter the first `count` buckets. Yield the parameters whose slices have got their means."""
         while self.started < count:
-            gradients = {p: self._lend_share(p) for p in self.buckets[self.started]}
+            gradients = {p: self._lend_slice(p) for p in self.buckets[self.started]}
             self.started += 1
             for bound in self._pieces[self.started - 1]:
                 bound.gradients = [gradients[r.parameter].narrow(0, r.first, r.elements) for r in bound.piece.ranges]
@@ -103,9 +103,9 @@ class HostShares:
         self.started = 0
         yield self._complete_mean()
 
-    def _lend_share(self, parameter: int) -> torch.Tensor:
+    def _lend_slice(self, parameter: int) -> torch.Tensor:
         """Give the own source of a parameter its part of the gradient, and return the whole gradient as a flat view."""
-        gradient, own = self._sources[parameter].grad, self._shares.own[parameter]
+        gradient, own = self._sources[parameter].grad, self._slices.own[parameter]
         assert gradient is not None
         flat = flat_view(gradient)
         self.own_sources[parameter].grad = flat.narrow(0, own.first, own.elements)
@@ -122,7 +122,7 @@ class HostShares:
         return self.buckets[bound.piece.bucket] if bound is self._pieces[bound.piece.bucket][-1] else ()
 
     def gather(self, bucket: int, iteration: int) -> None:
-        """All-gather a bucket whose share has its result. After the last bucket, all gradients are complete."""
+        """All-gather a bucket whose slice has its result. After the last bucket, all gradients are complete."""
         for bound in self._pieces[bucket]:
             bound.read(bound.own)
             self.engine.start(bound.all_gather, iteration, tag=TAG)

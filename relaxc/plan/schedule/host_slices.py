@@ -1,15 +1,15 @@
 """Divides the gradient exchange of a host among its processes, for a plan that only compresses gradients.
 
-Each process has a *share* of the elements. It sums this share within its host (a reduce-scatter), exchanges it with the
-*matching process* of each other host, and sends the result to the other processes of its host (an all-gather):
+Each process has a *host slice* of the elements. It sums this slice within its host (a reduce-scatter), exchanges it
+with the *matching process* of each other host, and sends the result to the other processes of its host (an all-gather):
 
     Ranks 0 and 1 are on host 0, and have the gradients (1, 10) and (3, 30). Ranks 2 and 3 have (5, 50) and (7, 70).
     Rank 0 gets the mean 2, and rank 1 the mean 20. Rank 2 gets 6, and rank 3 gets 60.
     Ranks 0 and 2 exchange 2 and 6. Ranks 1 and 3 exchange 20 and 60.
     Ranks 0 and 2 give 4 to the other process of their host, and get 40 from it.
 
-A share consists of whole blocks of the codec, so the result doesn't depend on the number of shares. There are as many
-shares as the smallest host has processes. The further processes of a larger host have empty shares.
+A slice consists of whole blocks of the codec, so the result doesn't depend on the number of slices. There are as many
+slices as the smallest host has processes. The further processes of a larger host have empty slices.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from itertools import accumulate
 
 from relaxc.plan.enums import ActionKind
 from relaxc.plan.manifest import BodyPlan, Manifest
-from relaxc.plan.message_layout import EXACT, Layout, shares
+from relaxc.plan.message_layout import EXACT, Layout, chunk_ranges
 from relaxc.plan.parameters import ITEM_BYTES, Parameter
 from relaxc.plan.schedule.hosts import Placement
 from relaxc.plan.schedule.plan_schedule import govern
@@ -87,15 +87,15 @@ class HostPiece:
         return Piece(0, self.buffers, ((*to_host, *sends), (*receives, *to_device)), places, 0, 0)
 
 
-class Shares:
-    """The shares of all processes, as the process `hosts.rank` sees them. `parameters` are the whole parameters."""
+class HostSlices:
+    """The slices of all processes, as the process `hosts.rank` sees them. `parameters` are the whole parameters."""
 
     def __init__(self, manifest: Manifest, parameters: Sequence[Parameter], hosts: Placement) -> None:
         self.hosts = hosts
         self._parameters = parameters
         self._least_piece_bytes = manifest.first_bucket_bytes
         layouts = [_layout_of(manifest.bodies[body]) for body in govern(manifest, parameters)]
-        self._borders = [shares(p.number, p.elements, layouts[p.number], self.hosts.smallest) for p in parameters]
+        self._borders = [chunk_ranges(p.number, p.elements, layouts[p.number], self.hosts.smallest) for p in parameters]
         self.own = [self.range_of(p.number, hosts.position) for p in parameters]
         """This process's elements of each parameter."""
         self.parts = [replace(p, shape=(own.elements,)) for p, own in zip(parameters, self.own, strict=True)]
@@ -121,11 +121,11 @@ class Shares:
         return pieces
 
 
-def shares_of(manifest: Manifest, parameters: Sequence[Parameter], hosts: Placement | None) -> Shares | None:
-    """Return the shares if each host is one worker and the plan only compresses gradients, or else None."""
+def host_slices_of(manifest: Manifest, parameters: Sequence[Parameter], hosts: Placement | None) -> HostSlices | None:
+    """Return the slices if each host is one worker and the plan only compresses gradients, or else None."""
     if hosts is None or not (hosts.have_shared_links and manifest.only_compresses_gradients):
         return None
-    return Shares(manifest, parameters, hosts)
+    return HostSlices(manifest, parameters, hosts)
 
 
 def memory_of(pieces: Sequence[HostPiece]) -> int:
