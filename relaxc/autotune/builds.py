@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
     from relaxc.attach.plan import Plan
 
-KIND = "chosen"
+KIND = "autotuned"
 """The folder of these plans in the cache."""
 
 

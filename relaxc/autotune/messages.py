@@ -14,7 +14,7 @@ from relaxc.base.units import format_bytes, format_seconds
 from relaxc.predict.cost_model import Candidate, efficiency_of
 
 
-class ChoiceLog:
+class DecisionLog:
     """Logs each decision with its reason. `torch_name` is the name of torch's own exchange."""
 
     def __init__(self, torch_name: str, account: Account) -> None:
@@ -46,61 +46,67 @@ class ChoiceLog:
 
     # --- the run stays
 
-    def stays_while_fast(self, times: TypicalStep) -> None:
+    def fast_link(self, times: TypicalStep) -> None:
         if not self.reason:
             self._decide(f"{times}, so the run stays with {self.torch_name}", stays=True)
 
-    def stays_while_slow(self, times: TypicalStep) -> None:
+    def no_gain(self, times: TypicalStep) -> None:
         if not self._has_tried:  # After a trial, the log already has a measured reason.
             line = f"{times}, but fewer bits would hardly shorten the step, so the run stays with {self.torch_name}"
             self._decide(line, stays=True, once="no gain")
 
-    def ends(self, reason: str, has_plan: bool) -> None:
+    def stopped(self, reason: str, has_plan: bool) -> None:
         verb = "goes back to" if has_plan else "stays with"
         level = logging.WARNING if has_plan else logging.INFO
         self._decide(f"the run {verb} {self.torch_name}, since {reason}", level, stays=not has_plan, once=reason)
 
-    def lacks_memory(self, precision: Candidate, missing: int, remedies: list[str]) -> None:
+    def too_little_memory(self, precision: Candidate, missing: int, remedies: list[str]) -> None:
         line = f"the run can't try {precision.spec}, which needs {format_bytes(missing)} more memory than is free"
         line += f". To make room, {', or '.join(reversed(remedies))}"
         self._decide(line, logging.WARNING, stays=True, once="memory")
 
-    def has_no_reports(self, reason: str) -> None:
+    def missing_reports(self, reason: str) -> None:
         self._say(f"the run no longer changes its plan, since {reason}", logging.WARNING)
 
-    def suggests(self, local: Candidate, gain: float) -> None:
+    def suggestion(self, local: Candidate, gain: float) -> None:
         self._say(f"`--spec {local.spec}` may reach a loss {gain:.1f} times as fast: {local.change}")
 
     # --- trials
 
-    def notes_build(self, spec: str | None, running: Precision) -> None:
+    def build_running(self, spec: str | None, running: Precision) -> None:
         """Log the build of `spec` once, and record it in the account. `spec` is None if no build runs."""
         self._account.unfinished_build = spec
         if spec is not None:
             line = f"the run builds {spec} in the background, and goes on with {self.name_of(running)} meanwhile"
             self._say(f"{line}. The first build on a machine can take minutes", once=f"build of {spec}")
 
-    def tries_coarser(self, precision: Candidate, times: TypicalStep, step: int) -> None:
+    def coarser_trial(self, precision: Candidate, times: TypicalStep, step: int) -> None:
         self._has_tried = True
         self._decide(f"step {step}: {times}, so the run switches to {precision.spec} for a trial: {precision.change}")
 
-    def tries_earlier(self, precision: Precision, times: TypicalStep, step: int) -> None:
+    def earlier_trial(self, precision: Precision, times: TypicalStep, step: int) -> None:
         self._decide(f"step {step}: {times}, so the run tries {self.name_of(precision)} again")
 
-    def ends_trial(self, trial: Trial, times: TypicalStep, last: Precision, is_kept: bool, may_name: bool) -> None:
-        """Log the result of a trial. With `may_name`, the script could also train with the plan as a named spec."""
+    def trial_ended(
+        self, trial: Trial, times: TypicalStep, last: Precision, is_kept: bool, suits_named_spec: bool
+    ) -> None:
+        """Log the result of a trial. With `suits_named_spec`, the script could also train with the plan as a named spec."""
         name, last_name = self.name_of(trial.precision), self.name_of(last)
         now, before = format_seconds(times.step), format_seconds(trial.before.step)
         comparison = f"a step takes {now} with {name}, and took {before} with {last_name}"
         if is_kept:
-            option = f". Add `--spec {name}` to repeat this choice" if trial.precision is not None and may_name else ""
+            option = (
+                f". Add `--spec {name}` to repeat this choice"
+                if trial.precision is not None and suits_named_spec
+                else ""
+            )
             self._decide(f"the run keeps {name}: {comparison}{option}", stays=True)
             return
         if times.step < trial.before.step and (efficiency := efficiency_of(trial.precision)) < 1:
             comparison += f". This gain is too small for a plan with a median efficiency of {efficiency:.2f}"
         self._decide(f"the run goes back to {last_name}: {comparison}")
 
-    def leaves_unchecked(self, precision: Precision, pause: int) -> None:
+    def trial_unchecked(self, precision: Precision, pause: int) -> None:
         line = (
             f"the run goes back to {self.torch_name} for at least {pause} steps, since each step of the trial had a "
             f"gradient that isn't finite. {self.name_of(precision)} turns the whole block of such an element into NaN. "
@@ -108,6 +114,6 @@ class ChoiceLog:
         )
         self._decide(line, logging.WARNING)
 
-    def rules_out(self, precision: Precision, reason: str, following: Precision) -> None:
+    def ruled_out(self, precision: Precision, reason: str, following: Precision) -> None:
         line = f"{self.name_of(precision)} is ruled out, and the run goes on with {self.name_of(following)}: {reason}"
         self._decide(line, logging.WARNING, stays=True)

@@ -32,7 +32,7 @@ from relaxc.predict.cost_model import Candidate
 from relaxc.worker.worker import Worker
 
 
-class ChosenModel:
+class AutotunedModel:
     """Connects, switches and closes the plans of `adapter`, which averages the gradients of `parameters` over `group`.
 
     `arguments` are keyword arguments of `start_worker`. `gradient_bytes` is the size of this process's gradients,

@@ -104,7 +104,7 @@ class Policy:
 
     # --- coarser plans
 
-    def wanted(self, workload: Workload, times: TypicalStep) -> Estimate | None:
+    def propose(self, workload: Workload, times: TypicalStep) -> Estimate | None:
         """Return the plan to try, or None if no coarser plan is predicted to be notably faster than the kept plan."""
         to_beat = self.time_to_loss(times) / NOTABLE_FACTOR
         allowed = [each for each in self._coarser() if each not in self._ruled_out]
@@ -128,8 +128,8 @@ class Policy:
 
     # --- trials
 
-    def try_coarser(self, wanted: Estimate, before: TypicalStep) -> None:
-        self.trial = Trial(wanted.candidate, before, wanted.step)
+    def try_coarser(self, proposal: Estimate, before: TypicalStep) -> None:
+        self.trial = Trial(proposal.candidate, before, proposal.step)
 
     def try_earlier(self, before: TypicalStep) -> None:
         self.trial = Trial(self.earlier, before)
@@ -162,7 +162,7 @@ class Policy:
         return False
 
 
-def waits_notably(times: TypicalStep) -> bool:
+def is_communication_bound(times: TypicalStep) -> bool:
     """Whether the steps wait so long that a plan may be faster. The longer the waits, the fewer samples are needed."""
     needed = 1 if times.waiting > LONG_WAIT else 2 if times.waiting > times.computing else SAMPLES
     return times.steps >= needed and times.slowdown > NOTABLE_FACTOR

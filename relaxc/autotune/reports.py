@@ -20,7 +20,7 @@ import torch
 import torch.distributed as dist
 
 from relaxc.autotune.times import SAMPLES, StepSample, TypicalStep, merge_samples, typical_step
-from relaxc.autotune.traffic import StepSize, device_for
+from relaxc.autotune.traffic import ExchangeSize, device_for
 from relaxc.base.torch_compat.distributed import PrefixStore, Store, default_group, default_store, timeout_of
 from relaxc.comm.collectives import own_calls
 from relaxc.comm.failure import first_line
@@ -30,7 +30,7 @@ from relaxc.comm.rendezvous import Rendezvous, measure_latency, own_client, to_t
 ABSENT = "absent"
 FIRST_PAUSE, LONGEST_PAUSE = 0.002, 0.1
 """The seconds between two polls of the store. The pause doubles after each poll."""
-SECONDS_BETWEEN_REPORTS, SECONDS_WHILE_SEARCHING = 1.0, 0.1
+SECONDS_BETWEEN_REPORTS, SECONDS_WHILE_PREPARING = 1.0, 0.1
 SECONDS_PER_PROCESS = 0.01
 """The shortest time between two reports, for each process of the run, since rank 0 must merge all reports."""
 ROUND_TRIPS, POLLING_SECONDS = 4, 0.01
@@ -53,7 +53,7 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     latency: float = 0.0
     round_seconds: float = 0.0
     """The time that the last round of reports has taken."""
-    size: StepSize | None = None
+    size: ExchangeSize | None = None
     missing_memory: int = 0
     """The bytes that a further plan would lack."""
     obstacle: str = ""
@@ -85,18 +85,18 @@ def merge(reports: Sequence[StepReport]) -> StepReport:
     )
 
 
-def steps_until_report(report: StepReport, times: TypicalStep, is_searching: bool) -> int:
+def steps_until_report(report: StepReport, times: TypicalStep, is_preparing: bool) -> int:
     """Return the steps from reading `report` until sending the next one. The first steps are all reported."""
-    if times.steps < SAMPLES and not is_searching:
+    if times.steps < SAMPLES and not is_preparing:
         return 0
-    seconds = SECONDS_WHILE_SEARCHING if is_searching else SECONDS_BETWEEN_REPORTS
+    seconds = SECONDS_WHILE_PREPARING if is_preparing else SECONDS_BETWEEN_REPORTS
     return int(max(seconds, SECONDS_PER_PROCESS * sum(report.machines.values())) / times.step)
 
 
-def steps_until_read(last: StepReport, is_searching: bool) -> int:
+def steps_until_read(last: StepReport, is_preparing: bool) -> int:
     """Return the steps from sending a report until reading the merged report, which should have arrived by then."""
     on_idle_link = 2 * ROUND_TRIPS * last.latency + POLLING_SECONDS
-    if (times := typical_step(last.samples)) is None or (is_searching and on_idle_link < NEGLIGIBLE_SHARE * times.step):
+    if (times := typical_step(last.samples)) is None or (is_preparing and on_idle_link < NEGLIGIBLE_SHARE * times.step):
         return 0
     steps = max(on_idle_link, last.round_seconds) / times.step  # The reports may queue behind the gradients.
     return math.ceil(min(steps, MOST_STEPS))

@@ -72,7 +72,7 @@ def gradient_bytes(tensors: Iterable[torch.Tensor], dtype: torch.dtype | None = 
     return sum(local_shard(tensor).numel() * (dtype or tensor.dtype).itemsize for tensor in tensors)
 
 
-class StepSize(msgspec.Struct, frozen=True):
+class ExchangeSize(msgspec.Struct, frozen=True):
     """The sizes that `Workload` needs. All processes use the sizes of rank 0, since their own shards may differ."""
 
     parameters: list[Parameter]

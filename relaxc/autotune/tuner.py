@@ -5,7 +5,7 @@ steps, and sends a report from time to time (reports.py). All processes read the
 exchange, so their copies of the `Policy` (policy.py) make the same decision:
 
     after step 3     The report says that a step computes for 0.5 s and waits for 2.5 s. The estimated step times
-                     favour `three_bits`, and all processes build it in the background (search.py).
+                     favour `three_bits`, and all processes build it in the background (preparer.py).
     after step 6     The report says that all builds are ready, and the plan connects (model.py). A further report says
                      that all processes have connected. The adapters get the plan's workers, and a trial begins, in
                      which a sample of each mean is checked (check.py).
@@ -26,21 +26,21 @@ from typing import TYPE_CHECKING
 import torch.distributed as dist
 
 from relaxc.autotune import memory
-from relaxc.autotune.messages import ChoiceLog
-from relaxc.autotune.policy import TRIAL_STEPS, Policy, Precision, waits_notably
+from relaxc.autotune.messages import DecisionLog
+from relaxc.autotune.policy import TRIAL_STEPS, Policy, Precision, is_communication_bound
+from relaxc.autotune.preparer import TrialPreparer
 from relaxc.autotune.reports import ReportError, Reports, StepReport, steps_until_read, steps_until_report
-from relaxc.autotune.search import Search
 from relaxc.autotune.summary import Account, PlanPeriod
 from relaxc.autotune.timer import StepTimer
 from relaxc.autotune.times import SAMPLES, TypicalStep, typical_step
-from relaxc.autotune.traffic import StepSize, merge_alike
+from relaxc.autotune.traffic import ExchangeSize, merge_alike
 from relaxc.base.torch_compat.distributed import default_group
 from relaxc.comm.failure_detector import machine
 from relaxc.predict.cost_model import Workload, added_kernel_seconds, much_faster_local_steps
 from relaxc.worker.worker import Worker
 
 if TYPE_CHECKING:
-    from relaxc.autotune.model import ChosenModel
+    from relaxc.autotune.model import AutotunedModel
 
 IDLE_EXCHANGES = 32
 """A model no longer counts as trained when other models have made this many exchanges without it."""
@@ -51,15 +51,15 @@ PAUSE_AFTER_UNCHECKED = 200
 """The fewest steps until the next trial, after a trial in which no step could be checked."""
 WRONG_MEAN = "a plan has returned a mean that is far from the exact mean. The gradients of this step were set to zero"
 
-_choosers: weakref.WeakKeyDictionary[dist.ProcessGroup, Chooser] = weakref.WeakKeyDictionary()
+_autotuners: weakref.WeakKeyDictionary[dist.ProcessGroup, Autotuner] = weakref.WeakKeyDictionary()
 
 
-def chooser_for(model: ChosenModel) -> Chooser:
-    """Return the chooser of this process. The first call after init_process_group() is collective."""
+def autotuner_for(model: AutotunedModel) -> Autotuner:
+    """Return the autotuner of this process. The first call after init_process_group() is collective."""
     world = default_group()
-    if world not in _choosers:
-        _choosers[world] = Chooser(model)
-    return _choosers[world]
+    if world not in _autotuners:
+        _autotuners[world] = Autotuner(model)
+    return _autotuners[world]
 
 
 @dataclass
@@ -72,20 +72,20 @@ class _ModelCounters:
     """The consecutive exchanges without the policy's plan. A model lacks this plan if it was idle at the switch."""
 
 
-class Chooser:
+class Autotuner:
     """Counts the steps, exchanges the reports, lets the policy decide, and gives each model the policy's plan."""
 
-    def __init__(self, model: ChosenModel) -> None:
+    def __init__(self, model: AutotunedModel) -> None:
         device = model.parameters.device
         self.timer = StepTimer(device)
         self.account = Account(self.timer, is_written=dist.get_rank() == 0)
         self._memory = memory.MemoryMeter(device)
         self._reports = Reports(device)
-        self._log = ChoiceLog(model.name, self.account)
+        self._log = DecisionLog(model.name, self.account)
         self._policy = Policy()
-        self.search = Search(device)
-        self._trained: dict[weakref.ref[ChosenModel], _ModelCounters] = {}
-        self._reported: list[weakref.ref[ChosenModel]] = []
+        self.preparer = TrialPreparer(device)
+        self._trained: dict[weakref.ref[AutotunedModel], _ModelCounters] = {}
+        self._reported: list[weakref.ref[AutotunedModel]] = []
         """The models that the last report has covered. An idle model may train again before the report is read."""
         self._exchanges = self._steps = 0
         self._torch_bytes = 0.0
@@ -102,27 +102,27 @@ class Chooser:
         """The step after which the policy's plan has begun to run."""
 
     @property
-    def _models(self) -> list[ChosenModel]:
+    def _models(self) -> list[AutotunedModel]:
         return [model for reference in self._trained if (model := reference()) is not None]
 
     @property
     def _workers(self) -> list[Worker]:
         return [worker for model in self._models if (worker := model.worker_of(self._policy.precision))]
 
-    def restart(self, model: ChosenModel) -> None:
+    def restart(self, model: AutotunedModel) -> None:
         """Go back to torch's own exchange, and choose anew. All processes call this between the same two exchanges."""
         self._policy.reset()
-        self.search.stop()
+        self.preparer.stop()
         self._log.torch_name, self._log.reason, self._last = model.name, "", StepReport()
         self._next_report = 0
         self._begin_period()
 
-    def end(self, reason: str) -> None:
+    def stop(self, reason: str) -> None:
         """Go back to torch's own exchange, and stop choosing."""
         has_plan = self._policy.precision is not None
-        self._log.ends(reason, has_plan)
+        self._log.stopped(reason, has_plan)
         self._policy.reset()
-        self.search.stop()
+        self.preparer.stop()
         self._next_report, self._next_read = math.inf, None
         if has_plan:
             self._begin_period()
@@ -145,7 +145,7 @@ class Chooser:
 
     # --- exchanges and steps
 
-    def after_exchange(self, model: ChosenModel) -> None:
+    def after_exchange(self, model: AutotunedModel) -> None:
         """Called at the end of each exchange. The time that this method takes is not part of any step."""
         self.timer.end_wait()
         trained = self._count_exchange(model)
@@ -153,7 +153,7 @@ class Chooser:
             self.timer.end_sample(self._steps, 1, self._workers)
             self._count_step()
         if model.discard_wrong_means():
-            self.end(WRONG_MEAN)
+            self.stop(WRONG_MEAN)
         if ends_step:
             self._exchange_reports()
         self._update(model)
@@ -162,15 +162,15 @@ class Chooser:
             self._send_report()
             self._receive_report()
             self._update(model)
-        self._restart_if_left_out(model, trained)
-        self._log.notes_build(self.search.building, self._policy.precision)
+        self._restart_if_without_plan(model, trained)
+        self._log.build_running(self.preparer.building, self._policy.precision)
         if ends_step:
             for each in self._trained.values():
                 each.exchanges_in_step = 0
             if self._steps > self._first_step:
                 self.timer.begin_sample(self._workers)
 
-    def _count_exchange(self, model: ChosenModel) -> _ModelCounters:
+    def _count_exchange(self, model: AutotunedModel) -> _ModelCounters:
         self._exchanges += 1
         # A new model restarts the choice. Each earlier model counts as trained again from its next exchange on.
         if model.adapter.ended_exchanges == 1:
@@ -192,17 +192,17 @@ class Chooser:
         if self._steps % SAMPLES == 0 or self._steps == self._first_step + 1:
             self.account.record()
 
-    def _update(self, model: ChosenModel) -> None:
+    def _update(self, model: AutotunedModel) -> None:
         """Give only this model the policy's plan, since the exchange of another model may still be in flight."""
-        policy, search = self._policy, self.search
-        model.close_plans(but={policy.precision, policy.kept, search.connecting})
-        if search.connecting is not None:
+        policy, preparer = self._policy, self.preparer
+        model.close_plans(but={policy.precision, policy.kept, preparer.connecting})
+        if preparer.connecting is not None:
             per_process = SECONDS_PER_PROCESS + LATENCIES_PER_PROCESS * self._last.latency
             seconds = CONNECT_SECONDS + dist.get_world_size() * per_process
-            model.connect(search.connecting, search.plan(search.connecting), seconds)
+            model.connect(preparer.connecting, preparer.plan(preparer.connecting), seconds)
         model.switch(policy.precision, is_checked=policy.trial is not None)
 
-    def _restart_if_left_out(self, model: ChosenModel, trained: _ModelCounters) -> None:
+    def _restart_if_without_plan(self, model: AutotunedModel, trained: _ModelCounters) -> None:
         """Choose anew if a model that was idle at the switch has trained for long without the policy's plan."""
         lacks_plan = model.precision != self._policy.precision
         trained.exchanges_without_plan = trained.exchanges_without_plan + 1 if lacks_plan else 0
@@ -215,7 +215,7 @@ class Chooser:
         if self._next_read is None and self._steps >= self._next_report:
             self._send_report()
             is_urgent = self._policy.trial is not None  # A plan that is too slow must be left soon.
-            self._next_read = self._steps + (0 if is_urgent else steps_until_read(self._last, self.search.is_active))
+            self._next_read = self._steps + (0 if is_urgent else steps_until_read(self._last, self.preparer.is_active))
         if self._next_read is not None and self._steps >= self._next_read:
             self._receive_report()
 
@@ -228,42 +228,42 @@ class Chooser:
         try:
             self._read(self._reports.receive())
         except ReportError as error:  # If a process is lost, the next exchange raises the error.
-            self._log.has_no_reports(str(error))
-            self.search.stop()
+            self._log.missing_reports(str(error))
+            self.preparer.stop()
             self._next_report = math.inf
 
     def _own_report(self) -> StepReport:
-        models, connecting = self._models, self.search.connecting
-        failures = [self.search.error, *(model.failure_of(connecting) for model in models if connecting)]
+        models, connecting = self._models, self.preparer.connecting
+        failures = [self.preparer.error, *(model.failure_of(connecting) for model in models if connecting)]
         return StepReport(
             samples=self.timer.samples(),
-            size=self._step_size() if dist.get_rank() == 0 else None,
-            missing_memory=self._missing_memory(self.search.precision or self._policy.earlier),
+            size=self._exchange_size() if dist.get_rank() == 0 else None,
+            missing_memory=self._missing_memory(self.preparer.precision or self._policy.earlier),
             obstacle=next(filter(None, (model.obstacle for model in models)), ""),
             failure=next(filter(None, failures), ""),
             is_unchecked=any(model.is_unchecked for model in models),
-            built=self.search.built,
+            built=self.preparer.built,
             connected=[connecting.spec] if connecting and all(model.worker_of(connecting) for model in models) else [],
         )
 
-    def _step_size(self) -> StepSize:
+    def _exchange_size(self) -> ExchangeSize:
         exchanged = [m for m in self._models for _ in range(self._trained[weakref.ref(m)].exchanges_in_step)]
         parameters = merge_alike(parameter for model in exchanged for parameter in model.sizes)
         layout = exchanged[0].layout
         torch_bytes = sum(model.torch_bytes for model in exchanged)
         has_gpu_kernels = all(m.parameters.device.type == "cuda" and not m.arguments.get("offload") for m in exchanged)
-        return StepSize(list(parameters), torch_bytes, layout.shards, layout.hosts, has_gpu_kernels)
+        return ExchangeSize(list(parameters), torch_bytes, layout.shards, layout.hosts, has_gpu_kernels)
 
     def _missing_memory(self, precision: Precision) -> int:
         """Return the bytes that a plan would lack if it connected now. Its size is known once it is built."""
-        if precision is None or precision.spec not in self.search.built:
+        if precision is None or precision.spec not in self.preparer.built:
             return 0
-        needed = sum(model.needed_bytes(self.search.plan(precision)) for model in self._models)
+        needed = sum(model.needed_bytes(self.preparer.plan(precision)) for model in self._models)
         return self._memory.missing_bytes(needed, self._last.machines.get(machine(), 1))
 
     def _read(self, report: StepReport) -> None:
         if reason := report.obstacle or (report.failure if self._policy.precision is None else ""):
-            self.end(reason)
+            self.stop(reason)
         elif (times := typical_step(report.samples)) is not None:
             self._last, precision = report, self._policy.precision
             if report.is_unchecked and times.steps >= TRIAL_STEPS:
@@ -273,80 +273,83 @@ class Chooser:
             if self._policy.precision != precision:
                 self._begin_period()
             elif self._policy.trial is None:
-                self._next_report = self._steps + steps_until_report(report, times, self.search.is_active)
+                self._next_report = self._steps + steps_until_report(report, times, self.preparer.is_active)
 
     # --- decisions
 
     def _decide(self, report: StepReport, times: TypicalStep) -> None:
-        policy, search = self._policy, self.search
+        policy, preparer = self._policy, self.preparer
         if (trial := policy.trial) is not None:
             if times.steps >= TRIAL_STEPS:
-                last, may_name = policy.kept, all(model.suits_named_spec() for model in self._models)
-                self._log.ends_trial(trial, times, last, is_kept := policy.end_trial(times), may_name)
+                last, suits_named_spec = policy.kept, all(model.suits_named_spec() for model in self._models)
+                self._log.trial_ended(trial, times, last, is_kept := policy.end_trial(times), suits_named_spec)
                 if is_kept:
                     self._suggest_local_steps(report, times)
-        elif report.failure and search.precision is not None:
-            policy.rule_out(search.precision)
-            self._log.rules_out(search.precision, report.failure, policy.precision)
-            search.stop()
-        elif search.connecting is not None:
-            if search.connecting.spec in report.connected:
-                self._begin_trial(search.connecting, times)
+        elif report.failure and preparer.precision is not None:
+            policy.rule_out(preparer.precision)
+            self._log.ruled_out(preparer.precision, report.failure, policy.precision)
+            preparer.stop()
+        elif preparer.connecting is not None:
+            if preparer.connecting.spec in report.connected:
+                self._begin_trial(preparer.connecting, times)
         elif policy.should_try_earlier(times, self._steps - self._first_step):
             self._prepare_earlier(report, times)
-        elif not waits_notably(times):
-            search.stop()
+        elif not is_communication_bound(times):
+            preparer.stop()
             if times.steps >= SAMPLES:
-                self._log.stays_while_fast(times)
+                self._log.fast_link(times)
         else:
             self._prepare_coarser(report, times)
 
     def _leave_unchecked_plan(self) -> None:
         """Go back to torch's own exchange, and choose again later: a GradScaler may overflow only at the start."""
         pause = max(PAUSE_AFTER_UNCHECKED, self._steps)
-        self._log.leaves_unchecked(self._policy.precision, pause)
+        self._log.trial_unchecked(self._policy.precision, pause)
         self._policy.reset()
         self._begin_period()
         self._next_report = self._steps + pause
 
     def _prepare_earlier(self, report: StepReport, times: TypicalStep) -> None:
-        was_searching = self.search.is_active
-        self.search.stop()
+        was_preparing = self.preparer.is_active
+        self.preparer.stop()
         if (earlier := self._policy.earlier) is None:
             self._begin_trial(None, times)
-        elif not (was_searching or report.missing_memory):  # During a search, `missing_memory` is about another plan.
-            self.search.connecting, self._needs_further_report = earlier, True
+        elif not (was_preparing or report.missing_memory):  # During a search, `missing_memory` is about another plan.
+            self.preparer.connecting, self._needs_further_report = earlier, True
 
     def _prepare_coarser(self, report: StepReport, times: TypicalStep) -> None:
         """Build the coarser plan that the policy wants, and then connect it. Otherwise log why no trial follows."""
-        search = self.search
-        is_new = search.is_stale(times)
-        wanted = self._policy.wanted(self._workload(report, times), times) if is_new else search.wanted
-        if wanted is None or wanted.candidate is None:
-            search.stop()
+        preparer = self.preparer
+        is_new = preparer.is_stale(times)
+        proposal = self._policy.propose(self._workload(report, times), times) if is_new else preparer.proposal
+        if proposal is None or proposal.candidate is None:
+            preparer.stop()
             if times.steps >= SAMPLES:
-                self._log.stays_while_slow(times)
+                self._log.no_gain(times)
                 self._suggest_local_steps(report, times)
         elif is_new:
-            search.start(wanted, times, {parameter.dtype for model in self._models for parameter in model.sizes})
+            preparer.start(proposal, times, {parameter.dtype for model in self._models for parameter in model.sizes})
             self._needs_further_report = True
         elif report.missing_memory:
-            search.stop()
-            self._log.lacks_memory(wanted.candidate, report.missing_memory, self._models[0].memory_remedies)
-        elif wanted.candidate.spec in report.built:
-            search.connecting, self._needs_further_report = wanted.candidate, True
+            preparer.stop()
+            self._log.too_little_memory(proposal.candidate, report.missing_memory, self._models[0].memory_remedies)
+        elif proposal.candidate.spec in report.built:
+            preparer.connecting, self._needs_further_report = proposal.candidate, True
 
     def _begin_trial(self, precision: Precision, times: TypicalStep) -> None:
-        wanted, before = self.search.wanted, min(self.search.times or times, times)  # The build may slow the steps.
-        self.search.stop()
+        proposal, before = (
+            self.preparer.proposal,
+            min(self.preparer.times or times, times),
+        )  # The build may slow the steps.
+        self.preparer.stop()
         for reference in self._reported:
             if (model := reference()) is not None:
                 model.agreed.add(precision)
-        if wanted is not None and wanted.candidate is not None:
-            self._log.tries_coarser(wanted.candidate, before, self._steps)
-            self._policy.try_coarser(wanted, before)
+        if proposal is not None and proposal.candidate is not None:
+            self._log.coarser_trial(proposal.candidate, before, self._steps)
+            self._policy.try_coarser(proposal, before)
         else:
-            self._log.tries_earlier(precision, times, self._steps)
+            self._log.earlier_trial(precision, times, self._steps)
             self._policy.try_earlier(times)
 
     def _workload(self, report: StepReport, times: TypicalStep) -> Workload:
@@ -370,12 +373,12 @@ class Chooser:
         if len(report.machines) == 1 or not self._log.may_suggest:
             return
         workload = self._workload(report, times)
-        wanted = self._policy.wanted(workload, times)
-        to_beat = self._policy.time_to_loss(times) if wanted is None else wanted.time_to_loss
+        proposal = self._policy.propose(workload, times)
+        to_beat = self._policy.time_to_loss(times) if proposal is None else proposal.time_to_loss
         local = much_faster_local_steps(workload, to_beat)
         if local is not None and local.candidate is not None:
             self._log.may_suggest = False
             elements = sum(parameter.elements for model in self._models for parameter in model.sizes)
             fits = not self._memory.missing_bytes(memory.LOCAL_STEPS_BYTES * elements, report.machines[machine()])
             if fits and all(model.suits_local_steps() for model in self._models):
-                self._log.suggests(local.candidate, to_beat / local.time_to_loss)
+                self._log.suggestion(local.candidate, to_beat / local.time_to_loss)

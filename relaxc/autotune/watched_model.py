@@ -1,4 +1,4 @@
-"""Reports the exchanges of a model to the chooser of its process."""
+"""Reports the exchanges of a model to the autotuner of its process."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from typing import Any
 
 import torch
 
-from relaxc.autotune.model import ChosenModel
-from relaxc.autotune.tuner import Chooser, chooser_for
+from relaxc.autotune.model import AutotunedModel
+from relaxc.autotune.tuner import Autotuner, autotuner_for
 from relaxc.base.run_environment import note_attached
 from relaxc.base.torch_compat.callbacks import NO_PASS, current_pass, is_capturing, queue
 
@@ -17,34 +17,34 @@ USES_SIDE_STREAM = (
 )
 
 
-class WatchedModel(ChosenModel):
-    """A model that is the `ExchangeWatcher` of its adapter. The arguments are described at `ChosenModel`."""
+class WatchedModel(AutotunedModel):
+    """A model that is the `ExchangeWatcher` of its adapter. The arguments are described at `AutotunedModel`."""
 
     def __init__(self, adapter: Any, *arguments: Any) -> None:
         super().__init__(adapter, *arguments)
-        self.chooser: Chooser | None = None
-        """None before the first exchange. So a model that never trains, such as a teacher, gets no chooser."""
+        self.autotuner: Autotuner | None = None
+        """None before the first exchange. So a model that never trains, such as a teacher, gets no autotuner."""
         adapter.watcher = self
 
     def begin_exchange(self) -> None:
-        if self.chooser is None:
+        if self.autotuner is None:
             return
-        self.chooser.timer.begin_exchange()
+        self.autotuner.timer.begin_exchange()
         if is_capturing():  # All processes capture together, and the graph then contains torch's exchange.
-            self.chooser.end("the script captures its step in a CUDA graph")
+            self.autotuner.stop("the script captures its step in a CUDA graph")
             self.switch(None)
 
     def before_wait(self) -> None:
-        if self.chooser is not None:
-            self.chooser.timer.begin_wait()
+        if self.autotuner is not None:
+            self.autotuner.timer.begin_wait()
 
     def after_exchange(self) -> None:
         if is_capturing():
             return
-        if self.chooser is None:
+        if self.autotuner is None:
             note_attached(None)
-            self.chooser = chooser_for(self)
-        self.chooser.after_exchange(self)
+            self.autotuner = autotuner_for(self)
+        self.autotuner.after_exchange(self)
         if self.parameters.device.type == "cuda" and current_pass() != NO_PASS:
             queue(self._note_stream)  # Only the last callbacks of a pass run on the script's own stream.
 

@@ -91,7 +91,7 @@ def has_plain_steps(weights: Sequence[nn.Parameter]) -> bool:
 # --- DistributedDataParallel
 
 
-class ChosenDdpModel:
+class AutotunedDdpModel:
     """The `WrappedModel` of a wrapper without a spec. If relaxc has no `hook` on the wrapper, `obstacle` says why."""
 
     def __init__(self, wrapper: Any, hook: DdpHook | None, arguments: Mapping[str, Any], obstacle: str) -> None:
@@ -110,13 +110,13 @@ class ChosenDdpModel:
             period = stay_with_torch(TORCH_DDP, obstacle)
             if hook is not None:
                 only_observe(hook, period, hook.parameters, hook.group)
-        self.relaxed = cast("AttachedPlan", ChosenPlan(hook, wrapper.process_group.size()))
+        self.relaxed = cast("AttachedPlan", AutotunedPlan(hook, wrapper.process_group.size()))
 
     @property
     def plan(self) -> Plan:
-        if self.model is None or self.model.chooser is None or self.model.precision is None:
+        if self.model is None or self.model.autotuner is None or self.model.precision is None:
             return api.compile(DDP)
-        return self.model.chooser.search.plan(self.model.precision)
+        return self.model.autotuner.preparer.plan(self.model.precision)
 
     @property
     def is_attached(self) -> bool:
@@ -168,18 +168,18 @@ class _ZeroModel(WatchedModel):
     name = "torch's all-reduce"
 
 
-def choose_for_zero(exchange: Any, dtype: torch.dtype, arguments: Mapping[str, Any]) -> ChosenPlan:
+def autotune_zero(exchange: Any, dtype: torch.dtype, arguments: Mapping[str, Any]) -> AutotunedPlan:
     """Let the run choose the plan of a `ZeroExchange`, which sends in `dtype` without a plan."""
     _ZeroModel(
         exchange, exchange.parameters, exchange.group, arguments, gradient_bytes(exchange.parameters.tensors, dtype)
     )
-    return ChosenPlan(exchange, exchange.group.size())
+    return AutotunedPlan(exchange, exchange.group.size())
 
 
 # --- the attribute `relaxed`
 
 
-class ChosenPlan:
+class AutotunedPlan:
     """Stands in for `AttachedPlan` in a run without a spec, in which all workers always have the same weights."""
 
     def __init__(self, adapter: Adapter | None, workers: int) -> None:
@@ -200,7 +200,7 @@ class ChosenPlan:
     @property
     def _model(self) -> WatchedModel | None:
         watcher = None if self._adapter is None else self._adapter.watcher
-        return watcher if isinstance(watcher, WatchedModel) and watcher.chooser is not None else None
+        return watcher if isinstance(watcher, WatchedModel) and watcher.autotuner is not None else None
 
     @property
     def iterations(self) -> int:
@@ -233,16 +233,16 @@ class ChosenPlan:
 
     def metrics(self, reader: str = "") -> dict[str, float | str]:
         metrics: dict[str, float | str] = {"bytes_share": 1.0, "staleness": 0, "members": self._workers}
-        if (model := self._model) is None or model.chooser is None:
+        if (model := self._model) is None or model.autotuner is None:
             return metrics
         if (worker := model.worker_of(model.precision)) is not None:
             return AttachedPlan(worker).metrics(reader)
-        times = typical_step(model.chooser.timer.samples())
+        times = typical_step(model.autotuner.timer.samples())
         return metrics if times is None else metrics | {"wait_share": times.waiting / times.step}
 
     def detach(self) -> None:
         """Go back to torch's own exchange, and choose anew. All workers must call it."""
-        if (model := self._model) is not None and model.chooser is not None and model.precision is not None:
-            model.chooser.restart(model)
+        if (model := self._model) is not None and model.autotuner is not None and model.precision is not None:
+            model.autotuner.restart(model)
             model.switch(None)
             model.close_plans()

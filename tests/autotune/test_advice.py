@@ -10,7 +10,7 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
-from choosing import SLOW, SLOW_LINK
+from autotuning import SLOW, SLOW_LINK
 from log_lines import warned
 from pool import Pool
 from simulated_link import simulated_link

@@ -11,7 +11,7 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
-from choosing import (
+from autotuning import (
     SLOW,
     SLOW_LINK,
     assert_equal_on_all_ranks,
@@ -28,7 +28,7 @@ from torch import nn
 from waiting import HANG, until
 
 import relaxc
-from relaxc.autotune import model as chosen
+from relaxc.autotune import model as autotuned
 from relaxc.autotune import tuner
 from relaxc.autotune.check import BLOCK
 from relaxc.base.torch_compat.sharded_parameter import local_shard
@@ -42,7 +42,7 @@ def with_plan_and_return(rank: int, workers: int) -> None:
     with simulated_link("ab", SLOW_LINK, computing={"four_bits": 2 * SLOW_LINK}) as link:
         model = relaxc.DistributedDataParallel(loops.mlp())
         optimizer = loops.sgd(model)
-        with patch.object(chosen, "start_worker", side_effect=chosen.start_worker) as start:
+        with patch.object(autotuned, "start_worker", side_effect=autotuned.start_worker) as start:
             until(lambda: train(model, optimizer, link, 1) and start.called)
         assert model.is_attached
         connection = model.relaxed._model.worker_of(model.relaxed._model.precision).connection

@@ -12,14 +12,14 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
-from choosing import FAST_LINK, SLOW, SLOW_LINK, in_order, reach, train
+from autotuning import FAST_LINK, SLOW, SLOW_LINK, in_order, reach, train
 from pool import Pool
 from simulated_link import BOTH_PLANS, TORCH, simulated_link
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 
 import relaxc
-from relaxc.autotune import search
+from relaxc.autotune import preparer
 from relaxc.autotune.summary import describe
 from relaxc.autotune.traffic import ReplicaLayout
 from relaxc.integrations.ddp.wrapper import model_of
@@ -94,7 +94,7 @@ def with_slow_build(rank: int, workers: int) -> tuple[list[str], list[str], list
     with simulated_link("ab", 10 * SLOW_LINK) as link:
         build = SimpleNamespace(is_ready=rank == 0, error="", dtypes={"f32"}, plan=loops.plan("four_bits"))
         model = relaxc.DistributedDataParallel(loops.mlp())
-        with patch.object(search, "PlanBuild", return_value=build):
+        with patch.object(preparer, "PlanBuild", return_value=build):
             assert set(train(model, loops.sgd(model), link, 12)) == {TORCH}
         during, build.is_ready = describe(link.account()), True
         assert train(model, loops.sgd(model), link, 1) == ["four_bits"]
@@ -127,7 +127,7 @@ def bytes_of_ddp(rank: int, workers: int, case: str, spec: str | None) -> float:
             model(torch.ones(6, dtype=dtype)).sum().backward()
             optimizer.step()
         watcher = model_of(model).hook.watcher
-        return (watcher.observer if spec else watcher.chooser).account.summary().torch_bytes / 10 / ELEMENTS
+        return (watcher.observer if spec else watcher.autotuner).account.summary().torch_bytes / 10 / ELEMENTS
 
 
 @pytest.mark.parametrize(
@@ -151,7 +151,7 @@ def account_soon_after_a_switch(rank: int, workers: int) -> Any:
         optimizer = loops.sgd(model)
         for _ in range(40):
             train(model, optimizer, link, 1)
-            if len((account := model_of(model).hook.watcher.chooser.account.summary()).plans) == 2:
+            if len((account := model_of(model).hook.watcher.autotuner.account.summary()).plans) == 2:
                 break
     return account
 

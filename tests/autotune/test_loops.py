@@ -11,10 +11,10 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
-from choosing import FAST_LINK, SLOW, SLOW_LINK, assert_equal_on_all_ranks, count, in_order, plan_of, plans_of, train
+from autotuning import FAST_LINK, SLOW, SLOW_LINK, assert_equal_on_all_ranks, count, in_order, plan_of, plans_of, train
 from pool import Pool
 from pretended_hosts import on_host
-from simulated_link import _chooser, simulated_link
+from simulated_link import _autotuner, simulated_link
 from torch import nn
 from torch.distributed.algorithms.join import Join
 
@@ -104,7 +104,7 @@ def with_waking_model(rank: int, workers: int) -> None:
         loops.backward(idle, rank, 0)
         for step in range(STEPS):
             loops.backward(busy, rank, step)
-            if _chooser().search.connecting and _chooser()._next_read is not None:
+            if _autotuner().preparer.connecting and _autotuner()._next_read is not None:
                 break  # The report under way says that the plan of `busy` has connected.
         for model in (idle, busy, idle):
             loops.backward(model, rank, 0)

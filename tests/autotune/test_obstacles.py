@@ -13,7 +13,7 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
-from choosing import (
+from autotuning import (
     SLOW,
     SLOW_LINK,
     assert_equal_on_all_ranks,

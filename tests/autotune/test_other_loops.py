@@ -11,7 +11,7 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
-from choosing import (
+from autotuning import (
     FAST_LINK,
     SLOW_LINK,
     assert_equal_on_all_ranks,
@@ -236,7 +236,7 @@ def with_pauses(rank: int, workers: int) -> Any:
     now = [0.0]
     with (
         on_host("ab", rank),
-        patch.dict(tuner._choosers, clear=True),
+        patch.dict(tuner._autotuners, clear=True),
         patch("relaxc.autotune.summary._written_accounts"),
     ):
         model = relaxc.DistributedDataParallel(loops.mlp())
@@ -249,7 +249,7 @@ def with_pauses(rank: int, workers: int) -> Any:
                 if step % 4 == 0:
                     with torch.no_grad():
                         model(torch.ones(6))
-        return model.relaxed._model.chooser.account.summary().plans
+        return model.relaxed._model.autotuner.account.summary().plans
 
 
 def test_a_step_includes_its_accumulation_and_no_occasional_evaluation(pool: Pool) -> None:

@@ -7,7 +7,7 @@ import pickle
 import loops
 import torch
 import torch.distributed as dist
-from choosing import SLOW_LINK, assert_equal_on_all_ranks, in_order, plans_of, train
+from autotuning import SLOW_LINK, assert_equal_on_all_ranks, in_order, plans_of, train
 from pool import Pool
 from simulated_link import TORCH, simulated_link
 from torch import nn

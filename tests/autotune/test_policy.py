@@ -7,7 +7,7 @@ import itertools
 import pytest
 from invented_efficiencies import invent
 
-from relaxc.autotune.policy import STEPS_BEFORE_RETRY, STEPS_BEFORE_RETURN, Policy, waits_notably
+from relaxc.autotune.policy import STEPS_BEFORE_RETRY, STEPS_BEFORE_RETURN, Policy, is_communication_bound
 from relaxc.autotune.times import SAMPLES, TypicalStep
 from relaxc.plan.parameters import Parameter
 from relaxc.predict.cost_model import PRECISIONS, Candidate, Estimate, Workload
@@ -34,21 +34,21 @@ def keeps(policy: Policy, tried: Candidate, before: TypicalStep, after: TypicalS
     return policy.end_trial(after)
 
 
-def wanted(policy: Policy, now: TypicalStep) -> Candidate | None:
+def proposed(policy: Policy, now: TypicalStep) -> Candidate | None:
     workload = Workload(
         parameters=[MATRIX], torch_bytes=MATRIX.bytes, hosts=2, computing=now.computing, kernel_seconds=0.0
     )
-    estimate = policy.wanted(workload.with_measured_wait(policy.kept, now.waiting), now)
+    estimate = policy.propose(workload.with_measured_wait(policy.kept, now.waiting), now)
     return estimate and estimate.candidate
 
 
 @pytest.mark.parametrize(("waiting", "steps"), [(0.5, SAMPLES), (2.0, 2), (4.0, 1)])
 def test_the_longer_the_waits_the_fewer_steps_prove_them(waiting: float, steps: int) -> None:
-    assert [waits_notably(times(waiting, steps=count)) for count in (steps - 1, steps)] == [False, True]
+    assert [is_communication_bound(times(waiting, steps=count)) for count in (steps - 1, steps)] == [False, True]
 
 
 def test_the_finest_plan_near_the_best_one_is_wanted_if_it_gains_notably() -> None:
-    assert [wanted(Policy(), times(waiting)) for waiting in (0.16, 1.0, 100.0)] == [None, FOUR_BITS, TWO_BITS]
+    assert [proposed(Policy(), times(waiting)) for waiting in (0.16, 1.0, 100.0)] == [None, FOUR_BITS, TWO_BITS]
 
 
 @pytest.mark.parametrize(("efficiency", "is_kept"), [(1.0, True), (0.7, False)])
@@ -68,8 +68,8 @@ def test_a_cache_that_becomes_warm_during_a_trial_is_no_gain_of_the_plan() -> No
 def test_a_plan_that_has_failed_its_trial_is_barred_until_the_run_is_slower_than_this_plan() -> None:
     policy = Policy()
     for tried in (TWO_BITS, THREE_BITS, FOUR_BITS):
-        assert wanted(policy, SLOW) == tried and not keeps(policy, tried, SLOW, times(200.0))
-    assert [wanted(policy, times(waiting)) for waiting in (100.0, 210.0, 300.0)] == [None, None, TWO_BITS]
+        assert proposed(policy, SLOW) == tried and not keeps(policy, tried, SLOW, times(200.0))
+    assert [proposed(policy, times(waiting)) for waiting in (100.0, 210.0, 300.0)] == [None, None, TWO_BITS]
 
 
 def test_a_plan_that_is_ruled_out_is_never_tried_again() -> None:
@@ -77,7 +77,7 @@ def test_a_plan_that_is_ruled_out_is_never_tried_again() -> None:
     assert keeps(policy, FOUR_BITS, SLOW, times(14.0)) and keeps(policy, THREE_BITS, times(14.0), times(11.0))
     policy.rule_out(THREE_BITS)
     policy.rule_out(TWO_BITS)
-    assert policy.precision == FOUR_BITS and wanted(policy, times(1000.0)) is None
+    assert policy.precision == FOUR_BITS and proposed(policy, times(1000.0)) is None
 
 
 def test_the_run_returns_plan_by_plan_when_its_link_recovers() -> None:
@@ -115,7 +115,7 @@ def test_a_flapping_link_does_not_make_the_run_swing() -> None:
             policy.end_trial(now)
         elif policy.should_try_earlier(now, step - since):
             policy.try_earlier(now)
-        elif waits_notably(now) and plan is None:
+        elif is_communication_bound(now) and plan is None:
             policy.try_coarser(Estimate(FOUR_BITS, 0.0, 0.0, 1.0), now)
         since = since if policy.precision == plan else step
         plans.append(policy.precision)

@@ -7,7 +7,7 @@ from typing import Any
 
 import loops
 import torch
-from choosing import FAST_LINK, SLOW_LINK, count, failing_trace, in_order, train
+from autotuning import FAST_LINK, SLOW_LINK, count, failing_trace, in_order, train
 from pool import Pool
 from simulated_link import TORCH, simulated_link
 from torch import nn

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
+from relaxc.autotune.preparer import TrialPreparer
 from relaxc.autotune.reports import MOST_STEPS, StepReport, merge, steps_until_read, steps_until_report
-from relaxc.autotune.search import Search
 from relaxc.autotune.times import SAMPLES, StepSample, TypicalStep, merge_samples, typical_step
-from relaxc.autotune.traffic import StepSize
+from relaxc.autotune.traffic import ExchangeSize
 
 
 def step_of(*waits_by_process: list[float]) -> TypicalStep:
@@ -44,9 +44,9 @@ def test_two_processes_may_take_turns_at_being_ahead_on_a_link_with_a_long_laten
 
 
 def test_the_planner_is_asked_again_if_the_first_steps_have_seemed_to_compute_for_too_long() -> None:
-    search = Search(torch.device("cpu"))
-    search.times = TypicalStep(step=2.5, waiting=1.6, link=1.6)
-    assert [search.is_stale(search.times._replace(step=step)) for step in (2.0, 1.7)] == [False, True]
+    preparer = TrialPreparer(torch.device("cpu"))
+    preparer.times = TypicalStep(step=2.5, waiting=1.6, link=1.6)
+    assert [preparer.is_stale(preparer.times._replace(step=step)) for step in (2.0, 1.7)] == [False, True]
 
 
 def test_only_the_samples_that_all_processes_have_are_merged() -> None:
@@ -66,7 +66,7 @@ def test_a_sample_of_several_steps_gives_the_times_of_one_step() -> None:
 
 
 def test_the_merged_report_has_what_holds_for_all_processes() -> None:
-    size = StepSize([], 8.0, 2, 2, has_gpu_kernels=False)
+    size = ExchangeSize([], 8.0, 2, 2, has_gpu_kernels=False)
     first = StepReport(rank=0, machines={"a": 1}, built=["four_bits", "three_bits"], size=size, connected=["four_bits"])
     second = StepReport(rank=1, machines={"a": 1}, built=["four_bits"], failure="full", missing_memory=9)
     merged = merge([second, first])
@@ -79,14 +79,14 @@ TWO_MACHINES = StepReport(machines={"a": 1, "b": 1}, latency=1e-4)
 
 
 def test_reports_are_rare_unless_the_run_begins_or_searches() -> None:
-    assert steps_until_report(TWO_MACHINES, SHORT, is_searching=False) == 100
-    assert steps_until_report(StepReport(machines={"a": 1000}), SHORT, is_searching=False) == 1000
-    assert steps_until_report(TWO_MACHINES, SHORT, is_searching=True) == 10
-    assert steps_until_report(TWO_MACHINES, SHORT._replace(steps=2), is_searching=False) == 0
+    assert steps_until_report(TWO_MACHINES, SHORT, is_preparing=False) == 100
+    assert steps_until_report(StepReport(machines={"a": 1000}), SHORT, is_preparing=False) == 1000
+    assert steps_until_report(TWO_MACHINES, SHORT, is_preparing=True) == 10
+    assert steps_until_report(TWO_MACHINES, SHORT._replace(steps=2), is_preparing=False) == 0
 
 
 @pytest.mark.parametrize(
-    ("step", "latency", "is_searching", "steps"),
+    ("step", "latency", "is_preparing", "steps"),
     [
         (0.01, 1e-4, False, 2),
         (0.01, 1.0, False, MOST_STEPS),
@@ -96,7 +96,7 @@ def test_reports_are_rare_unless_the_run_begins_or_searches() -> None:
     ],
 )
 def test_a_report_is_read_when_it_has_probably_arrived(
-    step: float, latency: float, is_searching: bool, steps: int
+    step: float, latency: float, is_preparing: bool, steps: int
 ) -> None:
     last = StepReport(samples=[StepSample(1, 1, step, [0.0])], latency=latency)
-    assert steps_until_read(last, is_searching) == steps
+    assert steps_until_read(last, is_preparing) == steps

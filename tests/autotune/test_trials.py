@@ -13,7 +13,7 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
-from choosing import (
+from autotuning import (
     FAST_LINK,
     SLOW,
     SLOW_LINK,

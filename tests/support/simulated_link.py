@@ -22,7 +22,7 @@ from log_lines import logged
 from pretended_hosts import on_host
 from waiting import HANG
 
-from relaxc.autotune import observer, policy, search, tuner
+from relaxc.autotune import observer, policy, preparer, tuner
 from relaxc.autotune.summary import RunRecord
 from relaxc.autotune.timer import StepTimer
 from relaxc.model.profile.profile import BACKWARD_SHARE
@@ -58,19 +58,19 @@ class Link:
     @property
     def plan(self) -> str:
         """The name of the plan that the run has chosen for its next step."""
-        return name_of(_chooser()._policy.precision if tuner._choosers else None)
+        return name_of(_autotuner()._policy.precision if tuner._autotuners else None)
 
     def account(self) -> RunRecord:
-        _chooser().account.record()
-        return _chooser().account.summary()
+        _autotuner().account.record()
+        return _autotuner().account.summary()
 
 
 def name_of(precision: Candidate | None) -> str:
     return TORCH if precision is None else precision.spec
 
 
-def _chooser() -> tuner.Chooser:
-    return tuner._choosers[dist.group.WORLD]
+def _autotuner() -> tuner.Autotuner:
+    return tuner._autotuners[dist.group.WORLD]
 
 
 @contextmanager
@@ -93,9 +93,9 @@ def simulated_link(hosts: str, wait: float, **changes: Any) -> Iterator[Link]:
     with ExitStack() as stack:
         invent(stack.enter_context(pytest.MonkeyPatch.context()))
         stack.enter_context(on_host(hosts, dist.get_rank()))
-        stack.enter_context(patch.dict(tuner._choosers, clear=True))
+        stack.enter_context(patch.dict(tuner._autotuners, clear=True))
         stack.enter_context(patch.object(StepTimer, "_read", read_invented))
-        stack.enter_context(patch.object(search, "PlanBuild", build))
+        stack.enter_context(patch.object(preparer, "PlanBuild", build))
         stack.enter_context(patch.object(policy, "PRECISIONS", tuple(p for p in PRECISIONS if p.spec in link.plans)))
         stack.enter_context(patch.dict(observer._observers, clear=True))
         stack.enter_context(patch("relaxc.autotune.summary._written_accounts"))

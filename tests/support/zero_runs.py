@@ -16,7 +16,7 @@ from launches import launch
 DEEPSPEED = ROOT / "build" / "deepspeed"
 IMPORTS = {
     "engines": "shims",
-    "choice": "shims,simulated_link",
+    "autotuned": "shims,simulated_link",
     "roles": "shims,transformers.modeling_utils,torch.export._trace",
     "libraries": "shims,transformers.trainer,transformers.models.llama.modeling_llama,peft",
 }

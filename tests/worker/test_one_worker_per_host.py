@@ -26,7 +26,7 @@ import relaxc
 from relaxc.attach.adapter import Adapter
 from relaxc.attach.start import start_worker
 from relaxc.autotune.memory import MARGIN
-from relaxc.autotune.model import ChosenModel
+from relaxc.autotune.model import AutotunedModel
 from relaxc.base.log import logger
 from relaxc.comm.collectives import checksum
 from relaxc.errors import ExchangeError
@@ -142,12 +142,12 @@ def test_each_process_has_its_slice_of_the_messages_and_the_residuals(pool: Pool
         assert sizes["host_bytes"] == pytest.approx(elements / 2, rel=0.15)
 
 
-def memory_of_the_choice(rank: int, _workers: int, hosts: str, options: dict[str, str]) -> float:
+def memory_of_the_autotuner(rank: int, _workers: int, hosts: str, options: dict[str, str]) -> float:
     """Return the bytes that the choice wants for a plan, divided by the count for the connected process."""
     weights = {f"weight{number}": nn.Parameter(torch.zeros(2048, 1024)) for number in range(4)}
     plan, parameters = loops.plan("four_bits"), describe_parameters(weights, dict.fromkeys(weights, ()))
     with on_host(hosts, rank):
-        wanted = ChosenModel(Adapter(), parameters, dist.group.WORLD, options, 0).needed_bytes(plan)
+        wanted = AutotunedModel(Adapter(), parameters, dist.group.WORLD, options, 0).needed_bytes(plan)
         worker = start_worker(plan, TrainingObjects(), parameters, **options)
     worker.detach()
     schedule, hosts = worker.scheduled.schedule, worker.scheduled.worker_hosts
@@ -156,7 +156,7 @@ def memory_of_the_choice(rank: int, _workers: int, hosts: str, options: dict[str
 
 @pytest.mark.parametrize(("hosts", "options"), [("aaab", {}), ("aabb", {}), ("aabb", {"worker_per": "process"})])
 def test_the_choice_counts_the_memory_of_each_process(pool: Pool, hosts: str, options: dict[str, str]) -> None:
-    assert pool.run(memory_of_the_choice, 4, hosts, options) == pytest.approx([MARGIN] * 4, rel=0.01)
+    assert pool.run(memory_of_the_autotuner, 4, hosts, options) == pytest.approx([MARGIN] * 4, rel=0.01)
 
 
 def attached(rank: int, _workers: int, spec: str, hosts: str, options: dict[str, Any]) -> dict[str, Any]:

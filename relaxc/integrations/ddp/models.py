@@ -21,7 +21,7 @@ from relaxc.base.torch_compat.sharded_parameter import uses_fsdp
 from relaxc.comm.process_groups import group_of_this_process
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.integrations.attacher import Attacher
-from relaxc.integrations.autotuned import ChosenDdpModel
+from relaxc.integrations.autotuned import AutotunedDdpModel
 from relaxc.integrations.ddp.arguments import obstacle_of
 from relaxc.integrations.ddp.bucket_size import DDP_BUCKET_BYTES, MEBIBYTE, smaller_buckets
 from relaxc.integrations.ddp.weights import ignored_names, take_model
@@ -70,7 +70,7 @@ def wrap(
         if plan is not None:
             raise obstacle
         construct(wrapper, module, **ddp_args)
-        return ChosenDdpModel(wrapper, None, attach_args, obstacle.message)
+        return AutotunedDdpModel(wrapper, None, attach_args, obstacle.message)
     group = _group_of(ddp_args) if membership is None else group_of_this_process()
     # With find_unused_parameters, DDP's reducer itself all-reduces in each pass, and would wait for the slowest worker.
     # So the reducer gets a group of one process, unless the plan waits for all workers in each pass anyway.
@@ -88,10 +88,10 @@ def wrap(
     if (obstacle := obstacle_of_reducer(wrapper)) is not None:
         if plan is not None:
             raise obstacle
-        return ChosenDdpModel(wrapper, None, attach_args, obstacle.message)
+        return AutotunedDdpModel(wrapper, None, attach_args, obstacle.message)
     hook = DdpHook(wrapper, group)
     if plan is None:
-        return ChosenDdpModel(wrapper, hook, attach_args, "")
+        return AutotunedDdpModel(wrapper, hook, attach_args, "")
     if membership is not None or not plan.manifest.keeps_replicas_equal:
         wrapper.broadcast_buffers = False
     return NamedDdpModel(wrapper, hook, plan, attach_args if membership else attach_args | {"group": group}, advises)

@@ -23,7 +23,7 @@ from relaxc.base.run_environment import ATTACH, note_attached
 from relaxc.base.torch_compat.sharded_parameter import Fragment
 from relaxc.comm.replicas import Replicas
 from relaxc.errors import ExchangeError
-from relaxc.integrations.autotuned import choose_for_zero, observe_spec
+from relaxc.integrations.autotuned import autotune_zero, observe_spec
 from relaxc.integrations.ddp.wrapper import plan_of
 from relaxc.integrations.deepspeed import internals
 from relaxc.integrations.deepspeed.partitions import Stage1And2Partition, Stage3Partition, recompute_norms
@@ -75,7 +75,7 @@ class ZeroExchange(Adapter):
         self._has_new_gradients = False
         arguments = json.loads(os.environ.get(ATTACH, "{}"))
         if plan is None:
-            engine.relaxed = choose_for_zero(self, engine.communication_data_type, arguments)
+            engine.relaxed = autotune_zero(self, engine.communication_data_type, arguments)
         else:
             engine.relaxed = self._start(plan, arguments)
             follow = partial(self._follow_roles, engine.relaxed, plan, arguments)

@@ -26,7 +26,7 @@ TORCH_FSDP = "torch's FSDP2"
 HAS_GRADIENT_HOOKS = "hooks of the script use gradients during backward(), before a plan has averaged them"
 
 
-def choose_for_fsdp(module: Any, group: dist.ProcessGroup, arguments: Mapping[str, Any]) -> FsdpModel | None:
+def autotune_fsdp(module: Any, group: dist.ProcessGroup, arguments: Mapping[str, Any]) -> FsdpModel | None:
     """Hook the parameters of `module`, whose replicas `group` connects. Return None if no plan can train it."""
     try:
         parameters, obstacle = read_sharded(module, group)
@@ -96,8 +96,8 @@ class FsdpModel(WatchedModel, ShardedPasses):
         self.hooks.wants_exchange, self.hooks.worker = exchanges, self.averager if exchanges else None
 
     def _end_wait(self) -> None:
-        if self.chooser is not None:
-            self.chooser.timer.end_wait()
+        if self.autotuner is not None:
+            self.autotuner.timer.end_wait()
 
     def _abandon_pass(self) -> None:
         if (worker := self.worker_of(self.precision)) is not None:

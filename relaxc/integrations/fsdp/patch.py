@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 _outermost: weakref.WeakKeyDictionary[nn.Module, Callable[[nn.Module], None]] = weakref.WeakKeyDictionary()
 """The outermost modules that have not trained yet, each with the function that prepares its training."""
-_chosen: weakref.WeakKeyDictionary[nn.Module, FsdpModel] = weakref.WeakKeyDictionary()
+_autotuned: weakref.WeakKeyDictionary[nn.Module, FsdpModel] = weakref.WeakKeyDictionary()
 """The modules of `fully_shard` whose plan the run chooses, each with the `FsdpModel` of its outermost module."""
 _in_forward: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 """The wrappers of `replicate` whose forward pass is running."""
@@ -131,14 +131,14 @@ def _begin_call(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]
     """Return the `ShardedPasses` of `module` if this call is a training forward that no other forward encloses."""
     if not torch.is_grad_enabled() or torch.compiler.is_exporting() or torch._C._current_graph_task_id() != -1:  # noqa: SLF001
         return None
-    if module in _chosen and _chosen[module].has_new_parameters(module):
-        _chosen[module].remove()
+    if module in _autotuned and _autotuned[module].has_new_parameters(module):
+        _autotuned[module].remove()
         for part in module.modules():
-            _chosen.pop(part, None)
+            _autotuned.pop(part, None)
         _outermost[module] = _prepare_sharded
     if module in _outermost:
         _prepare_sharded(module)
-    model: ShardedPasses | None = vars(module).get(COMPOSED_KEY) or _chosen.get(module)
+    model: ShardedPasses | None = vars(module).get(COMPOSED_KEY) or _autotuned.get(module)
     if model is None or model.is_in_forward:
         return None
     model.before_forward(module, args, kwargs)
@@ -164,10 +164,10 @@ def _prepare_sharded(module: Any) -> None:
     module._get_fsdp_state()._lazy_init()  # noqa: SLF001 - it may move the shards to new memory
     arguments = json.loads(os.environ.get(ATTACH, "{}"))
     if (plan := plan_of(None, None)) is None:
-        from relaxc.integrations.fsdp.autotuned import choose_for_fsdp  # Only processes that train need the runtime.
+        from relaxc.integrations.fsdp.autotuned import autotune_fsdp  # Only processes that train need the runtime.
 
-        if (chosen := choose_for_fsdp(module, group, arguments)) is not None:
-            _chosen.update({part: chosen for part in module.modules() if hasattr(part, "_get_fsdp_state")})
+        if (autotuned := autotune_fsdp(module, group, arguments)) is not None:
+            _autotuned.update({part: autotuned for part in module.modules() if hasattr(part, "_get_fsdp_state")})
         return
     from relaxc.integrations.fsdp.named import ShardedModel
 

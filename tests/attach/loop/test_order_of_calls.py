@@ -8,7 +8,7 @@ from types import FrameType
 from typing import Any
 
 import loops
-from choosing import SLOW_LINK, train
+from autotuning import SLOW_LINK, train
 from folders import ROOT
 from pool import Pool
 from simulated_link import simulated_link

@@ -19,8 +19,8 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
+from autotuning import FAST_LINK, SLOW_LINK
 from cases import all_cases, pairs
-from choosing import FAST_LINK, SLOW_LINK
 from pool import Pool
 from simulated_link import simulated_link
 from torch import nn
@@ -129,7 +129,7 @@ class Way:
 
 
 @contextmanager
-def chosen(wait: float, names: set[str]) -> Iterator[Wrap]:
+def autotuned(wait: float, names: set[str]) -> Iterator[Wrap]:
     with simulated_link("ab", wait) as link:
         yield relaxc.DistributedDataParallel
         assert link.plan == ("four_bits" if wait == SLOW_LINK and not names & WITHOUT_HOOK else "allreduce"), link.lines
@@ -152,8 +152,8 @@ def with_comm_hook(_names: set[str]) -> Iterator[Wrap]:
 
 WAYS = {
     "comm_hook": Way(with_comm_hook, error=0.2, refuses=frozenset(WITHOUT_HOOK - {DELAYED})),
-    "no plan": Way(partial(chosen, FAST_LINK)),
-    "switch": Way(partial(chosen, SLOW_LINK), error=0.2, epochs=5),
+    "no plan": Way(partial(autotuned, FAST_LINK)),
+    "switch": Way(partial(autotuned, SLOW_LINK), error=0.2, epochs=5),
     "allreduce": Way(partial(named, "allreduce"), refuses=frozenset(WITHOUT_HOOK)),
     "four_bits": Way(partial(named, "four_bits"), error=0.2, refuses=frozenset(WITHOUT_HOOK)),
     "delayed": Way(partial(named, loops.LATE), error=0.01, delay=2, refuses=frozenset(WITHOUT_HOOK | UNEVEN)),

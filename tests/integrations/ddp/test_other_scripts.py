@@ -8,8 +8,8 @@ from typing import Any
 import loops
 import pytest
 import torch
+from autotuning import FAST_LINK, SLOW_LINK, assert_equal_on_all_ranks, train
 from cases import pairs, some_of
-from choosing import FAST_LINK, SLOW_LINK, assert_equal_on_all_ranks, train
 from families import FAMILIES
 from pool import Pool
 from pretended_hosts import on_host

@@ -16,8 +16,8 @@ from typing import Any
 import loops
 import pytest
 import torch
+from autotuning import FAST_LINK, SLOW_LINK, in_order
 from cases import short_or_full
-from choosing import FAST_LINK, SLOW_LINK, in_order
 from pool import Pool
 from simulated_link import TORCH, Link, simulated_link
 from torch import nn
@@ -373,7 +373,7 @@ DDP_OPTIONS: dict[str, dict[str, bool]] = {
 }
 
 
-class ChosenScript(Script):
+class AutotunedScript(Script):
     """Runs a loop with one of DDP_OPTIONS. Without a `link` it has torch's wrapper, and otherwise the run chooses."""
 
     def __init__(self, rank: int, loop: Loop, kind: str, link: Link | None) -> None:
@@ -426,7 +426,7 @@ def across_switches(rank: int, workers: int, kind: str, seeds: range) -> None:
             events += [event, ("uneven", 2)] if kind == "join" and event[0] == "evaluate_average" else [event]
         loop = replace(loop, events=[*events, *[("uneven", 3)] * (kind == "join"), ("idle", IDLE_STEPS)])
         with simulated_link("ab", SLOW_LINK, computing={} if seed % 2 else {"four_bits": 2 * SLOW_LINK}) as link:
-            wanted, found = ChosenScript(rank, loop, kind, None), ChosenScript(rank, loop, kind, link)
+            wanted, found = AutotunedScript(rank, loop, kind, None), AutotunedScript(rank, loop, kind, link)
             link.wait = FAST_LINK
             found.idle(2 * IDLE_STEPS)
         assert in_order(found.plans)[:3] == [TORCH, "four_bits", TORCH], (seed, link.lines)

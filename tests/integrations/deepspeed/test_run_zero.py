@@ -36,7 +36,7 @@ REFUSED = {
     "train_1_bf16_f32sums": "grad_accum_dtype",
     "part_3": "safe_get_local_grad",
 }
-CHOICES = ("choose_2_wide_adam_offload", "choose_3_wide_adam", "choose_1_wide_adam_fails")
+AUTOTUNED = ("autotune_2_wide_adam_offload", "autotune_3_wide_adam", "autotune_1_wide_adam_fails")
 COUNTS = tuple(f"count_{stage}_wide_adam{dtype}" for stage in (1, 2, 3) for dtype in ("", "_bf16"))
 LAUNCHES = (
     AGAINST_DEEPSPEED[:14],
@@ -211,9 +211,9 @@ def test_selectors_see_the_name_and_the_shape_of_a_parameter(tmp_path: Path) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("case", CHOICES[:2])
+@pytest.mark.parametrize("case", AUTOTUNED[:2])
 def test_without_a_spec_the_run_tries_a_plan_and_goes_back_when_the_link_recovers(case: str) -> None:
-    found = run("--shards host", *CHOICES, script="choice")[case]
+    found = run("--shards host", *AUTOTUNED, script="autotuned")[case]
     assert (found["on_slow_link"], found["plan"]) == ("three_bits", "allreduce"), found["log"]
     assert found["plans"][0] == found["plans"][-1] == "torch's all-reduce" and "three_bits" in found["plans"]
     assert found["last"]["are_equal"] and found["last"]["losses"][-1] < 0.1
@@ -231,7 +231,7 @@ def test_tensor_and_sequence_parallelism_are_refused(kind: str) -> None:
 
 @pytest.mark.slow
 def test_the_replicas_stay_equal_if_a_chosen_plan_returns_wrong_means() -> None:
-    found = run("--shards host", *CHOICES, script="choice")[CHOICES[2]]
+    found = run("--shards host", *AUTOTUNED, script="autotuned")[AUTOTUNED[2]]
     assert found["on_slow_link"] == "allreduce" and found["last"]["are_equal"], found["log"]
     assert "far from the exact mean" in found["log"]
 

@@ -10,7 +10,7 @@ from typing import Any
 import loops
 import torch
 import torch.distributed as dist
-from choosing import SLOW_LINK
+from autotuning import SLOW_LINK
 from pool import Pool
 from simulated_link import simulated_link
 from torch import nn

@@ -3,7 +3,7 @@
 import lightning
 import torch
 import torch.distributed as dist
-from choosing import FAST_LINK, SLOW_LINK, assert_equal_on_all_ranks, in_order
+from autotuning import FAST_LINK, SLOW_LINK, assert_equal_on_all_ranks, in_order
 from simulated_link import simulated_link
 from torch import nn
 from torch.utils.data import DataLoader

@@ -262,12 +262,12 @@ def checkpoint():
     return found
 
 
-def has_chosen_plan(model):
+def has_autotuned_plan(model):
     from relaxc.integrations.ddp.wrapper import model_of
-    from relaxc.integrations.fsdp.patch import _chosen
+    from relaxc.integrations.fsdp.patch import _autotuned
 
-    if model in _chosen:
-        return _chosen[model].precision is not None
+    if model in _autotuned:
+        return _autotuned[model].precision is not None
     return model_of(replicate.state(model)._ddp).is_attached
 
 
@@ -276,7 +276,7 @@ def until_switch(model):
     optimizer, losses, plans = torch.optim.AdamW(model.parameters(), lr=1e-4), [], []
     while len(plans) < 8 or plans[-8] == plans[0]:
         train(model, steps=[len(plans)], optimizer=optimizer)
-        plans.append(has_chosen_plan(model))
+        plans.append(has_autotuned_plan(model))
         with torch.no_grad():
             losses.append(loss_of(model, batch(99, rank=0)).item())
     return {"bits": report(model)["bits"], "losses": losses, "plans": of_all_ranks(plans)}

@@ -16,7 +16,7 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
-from choosing import in_order
+from autotuning import in_order
 from pool import Pool
 from pretended_hosts import on_host
 from simulated_link import Link, simulated_link
@@ -27,7 +27,7 @@ from torch.distributed.fsdp._fully_shard import _fully_shard
 from waiting import drain, until, while_waiting
 
 import relaxc
-from relaxc.autotune import search, tuner
+from relaxc.autotune import preparer, tuner
 from relaxc.autotune.builds import PlanBuild
 from relaxc.autotune.memory import MemoryMeter
 from relaxc.autotune.times import StepSample, merge_samples
@@ -44,8 +44,8 @@ COMPUTING, EXCHANGE = 0.03, 0.02
 """The seconds that the stand-in takes for the passes of a step, and for a kernel of NCCL."""
 
 
-def the_chooser() -> tuner.Chooser:
-    return tuner._choosers[dist.group.WORLD]
+def the_autotuner() -> tuner.Autotuner:
+    return tuner._autotuners[dist.group.WORLD]
 
 
 class Training:
@@ -75,7 +75,7 @@ class Training:
         """Train until the run has tried and kept this plan. The times are invented, so the steps for this are limited."""
         for _ in range(100):
             self.train()
-            if link.plan == plan and the_chooser()._policy.trial is None:
+            if link.plan == plan and the_autotuner()._policy.trial is None:
                 return
         raise AssertionError(link.lines)
 
@@ -104,7 +104,7 @@ def fsdp(module: nn.Module, device: torch.device, is_torch: bool = False) -> nn.
 def run_ahead(_rank: int, _workers: int, wrap: Callable, wait: float) -> None:
     device, waits = gpu.use_nccl(), []
     endless_build = SimpleNamespace(is_ready=False, error="", dtypes={"f32"})
-    builds = patch.object(search, "PlanBuild", return_value=endless_build)
+    builds = patch.object(preparer, "PlanBuild", return_value=endless_build)
     with simulated_link("ab", wait), builds as build:
         tensors = []
         for is_torch in (True, False):
@@ -140,12 +140,12 @@ def timed_model() -> nn.Module:
 
 def time_torchs_steps(rank: int, _workers: int, wrap: Callable) -> list[StepSample]:
     device = gpu.use_nccl()
-    with on_host("ab", rank), patch.object(tuner.Chooser, "_decide"):
+    with on_host("ab", rank), patch.object(tuner.Autotuner, "_decide"):
         training = Training(wrap(timed_model(), device), device)
         training.train(12)  # DDP waits for the GPU in its first ten steps.
         with gpu.settings(nccl_latency_us=round(1e6 * EXCHANGE)), gpu.held_back():
             training.launch(5)
-        return the_chooser().timer.samples()[-3:]  # In the first step, the ranks wait for each other.
+        return the_autotuner().timer.samples()[-3:]  # In the first step, the ranks wait for each other.
 
 
 @gpu.only_stand_in
@@ -217,7 +217,7 @@ def there_and_back(training: Training, link: Link, name: str) -> str:
     """Let the link fall and recover, and return the transport of the plan."""
     link.wait = SLOW
     training.train_until_kept(link, name)
-    used = the_chooser()._workers[0].connection.transport.name
+    used = the_autotuner()._workers[0].connection.transport.name
     link.wait = FAST
     training.train_until_kept(link, "allreduce")
     assert [plan.plan for plan in link.account().plans][1:-1] == [name], link.lines
@@ -264,10 +264,10 @@ def switch_with_real_build(rank: int, _workers: int, fails: bool) -> tuple[list[
     device = gpu.use_nccl()
     error = RuntimeError("NCCL error: out of memory")
     failure = patch.object(transport, "_make_group", side_effect=error) if fails and rank == 1 else nullcontext()
-    with simulated_link("ab", SLOW) as link, patch.object(search, "PlanBuild", PlanBuild):
+    with simulated_link("ab", SLOW) as link, patch.object(preparer, "PlanBuild", PlanBuild):
         training = Training(ddp(loops.mlp(), device), device)
         with failure:
-            until(lambda: training.train() or training.model.is_attached or the_chooser()._next_report == math.inf)
+            until(lambda: training.train() or training.model.is_attached or the_autotuner()._next_report == math.inf)
         assert training.model.is_attached != fails
         assert fails or training.model.plan.manifest.architectures
         training.train(3)

@@ -16,15 +16,15 @@ SLOWER_FACTOR = 3
 """The run picks a plan anew if, during a build, the wait grows or the computing time shrinks by this factor."""
 
 
-class Search:
+class TrialPreparer:
     """Runs the builds of this process.
 
-    `wanted` is the plan that the run waits for, and `times` has the step times for which the policy has picked it.
+    `proposal` is the plan that the run waits for, and `times` has the step times for which the policy has picked it.
     Both are None while the run wants no plan.
     """
 
     def __init__(self, device: torch.device) -> None:
-        self.wanted: Estimate | None = None
+        self.proposal: Estimate | None = None
         self.times: TypicalStep | None = None
         self.connecting: Candidate | None = None
         """The plan that all processes have built, and that the models connect now."""
@@ -37,7 +37,7 @@ class Search:
     @property
     def precision(self) -> Candidate | None:
         """The plan that the run builds or connects."""
-        return self.connecting or (None if self.wanted is None else self.wanted.candidate)
+        return self.connecting or (None if self.proposal is None else self.proposal.candidate)
 
     @property
     def is_active(self) -> bool:
@@ -48,13 +48,13 @@ class Search:
         """The spec whose build the run waits for, on this host or on another."""
         return self.precision.spec if self.precision is not None and self.connecting is None else None
 
-    def start(self, wanted: Estimate, times: TypicalStep, dtypes: set[str]) -> None:
+    def start(self, proposal: Estimate, times: TypicalStep, dtypes: set[str]) -> None:
         """Build a plan for parameters of `dtypes`, unless its build has begun. End any other running build."""
-        assert wanted.candidate is not None
-        if self.wanted is None:  # During a search, the builds themselves would make the cores look busy.
+        assert proposal.candidate is not None
+        if self.proposal is None:  # During a search, the builds themselves would make the cores look busy.
             self._is_idle = self._cores.are_enough()
-        self.wanted, self.times = wanted, times
-        spec = wanted.candidate.spec
+        self.proposal, self.times = proposal, times
+        spec = proposal.candidate.spec
         self._builds = {
             name: build
             for name, build in self._builds.items()
@@ -65,7 +65,7 @@ class Search:
 
     def stop(self) -> None:
         """Forget the wanted plan, and end its build. The plans that are ready stay."""
-        self.wanted = self.times = self.connecting = None
+        self.proposal = self.times = self.connecting = None
         self._builds = {spec: build for spec, build in self._builds.items() if build.is_ready}
 
     def is_stale(self, times: TypicalStep) -> bool:

@@ -1,4 +1,4 @@
-"""Trains the loops of engines.py on a link with invented times, which is slow at first and then fast: choice.py CASE...
+"""Trains the loops of engines.py on a link with invented times, which is slow and then fast: autotuned.py CASE...
 
 With the word "fails", the plan returns zeros on one rank.
 """
@@ -20,7 +20,7 @@ def finish_with_zeros(worker, finish=Worker.finish):
     return created
 
 
-def choose(stage, words):
+def autotune(stage, words):
     with simulated_link("aabb", wait=10.0, plans=["three_bits"]) as link:
         engine = engines.start(stage, words)
         fails = "fails" in words and dist.get_rank() == 3
@@ -39,5 +39,5 @@ def choose(stage, words):
         }  # fmt: skip
 
 
-engines.choose = choose
+engines.autotune = autotune
 engines.main()
