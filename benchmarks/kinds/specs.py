@@ -1,9 +1,9 @@
 """The specs of the library that this benchmark measures."""
 
-from relaxc.predict.cost_model import PRECISIONS
+from relaxc.predict.cost_model import CANDIDATES
 from relaxc.predict.efficiency import ALONE
 
-DEFAULT = {candidate.spec: candidate.change for candidate in PRECISIONS}
+DEFAULT = {candidate.spec: candidate.change for candidate in CANDIDATES}
 """The plans that a run without a spec chooses from, each with its difference from DDP."""
 RECOMMENDED = {
     "late_updates": "each worker steps with its own gradient, and the updates are averaged in 2 bits, every 2 steps "

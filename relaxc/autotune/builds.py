@@ -23,7 +23,7 @@ from relaxc.build.runtime_library import TorchFlags, build_runtime, find_cached_
 from relaxc.errors import BuildError, RelaxError
 from relaxc.plan.manifest import decode
 from relaxc.plan.parameters import ITEM_BYTES
-from relaxc.predict.cost_model import PRECISIONS
+from relaxc.predict.cost_model import CANDIDATES
 
 if TYPE_CHECKING:
     import torch
@@ -160,5 +160,5 @@ def build_default_plans() -> None:
 
     The build runs in this process. Call it before a timed run, which would otherwise stay with DDP during the build.
     """
-    for precision in PRECISIONS:
-        build(BuildRequest(precision.spec, dtypes=("f32",), architectures=(), torch=torch_flags()))
+    for candidate in CANDIDATES:
+        build(BuildRequest(candidate.spec, dtypes=("f32",), architectures=(), torch=torch_flags()))

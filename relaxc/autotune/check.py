@@ -26,14 +26,14 @@ LARGEST_GROWTH = 4
 class CheckedWorker:
     """Hands the gradients to `worker`, and keeps a sample of them. `group` is the script's group of the replicas."""
 
-    def __init__(self, worker: Worker, precision: Candidate, group: dist.ProcessGroup) -> None:
+    def __init__(self, worker: Worker, candidate: Candidate, group: dist.ProcessGroup) -> None:
         self._worker = worker
         self._group = group
         self._numbers = {id(tensor): number for number, tensor in enumerate(worker.checked.parameters.tensors)}
         self._device = worker.checked.parameters.device
         parameters = [parameter for parameter in worker.checked.parameters.parameters if parameter.elements]
         sampled = parameters and random.Random(0).choices(parameters, [p.elements for p in parameters], k=BLOCKS)
-        bits = {p.number: 8 * precision.bytes_of(p) / p.elements for p in sampled}
+        bits = {p.number: 8 * candidate.bytes_of(p) / p.elements for p in sampled}
         self._rows = {number: row for row, number in enumerate(bits)}
         limits = [max(ERROR_FACTOR / 2**each, SMALLEST_LIMIT) for each in bits.values()]
         self._limits = torch.tensor(limits, dtype=torch.float64, device="cpu").unsqueeze(1)

@@ -6,7 +6,7 @@ import logging
 
 import torch.distributed as dist
 
-from relaxc.autotune.policy import Precision, Trial
+from relaxc.autotune.policy import Trial
 from relaxc.autotune.summary import Account
 from relaxc.autotune.times import TypicalStep
 from relaxc.base.log import logger
@@ -28,8 +28,8 @@ class DecisionLog:
         self.reason = ""
         """The last line that has explained a decision."""
 
-    def name_of(self, precision: Precision) -> str:
-        return self.torch_name if precision is None else precision.spec
+    def name_of(self, candidate: Candidate | None) -> str:
+        return self.torch_name if candidate is None else candidate.spec
 
     def _say(self, line: str, level: int = logging.INFO, once: str = "") -> None:
         """Log a line on rank 0. If `once` names a topic, only the first line of this topic is logged."""
@@ -60,8 +60,8 @@ class DecisionLog:
         level = logging.WARNING if has_plan else logging.INFO
         self._decide(f"the run {verb} {self.torch_name}, since {reason}", level, stays=not has_plan, once=reason)
 
-    def too_little_memory(self, precision: Candidate, missing: int, remedies: list[str]) -> None:
-        line = f"the run can't try {precision.spec}, which needs {format_bytes(missing)} more memory than is free"
+    def too_little_memory(self, candidate: Candidate, missing: int, remedies: list[str]) -> None:
+        line = f"the run can't try {candidate.spec}, which needs {format_bytes(missing)} more memory than is free"
         line += f". To make room, {', or '.join(reversed(remedies))}"
         self._decide(line, logging.WARNING, stays=True, once="memory")
 
@@ -73,47 +73,47 @@ class DecisionLog:
 
     # --- trials
 
-    def build_running(self, spec: str | None, running: Precision) -> None:
+    def build_running(self, spec: str | None, running: Candidate | None) -> None:
         """Log the build of `spec` once, and record it in the account. `spec` is None if no build runs."""
         self._account.unfinished_build = spec
         if spec is not None:
             line = f"the run builds {spec} in the background, and goes on with {self.name_of(running)} meanwhile"
             self._say(f"{line}. The first build on a machine can take minutes", once=f"build of {spec}")
 
-    def coarser_trial(self, precision: Candidate, times: TypicalStep, step: int) -> None:
+    def coarser_trial(self, candidate: Candidate, times: TypicalStep, step: int) -> None:
         self._has_tried = True
-        self._decide(f"step {step}: {times}, so the run switches to {precision.spec} for a trial: {precision.change}")
+        self._decide(f"step {step}: {times}, so the run switches to {candidate.spec} for a trial: {candidate.change}")
 
-    def earlier_trial(self, precision: Precision, times: TypicalStep, step: int) -> None:
-        self._decide(f"step {step}: {times}, so the run tries {self.name_of(precision)} again")
+    def earlier_trial(self, candidate: Candidate | None, times: TypicalStep, step: int) -> None:
+        self._decide(f"step {step}: {times}, so the run tries {self.name_of(candidate)} again")
 
     def trial_ended(
-        self, trial: Trial, times: TypicalStep, last: Precision, is_kept: bool, suits_named_spec: bool
+        self, trial: Trial, times: TypicalStep, last: Candidate | None, is_kept: bool, suits_named_spec: bool
     ) -> None:
         """Log the result of a trial. With `suits_named_spec`, the script could also train with the plan as a named spec."""
-        name, last_name = self.name_of(trial.precision), self.name_of(last)
+        name, last_name = self.name_of(trial.candidate), self.name_of(last)
         now, before = format_seconds(times.step), format_seconds(trial.before.step)
         comparison = f"a step takes {now} with {name}, and took {before} with {last_name}"
         if is_kept:
             option = (
                 f". Add `--spec {name}` to repeat this choice"
-                if trial.precision is not None and suits_named_spec
+                if trial.candidate is not None and suits_named_spec
                 else ""
             )
             self._decide(f"the run keeps {name}: {comparison}{option}", stays=True)
             return
-        if times.step < trial.before.step and (efficiency := efficiency_of(trial.precision)) < 1:
+        if times.step < trial.before.step and (efficiency := efficiency_of(trial.candidate)) < 1:
             comparison += f". This gain is too small for a plan with a median efficiency of {efficiency:.2f}"
         self._decide(f"the run goes back to {last_name}: {comparison}")
 
-    def trial_unchecked(self, precision: Precision, pause: int) -> None:
+    def trial_unchecked(self, candidate: Candidate | None, pause: int) -> None:
         line = (
             f"the run goes back to {self.torch_name} for at least {pause} steps, since each step of the trial had a "
-            f"gradient that isn't finite. {self.name_of(precision)} turns the whole block of such an element into NaN. "
+            f"gradient that isn't finite. {self.name_of(candidate)} turns the whole block of such an element into NaN. "
             "If the script replaces single elements, use `--spec bf16`"
         )
         self._decide(line, logging.WARNING)
 
-    def ruled_out(self, precision: Precision, reason: str, following: Precision) -> None:
-        line = f"{self.name_of(precision)} is ruled out, and the run goes on with {self.name_of(following)}: {reason}"
+    def ruled_out(self, candidate: Candidate | None, reason: str, following: Candidate | None) -> None:
+        line = f"{self.name_of(candidate)} is ruled out, and the run goes on with {self.name_of(following)}: {reason}"
         self._decide(line, logging.WARNING, stays=True)

@@ -19,7 +19,6 @@ from relaxc.attach.plan import Plan
 from relaxc.attach.start import start_worker
 from relaxc.autotune import memory
 from relaxc.autotune.check import CheckedWorker
-from relaxc.autotune.policy import Precision
 from relaxc.autotune.traffic import ReplicaLayout, device_for, find_layout, merge_alike
 from relaxc.comm.failure import reason_of
 from relaxc.comm.replicas import Replicas
@@ -61,9 +60,9 @@ class AutotunedModel:
         """The changes that leave more memory for a plan, as words for the log."""
         if parameters.device.type != "cpu" and arguments.get("transport") != "nccl":  # NCCL can't send host memory.
             self.memory_remedies.append("keep the plan in host memory with `relaxc run --offload`")
-        self.precision: Precision = None
+        self.candidate: Candidate | None = None
         """The plan that the next exchange runs."""
-        self.agreed: set[Precision] = set()
+        self.agreed: set[Candidate | None] = set()
         """The plans that have connected on all processes."""
         self._workers: dict[Candidate, Worker] = {}
         self._failures: dict[Candidate, str] = {}
@@ -104,26 +103,26 @@ class AutotunedModel:
             )
         return self._needed_bytes[key]
 
-    def worker_of(self, precision: Precision) -> Worker | None:
+    def worker_of(self, candidate: Candidate | None) -> Worker | None:
         """Return the worker of a plan, if it has connected."""
-        return None if precision is None else self._workers.get(precision)
+        return None if candidate is None else self._workers.get(candidate)
 
-    def failure_of(self, precision: Candidate) -> str:
+    def failure_of(self, candidate: Candidate) -> str:
         """Return why a plan could not connect, or an empty string."""
-        return self._failures.get(precision, "")
+        return self._failures.get(candidate, "")
 
-    def connect(self, precision: Candidate, plan: Plan, seconds: float) -> None:
+    def connect(self, candidate: Candidate, plan: Plan, seconds: float) -> None:
         """Connect a plan, unless that has been tried. `seconds` limits each wait for another process. Collective."""
-        if precision in self._workers or precision in self._failures:
+        if candidate in self._workers or candidate in self._failures:
             return
         self._wait_for_device()
         # This call is a barrier, so a process that is only late doesn't count as a failed connection.
         Replicas(self.group, device_for(self.group, self.parameters.device)).gather([0])
         options = self.arguments | {"group": self.group, "sample": self._observed_order(), "connect_seconds": seconds}
         try:
-            self._workers[precision] = _start(plan, self.parameters, **options)
+            self._workers[candidate] = _start(plan, self.parameters, **options)
         except Exception as error:  # noqa: BLE001 - the run goes on without the plan
-            self._failures[precision] = f"a plan can't connect: {reason_of(error)}"
+            self._failures[candidate] = f"a plan can't connect: {reason_of(error)}"
 
     def _wait_for_device(self) -> None:
         """Wait for all kernels. Making or ending an NCCL communicator can deadlock with the kernels of another one."""
@@ -137,30 +136,30 @@ class AutotunedModel:
         uses = {name: WeightUse(place / len(order), 1 - place / len(order)) for place, name in enumerate(order)}
         return ModelTrace(uses, is_observed=True)
 
-    def switch(self, precision: Precision, is_checked: bool = False) -> None:
+    def switch(self, candidate: Candidate | None, is_checked: bool = False) -> None:
         """Let the next exchanges run a plan, if it has connected on all processes, or else torch's exchange."""
-        precision = precision if precision in self.agreed else None
-        worker = self.worker_of(precision)
-        if precision != self.precision or is_checked != (self._check is not None):
-            self._check = CheckedWorker(worker, precision, self.group) if precision and worker and is_checked else None
+        candidate = candidate if candidate in self.agreed else None
+        worker = self.worker_of(candidate)
+        if candidate != self.candidate or is_checked != (self._check is not None):
+            self._check = CheckedWorker(worker, candidate, self.group) if candidate and worker and is_checked else None
         if worker is not None:
             worker.progress.iterations = self.adapter.ended_exchanges
-        self.precision = precision
+        self.candidate = candidate
         self.adapter.worker = self.averager
 
     @property
     def averager(self) -> CheckedWorker | Worker | None:
         """The object that gets the gradients of the next exchange."""
-        return self._check or self.worker_of(self.precision)
+        return self._check or self.worker_of(self.candidate)
 
-    def close_plans(self, but: Collection[Precision] = ()) -> None:
+    def close_plans(self, but: Collection[Candidate | None] = ()) -> None:
         """Close all plans, except for the model's current plan and the plans in `but`. Collective."""
-        self._failures = {precision: failure for precision, failure in self._failures.items() if precision in but}
-        for precision in [each for each in self._workers if each != self.precision and each not in but]:
-            self.agreed.discard(precision)
+        self._failures = {candidate: failure for candidate, failure in self._failures.items() if candidate in but}
+        for candidate in [each for each in self._workers if each != self.candidate and each not in but]:
+            self.agreed.discard(candidate)
             self._wait_for_device()
             with suppress(RelaxError):  # If a process is lost, the next exchange raises the error.
-                self._workers.pop(precision).detach()
+                self._workers.pop(candidate).detach()
 
     @property
     def is_unchecked(self) -> bool:

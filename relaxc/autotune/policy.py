@@ -9,6 +9,7 @@ another plan:
                       recovered, or after many steps that hardly wait. It is kept unless it is notably slower.
 
 A plan that can't be built or connected is *ruled out* until the next `reset`.
+In this package, a `candidate` is one of CANDIDATES, or None for torch's own exchange.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from typing import NamedTuple
 
 from relaxc.autotune.times import SAMPLES, TypicalStep
 from relaxc.predict.cost_model import (
+    CANDIDATES,
     NOTABLE_FACTOR,
-    PRECISIONS,
     TOLERANCE,
     Candidate,
     Estimate,
@@ -42,15 +43,12 @@ STEPS_BEFORE_RETRY = 1000
 """A run that hardly waits tries the earlier plan again after the duration of this many steps of the earlier plan. These
 trials take about 1 % of the time, and detect a recovery of the link that the measurements have missed."""
 
-Precision = Candidate | None
-"""One of PRECISIONS, or None for torch's own exchange."""
-
 
 @dataclass
 class KeptPlan:
     """A plan that the run has kept."""
 
-    precision: Precision
+    candidate: Candidate | None
     times: TypicalStep | None = None
     """The times when the plan was last found to be faster than the earlier plan. None for torch's own exchange."""
     gain: float = 1.0
@@ -60,13 +58,13 @@ class KeptPlan:
 class Trial(NamedTuple):
     """A plan that the run measures now, and the times of the last kept plan."""
 
-    precision: Precision
+    candidate: Candidate | None
     before: TypicalStep
     predicted_step: float | None = None
 
 
 class Policy:
-    """Holds the state of the choice. `precision` is the plan that the run must have now."""
+    """Holds the state of the choice. `candidate` is the plan that the run must have now."""
 
     def __init__(self) -> None:
         self.reset()
@@ -75,28 +73,28 @@ class Policy:
         """Return to torch's own exchange, and forget all measurements."""
         self.trial: Trial | None = None
         self._kept = [KeptPlan(None)]
-        self._ruled_out: set[Precision] = set()
-        self._barred: dict[Precision, float] = {}
+        self._ruled_out: set[Candidate | None] = set()
+        self._barred: dict[Candidate | None, float] = {}
         """The plans whose trial has failed, each with its measured time to a loss."""
         self._steps_before_return = STEPS_BEFORE_RETURN
 
     @property
-    def precision(self) -> Precision:
-        return self.kept if self.trial is None else self.trial.precision
+    def candidate(self) -> Candidate | None:
+        return self.kept if self.trial is None else self.trial.candidate
 
     @property
-    def kept(self) -> Precision:
-        return self._kept[-1].precision
+    def kept(self) -> Candidate | None:
+        return self._kept[-1].candidate
 
     @property
-    def earlier(self) -> Precision:
+    def earlier(self) -> Candidate | None:
         """The plan that the run has kept before its present plan. None is torch's exchange, or no earlier plan."""
-        return self._kept[-2:][0].precision
+        return self._kept[-2:][0].candidate
 
-    def rule_out(self, precision: Precision) -> None:
+    def rule_out(self, candidate: Candidate | None) -> None:
         """Exclude a plan that doesn't run, until the next `reset`."""
-        self._ruled_out.add(precision)
-        self._kept = [kept for kept in self._kept if kept.precision != precision]
+        self._ruled_out.add(candidate)
+        self._kept = [kept for kept in self._kept if kept.candidate != candidate]
 
     def time_to_loss(self, times: TypicalStep) -> float:
         """Return the time to a loss of the kept plan, whose steps have the `times`."""
@@ -113,7 +111,7 @@ class Policy:
         return best(faster) if faster else None
 
     def _coarser(self) -> tuple[Candidate, ...]:
-        return PRECISIONS if self.kept is None else PRECISIONS[PRECISIONS.index(self.kept) + 1 :]
+        return CANDIDATES if self.kept is None else CANDIDATES[CANDIDATES.index(self.kept) + 1 :]
 
     # --- earlier plans
 
@@ -139,22 +137,22 @@ class Policy:
         """Judge the trial by its measured `times`, and return whether its plan is kept."""
         assert self.trial is not None
         trial, self.trial = self.trial, None
-        judge = self._judge_coarser if trial.precision in self._coarser() else self._judge_earlier
+        judge = self._judge_coarser if trial.candidate in self._coarser() else self._judge_earlier
         return judge(trial, times)
 
     def _judge_coarser(self, trial: Trial, times: TypicalStep) -> bool:
         # The computing may have become faster during the trial, for example through a warm cache. So the plan gets
         # credit for at most the time that a step has waited before the trial.
         to_beat = min(trial.before.step, times.computing + trial.before.waiting) / efficiency_of(self.kept)
-        time_to_loss = times.step / efficiency_of(trial.precision)
+        time_to_loss = times.step / efficiency_of(trial.candidate)
         if (1 + TOLERANCE) * time_to_loss <= to_beat:
-            self._kept.append(KeptPlan(trial.precision, times, trial.before.step / times.step))
+            self._kept.append(KeptPlan(trial.candidate, times, trial.before.step / times.step))
             return True
-        self._barred[trial.precision] = max(time_to_loss, self.time_to_loss(trial.before))
+        self._barred[trial.candidate] = max(time_to_loss, self.time_to_loss(trial.before))
         return False
 
     def _judge_earlier(self, trial: Trial, times: TypicalStep) -> bool:
-        if times.step / efficiency_of(trial.precision) <= NOTABLE_FACTOR * self.time_to_loss(trial.before):
+        if times.step / efficiency_of(trial.candidate) <= NOTABLE_FACTOR * self.time_to_loss(trial.before):
             self._kept.pop()
             return True
         self._kept[-1].times = trial.before

@@ -35,18 +35,18 @@ class TrialPreparer:
         self._builds: dict[str, PlanBuild] = {}
 
     @property
-    def precision(self) -> Candidate | None:
+    def candidate(self) -> Candidate | None:
         """The plan that the run builds or connects."""
         return self.connecting or (None if self.proposal is None else self.proposal.candidate)
 
     @property
     def is_active(self) -> bool:
-        return self.precision is not None
+        return self.candidate is not None
 
     @property
     def building(self) -> str | None:
         """The spec whose build the run waits for, on this host or on another."""
-        return self.precision.spec if self.precision is not None and self.connecting is None else None
+        return self.candidate.spec if self.candidate is not None and self.connecting is None else None
 
     def start(self, proposal: Estimate, times: TypicalStep, dtypes: set[str]) -> None:
         """Build a plan for parameters of `dtypes`, unless its build has begun. End any other running build."""
@@ -88,8 +88,8 @@ class TrialPreparer:
         error = next((build.error for build in self._builds.values() if build.error), "")
         return error and f"host {socket.gethostname()} can't build a plan: {error}"
 
-    def plan(self, precision: Candidate) -> Plan:
+    def plan(self, candidate: Candidate) -> Plan:
         """Return a plan that has been built."""
-        plan = self._builds[precision.spec].plan
+        plan = self._builds[candidate.spec].plan
         assert plan is not None
         return plan

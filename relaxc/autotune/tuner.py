@@ -27,7 +27,7 @@ import torch.distributed as dist
 
 from relaxc.autotune import memory
 from relaxc.autotune.messages import DecisionLog
-from relaxc.autotune.policy import TRIAL_STEPS, Policy, Precision, is_communication_bound
+from relaxc.autotune.policy import TRIAL_STEPS, Policy, is_communication_bound
 from relaxc.autotune.preparer import TrialPreparer
 from relaxc.autotune.reports import ReportError, Reports, StepReport, steps_until_read, steps_until_report
 from relaxc.autotune.summary import Account, PlanPeriod
@@ -36,7 +36,7 @@ from relaxc.autotune.times import SAMPLES, TypicalStep, typical_step
 from relaxc.autotune.traffic import ExchangeSize, merge_alike
 from relaxc.base.torch_compat.distributed import default_group
 from relaxc.comm.failure_detector import machine
-from relaxc.predict.cost_model import Workload, added_kernel_seconds, much_faster_local_steps
+from relaxc.predict.cost_model import Candidate, Workload, added_kernel_seconds, much_faster_local_steps
 from relaxc.worker.worker import Worker
 
 if TYPE_CHECKING:
@@ -107,7 +107,7 @@ class Autotuner:
 
     @property
     def _workers(self) -> list[Worker]:
-        return [worker for model in self._models if (worker := model.worker_of(self._policy.precision))]
+        return [worker for model in self._models if (worker := model.worker_of(self._policy.candidate))]
 
     def restart(self, model: AutotunedModel) -> None:
         """Go back to torch's own exchange, and choose anew. All processes call this between the same two exchanges."""
@@ -119,7 +119,7 @@ class Autotuner:
 
     def stop(self, reason: str) -> None:
         """Go back to torch's own exchange, and stop choosing."""
-        has_plan = self._policy.precision is not None
+        has_plan = self._policy.candidate is not None
         self._log.stopped(reason, has_plan)
         self._policy.reset()
         self.preparer.stop()
@@ -129,8 +129,8 @@ class Autotuner:
 
     def _begin_period(self) -> None:
         """Begin to measure the policy's plan."""
-        precision, trial = self._policy.precision, self._policy.trial
-        period = PlanPeriod(self._log.name_of(precision), self._log.reason, is_torch=precision is None)
+        candidate, trial = self._policy.candidate, self._policy.trial
+        period = PlanPeriod(self._log.name_of(candidate), self._log.reason, is_torch=candidate is None)
         if trial is not None:
             period.predicted_step = trial.predicted_step
             period.torch_step = trial.before.step if self._policy.kept is None else None
@@ -163,7 +163,7 @@ class Autotuner:
             self._receive_report()
             self._update(model)
         self._restart_if_without_plan(model, trained)
-        self._log.build_running(self.preparer.building, self._policy.precision)
+        self._log.build_running(self.preparer.building, self._policy.candidate)
         if ends_step:
             for each in self._trained.values():
                 each.exchanges_in_step = 0
@@ -195,16 +195,16 @@ class Autotuner:
     def _update(self, model: AutotunedModel) -> None:
         """Give only this model the policy's plan, since the exchange of another model may still be in flight."""
         policy, preparer = self._policy, self.preparer
-        model.close_plans(but={policy.precision, policy.kept, preparer.connecting})
+        model.close_plans(but={policy.candidate, policy.kept, preparer.connecting})
         if preparer.connecting is not None:
             per_process = SECONDS_PER_PROCESS + LATENCIES_PER_PROCESS * self._last.latency
             seconds = CONNECT_SECONDS + dist.get_world_size() * per_process
             model.connect(preparer.connecting, preparer.plan(preparer.connecting), seconds)
-        model.switch(policy.precision, is_checked=policy.trial is not None)
+        model.switch(policy.candidate, is_checked=policy.trial is not None)
 
     def _restart_if_without_plan(self, model: AutotunedModel, trained: _ModelCounters) -> None:
         """Choose anew if a model that was idle at the switch has trained for long without the policy's plan."""
-        lacks_plan = model.precision != self._policy.precision
+        lacks_plan = model.candidate != self._policy.candidate
         trained.exchanges_without_plan = trained.exchanges_without_plan + 1 if lacks_plan else 0
         if trained.exchanges_without_plan > IDLE_EXCHANGES:
             self.restart(model)
@@ -238,7 +238,7 @@ class Autotuner:
         return StepReport(
             samples=self.timer.samples(),
             size=self._exchange_size() if dist.get_rank() == 0 else None,
-            missing_memory=self._missing_memory(self.preparer.precision or self._policy.earlier),
+            missing_memory=self._missing_memory(self.preparer.candidate or self._policy.earlier),
             obstacle=next(filter(None, (model.obstacle for model in models)), ""),
             failure=next(filter(None, failures), ""),
             is_unchecked=any(model.is_unchecked for model in models),
@@ -254,23 +254,23 @@ class Autotuner:
         has_gpu_kernels = all(m.parameters.device.type == "cuda" and not m.arguments.get("offload") for m in exchanged)
         return ExchangeSize(list(parameters), torch_bytes, layout.shards, layout.hosts, has_gpu_kernels)
 
-    def _missing_memory(self, precision: Precision) -> int:
+    def _missing_memory(self, candidate: Candidate | None) -> int:
         """Return the bytes that a plan would lack if it connected now. Its size is known once it is built."""
-        if precision is None or precision.spec not in self.preparer.built:
+        if candidate is None or candidate.spec not in self.preparer.built:
             return 0
-        needed = sum(model.needed_bytes(self.preparer.plan(precision)) for model in self._models)
+        needed = sum(model.needed_bytes(self.preparer.plan(candidate)) for model in self._models)
         return self._memory.missing_bytes(needed, self._last.machines.get(machine(), 1))
 
     def _read(self, report: StepReport) -> None:
-        if reason := report.obstacle or (report.failure if self._policy.precision is None else ""):
+        if reason := report.obstacle or (report.failure if self._policy.candidate is None else ""):
             self.stop(reason)
         elif (times := typical_step(report.samples)) is not None:
-            self._last, precision = report, self._policy.precision
+            self._last, candidate = report, self._policy.candidate
             if report.is_unchecked and times.steps >= TRIAL_STEPS:
                 self._leave_unchecked_plan()
                 return
             self._decide(report, times)
-            if self._policy.precision != precision:
+            if self._policy.candidate != candidate:
                 self._begin_period()
             elif self._policy.trial is None:
                 self._next_report = self._steps + steps_until_report(report, times, self.preparer.is_active)
@@ -285,9 +285,9 @@ class Autotuner:
                 self._log.trial_ended(trial, times, last, is_kept := policy.end_trial(times), suits_named_spec)
                 if is_kept:
                     self._suggest_local_steps(report, times)
-        elif report.failure and preparer.precision is not None:
-            policy.rule_out(preparer.precision)
-            self._log.ruled_out(preparer.precision, report.failure, policy.precision)
+        elif report.failure and preparer.candidate is not None:
+            policy.rule_out(preparer.candidate)
+            self._log.ruled_out(preparer.candidate, report.failure, policy.candidate)
             preparer.stop()
         elif preparer.connecting is not None:
             if preparer.connecting.spec in report.connected:
@@ -304,7 +304,7 @@ class Autotuner:
     def _leave_unchecked_plan(self) -> None:
         """Go back to torch's own exchange, and choose again later: a GradScaler may overflow only at the start."""
         pause = max(PAUSE_AFTER_UNCHECKED, self._steps)
-        self._log.trial_unchecked(self._policy.precision, pause)
+        self._log.trial_unchecked(self._policy.candidate, pause)
         self._policy.reset()
         self._begin_period()
         self._next_report = self._steps + pause
@@ -336,7 +336,7 @@ class Autotuner:
         elif proposal.candidate.spec in report.built:
             preparer.connecting, self._needs_further_report = proposal.candidate, True
 
-    def _begin_trial(self, precision: Precision, times: TypicalStep) -> None:
+    def _begin_trial(self, candidate: Candidate | None, times: TypicalStep) -> None:
         proposal, before = (
             self.preparer.proposal,
             min(self.preparer.times or times, times),
@@ -344,12 +344,12 @@ class Autotuner:
         self.preparer.stop()
         for reference in self._reported:
             if (model := reference()) is not None:
-                model.agreed.add(precision)
+                model.agreed.add(candidate)
         if proposal is not None and proposal.candidate is not None:
             self._log.coarser_trial(proposal.candidate, before, self._steps)
             self._policy.try_coarser(proposal, before)
         else:
-            self._log.earlier_trial(precision, times, self._steps)
+            self._log.earlier_trial(candidate, times, self._steps)
             self._policy.try_earlier(times)
 
     def _workload(self, report: StepReport, times: TypicalStep) -> Workload:

@@ -114,9 +114,9 @@ class AutotunedDdpModel:
 
     @property
     def plan(self) -> Plan:
-        if self.model is None or self.model.autotuner is None or self.model.precision is None:
+        if self.model is None or self.model.autotuner is None or self.model.candidate is None:
             return api.compile(DDP)
-        return self.model.autotuner.preparer.plan(self.model.precision)
+        return self.model.autotuner.preparer.plan(self.model.candidate)
 
     @property
     def is_attached(self) -> bool:
@@ -226,7 +226,7 @@ class AutotunedPlan:
         counters = {"iterations": self.iterations, "steps": self.iterations, "workers": self._workers}
         if (model := self._model) is None:
             return counters
-        if (worker := model.worker_of(model.precision)) is not None:
+        if (worker := model.worker_of(model.candidate)) is not None:
             return AttachedPlan(worker).stats() | {"iterations": self.iterations}
         sent = round(self.iterations * model.torch_bytes / model.layout.shards)
         return {**counters, "bytes_sent": sent, "ddp_bytes": sent, "transport": model.group.name().lower()}
@@ -235,14 +235,14 @@ class AutotunedPlan:
         metrics: dict[str, float | str] = {"bytes_share": 1.0, "staleness": 0, "members": self._workers}
         if (model := self._model) is None or model.autotuner is None:
             return metrics
-        if (worker := model.worker_of(model.precision)) is not None:
+        if (worker := model.worker_of(model.candidate)) is not None:
             return AttachedPlan(worker).metrics(reader)
         times = typical_step(model.autotuner.timer.samples())
         return metrics if times is None else metrics | {"wait_share": times.waiting / times.step}
 
     def detach(self) -> None:
         """Go back to torch's own exchange, and choose anew. All workers must call it."""
-        if (model := self._model) is not None and model.autotuner is not None and model.precision is not None:
+        if (model := self._model) is not None and model.autotuner is not None and model.candidate is not None:
             model.autotuner.restart(model)
             model.switch(None)
             model.close_plans()

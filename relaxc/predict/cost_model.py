@@ -52,7 +52,7 @@ class Candidate(NamedTuple):
         return parameter.elements * (of_matrix if len(parameter.full_shape) > 1 else self.vector_bits) / 8
 
 
-PRECISIONS = (
+CANDIDATES = (
     Candidate("four_bits", "gradients are sent in 4 bits", 4.02, 4.02, 8.02),
     Candidate("three_bits", "gradients are sent in 3 bits", 3.02, 3.02, 8.02),
     Candidate("two_bits", "gradients are sent in about 2 bits", 2.52, 1.52, 8.02),
@@ -95,7 +95,7 @@ class Workload:
         >>> workload = Workload(
         ...     parameters=parameters, torch_bytes=750e6, hosts=4, computing=0.5, kernel_seconds=5e-11, rate=1e9
         ... )
-        >>> best([workload.estimate(each) for each in (None, *PRECISIONS)]).candidate.spec
+        >>> best([workload.estimate(each) for each in (None, *CANDIDATES)]).candidate.spec
         'two_bits'
     """
 

@@ -19,7 +19,7 @@ from relaxc.plan.schedule.buckets import BUCKETS_IN_A_MODEL, GROWTH_WITH_THE_MOD
 from relaxc.plan.schedule.mean_bytes import ddp_bytes, host_mean_bytes
 from relaxc.plan.schedule.memory_use import planned_memory
 from relaxc.plan.schedule.routes import full_bytes
-from relaxc.predict.cost_model import LOCAL_STEPS, MUCH_FASTER, NOTABLE_FACTOR, PRECISIONS, TOLERANCE, best
+from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, MUCH_FASTER, NOTABLE_FACTOR, TOLERANCE, best
 from relaxc.predict.efficiency import ALONE, DDP, WORKERS, Efficiency, measured, source_of
 from relaxc.predict.network import Network
 from relaxc.predict.simulator.forecast import Forecast
@@ -27,7 +27,7 @@ from relaxc.predict.simulator.machine import CORES, processor_of
 
 FOR_DATA_BY_SITE = "late_moments"
 """The spec for workers with different kinds of data. A prediction knows nothing of the data, so it never picks it."""
-RECOMMENDED = (*(each.spec for each in (*PRECISIONS, *LOCAL_STEPS)), FOR_DATA_BY_SITE)
+RECOMMENDED = (*(each.spec for each in (*CANDIDATES, *LOCAL_STEPS)), FOR_DATA_BY_SITE)
 """The specs that are compared with DDP: the plans of a run without a spec, and then the specs with local steps."""
 
 
@@ -99,7 +99,7 @@ class Ranking:
     @property
     def without_spec(self) -> Prediction:
         """The plan that a run without a spec would probably take. In a run, the measured steps decide."""
-        rounded = best([self.plans[each.spec] for each in PRECISIONS])
+        rounded = best([self.plans[each.spec] for each in CANDIDATES])
         return rounded if NOTABLE_FACTOR * rounded.time_to_loss <= self.ddp.time_to_loss else self.ddp
 
     @property

@@ -45,7 +45,7 @@ def with_plan_and_return(rank: int, workers: int) -> None:
         with patch.object(autotuned, "start_worker", side_effect=autotuned.start_worker) as start:
             until(lambda: train(model, optimizer, link, 1) and start.called)
         assert model.is_attached
-        connection = model.relaxed._model.worker_of(model.relaxed._model.precision).connection
+        connection = model.relaxed._model.worker_of(model.relaxed._model.candidate).connection
         until(lambda: train(model, optimizer, link, 1) == [TORCH])
         train(model, optimizer, link, 1)
         assert connection.is_stopped

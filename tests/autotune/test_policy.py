@@ -10,9 +10,9 @@ from invented_efficiencies import invent
 from relaxc.autotune.policy import STEPS_BEFORE_RETRY, STEPS_BEFORE_RETURN, Policy, is_communication_bound
 from relaxc.autotune.times import SAMPLES, TypicalStep
 from relaxc.plan.parameters import Parameter
-from relaxc.predict.cost_model import PRECISIONS, Candidate, Estimate, Workload
+from relaxc.predict.cost_model import CANDIDATES, Candidate, Estimate, Workload
 
-FOUR_BITS, THREE_BITS, TWO_BITS = PRECISIONS
+FOUR_BITS, THREE_BITS, TWO_BITS = CANDIDATES
 MATRIX = Parameter(0, "weight", (1000, 1000), "f32")
 
 
@@ -30,7 +30,7 @@ SLOW = times(100.0)
 
 def keeps(policy: Policy, tried: Candidate, before: TypicalStep, after: TypicalStep) -> bool:
     policy.try_coarser(Estimate(tried, 0.0, 0.0, 1.0), before)
-    assert policy.precision == tried
+    assert policy.candidate == tried
     return policy.end_trial(after)
 
 
@@ -57,7 +57,7 @@ def test_a_plan_is_kept_only_if_its_gain_exceeds_its_cost_in_efficiency(
 ) -> None:
     invent(monkeypatch, three_bits=(efficiency,))
     assert keeps(policy := Policy(), THREE_BITS, times(1.0), times(0.5)) == is_kept
-    assert policy.precision == (THREE_BITS if is_kept else None)
+    assert policy.candidate == (THREE_BITS if is_kept else None)
 
 
 def test_a_cache_that_becomes_warm_during_a_trial_is_no_gain_of_the_plan() -> None:
@@ -77,7 +77,7 @@ def test_a_plan_that_is_ruled_out_is_never_tried_again() -> None:
     assert keeps(policy, FOUR_BITS, SLOW, times(14.0)) and keeps(policy, THREE_BITS, times(14.0), times(11.0))
     policy.rule_out(THREE_BITS)
     policy.rule_out(TWO_BITS)
-    assert policy.precision == FOUR_BITS and proposed(policy, times(1000.0)) is None
+    assert policy.candidate == FOUR_BITS and proposed(policy, times(1000.0)) is None
 
 
 def test_the_run_returns_plan_by_plan_when_its_link_recovers() -> None:
@@ -88,7 +88,7 @@ def test_the_run_returns_plan_by_plan_when_its_link_recovers() -> None:
     for earlier in (FOUR_BITS, None):
         assert policy.should_try_earlier(times(0.01), 100)
         policy.try_earlier(times(0.01))
-        assert policy.end_trial(times(0.05)) and policy.precision == earlier
+        assert policy.end_trial(times(0.05)) and policy.candidate == earlier
     assert not policy.should_try_earlier(times(0.0), 10**6)
 
 
@@ -102,7 +102,7 @@ def test_a_return_that_is_slower_is_undone_and_is_retried_only_rarely() -> None:
     policy = Policy()
     assert keeps(policy, FOUR_BITS, SLOW, times(1.0))
     policy.try_earlier(times(0.1))
-    assert not policy.end_trial(times(1.2)) and policy.precision == FOUR_BITS
+    assert not policy.end_trial(times(1.2)) and policy.candidate == FOUR_BITS
     assert [policy.should_try_earlier(times(0.1), n * STEPS_BEFORE_RETRY) for n in (1, 3)] == [False, True]
 
 
@@ -110,15 +110,15 @@ def test_a_flapping_link_does_not_make_the_run_swing() -> None:
     policy, plans, since = Policy(), [], 0
     for step in range(0, 10_000, SAMPLES):
         wait = 10.0 if step // 40 % 2 else 0.01
-        now, plan = times(wait / 7 if policy.precision else wait), policy.precision
+        now, plan = times(wait / 7 if policy.candidate else wait), policy.candidate
         if policy.trial is not None:
             policy.end_trial(now)
         elif policy.should_try_earlier(now, step - since):
             policy.try_earlier(now)
         elif is_communication_bound(now) and plan is None:
             policy.try_coarser(Estimate(FOUR_BITS, 0.0, 0.0, 1.0), now)
-        since = since if policy.precision == plan else step
-        plans.append(policy.precision)
+        since = since if policy.candidate == plan else step
+        plans.append(policy.candidate)
     returns = sum(plan is None for plan, _ in itertools.groupby(plans)) - 1
     assert 1 <= returns <= 10, "the link has recovered 125 times, and the pause between two returns doubles"
     assert plans.count(FOUR_BITS) > 0.9 * len(plans)

@@ -16,7 +16,7 @@ from relaxc.base.torch_compat.versions import OLDEST_TORCH
 from relaxc.cli.main import status
 from relaxc.plan.schedule.transport import nccl_drawback, nccl_obstacle
 from relaxc.predict import ranking
-from relaxc.predict.cost_model import PRECISIONS
+from relaxc.predict.cost_model import CANDIDATES
 
 README = (ROOT / "README.md").read_text()
 GUIDE = (ROOT / "docs" / "how-to" / "choose-a-spec.md").read_text()
@@ -104,7 +104,7 @@ def test_the_commands_of_the_set_up_exist_and_ci_runs_the_tests() -> None:
     assert "\ntests=(test-gpu-quick test)" in script and '\nmake "${tests[@]}"' in script
 
 
-@pytest.mark.parametrize("spec", [*(plan.spec for plan in PRECISIONS), "late_updates"])
+@pytest.mark.parametrize("spec", [*(plan.spec for plan in CANDIDATES), "late_updates"])
 def test_the_default_uses_nccl_at_a_low_latency_and_a_spec_with_a_delay_uses_gloo(spec: str) -> None:
     manifest = ranking.manifest_of(spec)
     assert not nccl_obstacle(manifest) and nccl_drawback(manifest, hosts=2, delay=0.025)

@@ -11,8 +11,8 @@ from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.mean_bytes import ddp_bytes, mean_bytes
 from relaxc.plan.schedule.plan_schedule import schedule_plan
 from relaxc.predict.cost_model import (
+    CANDIDATES,
     LOCAL_STEPS,
-    PRECISIONS,
     Candidate,
     Estimate,
     Workload,
@@ -31,7 +31,7 @@ WORKLOAD = Workload(
 
 
 @pytest.mark.parametrize("parameter", [MATRIX, EMBEDDING, VECTOR], ids=lambda parameter: parameter.name)
-@pytest.mark.parametrize("candidate", [*PRECISIONS, *LOCAL_STEPS], ids=lambda candidate: candidate.spec)
+@pytest.mark.parametrize("candidate", [*CANDIDATES, *LOCAL_STEPS], ids=lambda candidate: candidate.spec)
 def test_the_formula_has_the_bytes_of_the_spec(candidate: Candidate, parameter: Parameter) -> None:
     scheduled = mean_bytes(schedule_plan(manifest_of(candidate.spec), [parameter], 4, 0)).size
     assert replace(WORKLOAD, parameters=[parameter]).exchange_bytes(candidate) == pytest.approx(scheduled, rel=0.02)
@@ -46,7 +46,7 @@ def test_a_slower_link_gets_fewer_bits(
 ) -> None:
     invent(monkeypatch)
     workload = replace(WORKLOAD, rate=rate)
-    picked = best(map(workload.estimate, (None, *PRECISIONS)))
+    picked = best(map(workload.estimate, (None, *CANDIDATES)))
     assert (picked.candidate and picked.candidate.spec) == plan
     assert (much_faster_local_steps(workload, picked.time_to_loss) is not None) == has_suggestion
 
@@ -63,8 +63,8 @@ def test_the_bytes_for_gpt2(spec: str, share: float) -> None:
 )
 def test_a_coarser_plan_must_be_clearly_faster(times: tuple[float, ...], wanted: int) -> None:
     efficiencies = (1.0, 0.9, 0.8)
-    estimates = [Estimate(p, 0.0, time * e, e) for p, time, e in zip(PRECISIONS, times, efficiencies, strict=True)]
-    assert best(estimates).candidate == PRECISIONS[wanted]
+    estimates = [Estimate(p, 0.0, time * e, e) for p, time, e in zip(CANDIDATES, times, efficiencies, strict=True)]
+    assert best(estimates).candidate == CANDIDATES[wanted]
 
 
 @pytest.mark.parametrize(
@@ -75,11 +75,11 @@ def test_a_link_gets_no_plan_whose_kernels_cost_more_than_it_saves(
 ) -> None:
     invent(monkeypatch)
     workload = replace(WORKLOAD, computing=1e-3, rate=rate, kernel_seconds=added_kernel_seconds(device == "cuda", None))
-    assert (best(map(workload.estimate, (None, *PRECISIONS))).candidate is not None) == has_plan
+    assert (best(map(workload.estimate, (None, *CANDIDATES))).candidate is not None) == has_plan
 
 
 def test_the_measured_steps_of_a_plan_already_include_the_kernels() -> None:
-    assert added_kernel_seconds(False, PRECISIONS[0]) == 0
+    assert added_kernel_seconds(False, CANDIDATES[0]) == 0
 
 
 @pytest.mark.parametrize("changes", [{}, {"overlap": 0.0}, {"overlap": 0.02}])
@@ -90,7 +90,7 @@ def test_the_measured_wait_gives_the_rate_of_the_link(changes: dict, rate: float
     assert workload.with_measured_wait(None, waiting).rate == pytest.approx(rate)
 
 
-@pytest.mark.parametrize("candidate", [None, *PRECISIONS], ids=lambda candidate: candidate and candidate.spec)
+@pytest.mark.parametrize("candidate", [None, *CANDIDATES], ids=lambda candidate: candidate and candidate.spec)
 def test_no_computing_hides_the_bytes_of_an_embedding(candidate: Candidate | None) -> None:
     table = replace(EMBEDDING, shape=(4 * MATRIX.elements, 1))
     workload = replace(WORKLOAD, parameters=[MATRIX], computing=1e3, latency=0.0, kernel_seconds=0.0, rate=1e9)

@@ -15,7 +15,7 @@ from invented_efficiencies import DELAYED, invent
 
 from relaxc.model.profile.profile import estimated_profile
 from relaxc.plan.parameters import Parameter
-from relaxc.predict.cost_model import PRECISIONS
+from relaxc.predict.cost_model import CANDIDATES
 from relaxc.predict.network import network_from_rates
 from relaxc.predict.network_text import parse_network
 from relaxc.predict.ranking import RECOMMENDED, Target, efficiency_of, manifest_of, predict_plan, rank
@@ -59,7 +59,7 @@ def test_each_recommended_spec_is_measured() -> None:
     assert all(efficiency_of(spec, 4) for spec in RECOMMENDED)
 
 
-@pytest.mark.parametrize("spec", [each.spec for each in PRECISIONS])
+@pytest.mark.parametrize("spec", [each.spec for each in CANDIDATES])
 def test_the_plans_of_a_run_without_a_spec_change_only_the_precision_of_gradients(spec: str) -> None:
     """Each step gets the mean of its own batch's gradients, and no program can write to a weight."""
     for body in manifest_of(spec).bodies:

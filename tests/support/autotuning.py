@@ -44,7 +44,7 @@ def in_order(plans: Iterable[str]) -> list[str]:
 
 def plan_of(model: Any) -> str:
     """Return the name of the plan that a wrapper runs now."""
-    return name_of(model_of(model).model.precision)
+    return name_of(model_of(model).model.candidate)
 
 
 def count(text: str, link: Link) -> int:

@@ -26,7 +26,7 @@ from relaxc.autotune import observer, policy, preparer, tuner
 from relaxc.autotune.summary import RunRecord
 from relaxc.autotune.timer import StepTimer
 from relaxc.model.profile.profile import BACKWARD_SHARE
-from relaxc.predict.cost_model import PRECISIONS, Candidate
+from relaxc.predict.cost_model import CANDIDATES, Candidate
 
 COMPUTING = 0.1
 """The seconds for which each step computes."""
@@ -58,15 +58,15 @@ class Link:
     @property
     def plan(self) -> str:
         """The name of the plan that the run has chosen for its next step."""
-        return name_of(_autotuner()._policy.precision if tuner._autotuners else None)
+        return name_of(_autotuner()._policy.candidate if tuner._autotuners else None)
 
     def account(self) -> RunRecord:
         _autotuner().account.record()
         return _autotuner().account.summary()
 
 
-def name_of(precision: Candidate | None) -> str:
-    return TORCH if precision is None else precision.spec
+def name_of(candidate: Candidate | None) -> str:
+    return TORCH if candidate is None else candidate.spec
 
 
 def _autotuner() -> tuner.Autotuner:
@@ -96,7 +96,7 @@ def simulated_link(hosts: str, wait: float, **changes: Any) -> Iterator[Link]:
         stack.enter_context(patch.dict(tuner._autotuners, clear=True))
         stack.enter_context(patch.object(StepTimer, "_read", read_invented))
         stack.enter_context(patch.object(preparer, "PlanBuild", build))
-        stack.enter_context(patch.object(policy, "PRECISIONS", tuple(p for p in PRECISIONS if p.spec in link.plans)))
+        stack.enter_context(patch.object(policy, "CANDIDATES", tuple(p for p in CANDIDATES if p.spec in link.plans)))
         stack.enter_context(patch.dict(observer._observers, clear=True))
         stack.enter_context(patch("relaxc.autotune.summary._written_accounts"))
         stack.enter_context(patch("relaxc.autotune.reports.measure_latency", return_value=link.latency))

@@ -10,13 +10,13 @@ import torch
 
 from relaxc.autotune.builds import PlanBuild
 from relaxc.build.runtime_library import build_runtime
-from relaxc.predict.cost_model import PRECISIONS
+from relaxc.predict.cost_model import CANDIDATES
 
 POLL_INTERVAL = 0.2
 
 
 def main() -> None:
-    builds = {each.spec: PlanBuild(each.spec, torch.device("cuda", 0), dtypes=["f32"]) for each in PRECISIONS}
+    builds = {each.spec: PlanBuild(each.spec, torch.device("cuda", 0), dtypes=["f32"]) for each in CANDIDATES}
     build_runtime()
     for spec, build in builds.items():
         while not build.is_ready:

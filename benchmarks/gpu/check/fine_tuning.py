@@ -16,7 +16,7 @@ from benchmarks.gpu.check.parts import PartFailed, TimedOut, read_log, run_comma
 from benchmarks.gpu.check.workload import ROOT, Workload
 from relaxc.autotune.summary import RunRecord
 from relaxc.base.units import format_bytes
-from relaxc.predict.cost_model import PRECISIONS
+from relaxc.predict.cost_model import CANDIDATES
 
 DDP, DEFAULT = "DDP", "relaxc run"
 ENVIRONMENT = {
@@ -46,7 +46,7 @@ class FineTuning:
         """Yield the method of each run, after the previous run has ended. At least one run has a plan."""
         yield from (DDP, DEFAULT)
         if self.workload.spec or not self._has_tried_plan():
-            yield f"{DEFAULT} --spec {self.workload.spec or PRECISIONS[0].spec}"
+            yield f"{DEFAULT} --spec {self.workload.spec or CANDIDATES[0].spec}"
 
     def _has_tried_plan(self) -> bool:
         """Whether a run has switched to a plan. False with two machines, since only the first one has the accounts."""

@@ -100,7 +100,7 @@ class FsdpModel(WatchedModel, ShardedPasses):
             self.autotuner.timer.end_wait()
 
     def _abandon_pass(self) -> None:
-        if (worker := self.worker_of(self.precision)) is not None:
+        if (worker := self.worker_of(self.candidate)) is not None:
             worker.abandon_pass()
 
     def has_new_parameters(self, module: nn.Module) -> bool:
@@ -113,7 +113,7 @@ class FsdpModel(WatchedModel, ShardedPasses):
         self.hooks.remove()
 
     def begin_exchange(self) -> None:
-        if self.precision is not None and is_capturing():  # FSDP has already left out its first all-reduce.
+        if self.candidate is not None and is_capturing():  # FSDP has already left out its first all-reduce.
             message = "a step is captured in a CUDA graph, but the run has already switched to a plan"
             raise ExchangeError("RX0631", message, "warm up on a side stream, or train without relaxc")
         super().begin_exchange()

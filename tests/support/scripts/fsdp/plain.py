@@ -267,7 +267,7 @@ def has_autotuned_plan(model):
     from relaxc.integrations.fsdp.patch import _autotuned
 
     if model in _autotuned:
-        return _autotuned[model].precision is not None
+        return _autotuned[model].candidate is not None
     return model_of(replicate.state(model)._ddp).is_attached
 
 
