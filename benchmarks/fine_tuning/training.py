@@ -48,10 +48,10 @@ def fine_tune(method: str, setting: Setting, model: str, text: Path) -> Row:
     In the result, `seconds` has the time after each step, from step 0 on. `megabytes` is the traffic that host 0 has
     sent, with all headers. Raises RuntimeError if the script fails.
     """
-    workers, account = 1 if method == ALONE else HOSTS, text.with_name("account.json")
+    workers, summary = 1 if method == ALONE else HOSTS, text.with_name("summary.json")
     has_relaxc = method in (DEFAULT, LATE_UPDATES)
     command = [
-        *([sys.executable, "-m", *method.split(), f"--report={account}", "--"] if has_relaxc else []),
+        *([sys.executable, "-m", *method.split(), f"--report={summary}", "--"] if has_relaxc else []),
         sys.executable, str(EXAMPLE), model, str(text), f"--output={text.with_name('trained')}",
         f"--steps={setting.steps}", f"--batch={setting.global_batch // workers}", f"--length={setting.length}",
         f"--held-out={setting.held_out}", f"--evaluate-every={setting.steps}",
@@ -60,7 +60,7 @@ def fine_tune(method: str, setting: Setting, model: str, text: Path) -> Row:
     with linked_hosts(HOSTS, Link(setting.mbit)) as hosts:
         steps = list(steps_in(_output_of(command, hosts, workers)))
         sent = traffic_of(hosts, 0).sent
-    plans = json.loads(account.read_bytes())["plans"] if has_relaxc else []
+    plans = json.loads(summary.read_bytes())["plans"] if has_relaxc else []
     return {
         "seconds": [step.seconds for step in steps],
         "first_loss": steps[0].loss,

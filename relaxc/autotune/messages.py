@@ -7,7 +7,7 @@ import logging
 import torch.distributed as dist
 
 from relaxc.autotune.policy import Trial
-from relaxc.autotune.summary import Account
+from relaxc.autotune.summary import RunSummary
 from relaxc.autotune.times import TypicalStep
 from relaxc.base.log import logger
 from relaxc.base.units import format_bytes, format_seconds
@@ -17,9 +17,9 @@ from relaxc.predict.cost_model import Candidate, efficiency_of
 class DecisionLog:
     """Logs each decision with its reason. `torch_name` is the name of torch's own exchange."""
 
-    def __init__(self, torch_name: str, account: Account) -> None:
+    def __init__(self, torch_name: str, summary: RunSummary) -> None:
         self.torch_name = torch_name
-        self._account = account
+        self._summary = summary
         self._is_first_process = dist.get_rank() == 0
         self._logged_topics: set[str] = set()
         self._has_tried = False
@@ -41,7 +41,7 @@ class DecisionLog:
         """Log a decision. With `stays`, no switch follows, so the account gets the line for the current plan."""
         self.reason = line
         if stays:
-            self._account.explain(line)
+            self._summary.explain(line)
         self._say(line, level, once)
 
     # --- the run stays
@@ -75,7 +75,7 @@ class DecisionLog:
 
     def build_running(self, spec: str | None, running: Candidate | None) -> None:
         """Log the build of `spec` once, and record it in the account. `spec` is None if no build runs."""
-        self._account.unfinished_build = spec
+        self._summary.unfinished_build = spec
         if spec is not None:
             line = f"the run builds {spec} in the background, and goes on with {self.name_of(running)} meanwhile"
             self._say(f"{line}. The first build on a machine can take minutes", once=f"build of {spec}")

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from relaxc.autotune.summary import Account, PlanPeriod
+from relaxc.autotune.summary import PlanPeriod, RunSummary
 from relaxc.autotune.timer import StepTimer
 from relaxc.autotune.times import SAMPLES
 from relaxc.base.torch_compat.callbacks import is_capturing, weak_call
@@ -51,8 +51,8 @@ class Observer:
 
     def __init__(self, period: PlanPeriod, device: torch.device) -> None:
         self.timer = StepTimer(device)
-        self.account = Account(self.timer, is_written=dist.get_rank() == 0)
-        self.account.begin(period)
+        self.summary = RunSummary(self.timer, is_written=dist.get_rank() == 0)
+        self.summary.begin(period)
         self._workers = weakref.WeakSet[Worker]()
         self._exchanged = weakref.WeakSet[ObservedModel]()
         """The models that have exchanged in the present step."""
@@ -60,11 +60,11 @@ class Observer:
 
     def follow(self, worker: Worker) -> None:
         """Time the steps of a named spec from now on. A spec gets a new worker whenever it restarts."""
-        self.account.record()
+        self.summary.update()
         self.timer.restart()
         self._workers.add(worker)
         worker.on_close.callback(self._forget, weakref.ref(worker))
-        self.account.count_bytes_of(self._workers)
+        self.summary.count_bytes_of(self._workers)
         self._steps, self._span = 0, span_of(worker.scheduled.manifest, worker.scheduled.schedule.workers)
         for optimizer in worker.training.optimizers if worker.programs else ():
             for handle in self._mark_waits(optimizer):
@@ -87,20 +87,20 @@ class Observer:
         if model in self._exchanged:
             self.end_step()
         if self._exchanged:
-            self.account.count_torch_bytes(model.torch_bytes)
+            self.summary.count_torch_bytes(model.torch_bytes)
         else:
             self._begin_step(model.torch_bytes)
         self._exchanged.add(model)
         if (self._steps - 1) % self._span == 0:
-            self.account.record_bytes()
+            self.summary.update_bytes()
 
     def _begin_step(self, torch_bytes: float) -> None:
-        self.account.count_step(torch_bytes)
+        self.summary.count_step(torch_bytes)
         if self._steps % self._span == 0:
             self.timer.end_sample(self._steps, self._span, list(self._workers))
             self.timer.begin_sample(list(self._workers))
         if self._steps % (SAMPLES * self._span) == 0:
-            self.account.record()
+            self.summary.update()
         self._steps += 1
 
 

@@ -1,7 +1,7 @@
 """The account of a run: its plans, their measured steps and bytes, and the time that they have saved.
 
 Rank 0 logs the account when its process ends, and writes it into the file of `relaxc run --report`. If the process has
-models with different specs, each spec has an `Account`, and rank 0 adds them up.
+models with different specs, each spec has an `RunSummary`, and rank 0 adds them up.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ class PlanPeriod:
         return median(times.waiting for times in self.times) if self.times else None
 
 
-class Account:
+class RunSummary:
     """Adds up the periods of a run. With `is_written`, it writes the log lines and the report at the process's exit."""
 
     def __init__(self, timer: StepTimer, is_written: bool) -> None:
@@ -109,12 +109,12 @@ class Account:
         self._optimizer_steps = 0
         self._has_new_gradients = False
         if is_written:
-            _written_accounts(os.getpid()).append(self)
+            _written_summaries(os.getpid()).append(self)
 
     def begin(self, period: PlanPeriod) -> None:
         """Begin a period, unless it only continues torch's own exchange."""
         if self._periods:
-            self.record()
+            self.update()
             last = self._periods[-1]
             if last.is_torch and period.is_torch:
                 return
@@ -146,13 +146,13 @@ class Account:
         self._optimizer_steps += self._has_new_gradients
         self._has_new_gradients = False
 
-    def record(self) -> None:
+    def update(self) -> None:
         """Add the timer's recent samples and the bytes that the workers have sent to the current period."""
         if self._periods and (times := typical_step(self._timer.samples())) is not None:
             self._periods[-1].times.append(times)
-        self.record_bytes()
+        self.update_bytes()
 
-    def record_bytes(self) -> None:
+    def update_bytes(self) -> None:
         """Update the bytes of the current period. If the script has freed its model, the last value stays."""
         if not (self._workers and (period := self._periods[-1]).steps):
             return
@@ -162,7 +162,7 @@ class Account:
             self._earlier_bytes[worker.metrics] = sent
         period.bytes_per_step = period.shards * period.counted_bytes / period.steps
 
-    def summary(self) -> RunRecord:
+    def as_record(self) -> RunRecord:
         periods = [period for period in self._periods if period.steps]
         plans, first_step = [], 0
         for period in periods:
@@ -182,26 +182,26 @@ class Account:
 
 def note_optimizer_step() -> None:
     """Count a step of an optimizer in each account of this process."""
-    for account in _written_accounts(os.getpid()):
-        account.count_optimizer_step()
+    for summary in _written_summaries(os.getpid()):
+        summary.count_optimizer_step()
 
 
 @cache
-def _written_accounts(_process: int) -> list[Account]:
+def _written_summaries(_process: int) -> list[RunSummary]:
     """Return the list of the accounts that a process writes at its exit. A forked process gets a list of its own."""
-    accounts: list[Account] = []
+    summaries: list[RunSummary] = []
     # A forked process of multiprocessing ends without atexit. Finalize runs once, and only in this process.
-    atexit.register(Finalize(None, _write, [accounts], exitpriority=0))
-    return accounts
+    atexit.register(Finalize(None, _write, [summaries], exitpriority=0))
+    return summaries
 
 
-def _write(accounts: Sequence[Account]) -> None:
+def _write(summaries: Sequence[RunSummary]) -> None:
     """Log the joined accounts, and write the report."""
-    if not accounts:
+    if not summaries:
         return
-    for account in accounts:
-        account.record()
-    record = _joined([account.summary() for account in accounts])
+    for summary in summaries:
+        summary.update()
+    record = _joined([summary.as_record() for summary in summaries])
     for line in describe(record):
         logger.info("%s", line)
     if path := os.environ.get(REPORT):

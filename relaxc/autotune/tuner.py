@@ -30,7 +30,7 @@ from relaxc.autotune.messages import DecisionLog
 from relaxc.autotune.policy import TRIAL_STEPS, Policy, is_communication_bound
 from relaxc.autotune.preparer import TrialPreparer
 from relaxc.autotune.reports import ReportError, Reports, StepReport, steps_until_read, steps_until_report
-from relaxc.autotune.summary import Account, PlanPeriod
+from relaxc.autotune.summary import PlanPeriod, RunSummary
 from relaxc.autotune.timer import StepTimer
 from relaxc.autotune.times import SAMPLES, TypicalStep, typical_step
 from relaxc.autotune.traffic import ExchangeSize, merge_alike
@@ -78,10 +78,10 @@ class Autotuner:
     def __init__(self, model: AutotunedModel) -> None:
         device = model.parameters.device
         self.timer = StepTimer(device)
-        self.account = Account(self.timer, is_written=dist.get_rank() == 0)
+        self.summary = RunSummary(self.timer, is_written=dist.get_rank() == 0)
         self._memory = memory.MemoryMeter(device)
         self._reports = Reports(device)
-        self._log = DecisionLog(model.name, self.account)
+        self._log = DecisionLog(model.name, self.summary)
         self._policy = Policy()
         self.preparer = TrialPreparer(device)
         self._trained: dict[weakref.ref[AutotunedModel], _ModelCounters] = {}
@@ -135,8 +135,8 @@ class Autotuner:
             period.predicted_step = trial.predicted_step
             period.torch_step = trial.before.step if self._policy.kept is None else None
         period.shards = next((model.layout.shards for model in self._models), 1)
-        self.account.begin(period)
-        self.account.count_bytes_of(self._workers)
+        self.summary.begin(period)
+        self.summary.count_bytes_of(self._workers)
         self.timer.restart()
         self._first_step = self._steps
         self._next_read = None
@@ -186,11 +186,11 @@ class Autotuner:
     def _count_step(self) -> None:
         self._steps += 1
         self._memory.after_step()
-        self.account.count_step(self._torch_bytes)
+        self.summary.count_step(self._torch_bytes)
         self._torch_bytes = 0.0
         # The script may free its model soon after a switch, and the plan's byte counters are then gone.
         if self._steps % SAMPLES == 0 or self._steps == self._first_step + 1:
-            self.account.record()
+            self.summary.update()
 
     def _update(self, model: AutotunedModel) -> None:
         """Give only this model the policy's plan, since the exchange of another model may still be in flight."""

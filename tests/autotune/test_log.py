@@ -96,9 +96,9 @@ def with_slow_build(rank: int, workers: int) -> tuple[list[str], list[str], list
         model = relaxc.DistributedDataParallel(loops.mlp())
         with patch.object(preparer, "PlanBuild", return_value=build):
             assert set(train(model, loops.sgd(model), link, 12)) == {TORCH}
-        during, build.is_ready = describe(link.account()), True
+        during, build.is_ready = describe(link.summary()), True
         assert train(model, loops.sgd(model), link, 1) == ["four_bits"]
-        return link.lines, during, describe(link.account())
+        return link.lines, during, describe(link.summary())
 
 
 def test_one_line_announces_a_build_and_the_summary_says_if_it_is_unfinished(pool: Pool) -> None:
@@ -127,7 +127,7 @@ def bytes_of_ddp(rank: int, workers: int, case: str, spec: str | None) -> float:
             model(torch.ones(6, dtype=dtype)).sum().backward()
             optimizer.step()
         watcher = model_of(model).hook.watcher
-        return (watcher.observer if spec else watcher.autotuner).account.summary().torch_bytes / 10 / ELEMENTS
+        return (watcher.observer if spec else watcher.autotuner).summary.as_record().torch_bytes / 10 / ELEMENTS
 
 
 @pytest.mark.parametrize(
@@ -144,39 +144,39 @@ def test_the_account_counts_the_dtype_that_ddp_sends(pool: Pool, case: str, spec
     assert pool.run(bytes_of_ddp, 2, case, spec)[0] == size
 
 
-def account_soon_after_a_switch(rank: int, workers: int) -> Any:
+def summary_soon_after_a_switch(rank: int, workers: int) -> Any:
     """The account as it is if the script frees its model now. The plan's counters can then not be read again."""
     with simulated_link("ab", SLOW_LINK) as link:
         model = relaxc.DistributedDataParallel(loops.mlp())
         optimizer = loops.sgd(model)
         for _ in range(40):
             train(model, optimizer, link, 1)
-            if len((account := model_of(model).hook.watcher.autotuner.account.summary()).plans) == 2:
+            if len((summary := model_of(model).hook.watcher.autotuner.summary.as_record()).plans) == 2:
                 break
-    return account
+    return summary
 
 
 def test_the_account_has_the_bytes_of_a_plan_from_its_first_step(pool: Pool) -> None:
-    with_ddp, with_plan = pool.run(account_soon_after_a_switch, 2)[0].plans
+    with_ddp, with_plan = pool.run(summary_soon_after_a_switch, 2)[0].plans
     assert with_plan.steps == 1 and 0 < with_plan.bytes < with_ddp.bytes / with_ddp.steps
 
 
-def account_of_spec(rank: int, workers: int, spec: str) -> Any:
+def summary_of_spec(rank: int, workers: int, spec: str) -> Any:
     with simulated_link("ab", SLOW_LINK) as link:
         model = relaxc.DistributedDataParallel(nn.Sequential(loops.mlp(width=1024)), spec=loops.plan(spec))
         for _ in range(2):  # The second optimizer restarts the plan.
             train(model, loops.sgd(model, lr=0.01), link, 12)
-        (account := model_of(model).hook.watcher.observer.account).record()
+        (summary := model_of(model).hook.watcher.observer.summary).update()
         model.detach()
-    return account.summary()
+    return summary.as_record()
 
 
 @pytest.mark.parametrize("spec", ["four_bits", pytest.param("late_updates", marks=SLOW)])
 def test_a_named_spec_has_an_account_too(pool: Pool, spec: str) -> None:
-    account = pool.run(account_of_spec, 2, spec)[0]
-    (plan,) = account.plans
+    summary = pool.run(summary_of_spec, 2, spec)[0]
+    (plan,) = summary.plans
     assert (plan.plan, plan.steps, plan.step_seconds) == (spec, 24, pytest.approx(0.1 + SLOW_LINK))
-    assert 0 < account.bytes < account.torch_bytes / 2 and account.saved_seconds is None
+    assert 0 < summary.bytes < summary.torch_bytes / 2 and summary.saved_seconds is None
 
 
 def bytes_across_a_restart(_rank: int, _workers: int) -> tuple[int, int]:
@@ -184,49 +184,49 @@ def bytes_across_a_restart(_rank: int, _workers: int) -> tuple[int, int]:
     with simulated_link("ab", SLOW_LINK) as link:
         model = relaxc.DistributedDataParallel(loops.mlp(width=1024), spec=loops.plan("four_bits"))
         train(model, loops.sgd(model, lr=0.01), link, 12)
-        account = model_of(model).hook.watcher.observer.account
-        before = account.summary().bytes, model.relaxed.stats()["host_bytes"]
+        summary = model_of(model).hook.watcher.observer.summary
+        before = summary.as_record().bytes, model.relaxed.stats()["host_bytes"]
         train(model, loops.sgd(model, lr=0.01), link, 12)
-        after = account.summary().bytes, model.relaxed.stats()["host_bytes"]
+        after = summary.as_record().bytes, model.relaxed.stats()["host_bytes"]
         model.detach()
     return after[0] - before[0], after[1] - before[1]
 
 
 def test_a_restart_counts_no_bytes_twice(pool: Pool) -> None:
-    in_account, counted = pool.run(bytes_across_a_restart, 2)[0]
-    assert in_account == pytest.approx(counted, rel=0.01)
+    in_summary, counted = pool.run(bytes_across_a_restart, 2)[0]
+    assert in_summary == pytest.approx(counted, rel=0.01)
 
 
-def account_of_wrappers(_rank: int, _workers: int, spec: str, together: bool) -> Any:
+def summary_of_wrappers(_rank: int, _workers: int, spec: str, together: bool) -> Any:
     """Train two wrappers for 6 steps, together or one after the other."""
     with simulated_link("ab", SLOW_LINK) as link:
         models = [relaxc.DistributedDataParallel(loops.mlp(), spec=loops.plan(spec)) for _ in range(2)]
         for group in [models] if together else [models[:1], models[1:]]:
             optimizer = loops.sgd(nn.ModuleList(group), lr=0.01)
             train(lambda inputs, group=group: sum(model(inputs) for model in group), optimizer, link, 6)
-        (account := model_of(models[0]).hook.watcher.observer.account).record()
+        (summary := model_of(models[0]).hook.watcher.observer.summary).update()
         for model in models:
             model.detach()
-    return account.summary()
+    return summary.as_record()
 
 
 @pytest.mark.parametrize("together", [True, False])
 @pytest.mark.parametrize("spec", ["four_bits", pytest.param("late_updates", marks=SLOW)])
 def test_wrappers_with_the_same_spec_share_an_account(pool: Pool, spec: str, together: bool) -> None:
-    account = pool.run(account_of_wrappers, 2, spec, together)[0]
-    assert [(plan.plan, plan.steps) for plan in account.plans] == [(spec, 6 if together else 12)]
-    assert account.torch_bytes == 12 * 4 * ELEMENTS and account.bytes > 0
+    summary = pool.run(summary_of_wrappers, 2, spec, together)[0]
+    assert [(plan.plan, plan.steps) for plan in summary.plans] == [(spec, 6 if together else 12)]
+    assert summary.torch_bytes == 12 * 4 * ELEMENTS and summary.bytes > 0
 
 
 def bytes_before_and_after_last_record(_rank: int, _workers: int) -> tuple[int, int]:
     with simulated_link("ab", SLOW_LINK) as link:
         model = relaxc.DistributedDataParallel(loops.mlp(width=1024), spec=loops.plan("late_updates"))
         train(model, loops.sgd(model, lr=0.01), link, 21)
-        account = model_of(model).hook.watcher.observer.account
-        before = account.summary().bytes
-        account.record()
+        summary = model_of(model).hook.watcher.observer.summary
+        before = summary.as_record().bytes
+        summary.update()
         model.detach()
-    return before, account.summary().bytes
+    return before, summary.as_record().bytes
 
 
 def test_the_account_has_its_bytes_if_the_model_is_freed_before_the_exit(pool: Pool) -> None:
@@ -250,7 +250,7 @@ def bytes_of_shards(rank: int, workers: int, reduce_dtype: Any) -> list[float]:
         optimizer, call = loops.sgd(module), reach(module)
         plans = train(lambda inputs: call(inputs)[:, :3], optimizer, link, 30)
         assert in_order(plans) == [TORCH, "four_bits"], link.lines
-        return [plan.bytes / plan.steps / (262 * 256) for plan in link.account().plans]
+        return [plan.bytes / plan.steps / (262 * 256) for plan in link.summary().plans]
 
 
 @SLOW

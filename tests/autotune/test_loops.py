@@ -53,7 +53,7 @@ def with_two_models(rank: int, workers: int, loop: str, name: str) -> None:
             optimizer.step()
         assert plan_of(first) == plan_of(second) == name, link.lines
         assert count("switches to", link) == count("the run keeps", link) == 1, link.lines
-        assert link.account().steps == pytest.approx(STEPS + 10, abs=3)  # The first exchanges show the models.
+        assert link.summary().steps == pytest.approx(STEPS + 10, abs=3)  # The first exchanges show the models.
     assert_equal_on_all_ranks([*first.parameters(), *second.parameters()])
 
 
@@ -85,7 +85,7 @@ def with_later_model(rank: int, workers: int, case: str) -> None:
             loops.step(second, of_second, rank, step)
             assert_equal_on_all_ranks(second.parameters())
         assert plan_of(second) == "four_bits", link.lines
-        assert [plan.plan for plan in link.account().plans] == ["torch's DDP", "four_bits"] * 2
+        assert [plan.plan for plan in link.summary().plans] == ["torch's DDP", "four_bits"] * 2
         if first is not None:
             train(first, of_first, link, 4 * STEPS)
             assert plan_of(first) == "four_bits", link.lines

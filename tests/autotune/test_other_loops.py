@@ -63,8 +63,8 @@ def with_steps_in_forward(rank: int, workers: int) -> None:
             model(model, loops.batch(rank, step))
 
         assert in_order(plans_of(make_step, link, STEPS)) == ["allreduce", "four_bits"], link.lines
-        assert link.account().steps == STEPS
-        assert link.account().torch_bytes == STEPS * sum(weight.nbytes for weight in model.parameters())
+        assert link.summary().steps == STEPS
+        assert link.summary().torch_bytes == STEPS * sum(weight.nbytes for weight in model.parameters())
     assert_equal_on_all_ranks(model.parameters())
 
 
@@ -142,7 +142,7 @@ def with_gan(rank: int, workers: int) -> None:
             critic(fake).mean().backward()
             optimizers[1].step()
         of_generator, of_critic = (sum(p.nbytes for p in model.parameters()) for model in (generator, critic))
-        assert link.account().torch_bytes == pytest.approx(STEPS * (of_generator + 3 * of_critic), rel=0.1)
+        assert link.summary().torch_bytes == pytest.approx(STEPS * (of_generator + 3 * of_critic), rel=0.1)
 
 
 def test_the_account_counts_only_the_models_of_each_exchange(pool: Pool) -> None:
@@ -237,7 +237,7 @@ def with_pauses(rank: int, workers: int) -> Any:
     with (
         on_host("ab", rank),
         patch.dict(tuner._autotuners, clear=True),
-        patch("relaxc.autotune.summary._written_accounts"),
+        patch("relaxc.autotune.summary._written_summaries"),
     ):
         model = relaxc.DistributedDataParallel(loops.mlp())
         model.module[0].register_forward_hook(lambda *_: now.append(now[-1] + (1 if torch.is_grad_enabled() else 100)))
@@ -249,7 +249,7 @@ def with_pauses(rank: int, workers: int) -> Any:
                 if step % 4 == 0:
                     with torch.no_grad():
                         model(torch.ones(6))
-        return model.relaxed._model.autotuner.account.summary().plans
+        return model.relaxed._model.autotuner.summary.as_record().plans
 
 
 def test_a_step_includes_its_accumulation_and_no_occasional_evaluation(pool: Pool) -> None:

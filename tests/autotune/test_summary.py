@@ -10,38 +10,38 @@ from unittest.mock import Mock
 import pytest
 from log_lines import logged
 
-from relaxc.autotune.summary import Account, PlanPeriod, _write, describe
+from relaxc.autotune.summary import PlanPeriod, RunSummary, _write, describe
 from relaxc.autotune.times import StepSample
 from relaxc.base.run_environment import REPORT
 
 DDP_BYTES = 1_000_000
 
 
-def new_account(is_written: bool = False) -> Account:
-    return Account(Mock(samples=list), is_written)
+def new_summary(is_written: bool = False) -> RunSummary:
+    return RunSummary(Mock(samples=list), is_written)
 
 
-def add(account: Account, period: PlanPeriod, steps: int, step: float, waiting: float, step_bytes: int = 0) -> None:
+def add(summary: RunSummary, period: PlanPeriod, steps: int, step: float, waiting: float, step_bytes: int = 0) -> None:
     stats, worker = {"bytes_sent": 500}, Mock()
     worker.metrics.stats = lambda: stats
-    account.begin(period)
-    account.count_bytes_of([] if period.is_torch else [worker])
+    summary.begin(period)
+    summary.count_bytes_of([] if period.is_torch else [worker])
     for _ in range(steps):
-        account.count_step(DDP_BYTES)
+        summary.count_step(DDP_BYTES)
     stats["bytes_sent"] += steps * step_bytes
-    account._timer.samples = lambda: [StepSample(1, 1, step, [waiting])]
-    account.record()
+    summary._timer.samples = lambda: [StepSample(1, 1, step, [waiting])]
+    summary.update()
 
 
-def with_plan(step: float) -> Account:
-    account = new_account()
-    add(account, PlanPeriod("torch's DDP", is_torch=True), 10, 2.0, 1.5)
-    add(account, PlanPeriod("a_plan", "it is faster"), 40, step, step / 10, DDP_BYTES // 8)
-    return account
+def with_plan(step: float) -> RunSummary:
+    summary = new_summary()
+    add(summary, PlanPeriod("torch's DDP", is_torch=True), 10, 2.0, 1.5)
+    add(summary, PlanPeriod("a_plan", "it is faster"), 40, step, step / 10, DDP_BYTES // 8)
+    return summary
 
 
 def test_the_last_lines_give_the_plans_their_steps_the_bytes_and_the_saved_time() -> None:
-    assert describe(with_plan(1.0).summary()) == [
+    assert describe(with_plan(1.0).as_record()) == [
         "steps 1 to 10: torch's DDP, 2 s per step, of which 75% was waiting",
         "steps 11 to 50: a_plan, 1 s per step instead of 2 s, of which 10% was waiting",
         "50 steps have sent 15.00 MB instead of 50.00 MB, and have saved about 40 s",
@@ -49,29 +49,29 @@ def test_the_last_lines_give_the_plans_their_steps_the_bytes_and_the_saved_time(
 
 
 def test_a_slower_plan_has_lost_time() -> None:
-    assert describe(with_plan(3.0).summary())[-1].endswith("and have lost about 40 s")
+    assert describe(with_plan(3.0).as_record())[-1].endswith("and have lost about 40 s")
 
 
 def test_a_run_without_steps_of_torch_claims_no_saved_time() -> None:
-    account = new_account()
-    assert describe(account.summary()) == []
-    add(account, PlanPeriod("given"), 10, 1.0, 0.1, DDP_BYTES // 10)
-    assert describe(account.summary())[-1] == "10 steps have sent 1.00 MB instead of 10.00 MB"
+    summary = new_summary()
+    assert describe(summary.as_record()) == []
+    add(summary, PlanPeriod("given"), 10, 1.0, 0.1, DDP_BYTES // 10)
+    assert describe(summary.as_record())[-1] == "10 steps have sent 1.00 MB instead of 10.00 MB"
 
 
 def test_the_report_has_the_figures_of_the_last_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(REPORT, str(file := tmp_path / "report.json"))
     with logged() as lines:
-        _write([account := with_plan(1.0)])
+        _write([summary := with_plan(1.0)])
     report = json.loads(file.read_text())
-    assert lines == describe(account.summary())
+    assert lines == describe(summary.as_record())
     assert [report[key] for key in ("steps", "bytes", "torch_bytes", "saved_seconds")] == [50, 15e6, 50e6, 40]
     assert [(plan["first_step"], plan["reason"]) for plan in report["plans"]] == [(0, ""), (10, "it is faster")]
 
 
 def test_the_report_has_all_accounts_of_a_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(REPORT, str(file := tmp_path / "report.json"))
-    add(named := new_account(), PlanPeriod("given"), 50, 1.0, 0.1, DDP_BYTES // 10)
+    add(named := new_summary(), PlanPeriod("given"), 50, 1.0, 0.1, DDP_BYTES // 10)
     _write([with_plan(1.0), named])
     report = json.loads(file.read_text())
     assert [report[key] for key in ("steps", "bytes", "torch_bytes", "saved_seconds")] == [50, 20e6, 100e6, None]
@@ -79,7 +79,7 @@ def test_the_report_has_all_accounts_of_a_process(tmp_path: Path, monkeypatch: p
 
 
 def test_the_summary_names_an_unfinished_build_of_any_account() -> None:
-    add(building := new_account(), PlanPeriod("torch's DDP", is_torch=True), 10, 2.0, 1.5)
+    add(building := new_summary(), PlanPeriod("torch's DDP", is_torch=True), 10, 2.0, 1.5)
     building.unfinished_build = "two_bits"
     with logged() as lines:
         _write([with_plan(1.0), building])
@@ -87,25 +87,25 @@ def test_the_summary_names_an_unfinished_build_of_any_account() -> None:
 
 
 def test_a_run_that_ends_in_its_first_step_has_no_last_lines() -> None:
-    add(account := new_account(), PlanPeriod("given"), 1, 1.0, 0.1)
-    assert describe(account.summary()) == []
+    add(summary := new_summary(), PlanPeriod("given"), 1, 1.0, 0.1)
+    assert describe(summary.as_record()) == []
 
 
 @pytest.mark.parametrize(("passes", "unit"), [(1, "steps"), (2, "exchanges")])
 def test_the_passes_of_an_accumulation_are_not_called_steps(passes: int, unit: str) -> None:
-    (account := new_account()).begin(PlanPeriod("torch's DDP", is_torch=True))
+    (summary := new_summary()).begin(PlanPeriod("torch's DDP", is_torch=True))
     for _ in range(5):
         for _ in range(passes):
-            account.count_step(DDP_BYTES)
+            summary.count_step(DDP_BYTES)
         for _optimizer in range(2):
-            account.count_optimizer_step()
-    assert account.summary().optimizer_steps == 5
-    assert describe(account.summary())[0] == f"{unit} 1 to {5 * passes}: torch's DDP"
+            summary.count_optimizer_step()
+    assert summary.as_record().optimizer_steps == 5
+    assert describe(summary.as_record())[0] == f"{unit} 1 to {5 * passes}: torch's DDP"
 
 
 def test_a_forked_worker_writes_its_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(REPORT, str(file := tmp_path / "report.json"))
-    worker = multiprocessing.get_context("fork").Process(target=new_account, args=(True,))
+    worker = multiprocessing.get_context("fork").Process(target=new_summary, args=(True,))
     worker.start()
     worker.join()
     assert json.loads(file.read_text())["steps"] == 0

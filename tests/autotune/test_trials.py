@@ -52,7 +52,7 @@ def on_fast_link(rank: int, workers: int, hook: str) -> list[str]:
             train(model, loops.sgd(model), link, 24)
         assert wrapped.relaxed.iterations == 24 and wrapped.relaxed.metrics()["wait_share"] < 0.1
         assert not wrapped.is_attached and not link.builds
-        assert [plan.plan for plan in link.account().plans] == ["torch's DDP"]
+        assert [plan.plan for plan in link.summary().plans] == ["torch's DDP"]
     assert len(dist.distributed_c10d._world.pg_map) == groups
     loops.same(loops.weights(wrapped), loops.weights(plain))
     return link.lines
@@ -105,10 +105,10 @@ def with_recovering_link(rank: int, workers: int, hosts: str, name: str, wrap: C
         for link.wait in (FAST_LINK, SLOW_LINK, FAST_LINK):
             plans += train(called, optimizer, link, 60, len(plans))
         assert model.relaxed.iterations == len(plans)
-        account = link.account()
+        summary = link.summary()
     assert in_order(plans) == ["allreduce", name, "allreduce"], link.lines
     assert_equal_on_all_ranks([*model.parameters(), *(state["exp_avg"] for state in optimizer.state.values())])
-    return account
+    return summary
 
 
 def compiled(model: nn.Module) -> Any:
@@ -129,13 +129,13 @@ def unchanged(model: nn.Module) -> Any:
     ],
 )
 def test_the_run_follows_a_link_that_falls_and_recovers(pool: Pool, hosts: str, name: str, wrap: Any) -> None:
-    account = pool.run(with_recovering_link, len(hosts), hosts, name, wrap)[0]
-    before, plan, after = account.plans
+    summary = pool.run(with_recovering_link, len(hosts), hosts, name, wrap)[0]
+    before, plan, after = summary.plans
     assert (before.plan, plan.plan, after.plan) == ("torch's DDP", name, "torch's DDP")
-    assert (plan.first_step, account.steps) == (before.steps, 180)
+    assert (plan.first_step, summary.steps) == (before.steps, 180)
     assert plan.torch_step_seconds == pytest.approx(COMPUTING + SLOW_LINK)
     assert before.predicted_step_seconds is None and 0 < plan.predicted_step_seconds < plan.torch_step_seconds
-    assert account.saved_seconds > plan.steps * SLOW_LINK / 2
+    assert summary.saved_seconds > plan.steps * SLOW_LINK / 2
 
 
 def with_shards(rank: int, workers: int, name: str, waits: list[float]) -> None:
@@ -145,7 +145,7 @@ def with_shards(rank: int, workers: int, name: str, waits: list[float]) -> None:
         model, groups = reach(module), len(dist.distributed_c10d._world.pg_map)
         for link.wait in waits:
             plans += train(model, optimizer, link, 50, len(plans))
-        assert link.account().plans[-1].plan == "torch's FSDP2"
+        assert link.summary().plans[-1].plan == "torch's FSDP2"
         if SLOW_LINK not in waits:
             assert not link.builds and len(dist.distributed_c10d._world.pg_map) == groups
             train(plain, torch.optim.AdamW(plain.parameters(), lr=0.01), link, len(plans))
@@ -201,7 +201,7 @@ def with_chunked_loss(rank: int, workers: int) -> None:
             optimizer.step()
 
         assert in_order(plans_of(make_step, link, 16)) == ["allreduce", "four_bits"], link.lines
-        assert link.account().steps == 16
+        assert link.summary().steps == 16
     assert_equal_on_all_ranks(module.parameters())
 
 

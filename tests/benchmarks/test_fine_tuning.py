@@ -51,8 +51,8 @@ def test_the_example_reports_the_loss_of_the_saved_model_and_gets_only_the_usual
     output = output_of(
         start("-m", "relaxc", "run", "--spec=late_updates", "--", sys.executable, "-c", LAUNCHER, *script)
     )
-    account = re.findall(r"relaxc: (?:steps 1 to 10: late_updates|10 steps have sent )", output)
-    assert account and output.count("relaxc: ") == 4 + len(account) and "relaxc: attached" in output, output
+    summary = re.findall(r"relaxc: (?:steps 1 to 10: late_updates|10 steps have sent )", output)
+    assert summary and output.count("relaxc: ") == 4 + len(summary) and "relaxc: attached" in output, output
     assert "relaxed.consensus()" in output and "average_tokens_across_devices=False" in output, output
     assert "relaxc: the buckets follow the FX graph" in output, output
     losses = {step.number: step.loss for step in steps_in(output.splitlines()) if step.loss is not None}

@@ -30,7 +30,7 @@ from benchmarks.gpu.check.machines import Machines
 from benchmarks.gpu.check.page import page
 from benchmarks.gpu.check.parts import Command, PartFailed, run_commands
 from benchmarks.gpu.check.workload import QUICK, ROOT
-from relaxc.autotune.summary import Account, PlanPeriod
+from relaxc.autotune.summary import PlanPeriod, RunSummary
 from relaxc.autotune.timer import StepTimer
 from relaxc.autotune.times import TypicalStep
 from relaxc.tools.hosts import hosts
@@ -88,11 +88,11 @@ def test_a_part_that_fails_or_does_not_end_is_on_the_page_and_the_next_part_runs
 
 
 def test_the_page_has_the_steps_the_losses_the_memory_and_the_predicted_step() -> None:
-    account = Account(StepTimer(torch.device("cpu")), is_written=False)
-    account.begin(PlanPeriod("four_bits", predicted_step=0.4, steps=10, times=deque([TypicalStep(0.5, 0.1, 0.1)])))
+    summary = RunSummary(StepTimer(torch.device("cpu")), is_written=False)
+    summary.begin(PlanPeriod("four_bits", predicted_step=0.4, steps=10, times=deque([TypicalStep(0.5, 0.1, 0.1)])))
     ddp = Training("DDP", [Step(0, 1.0, 0.3, 5.0), Step(10, 21.0, 2.0, 4.0)], None, [])
     steps = [Step(0, 0.0, 0.3, 5.0), Step(10, 5.0, 1.9, 4.1), Step(20, 9.0, 1.9, 3.5), Step(21, 9.4, 1.9, None)]
-    relaxed = Training("relaxc run", steps, account.summary(), [])
+    relaxed = Training("relaxc run", steps, summary.as_record(), [])
     findings = on_card()
     findings.comparisons = [Comparison("a link", [], [ddp, relaxed, Training("failed at once", [], None, [])])]
     findings.kernels = [{"codec": "8bit", "kernel": "encode", "milliseconds": 0.25, "speed": 1.2, "bandwidth": 0.75}]
@@ -142,10 +142,10 @@ class Programs:
     def train(self, commands: list[Command], log: Path, _limit: float) -> None:
         self.trainings.append(commands[0])
         if "relaxc" in commands[0].arguments:
-            account = Account(StepTimer(torch.device("cpu")), is_written=False)
+            summary = RunSummary(StepTimer(torch.device("cpu")), is_written=False)
             for plan in self.plans:
-                account.begin(PlanPeriod(plan, steps=5))
-            log.with_suffix(".json").write_bytes(msgspec.json.encode(account.summary()))
+                summary.begin(PlanPeriod(plan, steps=5))
+            log.with_suffix(".json").write_bytes(msgspec.json.encode(summary.as_record()))
 
 
 def refuse_namespaces(*_: object) -> None:

@@ -220,7 +220,7 @@ def there_and_back(training: Training, link: Link, name: str) -> str:
     used = the_autotuner()._workers[0].connection.transport.name
     link.wait = FAST
     training.train_until_kept(link, "allreduce")
-    assert [plan.plan for plan in link.account().plans][1:-1] == [name], link.lines
+    assert [plan.plan for plan in link.summary().plans][1:-1] == [name], link.lines
     return used
 
 

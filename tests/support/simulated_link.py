@@ -60,9 +60,9 @@ class Link:
         """The name of the plan that the run has chosen for its next step."""
         return name_of(_autotuner()._policy.candidate if tuner._autotuners else None)
 
-    def account(self) -> RunRecord:
-        _autotuner().account.record()
-        return _autotuner().account.summary()
+    def summary(self) -> RunRecord:
+        _autotuner().summary.update()
+        return _autotuner().summary.as_record()
 
 
 def name_of(candidate: Candidate | None) -> str:
@@ -98,7 +98,7 @@ def simulated_link(hosts: str, wait: float, **changes: Any) -> Iterator[Link]:
         stack.enter_context(patch.object(preparer, "PlanBuild", build))
         stack.enter_context(patch.object(policy, "CANDIDATES", tuple(p for p in CANDIDATES if p.spec in link.plans)))
         stack.enter_context(patch.dict(observer._observers, clear=True))
-        stack.enter_context(patch("relaxc.autotune.summary._written_accounts"))
+        stack.enter_context(patch("relaxc.autotune.summary._written_summaries"))
         stack.enter_context(patch("relaxc.autotune.reports.measure_latency", return_value=link.latency))
         stack.enter_context(patch("relaxc.autotune.reports.time", SimpleNamespace(monotonic=lambda: 0.0)))
         stack.enter_context(patch.object(tuner, "CONNECT_SECONDS", link.connect_seconds))

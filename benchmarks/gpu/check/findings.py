@@ -38,7 +38,7 @@ class Training(msgspec.Struct):
 
     method: str
     steps: list[Step]
-    account: RunRecord | None
+    summary: RunRecord | None
     log: list[str]
     """The lines that relaxc has logged."""
 

@@ -50,8 +50,8 @@ class FineTuning:
 
     def _has_tried_plan(self) -> bool:
         """Whether a run has switched to a plan. False with two machines, since only the first one has the accounts."""
-        accounts = [each.account for each in self.comparison.trainings if each.account]
-        return self.machines.count == 1 and any(len(account.plans) > 1 for account in accounts)
+        summaries = [each.summary for each in self.comparison.trainings if each.summary]
+        return self.machines.count == 1 and any(len(summary.plans) > 1 for summary in summaries)
 
     def run(self, method: str, log: Path) -> str:
         """Train with DDP or with a command of relaxc, and return a line on the loss. Even a failed run is recorded.
@@ -95,8 +95,8 @@ class FineTuning:
 
 def _read_training(method: str, log: Path, report: Path) -> Training:
     lines = read_log(log).splitlines()
-    account = msgspec.json.decode(report.read_bytes(), type=RunRecord) if report.exists() else None
-    return Training(method, list(steps_in(lines)), account, [line for line in lines if line.startswith("relaxc: ")])
+    summary = msgspec.json.decode(report.read_bytes(), type=RunRecord) if report.exists() else None
+    return Training(method, list(steps_in(lines)), summary, [line for line in lines if line.startswith("relaxc: ")])
 
 
 def _check_loss(steps: list[Step]) -> str:

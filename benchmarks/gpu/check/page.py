@@ -110,7 +110,7 @@ def _loss(loss: float | None) -> str:
 
 
 def _plans(training: Training) -> Iterator[list[str]]:
-    for plan in training.account.plans if training.account else ():
+    for plan in training.summary.plans if training.summary else ():
         times = (plan.predicted_step_seconds, plan.step_seconds, plan.wait_seconds)
         yield [
             f"`{training.method}`",

@@ -32,8 +32,8 @@ def autotune(stage, words):
         last = engines.run_steps(engine, words, 10)
         return {
             "on_slow_link": on_slow_link, "last": last, "plan": link.plan,
-            "plans": [plan.plan for plan in link.account().plans],
-            "bytes": link.account().torch_bytes / link.account().steps,
+            "plans": [plan.plan for plan in link.summary().plans],
+            "bytes": link.summary().torch_bytes / link.summary().steps,
             "elements": sum(getattr(p, "ds_numel", p.numel()) for p in engine.module.parameters() if p.requires_grad),
             "item_bytes": engine.communication_data_type.itemsize,
         }  # fmt: skip
