@@ -54,7 +54,7 @@ class AutotunedModel:
         self.group = group
         self.arguments = dict(arguments)
         self.gradient_bytes = gradient_bytes
-        self.obstacle = ""
+        self.unsupported_reason = ""
         """Why no plan can train the model, or an empty string."""
         self.memory_remedies = ["take a smaller batch"]
         """The changes that leave more memory for a plan, as words for the log."""

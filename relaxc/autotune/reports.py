@@ -56,7 +56,7 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     size: ExchangeSize | None = None
     missing_memory: int = 0
     """The bytes that a further plan would lack."""
-    obstacle: str = ""
+    unsupported_reason: str = ""
     """Why no plan can train a model."""
     failure: str = ""
     """Why the plan that the run wants to try can't be built or connected."""
@@ -77,7 +77,7 @@ def merge(reports: Sequence[StepReport]) -> StepReport:
         round_seconds=max(report.round_seconds for report in reports),
         size=reports[0].size,
         missing_memory=max(report.missing_memory for report in reports),
-        obstacle=next((report.obstacle for report in reports if report.obstacle), ""),
+        unsupported_reason=next((report.unsupported_reason for report in reports if report.unsupported_reason), ""),
         failure=next((report.failure for report in reports if report.failure), ""),
         is_unchecked=any(report.is_unchecked for report in reports),
         built=sorted(set.intersection(*(set(report.built) for report in reports))),

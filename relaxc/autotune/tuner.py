@@ -239,7 +239,7 @@ class Autotuner:
             samples=self.timer.samples(),
             size=self._exchange_size() if dist.get_rank() == 0 else None,
             missing_memory=self._missing_memory(self.preparer.candidate or self._policy.earlier),
-            obstacle=next(filter(None, (model.obstacle for model in models)), ""),
+            unsupported_reason=next(filter(None, (model.unsupported_reason for model in models)), ""),
             failure=next(filter(None, failures), ""),
             is_unchecked=any(model.is_unchecked for model in models),
             built=self.preparer.built,
@@ -262,7 +262,7 @@ class Autotuner:
         return self._memory.missing_bytes(needed, self._last.machines.get(machine(), 1))
 
     def _read(self, report: StepReport) -> None:
-        if reason := report.obstacle or (report.failure if self._policy.candidate is None else ""):
+        if reason := report.unsupported_reason or (report.failure if self._policy.candidate is None else ""):
             self.stop(reason)
         elif (times := typical_step(report.samples)) is not None:
             self._last, candidate = report, self._policy.candidate

@@ -51,4 +51,4 @@ class WatchedModel(AutotunedModel):
     def _note_stream(self) -> None:
         device = self.parameters.device
         if torch.cuda.current_stream(device) != torch.cuda.default_stream(device):
-            self.obstacle = USES_SIDE_STREAM
+            self.unsupported_reason = USES_SIDE_STREAM

@@ -48,7 +48,7 @@ class Vote(NamedTuple):
 
     requested: str
     """The argument `transport` of attach."""
-    obstacle: str = ""
+    unsupported_reason: str = ""
     """Why NCCL is unsafe or impossible."""
     drawback: str = ""
     """Why Gloo is the better choice, although NCCL would work."""
@@ -82,17 +82,17 @@ def choose_transport(votes: Sequence[Vote], has_gloo: bool = True) -> TransportC
     """
     if len(votes) == 1:
         return TransportChoice("gloo", "there is one worker")
-    obstacle = _first([ASKED_FOR_GLOO if vote.requested == "gloo" else vote.obstacle for vote in votes])
+    unsupported = _first([ASKED_FOR_GLOO if vote.requested == "gloo" else vote.unsupported_reason for vote in votes])
     if not has_gloo:
-        if obstacle:
-            message = f"{NO_GLOO}, and NCCL can't carry the exchanges, since {obstacle}"
+        if unsupported:
+            message = f"{NO_GLOO}, and NCCL can't carry the exchanges, since {unsupported}"
             raise ExchangeError("RX0602", message, REACH_EACH_OTHER)
         return TransportChoice("nccl", NO_GLOO)
     if any(vote.requested == "nccl" for vote in votes):
-        if obstacle:
-            raise _refusal(obstacle)
+        if unsupported:
+            raise _refusal(unsupported)
         return TransportChoice("nccl", 'attach got transport="nccl"')
-    if reason := obstacle or _first([vote.drawback for vote in votes]):
+    if reason := unsupported or _first([vote.drawback for vote in votes]):
         return TransportChoice("gloo", reason)
     return TransportChoice("nccl", NCCL_SUITS)
 
@@ -104,10 +104,10 @@ def _first(reasons: Sequence[str]) -> str:
     return next(f"{reason} on rank {rank}" for rank, reason in enumerate(reasons) if reason)
 
 
-def _refusal(obstacle: str) -> ExchangeError:
+def _refusal(unsupported: str) -> ExchangeError:
     return ExchangeError(
         "RX0625",
-        f"NCCL can't carry the exchanges, since {obstacle}",
+        f"NCCL can't carry the exchanges, since {unsupported}",
         "leave out `transport` on all workers; the default takes Gloo here",
     )
 

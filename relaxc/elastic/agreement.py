@@ -418,15 +418,15 @@ class Agreement:
             )
         if not self.view.accepts(self._member):
             raise self._refusal(self.view.members[0])
-        obstacle = tally.obstacle if self._member.id in tally.reports else "admission"
-        self._wait_log.update("the change of members", request.since, lambda: self._describe(tally, obstacle))
-        if self._timers.seconds("too few", obstacle == "workers") > timeout:
+        waiting_for = tally.waiting_for if self._member.id in tally.reports else "admission"
+        self._wait_log.update("the change of members", request.since, lambda: self._describe(tally, waiting_for))
+        if self._timers.seconds("too few", waiting_for == "workers") > timeout:
             raise self._too_few(tally)
-        is_outside = self.view.rank(self._member.id) is None or obstacle == "admission"
-        if self._timers.seconds("outside", is_outside and obstacle != "workers") > 2 * timeout:
+        is_outside = self.view.rank(self._member.id) is None or waiting_for == "admission"
+        if self._timers.seconds("outside", is_outside and waiting_for != "workers") > 2 * timeout:
             raise ExchangeError(
                 "RX0721",
-                f"this worker has waited {2 * timeout:g} s to join, for {self._describe(tally, obstacle)}",
+                f"this worker has waited {2 * timeout:g} s to join, for {self._describe(tally, waiting_for)}",
                 "end the members that hang, or start the store again",
             )
 
@@ -443,11 +443,11 @@ class Agreement:
 
     # --- messages for the logger
 
-    def _describe(self, tally: Tally, obstacle: str | None) -> str:
+    def _describe(self, tally: Tally, waiting_for: str | None) -> str:
         """Return a description of the processes or the event that this process waits for."""
         if self._store.published is None:
             return "a member that repairs the malformed key `view` in the store"
-        if obstacle == "workers":
+        if waiting_for == "workers":
             return f"more workers ({len(tally.candidates)} of at least {self._member.min_workers})"
         unreported = tally.present.keys() - tally.reports.keys()
         awaited = {id: h for id, h in self._verdicts.histories(tally).items() if id in unreported or h.no_answer}

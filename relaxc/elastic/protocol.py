@@ -266,7 +266,7 @@ class Tally:
         if self.done:
             remaining = {member.id for member in self.view.members} & self.present.keys()
             self.is_finished = bool(remaining) and remaining <= self.done
-        if not self.is_finished and self.has_ended and self.obstacle is None:
+        if not self.is_finished and self.has_ended and self.waiting_for is None:
             self.next_view = self._form_view()
 
     def _lose(self, id: str, reason: str) -> None:
@@ -292,7 +292,7 @@ class Tally:
         return [member for member in reported if member.signature == signatures.most_common(1)[0][0]]
 
     @property
-    def obstacle(self) -> str | None:
+    def waiting_for(self) -> str | None:
         """The reason why the next view can't form: it lacks "reports" or "workers". None if it can form."""
         if len(self.reports) < len(self.present):
             return "reports"

@@ -26,7 +26,7 @@ from relaxc.base.run_environment import note_attached
 from relaxc.base.torch_compat.sharded_parameter import local_shard
 from relaxc.errors import ModelError
 from relaxc.integrations.find_optimizers import find_optimizers
-from relaxc.integrations.script_hooks import dtype_of_hook, obstacle_of_hook, obstacle_of_state
+from relaxc.integrations.script_hooks import dtype_of_hook, unsupported_hook_reason, unsupported_state_reason
 from relaxc.model.parameters import ModelParameters, read_parameters, shard_of
 from relaxc.model.training_objects import parameters_of
 from relaxc.predict.efficiency import DDP
@@ -65,7 +65,7 @@ def observe_spec(adapter: Adapter, worker: Worker, group: Any, dtype: torch.dtyp
     adapter.watcher.observer.follow(worker)
 
 
-def obstacle_of_ranks(processes: int) -> str:
+def unsupported_ranks_reason(processes: int) -> str:
     """Return why the run can't choose a plan for a model that `processes` ranks train together, or an empty string."""
     # Another group could choose another plan, and weights that both groups hold would then drift apart.
     if processes == dist.get_world_size():
@@ -92,22 +92,22 @@ def has_plain_steps(weights: Sequence[nn.Parameter]) -> bool:
 
 
 class AutotunedDdpModel:
-    """The `WrappedModel` of a wrapper without a spec. If relaxc has no `hook` on the wrapper, `obstacle` says why."""
+    """The `WrappedModel` of a wrapper without a spec. If relaxc has no `hook` on the wrapper, `reason` says why."""
 
-    def __init__(self, wrapper: Any, hook: DdpHook | None, arguments: Mapping[str, Any], obstacle: str) -> None:
+    def __init__(self, wrapper: Any, hook: DdpHook | None, arguments: Mapping[str, Any], reason: str) -> None:
         self.hook = hook
         self.model: _DdpModel | None = None
         """None if no plan can train the model."""
         if hook is not None:
-            # The parameters are checked first: `obstacle_of_ranks` suggests a spec, which would refuse them too.
+            # The parameters are checked first: `unsupported_ranks_reason` suggests a spec, which would refuse them too.
             try:
                 parameters = read_parameters(wrapper.module, trained=hook.parameters)
-                obstacle = ONE_REPLICA if hook.group.size() == 1 else obstacle_of_ranks(hook.group.size())
-                self.model = None if obstacle else _DdpModel(wrapper, hook, parameters, arguments)
+                reason = ONE_REPLICA if hook.group.size() == 1 else unsupported_ranks_reason(hook.group.size())
+                self.model = None if reason else _DdpModel(wrapper, hook, parameters, arguments)
             except ModelError as error:
-                obstacle = error.message
-        if obstacle:
-            period = stay_with_torch(TORCH_DDP, obstacle)
+                reason = error.message
+        if reason:
+            period = stay_with_torch(TORCH_DDP, reason)
             if hook is not None:
                 only_observe(hook, period, hook.parameters, hook.group)
         self.relaxed = cast("AttachedPlan", AutotunedPlan(hook, wrapper.process_group.size()))
@@ -150,7 +150,9 @@ class _DdpModel(WatchedModel):
             self.memory_remedies.append("pass gradient_as_bucket_view=True to DDP")
 
     def note_script_hook(self, state: object, hook: Callable[..., Any]) -> None:
-        self.obstacle = obstacle_of_hook(hook) or obstacle_of_state(state, self.group) or self.obstacle
+        self.unsupported_reason = (
+            unsupported_hook_reason(hook) or unsupported_state_reason(state, self.group) or self.unsupported_reason
+        )
         self.gradient_bytes = gradient_bytes(self.parameters.tensors, dtype_of_hook(hook))
 
     def suits_named_spec(self) -> bool:

@@ -27,7 +27,7 @@ COMM_HOOK_MODULE = "relaxc.integrations.explicit.exchange"
 """The module of `relaxc.comm_hook`."""
 
 
-def obstacle_of_hook(hook: Hook) -> str:
+def unsupported_hook_reason(hook: Hook) -> str:
     """Return why a chosen plan can't replace the hook, or an empty string."""
     modules = _modules_of(hook)
     if modules <= STATELESS:
@@ -60,7 +60,7 @@ def check_replaceable(hook: Hook) -> None:
         )
 
 
-def obstacle_of_state(state: object, group: dist.ProcessGroup) -> str:
+def unsupported_state_reason(state: object, group: dist.ProcessGroup) -> str:
     """Return why no plan that averages over `group` can replace a hook with this state, or an empty string."""
     of_hook = getattr(state, "process_group", state)
     if isinstance(of_hook, dist.ProcessGroup) and of_hook.size() < group.size():

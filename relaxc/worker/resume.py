@@ -190,10 +190,10 @@ def _restart_together(worker: Worker, saved: Saved, follows_pass: bool, call: st
     reports = [LoadReport(*report) for report in gather_for_restart(worker, call, own)]
     if all(report.iterations >= 0 for report in reports):
         _take_progress(worker, {**saved, "iterations": max(report.iterations for report in reports)})
-    if (obstacle := why_not_resumable(reports, scheduled)) or state is None:
+    if (reason := why_not_resumable(reports, scheduled)) or state is None:
         prepare_new_start(worker, call)
         worker.restart(None)
-        event = f"the plan starts anew from the weights in the model, since {obstacle}"
+        event = f"the plan starts anew from the weights in the model, since {reason}"
     elif all(report.is_own for report in reports):
         worker.restart(state)
         event = "the plan resumes from each rank's own state"

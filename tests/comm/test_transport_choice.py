@@ -7,7 +7,7 @@ import pytest
 import relaxc
 from relaxc.comm.transport import Vote, check_transport, choose_transport
 from relaxc.errors import ExchangeError
-from relaxc.plan.schedule.transport import nccl_obstacle
+from relaxc.plan.schedule.transport import nccl_unsupported_reason
 
 AUTO, NCCL, GLOO = Vote("auto"), Vote("nccl"), Vote("gloo")
 FAR, OFFLOADED = Vote("auto", drawback="the link is long"), Vote("auto", "the plan is offloaded")
@@ -43,7 +43,7 @@ def test_the_argument_is_checked_before_a_worker_joins() -> None:
 
 
 @pytest.mark.parametrize(
-    ("spec", "obstacle"),
+    ("spec", "reason"),
     [
         ("four_bits", ""),
         ("relax gradients { delay = 1 }", ""),
@@ -54,10 +54,10 @@ def test_the_argument_is_checked_before_a_worker_joins() -> None:
         ("low_rank", ""),
     ],
 )
-def test_plans_without_one_order_of_launches_avoid_nccl(spec: str, obstacle: str) -> None:
-    assert nccl_obstacle(relaxc.compile(spec).manifest) == obstacle
+def test_plans_without_one_order_of_launches_avoid_nccl(spec: str, reason: str) -> None:
+    assert nccl_unsupported_reason(relaxc.compile(spec).manifest) == reason
 
 
 @pytest.mark.parametrize(("spec", "uses_nccl"), [("four_bits", True), ("allreduce", True), ("dpsgd", False)])
 def test_a_sharded_model_uses_nccl_if_the_plan_only_compresses_gradients(spec: str, uses_nccl: bool) -> None:
-    assert (nccl_obstacle(relaxc.compile(spec).manifest, is_sharded=True) == "") == uses_nccl
+    assert (nccl_unsupported_reason(relaxc.compile(spec).manifest, is_sharded=True) == "") == uses_nccl

@@ -14,7 +14,7 @@ from pool import Pool
 import relaxc
 from relaxc.base.torch_compat.versions import OLDEST_TORCH
 from relaxc.cli.main import status
-from relaxc.plan.schedule.transport import nccl_drawback, nccl_obstacle
+from relaxc.plan.schedule.transport import nccl_drawback, nccl_unsupported_reason
 from relaxc.predict import ranking
 from relaxc.predict.cost_model import CANDIDATES
 
@@ -107,5 +107,5 @@ def test_the_commands_of_the_set_up_exist_and_ci_runs_the_tests() -> None:
 @pytest.mark.parametrize("spec", [*(plan.spec for plan in CANDIDATES), "late_updates"])
 def test_the_default_uses_nccl_at_a_low_latency_and_a_spec_with_a_delay_uses_gloo(spec: str) -> None:
     manifest = ranking.manifest_of(spec)
-    assert not nccl_obstacle(manifest) and nccl_drawback(manifest, hosts=2, delay=0.025)
+    assert not nccl_unsupported_reason(manifest) and nccl_drawback(manifest, hosts=2, delay=0.025)
     assert bool(nccl_drawback(manifest, hosts=2, delay=0.0002)) == (spec == "late_updates")

@@ -16,7 +16,7 @@ from pool import Pool
 
 from relaxc.attach.plan import Plan
 from relaxc.base.resources import folder
-from relaxc.plan.schedule.transport import nccl_obstacle
+from relaxc.plan.schedule.transport import nccl_unsupported_reason
 
 NAMES = sorted(path.stem for path in folder("specs").glob("*.relax"))
 SHAPES = {"weight": (33, 37), "bias": (33,), "head": (5, 33), "scale": ()}
@@ -60,7 +60,7 @@ def compare_with_cpu(rank: int, workers: int, name: str, text: str | None = None
     has_all_reduce = any(exchange.codec is None and exchange.kind == "mean" for exchange in exchanges)
     uses_arithmetic_of_torch = uses_adam or plan.manifest.has_matrices  # a real card rounds it differently
     ways = [{"transport": "gloo"}, {"offload": True}]
-    if not nccl_obstacle(plan.manifest) and torch.cuda.device_count() >= workers:
+    if not nccl_unsupported_reason(plan.manifest) and torch.cuda.device_count() >= workers:
         ways.append({"transport": "nccl"})
     wanted, _ = train(plan, uses_adam, "cpu")
     for options in ways:

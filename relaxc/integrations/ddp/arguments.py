@@ -33,7 +33,7 @@ def sort_arguments(
     return ddp_args, attach_args
 
 
-def obstacle_of(ddp_args: Mapping[str, Any]) -> ModelError | None:
+def unsupported_arguments_error(ddp_args: Mapping[str, Any]) -> ModelError | None:
     """Return an error if an argument keeps some gradients from DDP's communication hook, or else None."""
     remedies = {
         "mixed_precision": "use torch.autocast, and the spec `bf16` for gradients in 16 bits",

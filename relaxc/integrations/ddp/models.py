@@ -22,10 +22,10 @@ from relaxc.comm.process_groups import group_of_this_process
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.integrations.attacher import Attacher
 from relaxc.integrations.autotuned import AutotunedDdpModel
-from relaxc.integrations.ddp.arguments import obstacle_of
+from relaxc.integrations.ddp.arguments import unsupported_arguments_error
 from relaxc.integrations.ddp.bucket_size import DDP_BUCKET_BYTES, MEBIBYTE, smaller_buckets
 from relaxc.integrations.ddp.weights import ignored_names, take_model
-from relaxc.integrations.script_hooks import check_replaceable, name_of_hook, obstacle_of_state
+from relaxc.integrations.script_hooks import check_replaceable, name_of_hook, unsupported_state_reason
 from relaxc.model.parameters import Gradients
 
 
@@ -62,15 +62,15 @@ def wrap(
 ) -> WrappedModel:
     """Call torch's constructor `construct` for `wrapper`, and register the hook. Collective."""
     membership = attach_args.get("membership")
-    obstacle = obstacle_of(ddp_args) or obstacle_of_module(module)
+    error = unsupported_arguments_error(ddp_args) or unsupported_module_error(module)
     if plan is None and membership is not None:
         remedy = 'give one, such as spec="four_bits"; `relaxc tune` names the best spec for a network'
         raise ModelError("RX0457", "a run with a membership can't choose its plan, and the wrapper has no spec", remedy)
-    if obstacle is not None:
+    if error is not None:
         if plan is not None:
-            raise obstacle
+            raise error
         construct(wrapper, module, **ddp_args)
-        return AutotunedDdpModel(wrapper, None, attach_args, obstacle.message)
+        return AutotunedDdpModel(wrapper, None, attach_args, error.message)
     group = _group_of(ddp_args) if membership is None else group_of_this_process()
     # With find_unused_parameters, DDP's reducer itself all-reduces in each pass, and would wait for the slowest worker.
     # So the reducer gets a group of one process, unless the plan waits for all workers in each pass anyway.
@@ -85,10 +85,10 @@ def wrap(
         wrapper.bucket_bytes_cap = DDP_BUCKET_BYTES  # torch.compile cuts its graph at this size, as it does for DDP.
     syncs_buffers = ddp_args.get("broadcast_buffers") is not False or ddp_args.get("forward_sync_buffers") is not None
     take_model(module, group if ddp_args.get("init_sync", True) and membership is None else None, syncs_buffers)
-    if (obstacle := obstacle_of_reducer(wrapper)) is not None:
+    if (error := unsupported_reducer_error(wrapper)) is not None:
         if plan is not None:
-            raise obstacle
-        return AutotunedDdpModel(wrapper, None, attach_args, obstacle.message)
+            raise error
+        return AutotunedDdpModel(wrapper, None, attach_args, error.message)
     hook = DdpHook(wrapper, group)
     if plan is None:
         return AutotunedDdpModel(wrapper, hook, attach_args, "")
@@ -97,7 +97,7 @@ def wrap(
     return NamedDdpModel(wrapper, hook, plan, attach_args if membership else attach_args | {"group": group}, advises)
 
 
-def obstacle_of_reducer(wrapper: Any) -> ModelError | None:
+def unsupported_reducer_error(wrapper: Any) -> ModelError | None:
     """Return an error if the constructed wrapper would call no communication hook, or else None."""
     if not getattr(wrapper, "_use_python_reducer", False):
         return None
@@ -108,7 +108,7 @@ def obstacle_of_reducer(wrapper: Any) -> ModelError | None:
     )
 
 
-def obstacle_of_module(module: nn.Module) -> ModelError | None:
+def unsupported_module_error(module: nn.Module) -> ModelError | None:
     """Return an error if some gradients of the module would not reach DDP's communication hook, or else None."""
     if uses_fsdp(module):
         return ModelError("RX0457", "the wrapper's model is sharded by fully_shard", "use `relaxc run` or plan.attach")
@@ -181,8 +181,8 @@ class NamedDdpModel:
     def note_script_hook(self, state: object, hook: Callable[..., Any]) -> None:
         assert self.hook is not None
         check_replaceable(hook)
-        if obstacle := obstacle_of_state(state, self.hook.group):
-            raise ModelError("RX0457", f"{obstacle}, but the spec would replace it", "remove the hook")
+        if reason := unsupported_state_reason(state, self.hook.group):
+            raise ModelError("RX0457", f"{reason}, but the spec would replace it", "remove the hook")
         advise(f"relaxc's spec replaces the communication hook {name_of_hook(hook)}")
 
     def _before_forward(self, wrapper: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:

@@ -18,7 +18,7 @@ from relaxc.api import open_spec
 from relaxc.attach.plan import Plan
 from relaxc.base.torch_compat.objects import never_compiled, uncompiled
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.integrations.ddp.arguments import obstacle_of
+from relaxc.integrations.ddp.arguments import unsupported_arguments_error
 from relaxc.integrations.explicit.averager import TensorAverager
 from relaxc.integrations.explicit.hook import ExchangeHook
 from relaxc.integrations.explicit.tensors import Tensors, as_list, checked_tensors, refuse_other_shards, templates_of
@@ -105,8 +105,8 @@ class Exchange:
         self._wrapper: weakref.ref[DistributedDataParallel] | None = None
         """DDP's reducer holds this object where the garbage collector can't see it, so the reference is weak."""
         if isinstance(model_or_tensors, DistributedDataParallel):
-            if (obstacle := obstacle_of(vars(model_or_tensors))) is not None:
-                raise obstacle
+            if (error := unsupported_arguments_error(vars(model_or_tensors))) is not None:
+                raise error
             self._wrapper = weakref.ref(model_or_tensors)
             group = model_or_tensors.process_group if group is None else group
         self._group = process_group(group)

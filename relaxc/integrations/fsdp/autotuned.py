@@ -17,7 +17,7 @@ from relaxc.base.torch_compat.callbacks import is_capturing, weak_call
 from relaxc.base.torch_compat.objects import all_parameters
 from relaxc.base.torch_compat.sharded_parameter import fsdp_groups, fsdp_policies, is_sharded
 from relaxc.errors import ExchangeError, ModelError
-from relaxc.integrations.autotuned import has_plain_steps, obstacle_of_ranks, stay_with_torch
+from relaxc.integrations.autotuned import has_plain_steps, stay_with_torch, unsupported_ranks_reason
 from relaxc.integrations.fsdp.passes import ShardedPasses
 from relaxc.model.parameters import ModelParameters, read_parameters, read_trained
 from relaxc.worker.setup.checks import check_meshes
@@ -29,11 +29,11 @@ HAS_GRADIENT_HOOKS = "hooks of the script use gradients during backward(), befor
 def autotune_fsdp(module: Any, group: dist.ProcessGroup, arguments: Mapping[str, Any]) -> FsdpModel | None:
     """Hook the parameters of `module`, whose replicas `group` connects. Return None if no plan can train it."""
     try:
-        parameters, obstacle = read_sharded(module, group)
+        parameters, reason = read_sharded(module, group)
     except ModelError as error:
-        obstacle = error.message
-    if obstacle:
-        stay_with_torch(TORCH_FSDP, obstacle)
+        reason = error.message
+    if reason:
+        stay_with_torch(TORCH_FSDP, reason)
         return None
     return FsdpModel(module, parameters, group, arguments)
 
@@ -51,7 +51,7 @@ def read_sharded(module: Any, group: dist.ProcessGroup | None) -> tuple[ModelPar
         return parameters, "compiled autograd doesn't run the hooks of a plan"
     # This obstacle comes last, since its remedy is a spec, which the other obstacles would stop too.
     sharded: list[Any] = [p for p in all_parameters(module) if is_sharded(p)]
-    return parameters, obstacle_of_ranks(max(p.device_mesh.size() for p in sharded))
+    return parameters, unsupported_ranks_reason(max(p.device_mesh.size() for p in sharded))
 
 
 class FsdpModel(WatchedModel, ShardedPasses):

@@ -109,7 +109,7 @@ def _can_unflatten(mesh: Any) -> bool:
     return bool(mesh.mesh_dim_names) and hasattr(mesh, "_unflatten")
 
 
-def obstacle_of_cut(fsdp_group: Any) -> str:
+def unsupported_mesh_reason(fsdp_group: Any) -> str:
     """Return why `--shards` would refuse the flat mesh of a group of FSDP's parameters, or an empty string."""
     mesh = fsdp_group.mesh_info.mesh
     if getattr(fsdp_group.mesh_info, "dp_mesh_dims", None) is not None:
@@ -176,8 +176,8 @@ def _refuse_unsupported(model: nn.Module) -> None:
     from relaxc.model.parameters import read_parameters
     from relaxc.worker.setup.checks import check_sharding
 
-    for obstacle in filter(None, map(obstacle_of_cut, fsdp_groups(model).values())):
-        raise ModelError("RX0490", obstacle, OWN_MESH)
+    for reason in filter(None, map(unsupported_mesh_reason, fsdp_groups(model).values())):
+        raise ModelError("RX0490", reason, OWN_MESH)
     check_sharding(_likely_manifest(), model, read_parameters(model))
 
 

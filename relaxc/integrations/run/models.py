@@ -18,16 +18,16 @@ from torch.optim.optimizer import Optimizer
 from relaxc.autotune.watched_model import USES_SIDE_STREAM
 from relaxc.base.torch_compat.objects import all_parameters
 from relaxc.base.torch_compat.sharded_parameter import fsdp_groups, fsdp_policies, is_sharded, part_of
-from relaxc.integrations.autotuned import has_plain_steps, obstacle_of_ranks
-from relaxc.integrations.ddp.arguments import obstacle_of
-from relaxc.integrations.ddp.models import obstacle_of_module, obstacle_of_reducer
+from relaxc.integrations.autotuned import has_plain_steps, unsupported_ranks_reason
+from relaxc.integrations.ddp.arguments import unsupported_arguments_error
+from relaxc.integrations.ddp.models import unsupported_module_error, unsupported_reducer_error
 from relaxc.integrations.ddp.weights import ignored_names
 from relaxc.integrations.deepspeed.refusals import refuse_shards
 from relaxc.integrations.fsdp.autotuned import read_sharded, reduce_dtype
-from relaxc.integrations.hsdp.flat_mesh import obstacle_of_cut
+from relaxc.integrations.hsdp.flat_mesh import unsupported_mesh_reason
 from relaxc.integrations.hsdp.meshes import OWN_MESH
 from relaxc.integrations.run.unsupported import Unreached
-from relaxc.integrations.script_hooks import dtype_of_hook, obstacle_of_hook
+from relaxc.integrations.script_hooks import dtype_of_hook, unsupported_hook_reason
 from relaxc.model.parameters import DTYPES, read_parameters
 from relaxc.model.trace.module_roles import roles_of
 from relaxc.model.training_objects import parameters_of
@@ -74,7 +74,9 @@ class TrainedModels:
         sharded = _outermost([module for module in modules if hasattr(module, "_get_fsdp_state")])
         # The model of an earlier optimizer is not checked again, since the check would refuse the hooks of this class.
         unchecked = [module for module in sharded if self.fsdp_groups.keys().isdisjoint(fsdp_groups(module))]
-        if reason := next(filter(None, [*map(_obstacle_of_ddp, wrappers), *map(_obstacle_of_fsdp, unchecked)]), ""):
+        if reason := next(
+            filter(None, [*map(_unsupported_ddp_reason, wrappers), *map(_unsupported_fsdp_reason, unchecked)]), ""
+        ):
             return Unreached(reason, PREDICT_A_SPEC)
         for model in _outermost(modules):
             self._name_parameters(model)
@@ -159,7 +161,7 @@ class TrainedModels:
     @property
     def mesh_remedy(self) -> str:
         """The advice for a script whose mesh `--shards` would refuse, or an empty string."""
-        return OWN_MESH if any(map(obstacle_of_cut, self.fsdp_groups.values())) else ""
+        return OWN_MESH if any(map(unsupported_mesh_reason, self.fsdp_groups.values())) else ""
 
     def suit_local_steps(self) -> bool:
         has_join = any(wrapper._join_config.enable for wrapper in self.wrappers)  # noqa: SLF001
@@ -186,15 +188,22 @@ def _hooks_of(wrapper: DistributedDataParallel) -> list[Callable[..., Any]]:
     return [hook for hook, _ in wrapper._comm_hooks]  # noqa: SLF001 - it has no public getter
 
 
-def _obstacle_of_ddp(wrapper: DistributedDataParallel) -> str:
+def _unsupported_ddp_reason(wrapper: DistributedDataParallel) -> str:
     delayed = wrapper.parameters_to_ignore - ignored_names(wrapper.module)
     arguments = vars(wrapper) | {"delay_all_reduce_named_params": delayed}
-    if error := obstacle_of(arguments) or obstacle_of_module(wrapper.module) or obstacle_of_reducer(wrapper):
+    if (
+        error := unsupported_arguments_error(arguments)
+        or unsupported_module_error(wrapper.module)
+        or unsupported_reducer_error(wrapper)
+    ):
         raise error
     read_parameters(wrapper.module)
-    reasons = [obstacle_of_ranks(wrapper.process_group.size()), *map(obstacle_of_hook, _hooks_of(wrapper))]
+    reasons = [
+        unsupported_ranks_reason(wrapper.process_group.size()),
+        *map(unsupported_hook_reason, _hooks_of(wrapper)),
+    ]
     return next(filter(None, reasons), "")
 
 
-def _obstacle_of_fsdp(module: nn.Module) -> str:
+def _unsupported_fsdp_reason(module: nn.Module) -> str:
     return read_sharded(module, None)[1]

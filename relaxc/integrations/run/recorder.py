@@ -177,7 +177,7 @@ class _Recorder:
             return
         if optimizer not in self._updates:
             with self._refusing():
-                self._refuse_obstacle(unreached_library(optimizer) or self._models.add(optimizer))
+                self._refuse_unsupported(unreached_library(optimizer) or self._models.add(optimizer))
         _mark_unexchanged(set(map(id, parameters_of(optimizer))), passes)
         self._count_update(optimizer)
 
@@ -210,7 +210,7 @@ class _Recorder:
         if not passes:
             self._refuse("backward() gives no gradient to the parameters of the script's optimizers", USE_TUNE)
         if processes > 1 and not self._models.are_wrapped:
-            self._refuse_obstacle(BY_HAND)
+            self._refuse_unsupported(BY_HAND)
         return _profile_of(self._models, passes, last.end.since(first.end), processes)
 
     @contextmanager
@@ -219,11 +219,11 @@ class _Recorder:
         try:
             yield
         except ModelError as error:
-            self._refuse_obstacle(Unreached(error.message, error.help or ""))
+            self._refuse_unsupported(Unreached(error.message, error.help or ""))
 
-    def _refuse_obstacle(self, obstacle: Unreached | None) -> None:
-        if obstacle is not None:
-            self._refuse(f"`relaxc run` would not speed up this script: {obstacle.reason}", obstacle.remedy)
+    def _refuse_unsupported(self, unsupported: Unreached | None) -> None:
+        if unsupported is not None:
+            self._refuse(f"`relaxc run` would not speed up this script: {unsupported.reason}", unsupported.remedy)
 
     def _refuse(self, refusal: str, remedy: str) -> NoReturn:
         self._stop(ScriptProfile(refusal=refusal, remedy=remedy))

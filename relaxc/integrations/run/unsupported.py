@@ -51,7 +51,7 @@ def unreached_library(optimizer: Optimizer) -> Unreached | None:
     if connected_exchanges or any(map(is_attached, parameters_of(optimizer))):
         return OWN_SPEC
     for frame, _ in traceback.walk_stack(None):
-        if obstacle := LIBRARIES.get(frame.f_globals.get("__name__", "").partition(".")[0]):
-            return obstacle
+        if unsupported := LIBRARIES.get(frame.f_globals.get("__name__", "").partition(".")[0]):
+            return unsupported
     is_flat = any(hasattr(p, "_is_flat_param") or hasattr(p, "_fsdp_flattened") for p in parameters_of(optimizer))
     return FSDP1 if is_flat else None

@@ -84,14 +84,14 @@ class Placement:
         return 1 < self.count < len(self.by_rank)
 
 
-class Obstacle(NamedTuple):
+class Unsupported(NamedTuple):
     """Why a host can't act as one worker, and what the user can do. The reason is empty if no warning is needed."""
 
     reason: str = ""
     remedy: str = ""
 
 
-def plan_obstacle(manifest: Manifest, hosts: int, is_default: bool = True) -> Obstacle | None:
+def unsupported_by_plan(manifest: Manifest, hosts: int, is_default: bool = True) -> Unsupported | None:
     """Return why this plan can't run on `hosts` hosts with one worker for each host, or None if it can.
 
     `is_default` is False if the user has passed `worker_per="host"`.
@@ -99,22 +99,22 @@ def plan_obstacle(manifest: Manifest, hosts: int, is_default: bool = True) -> Ob
     exchanges = manifest.exchanges
     topologies = [from_plain(exchange.topology) for exchange in exchanges if exchange.topology is not None]
     if any(map(local_size_of, topologies)):
-        explicit = Obstacle("the spec's `hierarchy` defines how they work together", "use another topology")
-        return Obstacle() if is_default else explicit
+        explicit = Unsupported("the spec's `hierarchy` defines how they work together", "use another topology")
+        return Unsupported() if is_default else explicit
     if manifest.has_asynchronous_exchanges or any(map(has_dynamic_pairs, topologies)):
-        return Obstacle("the spec applies results whenever they arrive", "use a spec with a fixed delay")
+        return Unsupported("the spec applies results whenever they arrive", "use a spec with a fixed delay")
     if any(c.has_decode_check or c.has_decode_reference or c.states for e in exchanges if (c := e.codec)):
-        return Obstacle("the codec decodes with values of the receiver", "use a codec without `near` and states")
+        return Unsupported("the codec decodes with values of the receiver", "use a codec without `near` and states")
     if reason := next(filter(None, (unsupported_size(topology, hosts) for topology in topologies)), None):
-        return Obstacle(f"the topology doesn't suit {hosts} hosts ({reason})", "use another topology, such as ring")
+        return Unsupported(f"the topology doesn't suit {hosts} hosts ({reason})", "use another topology, such as ring")
     is_ddp = all(b.program is None and not b.staleness for b in manifest.bodies) and not any(e.codec for e in exchanges)
-    return Obstacle() if is_default and is_ddp else None  # A host mean would change the bits of DDP.
+    return Unsupported() if is_default and is_ddp else None  # A host mean would change the bits of DDP.
 
 
 def planned_workers(manifest: Manifest, processes: int, per_host: int, shards: int = 1, rank: int = 0) -> Placement:
     """Return attach's default workers, as a placement with a host for each. `shards` counts the ranks of a replica."""
     hosts = Placement.of_size(processes, per_host, rank)
-    hosts_are_workers = hosts.have_shared_links and shards == 1 and plan_obstacle(manifest, hosts.count) is None
+    hosts_are_workers = hosts.have_shared_links and shards == 1 and unsupported_by_plan(manifest, hosts.count) is None
     return hosts if hosts_are_workers else Placement.of_size(processes, 1, rank)
 
 

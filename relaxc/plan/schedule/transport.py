@@ -15,7 +15,7 @@ NCCL_SUITS = "the process group has it and the link has a low latency"
 """The reason for NCCL if there is no reason against it."""
 
 
-def nccl_obstacle(manifest: Manifest, is_sharded: bool = False) -> str:
+def nccl_unsupported_reason(manifest: Manifest, is_sharded: bool = False) -> str:
     """Return why the workers can't launch the messages of this plan in one order, or "" if they can."""
     if is_sharded and not manifest.only_compresses_gradients:
         # FSDP has communicators of its own. A reduce-scatter of FSDP completes a bucket of gradients, so all replicas

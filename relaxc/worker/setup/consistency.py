@@ -28,7 +28,7 @@ from relaxc.plan.enums import ActionKind
 from relaxc.plan.manifest import Manifest
 from relaxc.plan.schedule.routes import DEFAULT_BANDWIDTH, window_bytes
 from relaxc.plan.schedule.transfers import Piece
-from relaxc.plan.schedule.transport import LONG_DELAY, OFFLOADED, nccl_drawback, nccl_obstacle
+from relaxc.plan.schedule.transport import LONG_DELAY, OFFLOADED, nccl_drawback, nccl_unsupported_reason
 from relaxc.worker.connection import CheckedModel, ScheduledPlan
 from relaxc.worker.setup.checks import PASS_REPLICAS, AttachOptions, optimizer_facts, part_facts
 from relaxc.worker.setup.facts import Facts, difference, hash_of
@@ -228,9 +228,11 @@ def transport_vote(
     checked: CheckedModel, scheduled: ScheduledPlan, options: AttachOptions, groups: ProcessGroups
 ) -> Vote:
     """Return this worker's vote. This is not a collective call."""
-    obstacle = _worker_obstacle(checked, options) or nccl_obstacle(scheduled.manifest, checked.parameters.sharded)
-    if obstacle or options.transport != "auto":
-        return Vote(options.transport, obstacle)
+    unsupported = _worker_unsupported_reason(checked, options) or nccl_unsupported_reason(
+        scheduled.manifest, checked.parameters.sharded
+    )
+    if unsupported or options.transport != "auto":
+        return Vote(options.transport, unsupported)
     if not _has_nccl(options.group):
         return Vote("auto", drawback="the process group has no NCCL")
     return Vote("auto", drawback=nccl_drawback(scheduled.manifest, scheduled.hosts.count, _shortest_delay(groups)))
@@ -239,18 +241,18 @@ def transport_vote(
 def need_of_gloo(manifest: Manifest, options: AttachOptions) -> Gloo:
     """Return whether NCCL could carry this plan alone. Other plans send too much in control messages."""
     may_use_nccl = options.transport == "nccl" or (options.transport == "auto" and _has_nccl(options.group))
-    suits_nccl = manifest.only_compresses_gradients and not options.offload and not nccl_obstacle(manifest)
+    suits_nccl = manifest.only_compresses_gradients and not options.offload and not nccl_unsupported_reason(manifest)
     return Gloo.OPTIONAL if may_use_nccl and suits_nccl else Gloo.NEEDED
 
 
 def prefers_nccl_within_host(checked: CheckedModel, options: AttachOptions) -> bool:
     """Return this process's vote for the mean within its host, which depends neither on the plan nor on the link."""
-    if options.transport == "gloo" or checked.parameters.sharded or _worker_obstacle(checked, options):
+    if options.transport == "gloo" or checked.parameters.sharded or _worker_unsupported_reason(checked, options):
         return False
     return options.transport == "nccl" or _has_nccl(options.group)
 
 
-def _worker_obstacle(checked: CheckedModel, options: AttachOptions) -> str:
+def _worker_unsupported_reason(checked: CheckedModel, options: AttachOptions) -> str:
     if checked.parameters.device.type != "cuda":
         return "the model is not on a CUDA device"
     if options.is_fault_tolerant:  # each change of members connects anew, and NCCL can't abort that safely

@@ -14,7 +14,7 @@ from relaxc.comm.transport import nccl_channels
 from relaxc.errors import ExchangeError
 from relaxc.model.remedies import WORKER_PER_PROCESS
 from relaxc.plan.schedule.buckets import Bucket, buckets_by_size
-from relaxc.plan.schedule.hosts import Obstacle, Placement, plan_obstacle
+from relaxc.plan.schedule.hosts import Placement, Unsupported, unsupported_by_plan
 from relaxc.worker.connection import CheckedModel, HostConnection, ScheduledPlan
 from relaxc.worker.exchange.host_mean import HostMean
 from relaxc.worker.exchange.sliced_host_mean import SlicedHostMean
@@ -24,41 +24,43 @@ from relaxc.worker.setup.consistency import prefers_nccl_within_host
 
 BUCKETS = 16
 """The number of buckets for the host mean of a small model. The exchange between hosts lags by one such bucket."""
-FAULT_TOLERANT = Obstacle("the run has a membership", "shard the model over each host, with membership(sharded=True)")
+FAULT_TOLERANT = Unsupported(
+    "the run has a membership", "shard the model over each host, with membership(sharded=True)"
+)
 
 
 def hosts_of(groups: ProcessGroups) -> Placement:
     return Placement.named([process.machine for process in groups.detector.processes], groups.rank)
 
 
-def worker_hosts_obstacle(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> Obstacle | None:
+def why_hosts_are_not_workers(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> Unsupported | None:
     """Return why each process stays a worker, or None if each host is a worker.
 
     Raises ExchangeError (RX0607) if the user has asked for hosts as workers, and the run can't have them.
     """
-    obstacle = _find_obstacle(checked, options, hosts)
-    if options.worker_per != "host" or obstacle is None:
-        return obstacle
+    unsupported = _find_unsupported(checked, options, hosts)
+    if options.worker_per != "host" or unsupported is None:
+        return unsupported
     # A process that joins later must not end the run, so such a run is judged without its present hosts.
-    refused = obstacle
+    refused = unsupported
     if options.is_fault_tolerant:
-        refused = Obstacle() if checked.parameters.sharded else FAULT_TOLERANT
+        refused = Unsupported() if checked.parameters.sharded else FAULT_TOLERANT
     if refused.reason:
         raise ExchangeError(
             "RX0607",
             f'worker_per is "host", but the processes of a host can\'t act as one worker: {refused.reason}',
             f"{refused.remedy}, or {WORKER_PER_PROCESS}",
         )
-    return obstacle
+    return unsupported
 
 
-def _find_obstacle(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> Obstacle | None:
+def _find_unsupported(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> Unsupported | None:
     if options.worker_per == "process" or not hosts.have_shared_links:
-        return Obstacle()
-    if (of_plan := plan_obstacle(checked.compiled, hosts.count, options.worker_per == "auto")) is not None:
+        return Unsupported()
+    if (of_plan := unsupported_by_plan(checked.compiled, hosts.count, options.worker_per == "auto")) is not None:
         return of_plan
     if checked.parameters.sharded:
-        return Obstacle("a host has several sharded replicas", "shard the model over all processes of a host")
+        return Unsupported("a host has several sharded replicas", "shard the model over all processes of a host")
     return FAULT_TOLERANT if options.is_fault_tolerant else None
 
 

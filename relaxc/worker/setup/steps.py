@@ -40,7 +40,7 @@ from relaxc.model.parameters import ModelParameters, read_trained, refuse_attach
 from relaxc.model.remedies import WORKER_PER_PROCESS
 from relaxc.model.training_objects import TrainingObjects
 from relaxc.plan.manifest import Manifest
-from relaxc.plan.schedule.hosts import Obstacle, Placement
+from relaxc.plan.schedule.hosts import Placement, Unsupported
 from relaxc.plan.schedule.mean_bytes import MeanBytes, ddp_bytes, host_mean_bytes, own_mean_bytes
 from relaxc.plan.schedule.plan_schedule import schedule_plan
 from relaxc.worker.connection import CheckedModel, Connection, ScheduledPlan
@@ -50,7 +50,7 @@ from relaxc.worker.exchange.transfers import TransferCache
 from relaxc.worker.setup.binding import bind_bucket, make_engine, make_programs
 from relaxc.worker.setup.checks import AttachOptions, check_optimizers, check_sharding
 from relaxc.worker.setup.consistency import compare_workers, confirm_success, need_of_gloo
-from relaxc.worker.setup.hosts import connect_host, worker_hosts_obstacle
+from relaxc.worker.setup.hosts import connect_host, why_hosts_are_not_workers
 from relaxc.worker.setup.kernels import KernelFiles, large_block_warnings, load_kernels
 from relaxc.worker.setup.memory_check import check_host_memory, check_memory
 from relaxc.worker.setup.scheduling import mixing_warnings, schedule_model, selector_warnings
@@ -95,15 +95,15 @@ def summary(scheduled: ScheduledPlan, transport: TransportChoice) -> str:
     )
 
 
-def obstacle_warning(scheduled: ScheduledPlan, obstacle: Obstacle) -> str:
+def worker_per_process_warning(scheduled: ScheduledPlan, unsupported: Unsupported) -> str:
     """Say why the processes of a host send their own messages, how many bytes that costs, and what to do."""
     shared = ""
     with suppress(ValueError):  # the topology doesn't exist for this number of hosts
         schedule = schedule_plan(scheduled.manifest, scheduled.parameters.parameters, scheduled.hosts.count, 0)
         shared = f" instead of {_size(own_mean_bytes(schedule))}"
     return (
-        f"the processes of a host can't act as one worker, since {obstacle.reason}. So this host sends "
-        f"{_size(_link_bytes(scheduled))} per iteration{shared}. To send less, {obstacle.remedy}. "
+        f"the processes of a host can't act as one worker, since {unsupported.reason}. So this host sends "
+        f"{_size(_link_bytes(scheduled))} per iteration{shared}. To send less, {unsupported.remedy}. "
         f"To turn this warning off, {WORKER_PER_PROCESS}"
     )
 
@@ -141,8 +141,8 @@ def prepare(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> 
 
     Raises ModelError or ExchangeError if the plan can't serve this number of workers.
     """
-    obstacle = worker_hosts_obstacle(checked, options, hosts)
-    rank, workers = (hosts.number, hosts.count) if obstacle is None else (hosts.rank, len(hosts.by_rank))
+    unsupported = why_hosts_are_not_workers(checked, options, hosts)
+    rank, workers = (hosts.number, hosts.count) if unsupported is None else (hosts.rank, len(hosts.by_rank))
     manifest, parameters = checked.compiled, checked.parameters
     schedule, optimizer_groups = schedule_model(manifest, parameters, checked.training.optimizers, workers, rank)
     is_named = bool(checked.training.optimizers)  # The user can't change a plan that the run has chosen.
@@ -152,8 +152,8 @@ def prepare(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> 
         *(large_block_warnings(manifest, schedule) if checked.device.type == "cuda" else ()),
     )
     scheduled = ScheduledPlan(manifest, parameters, schedule, optimizer_groups, hosts, warnings)
-    if obstacle is not None and obstacle.reason and hosts.rank == 0:
-        scheduled = replace(scheduled, warnings=(*warnings, obstacle_warning(scheduled, obstacle)))
+    if unsupported is not None and unsupported.reason and hosts.rank == 0:
+        scheduled = replace(scheduled, warnings=(*warnings, worker_per_process_warning(scheduled, unsupported)))
     check_memory(scheduled, checked.device)
     if checked.offloads:
         check_host_memory(scheduled.own_schedule)

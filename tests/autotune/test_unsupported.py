@@ -68,27 +68,27 @@ def register_powersgd(model: Any, is_wrapped: bool = False) -> None:
     model.register_comm_hook(state, default_hooks.fp16_compress_wrapper(hook) if is_wrapped else hook)
 
 
-def wrapped_with(obstacle: str, wrap: Callable[..., Any], group: Any) -> Any:
-    module = WithSparseGradients() if obstacle == "sparse" else loops.mlp()
-    if obstacle == "named_parameters":
+def wrapped_with(feature: str, wrap: Callable[..., Any], group: Any) -> Any:
+    module = WithSparseGradients() if feature == "sparse" else loops.mlp()
+    if feature == "named_parameters":
         module = WithoutBiases(*module)
-    elif obstacle == "ignore":
+    elif feature == "ignore":
         wrap._set_params_and_buffers_to_ignore_for_model(module, ["0.bias"])
     model = wrap(module, process_group=group)
-    if obstacle == "clipping_hook":
+    if feature == "clipping_hook":
         model.register_comm_hook(None, clipping_hook)
-    elif obstacle == "decorated_hook":
+    elif feature == "decorated_hook":
         model.register_comm_hook(None, decorated_hook)
-    elif obstacle.endswith(("powerSGD_hook", "wrapper_hook")):
-        register_powersgd(model, is_wrapped=obstacle != "powerSGD_hook")
+    elif feature.endswith(("powerSGD_hook", "wrapper_hook")):
+        register_powersgd(model, is_wrapped=feature != "powerSGD_hook")
     return model
 
 
-def with_obstacle(rank: int, workers: int, obstacle: str) -> list[str]:
+def with_unsupported(rank: int, workers: int, feature: str) -> list[str]:
     group = [dist.new_group(ranks) for ranks in ([0, 2], [1, 3])][rank % 2] if workers == 4 else None
     with simulated_link("aabb" if workers == 4 else "ab", SLOW_LINK) as link:
         wrappers = (nn.parallel.DistributedDataParallel, relaxc.DistributedDataParallel)
-        plain, model = (wrapped_with(obstacle, wrap, group) for wrap in wrappers)
+        plain, model = (wrapped_with(feature, wrap, group) for wrap in wrappers)
         for each in (plain, model):
             train(each, torch.optim.SGD(each.parameters(), lr=0.1), link, 12)
     assert not model.is_attached and not link.builds
@@ -97,7 +97,7 @@ def with_obstacle(rank: int, workers: int, obstacle: str) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("obstacle", "workers"),
+    ("feature", "workers"),
     [
         ("sparse", 2),
         ("ignore", 2),
@@ -110,9 +110,9 @@ def with_obstacle(rank: int, workers: int, obstacle: str) -> list[str]:
         pytest.param("only 2 of the 4 ranks", 4, marks=SLOW),
     ],
 )
-def test_a_script_that_no_plan_can_train_stays_with_torch(pool: Pool, obstacle: str, workers: int) -> None:
-    (line,) = pool.run(with_obstacle, workers, obstacle)[0]
-    assert line.startswith("the run stays with torch's DDP, since") and obstacle in line
+def test_a_script_that_no_plan_can_train_stays_with_torch(pool: Pool, feature: str, workers: int) -> None:
+    (line,) = pool.run(with_unsupported, workers, feature)[0]
+    assert line.startswith("the run stays with torch's DDP, since") and feature in line
 
 
 def with_hook_of_subgroup(rank: int, workers: int) -> list[str]:
