@@ -14,11 +14,11 @@ import torch.distributed as dist
 from autotuning import (
     SLOW,
     SLOW_LINK,
+    as_patched,
     assert_equal_on_all_ranks,
     count,
     in_order,
     plans_of,
-    reach,
     train,
     with_two_replicas,
 )
@@ -137,7 +137,7 @@ def with_damaged_means(rank: int, workers: int, damage: str, is_sharded: bool) -
     with simulated_link("aabb" if is_sharded else "ab", SLOW_LINK) as link:
         module, replicas = with_two_replicas(loops.mlp(width=2048)) if is_sharded else (loops.mlp(width=2048), None)
         optimizer = loops.sgd(module, lr=0.001)
-        model = reach(module) if is_sharded else relaxc.DistributedDataParallel(module)
+        model = as_patched(module) if is_sharded else relaxc.DistributedDataParallel(module)
         until(lambda: train(model, optimizer, link, 1) == ["four_bits"])
         assert train(model, optimizer, link, 1) == ["four_bits"]
         with damaging(damage) if rank == workers - 1 else nullcontext():

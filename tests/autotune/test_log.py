@@ -12,7 +12,7 @@ import loops
 import pytest
 import torch
 import torch.distributed as dist
-from autotuning import FAST_LINK, SLOW, SLOW_LINK, in_order, reach, train
+from autotuning import FAST_LINK, SLOW, SLOW_LINK, as_patched, in_order, train
 from pool import Pool
 from simulated_link import BOTH_PLANS, TORCH, simulated_link
 from torch import nn
@@ -247,7 +247,7 @@ def bytes_of_shards(rank: int, workers: int, reduce_dtype: Any) -> list[float]:
         module = nn.Sequential(nn.Linear(6, 256, bias=False), nn.Linear(256, 256, bias=False))
         mesh = dist.init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
         fully_shard(module, mesh=mesh, mp_policy=MixedPrecisionPolicy(reduce_dtype=reduce_dtype))
-        optimizer, call = loops.sgd(module), reach(module)
+        optimizer, call = loops.sgd(module), as_patched(module)
         plans = train(lambda inputs: call(inputs)[:, :3], optimizer, link, 30)
         assert in_order(plans) == [TORCH, "four_bits"], link.lines
         return [plan.bytes / plan.steps / (262 * 256) for plan in link.summary().plans]

@@ -14,11 +14,11 @@ import torch.distributed as dist
 from autotuning import (
     FAST_LINK,
     SLOW_LINK,
+    as_patched,
     assert_equal_on_all_ranks,
     count,
     in_order,
     plans_of,
-    reach,
     train,
     with_two_replicas,
 )
@@ -202,7 +202,7 @@ def with_compiled_backward(rank: int, workers: int, way: str) -> None:
     torch._dynamo.utils.counters.clear()
     with simulated_link("ab", SLOW_LINK) as link:
         model = relaxc.DistributedDataParallel(loops.mlp()) if way == "wrapper" else loops.mlp()
-        forward = reach(with_two_replicas(model)[0]) if way == "fully_shard" else model
+        forward = as_patched(with_two_replicas(model)[0]) if way == "fully_shard" else model
         optimizer = loops.sgd(model)
         if way == "attach":
             loops.plan("four_bits").attach(model, optimizer)

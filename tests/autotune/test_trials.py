@@ -17,11 +17,11 @@ from autotuning import (
     FAST_LINK,
     SLOW,
     SLOW_LINK,
+    as_patched,
     assert_equal_on_all_ranks,
     failing_trace,
     in_order,
     plans_of,
-    reach,
     train,
     with_two_replicas,
 )
@@ -142,7 +142,7 @@ def with_shards(rank: int, workers: int, name: str, waits: list[float]) -> None:
     with simulated_link("a" * (workers // 2) + "b" * (workers // 2), FAST_LINK, plans=[name]) as link:
         (plain, _), (module, replicas) = with_two_replicas(loops.mlp()), with_two_replicas(loops.mlp())
         optimizer, plans = torch.optim.AdamW(module.parameters(), lr=0.01), []
-        model, groups = reach(module), len(dist.distributed_c10d._world.pg_map)
+        model, groups = as_patched(module), len(dist.distributed_c10d._world.pg_map)
         for link.wait in waits:
             plans += train(model, optimizer, link, 50, len(plans))
         assert link.summary().plans[-1].plan == "torch's FSDP2"
@@ -170,7 +170,7 @@ def with_unfrozen_layer(rank: int, workers: int) -> None:
     with simulated_link("ab", SLOW_LINK) as link:
         (module := loops.mlp())[0].requires_grad_(False)
         optimizer = loops.sgd(with_two_replicas(module)[0])
-        model = reach(module)
+        model = as_patched(module)
         assert train(model, optimizer, link, 16)[-1] == "four_bits"
         module.requires_grad_(True)
         assert in_order(train(model, optimizer, link, 16)) == ["allreduce", "four_bits"]
@@ -190,7 +190,7 @@ def with_chunked_loss(rank: int, workers: int) -> None:
         module, head = loops.mlp(), nn.Linear(3, 3)
         mesh = dist.init_device_mesh("cpu", (2, 1), mesh_dim_names=("replicate", "shard"))
         module[0].add_module("head", fully_shard(head, mesh=mesh))
-        optimizer, model = loops.sgd(fully_shard(module, mesh=mesh)), reach(module)
+        optimizer, model = loops.sgd(fully_shard(module, mesh=mesh)), as_patched(module)
 
         def make_step(step: int) -> None:
             optimizer.zero_grad()

@@ -16,12 +16,12 @@ import torch.distributed as dist
 from autotuning import (
     SLOW,
     SLOW_LINK,
+    as_patched,
     assert_equal_on_all_ranks,
     count,
     in_order,
     plan_of,
     plans_of,
-    reach,
     train,
     with_two_replicas,
 )
@@ -169,7 +169,7 @@ def with_step_in_backward(rank: int, workers: int, is_sharded: bool) -> list[str
         if is_sharded:
             for weight in module.parameters():
                 weight.register_post_accumulate_grad_hook(lambda weight: weight._in_backward_optimizers[0].step())
-            assert set(plans_of(partial(loops.backward, reach(module), rank), link, 12)) == {"allreduce"}
+            assert set(plans_of(partial(loops.backward, as_patched(module), rank), link, 12)) == {"allreduce"}
             assert_equal_on_all_ranks(module.parameters())
         else:
             relaxc.DistributedDataParallel(module)
@@ -188,7 +188,7 @@ def with_compiled_autograd(rank: int, _workers: int) -> list[str]:
     with simulated_link("ab", SLOW_LINK) as link, torch._dynamo.config.patch(compiled_autograd=True):
         module = with_two_replicas(loops.mlp())[0]
         optimizer = loops.sgd(module)
-        loops.step(reach(module), optimizer, rank, 0)
+        loops.step(as_patched(module), optimizer, rank, 0)
     return link.lines
 
 

@@ -34,7 +34,7 @@ from relaxc.autotune.times import StepSample, merge_samples
 from relaxc.base.torch_compat.sharded_parameter import local_shard
 from relaxc.comm import transport
 from relaxc.integrations.ddp.wrapper import model_of
-from relaxc.integrations.fsdp.patch import reach_fully_shard
+from relaxc.integrations.fsdp.patch import patch_fully_shard
 
 FAST, SLOW = 0.005, 1.0
 """The invented seconds for which a step of DDP waits."""
@@ -93,7 +93,7 @@ def ddp(module: nn.Module, device: torch.device, is_torch: bool = False) -> nn.M
 def fsdp(module: nn.Module, device: torch.device, is_torch: bool = False) -> nn.Module:
     """Return two replicas. Unless `is_torch`, this changes FSDP2 for good, as `relaxc run` does."""
     if not is_torch:
-        reach_fully_shard(_fully_shard)
+        patch_fully_shard(_fully_shard)
     mesh = init_device_mesh("cuda", (2, dist.get_world_size() // 2), mesh_dim_names=("replicate", "shard"))
     return fully_shard(module.to(device), mesh=mesh)
 

@@ -63,14 +63,14 @@ def assert_equal_on_all_ranks(tensors: Iterable[torch.Tensor], group: Any = None
 
 
 def with_two_replicas(module: nn.Module) -> tuple[nn.Module, Any]:
-    """Shard a module, and return it with the group of its replicas. Create its optimizer, then call `reach`."""
+    """Shard a module, and return it with the group of its replicas. Create its optimizer, then call `as_patched`."""
     from torch.distributed.fsdp import fully_shard
 
     mesh = dist.init_device_mesh("cpu", (2, dist.get_world_size() // 2), mesh_dim_names=("replicate", "shard"))
     return fully_shard(module, mesh=mesh), mesh["replicate"].get_group()
 
 
-def reach(module: nn.Module) -> Callable[..., Any]:
+def as_patched(module: nn.Module) -> Callable[..., Any]:
     """Return a function that calls a model of `fully_shard` as `relaxc run` does, without a change of torch."""
     from relaxc.integrations.fsdp import patch as composable
 

@@ -27,7 +27,7 @@ LOCAL_SHARD_ACCESSORS = [
 ]
 
 
-def reach_deepspeed(deepspeed: Any) -> None:
+def patch_deepspeed(deepspeed: Any) -> None:
     """Patch the package `deepspeed`, before other code imports names from it."""
     launcher.share_environment()
     if not os.environ.get(SHARDS):

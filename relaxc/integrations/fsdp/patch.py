@@ -82,7 +82,7 @@ def attacher_of(module: nn.Module) -> Any:
 # --- fully_shard, and the replicate that is built on FSDP
 
 
-def reach_fully_shard(source: Any) -> None:
+def patch_fully_shard(source: Any) -> None:
     """Change `source`, the module of torch that defines `fully_shard`, before other code reads its names."""
     init_state = source.FSDPState.init
     register = source.register_fsdp_forward_method
@@ -180,7 +180,7 @@ def _prepare_sharded(module: Any) -> None:
 # --- the replicate that is built on DistributedDataParallel
 
 
-def reach_replicate(source: Any) -> None:
+def patch_replicate(source: Any) -> None:
     """Change `source`, the module of torch that defines `replicate`, so that a named spec sees the whole model.
 
     torch wraps only a list of the parameters in DistributedDataParallel. That suffices for a run without a spec.

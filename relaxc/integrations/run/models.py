@@ -26,7 +26,7 @@ from relaxc.integrations.deepspeed.refusals import refuse_shards
 from relaxc.integrations.fsdp.autotuned import read_sharded, reduce_dtype
 from relaxc.integrations.hsdp.flat_mesh import unsupported_mesh_reason
 from relaxc.integrations.hsdp.meshes import OWN_MESH
-from relaxc.integrations.run.unsupported import Unreached
+from relaxc.integrations.run.unsupported import Unsupported
 from relaxc.integrations.script_hooks import dtype_of_hook, unsupported_hook_reason
 from relaxc.model.parameters import DTYPES, read_parameters
 from relaxc.model.trace.module_roles import roles_of
@@ -63,7 +63,7 @@ class TrainedModels:
         devices = [*(engine.device for engine in self.engines), *(tensor.device for tensor in self.tensors.values())]
         return devices[0] if devices else torch.device("cpu")
 
-    def add(self, optimizer: Optimizer) -> Unreached | None:
+    def add(self, optimizer: Optimizer) -> Unsupported | None:
         """Add the parameters of an optimizer, and the other parameters that DDP exchanges together with them.
 
         Returns the obstacle if a run would stay with torch's own exchange. Raises ModelError if no plan serves a model.
@@ -77,7 +77,7 @@ class TrainedModels:
         if reason := next(
             filter(None, [*map(_unsupported_ddp_reason, wrappers), *map(_unsupported_fsdp_reason, unchecked)]), ""
         ):
-            return Unreached(reason, PREDICT_A_SPEC)
+            return Unsupported(reason, PREDICT_A_SPEC)
         for model in _outermost(modules):
             self._name_parameters(model)
             self._has_torchscript |= trains_torchscript(model)
@@ -100,7 +100,7 @@ class TrainedModels:
         if self.device.type == "cuda" and torch.cuda.current_stream(self.device) != torch.cuda.default_stream(
             self.device
         ):
-            return Unreached(USES_SIDE_STREAM, PREDICT_A_SPEC)
+            return Unsupported(USES_SIDE_STREAM, PREDICT_A_SPEC)
         return None
 
     def add_engine(self, engine: Any) -> set[int]:

@@ -24,7 +24,7 @@ from relaxc.errors import ExchangeError
 from relaxc.integrations.ddp.wrapper import DistributedDataParallel
 from relaxc.integrations.find_optimizers import skip_search_for_older_objects
 from relaxc.integrations.hsdp import flat_mesh
-from relaxc.integrations.run.unsupported import BY_HAND, OWN_SPEC, unreached_library
+from relaxc.integrations.run.unsupported import BY_HAND, OWN_SPEC, unsupported_library
 
 REPLACED = ("__init__", "register_comm_hook", "_register_builtin_comm_hook", "relaxed")
 """The attributes that torch's class gets. Only `relaxed` is a new name: if a subclass forwards unknown attributes to
@@ -72,6 +72,8 @@ def _check_effect(optimizer: Optimizer) -> None:
         return
     # torch makes a step with a learning rate of 0 to create the optimizer's state for a checkpoint.
     if any(group.get("lr", 1) for group in optimizer.param_groups):
-        reason, remedy = unreached = unreached_library(optimizer) or BY_HAND
-        other_way = "" if unreached is OWN_SPEC else ". Or average the gradients between the hosts with relaxc.Exchange"
+        reason, remedy = unsupported = unsupported_library(optimizer) or BY_HAND
+        other_way = (
+            "" if unsupported is OWN_SPEC else ". Or average the gradients between the hosts with relaxc.Exchange"
+        )
         advise(f"`relaxc run` has no effect so far: {reason}. To let it take effect, {remedy}{other_way}")

@@ -28,7 +28,7 @@ from relaxc.base.run_environment import PREDICT
 from relaxc.base.torch_compat.objects import never_compiled
 from relaxc.errors import ModelError
 from relaxc.integrations.deepspeed.internals import wrap
-from relaxc.integrations.run.unsupported import BY_HAND, Unreached, unreached_library
+from relaxc.integrations.run.unsupported import BY_HAND, Unsupported, unsupported_library
 from relaxc.model.profile.profile import estimated_profile, with_shards
 from relaxc.model.training_objects import parameters_of
 from relaxc.plan.manifest import ModelTrace, WeightUse
@@ -177,7 +177,7 @@ class _Recorder:
             return
         if optimizer not in self._updates:
             with self._refusing():
-                self._refuse_unsupported(unreached_library(optimizer) or self._models.add(optimizer))
+                self._refuse_unsupported(unsupported_library(optimizer) or self._models.add(optimizer))
         _mark_unexchanged(set(map(id, parameters_of(optimizer))), passes)
         self._count_update(optimizer)
 
@@ -219,9 +219,9 @@ class _Recorder:
         try:
             yield
         except ModelError as error:
-            self._refuse_unsupported(Unreached(error.message, error.help or ""))
+            self._refuse_unsupported(Unsupported(error.message, error.help or ""))
 
-    def _refuse_unsupported(self, unsupported: Unreached | None) -> None:
+    def _refuse_unsupported(self, unsupported: Unsupported | None) -> None:
         if unsupported is not None:
             self._refuse(f"`relaxc run` would not speed up this script: {unsupported.reason}", unsupported.remedy)
 

@@ -12,30 +12,30 @@ from relaxc.model.parameters import is_attached
 from relaxc.model.training_objects import parameters_of
 
 
-class Unreached(NamedTuple):
+class Unsupported(NamedTuple):
     """Why `relaxc run` has no effect on a script, and what the user can change."""
 
     reason: str
     remedy: str
 
 
-FSDP1 = Unreached(
+FSDP1 = Unsupported(
     "the script trains with the old FullyShardedDataParallel (FSDP1)",
     'change to FSDP2: `fsdp_version: 2` in accelerate, `"version": 2` in the fsdp_config of Trainer, '
     "`strategy=fsdp2` in verl, ModelParallelStrategy in Lightning, or fully_shard in your own code",
 )
-BY_HAND = Unreached(
+BY_HAND = Unsupported(
     "no forward pass has gone through DistributedDataParallel or the outermost module of fully_shard, so the script "
     "probably exchanges its gradients by hand",
     "delete the script's own exchange, and call the model through DistributedDataParallel",
 )
-OWN_SPEC = Unreached("the script names a spec itself", "wrap the model in DistributedDataParallel without a spec")
+OWN_SPEC = Unsupported("the script names a spec itself", "wrap the model in DistributedDataParallel without a spec")
 LIBRARIES = {
-    "deepspeed": Unreached(
+    "deepspeed": Unsupported(
         "the script trains with DeepSpeed, but ZeRO doesn't shard its model over all ranks",
         "set ZeRO's stage to 1, 2 or 3, without a pipeline or tensor parallelism",
     ),
-    "megatron": Unreached("the script trains with Megatron", "train with a code base that uses DDP, FSDP2 or ZeRO"),
+    "megatron": Unsupported("the script trains with Megatron", "train with a code base that uses DDP, FSDP2 or ZeRO"),
 }
 """The packages that exchange gradients themselves, and call the optimizer's step."""
 
@@ -43,7 +43,7 @@ connected_exchanges: weakref.WeakSet[object] = weakref.WeakSet()
 """Each `relaxc.Exchange` of this process that has connected. A script with such an object has its own spec."""
 
 
-def unreached_library(optimizer: Optimizer) -> Unreached | None:
+def unsupported_library(optimizer: Optimizer) -> Unsupported | None:
     """Return the obstacle if FSDP1 or one of LIBRARIES makes the current step of `optimizer`, or it has a plan.
 
     This function reads the call stack and not the imported modules, since Trainer imports all installed libraries.

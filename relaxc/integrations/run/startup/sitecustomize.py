@@ -13,10 +13,10 @@ import sys
 
 CHANGES = {
     "torch": ("run.patch_ddp", "replace_ddp"),
-    "torch.distributed.fsdp._fully_shard._fully_shard": ("fsdp.patch", "reach_fully_shard"),
-    "torch.distributed._composable.replicate": ("fsdp.patch", "reach_replicate"),
+    "torch.distributed.fsdp._fully_shard._fully_shard": ("fsdp.patch", "patch_fully_shard"),
+    "torch.distributed._composable.replicate": ("fsdp.patch", "patch_replicate"),
     "torch.distributed.checkpoint._dedup_save_plans": ("fsdp.patch", "save_first_replica"),
-    "deepspeed": ("deepspeed.patch", "reach_deepspeed"),
+    "deepspeed": ("deepspeed.patch", "patch_deepspeed"),
 }
 """Maps a module to the module and function in relaxc.integrations that patch it at the end of its import."""
 if "RELAXC_RUN_PREDICT" in os.environ:
