@@ -15,7 +15,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from relaxc.attach.adapter import Adapter
-from relaxc.base.log import advise
+from relaxc.base.log import warn_once
 from relaxc.base.torch_compat.callbacks import NO_PASS, current_pass, is_capturing
 from relaxc.base.torch_compat.objects import all_parameters, never_compiled
 from relaxc.comm.failure_detector import own_socket
@@ -100,7 +100,7 @@ class ModelCalls:
                 )
             refuse_replaced(self._model, self._places if self._adapter.is_exchanging else ())
         if self._lacks_scaler and _uses_fp16_autocast(self._model):
-            advise(
+            warn_once(
                 f"fp16 autocast with residuals, delays, local steps or a membership: {name_the_scaler(self._model)}, "
                 "so that the plan follows the loss scale and its overflows"
             )

@@ -12,8 +12,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from relaxc.base.log import advise, logger
-from relaxc.base.torch_compat.versions import advise_of_new_torch
+from relaxc.base.log import logger, warn_once
+from relaxc.base.torch_compat.versions import warn_if_torch_is_untested
 from relaxc.build.runtime_library import load_runtime
 from relaxc.comm.failure import reason_of
 from relaxc.comm.transport import check_transport
@@ -78,7 +78,7 @@ def start_worker(
     Raises:
         RelaxError: As for `Plan.attach`. If one worker fails, all workers raise an error.
     """
-    advise_of_new_torch(torch.__version__)
+    warn_if_torch_is_untested(torch.__version__)
     options = AttachOptions(
         group=process_group(group) if membership is None else membership.replica.own_group,
         is_fault_tolerant=membership is not None,
@@ -137,7 +137,7 @@ def _join_group(
         except MatrixDeviceError:  # on all workers
             warning = checked.kernels.warning if checked.device.type == "cpu" else OFFLOADS_FOR_MATRICES
             if warning:
-                advise(f"rank {groups.rank}: {warning}")
+                warn_once(f"rank {groups.rank}: {warning}")
             return run_steps(replace(options, offload=True))
         worker = Worker(plan, options, Progress())
         undo.callback(worker.close)
@@ -176,9 +176,9 @@ def _log_warnings(worker: Worker) -> None:
     rank = worker.connection.groups.rank
     if is_first_process(rank, worker.checked.parameters):
         for message in (*worker.checked.warnings, *worker.scheduled.warnings):
-            advise(message)
+            warn_once(message)
     if worker.checked.kernels.warning:
-        advise(f"rank {rank}: {worker.checked.kernels.warning}")
+        warn_once(f"rank {rank}: {worker.checked.kernels.warning}")
 
 
 def log_attach(worker: Worker) -> None:

@@ -66,7 +66,7 @@ logger = _VisibleByDefault(logging.getLogger("relaxc"))
 
 
 @cache
-def advise(text: str) -> None:
+def warn_once(text: str) -> None:
     """Log a warning about the user's script or spec, once in a process.
 
     Python's `warnings` would not reach the user, since many training scripts silence all of them.

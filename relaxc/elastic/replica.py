@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.rendezvous import rendezvous
 
-from relaxc.base.log import advise
+from relaxc.base.log import warn_once
 from relaxc.base.torch_compat.distributed import PrefixStore
 from relaxc.comm.failure import first_line
 from relaxc.comm.failure_detector import Answer, FailureDetector, Lost, Poller, Process, Tracker, ask, own_socket
@@ -77,7 +77,7 @@ def wait_before_joining(previous: bytes, name: str, process: Process) -> bytes:
     except (msgspec.DecodeError, ValueError):  # there is none, or it is malformed
         start = count_start(None, time.time(), process)
     if seconds := seconds_to_wait(start):
-        advise(
+        warn_once(
             f"{start.count - 1} processes before {name} have joined the run and failed soon after. "
             f"All workers stop for each, so this one waits {seconds:g} s"
         )

@@ -20,7 +20,7 @@ from relaxc.attach.module_hooks import ModelCalls
 from relaxc.attach.plan import Plan
 from relaxc.attach.start import log_attach, start_worker
 from relaxc.attach.step_watchers import closure_of, watch_steps
-from relaxc.base.log import advise, logger
+from relaxc.base.log import logger, warn_once
 from relaxc.base.run_environment import note_attached
 from relaxc.base.torch_compat.callbacks import weak_call
 from relaxc.base.torch_compat.objects import all_parameters, never_compiled
@@ -240,7 +240,7 @@ class Attacher:
             return self._new_scalers.followed
         scalers = find_scalers()
         if len(scalers) > 1:
-            advise(
+            warn_once(
                 "the script has several GradScalers, and relaxc follows the newest one. If this model uses another "
                 "one, create its scaler last"
             )
@@ -313,7 +313,7 @@ class Attacher:
         if kept:
             _restore(worker, kept, values)
         log_attach(worker)
-        self._advise(worker)
+        self._warn_of_own_weights(worker)
 
     def _start_worker(self, optimizers: list[Optimizer], scaler: Any, trained: list[nn.Parameter]) -> Worker:
         arguments = {"sample": self._trace or NO_BATCH, **self._arguments}
@@ -349,10 +349,10 @@ class Attacher:
         assert self.worker is not None
         return is_first_process(self.worker.scheduled.hosts.rank, self.worker.checked.parameters)
 
-    def _advise(self, worker: Worker) -> None:
+    def _warn_of_own_weights(self, worker: Worker) -> None:
         differ = worker.scheduled.schedule.workers > 1 and not self.plan.manifest.keeps_replicas_equal
         if self._advises and self._writes_log and differ:
-            advise(
+            warn_once(
                 "with this spec each worker has its own weights and gradients, so don't end a loop on one worker's own "
                 "loss. `with model.relaxed.consensus():` gives the average of the weights"
             )

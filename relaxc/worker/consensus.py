@@ -10,7 +10,7 @@ from zlib import crc32
 import torch
 from torch import nn
 
-from relaxc.base.log import advise
+from relaxc.base.log import warn_once
 from relaxc.comm.collectives import average, average_over_hosts, broadcast, checksums
 from relaxc.comm.process_groups import ProcessGroups
 from relaxc.errors import ExchangeError
@@ -138,7 +138,7 @@ class Consensus:
                 "it and optimizer.train() after it",
             )
         if names:
-            advise(
+            warn_once(
                 f"buffer {names[0]} was changed within consensus(), whose end has undone the change: call model.eval() "
                 "before you evaluate"
             )
@@ -168,7 +168,7 @@ def _differing(names: list[str], replicas: torch.Tensor) -> Iterator[str]:
     """Yield the names of the differing tensors. `replicas` has the result of `_describe` for each worker."""
     for name, (layout, values) in zip(names, (replicas != replicas[0]).any(0).tolist(), strict=True):
         if layout:
-            advise(f"the shape of buffer {name} differs between workers, so consensus() leaves it as it is")
+            warn_once(f"the shape of buffer {name} differs between workers, so consensus() leaves it as it is")
         elif values:
             yield name
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import torch
 
-from relaxc.base.log import advise
+from relaxc.base.log import warn_once
 from relaxc.base.torch_compat.sharded_parameter import local_gradient, set_local_gradient
 from relaxc.build import native
 from relaxc.model.parameters import change_mark
@@ -62,7 +62,7 @@ class Passes:
         self.has_changed_state = has_exchanged
         self.passes_since_step += 1
         if self.passes_since_step == 2 and self._optimizers and self._has_uncapped_feedback:
-            advise(UNCAPPED_FEEDBACK)
+            warn_once(UNCAPPED_FEEDBACK)
         gradients = ((p, p.grad) for p in self._awaited if p.grad is not None)
         self._unused = next((UnusedGradient(p, weakref.ref(g), change_mark(g)) for p, g in gradients), None)
 

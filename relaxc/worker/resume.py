@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from relaxc.base.log import advise, logger
+from relaxc.base.log import logger, warn_once
 from relaxc.errors import ExchangeError, RelaxError
 from relaxc.model.parameters import gather_over_replica, is_first_process
 from relaxc.plan.enums import Stage
@@ -155,7 +155,7 @@ def restart_if_loaded(worker: Worker, follows_pass: bool = False) -> None:
         return
     forget_loads(training.model, training.optimizers)
     if worker.options.is_fault_tolerant:  # Members can't all return to a checkpoint in the same step.
-        advise("a member's plan doesn't restart after a load, so load a checkpoint before attach")
+        warn_once("a member's plan doesn't restart after a load, so load a checkpoint before attach")
     elif has_state:
         _take_progress(worker, saved or {})
     elif not saved and worker.scheduled.manifest.only_compresses_gradients:

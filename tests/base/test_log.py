@@ -87,6 +87,6 @@ def output_of_run(options: list[str], configuration: str, capfd: pytest.CaptureF
 
 
 def test_advice_is_shown_once_in_a_script_that_silences_warnings() -> None:
-    script = "from relaxc.base.log import advise\nfor _ in range(3): advise('50% of it')"
+    script = "from relaxc.base.log import warn_once\nfor _ in range(3): warn_once('50% of it')"
     result = subprocess.run([sys.executable, "-W", "ignore", "-c", script], capture_output=True, text=True, check=True)
     assert result.stderr == "relaxc: 50% of it\n"

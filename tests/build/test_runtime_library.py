@@ -16,7 +16,7 @@ from types import SimpleNamespace
 import pytest
 from waiting import HANG
 
-from relaxc.base.torch_compat.versions import advise_of_new_torch
+from relaxc.base.torch_compat.versions import warn_if_torch_is_untested
 from relaxc.build import cache, compiler, runtime_library
 from relaxc.cli import main
 from relaxc.errors import BuildError
@@ -221,7 +221,7 @@ def test_a_torch_that_is_too_old_is_refused(
 @pytest.mark.parametrize(("version", "lines"), [("2.16.1+cu130", 0), ("2.17.0a0+git1234", 1), ("3.0", 1)])
 def test_a_newer_torch_gets_one_warning(caplog: pytest.LogCaptureFixture, version: str, lines: int) -> None:
     for _ in range(2):
-        advise_of_new_torch(version)
+        warn_if_torch_is_untested(version)
     assert caplog.text.count(f"but not with {version}") == lines
 
 

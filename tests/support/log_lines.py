@@ -6,7 +6,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from relaxc.base.log import advise
+from relaxc.base.log import warn_once
 
 
 @contextmanager
@@ -34,7 +34,7 @@ def warned(expected: str | None = None) -> Iterator[list[str]]:
     lines: list[str] = []
     handler = logging.Handler(logging.WARNING)
     handler.emit = lambda record: lines.append(record.getMessage())  # type: ignore[method-assign]
-    advise.cache_clear()
+    warn_once.cache_clear()
     logging.getLogger("relaxc").addHandler(handler)
     try:
         yield lines

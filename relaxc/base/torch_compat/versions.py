@@ -6,7 +6,7 @@ import os
 import re
 from types import ModuleType
 
-from relaxc.base.log import advise
+from relaxc.base.log import warn_once
 from relaxc.errors import BuildError
 
 OLDEST_TORCH = (2, 7)
@@ -25,11 +25,11 @@ def refuse_old_torch(version: str) -> None:
         raise BuildError("RX0569", message, f"pip install 'torch>={oldest}'")
 
 
-def advise_of_new_torch(version: str) -> None:
+def warn_if_torch_is_untested(version: str) -> None:
     """Warn on rank 0 if torch is newer than the tested versions, since its private names may have changed."""
     if _release(version) > NEWEST_TORCH and os.environ.get("RANK", "0") == "0":
         newest = "{}.{}".format(*NEWEST_TORCH)
-        advise(
+        warn_once(
             f"relaxc was tested with torch {newest} and older versions, but not with {version}. "
             "Compare the first losses with the losses of a run without relaxc"
         )

@@ -14,7 +14,7 @@ from relaxc.attach.attached_plan import AttachedPlan
 from relaxc.attach.ddp_hook import DdpHook
 from relaxc.attach.module_hooks import ModuleHook, outside_of_graph
 from relaxc.attach.plan import Plan
-from relaxc.base.log import advise
+from relaxc.base.log import warn_once
 from relaxc.base.torch_compat.callbacks import weak_call
 from relaxc.base.torch_compat.objects import all_parameters
 from relaxc.base.torch_compat.sharded_parameter import uses_fsdp
@@ -142,7 +142,7 @@ class MeanWithoutOptimizer(AllReduce):
 
     def finish(self) -> Gradients:
         if dist.get_rank() == 0:
-            advise(
+            warn_once(
                 "no torch.optim.Optimizer has the model's parameters yet. Until one does, the spec has no effect, and "
                 "gradients are averaged in full precision"
             )
@@ -183,7 +183,7 @@ class NamedDdpModel:
         check_replaceable(hook)
         if reason := unsupported_state_reason(state, self.hook.group):
             raise ModelError("RX0457", f"{reason}, but the spec would replace it", "remove the hook")
-        advise(f"relaxc's spec replaces the communication hook {name_of_hook(hook)}")
+        warn_once(f"relaxc's spec replaces the communication hook {name_of_hook(hook)}")
 
     def _before_forward(self, wrapper: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         assert self.hook is not None

@@ -16,7 +16,7 @@ from torch.nn.parallel.distributed import DistributedDataParallel as TorchDDP
 from relaxc.api import open_spec
 from relaxc.base import log
 from relaxc.base.run_environment import ATTACH, SHARDS, SOURCE, SPEC, lacks_plan
-from relaxc.base.torch_compat.versions import advise_of_new_torch
+from relaxc.base.torch_compat.versions import warn_if_torch_is_untested
 from relaxc.errors import ModelError
 from relaxc.integrations import find_optimizers  # noqa: F401 - its import starts to note optimizers
 from relaxc.integrations.ddp.arguments import sort_arguments
@@ -83,11 +83,11 @@ class DistributedDataParallel(TorchDDP):
         from relaxc.integrations.ddp.models import wrap  # Only processes that train need the runtime.
         from relaxc.model.parameters import KeepAlive
 
-        advise_of_new_torch(torch.__version__)
+        warn_if_torch_is_untested(torch.__version__)
         plan, kwargs = plan_of(spec, settings), json.loads(os.environ.get(ATTACH, "{}")) | kwargs
         ddp_args, attach_args = sort_arguments(_TORCH["__init__"], args, kwargs)
         vars(self)[MODEL_KEY] = KeepAlive(wrap(self, _TORCH["__init__"], module, ddp_args, plan, attach_args, advise))
-        advise_unused_shards("a model of DistributedDataParallel")
+        warn_of_unused_shards("a model of DistributedDataParallel")
 
     @property
     def plan(self) -> Plan:
@@ -201,10 +201,10 @@ def _required_model(wrapper: nn.Module) -> WrappedModel:
     return model
 
 
-def advise_unused_shards(subject: str) -> None:
+def warn_of_unused_shards(subject: str) -> None:
     """Warn that `--shards`, if it was given, doesn't apply to `subject`."""
     if os.environ.get(SHARDS) and dist.is_initialized() and dist.get_rank() == 0:
-        log.advise(f"--shards doesn't change {subject}: it only splits a flat mesh of fully_shard into replicas")
+        log.warn_once(f"--shards doesn't change {subject}: it only splits a flat mesh of fully_shard into replicas")
 
 
 def plan_of(spec: str | Path | Plan | None, settings: Mapping[str, Any] | None) -> Plan | None:

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from relaxc.base.log import advise
+from relaxc.base.log import warn_once
 from relaxc.integrations.ddp.wrapper import plan_of
 from relaxc.integrations.deepspeed.internals import TESTED_VERSIONS
 from relaxc.integrations.deepspeed.refusals import refuse_shards, refuse_spec
@@ -21,23 +21,23 @@ OPTIMIZER_BYTES = 12
 """The optimizer's bytes for each element: a master weight and Adam's two moments, all in fp32."""
 
 
-def advise_of_version() -> None:
+def warn_if_version_is_untested() -> None:
     """Warn on rank 0 if relaxc was not tested with the installed version of DeepSpeed."""
     import deepspeed
 
     if deepspeed.__version__ not in TESTED_VERSIONS and dist.get_rank() == 0:
-        advise(
+        warn_once(
             f"--shards was tested with DeepSpeed {', '.join(TESTED_VERSIONS)}, but not with {deepspeed.__version__}. "
             "Compare the first losses with those of a run without relaxc"
         )
 
 
-def advise_replicas(engine: Any) -> None:
+def suggest_replicas(engine: Any) -> None:
     """Say that `relaxc run` has no effect on a ZeRO engine with one replica, and what `--shards` would change."""
     with suppress(AttributeError):  # Advice must not end a run, whichever version of DeepSpeed it has.
         ranks = dist.get_world_size()
         if engine.zero_optimization() and engine.basic_optimizer is not None and 1 < ranks == engine.dp_world_size:
-            flat_mesh.advise_one_replica(dist.group.WORLD, partial(_refuse, engine), partial(_costs, engine, ranks))
+            flat_mesh.warn_of_one_replica(dist.group.WORLD, partial(_refuse, engine), partial(_costs, engine, ranks))
 
 
 def _refuse(engine: Any) -> None:

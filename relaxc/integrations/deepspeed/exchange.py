@@ -18,7 +18,7 @@ from relaxc.attach.all_reduce import AllReduce
 from relaxc.attach.attached_plan import AttachedPlan
 from relaxc.attach.plan import Plan
 from relaxc.attach.start import log_attach, start_worker
-from relaxc.base.log import advise
+from relaxc.base.log import warn_once
 from relaxc.base.run_environment import ATTACH, note_attached
 from relaxc.base.torch_compat.sharded_parameter import Fragment
 from relaxc.comm.replicas import Replicas
@@ -107,7 +107,7 @@ class ZeroExchange(Adapter):
             vars(relaxed).update(vars(self._start(plan, arguments)))  # The script may hold `engine.relaxed`.
         if dist.get_rank() == 0:
             for message in selector_warnings(manifest, parameters.parameters):
-                advise(message)
+                warn_once(message)
 
     def _add_gradients(self, add: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         add(*args, **kwargs)

@@ -31,7 +31,7 @@ def patch_deepspeed(deepspeed: Any) -> None:
     """Patch the package `deepspeed`, before other code imports names from it."""
     launcher.share_environment()
     if not os.environ.get(SHARDS):
-        internals.wrap(deepspeed.DeepSpeedEngine, "__init__", _init_and_advise)
+        internals.wrap(deepspeed.DeepSpeedEngine, "__init__", _init_and_suggest_replicas)
         return
     try:
         internals.require(deepspeed, internals.OF_PACKAGE)
@@ -51,9 +51,9 @@ def patch_deepspeed(deepspeed: Any) -> None:
             internals.wrap(module, name, partial(refuse_local_shard, name))
 
 
-def _init_and_advise(init: Callable[..., None], engine: Any, *args: Any, **kwargs: Any) -> None:
+def _init_and_suggest_replicas(init: Callable[..., None], engine: Any, *args: Any, **kwargs: Any) -> None:
     init(engine, *args, **kwargs)
-    advice.advise_replicas(engine)
+    advice.suggest_replicas(engine)
 
 
 def _partition_within_replica(init: Callable[..., None], *args: Any, **kwargs: Any) -> None:
@@ -83,13 +83,13 @@ def _init_with_exchange(init: Callable[..., None], engine: Any, *args: Any, **kw
 
     init(engine, *args, **kwargs)
     if not engine.zero_optimization() or (groups := own_groups()) is None:
-        advice.advise_replicas(engine)
+        advice.suggest_replicas(engine)
         return
     engine.seq_data_parallel_group = engine.data_parallel_group  # Only the optimizer keeps the replica's group.
     checkpoints.adapt_to_replicas(engine, groups.replica.size())
     if engine.basic_optimizer is not None:  # A reference model has no optimizer.
         refuse_optimizer(engine, groups.replica)
-        advice.advise_of_version()
+        advice.warn_if_version_is_untested()
         ZeroExchange(engine, groups)
 
 

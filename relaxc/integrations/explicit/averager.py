@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from relaxc.attach.start import BuiltPlan, log_attach, start_worker
-from relaxc.base.log import advise
+from relaxc.base.log import warn_once
 from relaxc.errors import ExchangeError
 from relaxc.integrations.explicit.tensors import Templates, checked_tensor
 from relaxc.model.parameters import Gradients, dense, is_plain, local_shard, read_tensors
@@ -38,7 +38,7 @@ class TensorAverager:
         log_attach(self.worker)
         if self.worker.connection.groups.rank == 0:
             for warning in selector_warnings(plan.manifest, parameters.parameters):
-                advise(warning)
+                warn_once(warning)
 
     @property
     def is_exchanging(self) -> bool:

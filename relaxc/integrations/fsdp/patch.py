@@ -159,7 +159,7 @@ def _prepare_sharded(module: Any) -> None:
     replicas = {id(p): replicas_of(groups[id(p)]) for p in trained if id(p) in groups}
     group = max(replicas.values(), key=lambda group: 0 if group is None else group.size())
     if group is None or group.size() == 1:
-        flat_mesh.advise_replicas(module, list(_outermost))
+        flat_mesh.suggest_replicas(module, list(_outermost))
         return
     module._get_fsdp_state()._lazy_init()  # noqa: SLF001 - it may move the shards to new memory
     arguments = json.loads(os.environ.get(ATTACH, "{}"))

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from relaxc.base.log import advise
+from relaxc.base.log import warn_once
 from relaxc.base.torch_compat.sharded_parameter import drop_gathered_weights, sharded_parameters
 from relaxc.comm.collectives import checksum, own_calls
 from relaxc.comm.replicas import Replicas
@@ -57,7 +57,7 @@ class HsdpModels:
         """Make the replicas of each model that has not run yet equal, since the script may initialize it late."""
         self._has_differed = False
         if self._make_equal(_has_not_run) and dist.get_rank() == 0:
-            advise(
+            warn_once(
                 "the ranks have initialized a sharded model differently, so all replicas of --shards now take the "
                 "weights of the first replica. Any copies that the script has made of these weights still differ"
             )
@@ -77,7 +77,7 @@ class HsdpModels:
                 "draw the same random numbers on the ranks that have the same shard, or leave out --shards",
             )
         if self._has_differed and dist.get_rank() == 0:
-            advise(
+            warn_once(
                 f"the script has changed the replicas of --shards differently before step {step}, so they now take "
                 "the weights of the first replica"
             )

@@ -1,7 +1,7 @@
 """Splits a *flat* mesh, which has one replica, into several replicas for `relaxc run --shards`.
 
 This is not the default, because each rank then holds more of the model. Without the option, the log says what it
-would change. relaxc/integrations/deepspeed/ uses `count_shards`, `log_replicas` and `advise_one_replica` for ZeRO too.
+would change. relaxc/integrations/deepspeed/ uses `count_shards`, `log_replicas` and `warn_of_one_replica` for ZeRO too.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from relaxc.base.log import advise, logger
+from relaxc.base.log import logger, warn_once
 from relaxc.base.run_environment import SHARDS
 from relaxc.base.torch_compat.objects import all_parameters
 from relaxc.base.torch_compat.sharded_parameter import fsdp_groups, fsdp_policies, local_shard, sharded_parameters
 from relaxc.base.units import format_bytes
 from relaxc.errors import ModelError, RelaxError
-from relaxc.integrations.ddp.wrapper import advise_unused_shards, plan_of
+from relaxc.integrations.ddp.wrapper import plan_of, warn_of_unused_shards
 from relaxc.integrations.find_optimizers import find_optimizers
 from relaxc.integrations.hsdp.meshes import NAMES, OWN_MESH, HsdpMesh
 
@@ -37,7 +37,7 @@ LIKELY_SPEC = "four_bits"
 HAS_DIMENSIONS = "--shards can't split a mesh with dp_mesh_dims, on which the parameters lie"
 HAS_SOME_RANKS = "--shards can't split this mesh, which has only some of the ranks"
 
-has_advised = False
+has_warned = False
 """Whether the log has said why the spec has no effect on a sharded model."""
 
 
@@ -49,7 +49,7 @@ def with_replicas(fully_shard: Callable[..., Any]) -> Callable[..., Any]:
         option = os.environ.get(SHARDS, "")
         flat = _flat(mesh, arguments.get("dp_mesh_dims")) if option else None
         if flat is None:
-            advise_unused_shards("a mesh that already has replicas")
+            warn_of_unused_shards("a mesh that already has replicas")
             return fully_shard(module, mesh=mesh, **arguments)
         mesh = _with_replicas(flat, option)
         ranks = arguments.get("reshard_after_forward")
@@ -159,12 +159,12 @@ class ReplicaCosts(NamedTuple):
     """The same bytes with a replica on each host."""
 
 
-def advise_replicas(model: nn.Module, others: Sequence[nn.Module]) -> None:
-    """Call `advise_one_replica` once. The `others`, such as a teacher, are sharded models that need memory too."""
-    if has_advised:
+def suggest_replicas(model: nn.Module, others: Sequence[nn.Module]) -> None:
+    """Call `warn_of_one_replica` once. The `others`, such as a teacher, are sharded models that need memory too."""
+    if has_warned:
         return
     ranks = getattr(next(iter(fsdp_groups(model).values())).mesh_info, "shard_process_group", None)
-    advise_one_replica(
+    warn_of_one_replica(
         ranks,
         lambda: _refuse_unsupported(model),
         lambda shards: _costs_of_fsdp(model, others, ranks.size(), shards),  # type: ignore[union-attr]
@@ -188,7 +188,7 @@ def _likely_manifest() -> Manifest:
     return manifest_of(LIKELY_SPEC) if plan is None else plan.manifest
 
 
-def advise_one_replica(
+def warn_of_one_replica(
     ranks: dist.ProcessGroup | None, refuse: Callable[[], None], costs_of: Callable[[int], ReplicaCosts]
 ) -> None:
     """Say that the spec has no effect on a model with one replica, and what `--shards` would change. Collective.
@@ -196,8 +196,8 @@ def advise_one_replica(
     The model is sharded over `ranks`. `refuse` raises the error that `--shards` would raise, and the advice then has
     the remedy of this error. `costs_of` returns the costs for a given number of ranks on each host.
     """
-    global has_advised  # noqa: PLW0603
-    has_advised = True
+    global has_warned  # noqa: PLW0603
+    has_warned = True
     count = 1 if ranks is None else ranks.size()
     shards = 1 if ranks is None else _ranks_of_a_host(ranks)
     if dist.get_rank() != 0:
@@ -210,7 +210,7 @@ def advise_one_replica(
                 remedy = _gain_and_memory(costs_of(shards), count // shards, shards)
     except RelaxError as error:
         remedy = f"Replicas need a change first: {error.message}. Remedy: {error.help}"
-    advise(f"`relaxc run` has no effect, since the model has one replica of {count} shards. {remedy}")
+    warn_once(f"`relaxc run` has no effect, since the model has one replica of {count} shards. {remedy}")
 
 
 def _gain_and_memory(costs: ReplicaCosts, hosts: int, shards: int) -> str:

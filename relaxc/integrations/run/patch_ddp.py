@@ -15,11 +15,11 @@ from torch.distributed.rendezvous import rendezvous
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from relaxc.autotune.summary import note_optimizer_step
-from relaxc.base.log import advise
+from relaxc.base.log import warn_once
 from relaxc.base.run_environment import MARKER
 from relaxc.base.torch_compat.distributed import PrefixStore
 from relaxc.base.torch_compat.objects import never_compiled
-from relaxc.base.torch_compat.versions import advise_of_new_torch
+from relaxc.base.torch_compat.versions import warn_if_torch_is_untested
 from relaxc.errors import ExchangeError
 from relaxc.integrations.ddp.wrapper import DistributedDataParallel
 from relaxc.integrations.find_optimizers import skip_search_for_older_objects
@@ -50,7 +50,7 @@ def _rendezvous(*args: Any, **kwargs: Any) -> Iterator[tuple[Any, int, int]]:
     """Connect to the store for init_process_group, and choose the network interface for the script's Gloo groups."""
     from relaxc.comm.rendezvous import START, Rendezvous, find_interface, wait_for_start
 
-    advise_of_new_torch(torch.__version__)
+    warn_if_torch_is_untested(torch.__version__)
     for store, rank, workers in rendezvous(*args, **kwargs):
         start = Rendezvous(PrefixStore("relaxc/start", store), rank, workers)
         with suppress(ExchangeError):
@@ -68,7 +68,7 @@ def _after_step(optimizer: Optimizer, _args: Any, _kwargs: Any) -> None:
 
 def _check_effect(optimizer: Optimizer) -> None:
     """Warn if a step runs without a plan. `relaxc run` itself warns only when the command ends, perhaps after days."""
-    if MARKER not in os.environ or not dist.is_initialized() or dist.get_rank() != 0 or flat_mesh.has_advised:
+    if MARKER not in os.environ or not dist.is_initialized() or dist.get_rank() != 0 or flat_mesh.has_warned:
         return
     # torch makes a step with a learning rate of 0 to create the optimizer's state for a checkpoint.
     if any(group.get("lr", 1) for group in optimizer.param_groups):
@@ -76,4 +76,4 @@ def _check_effect(optimizer: Optimizer) -> None:
         other_way = (
             "" if unsupported is OWN_SPEC else ". Or average the gradients between the hosts with relaxc.Exchange"
         )
-        advise(f"`relaxc run` has no effect so far: {reason}. To let it take effect, {remedy}{other_way}")
+        warn_once(f"`relaxc run` has no effect so far: {reason}. To let it take effect, {remedy}{other_way}")

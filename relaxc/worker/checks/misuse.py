@@ -16,7 +16,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from relaxc.base.log import advise
+from relaxc.base.log import warn_once
 from relaxc.base.torch_compat.callbacks import NO_PASS, current_pass
 from relaxc.base.torch_compat.sharded_parameter import local_gradient
 from relaxc.build import native
@@ -85,7 +85,7 @@ class StepChecks:
         self._foreign = [p for p in self._foreign if not is_attached(p)]
         if any(p.grad is not None for p in self._foreign):
             self._foreign = []
-            advise(
+            warn_once(
                 "the optimizer also updates parameters outside of the model, whose gradients relaxc doesn't exchange. "
                 "Unless the script averages them, they differ between the workers"
             )
@@ -272,7 +272,7 @@ class BlockingCalls:
         before, self._calls = self._calls, count_user_calls(self._workers)
         self._in_a_row = self._in_a_row + 1 if before is not None and before < self._calls else 0
         if self._in_a_row >= CALLS_IN_A_ROW and self._had_nonblocking_step and dist.get_rank(self._workers) == 0:
-            advise(
+            warn_once(
                 "this loop makes a collective call of torch.distributed in every iteration, so each step waits for "
                 f"the slowest worker and for the network, which the plan avoids. {_remedy_of_blocking_calls()}"
             )

@@ -13,7 +13,7 @@ from zlib import crc32
 import torch
 import torch.distributed as dist
 
-from relaxc.base.log import advise, logger
+from relaxc.base.log import logger, warn_once
 from relaxc.base.torch_compat.tensors import norm_of_each, tree_leaves
 from relaxc.comm.collectives import checksum, checksums
 from relaxc.errors import ExchangeError
@@ -351,7 +351,7 @@ class ResumedReplica:
                 f"{OWN_FILE}; to start anew from common weights, don't load the plan's state",
             )  # fmt: skip
         if differ:
-            advise(f"rank {self._rank} resumes with another state of the optimizer than it had: {OWN_FILE}")
+            warn_once(f"rank {self._rank} resumes with another state of the optimizer than it had: {OWN_FILE}")
 
     def _current(self) -> dict[str, int]:
         if not self._replicas_differ:

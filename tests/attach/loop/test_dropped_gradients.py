@@ -23,7 +23,7 @@ def warnings_of(rank: int, _workers: int, spec: str, drops: bool) -> list[str]:
     model = loops.mlp()
     optimizer = loops.sgd(model)
     relaxed = loops.plan(spec).attach(model, optimizer)
-    with patch.object(passes, "advise") as advise:
+    with patch.object(passes, "warn_once") as warn_once:
         for t in range(2):
             if drops:
                 loops.loss(model, loops.batch(rank, 10 + t)).backward()
@@ -31,7 +31,7 @@ def warnings_of(rank: int, _workers: int, spec: str, drops: bool) -> list[str]:
             loops.loss(model, loops.batch(rank, t)).backward()
             optimizer.step()
     relaxed.detach()
-    return [call.args[0] for call in advise.call_args_list]
+    return [call.args[0] for call in warn_once.call_args_list]
 
 
 @pytest.mark.parametrize(
