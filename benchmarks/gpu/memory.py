@@ -55,10 +55,10 @@ def added_by(spec: str, parameters: list[Parameter]) -> dict[str, float]:
 
 def work(rank: int, spec: str, folder: Path) -> None:
     dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=WORKERS)
-    width = 256 if gpu.IS_STAND_IN else 768
+    width = 256 if gpu.IS_MOCK else 768
     parameters = gpt2_parameters(width=width, tokens=50257 * width // 768, positions=1024 * width // 768)
     row = {
-        "device": "stand-in" if gpu.IS_STAND_IN else torch.cuda.get_device_name(),
+        "device": "stand-in" if gpu.IS_MOCK else torch.cuda.get_device_name(),  # as in the saved results
         "torch": torch.__version__,
         "million_parameters": round(sum(p.elements for p in parameters) / 1e6),
         **{name: round(value, 2) for name, value in added_by(spec, parameters).items()},

@@ -111,7 +111,7 @@ def before_a_switch() -> Row:
 
 
 def measure() -> None:
-    if not gpu.IS_STAND_IN:
+    if not gpu.IS_MOCK:
         return
     torch.optim.SGD([torch.zeros(1)])  # imports torch's compiler once, for all forked workers
     for spec, transport, mbit in RUNS:

@@ -67,7 +67,7 @@ def test_an_installed_package_does_not_hide_the_benchmarks(tmp_path: Path) -> No
 
 
 def on_card() -> Findings:
-    return Findings(is_stand_in=False, facts=Facts(["L4"] * 2, {"torch": "2.16.0"}))
+    return Findings(is_mock_gpu=False, facts=Facts(["L4"] * 2, {"torch": "2.16.0"}))
 
 
 def test_a_part_that_fails_or_does_not_end_is_on_the_page_and_the_next_part_runs(tmp_path: Path) -> None:
@@ -108,7 +108,7 @@ def test_the_page_has_the_steps_the_losses_the_memory_and_the_predicted_step() -
     del ddp.steps[1:]  # DDP has failed before its first evaluation
     assert "| `relaxc run` | 9 s |  | 3.5000 | 20 | 9 s | 3.5000 | 1.90 GB |" in page([findings], is_complete=True)
 
-    findings.is_stand_in = True
+    findings.is_mock_gpu = True
     lines = page([findings], is_complete=True).splitlines()
     assert "without a real GPU" in lines[0] and "**No real GPU ran.**" in lines[3]
 

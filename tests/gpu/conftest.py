@@ -18,16 +18,16 @@ def pytest_collection_finish() -> None:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    if item.get_closest_marker("mock_nccl") and gpu.IS_STAND_IN and not gpu.HAS_MOCK_NCCL:
+    if item.get_closest_marker("mock_nccl") and gpu.IS_MOCK and not gpu.HAS_MOCK_NCCL:
         pytest.skip("needs TEST_NCCL=mock")
 
 
 @pytest.fixture(scope="session", autouse=True)
 def _prepare(tmp_path_factory: pytest.TempPathFactory) -> None:
     """Give each process of xdist its own file of reports, before the pool starts."""
-    reports = tmp_path_factory.mktemp("stand-in") / "reports"
+    reports = tmp_path_factory.mktemp("mock-gpu") / "reports"
     reports.touch()
-    os.environ["STAND_IN_REPORTS"] = str(reports)
+    os.environ["MOCK_GPU_REPORTS"] = str(reports)
 
 
 @pytest.fixture(scope="module")

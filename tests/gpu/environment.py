@@ -56,7 +56,7 @@ def main(folder: Path) -> None:
         install(folder, *torch.split())
     else:
         install(folder, "--no-deps", *torch.split())
-        install(folder, CUOBJDUMP, *libraries_for_stand_in(packages))
+        install(folder, CUOBJDUMP, *libraries_for_mock_gpu(packages))
         replace_unused_libraries(packages / "torch" / "lib")
     (packages / "development.pth").write_text(sysconfig.get_path("purelib"))
     stamp.write_text(wanted)
@@ -67,7 +67,7 @@ def install(folder: Path, *arguments: str) -> None:
     subprocess.run([*pip, "install", "--quiet", "--no-compile", "--no-warn-conflicts", *arguments], check=True)
 
 
-def libraries_for_stand_in(packages: Path) -> list[str]:
+def libraries_for_mock_gpu(packages: Path) -> list[str]:
     """The requirements for NVRTC and NCCL, for the headers of the stand-in, and for what torch calls when it is imported."""
     (torch,) = importlib.metadata.distributions(name="torch", path=[str(packages)])
     kept = [line for line in torch.requires or [] if line.startswith(KEPT_REQUIREMENTS)]

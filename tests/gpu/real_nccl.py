@@ -25,7 +25,7 @@ def environment() -> dict[str, str]:
     """Return the environment variables with which NCCL runs on the stand-in. The first call extracts the PTX."""
     key = cache.key_of([Path(__file__).read_bytes(), str(LIBRARY.stat().st_size)])
     folder = cache.get_or_build("nccl-ptx", key, _extract, what="the PTX of NCCL", report=cache.on_stderr)
-    return {"STAND_IN_NCCL_FOLDER": str(folder), **ONLY_THIS_MACHINE, **WITHOUT_VIRTUAL_MEMORY}
+    return {"MOCK_GPU_NCCL_FOLDER": str(folder), **ONLY_THIS_MACHINE, **WITHOUT_VIRTUAL_MEMORY}
 
 
 def _extract(folder: Path) -> None:

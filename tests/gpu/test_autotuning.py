@@ -122,7 +122,7 @@ def run_ahead(_rank: int, _workers: int, wrap: Callable, wait: float) -> None:
     loops.same(*tensors)
 
 
-@gpu.only_stand_in
+@gpu.only_mock_gpu
 @pytest.mark.parametrize(("wrap", "wait"), [(ddp, FAST), (ddp, SLOW), (fsdp, SLOW)])
 def test_before_a_switch_the_host_runs_ahead_and_has_the_bits_of_torch(pool: Pool, wrap: Callable, wait: float) -> None:
     """On the slow link the run picks a plan, and waits for its build."""
@@ -148,7 +148,7 @@ def time_torchs_steps(rank: int, _workers: int, wrap: Callable) -> list[StepSamp
         return the_autotuner().timer.samples()[-3:]  # In the first step, the ranks wait for each other.
 
 
-@gpu.only_stand_in
+@gpu.only_mock_gpu
 @pytest.mark.mock_nccl
 @pytest.mark.parametrize("wrap", [ddp, fsdp])
 def test_the_events_give_the_step_and_the_wait_of_the_gpu(pool: Pool, wrap: Callable) -> None:
@@ -176,7 +176,7 @@ def time_steps_of_plan(rank: int, _workers: int) -> list[StepSample]:
     return samples[-3:]
 
 
-@gpu.only_stand_in
+@gpu.only_mock_gpu
 @pytest.mark.mock_nccl
 def test_under_a_plan_only_the_pause_of_the_gpu_counts_as_waiting(pool: Pool) -> None:
     for samples in pool.run(time_steps_of_plan, 2):
@@ -203,7 +203,7 @@ def exchange_behind_the_gpu(rank: int, _workers: int) -> tuple[float, float]:
     return seconds
 
 
-@gpu.only_stand_in
+@gpu.only_mock_gpu
 def test_an_exchange_is_not_in_flight_while_the_gpu_computes_its_values(pool: Pool) -> None:
     """Otherwise each exchange would seem to take a whole step, and the run would miss that its link has recovered."""
     for in_flight, since_the_start in pool.run(exchange_behind_the_gpu, 2):

@@ -17,7 +17,7 @@ from torch import nn
 
 import relaxc
 
-pytestmark = gpu.only_stand_in
+pytestmark = gpu.only_mock_gpu
 
 FAST, SLOW = 0.005, 1.0
 """The invented seconds for which a step of DDP waits."""

@@ -7,7 +7,7 @@ import torch
 from pool import Pool
 from weight_checks import Weights, costs_of_checks
 
-pytestmark = gpu.only_stand_in
+pytestmark = gpu.only_mock_gpu
 
 
 def count(rank: int, _workers: int) -> None:

@@ -15,7 +15,7 @@ from waiting import drain
 import relaxc
 from relaxc.predict.traffic import gpt2_parameters
 
-pytestmark = gpu.only_stand_in
+pytestmark = gpu.only_mock_gpu
 
 SCALE = 64
 MODEL = gpt2_parameters(width=96, tokens=50257 // 8, positions=128)

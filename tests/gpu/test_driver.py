@@ -20,7 +20,7 @@ from relaxc.plan.parameters import Parameter
 from relaxc.worker.exchange import kernel_calls
 from relaxc.worker.setup.kernels import device_library
 
-pytestmark = gpu.only_stand_in
+pytestmark = gpu.only_mock_gpu
 
 OUT_OF_MEMORY, NO_BINARY_FOR_GPU, ILLEGAL_ADDRESS = 2, 209, 700
 """Values of CUresult."""

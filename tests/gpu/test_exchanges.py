@@ -71,7 +71,7 @@ def test_over_nccl(name: str, pool: Pool) -> None:
     wanted = pool.run(train, workers, SPECS[name], "cpu", SHAPES)
     for (found, counts), of_cpu in zip(pool.run(over_nccl, workers, SPECS[name]), wanted, strict=True):
         assert found == of_cpu
-        assert counts.nccl_launches > ITERATIONS or not gpu.IS_STAND_IN
+        assert counts.nccl_launches > ITERATIONS or not gpu.IS_MOCK
 
 
 def test_memory_is_checked_before_the_model_is_changed() -> None:

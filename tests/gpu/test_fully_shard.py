@@ -41,7 +41,7 @@ def compare_with_cpu(_rank: int, _workers: int, family: str, folder: Path) -> No
     gpu.use_nccl()
     mesh = init_device_mesh("cuda", (2, 2), mesh_dim_names=("replicate", "shard"))
     found = train(spec, mesh)
-    loops.close(found, wanted, 1e-5 if gpu.IS_STAND_IN else 0.01)  # AdamW uses other operators on a GPU
+    loops.close(found, wanted, 1e-5 if gpu.IS_MOCK else 0.01)  # AdamW uses other operators on a GPU
     loops.same(train(spec, mesh, folder), found)
 
 

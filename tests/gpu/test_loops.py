@@ -87,7 +87,7 @@ def compare_with_cpu(rank: int, workers: int, family: str, habit: str, folder: P
         found = on_gpu(spec, habit, device, transport, folder / transport)
         if family == "asynchronous":
             loops.close(found, wanted, 0.5)  # the timing decides who meets whom
-        elif gpu.IS_STAND_IN and habit != "fp16":
+        elif gpu.IS_MOCK and habit != "fp16":
             loops.same(found, wanted)
         else:
             loops.close(found, wanted, 0.01)  # the model's own arithmetic differs
@@ -125,7 +125,7 @@ def compare_wrapper_with_cpu(_rank: int, _workers: int, family: str, habit: str)
     for transport in ("gloo", "nccl"):
         with torch.cuda.stream(torch.cuda.Stream()) if habit == "side stream" else nullcontext():
             found = train_wrapper(family, habit, device, transport=transport)
-        loops.close(found, wanted, 0.0 if gpu.IS_STAND_IN else 0.01)
+        loops.close(found, wanted, 0.0 if gpu.IS_MOCK else 0.01)
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from pool import Pool
 from waiting import HANG
 
-pytestmark = gpu.only_stand_in
+pytestmark = gpu.only_mock_gpu
 
 
 def read_on_a_side_stream(rank: int, _workers: int, order: str) -> None:

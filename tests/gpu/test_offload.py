@@ -153,7 +153,7 @@ def counts_in_hooks(rank: int, _workers: int, spec: str) -> list[gpu.Counts]:
     return found
 
 
-@gpu.only_stand_in
+@gpu.only_mock_gpu
 @pytest.mark.parametrize("family", ["exact", "compressed", "delayed", "in backward", "DiLoCo"])
 def test_gradients_are_copied_on_a_side_stream_and_no_hook_waits(family: str, pool: Pool) -> None:
     """DiLoCo reads no gradient, so it copies none."""

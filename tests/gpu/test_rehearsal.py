@@ -16,9 +16,9 @@ from ports import free_port
 from benchmarks.gpu.check.check import PAGE
 from benchmarks.gpu.check.workload import ROOT
 
-pytestmark = gpu.only_stand_in  # On a card, the long check itself runs this folder.
+pytestmark = gpu.only_mock_gpu  # On a card, the long check itself runs this folder.
 
-TWO_T4 = {"STAND_IN_DEVICES": "2", "STAND_IN_CAPABILITY": "75"}
+TWO_T4 = {"MOCK_GPU_DEVICES": "2", "MOCK_GPU_CAPABILITY": "75"}
 INSTALL_NOTHING = {"PIP_DRY_RUN": "1", "PIP_NO_DEPS": "1", "PIP_NO_INDEX": "1", "PIP_NO_BUILD_ISOLATION": "0"}
 """The environment of the tests must stay as it is. For pip, the value 0 turns the isolation of the build off."""
 
@@ -63,7 +63,7 @@ def test_the_notebook_prints_a_page_on_two_t4(tmp_path: Path) -> None:
 def start_check(folder: Path, *options: str, **variables: str) -> subprocess.Popen[bytes]:
     """Start the check on a machine with a single GPU."""
     command = [sys.executable, "-m", "benchmarks.gpu.check", f"--output={folder}", *options]
-    return subprocess.Popen(command, env=os.environ | {"STAND_IN_DEVICES": "1"} | variables)
+    return subprocess.Popen(command, env=os.environ | {"MOCK_GPU_DEVICES": "1"} | variables)
 
 
 def page_of(check: subprocess.Popen[bytes], folder: Path) -> str:

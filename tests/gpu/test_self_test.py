@@ -72,7 +72,7 @@ def with_fault_on_rank_1(rank: int, _workers: int, name: str, folder: Path) -> t
     return [line for line in caught if "offload" in line], transport
 
 
-@gpu.only_stand_in
+@gpu.only_mock_gpu
 @pytest.mark.parametrize(
     ("name", "said"),
     [
@@ -101,7 +101,7 @@ def launches_of_self_test(rank: int, _workers: int, spec: str) -> tuple[int, int
 @pytest.mark.parametrize("spec", ["hierarchical", "dgc", SPECS["modulo"]])
 def test_each_right_kernel_runs_once_and_passes(spec: str, pool: Pool) -> None:
     ((launches, kernels),) = pool.run(launches_of_self_test, 1, spec)
-    assert launches == kernels or not gpu.IS_STAND_IN
+    assert launches == kernels or not gpu.IS_MOCK
 
 
 def test_the_doctor_runs_the_self_test() -> None:
@@ -110,8 +110,8 @@ def test_the_doctor_runs_the_self_test() -> None:
     assert "sm_" in found["GPU"].detail and "kernels give the results of the CPU" in found["self-test"].detail
 
 
-@gpu.only_stand_in
+@gpu.only_mock_gpu
 def test_the_doctor_reports_a_failed_self_test(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("STAND_IN_SKIP_KERNELS", "1")
+    monkeypatch.setenv("MOCK_GPU_SKIP_KERNELS", "1")
     (found,) = (finding for finding in examine() if finding.name == "self-test")
     assert found.level is Level.WARN and "RX0596" in found.detail and "offload=True" in found.help

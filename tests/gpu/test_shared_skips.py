@@ -31,7 +31,7 @@ def skipped_steps(rank: int, _workers: int, offload: bool) -> list[int]:
     return skipped
 
 
-@gpu.only_stand_in
+@gpu.only_mock_gpu
 @pytest.mark.parametrize("offload", [False, True])
 def test_all_workers_skip_one_later_step(pool: Pool, offload: bool) -> None:
     assert pool.run(skipped_steps, 2, offload) == [[9], [9]]

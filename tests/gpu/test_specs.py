@@ -69,10 +69,10 @@ def compare_with_cpu(rank: int, workers: int, name: str, text: str | None = None
             found, transport = train(plan, uses_adam, device, **options)
         assert not any("goes on with offload" in line for line in lines)  # the self-test must pass
         assert transport == options.get("transport", "gloo")
-        if gpu.IS_STAND_IN:
+        if gpu.IS_MOCK:
             assert (counts.launches > 0) == (bool(plan.manifest.launches) and "offload" not in options)
         tolerance = 0.0
-        if (transport == "nccl" and has_all_reduce) or (uses_arithmetic_of_torch and not gpu.IS_STAND_IN):
+        if (transport == "nccl" and has_all_reduce) or (uses_arithmetic_of_torch and not gpu.IS_MOCK):
             tolerance = 1e-4  # NCCL sums in another order than Gloo
         if is_asynchronous:
             tolerance = 1.0  # the timing decides who meets whom

@@ -99,7 +99,7 @@ def test_all_workers_take_the_transport_that_the_log_names(
     assert f" on 2 workers over {said}" in results[0][1]
     for transport, _, nccl_launches in results:
         assert transport == said[:4].lower()
-        assert not gpu.IS_STAND_IN or (nccl_launches > 0) == (transport == "nccl")
+        assert not gpu.IS_MOCK or (nccl_launches > 0) == (transport == "nccl")
 
 
 HIDING = {
@@ -131,7 +131,7 @@ def synchronize_before_the_peer_sends(rank: int, _workers: int, spec: str) -> No
     relaxed.detach()
     if spec != "swarm":  # Its processes don't act as one worker.
         assert rank > 0 or "over Gloo, since torch.cuda.synchronize() would wait" in lines[0].getMessage()
-        assert not gpu.IS_STAND_IN or (counts.nccl_launches > 0) == (rank < 2), "the mean within a host keeps NCCL"
+        assert not gpu.IS_MOCK or (counts.nccl_launches > 0) == (rank < 2), "the mean within a host keeps NCCL"
 
 
 @pytest.mark.parametrize("family", HIDING)
@@ -239,7 +239,7 @@ def life_of_the_groups(rank: int, _workers: int) -> tuple[gpu.Counts, list[str]]
     return counts, modes
 
 
-@gpu.only_stand_in
+@gpu.only_mock_gpu
 def test_the_groups_of_nccl_never_end_the_process_and_are_shut_down(pool: Pool) -> None:
     for counts, modes in pool.run(life_of_the_groups, 2):
         assert (counts.nccl_created, counts.nccl_destroyed, counts.nccl_aborted) == (2, 2, 0)
@@ -258,7 +258,7 @@ def one_exchange(rank: int, _workers: int, spec: str) -> gpu.Counts:
     return counts
 
 
-@gpu.only_stand_in
+@gpu.only_mock_gpu
 def test_the_path_through_the_host_copies_once_and_waits_once_for_a_phase(pool: Pool) -> None:
     """The one piece has two phases that send and two phases that receive. The arguments of its three kernels are on
     the device already."""

@@ -16,7 +16,7 @@ from waiting import until
 from relaxc.build import native
 from relaxc.build.runtime_library import build_runtime
 
-pytestmark = gpu.only_stand_in
+pytestmark = gpu.only_mock_gpu
 
 
 def train(rank: int, _workers: int, spec: str, options: dict[str, Any], wait: Wait | None) -> set[int]:

@@ -16,9 +16,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-IS_STAND_IN = os.environ.get("TEST_GPU") == "stand-in"
-HAS_MOCK_NCCL = IS_STAND_IN and os.environ["TEST_NCCL"] == "mock"
-only_stand_in = pytest.mark.skipif(not IS_STAND_IN, reason="uses the counters, settings or reports of the stand-in")
+IS_MOCK = os.environ.get("TEST_GPU") == "mock"
+HAS_MOCK_NCCL = IS_MOCK and os.environ["TEST_NCCL"] == "mock"
+only_mock_gpu = pytest.mark.skipif(not IS_MOCK, reason="uses the counters, settings or reports of the stand-in")
 
 FAMILIES = {
     "exact": "relax gradients",
@@ -34,7 +34,7 @@ FAMILIES = {
 
 def needs_devices(count: int) -> None:
     """Skip the test if the machine has fewer GPUs. NCCL needs one for each rank."""
-    if not IS_STAND_IN and torch.cuda.device_count() < count:
+    if not IS_MOCK and torch.cuda.device_count() < count:
         pytest.skip(f"needs {count} GPUs")
 
 
@@ -133,9 +133,9 @@ def counting() -> Iterator[Counts]:
 
 
 def _take_counters() -> dict[str, int]:
-    if not IS_STAND_IN:
+    if not IS_MOCK:
         return {}
-    take = ctypes.CDLL(None).stand_in_take_counter
+    take = ctypes.CDLL(None).mock_gpu_take_counter
     take.restype = ctypes.c_int64
     return {field.name: take(field.name.encode()) for field in fields(Counts)}
 
@@ -152,7 +152,7 @@ def settings(**values: int) -> Iterator[None]:
 
 
 def _swap_setting(name: str, value: int) -> int:
-    swap, place = ctypes.CDLL(None).stand_in_swap_setting, ctypes.c_int64(value)
+    swap, place = ctypes.CDLL(None).mock_gpu_swap_setting, ctypes.c_int64(value)
     swap.restype = ctypes.c_bool
     assert swap(name.encode(), ctypes.byref(place)), f"the stand-in has no setting {name}"
     return place.value
@@ -160,7 +160,7 @@ def _swap_setting(name: str, value: int) -> int:
 
 def compute(seconds: float) -> None:
     """Launch a kernel on the current stream that only takes time. Only the stand-in has it."""
-    ctypes.CDLL(None).stand_in_compute(_current_stream(), ctypes.c_int64(round(1e6 * seconds)))
+    ctypes.CDLL(None).mock_gpu_compute(_current_stream(), ctypes.c_int64(round(1e6 * seconds)))
 
 
 class Computation(torch.nn.Module):
@@ -199,7 +199,7 @@ def _current_stream() -> ctypes.c_void_p:
 
 def take_reports() -> list[str]:
     """Return the mistakes that the stand-in has reported in any process of the test. They then don't fail the test."""
-    with Path(os.environ["STAND_IN_REPORTS"]).open("r+") as file:
+    with Path(os.environ["MOCK_GPU_REPORTS"]).open("r+") as file:
         reports = file.read().splitlines()
         file.truncate(0)
     return reports

@@ -64,7 +64,7 @@ def added_bytes(
     model(True).backward()
     without_plan, at_forward = torch.cuda.memory_allocated(), []
     with ExitStack() as stack:
-        if gpu.IS_STAND_IN:
+        if gpu.IS_MOCK:
             stack.enter_context(gpu.settings(skip_kernels=1))
             stack.enter_context(patch("relaxc.worker.setup.kernels._self_test"))
         trained: nn.Module = model

@@ -71,16 +71,16 @@ def waits_of_python() -> list[Wait]:
 @contextmanager
 def removed(wait: Wait | None) -> Iterator[set[int]]:
     """Remove the wait in this process. At the end the set has the places of the runtime's waits that were reached."""
-    stand_in, reached = ctypes.CDLL(None), set[int]()
+    mock_gpu, reached = ctypes.CDLL(None), set[int]()
     ignored = [wait.place] if wait and not wait.path else []
     addresses = (ctypes.c_uint64 * 1000)(*ignored)
-    stand_in.stand_in_watch_waits(load_runtime().__file__.encode(), addresses, ctypes.c_size_t(len(ignored)))
+    mock_gpu.mock_gpu_watch_waits(load_runtime().__file__.encode(), addresses, ctypes.c_size_t(len(ignored)))
     try:
         with _without_line(wait.path, wait.place) if wait and wait.path else nullcontext():
             yield reached
-        reached.update(addresses[: stand_in.stand_in_seen_waits(addresses, ctypes.c_size_t(len(addresses)))])
+        reached.update(addresses[: mock_gpu.mock_gpu_seen_waits(addresses, ctypes.c_size_t(len(addresses)))])
     finally:
-        stand_in.stand_in_watch_waits(b"", addresses, ctypes.c_size_t(0))
+        mock_gpu.mock_gpu_watch_waits(b"", addresses, ctypes.c_size_t(0))
 
 
 @contextmanager

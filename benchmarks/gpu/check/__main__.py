@@ -20,7 +20,7 @@ from benchmarks.gpu.check.workload import LONG, QUICK, ROOT, Workload
 from relaxc.errors import RelaxError
 from relaxc.tools.hosts.hosts import Link
 
-ON_STAND_IN = "CUDA finds no GPU (see `nvidia-smi`), so this is a rehearsal with a tiny model on a software stand-in"
+ON_MOCK_GPU = "CUDA finds no GPU (see `nvidia-smi`), so this is a rehearsal with a tiny model on a software stand-in"
 
 
 def parse_arguments(words: list[str]) -> argparse.Namespace:
@@ -55,20 +55,20 @@ def groups_of(arguments: argparse.Namespace) -> Collection[str]:
     return arguments.only or (GROUPS if arguments.long else quick)
 
 
-def workload_of(arguments: argparse.Namespace, is_stand_in: bool) -> Workload:
+def workload_of(arguments: argparse.Namespace, is_mock_gpu: bool) -> Workload:
     workload = LONG if arguments.long else QUICK
     given = {name: value for name in ("model", "network", "seconds") if (value := getattr(arguments, name))}
-    return replace(workload.for_stand_in() if is_stand_in else workload, **given)
+    return replace(workload.for_mock_gpu() if is_mock_gpu else workload, **given)
 
 
 def main(words: list[str]) -> int:
     arguments = parse_arguments(words)
-    if is_stand_in := os.environ.get("TEST_GPU") == "stand-in":  # tests/gpu/run.py sets the variable
-        print(ON_STAND_IN)
-        os.environ.setdefault("STAND_IN_DEVICES", "2")
-    groups, workload = groups_of(arguments), workload_of(arguments, is_stand_in)
+    if is_mock_gpu := os.environ.get("TEST_GPU") == "mock":  # tests/gpu/run.py sets the variable
+        print(ON_MOCK_GPU)
+        os.environ.setdefault("MOCK_GPU_DEVICES", "2")
+    groups, workload = groups_of(arguments), workload_of(arguments, is_mock_gpu)
     arguments.output.mkdir(parents=True, exist_ok=True)
-    machines = Machines(Findings(is_stand_in))
+    machines = Machines(Findings(is_mock_gpu))
 
     def connect(_log: Path) -> str:
         commit, parts = output_of("git", "rev-parse", "HEAD")[:8], " ".join(sorted(groups))

@@ -37,7 +37,7 @@ LIMITS = {
 
 A training that is longer than `LONG.seconds` gets a proportionally longer limit.
 """
-SLOWNESS_OF_STAND_IN = 4
+SLOWNESS_OF_MOCK_GPU = 4
 """The limits are multiplied by this factor on the stand-in."""
 TIME_FOR_LAST_TEST = 120
 """pytest begins no test within this many seconds of its time limit, so that it can print its summary."""
@@ -102,7 +102,7 @@ class Check:
         (self.folder / PAGE).write_text(page(self.machines.findings, is_complete), encoding="utf-8")
 
     def _limit(self, kind: str) -> int:
-        return LIMITS[kind] * (SLOWNESS_OF_STAND_IN if self.own.is_stand_in else 1)
+        return LIMITS[kind] * (SLOWNESS_OF_MOCK_GPU if self.own.is_mock_gpu else 1)
 
     def _run_module(self, kind: str, log: Path, *arguments: object) -> str:
         command = Command([sys.executable, "-m", *map(str, arguments)], {"COLUMNS": "120"})
@@ -133,20 +133,20 @@ class Check:
     def _tests(self, log: Path) -> str:
         _require_gpus(self.own)
         in_parallel = (f"--numprocesses={4 if len(os.sched_getaffinity(0)) >= 16 else 2}", "--dist=loadfile")
-        tests = FEW_TESTS if self.own.is_stand_in else ("tests/gpu", *in_parallel)
+        tests = FEW_TESTS if self.own.is_mock_gpu else ("tests/gpu", *in_parallel)
         limit = f"--session-timeout={self._limit('tests') - TIME_FOR_LAST_TEST}"
         return last_line(self._run_module("tests", log, "pytest", "-q", "-rfE", "--tb=short", limit, *tests))
 
     def _kernels(self, log: Path) -> str:
         _require_gpus(self.own)
-        file, elements = self.scratch / "kernels.json", 4096 if self.own.is_stand_in else 25_000_000
+        file, elements = self.scratch / "kernels.json", 4096 if self.own.is_mock_gpu else 25_000_000
         self._run_module("kernels", log, "benchmarks.gpu.kernel_speed", elements, file)
         self.own.kernels = msgspec.json.decode(file.read_bytes())
         return f"{len(self.own.kernels)} kernels have run on {elements:,} elements"
 
     def _sanitize(self, tool: str, log: Path) -> str:
         _require_gpus(self.own)
-        if self.own.is_stand_in:
+        if self.own.is_mock_gpu:
             raise Skipped("compute-sanitizer needs a real GPU")
         if not (sanitizer := shutil.which("compute-sanitizer")):
             raise Skipped("compute-sanitizer is not installed")

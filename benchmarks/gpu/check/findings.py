@@ -54,7 +54,7 @@ class Comparison(msgspec.Struct):
 class Findings(msgspec.Struct):
     """The results of one machine, from which the page is written."""
 
-    is_stand_in: bool
+    is_mock_gpu: bool
     outcomes: list[Outcome] = []
     facts: Facts | None = None
     doctor: str = ""

@@ -38,7 +38,7 @@ def own_links(machines: Machines) -> Iterator[Placement]:
     gpus = sum(len(each.gpus) for each in facts)
     if machines.count > 1:
         # The stand-ins of two machines report the same GPUs, and NCCL refuses duplicate GPUs.
-        backend = "Gloo" if machines.own.is_stand_in else "NCCL"
+        backend = "Gloo" if machines.own.is_mock_gpu else "NCCL"
         commands = partial(_with_torchrun, machines, machines.address, machines.port)
         yield Placement(
             [f"{gpus} workers run on {machines.count} machines, over {backend}."], commands, backend.lower()
@@ -64,7 +64,7 @@ def sockets(gpus: int, link: Link | None) -> Iterator[Placement]:
             notes.insert(0, f"**No link could be emulated** ({hosts.reason}).")
         # The mock NCCL of the stand-in uses no network, but can sleep for as long as its bytes would take.
         only_sleeps = os.environ.get("TEST_NCCL") == "mock" and gpus > 1
-        variables = {"STAND_IN_NCCL_MBIT": f"{link.megabits:.0f}"} if only_sleeps and hosts.link else {}
+        variables = {"MOCK_GPU_NCCL_MBIT": f"{link.megabits:.0f}"} if only_sleeps and hosts.link else {}
         yield Placement(
             notes,
             partial(_on_hosts, hosts, gpus, are_apart=True, **variables),

@@ -50,7 +50,7 @@ class Machines:
             self._stream.close()
             raise PartFailed(f"the settings differ (here: {settings}; there: {other_settings}), {GOES_ON_ALONE}")
         self.address, self.port, self.rank = address, port, 0 if listener else 1
-        self.findings = [self.own, Findings(self.own.is_stand_in)]
+        self.findings = [self.own, Findings(self.own.is_mock_gpu)]
         if self.rank:
             self.findings.reverse()
 

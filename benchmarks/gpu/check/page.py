@@ -9,7 +9,7 @@ from benchmarks.gpu.check.fine_tuning import DDP
 from benchmarks.support.tables import table
 from relaxc.base.units import format_bytes, format_seconds
 
-STAND_IN = (
+MOCK_GPU = (
     "> [!WARNING]\n> **No real GPU ran.** This page is from the software stand-in for a GPU, which computes on the "
     "CPU. The model is tiny, and the times and speeds say nothing about a card."
 )
@@ -42,9 +42,9 @@ def _with_machine_number(name: str, rank: int, machines: Sequence[Findings]) -> 
 
 
 def _head(machines: Sequence[Findings]) -> Iterator[str]:
-    if any(machine.is_stand_in for machine in machines):
+    if any(machine.is_mock_gpu for machine in machines):
         yield "# relaxc without a real GPU: a rehearsal of the check"
-        yield STAND_IN
+        yield MOCK_GPU
     else:
         gpus = Counter(gpu for machine in machines if machine.facts for gpu in machine.facts.gpus)
         yield f"# relaxc on {' and '.join(f'{count} x {gpu}' for gpu, count in gpus.items()) or 'no GPU'}"

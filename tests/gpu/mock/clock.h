@@ -5,7 +5,7 @@
 #include <string>
 #include <vector>
 
-namespace stand_in {
+namespace mock_gpu {
 
 class Clock {
  public:
@@ -41,4 +41,4 @@ struct Operation {
   bool is_included_in(const Clock& other) const { return other.of(stream) >= clock.of(stream); }
 };
 
-}  // namespace stand_in
+}  // namespace mock_gpu

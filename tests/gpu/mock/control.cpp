@@ -8,7 +8,7 @@
 #include <map>
 #include <mutex>
 
-namespace stand_in {
+namespace mock_gpu {
 namespace {
 
 struct Control {
@@ -21,7 +21,7 @@ struct Control {
 
   Control() {
     for (auto& [name, value] : settings) {
-      std::string variable = "STAND_IN_" + name;
+      std::string variable = "MOCK_GPU_" + name;
       std::transform(variable.begin(), variable.end(), variable.begin(), ::toupper);
       if (const char* text = std::getenv(variable.c_str())) value = std::atoll(text);
     }
@@ -49,7 +49,7 @@ void count_maximum(const std::string& name, int64_t value) {
 
 void report(const std::string& mistake) {
   std::fprintf(stderr, "stand-in, process %d: %s\n", getpid(), mistake.c_str());
-  const char* path = std::getenv("STAND_IN_REPORTS");
+  const char* path = std::getenv("MOCK_GPU_REPORTS");
   if (FILE* file = path ? std::fopen(path, "ae") : nullptr) {
     std::fprintf(file, "%s\n", mistake.c_str());
     std::fclose(file);
@@ -57,7 +57,7 @@ void report(const std::string& mistake) {
 }
 
 // Sets a setting to `*value`, and writes the old value there. Returns false if there is no such setting.
-extern "C" bool stand_in_swap_setting(const char* name, int64_t* value) {
+extern "C" bool mock_gpu_swap_setting(const char* name, int64_t* value) {
   std::lock_guard lock(control().mutex);
   const auto found = control().settings.find(name);
   if (found != control().settings.end()) std::swap(found->second, *value);
@@ -65,10 +65,10 @@ extern "C" bool stand_in_swap_setting(const char* name, int64_t* value) {
 }
 
 // Returns the value of a counter, and sets the counter to zero.
-extern "C" int64_t stand_in_take_counter(const char* name) {
+extern "C" int64_t mock_gpu_take_counter(const char* name) {
   std::lock_guard lock(control().mutex);
   auto counter = control().counters.extract(name);
   return counter ? counter.mapped() : 0;
 }
 
-}  // namespace stand_in
+}  // namespace mock_gpu

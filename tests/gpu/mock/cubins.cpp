@@ -9,7 +9,7 @@
 #include <fstream>
 #include <sstream>
 
-namespace stand_in {
+namespace mock_gpu {
 namespace {
 
 namespace fs = std::filesystem;
@@ -41,4 +41,4 @@ std::string ptx_of(const char* image) {
   return "";
 }
 
-}  // namespace stand_in
+}  // namespace mock_gpu

@@ -2,9 +2,9 @@
 #pragma once
 #include <string>
 
-namespace stand_in {
+namespace mock_gpu {
 
 // Returns the PTX of a cubin from the cache in RELAXC_CACHE, or an empty text. An image that is PTX is returned as it is.
 std::string ptx_of(const char* image);
 
-}  // namespace stand_in
+}  // namespace mock_gpu

@@ -13,7 +13,7 @@
 #include "ptx/module.h"
 #include "streams.h"
 
-using namespace stand_in;
+using namespace mock_gpu;
 
 namespace {
 

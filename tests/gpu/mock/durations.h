@@ -4,7 +4,7 @@
 
 #include "control.h"
 
-namespace stand_in {
+namespace mock_gpu {
 
 using Duration = std::chrono::nanoseconds;
 // All processes of a machine share this clock, so the ranks of NCCL can compare their times.
@@ -23,4 +23,4 @@ inline Duration nccl_duration(uint64_t bytes) {
   return std::chrono::microseconds(setting("nccl_latency_us")) + duration_at_rate(bytes, setting("nccl_mbit"));
 }
 
-}  // namespace stand_in
+}  // namespace mock_gpu

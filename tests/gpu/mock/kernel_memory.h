@@ -10,7 +10,7 @@
 #include "ptx/kernel.h"
 #include "races.h"
 
-namespace stand_in {
+namespace mock_gpu {
 
 class KernelMemory {
  public:
@@ -75,4 +75,4 @@ class KernelMemory {
   std::vector<uint64_t> pages_;
 };
 
-}  // namespace stand_in
+}  // namespace mock_gpu

@@ -9,7 +9,7 @@
 #include "control.h"
 #include "races.h"
 
-namespace stand_in {
+namespace mock_gpu {
 namespace {
 
 constexpr uint64_t alignment = 2 << 20;
@@ -94,4 +94,4 @@ char* storage_of(const void* address) {
   return is_device_address(address) ? memory().storage + offset_of(address) : static_cast<char*>(const_cast<void*>(address));
 }
 
-}  // namespace stand_in
+}  // namespace mock_gpu

@@ -3,7 +3,7 @@
 #include <cstddef>
 #include <cstdint>
 
-namespace stand_in {
+namespace mock_gpu {
 
 constexpr uint64_t address_space = uint64_t{64} << 30;
 constexpr int no_device = -1;
@@ -25,4 +25,4 @@ char* storage_of(const void* address);
 // Reserves zeroed address space, which takes memory only where it is written.
 char* reserve(uint64_t bytes);
 
-}  // namespace stand_in
+}  // namespace mock_gpu

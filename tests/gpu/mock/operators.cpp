@@ -15,7 +15,7 @@
 #include "memory.h"
 #include "streams.h"
 
-namespace stand_in {
+namespace mock_gpu {
 namespace {
 
 using at::Tensor;
@@ -217,4 +217,4 @@ __attribute__((constructor)) void install() {
 }
 
 }  // namespace
-}  // namespace stand_in
+}  // namespace mock_gpu

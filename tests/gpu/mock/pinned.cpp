@@ -7,7 +7,7 @@
 
 #include "control.h"
 
-namespace stand_in {
+namespace mock_gpu {
 namespace {
 
 struct OpenCopy {
@@ -72,4 +72,4 @@ void complete_copies(const Clock& known) {
   });
 }
 
-}  // namespace stand_in
+}  // namespace mock_gpu

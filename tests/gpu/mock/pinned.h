@@ -6,7 +6,7 @@
 
 #include "clock.h"
 
-namespace stand_in {
+namespace mock_gpu {
 
 void pin(const void* address, size_t bytes);
 void unpin(const void* address);
@@ -19,4 +19,4 @@ void copy_from_pinned(const std::shared_ptr<const Operation>& copy, char* target
 // Completes the copies that the host now knows to have ended.
 void complete_copies(const Clock& known);
 
-}  // namespace stand_in
+}  // namespace mock_gpu

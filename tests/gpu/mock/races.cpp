@@ -5,7 +5,7 @@
 
 #include "control.h"
 
-namespace stand_in {
+namespace mock_gpu {
 namespace {
 
 using Shared = std::shared_ptr<const Operation>;
@@ -75,4 +75,4 @@ void forget_accesses(const void* address, size_t bytes) {
   history.ranges.erase(std::next(first), end);
 }
 
-}  // namespace stand_in
+}  // namespace mock_gpu

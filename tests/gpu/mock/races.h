@@ -7,7 +7,7 @@
 
 #include "clock.h"
 
-namespace stand_in {
+namespace mock_gpu {
 
 struct Access {
   const void* address;
@@ -20,4 +20,4 @@ void check_accesses(const std::shared_ptr<const Operation>& operation, const std
 
 void forget_accesses(const void* address, size_t bytes);
 
-}  // namespace stand_in
+}  // namespace mock_gpu

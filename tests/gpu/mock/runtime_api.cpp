@@ -16,9 +16,9 @@
 #include "streams.h"
 #include "wait_sites.h"
 
-using namespace stand_in;
+using namespace mock_gpu;
 
-extern "C" [[gnu::weak]] void stand_in_redirect_nccl();  // in real_nccl/library.cpp, which is not linked beside the mock NCCL
+extern "C" [[gnu::weak]] void mock_gpu_redirect_nccl();  // in real_nccl/library.cpp, which is not linked beside the mock NCCL
 
 struct CUevent_st {
   int device;
@@ -34,7 +34,7 @@ void prepare_torch() {
   dladdr(reinterpret_cast<void*>(&prepare_torch), &own);
   const auto path = std::filesystem::path(own.dli_fname).replace_filename("operators.so");
   if (dlopen(path.c_str(), RTLD_NOW) == nullptr) report(dlerror());
-  if (stand_in_redirect_nccl != nullptr) stand_in_redirect_nccl();
+  if (mock_gpu_redirect_nccl != nullptr) mock_gpu_redirect_nccl();
 }
 
 int attribute(CUdevice_attribute which) {
@@ -230,7 +230,7 @@ cudaError_t cudaLaunchHostFunc(cudaStream_t handle, cudaHostFn_t function, void*
 }
 
 // A kernel that only takes time. It stands for the computation of a large model.
-void stand_in_compute(cudaStream_t handle, int64_t microseconds) {
+void mock_gpu_compute(cudaStream_t handle, int64_t microseconds) {
   submit(stream_of(handle), "a computation", {}, [](const auto&) {}, std::chrono::microseconds(microseconds));
 }
 

@@ -11,7 +11,7 @@
 #include "memory.h"
 #include "pinned.h"
 
-namespace stand_in {
+namespace mock_gpu {
 
 struct Stream {
   int device;
@@ -195,4 +195,4 @@ std::optional<Time> time_of(const Marker& marker) {
 
 void drain(Stream& stream) { await(*record(stream)); }
 
-}  // namespace stand_in
+}  // namespace mock_gpu

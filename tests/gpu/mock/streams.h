@@ -14,7 +14,7 @@
 #include "durations.h"
 #include "races.h"
 
-namespace stand_in {
+namespace mock_gpu {
 
 struct Stream;
 // A point in a stream. An event holds the marker of its last record.
@@ -47,4 +47,4 @@ std::optional<Time> time_of(const Marker& marker);
 // Waits for the stream for the stand-in's own purposes. The race detector does not count this wait.
 void drain(Stream& stream);
 
-}  // namespace stand_in
+}  // namespace mock_gpu

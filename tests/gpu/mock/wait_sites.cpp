@@ -13,7 +13,7 @@
 
 #include "control.h"
 
-namespace stand_in {
+namespace mock_gpu {
 namespace {
 
 struct Sites {
@@ -41,7 +41,7 @@ bool is_ignored_wait() {
 }
 
 // Watches the waits that come from the library at this path, and ignores each wait with one of `ignored` on its stack.
-extern "C" void stand_in_watch_waits(const char* library, const uint64_t* ignored, size_t count) {
+extern "C" void mock_gpu_watch_waits(const char* library, const uint64_t* ignored, size_t count) {
   Sites& sites = immortal<Sites>();
   std::lock_guard lock(sites.mutex);
   sites.library = library;
@@ -50,10 +50,10 @@ extern "C" void stand_in_watch_waits(const char* library, const uint64_t* ignore
 }
 
 // Writes up to `room` of the return addresses that were seen, and returns their number.
-extern "C" size_t stand_in_seen_waits(uint64_t* addresses, size_t room) {
+extern "C" size_t mock_gpu_seen_waits(uint64_t* addresses, size_t room) {
   Sites& sites = immortal<Sites>();
   std::lock_guard lock(sites.mutex);
   return std::copy_n(sites.seen.begin(), std::min(room, sites.seen.size()), addresses) - addresses;
 }
 
-}  // namespace stand_in
+}  // namespace mock_gpu

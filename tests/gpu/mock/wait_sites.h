@@ -2,9 +2,9 @@
 // A test shows with this that each wait of the runtime is needed, without compiling the runtime again.
 #pragma once
 
-namespace stand_in {
+namespace mock_gpu {
 
 // Called for each cudaStreamWaitEvent. Notes the return addresses on the stack.
 bool is_ignored_wait();
 
-}  // namespace stand_in
+}  // namespace mock_gpu

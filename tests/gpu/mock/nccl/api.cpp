@@ -14,7 +14,7 @@
 #include "nccl/communicator.h"
 #include "nccl/reductions.h"
 
-using namespace stand_in;
+using namespace mock_gpu;
 
 // Never deleted, since a stream may still hold kernels of an aborted communicator.
 struct ncclComm : Communicator {

@@ -9,7 +9,7 @@
 #include "memory.h"
 #include "nccl/launch_order.h"
 
-namespace stand_in {
+namespace mock_gpu {
 
 ncclResult_t Communicator::state() const { return error_ == ncclSuccess && host_tasks_ > 0 ? ncclInProgress : error_.load(); }
 
@@ -133,4 +133,4 @@ void Communicator::close() {
   device_links_.close();
 }
 
-}  // namespace stand_in
+}  // namespace mock_gpu

@@ -13,7 +13,7 @@
 #include "nccl/links.h"
 #include "streams.h"
 
-namespace stand_in {
+namespace mock_gpu {
 
 // One kernel of NCCL: a collective, or all sends and receives of a group.
 struct NcclKernel {
@@ -60,4 +60,4 @@ class Communicator {
   std::shared_ptr<Marker> last_kernel_;
 };
 
-}  // namespace stand_in
+}  // namespace mock_gpu

@@ -8,7 +8,7 @@
 #include "control.h"
 #include "nccl/links.h"
 
-namespace stand_in {
+namespace mock_gpu {
 
 class LaunchOrder {
  public:
@@ -37,4 +37,4 @@ class LaunchOrder {
   std::map<uint64_t, Meetings> by_process_;
 };
 
-}  // namespace stand_in
+}  // namespace mock_gpu

@@ -9,7 +9,7 @@
 #include <set>
 #include <utility>
 
-namespace stand_in {
+namespace mock_gpu {
 namespace {
 
 constexpr int abort_check_ms = 20;
@@ -17,7 +17,7 @@ constexpr int abort_check_ms = 20;
 // A file, since an abstract address would not reach the network namespaces of `relaxc hosts`. It exists only during `connect`.
 sockaddr_un address_of(const std::string& name, int rank) {
   sockaddr_un address{AF_UNIX, {}};
-  const std::string path = "/tmp/stand-in-nccl-" + std::to_string(std::hash<std::string>()(name)) + "-" + std::to_string(rank);
+  const std::string path = "/tmp/mock-nccl-" + std::to_string(std::hash<std::string>()(name)) + "-" + std::to_string(rank);
   path.copy(address.sun_path, sizeof address.sun_path - 1);
   return address;
 }
@@ -90,4 +90,4 @@ void Links::close() {
     for (int& socket : *sockets) ::close(std::exchange(socket, -1));
 }
 
-}  // namespace stand_in
+}  // namespace mock_gpu

@@ -7,7 +7,7 @@
 
 #include "durations.h"
 
-namespace stand_in {
+namespace mock_gpu {
 
 // Both sides of a message send a header first, so a message waits until its receiver is ready, as a large message of NCCL does.
 struct Header {
@@ -41,4 +41,4 @@ class Links {
   std::vector<int> outgoing_, incoming_;  // by peer
 };
 
-}  // namespace stand_in
+}  // namespace mock_gpu

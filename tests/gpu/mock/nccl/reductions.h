@@ -5,7 +5,7 @@
 #include <bit>
 #include <cstdint>
 
-namespace stand_in {
+namespace mock_gpu {
 
 struct Bfloat16 {
   uint16_t bits;
@@ -53,4 +53,4 @@ inline void reduce(void* result, const void* parts, size_t count, int ranks, ncc
   });
 }
 
-}  // namespace stand_in
+}  // namespace mock_gpu

@@ -22,8 +22,8 @@ constexpr int named_barriers = 16;
 
 // The registers and the local memory of a warp. They have room to grow, since a kernel may gain functions while it runs.
 struct Storage {
-  Lanes* registers = reinterpret_cast<Lanes*>(stand_in::reserve(most_registers * sizeof(Lanes)));
-  char* local = stand_in::reserve(warp_size * most_local_bytes);
+  Lanes* registers = reinterpret_cast<Lanes*>(mock_gpu::reserve(most_registers * sizeof(Lanes)));
+  char* local = mock_gpu::reserve(warp_size * most_local_bytes);
 };
 
 class Warp;
@@ -37,7 +37,7 @@ struct NamedBarrier {
 
 // The memories that the warps of a block share.
 struct Memories {
-  stand_in::KernelMemory* global;
+  mock_gpu::KernelMemory* global;
   SharedMemory shared;
   std::vector<NamedBarrier> barriers;  // only in a resident block
   bool has_progress = false;           // a thread has written memory, or has passed a named barrier
@@ -355,12 +355,12 @@ void sleep_after(int idle_turns) { std::this_thread::sleep_for(std::chrono::micr
 
 }  // namespace
 
-void run_resident(const Kernel& kernel, const Launch& launch, const std::shared_ptr<const stand_in::Operation>& operation) {
+void run_resident(const Kernel& kernel, const Launch& launch, const std::shared_ptr<const mock_gpu::Operation>& operation) {
   static auto& unused = *new std::vector<Storage>;  // KernelMemory's lock also protects this list and the kernel
   std::vector<Storage> storages;
   std::deque<ResidentBlock> blocks;
   for (int idle_turns = 0;; sleep_after(idle_turns)) {
-    stand_in::KernelMemory memory(operation->device, /*reaches_host=*/true);
+    mock_gpu::KernelMemory memory(operation->device, /*reaches_host=*/true);
     while (blocks.size() < launch.blocks) {
       ResidentBlock& block = blocks.emplace_back();
       for (unsigned thread = 0; thread < launch.threads; thread += warp_size) {
@@ -383,7 +383,7 @@ void run_resident(const Kernel& kernel, const Launch& launch, const std::shared_
   }
 }
 
-uint64_t run(const Kernel& kernel, const Launch& launch, stand_in::KernelMemory& memory) {
+uint64_t run(const Kernel& kernel, const Launch& launch, mock_gpu::KernelMemory& memory) {
   Memories memories{&memory, SharedMemory(kernel.shared_bytes)};
   uint64_t longest = 0;
   for (unsigned block = 0; block < launch.blocks; ++block) longest = std::max(longest, run_block(kernel, launch, block, memories));

@@ -12,10 +12,10 @@ struct Launch {
 
 // Returns the largest number of instructions that one warp of one block ran. Throws Error for an illegal or misaligned address,
 // a race in shared memory, and a barrier or a shuffle that not all threads reach.
-uint64_t run(const Kernel& kernel, const Launch& launch, stand_in::KernelMemory& memory);
+uint64_t run(const Kernel& kernel, const Launch& launch, mock_gpu::KernelMemory& memory);
 
 // Runs a kernel that polls the memory of the host, as NCCL's kernels do. All its blocks are resident, and their warps take turns.
 // While all warps wait, other kernels may run.
-void run_resident(const Kernel& kernel, const Launch& launch, const std::shared_ptr<const stand_in::Operation>& operation);
+void run_resident(const Kernel& kernel, const Launch& launch, const std::shared_ptr<const mock_gpu::Operation>& operation);
 
 }  // namespace ptx

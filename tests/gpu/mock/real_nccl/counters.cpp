@@ -4,7 +4,7 @@
 #include "control.h"
 #include "real_nccl/library.h"
 
-using namespace stand_in;
+using namespace mock_gpu;
 
 #define COUNTED(function, counter) (count(counter), reinterpret_cast<decltype(&function)>(function_of_nccl(#function)))
 

@@ -7,7 +7,7 @@
 #include "real_nccl/library.h"
 #include "streams.h"
 
-using namespace stand_in;
+using namespace mock_gpu;
 
 namespace {
 

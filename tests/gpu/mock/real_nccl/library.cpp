@@ -13,14 +13,14 @@
 #include "control.h"
 #include "ptx/module.h"
 
-namespace stand_in {
+namespace mock_gpu {
 namespace {
 
 constexpr uintptr_t page = 4096;
 
 std::string read(const std::string& file) {
   std::ostringstream text;
-  text << std::ifstream(std::string(std::getenv("STAND_IN_NCCL_FOLDER")) + "/" + file).rdbuf();
+  text << std::ifstream(std::string(std::getenv("MOCK_GPU_NCCL_FOLDER")) + "/" + file).rdbuf();
   return text.str();
 }
 
@@ -64,7 +64,7 @@ ptx::Kernel* kernel_of_nccl(const void* stub) {
   return nccl.module.find_kernel(nccl.names.at(stub));
 }
 
-extern "C" void stand_in_redirect_nccl() {
+extern "C" void mock_gpu_redirect_nccl() {
   void* const own = dlopen("libcuda.so.1", RTLD_LAZY | RTLD_NOLOAD);
   for (const auto& [address, name] : immortal<Nccl>().names) {
     if (!name.starts_with("cuda")) continue;
@@ -73,4 +73,4 @@ extern "C" void stand_in_redirect_nccl() {
   }
 }
 
-}  // namespace stand_in
+}  // namespace mock_gpu

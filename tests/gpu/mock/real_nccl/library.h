@@ -1,8 +1,8 @@
-// NVIDIA's own libnccl, as real_nccl.py has prepared it in the folder STAND_IN_NCCL_FOLDER.
+// NVIDIA's own libnccl, as real_nccl.py has prepared it in the folder MOCK_GPU_NCCL_FOLDER.
 #pragma once
 #include "ptx/kernel.h"
 
-namespace stand_in {
+namespace mock_gpu {
 
 // Returns the address of a function of libnccl, even if the stand-in has a function with the same name.
 void* function_of_nccl(const char* name);
@@ -10,4 +10,4 @@ void* function_of_nccl(const char* name);
 // Returns the kernel that a stub in the host code of libnccl stands for, or null if the PTX lacks this kernel.
 ptx::Kernel* kernel_of_nccl(const void* stub);
 
-}  // namespace stand_in
+}  // namespace mock_gpu

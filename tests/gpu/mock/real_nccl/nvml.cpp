@@ -6,7 +6,7 @@
 #include "control.h"
 #include "pci.h"
 
-using namespace stand_in;
+using namespace mock_gpu;
 
 namespace {
 
