@@ -90,16 +90,13 @@ class DecisionLog:
     def trial_ended(
         self, trial: Trial, times: TypicalStep, last: Candidate | None, is_kept: bool, suits_named_spec: bool
     ) -> None:
-        """Log the result of a trial. With `suits_named_spec`, the script could also train with the plan as a named spec."""
+        """Log the result of a trial. `suits_named_spec` says whether the script could train with `--spec`."""
         name, last_name = self.name_of(trial.candidate), self.name_of(last)
         now, before = format_seconds(times.step), format_seconds(trial.before.step)
         comparison = f"a step takes {now} with {name}, and took {before} with {last_name}"
         if is_kept:
-            option = (
-                f". Add `--spec {name}` to repeat this choice"
-                if trial.candidate is not None and suits_named_spec
-                else ""
-            )
+            can_be_named = suits_named_spec and trial.candidate is not None
+            option = f". Add `--spec {name}` to repeat this choice" if can_be_named else ""
             self._decide(f"the run keeps {name}: {comparison}{option}", stays=True)
             return
         if times.step < trial.before.step and (efficiency := efficiency_of(trial.candidate)) < 1:
