@@ -5,23 +5,10 @@ the measured ratios by a tenth.
 """
 
 import argparse
-import subprocess
-import sys
-from pathlib import Path
 
-
-def main() -> int:
-    argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__).parse_args()
-    folders = sorted({path.parent.name for path in Path(__file__).parent.glob("*/__main__.py")} - {"gpu"})
-    failed = []
-    for folder in folders:
-        print(f"--- {folder}", flush=True)
-        if subprocess.run([sys.executable, "-m", f"benchmarks.{folder}"], check=False).returncode:
-            failed.append(folder)
-    if failed:
-        print(f"failed or missed a target: {', '.join(failed)}")
-    return 1 if failed else 0
-
+from benchmarks.publish import folders
+from benchmarks.support.command import run_each
 
 if __name__ == "__main__":
-    sys.exit(main())
+    argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__).parse_args()
+    run_each([folder for folder in folders() if folder not in ("gpu", "support")])

@@ -1,9 +1,10 @@
 """Writes the tables and plots of all documents from the result files of the benchmarks.
 
-Each folder of benchmarks/ has a module `report` with two dictionaries:
+Each folder of benchmarks/ that has result files also has a module `report` with two dictionaries:
 
 - `TEXTS` maps a name to a function that returns Markdown. The text replaces the lines between
-  `<!-- results: FOLDER.NAME -->` and `<!-- end -->` in each document that has these two lines.
+  `<!-- results: FOLDER.NAME -->` and `<!-- end -->` in each document that has these two lines. The name of
+  a subfolder has a dot, as in `papers.bagua`.
 - `PLOTS` maps a name to a function that draws on a figure of matplotlib. The plot is saved as docs/images/NAME.svg.
 """
 
@@ -17,12 +18,13 @@ from benchmarks.support import plots
 
 ROOT = Path(__file__).resolve().parent.parent
 IMAGES = ROOT / "docs" / "images"
-BLOCK = re.compile(r"<!-- results: (?P<folder>\w+)\.(?P<name>\w+) -->\n.*?<!-- end -->", re.DOTALL)
+BLOCK = re.compile(r"<!-- results: (?P<folder>[\w.]+)\.(?P<name>\w+) -->\n.*?<!-- end -->", re.DOTALL)
 
 
 def folders() -> list[str]:
     """Return the names of the folders that have a report."""
-    return sorted(path.parent.name for path in ROOT.glob("benchmarks/*/report.py"))
+    benchmarks = ROOT / "benchmarks"
+    return sorted(".".join(path.parent.relative_to(benchmarks).parts) for path in benchmarks.rglob("report.py"))
 
 
 def report(folder: str) -> ModuleType:
@@ -59,5 +61,5 @@ def publish(*selected: str) -> None:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("folders", nargs="*", help="the folders of benchmarks/ to publish (default: all)")
+    parser.add_argument("folders", nargs="*", help="folders with a report, such as papers.bagua (default: all)")
     publish(*(parser.parse_args().folders or folders()))

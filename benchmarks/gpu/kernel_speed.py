@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from benchmarks.kernels.calls import KERNELS, Callbacks, lowered
+from benchmarks.step_time.kernels.calls import KERNELS, Callbacks, lowered
 from benchmarks.support.results import Results
 from benchmarks.support.timing import Job, rounded
 from relaxc.build.kernels import build_cubin

@@ -1,12 +1,13 @@
-"""The command line of a folder that has several scripts."""
+"""The command lines of the folders that have several scripts or subfolders."""
 
 import argparse
 import importlib
+import subprocess
 import sys
 
-from benchmarks.publish import publish
+from benchmarks.publish import folders, publish
+from benchmarks.support.report import targets_of
 from benchmarks.support.results import parse_arguments
-from benchmarks.targets.report import targets_of
 from relaxc.tools.hosts.hosts import Unavailable
 
 
@@ -29,8 +30,26 @@ def main(folder: str, *scripts: str) -> None:
     finish(folder)
 
 
+def run_subfolders(folder: str) -> None:
+    """Run the benchmark of each subfolder of a folder."""
+    package = importlib.import_module(f"benchmarks.{folder}")
+    argparse.ArgumentParser(prog=f"python -m {package.__name__}", description=package.__doc__).parse_args()
+    run_each([each for each in folders() if each.startswith(f"{folder}.")])
+
+
+def run_each(selected: list[str]) -> None:
+    """Run the benchmark of each selected folder in a new process. Exit with the status 1 if any of them failed."""
+    failed = []
+    for folder in selected:
+        print(f"--- {folder}", flush=True)
+        if subprocess.run([sys.executable, "-m", f"benchmarks.{folder}"], check=False).returncode:
+            failed.append(folder)
+    if failed:
+        sys.exit(f"failed or missed a target: {', '.join(failed)}")
+
+
 def finish(folder: str) -> None:
     """Publish the results of a folder. Exit with the status 1 and a list of its missed targets if there are any."""
-    publish(folder, "targets")
+    publish(folder, "support")
     if missed := [target for target in targets_of(folder) if not target.reached]:
         sys.exit("\n".join(f"missed: {target.name}: {target.measured:.4g}, not {target.goal}" for target in missed))

@@ -1,8 +1,8 @@
 """Reads the measured efficiencies that come with the library, and finds the efficiencies of a spec.
 
 The efficiency of a plan is the number of steps that DistributedDataParallel needs for the same held-out loss, divided
-by the steps taken. specs/efficiency_by_task.json has the main specs on many kinds of training (`make bench-kinds`).
-specs/efficiency.json has the other specs on three tasks (`make bench-quality`).
+by the steps taken. specs/efficiency_by_task.json has the main specs on many kinds of training.
+specs/efficiency.json has the other specs on three tasks (`make bench-library`).
 """
 
 from __future__ import annotations

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import importlib
 import re
+import runpy
 import subprocess
+import sys
 import xml.etree.ElementTree as ET
 from pathlib import Path
 
@@ -35,8 +37,8 @@ def test_each_module_can_be_imported() -> None:
 
 def test_the_kernels_of_all_measured_codecs_can_be_generated() -> None:
     from benchmarks.gpu.kernel_speed import benchmark_rows
-    from benchmarks.kernels.calls import KERNELS, lowered
-    from benchmarks.kernels.codec_speed import CODECS
+    from benchmarks.step_time.kernels.calls import KERNELS, lowered
+    from benchmarks.step_time.kernels.codec_speed import CODECS
     from relaxc.compiler.codegen.exchange_kernels import build_kernel
 
     rows = [(name, lowered(name), KERNELS[kernel]) for name in CODECS for kernel in ("encode", "decode")]
@@ -48,9 +50,28 @@ def test_each_script_has_results() -> None:
     without_card = BENCHMARKS / "gpu" / "kernel_speed.py"
     scripts = [path for path in BENCHMARKS.rglob("*.py") if "Results.beside(__file__)" in path.read_text()]
     assert [path for path in scripts if not Results.beside(str(path)).rows()] in ([], [without_card])
-    for command in BENCHMARKS.glob("*/__main__.py"):
-        assert command.parent.name in publish.folders(), "the folder needs a report.py"
-        assert any(command.parent.rglob("*.jsonl")), f"{command.parent} has no results"
+
+
+def test_each_result_file_belongs_to_a_folder_with_a_report_and_a_command() -> None:
+    reported = [BENCHMARKS.joinpath(*folder.split(".")) for folder in publish.folders() if folder != "support"]
+    assert [path for path in BENCHMARKS.rglob("*.jsonl") if not set(reported) & set(path.parents)] == []
+    for folder in reported:
+        assert (folder / "__main__.py").exists() and any(folder.rglob("*.jsonl")), folder
+
+
+@pytest.mark.parametrize("folder", ["end_to_end", "step_time", "papers"])
+def test_a_folder_runs_each_subfolder_although_one_fails(folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    started = []
+
+    def fail(command: list[str], **_: object) -> subprocess.CompletedProcess[str]:
+        started.append(command[-1])
+        return subprocess.CompletedProcess(command, 1)
+
+    monkeypatch.setattr(subprocess, "run", fail)
+    monkeypatch.setattr(sys, "argv", [folder])
+    with pytest.raises(SystemExit, match=f"failed or missed a target: {folder}"):
+        runpy.run_path(str(BENCHMARKS / folder / "__main__.py"), run_name="__main__")
+    assert started == sorted(module_name(path.parent) for path in (BENCHMARKS / folder).glob("*/__main__.py"))
 
 
 def test_each_block_names_a_text() -> None:
@@ -115,7 +136,7 @@ def test_the_commit_of_a_result_is_marked_if_the_code_has_changes(tmp_path: Path
     assert commit_of(folder) == f"{head}-dirty"
 
 
-@pytest.mark.parametrize("name", ["kinds/results", "gpu/memory"])
+@pytest.mark.parametrize("name", ["convergence/results", "gpu/memory"])
 def test_the_results_in_the_readme_name_their_commit(name: str) -> None:
     rows = Results(BENCHMARKS / f"{name}.jsonl").rows()
     assert rows and all(row.get("commit") or row.get("added_in") for row in rows)

@@ -28,8 +28,8 @@ def test_generated_figures_are_the_figures_of_the_result_files():
 
 
 def test_the_page_links_to_a_result_file_of_each_benchmark_that_it_quotes():
-    linked = re.findall(r"\]\(benchmarks/(\w+)/[\w/]+\.jsonl\)", PAGE)
-    assert {block["folder"] for block in BLOCK.finditer(PAGE)} <= set(linked)
+    linked = re.findall(r"\]\(benchmarks/([\w/]+)/\w+\.jsonl\)", PAGE)
+    assert {block["folder"].replace(".", "/") for block in BLOCK.finditer(PAGE)} <= set(linked)
 
 
 @pytest.mark.parametrize(

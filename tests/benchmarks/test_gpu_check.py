@@ -22,7 +22,7 @@ import torch
 from ports import free_port
 from waiting import HANG, until
 
-from benchmarks.fine_tuning.training import Step
+from benchmarks.end_to_end.fine_tuning.training import Step
 from benchmarks.gpu.check import check, fine_tuning, links
 from benchmarks.gpu.check.__main__ import groups_of, main, parse_arguments
 from benchmarks.gpu.check.findings import Comparison, Facts, Findings, Training, Verdict

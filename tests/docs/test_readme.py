@@ -89,7 +89,7 @@ def test_the_first_screen_has_the_command_the_result_and_the_warning() -> None:
     for part in (
         "is a compiler",
         "relaxc run -- torchrun --nnodes 2",
-        "results: fine_tuning.",
+        "results: end_to_end.fine_tuning.",
         "not yet run on a real GPU",
     ):
         assert part in first_screen

@@ -1,4 +1,4 @@
-"""The ranking of the recommended plans, and its predictions against the measured steps of benchmarks/steps."""
+"""The ranking of the recommended plans, and its predictions against the measured steps of benchmarks/step_time/steps."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from relaxc.predict.simulator.forecast import Forecast
 from relaxc.predict.traffic import gpt2_parameters
 
 GPT2 = gpt2_parameters()
-STEPS = [json.loads(line) for line in (ROOT / "benchmarks/steps/links.jsonl").open()]
+STEPS = [json.loads(line) for line in (ROOT / "benchmarks/step_time/steps/links.jsonl").open()]
 
 
 def target(network: str, seconds: float = 0.5, workers: int = 4) -> Target:

@@ -7,18 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.quality import results, suite
-from benchmarks.quality.efficiency import efficiency, measured_comparisons, steps_for
-from benchmarks.quality.export import comment
-from benchmarks.quality.report import measured
-from benchmarks.quality.targets import targets
-from benchmarks.quality.training import ALONE, Outcome, Run
+from benchmarks.convergence.library import results, suite
+from benchmarks.convergence.library.efficiency import efficiency, measured_comparisons, steps_for
+from benchmarks.convergence.library.export import comment
+from benchmarks.convergence.library.report import measured
+from benchmarks.convergence.library.targets import targets
+from benchmarks.convergence.library.training import ALONE, Outcome, Run
 from relaxc.base.resources import folder
 from relaxc.compiler import pipeline
 from relaxc.compiler.check.check import cautions_of
 from relaxc.predict.efficiency import Table, by_task, shipped
 
-RUN = "run `make bench-quality` and commit what it writes"
+RUN = "run `make bench-library` and commit what it writes"
 
 
 @pytest.fixture(scope="module")

@@ -4,7 +4,7 @@ from enum import StrEnum
 
 import msgspec
 
-from benchmarks.fine_tuning.training import Step
+from benchmarks.end_to_end.fine_tuning.training import Step
 from relaxc.autotune.summary import RunRecord
 
 

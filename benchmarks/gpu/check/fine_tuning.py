@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from benchmarks.fine_tuning.training import EXAMPLE, Step, steps_in
+from benchmarks.end_to_end.fine_tuning.training import EXAMPLE, Step, steps_in
 from benchmarks.gpu.check.findings import Comparison, Training
 from benchmarks.gpu.check.links import Placement
 from benchmarks.gpu.check.machines import Machines

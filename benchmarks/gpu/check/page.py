@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator, Sequence
 
-from benchmarks.fine_tuning.training import Step
+from benchmarks.end_to_end.fine_tuning.training import Step
 from benchmarks.gpu.check.findings import Comparison, Findings, Outcome, Training, Verdict
 from benchmarks.gpu.check.fine_tuning import DDP
 from benchmarks.support.tables import table

@@ -4,7 +4,7 @@ import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from benchmarks.fine_tuning.study import MODEL
+from benchmarks.end_to_end.fine_tuning.study import MODEL
 
 ROOT = Path(__file__).resolve().parents[3]
 TINY = "a tiny GPT-2 with random weights"

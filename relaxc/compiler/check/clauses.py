@@ -24,7 +24,7 @@ COMPENSATED_DELAY = "gradients_late"
 """The algorithm of `relax gradients` with a delay and weight prediction."""
 FITTED_WIDTHS = (2, 3, 4)
 """The widths that stand for `fitted` in `relax gradients`. With so few bits, a code of fixed length rounds the
-neighbours of a large element to 0 (see the stress tests in benchmarks/kinds/RESULTS.md)."""
+neighbours of a large element to 0 (see the stress tests in benchmarks/convergence/RESULTS.md)."""
 
 
 @dataclass(frozen=True)

@@ -153,7 +153,7 @@ class Processor:
 
 
 CPU = Processor(LinearCost(2e-6, 1 / 8e9), LinearCost(30e-6, 0.5e-9), CPU_MATRICES)
-"""The rates are fitted to the results of benchmarks/steps/processor_time.py."""
+"""The rates are fitted to the results of benchmarks/step_time/steps/processor_time.py."""
 GPU = Processor(LinearCost(7e-6, 1 / 600e9), LinearCost(0.0, 0.0), GPU_MATRICES)
 """The rates are estimates for a recent card. Messages cost the card no time."""
 FITTED_FACTOR = 2

@@ -11,9 +11,9 @@ from torch import nn
 from torch.nn import functional
 
 import relaxc
-from benchmarks.kinds.problems.problem import WORKERS
-from benchmarks.kinds.tasks import TASKS
-from benchmarks.kinds.training import Run, seed_batch, trained_parameters
+from benchmarks.convergence.problems.problem import WORKERS
+from benchmarks.convergence.tasks import TASKS
+from benchmarks.convergence.training import Run, seed_batch, trained_parameters
 from relaxc.predict.efficiency import measured
 
 pytestmark = pytest.mark.slow

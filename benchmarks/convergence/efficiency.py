@@ -1,0 +1,89 @@
+"""Turns held-out losses into efficiencies: the steps that DDP needs for a plan's loss, divided by the plan's steps."""
+
+import math
+from dataclasses import dataclass, replace
+from functools import cache
+from itertools import count, pairwise
+from statistics import fmean, stdev
+
+from benchmarks.convergence.library.efficiency import steps_for
+from benchmarks.convergence.problems.problem import WORKERS
+from benchmarks.convergence.results import SavedRuns
+from benchmarks.convergence.tasks import ORDINARY, Task
+from benchmarks.convergence.training import Run
+from relaxc.compiler import pipeline
+from relaxc.model.profile.profile import estimated_profile
+from relaxc.plan.schedule.mean_bytes import ddp_bytes, mean_bytes
+from relaxc.predict.efficiency import ALONE
+from relaxc.predict.ranking import manifest_of
+from relaxc.predict.simulator.forecast import Forecast
+from relaxc.predict.traffic import bytes_per_parameter, gpt2_parameters
+
+SHORTER = (4, 2, 1)
+"""DDP is trained with the task's steps divided by each of these numbers, each time with a whole schedule."""
+
+
+@dataclass(frozen=True)
+class Efficiency:
+    """The efficiency of a spec on a task. `error` is its standard error, or None with one seed."""
+
+    value: float
+    error: float | None
+
+    def __str__(self) -> str:
+        return f"{self.value:.2f}" if self.error is None else f"{self.value:.2f} ± {self.error:.2f}"
+
+
+def ddp_runs(task: Task, seed: int) -> list[Run]:
+    """Return the runs of DDP that an efficiency needs, the shortest one first."""
+    return [Run(replace(task, steps=task.steps // divisor), seed=seed) for divisor in SHORTER]
+
+
+def efficiency(saved: SavedRuns, task: Task, spec: str, seeds: int, rate_factor: float = 1.0) -> Efficiency:
+    """Return the efficiency of the mean loss over the first `seeds` seeds. Missing runs are trained.
+
+    The spec trains with `rate_factor` times the learning rate of DDP. The efficiency is 0 if a run diverged, and it can
+    exceed 1.
+
+    Raises ValueError if DDP doesn't gain from more steps.
+    """
+    by_length = zip(*(ddp_runs(task, seed) for seed in range(seeds)), strict=True)
+    scale = [(runs[0].task.steps, fmean(map(saved.loss, runs))) for runs in by_length]
+    if not all(math.inf > short > long for (_, short), (_, long) in pairwise(scale)):
+        raise ValueError(f"the loss of DDP on {task.name} doesn't fall with its steps: {scale}. Lower the task's rate")
+    # A plan and DDP get the same batches, so their difference varies far less between seeds than their losses do.
+    of_spec = replace(task, rate=task.rate * rate_factor)
+    excesses = [saved.loss(Run(of_spec, spec, seed)) - saved.loss(Run(task, seed=seed)) for seed in range(seeds)]
+
+    def of_excess(excess: float) -> float:
+        return steps_for(scale[-1][1] + excess, scale) / task.steps
+
+    error = stdev(map(of_excess, excesses)) / math.sqrt(seeds) if seeds > 1 else None
+    return Efficiency(of_excess(fmean(excesses)), error)
+
+
+def saved_seeds(saved: SavedRuns, task: Task, spec: str) -> int:
+    """Return the number of seeds for which `efficiency` needs no further run."""
+    return next(s for s in count() if not all(run in saved for run in (Run(task, spec, s), *ddp_runs(task, s))))
+
+
+def saved_efficiencies(saved: SavedRuns, spec: str) -> dict[str, float]:
+    """Return the efficiency of a spec on each ordinary task on which it has run, with all its seeds."""
+    seeds = {task: saved_seeds(saved, task, spec) for task in ORDINARY}
+    return {task.name: efficiency(saved, task, spec, count).value for task, count in seeds.items() if count}
+
+
+@cache
+def share_of_bytes(spec: str) -> float:
+    """Return the bytes that a spec sends for GPT-2's parameters, as a share of DDP's bytes."""
+    if spec == ALONE:
+        return 0.0
+    parameters = gpt2_parameters()
+    plan = pipeline.manifest_of(pipeline.read_spec(spec), {}, "plan")
+    schedule = Forecast(plan, estimated_profile(parameters, 1.0), WORKERS).schedule
+    return mean_bytes(schedule).size / ddp_bytes(parameters, WORKERS)
+
+
+def added_memory(spec: str) -> float:
+    """Return the bytes that a spec adds to a GPU for each parameter of GPT-2, as `relaxc explain` counts them."""
+    return bytes_per_parameter(manifest_of(spec), gpt2_parameters(), WORKERS)[-1]

@@ -1,0 +1,38 @@
+"""Trains the runs of the quality benchmark that have no current result, publishes the efficiencies, and checks them.
+
+It can be stopped at any time, and continues where it stopped. The exit status is 1 if a target was missed.
+"""
+
+import argparse
+import math
+import sys
+import time
+
+from benchmarks.convergence.library.export import export
+from benchmarks.convergence.library.results import keep_only, measure, saved
+from benchmarks.convergence.library.suite import all_runs
+from benchmarks.support.command import finish
+from relaxc.tools.hosts.hosts import Unavailable
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--minutes", type=float, default=math.inf, help="start no run after this time")
+    end = time.monotonic() + 60 * parser.parse_args().minutes
+    wanted = all_runs()
+    known = saved(wanted)
+    missing = [run for run in wanted if run not in known]
+    for number, run in enumerate(missing, 1):
+        try:
+            if time.monotonic() < end and not saved([run]):
+                print(f"{number} of {len(missing)}: {run}: {measure(run)}", flush=True)
+        except Unavailable as error:
+            sys.exit(f"{run.spec} needs emulated hosts, which this machine can't create: {error}")
+    outcomes = saved(wanted)
+    keep_only(outcomes)
+    export(outcomes)
+    finish("convergence.library")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,251 @@
+"""The tables and the plot of RESULTS.md. The README shows `cost`, and a guide shows `plans` and `low_rank`."""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import cache
+from statistics import median
+
+from matplotlib.figure import Figure
+
+from benchmarks.convergence import agreement, scaling
+from benchmarks.convergence.bars import bars
+from benchmarks.convergence.efficiency import added_memory, efficiency, saved_efficiencies, saved_seeds, share_of_bytes
+from benchmarks.convergence.loss_ratios import compared_seeds, loss_ratio, saved_loss_ratios
+from benchmarks.convergence.results import OutOfTimeError, SavedRuns
+from benchmarks.convergence.specs import DEFAULT, ONLY_ON_HARSH_TASKS, RECOMMENDED, SPECS
+from benchmarks.convergence.tasks import HARSH, ORDINARY, REAL, SMALL, TASKS, Task
+from benchmarks.convergence.training import Run
+from benchmarks.support.tables import table
+from benchmarks.support.targets import Target
+from relaxc.predict.efficiency import ALONE, WORKERS, measured
+from relaxc.predict.ranking import manifest_of
+from relaxc.predict.traffic import GPUS_OF_A_HOST, bytes_per_parameter, gpt2_parameters
+
+NOT_MEASURED = "This has not been measured with the current specs."
+
+
+def _saved() -> SavedRuns:
+    """Read the saved runs. A report never starts a run."""
+    return SavedRuns(minutes=0)
+
+
+def cost() -> str:
+    """Return the README's sentences on the cost of the default and of the first recommended spec."""
+
+    def further_steps(spec: str) -> str:
+        found = measured(spec)
+        assert found is not None
+        return f"{1 / found.median - 1:.0%} more steps (at worst {1 / found.low - 1:.0%})".replace("%", " %")
+
+    *_, coarsest = DEFAULT
+    named, *_ = RECOMMENDED
+    saved = _saved()
+    harsh = [loss_ratio(saved, task, coarsest, compared_seeds(saved, task, coarsest)) for task in HARSH]
+    return (
+        f"For GPT-2, the default sends as little as {100 * share_of_bytes(coarsest):.2g} % of DDP's bytes. This gain "
+        "halves with gradients in 16 bits.\nOn [our mostly small tasks](benchmarks/convergence/RESULTS.md) "
+        f"([results](benchmarks/convergence/results.jsonl)) with {WORKERS} workers, the same loss takes a median of "
+        f"{further_steps(coarsest)}.\n[Your model may fare worse](docs/reference/limits.md#quantized-gradients): our "
+        f"stress tests end at a median of {median(harsh):.2f} times DDP's loss, and one at {max(harsh):.1f} times.\n"
+        f"[`--spec {named}`](docs/how-to/choose-a-spec.md) sends {100 * share_of_bytes(named):.2g} %, and takes "
+        f"{further_steps(named)}."
+    )
+
+
+def plans() -> str:
+    """Return the table of the default plans and the recommended specs, with the efficiencies that the library ships."""
+
+    def row(spec: str, change: str) -> list[object]:
+        name = f"`{spec}` (default)" if spec in DEFAULT else f"`--spec {spec}`"
+        return [name, change, *figures(spec), f"{added_memory(spec):.1f}"]
+
+    def figures(spec: str) -> list[object]:
+        efficiencies = [measured(spec, by_site) or "not measured" for by_site in (False, True)]
+        return [f"{100 * share_of_bytes(spec):.2g} %", *efficiencies]
+
+    header = [
+        "plan",
+        "what changes",
+        "bytes relative to DDP, for GPT-2",
+        "efficiency¹",
+        "with data by site¹",
+        "memory²",
+    ]
+    rows = [row(spec, change) for spec, change in (DEFAULT | RECOMMENDED).items()]
+    of_share = max(bytes_per_parameter(manifest_of(s), gpt2_parameters(), WORKERS, GPUS_OF_A_HOST)[-1] for s in DEFAULT)
+    rows.append(["one host alone", "one worker trains on its own batches, without the others", *figures(ALONE), ""])
+    return f"""{table(header, rows)}
+
+¹ The median and the range of the benchmark's tasks with {WORKERS} workers, capped at 1.
+With data by site, each worker has a different distribution of data. More workers lower the efficiency of the plans in
+which each worker steps with its own gradient.
+
+² The bytes per parameter that the plan adds on a GPU, on top of the 4 bytes of DDP's buckets.
+Weights, gradients and AdamW take 16.
+With {GPUS_OF_A_HOST} GPUs in each machine, a default plan adds {of_share:.1f}."""
+
+
+def low_rank() -> str:
+    """Return the table that compares `low_rank` with the coarsest default plan, for the guide "Choose a spec"."""
+    saved = _saved()
+    *_, coarsest = DEFAULT
+
+    def column(spec: str) -> list[str]:
+        found = saved_efficiencies(saved, spec)
+        small = [found[task.name] for task in SMALL if task.name in found]
+        harsh = saved_loss_ratios(saved, spec).values()
+        return [
+            f"{100 * share_of_bytes(spec):.1f} %",
+            *(f"{found[task.name]:.2f}" if task.name in found else "" for task in REAL),
+            f"{median(small):.2f} ({min(small):.2f} to {max(small):.2f})" if small else "",
+            f"{min(harsh):.2f} to {max(harsh):.2f}" if harsh else "",
+            f"{added_memory(spec):.1f}",
+        ]
+
+    labels = [
+        "bytes relative to DDP, for GPT-2",
+        *(f"efficiency in {task.description}" for task in REAL),
+        "efficiency on the small tasks: median and range",
+        "loss on the harsh tasks, relative to DDP's",
+        "added bytes per parameter on a GPU",
+    ]
+    return table(["", "`low_rank`", f"`{coarsest}`"], zip(labels, column("low_rank"), column(coarsest), strict=True))
+
+
+def bar_table(saved: SavedRuns) -> str:
+    rows = [
+        (bar.target.name, bar.target.goal, f"{bar.target.measured:g}" if bar.is_measured else "", bar.verdict)
+        for bar in bars(saved)
+    ]
+    return table(["figure", "bar", "measured", ""], rows)
+
+
+def bars_of_plans() -> str:
+    return bar_table(_saved())
+
+
+def targets() -> Iterator[Target]:
+    return (bar.target for bar in bars(_saved()) if bar.is_measured)
+
+
+def efficiency_table(saved: SavedRuns, tasks: Sequence[Task], specs: Mapping[str, str]) -> str:
+    """Return a table with a row for each task, and a column for each of the named `specs` that has any run."""
+    columns = {
+        _heading(name): _column(saved, tasks, spec)
+        for name, spec in specs.items()
+        if any(saved_seeds(saved, task, spec) for task in tasks)
+    }
+    if not columns:
+        return NOT_MEASURED
+    labels = [*map(_label, tasks), "**median**", "**range**", "seeds", "bytes for GPT-2"]
+    return table(["task", *columns], zip(labels, *columns.values(), strict=True))
+
+
+def _column(saved: SavedRuns, tasks: Sequence[Task], spec: str) -> list[str]:
+    seeds = {task.name: count for task in tasks if (count := saved_seeds(saved, task, spec))}
+    cells = {task.name: efficiency(saved, task, spec, seeds[task.name]) for task in tasks if task.name in seeds}
+    values = [cell.value for cell in cells.values()]
+    return [
+        *(str(cells.get(task.name, "")) for task in tasks),
+        f"**{median(values):.2f}**",
+        f"**{min(values):.2f} to {max(values):.2f}**",
+        _range(seeds.values()),
+        f"{100 * share_of_bytes(spec):.1f} %",
+    ]
+
+
+def loss_ratio_table(saved: SavedRuns, tasks: Sequence[Task], specs: Mapping[str, str]) -> str:
+    """Return a table with a row for each harsh task, and a column for each of the named `specs` that has any run."""
+    columns = {}
+    for name, spec in specs.items():
+        if seeds := {task: count for task in tasks if (count := compared_seeds(saved, task, spec))}:
+            cells = [f"{loss_ratio(saved, task, spec, seeds[task]):.2f}" if task in seeds else "" for task in tasks]
+            columns[_heading(name)] = [*cells, _range(seeds.values())]
+    if not columns:
+        return NOT_MEASURED
+    return table(["task", *columns], zip([*map(_label, tasks), "seeds"], *columns.values(), strict=True))
+
+
+def _range(counts: Collection[int]) -> str:
+    return " to ".join(map(str, sorted({min(counts), max(counts)})))
+
+
+def _heading(name: str) -> str:
+    return "one host alone" if name == ALONE else f"`{name}`"
+
+
+def _label(task: Task) -> str:
+    return f"`{task.name}` (test)" if task.is_test else f"`{task.name}`"
+
+
+def tasks() -> str:
+    def row(task: Task) -> list[object]:
+        rate = f"{task.rate:g}" if task.is_tuned else f"{task.rate:g}, not tuned"
+        return [_label(task), task.description, task.steps, rate]
+
+    return table(["task", "training", "steps", "learning rate"], map(row, TASKS.values()))
+
+
+def all_tasks() -> str:
+    return efficiency_table(_saved(), ORDINARY, {spec: spec for spec in SPECS})
+
+
+def harsh_tasks() -> str:
+    return loss_ratio_table(_saved(), HARSH, {spec: spec for spec in (*ONLY_ON_HARSH_TASKS, *SPECS)})
+
+
+def real_workers() -> str:
+    saved = _saved()
+    try:
+        rows = [
+            [
+                _label(real.task),
+                f"`{real.spec}`",
+                *(f"{saved.loss(run):.4f}" for run in (simulated, real, Run(simulated.task))),
+            ]
+            for simulated, real in agreement.pairs_of_runs()
+        ]
+    except OutOfTimeError:
+        return NOT_MEASURED
+    return table(["task", "spec", "loss in the interpreter", "on real workers", "DDP's loss"], rows)
+
+
+@cache
+def _points() -> list[scaling.Point]:
+    """Return the points of the study of sizes, or none if it is incomplete."""
+    try:
+        return scaling.study(_saved())
+    except OutOfTimeError:
+        return []
+
+
+def sizes() -> str:
+    if not _points():
+        return NOT_MEASURED
+    header = ["parameters", "steps", *_points()[0].efficiencies, "DiLoCo's outer rate, momentum and inner factor"]
+    rows = [
+        [
+            f"{point.parameters:,}",
+            point.task.steps,
+            *(f"{value:.2f}" for value in point.efficiencies.values()),
+            f"{point.diloco.rate}, {point.diloco.momentum}, {point.diloco.inner}",
+        ]
+        for point in _points()
+    ]
+    plot = "![Efficiency against the size of the model](../../docs/images/efficiency_against_size.svg)"
+    return f"{table(header, rows)}\n\n{plot}"
+
+
+def draw_sizes(figure: Figure) -> None:
+    axes = figure.subplots()
+    for name in _points()[0].efficiencies:
+        axes.plot([p.parameters for p in _points()], [p.efficiencies[name] for p in _points()], "o-", label=name)
+    axes.set(xscale="log", xlabel="parameters", ylabel="efficiency", ylim=(0, None))
+    axes.grid()
+    axes.legend()
+
+
+TEXTS = {
+    text.__name__: text
+    for text in (cost, plans, low_rank, bars_of_plans, tasks, all_tasks, harsh_tasks, real_workers, sizes)
+}
+PLOTS = {"efficiency_against_size": draw_sizes} if _points() else {}

@@ -1,0 +1,87 @@
+"""The saved runs, one line of JSON for each.
+
+A run is found by a hash of the task's settings and of the spec's program. So a changed task or spec is measured again,
+and specs with the same program share their runs. After a change to a problem's code, delete the lines of its tasks.
+"""
+
+import hashlib
+import json
+import math
+import os
+import time
+from pathlib import Path
+
+from benchmarks.convergence.library.results import identity
+from benchmarks.convergence.problems.problem import WORKERS
+from benchmarks.convergence.training import EXACT_STEPS, Run, train
+from benchmarks.support.results import Results, Row, commit_of
+
+FOLDER = Path(__file__).parent
+
+
+class OutOfTimeError(Exception):
+    """A run is missing, but the time for starting runs is over."""
+
+
+class SavedRuns:
+    """The runs of a result file. Several processes may add runs to the same file.
+
+    Args:
+        path: The file.
+        minutes: No run starts after this time.
+    """
+
+    def __init__(self, path: Path = FOLDER / "results.jsonl", minutes: float = math.inf) -> None:
+        self._path, self._end = path, time.monotonic() + 60 * minutes
+        self._rows = self._read()
+
+    def __contains__(self, run: Run) -> bool:
+        return _hash(run) in self._rows
+
+    def loss(self, run: Run) -> float:
+        """Return the held-out loss of a run, which is infinite if it diverged. A missing run is trained and saved.
+
+        Raises OutOfTimeError if the run is missing and the time is over.
+        """
+        if run not in self:
+            self._rows = self._read()
+        if run not in self:
+            self._measure(run)
+        loss = self._rows[_hash(run)]["loss"]
+        return math.inf if loss is None else loss
+
+    def _read(self) -> dict[str, Row]:
+        return {row["hash"]: row for row in Results(self._path).rows()}
+
+    def _measure(self, run: Run) -> None:
+        if time.monotonic() >= self._end:
+            raise OutOfTimeError
+        task, start = run.task, _processor_seconds()
+        row = {
+            "task": task.name,
+            "steps": task.steps,
+            "rate": task.rate,
+            "spec": short_name(run.spec),
+            "seed": run.seed,
+        }
+        row |= {"on_workers": task.on_workers, "commit": commit_of(FOLDER)}
+        row |= {"loss": train(run), "seconds": round(_processor_seconds() - start, 1), "hash": _hash(run)}
+        with self._path.open("a") as file:
+            file.write(json.dumps(row) + "\n")
+        print(row, flush=True)
+        self._rows[row["hash"]] = row
+
+
+def _hash(run: Run) -> str:
+    inputs = f"{run.task!r}{run.seed, run.workers, EXACT_STEPS}{identity(run.source, WORKERS)}"
+    return hashlib.sha256(inputs.encode()).hexdigest()[:12]
+
+
+def short_name(spec: str) -> str:
+    """Return the name of a spec's file, or else the spec itself."""
+    return Path(spec).stem if spec.endswith(".relax") else spec
+
+
+def _processor_seconds() -> float:
+    times = os.times()
+    return times.user + times.system + times.children_user + times.children_system

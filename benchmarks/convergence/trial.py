@@ -1,0 +1,32 @@
+"""Tries any specs on the tuning tasks and the harsh tasks, and prints the figures. It refuses the test tasks.
+
+python -m benchmarks.convergence.trial two_bits "relax with late_updates { ramp = 20 }" --tasks tuning resnet18
+"""
+
+from benchmarks.convergence.command import measure, parser_of, runs_within, tasks_named
+from benchmarks.convergence.report import efficiency_table, loss_ratio_table
+from benchmarks.convergence.results import short_name
+from benchmarks.convergence.tasks import HARSH
+
+
+def main() -> None:
+    parser = parser_of(__doc__, ["tuning", "harsh"])
+    parser.add_argument("specs", nargs="+", help="names of the library, files, or texts of specs")
+    parser.add_argument("--seeds", type=int, default=1, help="the number of seeds (default: 1)")
+    arguments = parser.parse_args()
+    tasks, specs = tasks_named(arguments.tasks), arguments.specs
+    if tests := [task.name for task in tasks if task.is_test]:
+        parser.error(f"no spec may be tuned on the test tasks {', '.join(tests)}. Give --tasks tuning")
+    with runs_within(arguments.minutes) as saved:
+        for spec in specs:
+            for task in tasks:
+                measure(saved, task, spec, arguments.seeds)
+    named = {short_name(spec): spec for spec in specs}
+    if ordinary := [task for task in tasks if task not in HARSH]:
+        print(efficiency_table(saved, ordinary, named), end="\n\n")
+    if harsh := [task for task in tasks if task in HARSH]:
+        print(loss_ratio_table(saved, harsh, named))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""How soon does a run reach a loss, compared with the baselines?"""

@@ -1,0 +1,4 @@
+from benchmarks.support.command import run_subfolders
+
+if __name__ == "__main__":
+    run_subfolders("end_to_end")

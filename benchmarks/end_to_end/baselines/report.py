@@ -1,0 +1,187 @@
+"""The texts, the chart and the targets of docs/studies/peers.md."""
+
+import math
+from collections.abc import Iterator
+from functools import cache
+
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from benchmarks.end_to_end.baselines.settings import (
+    AGREEMENT,
+    CHECKED_NETWORK,
+    LIBRARIES,
+    NETWORKS,
+    ONE_HOST,
+    SEEDS,
+    STEPS,
+    TIMES,
+    TRIALS,
+    WHOLE_RUN,
+    Network,
+    Setting,
+)
+from benchmarks.end_to_end.baselines.study import Result, Study, is_outdated, timed_step
+from benchmarks.support import plots
+from benchmarks.support.tables import table
+from benchmarks.support.targets import Target
+
+DEFAULT, NAMED, HOOK, DDP = "relaxc run", "relaxc run --spec", "DDP with the fp16 hook", "DDP"
+NOT_TIMED = "not timed yet"
+
+
+@cache
+def study() -> Study:
+    return Study(trains=False)
+
+
+@cache
+def results(network: Network) -> dict[str, Result]:
+    """Return the result of each row. The fp16 hook counts as exact, and so it has DDP's step count."""
+    return {
+        DEFAULT: study().of_spec(network.default, network),
+        NAMED: study().of_spec(network.named, network),
+        **{library.name: study().of_library(library, network) for library in (*LIBRARIES, ONE_HOST)},
+        HOOK: Result(Setting("fp16_hook"), (STEPS,), timed_step(network, "fp16_hook")),
+        DDP: Result(Setting("ddp"), (STEPS,), timed_step(network, "ddp")),
+    }
+
+
+def speed_ups(network: Network) -> dict[str, float]:
+    """Return DDP's time to the loss, divided by each row's time. A row without a step time has 0."""
+    return {name: results(network)[DDP].seconds / result.seconds for name, result in results(network).items()}
+
+
+def rival(network: Network) -> str:
+    """Return the fastest library other than relaxc."""
+    return max((library.name for library in LIBRARIES), key=speed_ups(network).get)
+
+
+def format_speed_up(value: float) -> str:
+    return f"{value:.{2 if value < 3 else 1 if value < 30 else 0}f}" if value else NOT_TIMED
+
+
+def describe(setting: Setting | str) -> str:
+    if isinstance(setting, str):
+        return f"`{setting}`"
+    fields = {name: value for name, value in setting.changes().items() if name not in ("library", "overlap")}
+    fields |= {"delay": setting.delay} if setting.delay else {}
+    return ", ".join(f"{name.replace('_', ' ')} {value:g}" for name, value in fields.items())
+
+
+def speed_up_table() -> str:
+    columns = [speed_ups(network) for network in NETWORKS]
+
+    def cell(name: str, column: dict[str, float]) -> str:
+        return ("**{}**" if column[name] == max(column.values()) else "{}").format(format_speed_up(column[name]))
+
+    header = ["speed-up over DDP", *(network.name for network in NETWORKS)]
+    text = table(header, ([name, *(cell(name, column) for column in columns)] for name in columns[0]))
+    if outdated := sorted({f"`{row['method']}`" for row in TIMES.rows() if is_outdated(row)}):
+        text += f"\n\nThe step times of {', '.join(outdated)} are from earlier versions of these specs."
+    return text
+
+
+def verdicts() -> str:
+    def line(network: Network) -> str:
+        by_row, other = speed_ups(network), rival(network)
+        rows = {"`relaxc run`": DEFAULT, f"`--spec {network.named}`": NAMED, "one host alone": ONE_HOST.name}
+        times = (f"{name} {by_row[other] / by_row[row]:.2f}" for name, row in rows.items() if by_row[row])
+        return f"- **{network.name}:** {other} is the best other library. Relative to its time: {', '.join(times)}."
+
+    return "\n".join(map(line, NETWORKS))
+
+
+def details() -> str:
+    def line(network: Network, name: str, result: Result) -> list[object]:
+        counts = ", ".join(f"{each:.0f}" for each in result.counts)
+        step = f"{result.step:.3g}" if result.step < math.inf else NOT_TIMED
+        return [network.name, name, describe(result.setting), counts, step]
+
+    header = ["network", "row", "setting", f"step count with {len(SEEDS)} seeds", "seconds of a step"]
+    return table(header, (line(network, *each) for network in NETWORKS for each in results(network).items()))
+
+
+def trials() -> str:
+    rows = (
+        [library.name, len(study().trials(library)), ", ".join(name.replace("_", " ") for name in library.values)]
+        for library in (*LIBRARIES, ONE_HOST)
+    )
+    return (
+        f"The history of our result files has {TRIALS} drafts and versions of `late_updates` and `late_signs`. "
+        f"Each library gets as many trials:\n\n{table(['library', 'trials', 'what the trials change'], rows)}"
+    )
+
+
+def agreement() -> str:
+    def line(setting: Setting, real: float, equivalent: float) -> list[str]:
+        (name,) = (library.name for library in LIBRARIES if library.first[0].library == setting.library)
+        return [name, describe(setting), f"{real:.4f}", f"{equivalent:.4f}"]
+
+    rows = (line(Setting(**row["setting"]), row["real"], row["equivalent"]) for row in AGREEMENT.rows())
+    return table(["library", "setting", "loss with the real library", "loss with the equivalent"], rows)
+
+
+def whole_run() -> str:
+    if not WHOLE_RUN.rows():
+        return "This check has not run yet, so the error of the estimate is unknown."
+    row = WHOLE_RUN.one(spec=CHECKED_NETWORK.named)
+    estimate = row["steps"] * row["step"]
+    return (
+        f"Without any exchange, a step computes for {1000 * row['computing']:.0f} ms. With this computing time and "
+        f"{row['mbit']:.1f} Mbit/s, a step of `{row['spec']}` takes {1000 * row['step']:.0f} ms on the emulated "
+        f"accelerator. So the estimate for {row['steps']} steps is {estimate:.1f} s. "
+        f"**The whole run took {row['seconds']:.1f} s, which is {row['seconds'] / estimate:.2f} times the estimate.** "
+        f"It ended with a loss of {row['loss']:.3f}, and DDP's loss after {STEPS} steps is {row['loss_of_ddp']:.3f}."
+        f"\n\nA worker used {1000 * row['processor_step']:.0f} ms of processor time in a step, and "
+        f"{1000 * row['processor_computing']:.0f} ms without any exchange. The four workers keep both cores busy, so "
+        "this time lengthens the step. In the estimate it overlaps with the emulated accelerator, for each library."
+    )
+
+
+def speed_up(figure: Figure) -> None:
+    figure.set_size_inches(9.6, 2.6)
+    for axes, network in zip(figure.subplots(1, len(NETWORKS), sharey=True), NETWORKS, strict=True):
+        draw_bars(axes, network)
+    figure.supxlabel("estimated speed-up over DDP (dashed line), to the same loss on 4 hosts", fontsize=9.5)
+
+
+def draw_bars(axes: Axes, network: Network) -> None:
+    by_row, other = speed_ups(network), rival(network)
+    bars = {
+        HOOK: (HOOK, "", plots.PEER),
+        ONE_HOST.name: (ONE_HOST.name, "", plots.PEER),
+        "best other library, tuned": (other, other, plots.BASELINE),
+        DEFAULT: (DEFAULT, network.default, plots.RELAXC),
+        NAMED: (NAMED, network.named, plots.RELAXC),
+    }
+    longest = max(by_row[row] for row, _, _ in bars.values())
+    for place, (row, note, colour) in enumerate(bars.values()):
+        axes.barh(place, by_row[row], 0.72, color=colour)
+        left = max(by_row[row], 1) + longest / 50  # The dashed line must not cross the label.
+        label = axes.text(left, place, format_speed_up(by_row[row]), va="center", weight="bold")
+        axes.annotate(note, (1, 0), (4, 2), xycoords=label, textcoords="offset points", fontsize=7.5)
+    axes.axvline(1, color="black", linestyle="--", linewidth=0.7)
+    axes.set_yticks(range(len(bars)), list(bars))
+    axes.set_title(network.name, loc="left")
+    axes.set(xlim=(0, 1.9 * longest), xticks=[], ylim=(len(bars) - 0.4, -0.6))
+    axes.spines["bottom"].set_visible(False)
+    axes.tick_params(left=False)
+
+
+def targets() -> Iterator[Target]:
+    for network in NETWORKS:
+        by_row = speed_ups(network)
+        name = f"GPT-2 at {network.name}: time to a loss of relaxc's faster row, relative to the best other library"
+        yield Target(name, 1, by_row[rival(network)] / max(by_row[DEFAULT], by_row[NAMED]), at_most=True)
+
+
+TEXTS = {
+    "speed_ups": speed_up_table,
+    "verdicts": verdicts,
+    "details": details,
+    "trials": trials,
+    "agreement": agreement,
+    "whole_run": whole_run,
+}
+PLOTS = {"speed_up": speed_up}

@@ -1,0 +1,176 @@
+"""The networks and the tasks of the study, the settings of each library, and the result files."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from math import ceil
+from typing import Any
+
+from benchmarks.step_time.steps.timing import Cluster
+from benchmarks.support.results import Results, Row
+
+OF_RELAXC, OF_LIBRARIES, AGREEMENT = Results.of_scripts(__file__, "relaxc", "libraries", "agreement")
+TIMES, WHOLE_RUN = Results.of_scripts(__file__, "times", "whole_run")
+RUNS, SEEDS = (1, 2), (0, 1, 2)
+TUNING_TASK, TEST_TASK, STEPS = "flow_small", "contrastive", 960
+"""Two tasks of benchmarks/convergence. This study trains them longer, since a short run is unfair to long periods."""
+TRIALS = 38
+"""The variants of `late_updates` and `late_signs` in the git history of results.jsonl: 14 drafts and 13 versions in
+benchmarks/convergence/library, and 11 drafts in benchmarks/convergence."""
+COMPUTE_SECONDS = 0.5
+"""The seconds for which a step computes on the emulated accelerator."""
+
+
+@dataclass(frozen=True)
+class Network:
+    """A cluster of the study.
+
+    Attributes:
+        key: The name in result files.
+        name: The name in tables.
+        scale: The factor by which the model and the bandwidth are scaled down.
+            See benchmarks/step_time/steps/timing.py.
+        ranks: The ranks of PowerSGD that are timed.
+        default: The plan that a run without a spec takes.
+        named: The spec with local steps that `relaxc tune` ranks first.
+    """
+
+    key: str
+    name: str
+    cluster: Cluster
+    scale: int
+    ranks: tuple[int, ...]
+    default: str
+    named: str
+
+
+NETWORKS = (
+    Network("10G", "10 Gbit/s", Cluster(4, 10_000, "200us", COMPUTE_SECONDS), 256, (2, 4), "four_bits", "late_updates"),
+    Network("1G", "1 Gbit/s", Cluster(4, 1000, "200us", COMPUTE_SECONDS), 256, (1, 2, 4), "two_bits", "late_updates"),
+    Network("100M", "100 Mbit/s, 25 ms", Cluster(4, 100, "25ms", COMPUTE_SECONDS), 64, (1,), "two_bits", "late_signs"),
+)
+CHECKED_NETWORK = NETWORKS[1]
+"""whole_run.py checks the estimate for the named spec of this network."""
+
+
+@dataclass(frozen=True)
+class Setting:
+    """One way to train with another library, or with one host alone.
+
+    Attributes:
+        library: The name of a function in libraries.py, and of its equivalent in replicas.py.
+        period: The batches from one exchange of the whole model to the next. DDP accumulates them.
+        rate: The learning rate, as a multiple of DDP's best one.
+        rank: The rank of PowerSGD.
+        fragments: The parts of the model, which take turns.
+        overlap: The delay of an exchange, as a share of the longest delay that the library allows.
+        outer_rate: The learning rate of DiLoCo's outer optimizer, which has Nesterov's `momentum`.
+        ramp: In round n, the outer momentum is at most n / (n + ramp).
+        keep: The share of its own weights that a worker keeps at an outer step.
+    """
+
+    library: str
+    period: int = 1
+    rate: float = 1.0
+    rank: int = 0
+    fragments: int = 1
+    overlap: float = 0.0
+    outer_rate: float = 0.0
+    momentum: float = 0.0
+    ramp: int = 0
+    keep: float = 0.0
+
+    @property
+    def delay(self) -> int:
+        """The steps from the start of an exchange to the use of its result."""
+        longest = self.period // self.fragments - 1 if self.library == "torchft" else self.period
+        return ceil(self.overlap * longest)
+
+    @property
+    def accumulated(self) -> int:
+        """The batches in a step of the optimizer."""
+        return self.period if self.library in ("fp16_hook", "powersgd") else 1
+
+    def outer_momentum(self, round_number: int) -> float:
+        return min(self.momentum, round_number / (round_number + self.ramp))
+
+    def changes(self) -> Row:
+        """Return the fields that differ from their defaults."""
+        defaults = asdict(Setting(""))
+        return {name: value for name, value in asdict(self).items() if value != defaults[name]}
+
+
+@dataclass(frozen=True)
+class Library:
+    """A library, with the settings that its tuning may try.
+
+    Attributes:
+        name: The name in tables.
+        first: The first trials.
+        values: The values that each further trial may give to a field of a setting, in ascending order.
+    """
+
+    name: str
+    first: tuple[Setting, ...]
+    values: Mapping[str, tuple[Any, ...]] = field(hash=False)
+    trials: int = TRIALS
+
+    def neighbours(self, setting: Setting) -> Iterator[Setting]:
+        """Yield the valid settings in which one field has the next lower or the next higher value."""
+        for name, values in self.values.items():
+            index = values.index(getattr(setting, name))
+            for direction in (reversed(values[:index]), values[index + 1 :]):
+                changed = (replace(setting, **{name: value}) for value in direction)
+                yield from [each for each in changed if each.period % each.fragments == 0][:1]
+
+
+RATES = (0.35, 0.5, 0.7, 1.0, 1.4, 2.0, 2.8, 4.0)
+BATCHES = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32)
+OUR_OUTER_OPTIMIZER = {"outer_rate": 0.7, "momentum": 0.75, "ramp": 10}
+"""The defaults of `relax updates`."""
+_STREAMS = ((4, 2, 1.0), (24, 6, 0.5), (144, 6, 1.0))
+
+# The first trials of a library have a period for each network. An exchange of the model in f32 takes about as long
+# as 1.3, 13 and 130 steps.
+TORCHFT = Library(
+    "torchft's DiLoCo",
+    (
+        *(
+            Setting("torchft", period, fragments=fragments, overlap=overlap, **outer)
+            for outer in (OUR_OUTER_OPTIMIZER, {"outer_rate": 1.0, "momentum": 0.5})
+            for period, fragments, overlap in _STREAMS
+        ),
+        Setting("torchft", 24, fragments=6, overlap=0.5, outer_rate=0.7, momentum=0.9, keep=0.5),  # as in the paper
+    ),
+    {
+        "period": (2, 4, 6, 8, 12, 16, 24, 36, 48, 72, 96, 120, 144, 192, 240),
+        "rate": RATES,
+        "fragments": (1, 2, 4, 6),
+        "overlap": (0.0, 0.5, 0.75, 1.0),
+        "outer_rate": (0.5, 0.7, 1.0, 1.4),
+        "momentum": (0.25, 0.5, 0.75, 0.9),
+        "ramp": (0, 10),
+        "keep": (0.0, 0.5),
+    },
+)
+HIVEMIND = Library(
+    "hivemind",
+    tuple(Setting("hivemind", period, 1.4, overlap=1.0) for period in (1, 8, 80)),
+    {"period": (1, 2, 3, 4, 6, 8, 12, 16, 24, 40, 60, 80, 120, 240), "rate": RATES, "overlap": (0.0, 0.5, 1.0)},
+)
+POST_LOCAL = Library(
+    "post-local SGD",
+    tuple(Setting("post_local_sgd", period, 1.4) for period in (8, 40, 240)),
+    {"period": (2, 4, 8, 12, 16, 24, 40, 60, 120, 240, 480), "rate": RATES},
+)
+POWERSGD = Library(
+    "DDP with PowerSGD",
+    (Setting("powersgd", rank=4), Setting("powersgd", rank=2), Setting("powersgd", 4, rank=1)),
+    {"rank": (1, 2, 4), "period": BATCHES, "rate": RATES},
+)
+ACCUMULATION = Library(
+    "DDP with accumulation",
+    tuple(Setting("fp16_hook", period, 1.4) for period in (2, 6, 16)),
+    {"period": BATCHES, "rate": RATES},
+)
+LIBRARIES = (TORCHFT, HIVEMIND, POST_LOCAL, POWERSGD, ACCUMULATION)
+ONE_HOST = Library("one host alone", (Setting("alone"),), {"rate": RATES}, trials=4)

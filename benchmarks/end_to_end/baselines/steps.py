@@ -1,0 +1,16 @@
+"""Tunes each library, and trains its best settings and relaxc's specs on the test task."""
+
+from benchmarks.end_to_end.baselines.settings import LIBRARIES, NETWORKS, OF_LIBRARIES, ONE_HOST
+from benchmarks.end_to_end.baselines.study import Study
+
+RESULTS = OF_LIBRARIES
+
+
+def measure() -> None:
+    study = Study(trains=True)
+    for network in NETWORKS:
+        for spec in (network.default, network.named):
+            study.of_spec(spec, network)
+    for library in (ONE_HOST, *LIBRARIES):
+        for network in NETWORKS:
+            study.of_library(library, network)

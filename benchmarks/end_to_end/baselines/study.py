@@ -1,0 +1,159 @@
+"""Tunes each library on the tuning task, and finds its time to a loss on the test task.
+
+The same code measures and reports. With `trains=True`, a `Study` trains each run that isn't saved.
+"""
+
+import hashlib
+import math
+import random
+from dataclasses import dataclass, replace
+from functools import cached_property
+from statistics import fmean
+
+from benchmarks.convergence.efficiency import ddp_runs
+from benchmarks.convergence.library.efficiency import steps_for
+from benchmarks.convergence.library.results import identity
+from benchmarks.convergence.problems.problem import WORKERS
+from benchmarks.convergence.rates import with_best_rate
+from benchmarks.convergence.results import SavedRuns
+from benchmarks.convergence.tasks import TASKS, Task
+from benchmarks.convergence.training import Run
+from benchmarks.end_to_end.baselines import replicas
+from benchmarks.end_to_end.baselines.settings import (
+    NETWORKS,
+    OF_LIBRARIES,
+    OF_RELAXC,
+    SEEDS,
+    STEPS,
+    TEST_TASK,
+    TIMES,
+    TUNING_TASK,
+    Library,
+    Network,
+    Setting,
+)
+from benchmarks.support.results import Row
+
+
+@dataclass(frozen=True)
+class Result:
+    """A setting or a spec, with the step count of each seed and the seconds of a step."""
+
+    setting: Setting | str
+    counts: tuple[float, ...]
+    step: float
+
+    @property
+    def steps(self) -> float:
+        """The mean step count, but at least DDP's step count."""
+        return max(STEPS, fmean(self.counts))
+
+    @property
+    def seconds(self) -> float:
+        return self.steps * self.step
+
+
+def program_hash(spec: str) -> str:
+    return hashlib.sha256(str(identity(spec, WORKERS)).encode()).hexdigest()[:12]
+
+
+def is_outdated(row: Row) -> bool:
+    """Return whether a saved step time is of a spec whose program has changed since."""
+    specs = {spec for network in NETWORKS for spec in (network.default, network.named)}
+    return row["method"] in specs and row.get("program") != program_hash(row["method"])
+
+
+def timed_name(setting: Setting) -> str:
+    """Return the name of a setting's method among the saved step times."""
+    return f"{setting.library}, rank {setting.rank}" if setting.rank else setting.library
+
+
+def timed_step(network: Network, method: str) -> float:
+    """Return the mean seconds of a step in the saved runs, or infinity if the method has none on this network."""
+    rows = TIMES.rows(network=network.key, method=method)
+    return fmean(row["step"] for row in rows) if rows else math.inf
+
+
+def step_time(network: Network, setting: Setting) -> float:
+    """Return the mean seconds of a batch: its computation, and its share of the wait for an exchange.
+
+    A library is timed with an exchange in each step. A delayed exchange is assumed to overlap perfectly.
+    """
+    computing = timed_step(network, "alone")
+    exchange = timed_step(network, timed_name(setting)) - computing
+    return computing + max(0.0, exchange - setting.fragments * setting.delay * computing) / setting.period
+
+
+class Study:
+    """The trainings of the study. With `trains=False`, a missing run is an error."""
+
+    def __init__(self, trains: bool) -> None:
+        self._trains, self._of_relaxc = trains, SavedRuns(OF_RELAXC.path, math.inf if trains else 0)
+        self._counts: dict[tuple[Task, Setting | str, int], float] = {}
+        self._trials: dict[Library, list[Setting]] = {}
+
+    @cached_property
+    def tuning_task(self) -> Task:
+        return with_best_rate(self._of_relaxc, replace(TASKS[TUNING_TASK], steps=STEPS))
+
+    @cached_property
+    def test_task(self) -> Task:
+        return with_best_rate(self._of_relaxc, replace(TASKS[TEST_TASK], steps=STEPS))
+
+    def loss(self, task: Task, setting: Setting | str, seed: int) -> float:
+        """Return the held-out loss of a setting or a spec, which is infinite if the training diverged."""
+        if isinstance(setting, str):
+            return self._of_relaxc.loss(Run(task, setting, seed))
+        key = {"task": task.name, "steps": task.steps, "rate": task.rate, "setting": setting.changes(), "seed": seed}
+        if self._trains:
+            OF_LIBRARIES.measure(lambda: {"loss": replicas.train(Run(task, seed=seed), setting)}, **key)
+        return OF_LIBRARIES.one(**key)["loss"] or math.inf
+
+    def count_for(self, loss: float, task: Task, seed: int) -> float:
+        """Return the steps that a training needs for DDP's last loss, if it reaches `loss` in `task.steps` steps."""
+        scale = [(run.task.steps, self._of_relaxc.loss(run)) for run in ddp_runs(task, seed)]
+        efficiency = steps_for(loss, scale) / task.steps
+        return task.steps / efficiency if efficiency else math.inf
+
+    def count(self, task: Task, setting: Setting | str, seed: int = SEEDS[0]) -> float:
+        """Return the batches that each worker needs for DDP's last loss with the same seed."""
+        key = task, setting, seed
+        if key not in self._counts:
+            self._counts[key] = self.count_for(self.loss(*key), task, seed)
+        return self._counts[key]
+
+    def trials(self, library: Library) -> list[Setting]:
+        """Return the settings that the tuning tries. The networks take turns, and each trial counts for all of them.
+
+        A trial is a random untried neighbour of a tried setting. Of the settings that still have such a neighbour, the
+        fastest setting on the current network is used.
+        """
+        tried = self._trials.setdefault(library, list(library.first))
+        while len(tried) < library.trials:
+            network = NETWORKS[len(tried) % len(NETWORKS)]
+            untried = (
+                [each for each in library.neighbours(best) if each not in tried and step_time(network, each) < math.inf]
+                for best in self._ranked(tried, network)
+            )
+            tried.append(random.Random(len(tried)).choice(next(filter(None, untried))))
+        return tried
+
+    def _ranked(self, settings: list[Setting], network: Network) -> list[Setting]:
+        return sorted(settings, key=lambda each: self.count(self.tuning_task, each) * step_time(network, each))
+
+    def of_library(self, library: Library, network: Network) -> Result:
+        """Return the result of the fastest trial on the test task.
+
+        A tuned learning rate may not suit another task. So the library may keep DDP's rate, if the first seed does
+        better with it.
+        """
+        tuned = self._ranked(self.trials(library), network)[0]
+        setting = min(tuned, replace(tuned, rate=1.0), key=lambda each: self.count(self.test_task, each))
+        return Result(setting, self._counts_of_seeds(setting), step_time(network, setting))
+
+    def of_spec(self, spec: str, network: Network) -> Result:
+        """Return the result of relaxc, which keeps DDP's learning rate as an unchanged script does."""
+        return Result(spec, self._counts_of_seeds(spec), timed_step(network, spec))
+
+    def _counts_of_seeds(self, setting: Setting | str) -> tuple[float, ...]:
+        return tuple(self.count(self.test_task, setting, seed) for seed in SEEDS)

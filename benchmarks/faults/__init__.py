@@ -1,1 +1,0 @@
-"""Does a run survive failures, and how much time do they cost?"""

@@ -1,4 +1,0 @@
-from benchmarks.support.command import main
-
-if __name__ == "__main__":
-    main("networks", "long_links", "sharded_step_time", "sharded_memory")

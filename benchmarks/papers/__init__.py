@@ -1,0 +1,1 @@
+"""Can relaxc reproduce the results of BAGUA and SwarmSGD?"""

@@ -1,6 +1,0 @@
-"""Measures the runs that the result files lack, and publishes the results."""
-
-from benchmarks.support.command import main
-
-if __name__ == "__main__":
-    main("peers", "times", "steps", "agreement", "whole_run")

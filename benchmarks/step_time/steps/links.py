@@ -1,0 +1,21 @@
+"""Measures a step of GPT-2 with DDP and with the recommended specs, on several clusters."""
+
+from dataclasses import asdict
+from functools import partial
+
+from benchmarks.step_time.steps.timing import Cluster, Method, time_steps
+from benchmarks.support.results import Results
+from benchmarks.support.training import DDP, NO_EXCHANGE
+
+RESULTS = Results.beside(__file__)
+METHODS = {spec: Method(spec) for spec in (NO_EXCHANGE, DDP, "four_bits", "late_gradients", "late_updates")}
+CLUSTERS = (
+    Cluster(hosts=2, mbit=10_000, delay="25ms", seconds=0.1),
+    Cluster(hosts=4, mbit=1000, delay="200us", seconds=0.5),
+    Cluster(hosts=2, mbit=1000, delay="200us", seconds=0.5, per_host=4),
+)
+
+
+def measure() -> None:
+    for cluster in CLUSTERS:
+        RESULTS.measure(partial(time_steps, cluster, METHODS), **asdict(cluster))

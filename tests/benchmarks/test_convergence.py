@@ -1,0 +1,238 @@
+"""The benchmark of kinds: its two training loops, its saved runs, its efficiencies, and its rule for test tasks."""
+
+from __future__ import annotations
+
+import math
+import sys
+from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from cases import some_of
+
+from benchmarks.convergence import export, report, results, scaling, trial
+from benchmarks.convergence.bars import Bar
+from benchmarks.convergence.efficiency import efficiency, saved_seeds
+from benchmarks.convergence.interpreter import KernelInterpreter
+from benchmarks.convergence.library.results import program_of
+from benchmarks.convergence.rates import with_best_rate
+from benchmarks.convergence.results import OutOfTimeError, SavedRuns
+from benchmarks.convergence.specs import DEFAULT, RECOMMENDED, WITHOUT_CURES
+from benchmarks.convergence.tasks import HARSH, ORDINARY, SMALL, TASKS
+from benchmarks.convergence.training import EXACT_STEPS, Run, seed_batch, train, trained_parameters
+from benchmarks.support import data, plots
+from benchmarks.support.models import CONTEXT
+from benchmarks.support.targets import Target
+from relaxc.compiler.reference.vectorized import VectorizedInterpreter
+from relaxc.plan.parameters import Parameter
+from relaxc.predict import efficiency as measurements
+from relaxc.predict.efficiency import ALONE
+from relaxc.tools.simulate.tasks import TorchOptimizer
+
+needs_data = pytest.mark.skipif(
+    not (data.DICTIONARY.exists() and data.FASHION.exists()), reason="needs dict-gcide and dataset-fashion-mnist"
+)
+POLICY = TASKS["policy"]
+"""A task that needs no files."""
+COSTS = {"allreduce": 1.0, "four_bits": 0.8, "late_updates": 0.4}
+
+
+@pytest.fixture
+def trained(monkeypatch: pytest.MonkeyPatch) -> list[Run]:
+    """Replace training by a formula, in which each spec has a known efficiency. Return the runs that it gets."""
+    runs = []
+
+    def loss_by_formula(run: Run) -> float | None:
+        runs.append(run)
+        if run.spec == "late_signs":
+            return None
+        wrong_rate = math.log2(run.task.rate / 0.004) ** 2
+        return 20 + run.seed + wrong_rate - math.log(run.task.steps * COSTS.get(run.spec, 0.5))
+
+    monkeypatch.setattr(results, "train", loss_by_formula)
+    return runs
+
+
+@pytest.mark.parametrize(
+    "spec",
+    some_of(
+        [
+            "compress = 2bit, feedback = both",
+            "three_bits",
+            "bf16",
+            "late_signs",
+            "late_embeddings",
+            "random_k",
+            "qsgd",
+        ],
+        "compress = 2bit, feedback = both",
+    ),
+)
+@pytest.mark.slow
+def test_the_kernels_give_the_bits_of_the_plain_interpreter(spec: str) -> None:
+    parameters = [
+        Parameter(0, "embedding.weight", (37, 19), "f32", roles=("embedding",)),
+        Parameter(1, "bias", (7,), "f32"),
+    ]
+    weights = []
+    for kind in (VectorizedInterpreter, KernelInterpreter):
+        optimizer, draw = TorchOptimizer(POLICY.recipe.make_optimizer, parameters, 0.01), np.random.default_rng(0)
+        world = kind(program_of(spec), parameters, 4, 0, None, optimizer)
+        for _ in range(9):
+            world.advance([draw.standard_normal((4, p.elements), np.float32) for p in parameters])
+        weights.append([world.rows(p.number).tobytes() for p in parameters])
+    assert weights[0] == weights[1]
+
+
+def test_a_plan_starts_after_the_exact_steps() -> None:
+    def losses(steps: int) -> set[float | None]:
+        return {train(Run(replace(POLICY, steps=steps), spec)) for spec in ("allreduce", "local_sgd")}
+
+    assert (len(losses(EXACT_STEPS)), len(losses(EXACT_STEPS + 2))) == (1, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("spec", ["four_bits", "late_gradients", "late_updates"])
+def test_the_interpreter_agrees_with_real_workers(spec: str) -> None:
+    task = replace(POLICY, steps=12)
+    simulated, real = (train(Run(replace(task, on_workers=on_workers), spec)) for on_workers in (False, True))
+    assert abs(simulated - real) < abs(simulated - train(Run(task))) / 4
+
+
+@pytest.mark.slow
+@needs_data
+@pytest.mark.parametrize("name", [task.name for task in (*SMALL, *HARSH)])
+def test_each_small_task_learns(name: str) -> None:
+    task = replace(TASKS[name], rate=TASKS[name].rate / 8)
+    assert train(Run(replace(task, steps=8))) < train(Run(replace(task, steps=0)))
+
+
+def test_one_host_alone_is_plain_training_on_the_batches_of_the_first_worker() -> None:
+    run = Run(replace(POLICY, steps=EXACT_STEPS + 2, recipe=replace(POLICY.recipe, clip=None)), ALONE)
+    torch.manual_seed(run.seed)
+    task, model = run.task, POLICY.problem.model()
+    optimizer = task.recipe.make_optimizer(trained_parameters(model))
+    for step in range(task.steps):
+        for group in optimizer.param_groups:
+            group["lr"] = task.rate * task.recipe.rate_factor(step, task.steps)
+        seed_batch(run, 0, step)
+        model(*task.problem.batch(0, model)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    assert train(run) == pytest.approx(task.problem.held_out_loss(model), abs=1e-4)
+
+
+def test_each_of_two_losses_has_its_own_moments() -> None:
+    parameter = Parameter(0, "weight", (1,), "f32")
+    optimizer = TorchOptimizer(TASKS["two_losses"].recipe.make_optimizer, [parameter], 1.0)
+    steps = [optimizer.step(0, parameter, np.zeros(1, np.float32), np.float32([grad])) for grad in (1000, -1) * 2]
+    assert np.concatenate(steps) == pytest.approx([-1, 1, -1, 1], abs=1e-3)
+
+
+def test_the_task_in_bf16_has_gradients_in_bf16() -> None:
+    model, tokens = TASKS["bf16_gradients"].problem.model(), torch.zeros(1, CONTEXT, dtype=torch.long)
+    model(tokens, tokens).backward()
+    assert {parameter.grad.dtype for parameter in model.parameters()} == {torch.bfloat16}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["raw_inputs", "raw_targets_transposed", "spikes", "two_losses"])
+def test_a_harsh_task_shows_the_faults_of_a_plain_codec(name: str) -> None:
+    assert train(Run(TASKS[name], WITHOUT_CURES)) > 1.3 * train(Run(TASKS[name]))
+
+
+def test_a_trial_gives_the_loss_on_a_harsh_task_relative_to_ddp(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    saved = SavedRuns(tmp_path / "results.jsonl")
+    monkeypatch.setattr(results, "train", lambda run: 2.0 if run.spec == "allreduce" else 3.0 + run.seed)
+    monkeypatch.setattr(trial, "runs_within", lambda minutes: nullcontext(saved))
+    monkeypatch.setattr(sys, "argv", ["trial", "two_bits", "--tasks", "spikes", "--seeds", "2"])
+    trial.main()
+    assert "| `spikes` | 1.75 |" in capsys.readouterr().out
+    bar = "`two_bits`: highest loss on a harsh task, relative to DDP's | at most 1.5 | 1.75 | **missed**, without 6"
+    assert bar in report.bar_table(saved)
+
+
+def test_an_efficiency_is_the_share_of_the_steps_that_ddp_needs(trained: list[Run], tmp_path: Path) -> None:
+    saved = SavedRuns(tmp_path / "results.jsonl")
+    found = {spec: efficiency(saved, POLICY, spec, seeds=2).value for spec in (*COSTS, "late_signs")}
+    assert found == pytest.approx(COSTS | {"late_signs": 0.0})
+
+
+def test_only_missing_runs_are_trained(trained: list[Run], tmp_path: Path) -> None:
+    path = tmp_path / "results.jsonl"
+    efficiency(SavedRuns(path), POLICY, "four_bits", seeds=1)
+    trained.clear()
+    efficiency(SavedRuns(path), POLICY, "four_bits", seeds=2)
+    assert {run.seed for run in trained} == {1}
+    saved = SavedRuns(path, minutes=0)
+    assert [saved_seeds(saved, task, "four_bits") for task in (POLICY, replace(POLICY, rate=1.0))] == [2, 0]
+    with pytest.raises(OutOfTimeError):
+        efficiency(saved, POLICY, "late_updates", seeds=1)
+
+
+def test_a_table_leaves_out_what_has_not_run(trained: list[Run], tmp_path: Path) -> None:
+    saved, tasks = SavedRuns(tmp_path / "results.jsonl"), [POLICY, TASKS["masked"]]
+    for task, spec in ((tasks[0], "four_bits"), (tasks[1], "four_bits"), (tasks[0], "late_updates")):
+        efficiency(saved, task, spec, seeds=1)
+    specs = {spec: spec for spec in ("four_bits", "late_updates", "bf16")}
+    lines = report.efficiency_table(saved, tasks, specs).splitlines()
+    assert lines[0] == "| task | `four_bits` | `late_updates` |"
+    assert {"| `masked` (test) | 0.80 |  |", "| **median** | **0.80** | **0.40** |"} <= set(lines)
+
+
+def test_each_bar_is_marked_as_reached_or_missed(trained: list[Run], tmp_path: Path) -> None:
+    saved = SavedRuns(tmp_path / "results.jsonl")
+    for task in ORDINARY:
+        efficiency(saved, task, "four_bits", seeds=1)
+    efficiency(saved, TASKS["text_sites"], "late_moments", seeds=1)
+    lines = report.bar_table(saved).splitlines()
+    assert "| `four_bits`: median efficiency | at least 0.97 | 0.8 | **missed** |" in lines
+    assert "| `three_bits`: lowest efficiency | at least 0.92 |  | not measured |" in lines
+    assert lines[-1].startswith("| `late_moments`") and lines[-1].endswith("**missed**, without 1 of its tasks |")
+    assert Bar(Target("a figure", 0.92, 0.92)).verdict == "reached"
+
+
+def test_the_library_ships_the_saved_efficiencies() -> None:
+    advice = "run `python -m benchmarks.convergence.export`"
+    assert measurements.by_task() == export.table_of(SavedRuns(minutes=0)), advice
+    assert {*DEFAULT, *RECOMMENDED} <= measurements.by_task().efficiencies.keys(), "run `make bench-convergence`"
+    for spec in measurements.by_task().efficiencies.keys() - {ALONE}:
+        assert export.comment(spec) in measurements.source_of(spec).text.splitlines(), advice
+
+
+def test_a_trial_refuses_test_tasks(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr(sys, "argv", ["trial", "compress=2bit", "--tasks", "small", "--minutes", "0"])
+    with pytest.raises(SystemExit):
+        trial.main()
+    assert "no spec may be tuned on the test tasks masked, " in capsys.readouterr().err
+
+
+def test_the_tuned_rates_are_the_best_ones_of_the_saved_runs() -> None:
+    saved, tuned = SavedRuns(minutes=0), [task for task in TASKS.values() if task.is_tuned]
+    assert [with_best_rate(saved, task) for task in tuned] == tuned
+
+
+def test_the_study_of_sizes_tunes_rates_and_tries_fewer_settings_on_larger_models(
+    trained: list[Run], tmp_path: Path
+) -> None:
+    points = scaling.study(SavedRuns(tmp_path / "results.jsonl"))
+    for point, size in zip(points, scaling.SIZES, strict=True):
+        assert (point.task.rate, point.diloco.inner) == (0.004, 1.0)
+        assert list(point.efficiencies.values()) == pytest.approx([0.8, 0.4, 0.5], abs=0.01)
+        assert sum("diloco" in run.spec and run.task.name == point.task.name for run in trained) == size.finalists
+
+
+@pytest.mark.slow
+def test_a_complete_study_of_sizes_has_a_table_and_a_plot(
+    trained: list[Run], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    points = scaling.study(SavedRuns(tmp_path / "results.jsonl"))
+    monkeypatch.setattr(report, "_points", lambda: points)
+    plots.save(report.draw_sizes, tmp_path / "plot.svg")
+    assert "tuned DiLoCo" in (tmp_path / "plot.svg").read_text()
+    assert f"| {points[-1].parameters:,} | {points[-1].task.steps} | 0.80 | 0.40 | 0.50 |" in report.sizes()

@@ -1,0 +1,165 @@
+"""The comparison with other libraries tunes each library fairly, and computes its times correctly."""
+
+from __future__ import annotations
+
+import json
+import math
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from matplotlib.figure import Figure
+
+from benchmarks.convergence.tasks import TASKS, Task
+from benchmarks.end_to_end.baselines import agreement, replicas, report, study, times, whole_run
+from benchmarks.end_to_end.baselines.settings import (
+    AGREEMENT,
+    LIBRARIES,
+    NETWORKS,
+    ONE_HOST,
+    OUR_OUTER_OPTIMIZER,
+    POST_LOCAL,
+    SEEDS,
+    STEPS,
+    TEST_TASK,
+    TORCHFT,
+    TRIALS,
+    TUNING_TASK,
+    Library,
+    Network,
+    Setting,
+)
+from benchmarks.support.results import Results
+from relaxc.model.profile.profile import estimated_profile
+from relaxc.predict.cost_model import LOCAL_STEPS, best
+from relaxc.predict.network import network_from_rates
+from relaxc.predict.ranking import Target, rank
+from relaxc.predict.traffic import gpt2_parameters
+from relaxc.tools.hosts.hosts import Unavailable
+
+NETWORK = NETWORKS[1]
+
+
+@pytest.fixture
+def six_seconds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give each library a computing time of 0.5 s and an exchange of 6 s."""
+    steps = {"alone": 0.5} | {study.timed_name(setting): 6.5 for library in LIBRARIES for setting in library.first}
+    rows = [{"network": each.key, "method": name, "step": step} for name, step in steps.items() for each in NETWORKS]
+    (tmp_path / "times.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    monkeypatch.setattr(study, "TIMES", Results(tmp_path / "times.jsonl"))
+
+
+class InventedStudy(study.Study):
+    """A study in which longer periods need more steps, and each task has a best factor of the learning rate."""
+
+    tuning_task, test_task = TASKS[TUNING_TASK], TASKS[TEST_TASK]
+
+    def __init__(self, rate_of_tuning: float, rate_of_test: float) -> None:
+        super().__init__(trains=False)
+        self.best_rates = {TUNING_TASK: rate_of_tuning, TEST_TASK: rate_of_test}
+        self.trained: set[tuple[str, Setting, int]] = set()
+
+    def count(self, task: Task, setting: Setting, seed: int = 0) -> float:
+        self.trained.add((task.name, setting, seed))
+        return STEPS * (1 + setting.period / 48) * (1 + abs(math.log(setting.rate / self.best_rates[task.name])))
+
+
+@pytest.mark.usefixtures("six_seconds")
+@pytest.mark.parametrize(
+    ("setting", "seconds"),
+    [
+        (Setting("post_local_sgd", 40), 0.65),
+        (Setting("fp16_hook", 8), 1.25),
+        (Setting("torchft", 20, fragments=4, overlap=0.5), 0.6),
+        (Setting("hivemind", 64, overlap=1.0), 0.5),
+        (Setting("hivemind", 1, overlap=1.0), 6.0),
+        (Setting("alone"), 0.5),
+    ],
+    ids=["period", "accumulation", "partly hidden", "hidden", "in each step, partly hidden", "alone"],
+)
+def test_the_steps_of_a_period_share_the_exchange_that_is_not_hidden(setting: Setting, seconds: float) -> None:
+    assert study.step_time(NETWORK, setting) == pytest.approx(seconds)
+
+
+@pytest.mark.usefixtures("six_seconds")
+@pytest.mark.parametrize("library", LIBRARIES, ids=lambda library: library.first[0].library)
+def test_a_library_gets_as_many_trials_as_our_specs_and_none_on_the_test_task(library: Library) -> None:
+    invented = InventedStudy(2.0, 2.0)
+    assert len(set(invented.trials(library))) == TRIALS
+    assert {task for task, _, _ in invented.trained} == {TUNING_TASK}
+
+
+def test_torchft_tries_our_outer_optimizer() -> None:
+    assert any(OUR_OUTER_OPTIMIZER.items() <= setting.changes().items() for setting in TORCHFT.first)
+
+
+@pytest.mark.usefixtures("six_seconds")
+@pytest.mark.parametrize(("rate_of_test", "rate"), [(2.8, 2.0), (1.0, 1.0)], ids=["tuned rate", "DDP's rate"])
+def test_the_best_trial_gets_its_step_count_from_the_test_task(rate_of_test: float, rate: float) -> None:
+    invented = InventedStudy(2.0, rate_of_test)
+    result = invented.of_library(POST_LOCAL, NETWORK)
+    assert result.setting == Setting("post_local_sgd", 24, rate)
+    assert result.counts == (invented.count(invented.test_task, result.setting),) * len(SEEDS)
+
+
+def test_nothing_needs_fewer_steps_than_ddp() -> None:
+    assert study.Result("late_updates", (STEPS - 30, STEPS + 10), 0.5).seconds == 0.5 * STEPS
+
+
+def test_the_time_of_a_changed_spec_is_outdated() -> None:
+    row = {"method": "two_bits", "program": study.program_hash("two_bits")}
+    assert not study.is_outdated(row) and not study.is_outdated({"method": "torchft"})
+    assert study.is_outdated(row | {"program": study.program_hash("four_bits")})
+
+
+def test_each_equivalent_agrees_with_its_library() -> None:
+    assert {row["setting"]["library"] for row in AGREEMENT.rows()} == {each.first[0].library for each in LIBRARIES}
+    for row in AGREEMENT.rows():
+        assert row["equivalent"] == pytest.approx(row["real"], rel=0.02), row["setting"]
+
+
+@pytest.mark.slow
+def test_the_chart_has_five_whole_bars_for_each_network() -> None:
+    report.speed_up(figure := Figure())
+    for axes, network in zip(figure.axes, NETWORKS, strict=True):
+        rows = (report.HOOK, ONE_HOST.name, report.rival(network), report.DEFAULT, report.NAMED)
+        widths = [bar.get_width() for bar in axes.patches]
+        assert widths == [report.speed_ups(network)[row] for row in rows]
+        assert axes.get_xlim()[0] == 0 and max(widths) < axes.get_xlim()[1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("network", NETWORKS, ids=lambda network: network.key)
+def test_the_plans_of_relaxc_are_the_plans_that_tune_ranks_first(network: Network) -> None:
+    cluster = network.cluster
+    link = network_from_rates(1e6 * cluster.mbit, latency={"200us": 200e-6, "25ms": 0.025}[cluster.delay])
+    ranking = rank(Target(estimated_profile(gpt2_parameters(), cluster.seconds, device="cuda"), link, cluster.hosts))
+    assert ranking.without_spec.spec == network.default
+    assert best([ranking.plans[each.spec] for each in LOCAL_STEPS]).spec == network.named
+
+
+@pytest.mark.slow
+def test_the_equivalents_still_have_their_saved_losses() -> None:
+    for setting in agreement.SETTINGS:
+        saved = AGREEMENT.one(setting=setting.changes())["equivalent"]
+        assert replicas.train(agreement.RUN, setting) == pytest.approx(saved, rel=0.02), setting
+
+
+@pytest.mark.slow
+def test_the_timings_run_on_emulated_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(times, "TIMED_SECONDS", 0)
+    try:
+        assert times.time_library(NETWORKS[0], Setting("post_local_sgd")).keys() == {"step", "timed"}
+        row = whole_run.check(replace(TASKS[TEST_TASK], steps=16))
+    except Unavailable as error:
+        pytest.skip(str(error))
+    assert row.keys() == {
+        "mbit",
+        "steps",
+        "computing",
+        "step",
+        "seconds",
+        "loss",
+        "processor_computing",
+        "processor_step",
+    }

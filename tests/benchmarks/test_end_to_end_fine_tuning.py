@@ -1,0 +1,109 @@
+"""examples/fine_tune.py trains under `relaxc run`, and its study measures correctly."""
+
+from __future__ import annotations
+
+import os
+import re
+import runpy
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from torchrun import GPT2, output_of, start
+
+from benchmarks.end_to_end.fine_tuning import report
+from benchmarks.end_to_end.fine_tuning.study import ALONE, DDP, DEFAULT, FP16_HOOK, METHODS, SETTING
+from benchmarks.end_to_end.fine_tuning.training import EXAMPLE, fine_tune, steps_in
+from relaxc.tools.hosts.hosts import Link, hosts_or_loopback
+
+WORDS = [f"word{number}" for number in range(23)]
+LAUNCHER = f"""
+import sys
+from ports import free_port
+from torchrun import fork_workers
+fork_workers(sys.argv[1:], 2, ["transformers.trainer", "{GPT2}"], free_port())
+"""
+
+
+def save_tiny_model(folder: Path) -> None:
+    """Save a GPT-2 with random weights, and a tokenizer that gives each of `WORDS` its position."""
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast
+
+    tokenizer = Tokenizer(models.WordLevel({word: number for number, word in enumerate(WORDS)}))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    PreTrainedTokenizerFast(tokenizer_object=tokenizer).save_pretrained(folder)
+    torch.manual_seed(0)
+    config = GPT2Config(vocab_size=len(WORDS), n_embd=32, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0)
+    GPT2LMHeadModel(config).save_pretrained(folder)
+
+
+@pytest.mark.slow
+def test_the_example_reports_the_loss_of_the_saved_model_and_gets_only_the_usual_advice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    transformers = pytest.importorskip("transformers")
+    monkeypatch.chdir(tmp_path)
+    save_tiny_model(tmp_path / "tiny")
+    Path("text.txt").write_text(" ".join(WORDS * 40))
+    script = [str(EXAMPLE), "tiny", "text.txt", "--steps=10", "--length=8", "--learning-rate=0.01"]
+    output = output_of(
+        start("-m", "relaxc", "run", "--spec=late_updates", "--", sys.executable, "-c", LAUNCHER, *script)
+    )
+    summary = re.findall(r"relaxc: (?:steps 1 to 10: late_updates|10 steps have sent )", output)
+    assert summary and output.count("relaxc: ") == 4 + len(summary) and "relaxc: attached" in output, output
+    assert "relaxed.consensus()" in output and "average_tokens_across_devices=False" in output, output
+    assert "relaxc: the buckets follow the FX graph" in output, output
+    losses = {step.number: step.loss for step in steps_in(output.splitlines()) if step.loss is not None}
+    assert list(losses) == [0, 4, 8, 10] and losses[10] < losses[0] - 0.5, output
+
+    example = runpy.run_path(str(EXAMPLE))
+    held_out = example["shuffled_sequences"](list(range(len(WORDS))) * 40, 8)[:24]
+    saved = transformers.AutoModelForCausalLM.from_pretrained("fine-tuned")
+    assert example["mean_loss"](saved, (held_out,)) == pytest.approx(losses[10], abs=1e-4)
+
+
+@pytest.mark.slow
+def test_the_example_ends_at_the_first_evaluation_after_its_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("transformers")
+    monkeypatch.chdir(tmp_path)
+    save_tiny_model(tmp_path / "tiny")
+    Path("text.txt").write_text(" ".join(WORDS * 40))
+    output = output_of(start("-c", LAUNCHER, str(EXAMPLE), "tiny", "text.txt", "--length=8", "--seconds=0"))
+    assert [step.number for step in steps_in(output.splitlines())][-1] == 4, output
+
+
+def test_only_the_docstring_of_the_example_mentions_relaxc() -> None:
+    assert "relax" not in EXAMPLE.read_text().split('"""', 2)[2]
+
+
+@pytest.mark.slow
+def test_one_host_alone_has_the_global_batch_and_the_hook_halves_the_bytes(tmp_path: Path) -> None:
+    pytest.importorskip("transformers")
+    with hosts_or_loopback(2, Link(100)) as trial:
+        if trial.link is None or len(os.sched_getaffinity(0)) < 2:
+            pytest.skip(trial.reason or "each host needs its own core")
+    save_tiny_model(model := tmp_path / "tiny")
+    (text := tmp_path / "text.txt").write_text(" ".join(WORDS * 40))
+    setting = SETTING._replace(steps=10, length=8)
+    alone, hook = (fine_tune(method, setting, str(model), text) for method in (ALONE, FP16_HOOK))
+    assert alone["last_loss"] == pytest.approx(hook["last_loss"], abs=0.005)
+    weights = (model / "model.safetensors").stat().st_size / 1e6
+    broadcast_and_steps = weights + setting.steps * weights / 2
+    assert alone["megabytes"] == 0 and hook["megabytes"] == pytest.approx(broadcast_and_steps, rel=0.2)
+
+
+def test_the_limits_of_one_host_alone_follow_from_the_times(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The default computes for 100 s, and adds 50 s. At half of the rate, its bytes take another 50 s.
+    runs = {ALONE: {"seconds": [200]}, DEFAULT: {"seconds": [150], "megabytes": 50 * SETTING.mbit / 8}}
+    monkeypatch.setattr(report, "run_of", runs.get)
+    assert (report.break_even_tokens(), report.break_even_mbit()) == (report.TOKENS / 2, SETTING.mbit / 2)
+
+
+def test_the_saved_runs_start_with_the_same_model_and_name_their_commit() -> None:
+    for run in map(report.run_of, METHODS):
+        assert run["first_loss"] == pytest.approx(report.run_of(DDP)["first_loss"], abs=1e-3)
+        assert run["commit"] and len(run["seconds"]) == SETTING.steps + 1
