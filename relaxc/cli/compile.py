@@ -10,7 +10,7 @@ from typing import Any
 from relaxc.build.kernels import CUDA_SOURCE, LOG, Targets, build_cubin, resources_in, targets_of
 from relaxc.build.plan_directory import MANIFEST
 from relaxc.cli import plan_summary, spec_commands
-from relaxc.cli.predict import load_model
+from relaxc.cli.model_options import load_model
 from relaxc.compiler import driver, pipeline
 from relaxc.model.profile.profile import Profile, describe
 from relaxc.plan.manifest import decode

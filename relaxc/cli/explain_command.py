@@ -36,12 +36,12 @@ def explain(
 
         print(find_entry(spec).as_text(), end="")
         return 0
-    from relaxc.cli import predict, spec_commands
+    from relaxc.cli import model_options, spec_commands
     from relaxc.compiler import pipeline
 
     source = spec_commands.read_spec(spec)
     program = spec_commands.check_spec(source, settings)
-    counts = [predict.count_replicas(count, shards) for count in workers] or pipeline.counts_of(program.spec)
+    counts = [model_options.count_replicas(count, shards) for count in workers] or pipeline.counts_of(program.spec)
     if all(option is None for option in (network, html, trace)) and (model is not None or sample is None):
         # The program is shown even if it can't run with one of these numbers.
         counted, errors = spec_commands.attempt(lambda: pipeline.with_worker_counts(program, counts))
@@ -58,21 +58,21 @@ def explain(
     from relaxc.predict.ranking import Target
 
     link = parse_network(network)  # mistakes are reported before the model is measured
-    clusters = [predict.replicas_on(link, count * shards, shards) for count in counts]
+    clusters = [model_options.replicas_on(link, count * shards, shards) for count in counts]
     spec_commands.show(pipeline.with_worker_counts(program, counts).warnings)
-    profile = predict.profile_of(model, sample, shards)
+    profile = model_options.profile_of(model, sample, shards)
     _print_program(program, counts, _Model(parameters_of(profile), profile.trace_failure))
     for replicas, between_replicas in clusters:
         target = Target(profile, between_replicas, replicas)
         report.explain_iteration(spec_commands.name_of(source), program, target, html, trace)
-    for note in predict.notes(profile):
+    for note in model_options.notes(profile):
         print(f"  note: {note}")
     return 0
 
 
 def _read_model(option: str, sample: str | None) -> _Model:
     """Load the model of --model, and trace it if there is a sample. Raises ModelError (RX04)."""
-    from relaxc.cli.predict import load_model
+    from relaxc.cli.model_options import load_model
     from relaxc.model.parameters import read_parameters
     from relaxc.model.profile.measure import parse_sample
     from relaxc.plan.manifest import ModelTrace

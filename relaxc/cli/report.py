@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from rich.table import Table
 
-from relaxc.cli import predict as prediction
+from relaxc.cli import model_options
 from relaxc.cli.explain import describe_transport
 from relaxc.compiler import pipeline
 from relaxc.plan.manifest import Manifest
@@ -53,12 +53,12 @@ def explain_iteration(
             timeline,
             bucket_rows(manifest, profile, forecast, timeline),
             schedule_reasons(manifest),
-            prediction.notes(profile),
+            model_options.notes(profile),
         )
         files.append((html, page(content)))
-    prediction.write(*files)
+    model_options.write(*files)
     table = Table.grid(padding=(0, 2))
-    out = prediction.console()
+    out = model_options.console()
     for row in summary(timeline):
         table.add_row(*row)
     out.print(f"\npredicted: {setting}", table, sep="\n")

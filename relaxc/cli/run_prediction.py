@@ -16,7 +16,7 @@ from pathlib import Path
 
 from relaxc.base.run_environment import PREDICT
 from relaxc.base.supervisor import exit_status, kill_command, passing_signals, supervised
-from relaxc.cli import predict as prediction
+from relaxc.cli import model_options
 from relaxc.cli.tune import print_paragraph
 from relaxc.errors import ModelError
 from relaxc.model.profile.profile import Profile, with_shards
@@ -59,7 +59,7 @@ def predict_run(
     if measured.has_one_replica:
         profile = with_shards(profile, int(shards) if shards.isdecimal() else per_machine)
         options += [] if measured.mesh_remedy else ["--shards", shards or "host"]
-    replica_network = prediction.with_machines_of(link, per_machine, profile.shards)
+    replica_network = model_options.with_machines_of(link, per_machine, profile.shards)
     ranking = rank(Target(profile, replica_network, hosts * replica_network.per_machine)).repeated(measured.exchanges)
     verdict = Verdict(ranking, measured, tuple(options))
     print("\n")  # The script's last line may be unfinished, as with a progress bar.

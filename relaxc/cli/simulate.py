@@ -93,7 +93,7 @@ def _workers(options: SimulateOptions, program: CheckedProgram) -> int:
 
 
 def _network(text: str, workers: int) -> Network:
-    from relaxc.cli.predict import replicas_on
+    from relaxc.cli.model_options import replicas_on
     from relaxc.predict.network_text import parse_network
 
     _, network = replicas_on(parse_network(text), workers)

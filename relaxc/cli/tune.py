@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from rich.table import Table
 
 from relaxc.base.units import format_bytes, format_seconds
-from relaxc.cli import predict as prediction
+from relaxc.cli import model_options
 from relaxc.compiler.syntax.diagnostics import join_words
 from relaxc.errors import UsageError
 from relaxc.model.profile.profile import Profile, estimated_profile, with_shards
@@ -36,14 +36,14 @@ def tune(
         raise UsageError("tune predicts for a model: give --model, and either --sample or --computation")
     if network is None or workers is None or workers < 2:
         raise UsageError('tune compares plans for several workers: give --network "1Gbps, 200us" and --workers 4')
-    replicas, link = prediction.replicas_on(parse_network(network), workers, shards)
+    replicas, link = model_options.replicas_on(parse_network(network), workers, shards)
     if replicas < 2:
         raise UsageError(f"tune compares plans for several replicas: give --workers {2 * shards} for 2 replicas")
     if sample is None:
         profile = _on_a_gpu(model, computation or 0.0, shards)
     else:
-        profile = prediction.profile_of(model, sample, shards)
-        for note in prediction.notes(profile):
+        profile = model_options.profile_of(model, sample, shards)
+        for note in model_options.notes(profile):
             print(f"note: {note}")
     target = Target(profile, link, replicas)
     _print_ranking(rank(target), target.hosts)
@@ -100,7 +100,7 @@ def _on_a_gpu(model: str, seconds: float, shards: int) -> Profile:
 
     if not 0 < seconds < float("inf"):
         raise UsageError("--computation takes seconds above 0")
-    parameters = read_parameters(prediction.load_model(model), needs_data=False).parameters
+    parameters = read_parameters(model_options.load_model(model), needs_data=False).parameters
     return with_shards(estimated_profile(parameters, seconds, "cuda"), shards)
 
 
@@ -115,7 +115,7 @@ def _print_table(ranking: Ranking) -> None:
     for plan in (*ranking.plans.values(), ranking.alone):
         if plan.efficiency is not None:
             table.add_row("->" if plan is ranking.without_spec else "", _name(plan), *_figures(plan, ranking))
-    prediction.console().print(table, "")
+    model_options.console().print(table, "")
 
 
 def _figures(plan: Prediction, ranking: Ranking) -> list[str]:

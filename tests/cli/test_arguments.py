@@ -39,7 +39,7 @@ USES_OF_A_SPEC = [
 @pytest.fixture(autouse=True)
 def in_a_folder_with_a_measured_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     profile = replace(profile_of([1000, 100_000], forward=0.05, backward=0.05, ready=[0.05, 0.05]), estimated=False)
-    monkeypatch.setattr("relaxc.cli.predict.profile_of", lambda *options: profile)
+    monkeypatch.setattr("relaxc.cli.model_options.profile_of", lambda *options: profile)
     invent(monkeypatch)
     monkeypatch.chdir(tmp_path)
 

@@ -13,7 +13,7 @@ import pytest
 from invented_efficiencies import FOUR_BITS, invent
 from sample_plans import profile_of
 
-from relaxc.cli import main, predict
+from relaxc.cli import main, model_options
 from relaxc.tools.page import LEFT, WIDTH
 
 FAMILIES = {
@@ -64,7 +64,7 @@ Explain = Callable[..., Page]
 def explain(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Explain:
     """Writes the page of a spec. The model has fixed times, since measured times vary."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(predict, "profile_of", lambda *_: PROFILE)
+    monkeypatch.setattr(model_options, "profile_of", lambda *_: PROFILE)
     invent(monkeypatch, alone=(0.01,))
 
     def page(spec: str, network: str, workers: int = 4) -> Page:

@@ -19,7 +19,7 @@ Tune = Callable[..., str]
 def tune(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Tune:
     """Runs the command for a model whose iteration takes about 0.1 s, and returns the output."""
     profile = profile_of([1000, 100_000], forward=0.05, backward=0.05, ready=[0.05, 0.05])
-    monkeypatch.setattr("relaxc.cli.predict.profile_of", lambda *options: replace(profile, estimated=False))
+    monkeypatch.setattr("relaxc.cli.model_options.profile_of", lambda *options: replace(profile, estimated=False))
     invent(monkeypatch)
 
     def run(*options: str, workers: int = 4) -> str:
@@ -79,6 +79,6 @@ def test_an_efficiency_that_was_measured_only_with_fewer_workers_is_marked(tune:
 def test_the_bytes_of_a_bf16_model(tune: Tune, monkeypatch: pytest.MonkeyPatch) -> None:
     profile = profile_of([512 * 200], forward=0.05, backward=0.05)
     in_bf16 = replace(profile, parameters=tuple(replace(p, dtype="bf16") for p in profile.parameters))
-    monkeypatch.setattr("relaxc.cli.predict.profile_of", lambda *options: in_bf16)
+    monkeypatch.setattr("relaxc.cli.model_options.profile_of", lambda *options: in_bf16)
     rows = rows_of(tune("--network", "20Mbps, 1ms"))
     assert rows["four_bits"][3] == "24.8 %", "about 4 of 16 bits"
