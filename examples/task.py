@@ -43,9 +43,9 @@ def accuracy(model: nn.Module, data: TensorDataset) -> float:
     model.eval()
     with torch.no_grad():
         images, labels = data[:]
-        share = (model(images).argmax(1) == labels).float().mean()
+        fraction = (model(images).argmax(1) == labels).float().mean()
     model.train()
-    return float(share)
+    return float(fraction)
 
 
 def report(model: nn.Module, data: TensorDataset) -> None:

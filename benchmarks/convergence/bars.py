@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
 
-from benchmarks.convergence.efficiency import added_memory, saved_efficiencies, share_of_bytes
+from benchmarks.convergence.efficiency import added_memory, fraction_of_bytes, saved_efficiencies
 from benchmarks.convergence.loss_ratios import saved_loss_ratios
 from benchmarks.convergence.problems.pretrained import PretrainedLanguage
 from benchmarks.convergence.results import SavedRuns
@@ -81,7 +81,7 @@ def bars(saved: SavedRuns) -> Iterator[Bar]:
 
 
 def _bytes_at_most(percent: float, spec: str) -> Bar:
-    measured = round(100 * share_of_bytes(spec), 2)
+    measured = round(100 * fraction_of_bytes(spec), 2)
     return Bar(Target(f"`{spec}`: percent of DDP's bytes for GPT-2", percent, measured, at_most=True))
 
 

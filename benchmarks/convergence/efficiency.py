@@ -74,8 +74,8 @@ def saved_efficiencies(saved: SavedRuns, spec: str) -> dict[str, float]:
 
 
 @cache
-def share_of_bytes(spec: str) -> float:
-    """Return the bytes that a spec sends for GPT-2's parameters, as a share of DDP's bytes."""
+def fraction_of_bytes(spec: str) -> float:
+    """Return the bytes that a spec sends for GPT-2's parameters, as a fraction of DDP's bytes."""
     if spec == ALONE:
         return 0.0
     parameters = gpt2_parameters()

@@ -8,7 +8,13 @@ from matplotlib.figure import Figure
 
 from benchmarks.convergence import agreement, scaling
 from benchmarks.convergence.bars import bars
-from benchmarks.convergence.efficiency import added_memory, efficiency, saved_efficiencies, saved_seeds, share_of_bytes
+from benchmarks.convergence.efficiency import (
+    added_memory,
+    efficiency,
+    fraction_of_bytes,
+    saved_efficiencies,
+    saved_seeds,
+)
 from benchmarks.convergence.loss_ratios import compared_seeds, loss_ratio, saved_loss_ratios
 from benchmarks.convergence.results import OutOfTimeError, SavedRuns
 from benchmarks.convergence.specs import DEFAULT, ONLY_ON_HARSH_TASKS, RECOMMENDED, SPECS
@@ -41,12 +47,12 @@ def cost() -> str:
     saved = _saved()
     harsh = [loss_ratio(saved, task, coarsest, compared_seeds(saved, task, coarsest)) for task in HARSH]
     return (
-        f"For GPT-2, the default sends as little as {100 * share_of_bytes(coarsest):.2g} % of DDP's bytes. This gain "
-        "halves with gradients in 16 bits.\nOn [our mostly small tasks](benchmarks/convergence/RESULTS.md) "
+        f"For GPT-2, the default sends as little as {100 * fraction_of_bytes(coarsest):.2g} % of DDP's bytes. This "
+        "gain halves with gradients in 16 bits.\nOn [our mostly small tasks](benchmarks/convergence/RESULTS.md) "
         f"([results](benchmarks/convergence/results.jsonl)) with {WORKERS} workers, the same loss takes a median of "
         f"{further_steps(coarsest)}.\n[Your model may fare worse](docs/reference/limits.md#quantized-gradients): our "
         f"stress tests end at a median of {median(harsh):.2f} times DDP's loss, and one at {max(harsh):.1f} times.\n"
-        f"[`--spec {named}`](docs/how-to/choose-a-spec.md) sends {100 * share_of_bytes(named):.2g} %, and takes "
+        f"[`--spec {named}`](docs/how-to/choose-a-spec.md) sends {100 * fraction_of_bytes(named):.2g} %, and takes "
         f"{further_steps(named)}."
     )
 
@@ -60,7 +66,7 @@ def plans() -> str:
 
     def figures(spec: str) -> list[object]:
         efficiencies = [measured(spec, by_site) or "not measured" for by_site in (False, True)]
-        return [f"{100 * share_of_bytes(spec):.2g} %", *efficiencies]
+        return [f"{100 * fraction_of_bytes(spec):.2g} %", *efficiencies]
 
     header = [
         "plan",
@@ -71,7 +77,9 @@ def plans() -> str:
         "memory²",
     ]
     rows = [row(spec, change) for spec, change in (DEFAULT | RECOMMENDED).items()]
-    of_share = max(bytes_per_parameter(manifest_of(s), gpt2_parameters(), WORKERS, GPUS_OF_A_HOST)[-1] for s in DEFAULT)
+    per_slice = max(
+        bytes_per_parameter(manifest_of(s), gpt2_parameters(), WORKERS, GPUS_OF_A_HOST)[-1] for s in DEFAULT
+    )
     rows.append(["one host alone", "one worker trains on its own batches, without the others", *figures(ALONE), ""])
     return f"""{table(header, rows)}
 
@@ -81,7 +89,7 @@ which each worker steps with its own gradient.
 
 ² The bytes per parameter that the plan adds on a GPU, on top of the 4 bytes of DDP's buckets.
 Weights, gradients and AdamW take 16.
-With {GPUS_OF_A_HOST} GPUs in each machine, a default plan adds {of_share:.1f}."""
+With {GPUS_OF_A_HOST} GPUs in each machine, a default plan adds {per_slice:.1f}."""
 
 
 def low_rank() -> str:
@@ -94,7 +102,7 @@ def low_rank() -> str:
         small = [found[task.name] for task in SMALL if task.name in found]
         harsh = saved_loss_ratios(saved, spec).values()
         return [
-            f"{100 * share_of_bytes(spec):.1f} %",
+            f"{100 * fraction_of_bytes(spec):.1f} %",
             *(f"{found[task.name]:.2f}" if task.name in found else "" for task in REAL),
             f"{median(small):.2f} ({min(small):.2f} to {max(small):.2f})" if small else "",
             f"{min(harsh):.2f} to {max(harsh):.2f}" if harsh else "",
@@ -149,7 +157,7 @@ def _column(saved: SavedRuns, tasks: Sequence[Task], spec: str) -> list[str]:
         f"**{median(values):.2f}**",
         f"**{min(values):.2f} to {max(values):.2f}**",
         _range(seeds.values()),
-        f"{100 * share_of_bytes(spec):.1f} %",
+        f"{100 * fraction_of_bytes(spec):.1f} %",
     ]
 
 

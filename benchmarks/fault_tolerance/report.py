@@ -45,7 +45,7 @@ def violations() -> int:
     return sum(len(row["violations"]) for row in CHAOS.rows())
 
 
-def share_of_steps(hour: Row) -> float:
+def fraction_of_steps(hour: Row) -> float:
     with_faults, *without = hour["iterations"]
     return with_faults / mean(without)
 
@@ -58,7 +58,7 @@ def chaos() -> str:
         f"- {len(cases)} short runs, which cover each family of specs and a sharded model, had {fault_count(cases)} "
         f"faults of {len(kinds)} kinds. A run of `{hour['spec']}` had {fault_count([hour])} more in an hour. "
         f"The checks found {violations() or 'no'} violations.\n"
-        f"- In the hour, the run made {100 * share_of_steps(hour):.1f} % of the steps of runs without faults. Its "
+        f"- In the hour, the run made {100 * fraction_of_steps(hour):.1f} % of the steps of runs without faults. Its "
         f"held-out loss was {loss:.5f}, and theirs {min(quiet):.5f} to {max(quiet):.5f}.\n"
         f"- The median time between two steps was {pauses}."
     )

@@ -16,7 +16,7 @@ from relaxc.predict.traffic import gpt2_parameters
 from relaxc.worker.exchange.kernel_calls import BoundBucket
 from relaxc.worker.execution import executor
 
-FORWARD_SHARE = 1 / 3
+FORWARD_FRACTION = 1 / 3
 QUEUE_SECONDS = 0.002
 """The host may be this far behind without stalling the accelerator. So a sleep that ends late doesn't add time."""
 DUMMY_ELEMENTS = 10**11
@@ -29,32 +29,32 @@ class Accelerator:
     def __init__(self, seconds: float) -> None:
         self.seconds, self._busy_until = seconds, 0.0
 
-    def compute(self, share: float) -> None:
-        """Sleep for a share of the step. Short sleeps are joined, since each one costs processor time."""
+    def compute(self, fraction: float) -> None:
+        """Sleep for a fraction of the step. Short sleeps are joined, since each one costs processor time."""
         now = time.monotonic()
-        self._busy_until = max(self._busy_until, now - QUEUE_SECONDS) + share * self.seconds
+        self._busy_until = max(self._busy_until, now - QUEUE_SECONDS) + fraction * self.seconds
         if self._busy_until - now > QUEUE_SECONDS / 2:
             time.sleep(self._busy_until - now)
 
 
 class Layer(nn.Module):
-    """Parameters that are read together. `share` is the part of each pass that they take.
+    """Parameters that are read together. `fraction` is the part of each pass that they take.
 
     The gradients are fixed random numbers. For torch.export the layer is one operator. A trace estimates the time of an
-    operator from the bytes of its inputs, so the operator gets a dummy input whose size is proportional to `share`.
+    operator from the bytes of its inputs, so the operator gets a dummy input whose size is proportional to `fraction`.
     """
 
-    def __init__(self, shapes: Iterable[Sequence[int]], share: float, accelerator: Accelerator) -> None:
+    def __init__(self, shapes: Iterable[Sequence[int]], fraction: float, accelerator: Accelerator) -> None:
         super().__init__()
         for number, shape in enumerate(shapes):
             self.register_parameter(f"weight{number or ''}", nn.Parameter(torch.randn(shape)))
         self.gradients = [torch.randn_like(weight) for weight in self.parameters()]
-        self.share, self.accelerator, self.number = share, accelerator, len(_LAYERS)
+        self.fraction, self.accelerator, self.number = fraction, accelerator, len(_LAYERS)
         _LAYERS.append(self)
 
     def forward(self, loss: Tensor) -> Tensor:
         if torch.compiler.is_compiling():
-            dummy = loss.detach().expand(int(self.share * DUMMY_ELEMENTS))
+            dummy = loss.detach().expand(int(self.fraction * DUMMY_ELEMENTS))
             return _operator(loss, list(self.parameters()), self.number, dummy)
         return _Passes.apply(self, loss, *self._parameters.values())
 
@@ -73,7 +73,7 @@ class _Passes(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, layer: Layer, loss: Tensor, *_weights: Tensor) -> Tensor:
         ctx.number = layer.number
-        layer.accelerator.compute(layer.share * FORWARD_SHARE)
+        layer.accelerator.compute(layer.fraction * FORWARD_FRACTION)
         return loss.clone()
 
     @staticmethod
@@ -87,13 +87,13 @@ _LAYERS: list[Layer] = []
 
 def _forward(loss: Tensor, weights: list[Tensor], number: int, dummy: Tensor) -> Tensor:
     layer = _LAYERS[number]
-    layer.accelerator.compute(layer.share * FORWARD_SHARE)
+    layer.accelerator.compute(layer.fraction * FORWARD_FRACTION)
     return loss.clone()
 
 
 def _backward(ctx: Any, of_loss: Tensor) -> tuple[Tensor, list[Tensor], None, None]:
     layer = _LAYERS[ctx.number]
-    layer.accelerator.compute(layer.share * (1 - FORWARD_SHARE))
+    layer.accelerator.compute(layer.fraction * (1 - FORWARD_FRACTION))
     return of_loss, [gradient.detach() for gradient in layer.gradients], None, None
 
 

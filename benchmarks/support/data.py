@@ -40,7 +40,7 @@ def read(path: Path, size: int = -1) -> bytes:
 
 @cache
 def text() -> Data:
-    """Sequences of characters, sorted by their share of lowercase letters: from etymologies and sources to prose."""
+    """Sequences of characters, sorted by their fraction of lowercase letters: from etymologies and sources to prose."""
     entries = re.sub(rb"\[1913 Webster\]|\\[^\\\n]*\\", b"", read(DICTIONARY, 16_000_000)[100_000:])
     characters = bytearray(b" ".join(entries.split())[: SEQUENCES * (CONTEXT + 1)])
     rows = torch.frombuffer(characters, dtype=torch.uint8).view(SEQUENCES, -1).clamp(max=VOCABULARY - 1).long()

@@ -48,9 +48,9 @@ def _draw_iteration(axes: Axes, spans: list[Activity]) -> None:
     draw_box(axes, 0, MS * step.start, MS * step.end, BASELINE, "step")
     if step.start - backward_end > FORWARD / 2:
         axes.text(MS * (backward_end + step.start) / 2, 0, "waits", ha="center", va="center_baseline", size=8)
-    share = (backward_end - FORWARD) / LAYERS
+    fraction = (backward_end - FORWARD) / LAYERS
     for bucket, colour in enumerate(BUCKET_COLOURS):
-        start = FORWARD + bucket * share
-        draw_box(axes, 0, MS * start, MS * (start + share), colour, f"back {bucket + 1}")
+        start = FORWARD + bucket * fraction
+        draw_box(axes, 0, MS * start, MS * (start + fraction), colour, f"back {bucket + 1}")
         sent = joined((span for span in spans if span.lane in NETWORK_LANES and span.bucket == bucket), BACKWARD)
         draw_box(axes, 1, MS * sent[0][0], MS * sent[-1][1], colour, str(bucket + 1))

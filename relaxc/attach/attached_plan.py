@@ -180,9 +180,9 @@ class AttachedPlan:
             All values are numbers, except `worst_parameter`.
 
             - `iterations`, `seconds`, `bytes_sent`: the totals of the interval.
-            - `wait_share`: the share of the time in which the loop waited for exchanges.
+            - `wait_share`: the fraction of the time in which the loop waited for exchanges.
             - `host_bytes`: on several hosts, the bytes that have left this host, from all its processes.
-            - `bytes_share`: `host_bytes`, or else `bytes_sent`, as a share of the bytes that DDP would have sent.
+            - `bytes_share`: `host_bytes`, or else `bytes_sent`, as a fraction of the bytes that DDP would have sent.
             - `compression_error`: the norm of the error of an encoding, relative to the norm of the encoded values.
               `worst_compression_error` is the largest value of one parameter, which `worst_parameter` names.
             - `drift`: the distance of the replicas from their average, relative to the norm of the weights.

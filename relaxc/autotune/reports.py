@@ -38,8 +38,8 @@ ROUND_TRIPS, POLLING_SECONDS = 4, 0.01
 Two round trips would suffice if all processes sent at the same time, and polled at the right moment."""
 MOST_STEPS = 8
 """A report is read after at most this many steps, since the steps may have become much slower."""
-NEGLIGIBLE_SHARE = 0.01
-"""If a round takes less than this share of a step, a run that searches for a plan waits for the round at once."""
+NEGLIGIBLE_FRACTION = 0.01
+"""If a round takes less than this fraction of a step, a run that searches for a plan waits for the round at once."""
 
 
 class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -96,7 +96,9 @@ def steps_until_report(report: StepReport, times: TypicalStep, is_preparing: boo
 def steps_until_read(last: StepReport, is_preparing: bool) -> int:
     """Return the steps from sending a report until reading the merged report, which should have arrived by then."""
     on_idle_link = 2 * ROUND_TRIPS * last.latency + POLLING_SECONDS
-    if (times := typical_step(last.samples)) is None or (is_preparing and on_idle_link < NEGLIGIBLE_SHARE * times.step):
+    if (times := typical_step(last.samples)) is None or (
+        is_preparing and on_idle_link < NEGLIGIBLE_FRACTION * times.step
+    ):
         return 0
     steps = max(on_idle_link, last.round_seconds) / times.step  # The reports may queue behind the gradients.
     return math.ceil(min(steps, MOST_STEPS))

@@ -19,14 +19,14 @@ MAX_LATENCY = 10.0
 MAX_WORKERS = 2**20
 
 ROUNDS_UP = 0.9995
-"""A value of at least this share of the next unit is shown in that unit: 999.6 Mbit/s is 1 Gbit/s."""
+"""A value of at least this fraction of the next unit is shown in that unit: 999.6 Mbit/s is 1 Gbit/s."""
 
 LARGEST_LOSS = 0.5
-"""The largest share of lost packets that a network may have. With more, connections break."""
+"""The largest fraction of lost packets that a network may have. With more, connections break."""
 
 RATE_WANTED = "a rate such as 100Mbps, 10 Gbit/s or 1.25GB/s"
 LATENCY_WANTED = "a time such as 50us or 0.2ms"
-LOSS_WANTED = "a share of lost packets such as 0.02%"
+LOSS_WANTED = "a fraction of lost packets such as 0.02%"
 
 
 def measure(text: str) -> tuple[float, str] | None:
@@ -64,9 +64,9 @@ def wrong_latency(time: float) -> str | None:
     return "longer than 10 s" if time > MAX_LATENCY else None
 
 
-def wrong_loss(share: float) -> str | None:
-    """Why a link can't lose this share of its packets. None if it can."""
-    return None if 0 <= share <= LARGEST_LOSS else "not between 0 and 50 %"
+def wrong_loss(fraction: float) -> str | None:
+    """Why a link can't lose this fraction of its packets. None if it can."""
+    return None if 0 <= fraction <= LARGEST_LOSS else "not between 0 and 50 %"
 
 
 def format_rate(bits: float) -> str:

@@ -121,11 +121,11 @@ def _print_table(ranking: Ranking) -> None:
 def _figures(plan: Prediction, ranking: Ranking) -> list[str]:
     time = f"{ranking.time_ratio(plan):.3f}"
     efficiency = f"~{plan.efficiency}" if plan.is_extrapolated else str(plan.efficiency)
-    return [time, format_seconds(plan.step), efficiency, f"{100 * plan.share:.3g} %", format_bytes(plan.memory)]
+    return [time, format_seconds(plan.step), efficiency, f"{100 * plan.fraction:.3g} %", format_bytes(plan.memory)]
 
 
 def _legend(ranking: Ranking) -> Iterator[str]:
-    yield "The time to a loss and the bytes are shares of DDP's. The time is the step divided by the median efficiency."
+    yield "The time to a loss and the bytes are relative to DDP. The time is the step divided by the median efficiency."
     yield "The arrow marks the plan that a run without a spec would probably take."
     yield "Each efficiency is the median of the tasks of relaxc's benchmark, followed by their range."
     if any(plan.is_extrapolated for plan in (*ranking.plans.values(), ranking.alone)):

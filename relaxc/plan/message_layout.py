@@ -65,7 +65,7 @@ class WireType:
     bits: int = 0
     """1 to 8 for uint and int."""
     part: float = 0.0
-    """For top: the share of the elements that it keeps. A value of 1 or more is the number of these elements."""
+    """For top: the fraction of the elements that it keeps. A value of 1 or more is the number of these elements."""
     values: CodecFormat | None = field(default=None, repr=False)
     """For top: the codec of the values; None for the type of the arithmetic."""
     rate: float = field(default=0.0, repr=False)

@@ -10,18 +10,18 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple, Protocol, TypeVar
 
-from relaxc.model.profile.profile import BACKWARD_SHARE
+from relaxc.model.profile.profile import BACKWARD_FRACTION
 from relaxc.plan.parameters import Parameter
 from relaxc.predict.efficiency import measured
 
 TOLERANCE = 0.03
-"""Two times that differ by at most this share count as equal."""
+"""Two times that differ by at most this fraction count as equal."""
 NOTABLE_FACTOR = 1.15
 """A run tries a plan only if it is predicted to be this many times as fast. A smaller ratio may be noise."""
 MUCH_FASTER = 1.25
 """Local steps are suggested if they reach a loss this many times as fast as the best other plan."""
-LAST_BYTES_SHARE = 1 / 3
-"""The smallest share of an exchange that can't overlap with the backward pass, since its gradients come last."""
+LAST_BYTES_FRACTION = 1 / 3
+"""The smallest fraction of an exchange that can't overlap with the backward pass, since its gradients come last."""
 LATENCIES = 2
 """The one-way latencies that an exchange takes after its last gradient: one to reduce it, and one to gather it."""
 FASTEST_LINK = 400e9
@@ -133,24 +133,24 @@ class Workload:
         if candidate is not None and candidate.has_local_steps:
             step = max(self.computing + kernels, transfer + latency)
             return Estimate(candidate, sent, step, efficiency_of(candidate))
-        waiting = max(transfer - self._overlap, self._share_after_backward(candidate) * transfer) + latency
+        waiting = max(transfer - self._overlap, self._fraction_after_backward(candidate) * transfer) + latency
         return Estimate(candidate, sent, self.computing + kernels + waiting, efficiency_of(candidate))
 
     def with_measured_wait(self, candidate: Candidate | None, waiting: float) -> Workload:
         """Return this workload with the rate at which a step with `candidate` waits for `waiting` seconds."""
         sent, for_bytes = self.exchange_bytes(candidate), waiting - LATENCIES * self.latency
-        transfer = min(for_bytes + self._overlap, for_bytes / self._share_after_backward(candidate))
+        transfer = min(for_bytes + self._overlap, for_bytes / self._fraction_after_backward(candidate))
         return replace(self, rate=min(8 * sent / transfer, FASTEST_LINK) if min(transfer, sent) > 0 else FASTEST_LINK)
 
-    def _share_after_backward(self, candidate: Candidate | None) -> float:
+    def _fraction_after_backward(self, candidate: Candidate | None) -> float:
         """Return the fraction of the bytes that are sent after the backward pass. Embeddings are ready last."""
         sizes = [(each.bytes if candidate is None else candidate.bytes_of(each), each) for each in self.parameters]
         of_embeddings = sum(size for size, parameter in sizes if "embedding" in parameter.roles)
-        return max(LAST_BYTES_SHARE, of_embeddings / max(sum(size for size, _ in sizes), 1))
+        return max(LAST_BYTES_FRACTION, of_embeddings / max(sum(size for size, _ in sizes), 1))
 
     @property
     def _overlap(self) -> float:
-        return BACKWARD_SHARE * self.computing if self.overlap is None else self.overlap
+        return BACKWARD_FRACTION * self.computing if self.overlap is None else self.overlap
 
 
 def added_kernel_seconds(has_gpu_kernels: bool, running: Candidate | None) -> float:

@@ -67,7 +67,7 @@ class Measurement:
     """The emulated link, such as "20Mbps, 25ms". It is empty for loopback."""
     efficiency: float
     bytes: float
-    """The bytes that were sent, as a share of DistributedDataParallel's."""
+    """The bytes that were sent, as a fraction of DistributedDataParallel's."""
     seed: int = 0
     rate_factor: float = 1.0
     """The learning rate, as a multiple of the task's rate."""

@@ -53,7 +53,7 @@ class Network:
     inner: LinearCost | None = None
     """A message within a node. If it is None, such a message costs the same as `link`."""
     loss: float = 0.0
-    """The share of the packets between nodes that is lost."""
+    """The fraction of the packets between nodes that is lost."""
     offload: LinearCost | None = None
     """A copy between a worker's device and its host, in one direction. None unless the workers offload."""
 
@@ -112,7 +112,7 @@ def all_reduce_cost(network: Network, workers: int) -> LinearCost:
 
 
 def ring_utilization(network: Network, workers: int) -> float:
-    """The share of the bandwidth that an all-reduce can use with RING_WINDOW bytes in a round trip."""
+    """The fraction of the bandwidth that an all-reduce can use with RING_WINDOW bytes in a round trip."""
     round_trip, each = _slowest_of_ring(network, workers)
     return min(each * RING_WINDOW / round_trip, 1.0) if round_trip else 1.0
 

@@ -31,8 +31,8 @@ def parse_network(text: str) -> Network:
     """Read a network from text. Raises ModelError (RX0440) where the text is wrong.
 
     In "10Gbps, 50us, 0.02%, inner=100Gbps, per_machine=4" only the bandwidth is required. The second value is the
-    latency, the third one the share of lost packets. `inner` is the bandwidth within a node. For workers that offload,
-    `offload=12GB/s` is the rate of copies between a device and its host.
+    latency, the third one the fraction of lost packets. `inner` is the bandwidth within a node. For workers that
+    offload, `offload=12GB/s` is the rate of copies between a device and its host.
     """
     values = parse_measures(text)
     return network_from_rates(
@@ -46,7 +46,7 @@ def parse_network(text: str) -> Network:
 
 
 def parse_measures(text: str) -> dict[str, float]:
-    """The values in the text of a network, by their names in KEYS: bits per second, seconds, shares and counts.
+    """The values in the text of a network, by their names in KEYS: bits per second, seconds, fractions and counts.
 
     Raises ModelError RX0440.
     """
@@ -79,7 +79,7 @@ def _parse_part(part: str, text: str) -> tuple[str, float]:
 
 
 def _parse_measure(value: str, text: str) -> tuple[str, float]:
-    """Parse a rate as ("bandwidth", bits per second), a time as ("latency", seconds) or a share as ("loss", share)."""
+    """Parse a rate as ("bandwidth", bits per second), a time as ("latency", seconds), or ("loss", fraction)."""
     number, unit = measure(value) or (0.0, "")
     if (bits := rate(number, unit)) is not None:
         kind, amount, problem, wanted = "bandwidth", bits, wrong_rate(bits), RATE_WANTED

@@ -59,8 +59,8 @@ class Prediction:
     """The seconds of a step, on average."""
     bytes: float
     """The bytes that leave a host in a step, on average. On a single host, the bytes that leave a process."""
-    share: float
-    """`bytes` as a share of DDP's bytes."""
+    fraction: float
+    """`bytes` as a fraction of DDP's bytes."""
     memory: int
     """The bytes that each process needs beside the model, its gradients and its optimizer."""
     workers: int
@@ -118,7 +118,7 @@ class Ranking:
         return self.alone.time_to_loss * (1 + TOLERANCE) < self.best.time_to_loss
 
     def time_ratio(self, plan: Prediction) -> float:
-        """Return the time to a loss of a plan as a share of DDP's time."""
+        """Return the time to a loss of a plan as a fraction of DDP's time."""
         return plan.time_to_loss / self.ddp.time_to_loss
 
     def repeated(self, exchanges: float) -> Ranking:
@@ -158,12 +158,12 @@ def predict_plan(spec: str, manifest: Manifest, target: Target) -> Prediction:
     forecast, parameters = _forecast(manifest, target), parameters_of(target.profile)
     step = forecast.seconds(target.network, processor_of(target.profile, target.network, target.cores))
     sent, workers = _sent_bytes(forecast, target), forecast.schedule.workers
-    share = sent / (target.profile.shards * ddp_bytes(parameters, target.workers) or 1)
+    fraction = sent / (target.profile.shards * ddp_bytes(parameters, target.workers) or 1)
     memory = planned_memory(
         manifest, parameters, target.workers, target.network.per_machine, target.profile.shards
     ).total
     efficiency = None if manifest.has_asynchronous_exchanges else efficiency_of(spec, workers)
-    return Prediction(spec, step, sent, share, memory, workers, efficiency)
+    return Prediction(spec, step, sent, fraction, memory, workers, efficiency)
 
 
 def _forecast(manifest: Manifest, target: Target) -> Forecast:

@@ -106,17 +106,17 @@ def _row(timeline: Timeline, lane: str, width: int) -> str:
     return "".join(SHADES[_shade(busy(spans, lane) / column if spans else 0.0)] for spans in columns)
 
 
-def _shade(share: float) -> int:
+def _shade(fraction: float) -> int:
     """The index of the shade. Only an idle column is blank."""
-    return 0 if share <= 0 else max(1, min(len(SHADES) - 1, round(share * (len(SHADES) - 1))))
+    return 0 if fraction <= 0 else max(1, min(len(SHADES) - 1, round(fraction * (len(SHADES) - 1))))
 
 
 def summary(timeline: Timeline) -> Iterator[tuple[str, str]]:
     """Yield the rows of a table: names and times."""
     yield "iteration", format_seconds(timeline.iteration)
     yield "without an exchange", format_seconds(timeline.alone)
-    share = timeline.exposed / (timeline.iteration or 1)
-    yield "exposed", f"{format_seconds(timeline.exposed)} ({share:.0%} of the iteration)"
+    fraction = timeline.exposed / (timeline.iteration or 1)
+    yield "exposed", f"{format_seconds(timeline.exposed)} ({fraction:.0%} of the iteration)"
     for lane in LANES:
         yield lane if lane == "latency" else f"{lane} busy", format_seconds(busy(timeline.spans, lane))
     yield "bound by", timeline.bound

@@ -82,8 +82,8 @@ class Sent:
     """None for uncompressed values in an all-reduce."""
     coded: bool
     """Whether the program encodes the value itself, with `encode`."""
-    share: float | None
-    """The share of iterations in which the exchange runs. None if the share is only known at run time."""
+    fraction: float | None
+    """The fraction of iterations in which the exchange runs. None if the fraction is only known at run time."""
     is_scalar: bool = False
     """Whether it sends one scalar for each parameter."""
     extent: Extent = WHOLE
@@ -100,9 +100,11 @@ def sent_in(body: Body, phase_block: str) -> tuple[Sent, ...]:
     asynchronous = async_blocks_of(body.statements).exchanges
 
     def completed(sent: Sent) -> Sent:
-        share = None if sent.exchange.encoding_id in asynchronous else sent.share
+        fraction = None if sent.exchange.encoding_id in asynchronous else sent.fraction
         type_ = type_of(sent.exchange, types)
-        return replace(sent, share=share, is_scalar=type_.shape is Shape.PARAMETER_SCALAR, extent=type_.extent or WHOLE)
+        return replace(
+            sent, fraction=fraction, is_scalar=type_.shape is Shape.PARAMETER_SCALAR, extent=type_.extent or WHOLE
+        )
 
     return tuple(map(completed, _sent(body.statements, _lets(body), 1.0, phase_block)))
 
@@ -112,7 +114,7 @@ def _lets(body: Body) -> dict[str, Let]:
 
 
 def _sent(
-    statements: tuple[Statement, ...], lets: dict[str, Let], share: float | None, phase_block: str | None
+    statements: tuple[Statement, ...], lets: dict[str, Let], fraction: float | None, phase_block: str | None
 ) -> Iterator[Sent]:
     """Yield the exchanges in these statements. If `phase_block` is None, all `phase` blocks are included."""
     for statement in statements:
@@ -122,15 +124,15 @@ def _sent(
                     if isinstance(e, Exchange):
                         encoding = _encoding(e, lets)
                         codec = e.codec if encoding is None else encoding.codec
-                        yield Sent(e, codec, encoding is not None, share)
-            case Every(body=inner, period=Constant(value=period)) if share is not None:
-                yield from _sent(inner, lets, share / period, None)
+                        yield Sent(e, codec, encoding is not None, fraction)
+            case Every(body=inner, period=Constant(value=period)) if fraction is not None:
+                yield from _sent(inner, lets, fraction / period, None)
             case Every(body=inner):
                 yield from _sent(inner, lets, None, None)
             case After(body=inner):
-                yield from _sent(inner, lets, share, None)
+                yield from _sent(inner, lets, fraction, None)
             case PhaseBlock(name=name, body=inner) if phase_block is None or name == phase_block:
-                yield from _sent(inner, lets, share, None)
+                yield from _sent(inner, lets, fraction, None)
 
 
 def _encoding(e: Exchange, lets: dict[str, Let]) -> Encode | None:

@@ -29,7 +29,7 @@ GAP = 6
 BOTTOM = len(LANES) * (ROW + GAP)
 """Sizes in units of the view box."""
 SMALLEST_GAP = 1e-3
-"""Spans with a smaller gap between them, as a share of the axis, are drawn as one box."""
+"""Spans with a smaller gap between them, as a fraction of the axis, are drawn as one box."""
 THINNEST_BOX = 1.5
 TICKS = 8
 MICROSECONDS = 1e6
@@ -136,8 +136,8 @@ def ratios_to_ddp(own: Prediction, ranking: Ranking) -> Iterator[Figure]:
         yield Figure("Time to a loss", _ratio(ranking.time_ratio(own)), detail)
 
 
-def _ratio(share: float) -> str:
-    return f"{share:.{2 if share >= 0.1 else 3}f} × DDP"
+def _ratio(fraction: float) -> str:
+    return f"{fraction:.{2 if fraction >= 0.1 else 3}f} × DDP"
 
 
 def advice_for(own: Prediction, ranking: Ranking) -> Advice:

@@ -45,8 +45,8 @@ def schedule_in_order(plan: ConnectedPlan, own_order: Sequence[int]) -> Schedule
         order = connection.groups.gather(list(own_order) if connection.groups.rank == 0 else [])[0]
     if not order:
         return None
-    shares = {checked.parameters.parameters[number].name: place / len(order) for place, number in enumerate(order)}
-    trace = ModelTrace({name: WeightUse(share, 1 - share) for name, share in shares.items()}, is_observed=True)
+    fractions = {checked.parameters.parameters[number].name: place / len(order) for place, number in enumerate(order)}
+    trace = ModelTrace({name: WeightUse(at, 1 - at) for name, at in fractions.items()}, is_observed=True)
     manifest, old = msgspec.structs.replace(scheduled.manifest, trace=trace), scheduled.schedule
     new, _ = schedule_model(manifest, checked.parameters, checked.training.optimizers, old.workers, old.rank)
     return None if _members(new) == _members(old) else replace(scheduled, manifest=manifest, schedule=new)

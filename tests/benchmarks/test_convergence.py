@@ -157,7 +157,7 @@ def test_a_trial_gives_the_loss_on_a_harsh_task_relative_to_ddp(
     assert bar in report.bar_table(saved)
 
 
-def test_an_efficiency_is_the_share_of_the_steps_that_ddp_needs(trained: list[Run], tmp_path: Path) -> None:
+def test_an_efficiency_is_the_fraction_of_the_steps_that_ddp_needs(trained: list[Run], tmp_path: Path) -> None:
     saved = SavedRuns(tmp_path / "results.jsonl")
     found = {spec: efficiency(saved, POLICY, spec, seeds=2).value for spec in (*COSTS, "late_signs")}
     assert found == pytest.approx(COSTS | {"late_signs": 0.0})

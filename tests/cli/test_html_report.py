@@ -51,7 +51,7 @@ class Page:
 
     @property
     def blank(self) -> float:
-        """The share of the time axis in which no lane has a box."""
+        """The fraction of the time axis in which no lane has a box."""
         boxes = re.findall(r'class="box [^>]* x="([\d.]+)" y="\S+" width="([\d.]+)"', self.html)
         covered = {x for start, width in boxes for x in range(round(float(start)), round(float(start) + float(width)))}
         return len(set(range(LEFT, LEFT + WIDTH)) - covered) / WIDTH

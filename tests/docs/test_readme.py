@@ -49,7 +49,7 @@ def test_explain_gives_the_delay_and_the_memory_of_a_recommended_spec(
 def percent_of_ddp(_rank: int, workers: int, spec: str) -> float:
     """Train, and return the bytes of the exchanges as a percentage of the bytes of DDP's all-reduce.
 
-    The guide's figures are for GPT-2, so the embedding has about the same share of the parameters as in that model.
+    The guide's figures are for GPT-2, so the embedding has about the same fraction of the parameters as in that model.
     """
     model = torch.nn.Sequential(
         torch.nn.Embedding(480, 256), *(torch.nn.Linear(256, 256, bias=False) for _ in range(4))

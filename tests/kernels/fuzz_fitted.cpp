@@ -35,7 +35,7 @@ static void encode() { relaxrt::fitted::encode<float>(values, n, bytes, message,
 static void decode() { relaxrt::fitted::decode(message, n, bytes, values); }
 #endif
 
-// Values of few or many octaves, anywhere from subnormal numbers to NaN, with any share of zeros.
+// Values of few or many octaves, anywhere from subnormal numbers to NaN, with any fraction of zeros.
 static void draw_values() {
   const int zeros = rand() % 101, octaves = 1 + rand() % (rand() % 2 ? 4 : 256), lowest = rand() % (257 - octaves);
   for (int32_t i = 0; i < n; ++i)

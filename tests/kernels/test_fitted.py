@@ -65,9 +65,9 @@ def test_large_columns_are_not_clipped_and_leave_the_others_their_precision(fact
 
 
 @pytest.mark.parametrize("bits", RATES)
-@pytest.mark.parametrize("share", [0.001, 0.5, 1])
-def test_zeros_stay_exact(bits: float, share: float) -> None:
-    is_zero = np.random.default_rng(1).random(BLOCK) < share
+@pytest.mark.parametrize("fraction", [0.001, 0.5, 1])
+def test_zeros_stay_exact(bits: float, fraction: float) -> None:
+    is_zero = np.random.default_rng(1).random(BLOCK) < fraction
     assert not rounded(np.where(is_zero, np.float32(0), normal()), bits)[is_zero].any()
 
 

@@ -51,11 +51,11 @@ def test_a_slower_link_gets_fewer_bits(
     assert (much_faster_local_steps(workload, picked.time_to_loss) is not None) == has_suggestion
 
 
-@pytest.mark.parametrize(("spec", "share"), [("four_bits", 0.126), ("three_bits", 0.095), ("two_bits", 0.07)])
-def test_the_bytes_for_gpt2(spec: str, share: float) -> None:
+@pytest.mark.parametrize(("spec", "fraction"), [("four_bits", 0.126), ("three_bits", 0.095), ("two_bits", 0.07)])
+def test_the_bytes_for_gpt2(spec: str, fraction: float) -> None:
     gpt2 = gpt2_parameters()
     sent = sum(mean_bytes(schedule_plan(manifest_of(spec), gpt2, 4, rank)).size for rank in range(4)) / 4
-    assert 0.98 * share < sent / ddp_bytes(gpt2, 4) <= share
+    assert 0.98 * fraction < sent / ddp_bytes(gpt2, 4) <= fraction
 
 
 @pytest.mark.parametrize(

@@ -69,7 +69,7 @@ def divided_task(workers: int, seed: int) -> DividedTask:
 
 
 def remaining_loss(line: str, iterations: int) -> float:
-    """Train with `relaxc simulate`, and return the last loss as a share of the first."""
+    """Train with `relaxc simulate`, and return the last loss as a fraction of the first."""
     with TemporaryDirectory() as folder:
         result = Path(folder, "curves.json")
         options = [f"--task={__name__}:divided_task", f"--workers={WORKERS}", f"--iterations={iterations}"]

@@ -64,8 +64,8 @@ def factors(rank: int, workers: int, kind: str, warm_up: int) -> list[float]:
 @pytest.mark.parametrize(("warm_up", "ramp"), [(1, 5), (15, 30)])
 def test_the_steps_get_longer_only_after_the_warm_up(pool: Pool, warm_up: int, ramp: int) -> None:
     found = pool.run(factors, 2, "Adam", warm_up)[0]
-    shares = [min(1, max(0, step - warm_up) / ramp) for step in range(1, len(found) + 1)]
-    assert found == pytest.approx([1 + share * (2**0.4 - 1) for share in shares])
+    fractions = [min(1, max(0, step - warm_up) / ramp) for step in range(1, len(found) + 1)]
+    assert found == pytest.approx([1 + fraction * (2**0.4 - 1) for fraction in fractions])
 
 
 def test_the_steps_of_sgd_keep_their_length(pool: Pool) -> None:
@@ -87,9 +87,9 @@ def with_sites(rank: int, workers: int, spec: str) -> float:
     return -model.weight.mean().item() / (50 * RATE)
 
 
-@pytest.mark.parametrize(("spec", "share_of_ddp"), [("late_updates", 0), ("late_moments", 1)])
-def test_a_shared_second_moment_lets_the_larger_gradient_win(pool: Pool, spec: str, share_of_ddp: float) -> None:
-    assert pool.run(with_sites, 2, spec)[0] == pytest.approx(share_of_ddp, abs=0.2)
+@pytest.mark.parametrize(("spec", "fraction_of_ddp"), [("late_updates", 0), ("late_moments", 1)])
+def test_a_shared_second_moment_lets_the_larger_gradient_win(pool: Pool, spec: str, fraction_of_ddp: float) -> None:
+    assert pool.run(with_sites, 2, spec)[0] == pytest.approx(fraction_of_ddp, abs=0.2)
 
 
 @pytest.mark.slow

@@ -201,8 +201,8 @@ class Writer:
         self.draw = draw
         self.names: list[str] = []
 
-    def chance(self, share: float) -> bool:
-        return self.draw.random() < share
+    def chance(self, fraction: float) -> bool:
+        return self.draw.random() < fraction
 
     def spec(self) -> str:
         items = [self.algorithm() if self.chance(0.8) else self.codec() for _ in range(self.draw.randint(1, 2))]

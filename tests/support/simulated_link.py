@@ -25,7 +25,7 @@ from waiting import HANG
 from relaxc.autotune import observer, policy, preparer, tuner
 from relaxc.autotune.summary import RunRecord
 from relaxc.autotune.timer import StepTimer
-from relaxc.model.profile.profile import BACKWARD_SHARE
+from relaxc.model.profile.profile import BACKWARD_FRACTION
 from relaxc.predict.cost_model import CANDIDATES, Candidate
 
 COMPUTING = 0.1
@@ -33,8 +33,8 @@ COMPUTING = 0.1
 TORCH = "allreduce"
 """The name of torch's own exchange in the tests."""
 BOTH_PLANS = ("four_bits", "three_bits")
-SHARES = {TORCH: 1.0, "four_bits": 0.14, "three_bits": 0.11, "two_bits": 0.07}
-"""The wait of a plan as a share of DDP's wait."""
+FRACTIONS = {TORCH: 1.0, "four_bits": 0.14, "three_bits": 0.11, "two_bits": 0.07}
+"""The wait of a plan as a fraction of DDP's wait."""
 
 
 @dataclass
@@ -80,9 +80,9 @@ def simulated_link(hosts: str, wait: float, **changes: Any) -> Iterator[Link]:
 
     def read_invented(timer: StepTimer, ended: Any) -> Any:
         sample = read(timer, ended)
-        waited = sample.steps * link.wait * SHARES[link.plan]
+        waited = sample.steps * link.wait * FRACTIONS[link.plan]
         seconds = sample.steps * link.computing.get(link.plan, COMPUTING) + waited
-        overlap = sample.steps * BACKWARD_SHARE * COMPUTING
+        overlap = sample.steps * BACKWARD_FRACTION * COMPUTING
         return msgspec.structs.replace(sample, seconds=seconds, waits=[waited], in_flight=waited, overlap=overlap)
 
     def build(spec: str, _device: Any, dtypes: Any, *_: Any, **__: Any) -> Any:

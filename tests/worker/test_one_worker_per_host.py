@@ -135,10 +135,10 @@ def on_bare_tensors(rank: int, _workers: int, hosts: str) -> tuple[list[float], 
 def test_each_process_has_its_slice_of_the_messages_and_the_residuals(pool: Pool) -> None:
     elements = 64 * 64 * 65
     for rank, (extremes, sizes) in enumerate(pool.run(on_bare_tensors, 5, "aaabb")):
-        share = 0 if rank == 2 else 1 / 2
+        fraction = 0 if rank == 2 else 1 / 2
         assert extremes == pytest.approx([2] * 4, rel=0.05)
-        assert sizes["residuals"] == pytest.approx(share * elements, rel=0.03)
-        assert sizes["between_hosts"] == pytest.approx(share * sizes["host_bytes"], rel=0.03)
+        assert sizes["residuals"] == pytest.approx(fraction * elements, rel=0.03)
+        assert sizes["between_hosts"] == pytest.approx(fraction * sizes["host_bytes"], rel=0.03)
         assert sizes["host_bytes"] == pytest.approx(elements / 2, rel=0.15)
 
 

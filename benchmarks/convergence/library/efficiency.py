@@ -47,8 +47,8 @@ def measured_comparisons(outcomes: Outcomes) -> list[Run]:
     return [run for run in comparisons() if all(each in outcomes for each in (run, *scale_of(run)))]
 
 
-def share_of_bytes(run: Run, outcomes: Outcomes) -> float:
-    """Return the bytes of a run after its warm-up as a share of DDP's, with three significant digits.
+def fraction_of_bytes(run: Run, outcomes: Outcomes) -> float:
+    """Return the bytes of a run after its warm-up as a fraction of DDP's, with three significant digits.
 
     They are counted in the plan, as `relaxc tune` does. Only an asynchronous spec needs the count of the run.
     """
@@ -68,7 +68,7 @@ def table(outcomes: Outcomes) -> dict[str, object]:
             **{name: value for name, value in asdict(run).items() if name not in ("rate", "per_host")},
             "loss": outcomes[run].loss,
             "efficiency": efficiency(run, outcomes),
-            "bytes": share_of_bytes(run, outcomes),
+            "bytes": fraction_of_bytes(run, outcomes),
         }
         for run in measured_comparisons(outcomes)
     ]

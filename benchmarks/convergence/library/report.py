@@ -48,7 +48,7 @@ def efficiency(spec: str, **condition: object) -> str:
 
 
 def percent(spec: str, **condition: object) -> str:
-    """Return the bytes of a spec as a share of the bytes of DDP."""
+    """Return the bytes of a spec as a fraction of the bytes of DDP."""
     return f"{100 * measured(spec, **condition).bytes:.3g} %"
 
 

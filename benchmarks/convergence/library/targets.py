@@ -10,7 +10,7 @@ from benchmarks.support.targets import Target
 from relaxc.predict.efficiency import Table
 
 FRONTIER = {"late_updates": (0.045, 0.90), "late_signs": (0.01, 0.75)}
-"""The recommended specs, each with its largest share of DDP's bytes and its goal for the efficiency."""
+"""The recommended specs, each with its largest fraction of DDP's bytes and its goal for the efficiency."""
 CLEARLY_BETTER = 1.25
 """A plan is clearly better than one worker if its efficiency is this multiple."""
 
@@ -36,8 +36,10 @@ def targets(table: Table) -> Iterator[Target]:
         yield from at_least(CLEARLY_BETTER, UPDATES, ALONE, task=task)
         if (ddp := measured(DDP, table, task=task, rate_factor=2)) and ddp.efficiency >= 0.95:
             yield from at_least(0.80, "late_updates", task=task, rate_factor=2)
-    for spec, (share, goal) in FRONTIER.items():
-        yield Target(f"`{spec}`: percent of DDP's bytes", 100 * share, 100 * measured(spec, table).bytes, at_most=True)
+    for spec, (fraction, goal) in FRONTIER.items():
+        yield Target(
+            f"`{spec}`: percent of DDP's bytes", 100 * fraction, 100 * measured(spec, table).bytes, at_most=True
+        )
         yield from at_least(goal, spec)
     for optimizer in ("muon", "sgd"):
         yield from at_least(0.80, "late_updates", optimizer=optimizer)

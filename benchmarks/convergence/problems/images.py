@@ -67,7 +67,7 @@ class ResidualNetwork(_Images):
 
 @dataclass(frozen=True)
 class ClassesBySite(_Images):
-    """A classifier. A worker draws the share `own` of each batch from its own quarter of the classes."""
+    """A classifier. A worker draws the fraction `own` of each batch from its own quarter of the classes."""
 
     own: float = 0.75
 

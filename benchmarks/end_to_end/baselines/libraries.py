@@ -27,7 +27,7 @@ TIMEOUT = timedelta(minutes=5)
 EXACT_STEPS_OF_POWERSGD = 10
 WIDTH_OF_RANKS = 48
 """The width to which a setting's PowerSGD rank refers. A timed run scales the rank by its own width over this width, so
-that GPT-2 sends about the same share of its bytes as the trained models do."""
+that GPT-2 sends about the same fraction of its bytes as the trained models do."""
 LOW_RANK_BUCKET_MB, MOST_BUCKETS = 100, 5
 """PowerSGD makes three all-reduces for a bucket. The packet headers don't shrink with the model, so PowerSGD gets
 larger buckets than DDP's 25 MB."""
@@ -48,7 +48,7 @@ class Loop(Protocol):
 
 @contextmanager
 def alone(_loop: Loop, _setting: Setting) -> Iterator[None]:
-    """Exchange nothing. All workers still compute, so each has the same share of the cores as in other runs."""
+    """Exchange nothing. All workers still compute, so each has the same part of the cores as in other runs."""
     yield
 
 
@@ -80,7 +80,7 @@ def powersgd(loop: Loop, setting: Setting) -> Iterator[None]:
 
 @contextmanager
 def powersgd_in_buckets(loop: Loop, setting: Setting) -> Iterator[None]:
-    """Time PowerSGD without its uncompressed first steps. The rank grows with the width, to keep its share of bytes.
+    """Time PowerSGD without its uncompressed first steps. The rank grows with the width, to keep its fraction of bytes.
 
     Over Gloo the hook starts the all-reduces of several buckets in an order that differs between the workers. With a
     group for each bucket, the exchange can overlap the backward pass, as it does over NCCL.

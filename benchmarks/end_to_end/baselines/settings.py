@@ -62,10 +62,10 @@ class Setting:
         rate: The learning rate, as a multiple of DDP's best one.
         rank: The rank of PowerSGD.
         fragments: The parts of the model, which take turns.
-        overlap: The delay of an exchange, as a share of the longest delay that the library allows.
+        overlap: The delay of an exchange, as a fraction of the longest delay that the library allows.
         outer_rate: The learning rate of DiLoCo's outer optimizer, which has Nesterov's `momentum`.
         ramp: In round n, the outer momentum is at most n / (n + ramp).
-        keep: The share of its own weights that a worker keeps at an outer step.
+        keep: The fraction of its own weights that a worker keeps at an outer step.
     """
 
     library: str

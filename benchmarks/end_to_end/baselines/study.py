@@ -75,7 +75,7 @@ def timed_step(network: Network, method: str) -> float:
 
 
 def step_time(network: Network, setting: Setting) -> float:
-    """Return the mean seconds of a batch: its computation, and its share of the wait for an exchange.
+    """Return the mean seconds of a batch: its computation, and its part of the wait for an exchange.
 
     A library is timed with an exchange in each step. A delayed exchange is assumed to overlap perfectly.
     """

@@ -68,10 +68,10 @@ def prediction_error() -> str:
 def waits() -> str:
     rows = [*settings.STEP_TIMES.rows(), *settings.ABLATION.rows()]
     runs = [run for row in rows for run in row.values() if isinstance(run, dict)]
-    shares = sorted(100 * run["waited_for_cpu"] / run["milliseconds"] for run in runs)
+    fractions = sorted(100 * run["waited_for_cpu"] / run["milliseconds"] for run in runs)
     return (
         f"All workers shared two cores. In the median run, the training loop waited for a core for "
-        f"{shares[len(shares) // 2]:.0f} % of a step, and in the worst run for {shares[-1]:.0f} %."
+        f"{fractions[len(fractions) // 2]:.0f} % of a step, and in the worst run for {fractions[-1]:.0f} %."
     )
 
 

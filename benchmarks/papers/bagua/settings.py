@@ -82,6 +82,6 @@ TRAINING_STEPS = 250
 TRAINED_BY_QUALITY = "transformer"
 """The model whose synchronous trainings are taken from benchmarks/convergence/library, where it is the task "gpt"."""
 QADAM_WARM_UP = 0.2
-"""The share of a training's steps in which `qadam` sends its gradients in full."""
+"""The fraction of a training's steps in which `qadam` sends its gradients in full."""
 AVERAGE_PERIODS = (2, 12)
 """`async_average` is trained once with each of these numbers of steps between two averages."""

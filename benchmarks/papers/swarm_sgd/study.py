@@ -15,11 +15,11 @@ TARGET = 0.75
 """The held-out loss to reach."""
 NETWORK = "6Mbps, 1ms"
 STEP_SECONDS, JITTER = 0.1, 0.2
-"""A step without its exchange is padded to this time, plus or minus a random share of at most JITTER."""
+"""A step without its exchange is padded to this time, plus or minus a random fraction of at most JITTER."""
 SECONDS, SNAPSHOT_SECONDS = 26.0, 0.5
 """The longest time of a run, and the time between two points of its loss curve."""
 LEAST_SLEEP = 0.2
-"""A run that had less than this share of its padded time left for sleep may have been slowed by the cores."""
+"""A run that had less than this fraction of its padded time left for sleep may have been slowed by the cores."""
 
 DDP = "DDP"
 ASYNCHRONOUS = ("swarm", "swarm_8bit", "adpsgd")

@@ -65,7 +65,7 @@ def _train(
 
     Returns:
         - `step_seconds`: the time of a step.
-        - `sleep`: the share of the padded time that was left for sleep. Near 0, the cores are the limit.
+        - `sleep`: the fraction of the padded time that was left for sleep. Near 0, the cores are the limit.
         - `exchanges`: the asynchronous exchanges that a worker applied, per step.
         - `bytes`: the bytes that a worker's plan sent, per step.
     """

@@ -13,7 +13,7 @@ from torch import Tensor
 Formula = Callable[..., tuple[Tensor, ...]]
 BLOCK, SIGN_BLOCK = 512, 2048
 PART = 0.01
-"""The share of elements that topk sends."""
+"""The fraction of elements that topk sends."""
 
 
 def minmax_encode(x: Tensor) -> tuple[Tensor, ...]:

@@ -49,11 +49,11 @@ def sharded_memory() -> str:
 
 def targets() -> Iterator[Target]:
     clean, lossy = LONG_LINKS.rows()
-    share_if_clean, share_if_lossy = (row["quadratic"] / row["DDP"] for row in (clean, lossy))
-    yield Target("`quadratic` on a long link: step relative to DDP", 0.3, share_if_clean, True)
-    # Lost packets lower the rate of both connections alike, so a share below the share of the bytes would be luck.
-    # A user needs to know that the gain of compression remains.
-    yield Target("`quadratic`: speed-up over DDP with lost packets / without", 1, share_if_clean / share_if_lossy)
+    fraction_if_clean, fraction_if_lossy = (row["quadratic"] / row["DDP"] for row in (clean, lossy))
+    yield Target("`quadratic` on a long link: step relative to DDP", 0.3, fraction_if_clean, True)
+    # Lost packets lower the rate of both connections alike, so a fraction below the fraction of the bytes would be
+    # luck. A user needs to know that the gain of compression remains.
+    yield Target("`quadratic`: speed-up over DDP with lost packets / without", 1, fraction_if_clean / fraction_if_lossy)
     yield Target("8 connections with lost packets: speed-up over DDP", 2, lossy["DDP"] / lossy["8 connections"])
     yield from sharded_targets()
 

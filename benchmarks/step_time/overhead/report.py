@@ -8,7 +8,7 @@ from benchmarks.support.targets import Target
 STEPS, STARTS, COMMANDS = Results.of_scripts(__file__, "step_time", "start_time", "command_time")
 FLUENT, ATTENTIVE = 1, 10
 """The seconds after which a wait interrupts a user's thought, and after which the user turns to another task (Nielsen,
-Usability Engineering, 1993). A user notices the whole time of a command, and not the shares of imports and compiler."""
+Usability Engineering, 1993). A user notices the whole time of a command, and not the parts of imports and compiler."""
 
 
 def steps() -> str:

@@ -11,7 +11,7 @@ from dataclasses import asdict
 from functools import partial
 
 from benchmarks.step_time.steps.timing import Cluster, Method, time_steps
-from benchmarks.support.accelerator import FORWARD_SHARE, gpt2_layers
+from benchmarks.support.accelerator import FORWARD_FRACTION, gpt2_layers
 from benchmarks.support.results import Results, Row
 from benchmarks.support.timing import rounded
 from benchmarks.support.training import NO_EXCHANGE
@@ -43,9 +43,9 @@ def end_of_last_gradient(sending: float, computing: float) -> float:
     """Return the time at which a link has sent all gradients, if it sends each one as soon as it exists."""
     layers = [(sum(map(math.prod, shapes)), work) for shapes, work in gpt2_layers(1)]
     all_elements, all_work = map(sum, zip(*layers, strict=True))
-    ready = sent = FORWARD_SHARE * computing
+    ready = sent = FORWARD_FRACTION * computing
     for elements, work in reversed(layers):
-        ready += (1 - FORWARD_SHARE) * computing * work / all_work
+        ready += (1 - FORWARD_FRACTION) * computing * work / all_work
         sent = max(sent, ready) + sending * elements / all_elements
     return sent
 
@@ -53,7 +53,7 @@ def end_of_last_gradient(sending: float, computing: float) -> float:
 def bounds(spec: str, cluster: Cluster) -> Row:
     sending = seconds_of_bytes(spec, cluster)
     return {
-        "bytes": rounded(max(cluster.seconds, FORWARD_SHARE * cluster.seconds + sending)),
+        "bytes": rounded(max(cluster.seconds, FORWARD_FRACTION * cluster.seconds + sending)),
         "gradients": rounded(end_of_last_gradient(sending, cluster.seconds)),
     }
 

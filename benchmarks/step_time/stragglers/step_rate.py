@@ -1,7 +1,7 @@
 """Measures how a worker that takes five times as long for a step slows down three others.
 
 With `ready_pairs` they keep their speed. With DistributedDataParallel all take as long as the slow one. A step sleeps,
-as if it waited for an accelerator: if it computed, a slow worker would leave the others a larger share of the cores.
+as if it waited for an accelerator: if it computed, a slow worker would leave the others a larger part of the cores.
 """
 
 import time

@@ -61,7 +61,7 @@ SQUARINGS = 20
 """The matrix of a cycle is squared this often, which gives its effect on a disturbance after 2^20 cycles. For example,
 a disturbance of 1 that shrinks by 0.002 % in each cycle ends below 1e-9, and so counts as vanished."""
 VANISHED = 1e-6
-"""A disturbance has died out if less than this share of it remains."""
+"""A disturbance has died out if less than this fraction of it remains."""
 MIN_GROWTH = 1e-4
 """The least logarithm (base 2) of the factor per cycle that counts as growth."""
 MIDDLE = 0.5
@@ -75,8 +75,8 @@ FIRST_ITERATION = 100
 ERROR_CYCLES = 64
 """A compression error is added in the cycle that begins at FIRST_ITERATION, and measured after ERROR_CYCLES cycles."""
 REMAINING_ERROR = 0.1
-"""An error that leaves a larger share than this in the weights accumulates. SparseLoCo leaves 5 %, since its memory of
-errors decays."""
+"""An error that leaves a larger fraction than this in the weights accumulates. SparseLoCo leaves 5 %, since its memory
+of errors decays."""
 
 
 class NonlinearBody(Exception):
@@ -321,14 +321,16 @@ def min_stable_eigenvalue(body: Body) -> float | None:
 
 
 def accumulated_error(body: Body, encode: Encode) -> float:
-    """The share of a compression error of `encode` that stays in the weights, if the error is equal on all workers.
-    Return 0 for a share of at most REMAINING_ERROR."""
+    """The fraction of a compression error of `encode` that stays in the weights, if the error is equal on all workers.
+    Return 0 for a fraction of at most REMAINING_ERROR."""
     error = f"+error.{encode.encoding_id}"
     try:
-        share = max(_share_in_weight(body, phase_block, error) for phase_block in phase_blocks_of(body.statements))
+        fraction = max(
+            _fraction_in_weight(body, phase_block, error) for phase_block in phase_blocks_of(body.statements)
+        )
     except NonlinearBody:
         return 0
-    return share if share > REMAINING_ERROR else 0
+    return fraction if fraction > REMAINING_ERROR else 0
 
 
 def _mixes(body: Body, phase_block: str) -> bool:
@@ -381,8 +383,8 @@ def _cycle(body: Body, phase_block: str, eigenvalue: complex) -> tuple[Matrix, M
     return matrix, disturbance
 
 
-def _share_in_weight(body: Body, phase_block: str, error: str) -> float:
-    """The share of an error of the first cycle that is still in the weights after ERROR_CYCLES cycles."""
+def _fraction_in_weight(body: Body, phase_block: str, error: str) -> float:
+    """The fraction of an error of the first cycle that is still in the weights after ERROR_CYCLES cycles."""
     names = state_variables(body)
     cycle = cycle_of_blocks(body, phase_block)
     timed = reads_time(body)

@@ -166,9 +166,10 @@ def check_gamma(typed: TypedBody, report: Collector) -> None:
         if gamma is None or kept is None or gamma <= 2 * kept:
             continue
         update = next(s for s in typed.statements if assigns(s, "weight"))
-        help_ = "use gamma = auto, which follows the share that the codec keeps" if kept else USE_ANOTHER_CODEC
+        help_ = "use gamma = auto, which follows the fraction that the codec keeps" if kept else USE_ANOTHER_CODEC
         report.warn("RX0371", f"gamma = {gamma:g} is too large for {codec.text}, which keeps {kept:g} of a value",
-                    span_of(update), f"above twice this share, {2 * kept:.3g}, weights may diverge", help_)  # fmt: skip
+                    span_of(update), f"above twice this fraction, {2 * kept:.3g}, weights may diverge",
+                    help_)  # fmt: skip
 
 
 def check_error_feedback(typed: TypedBody, report: Collector) -> None:

@@ -432,11 +432,11 @@ class _CodecLowering(CodecExpressions):
         return None if values == EXACT else values
 
     def part(self, wire: tree.Wire) -> float:
-        """The argument of `top`: a share of the block below 1, a number of elements from 1 on."""
+        """The argument of `top`: a fraction of the block below 1, a number of elements from 1 on."""
         assert wire.width is not None
         part = self.constant(wire.width)
         if not 0 < part < math.inf or (part >= 1 and not part.is_integer()):
-            help = "use a share such as 1%, or a whole number of elements"
+            help = "use a fraction such as 1%, or a whole number of elements"
             raise Mistake("RX0236", wire.width.span, f"{part:g} of the elements of a block", help)
         if self.unit == "block" and part >= self.block:
             help = self.note_of_arguments() or "keep fewer elements than a block has"

@@ -29,8 +29,8 @@ def lower_index(value: Read, levels: Sequence[float]) -> Expression:
 def drawn_index(value: Read, lower: Read, levels: Sequence[float]) -> Expression:
     """`lower` or the next index, at random, so that the expected level is `value`."""
     gaps = [high - low for low, high in pairwise(levels)]
-    share = Apply("/", (Apply("-", (value, entry(lower, levels[:-1]))), entry(lower, gaps)))
-    return Apply("+", (lower, Apply("clamp", (StochasticRound(share), Constant(0.0), Constant(1.0)))))
+    fraction = Apply("/", (Apply("-", (value, entry(lower, levels[:-1]))), entry(lower, gaps)))
+    return Apply("+", (lower, Apply("clamp", (StochasticRound(fraction), Constant(0.0), Constant(1.0)))))
 
 
 def entry(index: Read, entries: Sequence[float], first: int = 0) -> Expression:

@@ -37,7 +37,7 @@ def contraction(codec: Codec) -> float | None:
     """
     if codec.near is not None:
         return None
-    kept = min(_kept_share(codec, _normal_sample(SEED) * scale) for scale in SCALES)
+    kept = min(_kept_fraction(codec, _normal_sample(SEED) * scale) for scale in SCALES)
     return float(f"{kept:.{DIGITS}g}") if isfinite(kept) and kept > 0 else 0.0
 
 
@@ -52,7 +52,7 @@ def may_amplify_error(codec: Codec) -> bool:
         return False
     normal = _normal_sample(SEED)
     samples = (normal, abs(normal), -abs(normal), heavy_tailed_sample())
-    return any(not _kept_share(codec, sample * scale) > 0 for sample in samples for scale in SCALES)
+    return any(not _kept_fraction(codec, sample * scale) > 0 for sample in samples for scale in SCALES)
 
 
 @cache
@@ -64,7 +64,7 @@ def heavy_tailed_sample() -> NDArray[Any]:
     return _normal_sample(SEED) * np.array(factors, np.float32)
 
 
-def _kept_share(codec: Codec, value: NDArray[Any]) -> float:
+def _kept_fraction(codec: Codec, value: NDArray[Any]) -> float:
     # `relaxc check` starts faster without numpy.
     from relaxc.compiler.numerics.codecs import decode, encode
 

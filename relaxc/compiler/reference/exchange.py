@@ -227,7 +227,7 @@ class ExchangeInstance:
     def encode(self, value: Array, at: slice, worker: int, feedback: bool) -> Encoded:
         """Encode `value`, the part `at` of the parameter, on `worker`, which may be OWNER.
 
-        With `feedback` the residual is added first, and then replaced by the kept share of the compression error.
+        With `feedback` the residual is added first, and then replaced by the kept fraction of the compression error.
         """
         states = {} if worker == OWNER else self.residuals.states[worker]
         if not feedback:

@@ -34,8 +34,8 @@ from relaxc.model.training_objects import parameters_of
 from relaxc.plan.parameters import Parameter, plain_name
 from relaxc.worker.setup.checks import trains_torchscript
 
-EXCHANGED_SHARE = 0.9
-"""The share of the trained elements that DDP, FSDP2 or ZeRO must exchange. The other elements may be outside of the
+EXCHANGED_FRACTION = 0.9
+"""The fraction of the trained elements that DDP, FSDP2 or ZeRO must exchange. The other elements may be outside of the
 model, such as a learned scale of the loss."""
 PREDICT_A_SPEC = "`relaxc explain SPEC` predicts a named spec"
 
@@ -150,7 +150,7 @@ class TrainedModels:
     def are_wrapped(self) -> bool:
         """Whether DDP, FSDP2 or ZeRO has exchanged nearly all gradients."""
         elements = {key: prod(_whole_shape(tensor)) for key, tensor in self.tensors.items()}
-        return sum(elements.get(key, 0) for key in self._exchanged) >= EXCHANGED_SHARE * sum(elements.values())
+        return sum(elements.get(key, 0) for key in self._exchanged) >= EXCHANGED_FRACTION * sum(elements.values())
 
     @property
     def shards(self) -> int:

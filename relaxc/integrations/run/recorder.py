@@ -269,8 +269,8 @@ def _profile_of(
     uses = {}
     for backward in passes:
         for key in backward.exchanged & backward.ready.keys():
-            share = min(backward.ready[key].since(backward.start) / backward.seconds, 1.0)
-            uses[parameters[key].name] = WeightUse(share, 1 - share)
+            fraction = min(backward.ready[key].since(backward.start) / backward.seconds, 1.0)
+            uses[parameters[key].name] = WeightUse(fraction, 1 - fraction)
     overlap = sum(backward.seconds for backward in passes) / exchanges
     profile = estimated_profile(
         list(parameters.values()), seconds / exchanges, models.device.type, ModelTrace(uses), overlap

@@ -1,4 +1,4 @@
-"""Profiles a model. Timed iterations give the seconds of the passes, and the FX graph gives the shares within them.
+"""Profiles a model. Timed iterations give the seconds of the passes, and the FX graph gives the fractions within them.
 
 A *sample* has the arguments that the model is profiled with, given as tensors, as shapes or as a function. Afterwards
 the model is restored to its earlier state.

@@ -13,10 +13,10 @@ from relaxc.base.units import format_seconds
 from relaxc.plan.manifest import ModelTrace, WeightUse
 from relaxc.plan.parameters import Parameter, largest_part
 
-BACKWARD_SHARE = 2 / 3
-"""The backward pass's share of the computation, since it has about twice the operations of the forward pass."""
+BACKWARD_FRACTION = 2 / 3
+"""The backward pass's fraction of the computation, since it has about twice the operations of the forward pass."""
 DIGITS = 9
-"""The shares in a trace are rounded to these digits, so that profiles that differ only in speed have equal traces."""
+"""The fractions in a trace are rounded to these digits, so that the speed of a profile doesn't change its trace."""
 LISTED = 5
 """The most parameters that `describe` names in a list."""
 LATE = (
@@ -106,7 +106,7 @@ def estimated_profile(
         backward: The seconds of the backward pass that an exchange can overlap with. With gradient accumulation this is
             only the last pass.
     """
-    backward = BACKWARD_SHARE * seconds if backward is None else min(backward, seconds)
+    backward = BACKWARD_FRACTION * seconds if backward is None else min(backward, seconds)
     uses = (trace.weights if trace else None) or in_order_of_registration(parameters)
     times = tuple(times_of(p, uses.get(p.name), seconds - backward, backward) for p in parameters)
     shards = round(sum(p.full_elements for p in parameters) / max(sum(p.elements for p in parameters), 1))
@@ -121,12 +121,12 @@ def in_order_of_registration(parameters: Sequence[Parameter]) -> dict[str, Weigh
     costs = [0 if "embedding" in p.roles else p.elements for p in parameters]
     *before, _ = accumulate(costs, initial=0)
     total = max(sum(p.elements for p in parameters), 1)
-    shares = (start / total for start in before)
-    return {p.name: WeightUse(1 - share, share) for p, share in zip(parameters, shares, strict=True)}
+    fractions = (start / total for start in before)
+    return {p.name: WeightUse(1 - fraction, fraction) for p, fraction in zip(parameters, fractions, strict=True)}
 
 
 def times_of(parameter: Parameter, use: WeightUse | None, forward: float, backward: float) -> ParameterTimes:
-    """Turn the shares in a trace into seconds. `use` is None for a weight that the model doesn't read."""
+    """Turn the fractions in a trace into seconds. `use` is None for a weight that the model doesn't read."""
     unread = ParameterTimes(parameter.name, parameter.full_shape, parameter.dtype, None, None, roles=parameter.roles)
     if use is None:
         return unread

@@ -30,7 +30,7 @@ from relaxc.plan.parameters import plain_name
 OPERATIONS_PER_SECOND = 1e11
 BYTES_PER_SECOND = 1e10
 CALL_SECONDS = 1e-6
-"""Assumed speeds. Only their ratios are realistic, so they give an operation's share of a pass, but not its time."""
+"""Assumed speeds. Only their ratios are realistic, so they give an operation's fraction of a pass, but not its time."""
 
 
 class Sample(NamedTuple):

@@ -76,35 +76,35 @@ def _per_iteration(
     total = 0.0
     is_limit = False
     for bucket in schedule.buckets:
-        shares = _block_shares(bucket.program, schedule.workers, iteration)
+        fractions = _block_fractions(bucket.program, schedule.workers, iteration)
         for number, transfer in enumerate(bucket.program.transfers):
-            share, has_changing_period = shares[transfer.block]
-            if share:
-                total += share * bytes_of(bucket, number)
+            fraction, has_changing_period = fractions[transfer.block]
+            if fraction:
+                total += fraction * bytes_of(bucket, number)
                 is_limit |= has_changing_period or transfer.asynchronous
     return MeanBytes(total, is_limit)
 
 
-def _block_shares(program: ProgramPlan, workers: int, iteration: float) -> dict[int, tuple[float, bool]]:
-    """Return for each block the share of the iterations in which it runs, and whether its period changes.
+def _block_fractions(program: ProgramPlan, workers: int, iteration: float) -> dict[int, tuple[float, bool]]:
+    """Return for each block the fraction of the iterations in which it runs, and whether its period changes.
 
     A period that changes counts as 1. A `phase` block inside another block counts only if it has no end.
     """
     predicates = predicates_of(program.control)
-    shares = {0: (1.0, False)}
+    fractions = {0: (1.0, False)}
     for step in predicates:
-        share, has_changing_period = shares[0 if step.parent < 0 else predicates[step.parent].block]
+        fraction, has_changing_period = fractions[0 if step.parent < 0 else predicates[step.parent].block]
         if step.kind == ControlKind.PHASE:
             run = iteration if step.parent < 0 else math.inf
             is_active = step.first <= run and (step.end is None or run < step.end)
-            share = share if is_active else 0.0
+            fraction = fraction if is_active else 0.0
         elif step.kind == ControlKind.EVERY:
             try:
-                share /= max(1.0, evaluate(step.value, {"workers": float(workers)}))
+                fraction /= max(1.0, evaluate(step.value, {"workers": float(workers)}))
             except KeyError:  # the period reads a state or the iteration
                 has_changing_period = True
-        shares[step.block] = share, has_changing_period
-    return shares
+        fractions[step.block] = fraction, has_changing_period
+    return fractions
 
 
 # --- one run of a transfer

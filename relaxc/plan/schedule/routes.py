@@ -35,8 +35,8 @@ from relaxc.plan.topology.topology import Topology, from_plain
 
 DEFAULT_BANDWIDTH = 10e9
 """The bits per second for which the window is sized if nothing is known about the link."""
-SHARE_TO_SEND_APART = 1 / 32
-"""A parameter of at least this share of a piece is sent separately in `cut_apart`, which saves a copy."""
+FRACTION_TO_SEND_APART = 1 / 32
+"""A parameter of at least this fraction of a piece is sent separately in `cut_apart`, which saves a copy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,7 @@ def cut_whole(parameters: Sequence[Parameter], layout: Layout, piece_bytes: int)
 
 def cut_apart(parameters: Sequence[Parameter], layout: Layout, piece_bytes: int) -> tuple[tuple[Chunk, ...], ...]:
     """Like `cut_whole`, but a large parameter gets its own pieces. Its messages are then contiguous without a copy."""
-    separate = [p for p in parameters if p.bytes >= SHARE_TO_SEND_APART * piece_bytes]
+    separate = [p for p in parameters if p.bytes >= FRACTION_TO_SEND_APART * piece_bytes]
     groups = [*([p] for p in separate), [p for p in parameters if p not in separate]]
     return tuple(piece for group in groups for piece in cut_whole(group, layout, piece_bytes))
 

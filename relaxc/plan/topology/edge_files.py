@@ -34,12 +34,12 @@ def edges_of_text(text: str) -> tuple[Edge, ...]:
 def arrows_of_text(text: str) -> tuple[Edge, ...]:
     """Parse a file of arrows into the arguments of a Topology `arrows`.
 
-    Each line is `i j` or `i j weight`; `#` starts a comment. Worker i sends this share of its value to worker j. Either
-    all arrows have a weight or none has. Raises EdgesError.
+    Each line is `i j` or `i j weight`; `#` starts a comment. Worker i sends this fraction of its value to worker j.
+    Either all arrows have a weight or none has. Raises EdgesError.
     """
     arrows = _edges_by_line(text)
     _check_repeated_arrows(arrows)
-    _check_shares(arrows)
+    _check_fractions(arrows)
     return tuple(arrows.values())
 
 
@@ -107,11 +107,11 @@ def _check_repeated_arrows(arrows: dict[int, Edge]) -> None:
             raise EdgesError(line, f"the arrow {i} {j} is already in line {before}")
 
 
-def _check_shares(arrows: dict[int, Edge]) -> None:
-    shares: dict[int, list[float]] = defaultdict(list)
+def _check_fractions(arrows: dict[int, Edge]) -> None:
+    fractions: dict[int, list[float]] = defaultdict(list)
     for line, (sender, _, *weight) in arrows.items():
-        shares[sender] += weight
-        if (total := fsum(shares[sender])) > 1 + TOLERANCE:
+        fractions[sender] += weight
+        if (total := fsum(fractions[sender])) > 1 + TOLERANCE:
             problem = f"the weights that worker {sender} sends add up to {total:g}, which is more than 1"
             raise EdgesError(line, problem + _hint(arrows))
 

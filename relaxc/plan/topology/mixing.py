@@ -68,7 +68,7 @@ def matrix(topology: Topology, workers: int, round: int, seed: int) -> NDArray[A
 
 
 def spectral_gap(topology: Topology, workers: int, seed: int = 0) -> float:
-    """The share of the workers' disagreement that one round removes: 1 is the exact mean, 0 is no mixing.
+    """The fraction of the workers' disagreement that one round removes: 1 is the exact mean, 0 is no mixing.
 
     With P the product of the matrices of a period of k rounds, 1 - gap is
 
@@ -96,7 +96,7 @@ def exact(topology: Topology, workers: int) -> bool:
 
 
 def disagreement_after_period(topology: Topology, workers: int) -> float:
-    """The largest share of the disagreement's norm that remains after a period. A random topology gives the RMS."""
+    """The largest fraction of the disagreement's norm that remains after a period. A random topology gives the RMS."""
     if workers == 1:
         return 0.0
     product = _product(topology, workers, base_period(topology, workers), 0)

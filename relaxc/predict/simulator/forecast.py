@@ -84,15 +84,15 @@ class TrainingLoop:
         yield from self._backward()
         yield from self._programs.stage(Stage.BACKWARD)
         yield from self._programs.stage(Stage.PRE_STEP)
-        yield Compute(self._profile.step * self._stepped_share(), "compute", "step")
+        yield Compute(self._profile.step * self._stepped_fraction(), "compute", "step")
         yield from self._programs.stage(Stage.POST_STEP)
         yield from self._programs.stage(Stage.DEFERRED)
         self._programs.commit()
         yield from self._programs.choose_paths()
         yield from self._programs.stage(Stage.START)
 
-    def _stepped_share(self) -> float:
-        """The share of the elements that the user's optimizer updates in this iteration."""
+    def _stepped_fraction(self) -> float:
+        """The fraction of the elements that the user's optimizer updates in this iteration."""
         total = sum({p.number: p.elements for b in self._schedule.buckets for p in b.members}.values()) or 1
         skipped = sum(b.elements for g in self._programs.groups if not g.path.steps for b in g.buckets)
         return 1 - skipped / total

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 LANES = ("compute", "encode", "link", "latency", "decode")
 """`latency` is the time in which messages are under way and the link is idle."""
 MIN_WAITING = 0.1
-"""A training loop that waits for a smaller share of its time is bound by its computation."""
+"""A training loop that waits for a smaller fraction of its time is bound by its computation."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,7 +50,7 @@ class Link:
     delay: float = 0.0
     """Seconds from one host to another, on top of the time for the bytes."""
     loss: float = 0.0
-    """The share of the packets that is lost."""
+    """The fraction of the packets that is lost."""
     congestion_control: str = CUBIC
     """The algorithm of TCP, one of /proc/sys/net/ipv4/tcp_available_congestion_control."""
 

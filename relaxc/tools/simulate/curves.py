@@ -22,7 +22,7 @@ PICTURES = (".png", ".svg", ".pdf")
 STYLE = "body{font:16px sans-serif;max-width:70em;margin:2em auto;padding:0 1em} svg{max-width:100%;height:auto}"
 KINDS = (*PICTURES, ".html", ".json")
 ROSE = 0.9
-"""A curve has risen again if its lowest loss is below this share of both its first and its last loss."""
+"""A curve has risen again if its lowest loss is below this fraction of both its first and its last loss."""
 
 
 class CurvePoint(NamedTuple):

@@ -26,7 +26,7 @@ ELEMENTWISE = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 """Optimizers that update each element independently. One instance steps all workers, with a row for each worker."""
 LEARNING_RATE = 0.006
 WARM_UP = 0.1
-"""The share of the run in which the default schedule raises the learning rate."""
+"""The fraction of the run in which the default schedule raises the learning rate."""
 FINAL_FACTOR = 0.05
 """The last factor of the learning rate in the default schedule."""
 

@@ -45,8 +45,8 @@ NOT_NEGATIVE = (OperandKind.CODEC, OperandKind.OPTIMIZER)
 """The kinds of operands that get positive inputs, since they often hold scales or squares."""
 F64_TOLERANCE = 1e-11
 """In f64, the last bits of exp, log and powers differ between CUDA's library and the CPU's."""
-F64_MESSAGE_SHARE = 0.25
-"""The share of the bytes of an f64 message that may differ for this reason: two of the eight bytes of each number."""
+F64_MESSAGE_FRACTION = 0.25
+"""The fraction of an f64 message's bytes that may differ for this reason: two of the eight bytes of each number."""
 
 REPORT = "please report it, with the output of `relaxc doctor`"
 
@@ -230,7 +230,7 @@ def _agree(expected: Sequence[torch.Tensor], found: Sequence[torch.Tensor], dtyp
     is_f64 = dtype == "f64"
     differing = int((expected[0] != found[0]).sum())
     used = int(expected[0].count_nonzero())
-    if differing > (F64_MESSAGE_SHARE * used if is_f64 else 0):
+    if differing > (F64_MESSAGE_FRACTION * used if is_f64 else 0):
         return False
     real, tolerance = (torch.float64, F64_TOLERANCE) if is_f64 else (torch.float32, 0.0)
     operands = zip(expected[1:], found[1:], strict=True)

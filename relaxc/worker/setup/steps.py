@@ -87,10 +87,10 @@ def summary(scheduled: ScheduledPlan, transport: TransportChoice) -> str:
     of_hosts = f"{workers} hosts, which act as one worker each, with {processes} processes"
     where = of_hosts if scheduled.worker_hosts else f"{workers} workers"
     sent = _link_bytes(scheduled)
-    share = sent.size / max(ddp_bytes(scheduled.parameters.parameters, processes), 1)
+    percent = 100 * sent.size / max(ddp_bytes(scheduled.parameters.parameters, processes), 1)
     return (
         f"attached {spec} on {where} over {transport}; this "
-        f"{'host' if hosts.have_shared_links else 'worker'} sends {_size(sent)} per iteration, {100 * share:.3g} % of "
+        f"{'host' if hosts.have_shared_links else 'worker'} sends {_size(sent)} per iteration, {percent:.3g} % of "
         "DDP's bytes"
     )
 

@@ -135,10 +135,10 @@ def test_compression_errors_that_stay_in_weights(text: str, lost: bool) -> None:
     assert [accumulated_error(made, code) > 0 for code in codes(made)] == [lost]
 
 
-@pytest.mark.parametrize(("decay", "share"), [(1, 0), (0.95, 0), (0.8, 0.2), (0, 1)])
-def test_a_decaying_residual_leaves_a_share_of_the_compression_error(decay: float, share: float) -> None:
+@pytest.mark.parametrize(("decay", "fraction"), [(1, 0), (0.95, 0), (0.8, 0.2), (0, 1)])
+def test_a_decaying_residual_leaves_a_fraction_of_the_compression_error(decay: float, fraction: float) -> None:
     made = body(f"relax with sparseloco {{ decay = {decay} }}")
-    assert [accumulated_error(made, code) for code in codes(made)] == [pytest.approx(share)]
+    assert [accumulated_error(made, code) for code in codes(made)] == [pytest.approx(fraction)]
 
 
 def grown(topology: Topology, workers: int) -> float:

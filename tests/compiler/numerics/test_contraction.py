@@ -99,7 +99,7 @@ SPARSE = """codec sparse(part = 0.3) {
 
 
 def left_of_a_disagreement(compress: str, gamma: float) -> float:
-    """Return the share of disagreement left on a ring of 8 after 150 rounds of CHOCO-SGD without gradients."""
+    """Return the fraction of disagreement left on a ring of 8 after 150 rounds of CHOCO-SGD without gradients."""
     text = f"{SPARSE}relax with choco {{ compress = {compress}, gamma = {gamma} }}"
     parameter = Parameter(0, "a", (256,), "f64")
     apart = [np.random.default_rng(rank).normal(size=256) for rank in range(8)]

@@ -32,7 +32,7 @@ def round_trip(written: str, x: Tensor) -> Tensor:
     return torch.from_numpy(decode(codec(written), message, x.numel(), np.float32)).view(x.shape)
 
 
-def lost_share(written: str, x: Tensor) -> float:
+def lost_fraction(written: str, x: Tensor) -> float:
     return float((x - round_trip(written, x)).square().sum() / x.square().sum())
 
 
@@ -91,12 +91,12 @@ def test_queries_and_keys_learn_beside_values_with_4bit(width: int, least: float
 @pytest.mark.parametrize("values", ["heavy tails", "gradients"])
 def test_2bit_keeps_more_than_it_loses_and_more_than_1bit(values: str) -> None:
     x = HEAVY_TAILED if values == "heavy tails" else fused_gradients(96)
-    assert lost_share("two_means(64)", x) < 0.3 and 0.5 < lost_share("1bit", x) < lost_share("minmax(2)", x)
+    assert lost_fraction("two_means(64)", x) < 0.3 and 0.5 < lost_fraction("1bit", x) < lost_fraction("minmax(2)", x)
 
 
 def test_2bit_is_as_good_as_the_best_four_levels_for_normal_values() -> None:
     """The quantizer of Lloyd and Max loses 0.1175."""
-    assert lost_share("two_means(64)", torch.randn(2**16, generator=torch.Generator().manual_seed(0))) < 0.125
+    assert lost_fraction("two_means(64)", torch.randn(2**16, generator=torch.Generator().manual_seed(0))) < 0.125
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ SPECS = st.one_of(
 )
 REFUSALS = {"RX0340", "RX0341", "RX0342", "RX0343"}
 """Errors with which passes may refuse a random program."""
-MAX_REFUSED_SHARE = 0.1
+MAX_REFUSED_FRACTION = 0.1
 """The largest part of the programs that passes may refuse."""
 SIZES = st.lists(st.integers(0, 60), min_size=1, max_size=3)
 
@@ -108,7 +108,7 @@ def test_paths_give_the_results_of_their_program() -> None:
         refused.append(is_refused(body, workers, dtype, seed))
 
     run()
-    assert sum(refused) <= MAX_REFUSED_SHARE * len(refused)
+    assert sum(refused) <= MAX_REFUSED_FRACTION * len(refused)
 
 
 def is_refused(body: Body, workers: int, dtype: str, seed: int) -> bool:

@@ -278,9 +278,9 @@ def test_a_code_base_has_the_bits_of_hsdp_with_allreduce(script: str, case: str,
     assert FROM_FX in found["log"], found["log"]
 
 
-@pytest.mark.parametrize(("spec", "share"), [("allreduce", 1.02), ("four_bits", 0.16), ("late_updates", 0.05)])
+@pytest.mark.parametrize(("spec", "fraction"), [("allreduce", 1.02), ("four_bits", 0.16), ("late_updates", 0.05)])
 @pytest.mark.parametrize("script", FIRST_CASES)
-def test_a_code_base_sends_its_share_and_resumes_at_the_same_loss(script: str, spec: str, share: float) -> None:
+def test_a_code_base_sends_fewer_bytes_and_resumes_at_the_same_loss(script: str, spec: str, fraction: float) -> None:
     found, hsdp = code_base(script, spec), code_base(script, None)[FIRST_CASES[script]]
     whole, resumed = found[FIRST_CASES[script]], found["resumed"]
     sent, of_hsdp = (each["sent"][SAVED - 1] - each["sent"][0] for each in (whole, hsdp))
@@ -288,7 +288,7 @@ def test_a_code_base_sends_its_share_and_resumes_at_the_same_loss(script: str, s
         f"{script}, {spec}: {sent / of_hsdp:.1%} of {of_hsdp} bytes; {whole['losses'][-5:]}, {resumed['losses'][-4:]}"
     )
     print(*{line for line in whole["log"].splitlines() if "relaxc: " in line}, sep="\n")
-    assert sent <= share * of_hsdp and whole["losses"][-1] < whole["losses"][0]
+    assert sent <= fraction * of_hsdp and whole["losses"][-1] < whole["losses"][0]
     if spec == "allreduce":
         assert resumed["bits"] == whole["bits"]
     # With local steps all replicas resume from the weights of the first one.

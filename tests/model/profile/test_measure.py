@@ -35,7 +35,7 @@ class Chain(nn.Module):
         return self.c(self.b(self.a(x)))
 
 
-def test_the_clock_gives_the_passes_and_the_graph_their_shares(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_clock_gives_the_passes_and_the_graph_their_fractions(monkeypatch: pytest.MonkeyPatch) -> None:
     """The loss belongs to the forward pass. The three layers have the same operation."""
     monkeypatch.setattr("relaxc.model.profile.measure.time", SimpleNamespace(perf_counter=lambda: sum(CLOCK)))
     monkeypatch.setattr("relaxc.model.profile.measure.default_loss", lambda output: CLOCK.append(2) or output.sum())

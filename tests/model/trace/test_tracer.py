@@ -81,7 +81,7 @@ def test_a_tied_weight_is_read_first_and_ready_last() -> None:
     assert orders(trace) == ("cb", "bc") and trace.weights["c.weight"].module == "a"
 
 
-def test_the_shares_follow_the_arithmetic() -> None:
+def test_the_fractions_follow_the_arithmetic() -> None:
     """The layers have 1, 4 and 4 parts of the multiplications."""
     with torch.device("meta"):
         model = nn.Sequential(nn.Linear(1024, 1024), nn.Linear(1024, 4096), nn.Linear(4096, 1024))

@@ -15,7 +15,7 @@ from relaxc.predict.traffic import bytes_per_parameter, gpt2_parameters
 GPT2 = gpt2_parameters()
 EMBEDDING = GPT2[0].elements / sum(p.elements for p in GPT2)
 TURNS = EMBEDDING + 0.043
-"""The largest share of the elements in six successive turns of a hundred, which are in flight in one iteration."""
+"""The largest fraction of the elements in six successive turns of a hundred, which are in flight in one iteration."""
 CODE = 0.5 + 2 / 32
 """The bytes of an element in 4 bits, with a scale of 2 bytes for 32 elements."""
 SAVE_A_TENSOR = {"d2", "dcd_psgd", "des_loc", "ecd_psgd", "osgp", "parallel_choco", "sgp", "zero_one_adam"}

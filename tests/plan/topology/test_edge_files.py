@@ -82,7 +82,7 @@ def test_a_directed_graph_must_be_strongly_connected() -> None:
 
 
 def test_spectral_gap() -> None:
-    """Two workers that send the shares a and b have the eigenvalues 1 and 1 - a - b."""
+    """Two workers that send the fractions a and b have the eigenvalues 1 and 1 - a - b."""
     assert spectral_gap(Topology("arrows", ((0, 1, 0.3), (1, 0, 0.4))), 2) == pytest.approx(0.7)
     assert spectral_gap(ROUND, 3) == pytest.approx(1 - abs(0.5 + 0.5 * np.exp(2j * np.pi / 3)))
     powers = np.linalg.matrix_power(matrix(UNEVEN, 3, 0, 0), 20)

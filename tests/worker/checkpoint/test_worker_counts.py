@@ -65,16 +65,14 @@ def test_the_mean_of_residuals_and_delayed_gradients_is_kept(pool: Pool, spec: s
         mine, theirs = whole(before, "residual", name, old), whole(after, "residual", name, new)
         rounding = 2**-8 * np.abs(theirs).max()  # of bf16
         np.testing.assert_allclose(sum(theirs) / new, sum(mine) / old, atol=rounding)
-        shares, dealt = whole(before, "owner", name, old), whole(after, "owner", name, new)
+        owned, dealt = whole(before, "owner", name, old), whole(after, "owner", name, new)
         assert (
-            sum(s.size for s in dealt if s is not None)
-            == sum(s.size for s in shares if s is not None)
-            == theirs[0].size
+            sum(s.size for s in dealt if s is not None) == sum(s.size for s in owned if s is not None) == theirs[0].size
         )
         # The owners' residuals have the same values, however they are divided among the workers.
         np.testing.assert_allclose(
             np.sort(np.concatenate([s for s in dealt if s is not None])),
-            np.sort(np.concatenate([s for s in shares if s is not None])),
+            np.sort(np.concatenate([s for s in owned if s is not None])),
         )
     for rank in range(1, new):
         for mine, theirs in zip(answers[0][1], answers[rank][1], strict=True):

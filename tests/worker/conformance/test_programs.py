@@ -429,7 +429,7 @@ def test_weights_are_those_of_the_interpreter(pool: Pool, name: str, workers: in
     resent = sum(resent for _seen, _state, (_sent, _predicted, resent) in answers)
     assert (resent > 0) == (name in RESENDING and workers > 1)
     for rank, (seen, state, (sent, predicted, _resent)) in enumerate(answers):
-        rounding = ITERATIONS if "@" in spec else 0  # the share of each of two all-reduces is rounded down
+        rounding = ITERATIONS if "@" in spec else 0  # the fraction of each of two all-reduces is rounded down
         assert 0 <= predicted - sent <= rounding or (resent and sent > predicted), (
             "bytes on the wire are not the plan's"
         )

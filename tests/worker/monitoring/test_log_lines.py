@@ -58,9 +58,9 @@ def test_attach_logs_the_spec_the_workers_the_transport_and_the_bytes(pool, spec
     assert not others
     assert line.startswith(f"attached `{' '.join(spec.split()[:2])}")
     assert " on 2 workers over Gloo, since the model is not on a CUDA device; " in line
-    share = float(re.search(r"([\d.]+) % of DDP's bytes$", line)[1]) / 100
+    fraction = float(re.search(r"([\d.]+) % of DDP's bytes$", line)[1]) / 100
     assert ("at most" in line) == (spec == ASYNCHRONOUS)
-    assert measured <= 1.01 * share and (spec == ASYNCHRONOUS or measured >= 0.99 * share)
+    assert measured <= 1.01 * fraction and (spec == ASYNCHRONOUS or measured >= 0.99 * fraction)
 
 
 def test_a_worker_of_ready_pairs_sends_to_one_peer_in_a_round(pool) -> None:

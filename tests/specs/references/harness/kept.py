@@ -17,7 +17,7 @@ def only(places: Tensor | list[int], x: Tensor) -> Tensor:
 
 
 def largest(part: float, x: Tensor) -> Tensor:
-    """The elements with the largest magnitudes. `part` is a share of them below 1, and a count from 1 on."""
+    """The elements with the largest magnitudes. `part` is a fraction of them below 1, and a count from 1 on."""
     count = part if part >= 1 else max(1, round(part * x.numel()))
     return only(x.flatten().abs().topk(min(int(count), x.numel())).indices, x)
 

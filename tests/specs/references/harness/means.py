@@ -55,16 +55,16 @@ class Squeeze:
         lost = self.lost.get(sender, torch.zeros_like(value))
         allowed = (value != 0).to(value.dtype) if self.holds_zeros else torch.ones_like(value)
         if self.cap_block:
-            allowed *= self._allowed_share(allowed * lost, value)
+            allowed *= self._allowed_fraction(allowed * lost, value)
         wanted = value + allowed * lost
         sent = self.code(wanted)
         self.lost[sender] = torch.where((wanted if self.holds_zeros else allowed) == 0, lost, wanted - sent)
         return sent
 
-    def _allowed_share(self, lost: Tensor, value: Tensor) -> Tensor:
+    def _allowed_fraction(self, lost: Tensor, value: Tensor) -> Tensor:
         blocks = zip(lost.flatten().split(self.cap_block), value.flatten().split(self.cap_block), strict=True)
-        shares = [torch.ones_like(x) * (x.norm() / r.norm() if r.norm() > x.norm() else 1) for r, x in blocks]
-        return torch.cat(shares).reshape(value.shape)
+        fractions = [torch.ones_like(x) * (x.norm() / r.norm() if r.norm() > x.norm() else 1) for r, x in blocks]
+        return torch.cat(fractions).reshape(value.shape)
 
 
 def coded_gradients(team: Team, code: Code, route: str = "all") -> Iterator[None]:
