@@ -9,13 +9,13 @@ from benchmarks.convergence.efficiency import added_memory, fraction_of_bytes, s
 from benchmarks.convergence.loss_ratios import saved_loss_ratios
 from benchmarks.convergence.problems.pretrained import PretrainedLanguage
 from benchmarks.convergence.results import SavedRuns
-from benchmarks.convergence.tasks import HARSH, ORDINARY
+from benchmarks.convergence.tasks import ORDINARY, STRESS_TESTS
 from benchmarks.support.targets import Target
 
 ALL = tuple(task.name for task in ORDINARY)
 LANGUAGE_MODELS = tuple(task.name for task in ORDINARY if isinstance(task.problem, PretrainedLanguage))
-WITH_SITES = tuple(task.name for task in ORDINARY if task.has_sites)
-WITHOUT_SITES = tuple(name for name in ALL if name not in WITH_SITES)
+NON_IID = tuple(task.name for task in ORDINARY if task.is_non_iid)
+IID = tuple(name for name in ALL if name not in NON_IID)
 Summary = Callable[[Iterable[float]], float]
 
 
@@ -68,16 +68,19 @@ def bars(saved: SavedRuns) -> Iterator[Bar]:
         yield at_least(bounds.median, spec, "median efficiency", median)
         yield at_least(bounds.lowest, spec, "lowest efficiency", min)
         yield at_least(bounds.language_models, spec, "lowest efficiency on a real language model", min, LANGUAGE_MODELS)
-        name, harsh = f"`{spec}`: highest loss on a harsh task, relative to DDP's", [task.name for task in HARSH]
-        yield _bar(name, bounds.loss_ratio, saved_loss_ratios(saved, spec), max, harsh, at_most=True)
+        name, stress = (
+            f"`{spec}`: highest loss on a stress test, relative to DDP's",
+            [task.name for task in STRESS_TESTS],
+        )
+        yield _bar(name, bounds.loss_ratio, saved_loss_ratios(saved, spec), max, stress, at_most=True)
     yield _bytes_at_most(2.5, "low_rank")
     yield at_least(0.93, "low_rank", "lowest efficiency on a real language model", min, LANGUAGE_MODELS)
     name = "`low_rank`: bytes that it adds to a GPU for each parameter of GPT-2"
     yield Bar(Target(name, 6, round(added_memory("low_rank"), 2), at_most=True))
     yield at_least(0.90, "late_updates", "median efficiency", median)
-    yield at_least(0.78, "late_updates", "lowest efficiency without data by site", min, WITHOUT_SITES)
+    yield at_least(0.78, "late_updates", "lowest efficiency with IID data", min, IID)
     yield at_least(0.90, "late_updates", "efficiency on `distilgpt2`", min, ["distilgpt2"])
-    yield at_least(0.80, "late_moments", "lowest efficiency with data by site", min, WITH_SITES)
+    yield at_least(0.80, "late_moments", "lowest efficiency with non-IID data", min, NON_IID)
 
 
 def _bytes_at_most(percent: float, spec: str) -> Bar:

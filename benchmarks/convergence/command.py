@@ -9,10 +9,15 @@ from contextlib import contextmanager
 from benchmarks.convergence.efficiency import efficiency
 from benchmarks.convergence.loss_ratios import loss_ratio
 from benchmarks.convergence.results import OutOfTimeError, SavedRuns
-from benchmarks.convergence.tasks import HARSH, REAL, SMALL, TASKS, Task
+from benchmarks.convergence.tasks import REAL, SMALL, STRESS_TESTS, TASKS, Task
 from benchmarks.publish import publish
 
-GROUPS = {"small": SMALL, "real": REAL, "harsh": HARSH, "tuning": tuple(task for task in SMALL if not task.is_test)}
+GROUPS = {
+    "small": SMALL,
+    "real": REAL,
+    "stress": STRESS_TESTS,
+    "tuning": tuple(task for task in SMALL if not task.is_test),
+}
 
 
 def parser_of(description: str | None, tasks: Sequence[str] = ()) -> argparse.ArgumentParser:
@@ -20,7 +25,7 @@ def parser_of(description: str | None, tasks: Sequence[str] = ()) -> argparse.Ar
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=math.inf, help="start no run after this time")
     if tasks:
-        text = f"names of tasks, or small, real, harsh, and tuning (small without test) (default: {' '.join(tasks)})"
+        text = f"names of tasks, or small, real, stress, and tuning (small without test) (default: {' '.join(tasks)})"
         parser.add_argument("--tasks", nargs="+", choices=[*GROUPS, *TASKS], default=tasks, metavar="TASK", help=text)
     return parser
 
@@ -32,7 +37,7 @@ def tasks_named(names: Sequence[str]) -> list[Task]:
 
 def measure(saved: SavedRuns, task: Task, spec: str, seeds: int) -> None:
     """Train the missing runs for the figure of a spec on a task."""
-    (loss_ratio if task in HARSH else efficiency)(saved, task, spec, seeds)
+    (loss_ratio if task in STRESS_TESTS else efficiency)(saved, task, spec, seeds)
 
 
 @contextmanager

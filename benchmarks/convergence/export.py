@@ -23,8 +23,8 @@ def table_of(saved: SavedRuns) -> TaskTable:
     """Return the content of specs/efficiency_by_task.json. Each spec has the tasks on which it has run."""
     found = {spec: saved_efficiencies(saved, spec) for spec in SPECS}
     rounded = {spec: {task: round(value, 2) for task, value in values.items()} for spec, values in found.items()}
-    with_sites = tuple(task.name for task in TASKS.values() if task.has_sites)
-    return TaskTable(with_sites, {spec: values for spec, values in rounded.items() if values})
+    non_iid = tuple(task.name for task in TASKS.values() if task.is_non_iid)
+    return TaskTable(non_iid, {spec: values for spec, values in rounded.items() if values})
 
 
 def comment(spec: str) -> str:

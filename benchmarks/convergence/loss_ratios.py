@@ -1,10 +1,10 @@
-"""Compares a plan's loss on a harsh task with DDP's loss."""
+"""Compares a plan's loss on a stress test with DDP's loss."""
 
 from itertools import count
 from statistics import fmean
 
 from benchmarks.convergence.results import SavedRuns
-from benchmarks.convergence.tasks import HARSH, Task
+from benchmarks.convergence.tasks import STRESS_TESTS, Task
 from benchmarks.convergence.training import Run
 
 
@@ -20,6 +20,6 @@ def compared_seeds(saved: SavedRuns, task: Task, spec: str) -> int:
 
 
 def saved_loss_ratios(saved: SavedRuns, spec: str) -> dict[str, float]:
-    """Return the ratio of a spec on each harsh task on which it has run, with all its seeds."""
-    seeds = {task: compared_seeds(saved, task, spec) for task in HARSH}
+    """Return the ratio of a spec on each stress test on which it has run, with all its seeds."""
+    seeds = {task: compared_seeds(saved, task, spec) for task in STRESS_TESTS}
     return {task.name: loss_ratio(saved, task, spec, number) for task, number in seeds.items() if number}

@@ -17,8 +17,8 @@ from benchmarks.convergence.efficiency import (
 )
 from benchmarks.convergence.loss_ratios import compared_seeds, loss_ratio, saved_loss_ratios
 from benchmarks.convergence.results import OutOfTimeError, SavedRuns
-from benchmarks.convergence.specs import DEFAULT, ONLY_ON_HARSH_TASKS, RECOMMENDED, SPECS
-from benchmarks.convergence.tasks import HARSH, ORDINARY, REAL, SMALL, TASKS, Task
+from benchmarks.convergence.specs import DEFAULT, ONLY_ON_STRESS_TESTS, RECOMMENDED, SPECS
+from benchmarks.convergence.tasks import ORDINARY, REAL, SMALL, STRESS_TESTS, TASKS, Task
 from benchmarks.convergence.training import Run
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
@@ -45,13 +45,13 @@ def cost() -> str:
     *_, coarsest = DEFAULT
     named, *_ = RECOMMENDED
     saved = _saved()
-    harsh = [loss_ratio(saved, task, coarsest, compared_seeds(saved, task, coarsest)) for task in HARSH]
+    stress = [loss_ratio(saved, task, coarsest, compared_seeds(saved, task, coarsest)) for task in STRESS_TESTS]
     return (
         f"For GPT-2, the default sends as little as {100 * fraction_of_bytes(coarsest):.2g} % of DDP's bytes. This "
         "gain halves with gradients in 16 bits.\nOn [our mostly small tasks](benchmarks/convergence/RESULTS.md) "
         f"([results](benchmarks/convergence/results.jsonl)) with {WORKERS} workers, the same loss takes a median of "
         f"{further_steps(coarsest)}.\n[Your model may fare worse](docs/reference/limits.md#quantized-gradients): our "
-        f"stress tests end at a median of {median(harsh):.2f} times DDP's loss, and one at {max(harsh):.1f} times.\n"
+        f"stress tests end at a median of {median(stress):.2f} times DDP's loss, and one at {max(stress):.1f} times.\n"
         f"[`--spec {named}`](docs/how-to/choose-a-spec.md) sends {100 * fraction_of_bytes(named):.2g} %, and takes "
         f"{further_steps(named)}."
     )
@@ -65,7 +65,7 @@ def plans() -> str:
         return [name, change, *figures(spec), f"{added_memory(spec):.1f}"]
 
     def figures(spec: str) -> list[object]:
-        efficiencies = [measured(spec, by_site) or "not measured" for by_site in (False, True)]
+        efficiencies = [measured(spec, non_iid) or "not measured" for non_iid in (False, True)]
         return [f"{100 * fraction_of_bytes(spec):.2g} %", *efficiencies]
 
     header = [
@@ -73,7 +73,7 @@ def plans() -> str:
         "what changes",
         "bytes relative to DDP, for GPT-2",
         "efficiency¹",
-        "with data by site¹",
+        "with non-IID data¹",
         "memory²",
     ]
     rows = [row(spec, change) for spec, change in (DEFAULT | RECOMMENDED).items()]
@@ -84,7 +84,7 @@ def plans() -> str:
     return f"""{table(header, rows)}
 
 ¹ The median and the range of the benchmark's tasks with {WORKERS} workers, capped at 1.
-With data by site, each worker has a different distribution of data. More workers lower the efficiency of the plans in
+With non-IID data, each worker has a different distribution of data. More workers lower the efficiency of the plans in
 which each worker steps with its own gradient.
 
 ² The bytes per parameter that the plan adds on a GPU, on top of the 4 bytes of DDP's buckets.
@@ -100,12 +100,12 @@ def low_rank() -> str:
     def column(spec: str) -> list[str]:
         found = saved_efficiencies(saved, spec)
         small = [found[task.name] for task in SMALL if task.name in found]
-        harsh = saved_loss_ratios(saved, spec).values()
+        stress = saved_loss_ratios(saved, spec).values()
         return [
             f"{100 * fraction_of_bytes(spec):.1f} %",
             *(f"{found[task.name]:.2f}" if task.name in found else "" for task in REAL),
             f"{median(small):.2f} ({min(small):.2f} to {max(small):.2f})" if small else "",
-            f"{min(harsh):.2f} to {max(harsh):.2f}" if harsh else "",
+            f"{min(stress):.2f} to {max(stress):.2f}" if stress else "",
             f"{added_memory(spec):.1f}",
         ]
 
@@ -113,7 +113,7 @@ def low_rank() -> str:
         "bytes relative to DDP, for GPT-2",
         *(f"efficiency in {task.description}" for task in REAL),
         "efficiency on the small tasks: median and range",
-        "loss on the harsh tasks, relative to DDP's",
+        "loss on the stress tests, relative to DDP's",
         "added bytes per parameter on a GPU",
     ]
     return table(["", "`low_rank`", f"`{coarsest}`"], zip(labels, column("low_rank"), column(coarsest), strict=True))
@@ -162,7 +162,7 @@ def _column(saved: SavedRuns, tasks: Sequence[Task], spec: str) -> list[str]:
 
 
 def loss_ratio_table(saved: SavedRuns, tasks: Sequence[Task], specs: Mapping[str, str]) -> str:
-    """Return a table with a row for each harsh task, and a column for each of the named `specs` that has any run."""
+    """Return a table with a row for each stress test, and a column for each of the named `specs` that has any run."""
     columns = {}
     for name, spec in specs.items():
         if seeds := {task: count for task in tasks if (count := compared_seeds(saved, task, spec))}:
@@ -197,8 +197,8 @@ def all_tasks() -> str:
     return efficiency_table(_saved(), ORDINARY, {spec: spec for spec in SPECS})
 
 
-def harsh_tasks() -> str:
-    return loss_ratio_table(_saved(), HARSH, {spec: spec for spec in (*ONLY_ON_HARSH_TASKS, *SPECS)})
+def stress_tests() -> str:
+    return loss_ratio_table(_saved(), STRESS_TESTS, {spec: spec for spec in (*ONLY_ON_STRESS_TESTS, *SPECS)})
 
 
 def real_workers() -> str:
@@ -254,6 +254,6 @@ def draw_sizes(figure: Figure) -> None:
 
 TEXTS = {
     text.__name__: text
-    for text in (cost, plans, low_rank, bars_of_plans, tasks, all_tasks, harsh_tasks, real_workers, sizes)
+    for text in (cost, plans, low_rank, bars_of_plans, tasks, all_tasks, stress_tests, real_workers, sizes)
 }
 PLOTS = {"efficiency_against_size": draw_sizes} if _points() else {}

@@ -9,13 +9,13 @@ RECOMMENDED = {
     "late_updates": "each worker steps with its own gradient, and the updates are averaged in 2 bits, every 2 steps "
     "and 1 step late",
     "late_signs": "the same in 1 bit, every 4 steps and 1 step late",
-    "late_moments": "as `late_updates`, also 1 step late, but with a shared second moment, for data by site",
+    "late_moments": "as `late_updates`, also 1 step late, but with a shared second moment, for non-IID data",
 }
 """The specs that the guides recommend for `--spec`."""
 OTHERS = ("low_rank", "bf16", "late_embeddings", "late_gradients", "late_rounds_4", "late_rounds")
 SPECS = (*DEFAULT, *RECOMMENDED, *OTHERS, ALONE)
 WITHOUT_CURES = "compress = quadratic(3)"
-"""A spec with levels of a fixed length and without a cap on its residual. It shows the faults on the harsh tasks."""
+"""A spec with levels of a fixed length and without a cap on its residual. It shows the faults on the stress tests."""
 PLAIN_WIDTHS = ("compress = 4bit", "compress = 3bit", "compress = 2bit")
-"""The shortest specs that a user can write. They must pass the harsh tasks too."""
-ONLY_ON_HARSH_TASKS = (WITHOUT_CURES, *PLAIN_WIDTHS)
+"""The shortest specs that a user can write. They must pass the stress tests too."""
+ONLY_ON_STRESS_TESTS = (WITHOUT_CURES, *PLAIN_WIDTHS)

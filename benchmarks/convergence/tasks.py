@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from benchmarks.convergence.optimizers import InTurns, Together
-from benchmarks.convergence.problems import generated, harsh, images, pretrained, text
+from benchmarks.convergence.problems import generated, images, pretrained, stress, text
 from benchmarks.convergence.problems.problem import Problem
 from relaxc.tools.simulate.tasks import warm_up_and_cosine
 
@@ -77,7 +77,7 @@ class Task:
         rate: The highest learning rate.
         on_workers: Whether real workers train. Otherwise the interpreter does.
         is_tuned: Whether `rate` is DDP's best one, in steps of a factor of 2.
-        has_sites: Whether each worker has another kind of data.
+        is_non_iid: Whether each worker's data has a different distribution.
     """
 
     name: str = field(repr=False)
@@ -89,7 +89,7 @@ class Task:
     on_workers: bool = False
     is_test: bool = field(default=False, repr=False)
     is_tuned: bool = field(default=True, repr=False)
-    has_sites: bool = field(default=False, repr=False)
+    is_non_iid: bool = field(default=False, repr=False)
 
 
 # fmt: off
@@ -103,7 +103,7 @@ SMALL = (
     Task("lora", "the same with LoRA",
          text.FineTuning(4, lora_rank=8), TRAINER, 120, 0.032),
     Task("text_sites", "a fine-tuning in which each worker has another style of text",
-         text.FineTuning(4, ("prose", "etymologies", "capitals", "reversed")), TRAINER, 120, 0.008, has_sites=True),
+         text.FineTuning(4, ("prose", "etymologies", "capitals", "reversed")), TRAINER, 120, 0.008, is_non_iid=True),
     Task("flow_small", "flow matching with a small batch",
          images.Flow(16), ADAMW, 320, 0.008),
     Task("flow_large", "the same with 16 times the batch",
@@ -125,7 +125,7 @@ SMALL = (
     Task("contrastive", "two towers with negatives from the batch",
          images.Contrastive(64), PRETRAINING, 240, 0.008, is_test=True),
     Task("image_sites", "a classifier whose workers mostly see their own classes",
-         images.ClassesBySite(32), UNCLIPPED, 240, 0.016, is_test=True, has_sites=True),
+         images.ClassesBySite(32), UNCLIPPED, 240, 0.016, is_test=True, is_non_iid=True),
 )
 REAL = (
     Task("distilgpt2", "a fine-tuning of distilgpt2, with 82 million parameters",
@@ -138,23 +138,23 @@ REAL = (
          pretrained.PretrainedVision("microsoft/resnet-18", 16), SGD, 64, 0.01,
          on_workers=True, is_tuned=False),
 )
-HARSH = (
+STRESS_TESTS = (
     Task("raw_inputs", "a regression in which 1 input in 32 is 100 times as large",
-         harsh.RawInputs(64, transposed=False), UNCLIPPED, 320, 0.0005, is_tuned=False),
+         stress.RawInputs(64, transposed=False), UNCLIPPED, 320, 0.0005, is_tuned=False),
     Task("raw_inputs_transposed", "the same with a weight of the shape (inputs, outputs)",
-         harsh.RawInputs(64, transposed=True), UNCLIPPED, 320, 0.0005, is_tuned=False),
+         stress.RawInputs(64, transposed=True), UNCLIPPED, 320, 0.0005, is_tuned=False),
     Task("raw_targets", "a regression in which 1 target in 16 is 1,000 times as large",
-         harsh.RawTargets(64, transposed=False), UNCLIPPED, 320, 0.008, is_tuned=False),
+         stress.RawTargets(64, transposed=False), UNCLIPPED, 320, 0.008, is_tuned=False),
     Task("raw_targets_transposed", "the same with a weight of the shape (inputs, outputs)",
-         harsh.RawTargets(64, transposed=True), UNCLIPPED, 320, 0.008, is_tuned=False),
+         stress.RawTargets(64, transposed=True), UNCLIPPED, 320, 0.008, is_tuned=False),
     Task("half_raw_targets", "a regression in which every second target is 100 times as large",
-         harsh.HalfRawTargets(64), UNCLIPPED, 320, 0.008, is_tuned=False),
+         stress.HalfRawTargets(64), UNCLIPPED, 320, 0.008, is_tuned=False),
     Task("spikes", "a regression with clipping, in which 1 batch in 40 has 100,000 times the gradient",
-         harsh.Spikes(32), TIGHTLY_CLIPPED, 240, 0.002, is_tuned=False),
+         stress.Spikes(32), TIGHTLY_CLIPPED, 240, 0.002, is_tuned=False),
     Task("two_losses", "two losses of different sizes on one trunk, each with its own Adam",
-         harsh.TwoLosses(32), TWO_OPTIMIZERS, 400, 0.002, is_tuned=False),
+         stress.TwoLosses(32), TWO_OPTIMIZERS, 400, 0.002, is_tuned=False),
 )
 """These tasks are made to show a codec's faults. They are judged by their loss, and have no efficiency."""
 # fmt: on
 ORDINARY = (*SMALL, *REAL)
-TASKS = {task.name: task for task in (*ORDINARY, *HARSH)}
+TASKS = {task.name: task for task in (*ORDINARY, *STRESS_TESTS)}

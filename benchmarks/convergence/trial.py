@@ -1,4 +1,4 @@
-"""Tries any specs on the tuning tasks and the harsh tasks, and prints the figures. It refuses the test tasks.
+"""Tries any specs on the tuning tasks and the stress tests, and prints the figures. It refuses the test tasks.
 
 python -m benchmarks.convergence.trial two_bits "relax with late_updates { ramp = 20 }" --tasks tuning resnet18
 """
@@ -6,11 +6,11 @@ python -m benchmarks.convergence.trial two_bits "relax with late_updates { ramp 
 from benchmarks.convergence.command import measure, parser_of, runs_within, tasks_named
 from benchmarks.convergence.report import efficiency_table, loss_ratio_table
 from benchmarks.convergence.results import short_name
-from benchmarks.convergence.tasks import HARSH
+from benchmarks.convergence.tasks import STRESS_TESTS
 
 
 def main() -> None:
-    parser = parser_of(__doc__, ["tuning", "harsh"])
+    parser = parser_of(__doc__, ["tuning", "stress"])
     parser.add_argument("specs", nargs="+", help="names of the library, files, or texts of specs")
     parser.add_argument("--seeds", type=int, default=1, help="the number of seeds (default: 1)")
     arguments = parser.parse_args()
@@ -22,10 +22,10 @@ def main() -> None:
             for task in tasks:
                 measure(saved, task, spec, arguments.seeds)
     named = {short_name(spec): spec for spec in specs}
-    if ordinary := [task for task in tasks if task not in HARSH]:
+    if ordinary := [task for task in tasks if task not in STRESS_TESTS]:
         print(efficiency_table(saved, ordinary, named), end="\n\n")
-    if harsh := [task for task in tasks if task in HARSH]:
-        print(loss_ratio_table(saved, harsh, named))
+    if stress := [task for task in tasks if task in STRESS_TESTS]:
+        print(loss_ratio_table(saved, stress, named))
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ from pathlib import Path
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-RELAXC, BASELINE, PEER = "#0b6bcb", "#4a4f57", "#a9b0ba"
+RELAXC, BASELINE, OTHER = "#0b6bcb", "#4a4f57", "#a9b0ba"
 """The colours of a plan of relaxc, of DDP, and of other libraries."""
 COLOURS = (RELAXC, "#e69f00", "#009e73", "#cc79a7", "#d55e00", "#56b4e9", "#7a5195")
 """The colours of curves. Most are from the palette of Okabe and Ito, which colour-blind readers can tell apart."""

@@ -15,7 +15,7 @@ from relaxc.model.profile.profile import Profile, estimated_profile, with_shards
 from relaxc.predict.cost_model import LOCAL_STEPS
 from relaxc.predict.efficiency import ALONE, DDP
 from relaxc.predict.network_text import parse_network
-from relaxc.predict.ranking import FOR_DATA_BY_SITE, Prediction, Ranking, Target, rank
+from relaxc.predict.ranking import FOR_NON_IID_DATA, Prediction, Ranking, Target, rank
 
 TEXT_WIDTH = 100
 
@@ -87,7 +87,7 @@ def _offer(faster: Prediction, ranking: Ranking) -> str:
         f"{faster.spec} is predicted to reach a loss {factor:.1f} times as fast as a run without a spec. "
         f"With this spec, {change}. "
         "Your training may have a lower efficiency than the median, and end with a higher loss than with DDP. If each "
-        f"worker has another kind of data, name {FOR_DATA_BY_SITE} instead."
+        f"worker has another kind of data, name {FOR_NON_IID_DATA} instead."
     )
 
 

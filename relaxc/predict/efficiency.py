@@ -47,7 +47,7 @@ class TaskTable:
     """The content of specs/efficiency_by_task.json."""
 
     tasks_with_sites: tuple[str, ...]
-    """The tasks in which each worker has another kind of data."""
+    """The tasks with non-IID data."""
     efficiencies: dict[str, dict[str, float]]
     """For each spec, its efficiency on each task."""
 
@@ -62,7 +62,7 @@ class Measurement:
     steps: int
     workers: int
     data: str
-    """Either "equal", or "divided" if each worker had another kind of data."""
+    """Either "equal", or "divided" for non-IID data."""
     network: str
     """The emulated link, such as "20Mbps, 25ms". It is empty for loopback."""
     efficiency: float
@@ -113,10 +113,10 @@ def _read(name: str) -> bytes:
     return path.read_bytes()
 
 
-def measured(name: str, has_sites: bool = False) -> Efficiency | None:
+def measured(name: str, is_non_iid: bool = False) -> Efficiency | None:
     """Return the efficiency of a spec with WORKERS workers, or None if it was not measured.
 
-    With `has_sites`, it uses only the tasks in which each worker has another kind of data. A value above 1 counts as 1,
+    With `is_non_iid`, it uses only the tasks with non-IID data. A value above 1 counts as 1,
     so that noise in the measurements can't rank a plan above DDP.
     """
     tasks, table = by_task(), shipped()
@@ -124,7 +124,7 @@ def measured(name: str, has_sites: bool = False) -> Efficiency | None:
         found = [(value, task in tasks.tasks_with_sites) for task, value in tasks.efficiencies[name].items()]
     else:
         found = [(table.relative_to_ddp(m), m.data == "divided") for m in table.of(name) if m.workers == WORKERS]
-    values = [min(value, 1.0) for value, is_by_site in found if is_by_site or not has_sites]
+    values = [min(value, 1.0) for value, is_by_site in found if is_by_site or not is_non_iid]
     return Efficiency(median(values), min(values), max(values)) if values else None
 
 

@@ -25,9 +25,9 @@ from relaxc.predict.network import Network
 from relaxc.predict.simulator.forecast import Forecast
 from relaxc.predict.simulator.machine import CORES, processor_of
 
-FOR_DATA_BY_SITE = "late_moments"
-"""The spec for workers with different kinds of data. A prediction knows nothing of the data, so it never picks it."""
-RECOMMENDED = (*(each.spec for each in (*CANDIDATES, *LOCAL_STEPS)), FOR_DATA_BY_SITE)
+FOR_NON_IID_DATA = "late_moments"
+"""The spec for non-IID data. A prediction knows nothing of the data, so it never picks it."""
+RECOMMENDED = (*(each.spec for each in (*CANDIDATES, *LOCAL_STEPS)), FOR_NON_IID_DATA)
 """The specs that are compared with DDP: the plans of a run without a spec, and then the specs with local steps."""
 
 
@@ -105,7 +105,7 @@ class Ranking:
     @property
     def best(self) -> Prediction:
         """The fastest plan, or an earlier plan that is about as fast."""
-        return best([plan for plan in self.plans.values() if plan.spec != FOR_DATA_BY_SITE])
+        return best([plan for plan in self.plans.values() if plan.spec != FOR_NON_IID_DATA])
 
     @property
     def much_faster(self) -> Prediction | None:

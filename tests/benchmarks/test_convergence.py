@@ -1,4 +1,4 @@
-"""The benchmark of kinds: its two training loops, its saved runs, its efficiencies, and its rule for test tasks."""
+"""The convergence benchmark: its two training loops, its saved runs, its efficiencies, and its rule for test tasks."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from benchmarks.convergence.library.results import program_of
 from benchmarks.convergence.rates import with_best_rate
 from benchmarks.convergence.results import OutOfTimeError, SavedRuns
 from benchmarks.convergence.specs import DEFAULT, RECOMMENDED, WITHOUT_CURES
-from benchmarks.convergence.tasks import HARSH, ORDINARY, SMALL, TASKS
+from benchmarks.convergence.tasks import ORDINARY, SMALL, STRESS_TESTS, TASKS
 from benchmarks.convergence.training import EXACT_STEPS, Run, seed_batch, train, trained_parameters
 from benchmarks.support import data, plots
 from benchmarks.support.models import CONTEXT
@@ -104,7 +104,7 @@ def test_the_interpreter_agrees_with_real_workers(spec: str) -> None:
 
 @pytest.mark.slow
 @needs_data
-@pytest.mark.parametrize("name", [task.name for task in (*SMALL, *HARSH)])
+@pytest.mark.parametrize("name", [task.name for task in (*SMALL, *STRESS_TESTS)])
 def test_each_small_task_learns(name: str) -> None:
     task = replace(TASKS[name], rate=TASKS[name].rate / 8)
     assert train(Run(replace(task, steps=8))) < train(Run(replace(task, steps=0)))
@@ -140,11 +140,11 @@ def test_the_task_in_bf16_has_gradients_in_bf16() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["raw_inputs", "raw_targets_transposed", "spikes", "two_losses"])
-def test_a_harsh_task_shows_the_faults_of_a_plain_codec(name: str) -> None:
+def test_a_stress_test_shows_the_faults_of_a_plain_codec(name: str) -> None:
     assert train(Run(TASKS[name], WITHOUT_CURES)) > 1.3 * train(Run(TASKS[name]))
 
 
-def test_a_trial_gives_the_loss_on_a_harsh_task_relative_to_ddp(
+def test_a_trial_gives_the_loss_on_a_stress_test_relative_to_ddp(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     saved = SavedRuns(tmp_path / "results.jsonl")
@@ -153,7 +153,7 @@ def test_a_trial_gives_the_loss_on_a_harsh_task_relative_to_ddp(
     monkeypatch.setattr(sys, "argv", ["trial", "two_bits", "--tasks", "spikes", "--seeds", "2"])
     trial.main()
     assert "| `spikes` | 1.75 |" in capsys.readouterr().out
-    bar = "`two_bits`: highest loss on a harsh task, relative to DDP's | at most 1.5 | 1.75 | **missed**, without 6"
+    bar = "`two_bits`: highest loss on a stress test, relative to DDP's | at most 1.5 | 1.75 | **missed**, without 6"
     assert bar in report.bar_table(saved)
 
 

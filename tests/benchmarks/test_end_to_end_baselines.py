@@ -122,7 +122,7 @@ def test_each_equivalent_agrees_with_its_library() -> None:
 def test_the_chart_has_five_whole_bars_for_each_network() -> None:
     report.speed_up(figure := Figure())
     for axes, network in zip(figure.axes, NETWORKS, strict=True):
-        rows = (report.HOOK, ONE_HOST.name, report.rival(network), report.DEFAULT, report.NAMED)
+        rows = (report.HOOK, ONE_HOST.name, report.best_baseline(network), report.DEFAULT, report.NAMED)
         widths = [bar.get_width() for bar in axes.patches]
         assert widths == [report.speed_ups(network)[row] for row in rows]
         assert axes.get_xlim()[0] == 0 and max(widths) < axes.get_xlim()[1]

@@ -40,7 +40,7 @@ def test_the_time_to_the_target_is_interpolated() -> None:
     assert time_to_target([2.0, TARGET + 0.01], 0.5) == math.inf
 
 
-def test_divided_data_give_each_worker_its_own_classes(images: None) -> None:
+def test_non_iid_data_gives_each_worker_its_own_classes(images: None) -> None:
     def classes(batches: Iterator[tuple[torch.Tensor, torch.Tensor]]) -> set[int]:
         return {label for _ in range(50) for label in next(batches)[1].tolist()}
 

@@ -46,7 +46,7 @@ def test_a_slower_link_needs_a_coarser_plan(
     ranking = rank(target(network))
     assert ranking.without_spec.spec == without_spec
     assert (ranking.much_faster and ranking.much_faster.spec) == much_faster
-    assert ranking.best.spec != "late_moments", "it has the highest efficiency, but it is for data by site"
+    assert ranking.best.spec != "late_moments", "it has the highest efficiency, but it is for non-IID data"
 
 
 def test_a_run_without_a_spec_stays_with_ddp_for_a_small_gain(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -30,7 +30,7 @@ LINES = [
 ]
 
 
-class DividedTask:
+class NonIidTask:
     """Each worker has gradients for only a quarter of the weights, so the loss falls far only with an exchange."""
 
     clip = None
@@ -64,15 +64,15 @@ def errors_of(text: str) -> list[Diagnostic]:
     return []
 
 
-def divided_task(workers: int, seed: int) -> DividedTask:
-    return DividedTask()
+def non_iid_task(workers: int, seed: int) -> NonIidTask:
+    return NonIidTask()
 
 
 def remaining_loss(line: str, iterations: int) -> float:
     """Train with `relaxc simulate`, and return the last loss as a fraction of the first."""
     with TemporaryDirectory() as folder:
         result = Path(folder, "curves.json")
-        options = [f"--task={__name__}:divided_task", f"--workers={WORKERS}", f"--iterations={iterations}"]
+        options = [f"--task={__name__}:non_iid_task", f"--workers={WORKERS}", f"--iterations={iterations}"]
         assert main.status(["simulate", line, *options, f"--output={result}"]) == 0
         (curve,) = json.loads(result.read_text())["curves"]
     first, *_, last = (loss for _, loss, _ in curve["seeds"][0])

@@ -1,4 +1,4 @@
-"""The published efficiencies belong to the current specs, and the quality benchmark computes and judges them rightly."""
+"""The published efficiencies belong to the current specs, and the library benchmark computes and judges them rightly."""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ def test_the_steps_of_sgd_keep_their_length(pool: Pool) -> None:
     assert found == pytest.approx([1] * len(found))
 
 
-def with_sites(rank: int, workers: int, spec: str) -> float:
+def with_non_iid_data(rank: int, workers: int, spec: str) -> float:
     """Return how far Adam moves a weight whose gradient is 1 on one worker, and -0.01 on the other."""
     model = torch.nn.Linear(1, 64, bias=False)
     torch.nn.init.zeros_(model.weight)
@@ -89,7 +89,7 @@ def with_sites(rank: int, workers: int, spec: str) -> float:
 
 @pytest.mark.parametrize(("spec", "fraction_of_ddp"), [("late_updates", 0), ("late_moments", 1)])
 def test_a_shared_second_moment_lets_the_larger_gradient_win(pool: Pool, spec: str, fraction_of_ddp: float) -> None:
-    assert pool.run(with_sites, 2, spec)[0] == pytest.approx(fraction_of_ddp, abs=0.2)
+    assert pool.run(with_non_iid_data, 2, spec)[0] == pytest.approx(fraction_of_ddp, abs=0.2)
 
 
 @pytest.mark.slow

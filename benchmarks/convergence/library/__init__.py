@@ -1,1 +1,1 @@
-"""Measures how much each plan learns in a step, relative to DDP. `make bench-library` runs it."""
+"""Trains each spec of the library once on real workers, without tuning. `make bench-library` runs it."""

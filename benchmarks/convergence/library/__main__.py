@@ -1,4 +1,4 @@
-"""Trains the runs of the quality benchmark that have no current result, publishes the efficiencies, and checks them.
+"""Trains the runs of the library benchmark that have no current result, publishes the efficiencies, and checks them.
 
 It can be stopped at any time, and continues where it stopped. The exit status is 1 if a target was missed.
 """

@@ -31,7 +31,7 @@ def steps_for(loss: float, scale: Sequence[tuple[int, float]]) -> float:
 def efficiency(run: Run, outcomes: Outcomes) -> float:
     """Return the efficiency of a run, which is at most 1, or 0 if it diverged.
 
-    DDP with equal data and its best learning rate is the scale for divided data and for other rates, too.
+    DDP with IID data and its best learning rate is the scale for non-IID data and for other rates, too.
     """
     loss = outcomes[run].loss
     scale = sorted((each.steps, outcomes[each].loss) for each in scale_of(run))

@@ -1,4 +1,4 @@
-"""The tables and the plot of the quality benchmark.
+"""The tables and the plot of the library benchmark.
 
 The efficiencies are read from specs/efficiency.json, which export.py computes from results.jsonl. Some
 functions import the list of runs themselves, because it needs torch.
@@ -29,7 +29,7 @@ CONDITIONS = {
     "Muon": {"optimizer": "muon"},
     "SGD": {"optimizer": "sgd"},
     "8 times the batch": {"batch_factor": 8, "steps": 250, "rate_factor": 4},
-    "divided data": {"data": "divided"},
+    "non-IID data": {"data": "divided"},
     "16 workers": MANY_WORKERS,
 }
 """The changes to the task `gpt`."""
@@ -231,7 +231,7 @@ def efficiency_against_bytes(figure: Figure) -> None:
         place = 100 * measured(spec).bytes, measured(spec).efficiency
         axes.annotate(text, place, offset, textcoords="offset points", ha="center", va="center", **style)
 
-    draw([m for m in others.values() if m.spec not in LABELS], color=plots.PEER, ms=4.5, label="other specs, untuned")
+    draw([m for m in others.values() if m.spec not in LABELS], color=plots.OTHER, ms=4.5, label="other specs, untuned")
     draw([measured(spec) for spec in LABELS], color=plots.RELAXC, label="DDP and specs tuned for relaxc")
     for spec, place in LABELS.items():
         label(spec, *place, color=plots.RELAXC)

@@ -1,4 +1,4 @@
-"""The saved results of the quality benchmark, one line of JSON for each run.
+"""The saved results of the library benchmark, one line of JSON for each run.
 
 A result has a hash of the spec's program and of the task's settings, so only runs that changed are repeated.
 """

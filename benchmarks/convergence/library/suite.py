@@ -1,4 +1,4 @@
-"""The runs of the quality benchmark."""
+"""The runs of the library benchmark."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -14,8 +14,8 @@ LATE = ("late_updates", "late_signs")
 """The recommended specs with local steps."""
 SUGGESTED = (DDP, "four_bits", *LATE)
 """The specs that run under many conditions."""
-ONLY_IN_KINDS = ("three_bits", "two_bits", "late_moments", "low_rank")
-"""The specs of the library that only benchmarks/convergence measures."""
+NOT_IN_SUITE = ("three_bits", "two_bits", "late_moments", "low_rank")
+"""The specs of the library that only the main benchmark of benchmarks/convergence measures."""
 
 DELAY = "relax gradients { delay = 1 }"
 FOUR_BITS = "relax gradients { compress = quadratic }"
@@ -71,8 +71,8 @@ is compared with DDP and Muon."""
 
 
 def library() -> dict[str, Run]:
-    """The run of each spec of the library on the first task, except for ONLY_IN_KINDS."""
-    names = sorted(path.stem for path in folder("specs").glob("*.relax") if path.stem not in ONLY_IN_KINDS)
+    """The run of each spec of the library on the first task, except for NOT_IN_SUITE."""
+    names = sorted(path.stem for path in folder("specs").glob("*.relax") if path.stem not in NOT_IN_SUITE)
     return {
         name: OWN_SETTINGS.get(name, Run(name, network=SLOW_LINK if name in ASYNCHRONOUS else "")) for name in names
     }

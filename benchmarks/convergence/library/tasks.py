@@ -1,4 +1,4 @@
-"""The three tasks of the quality benchmark: a model, its data and its optimizer."""
+"""The three tasks of the library benchmark: a model, its data and its optimizer."""
 
 import math
 from collections.abc import Callable

@@ -18,7 +18,7 @@ class Run:
 
     Attributes:
         spec: A name of the library, the text of a spec, or ALONE for one worker.
-        data: "equal" if all workers draw from all samples, "divided" if each has samples of another kind.
+        data: "equal" for IID data, or "divided" for non-IID data, of which each worker has its own part.
         network: An emulated link, or empty for loopback.
         rate: If not 0, the spec updates the weights itself, and gets plain SGD with this highest learning rate.
         rate_factor: Multiplies all learning rates.

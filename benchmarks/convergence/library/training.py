@@ -1,4 +1,4 @@
-"""One run of the quality benchmark: real workers train a task with a spec, and report the held-out loss."""
+"""One run of the library benchmark: real workers train a task with a spec, and report the held-out loss."""
 
 import math
 import os

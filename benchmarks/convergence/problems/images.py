@@ -67,7 +67,10 @@ class ResidualNetwork(_Images):
 
 @dataclass(frozen=True)
 class ClassesBySite(_Images):
-    """A classifier. A worker draws the fraction `own` of each batch from its own quarter of the classes."""
+    """A classifier. A worker draws the fraction `own` of each batch from its own quarter of the classes.
+
+    The hashes of the saved runs include the name of this class.
+    """
 
     own: float = 0.75
 
@@ -76,8 +79,8 @@ class ClassesBySite(_Images):
 
     def batch(self, worker: int, model: nn.Module) -> Batch:
         training, count = small_images().training, round(self.own * self.size)
-        of_site = tuple(tensor.chunk(WORKERS)[worker] for tensor in training)
-        parts = drawn_rows(of_site, count), drawn_rows(training, self.size - count)
+        of_worker = tuple(tensor.chunk(WORKERS)[worker] for tensor in training)
+        parts = drawn_rows(of_worker, count), drawn_rows(training, self.size - count)
         return tuple(map(torch.cat, zip(*parts, strict=True)))
 
 

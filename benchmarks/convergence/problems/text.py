@@ -1,4 +1,4 @@
-"""Small language models. Their text is the dictionary of the quality benchmark."""
+"""Small language models. Their text is the dictionary of the library benchmark."""
 
 import re
 from collections import Counter
@@ -84,7 +84,7 @@ class Words(Problem):
 
 @dataclass(frozen=True)
 class Characters(Problem):
-    """The GPT of the quality benchmark on its whole text."""
+    """The GPT of the library benchmark on its whole text."""
 
     size: int
     width: int = 48

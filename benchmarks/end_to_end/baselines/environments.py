@@ -10,7 +10,7 @@ from pathlib import Path
 from benchmarks.support.results import Row
 
 ROOT = Path(__file__).parents[3]
-FOLDER = Path(os.environ.get("PEER_ENVIRONMENTS", ROOT / "build" / "peers"))
+FOLDER = Path(os.environ.get("BASELINE_ENVIRONMENTS", ROOT / "build" / "baselines"))
 REQUIREMENTS = {
     "torchft": ("torchft==0.2.0", "opentelemetry-sdk==1.39.*", "opentelemetry-exporter-otlp-proto-http==1.39.*"),
     "hivemind": ("hivemind==1.1.12", "numpy<2.3"),

@@ -1,4 +1,4 @@
-"""The texts, the chart and the targets of docs/studies/peers.md."""
+"""The texts, the chart and the targets of docs/studies/baselines.md."""
 
 import math
 from collections.abc import Iterator
@@ -52,7 +52,7 @@ def speed_ups(network: Network) -> dict[str, float]:
     return {name: results(network)[DDP].seconds / result.seconds for name, result in results(network).items()}
 
 
-def rival(network: Network) -> str:
+def best_baseline(network: Network) -> str:
     """Return the fastest library other than relaxc."""
     return max((library.name for library in LIBRARIES), key=speed_ups(network).get)
 
@@ -84,7 +84,7 @@ def speed_up_table() -> str:
 
 def verdicts() -> str:
     def line(network: Network) -> str:
-        by_row, other = speed_ups(network), rival(network)
+        by_row, other = speed_ups(network), best_baseline(network)
         rows = {"`relaxc run`": DEFAULT, f"`--spec {network.named}`": NAMED, "one host alone": ONE_HOST.name}
         times = (f"{name} {by_row[other] / by_row[row]:.2f}" for name, row in rows.items() if by_row[row])
         return f"- **{network.name}:** {other} is the best other library. Relative to its time: {', '.join(times)}."
@@ -147,10 +147,10 @@ def speed_up(figure: Figure) -> None:
 
 
 def draw_bars(axes: Axes, network: Network) -> None:
-    by_row, other = speed_ups(network), rival(network)
+    by_row, other = speed_ups(network), best_baseline(network)
     bars = {
-        HOOK: (HOOK, "", plots.PEER),
-        ONE_HOST.name: (ONE_HOST.name, "", plots.PEER),
+        HOOK: (HOOK, "", plots.OTHER),
+        ONE_HOST.name: (ONE_HOST.name, "", plots.OTHER),
         "best other library, tuned": (other, other, plots.BASELINE),
         DEFAULT: (DEFAULT, network.default, plots.RELAXC),
         NAMED: (NAMED, network.named, plots.RELAXC),
@@ -173,7 +173,7 @@ def targets() -> Iterator[Target]:
     for network in NETWORKS:
         by_row = speed_ups(network)
         name = f"GPT-2 at {network.name}: time to a loss of relaxc's faster row, relative to the best other library"
-        yield Target(name, 1, by_row[rival(network)] / max(by_row[DEFAULT], by_row[NAMED]), at_most=True)
+        yield Target(name, 1, by_row[best_baseline(network)] / max(by_row[DEFAULT], by_row[NAMED]), at_most=True)
 
 
 TEXTS = {

@@ -40,7 +40,7 @@ def measure_learning() -> None:
     exact, *synchronous, asynchronous = ALGORITHMS
     for model in MODELS:
         scale = [(steps, train(exact, model, steps, [])["loss"]) for steps in (full // 4, full // 2, full)]
-        for algorithm in synchronous if model != settings.TRAINED_BY_QUALITY else ():
+        for algorithm in synchronous if model != settings.TRAINED_IN_LIBRARY else ():
             train(algorithm, model, full, scale)
         for period in settings.AVERAGE_PERIODS:
             train(asynchronous, model, full, scale, period)

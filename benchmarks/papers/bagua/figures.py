@@ -33,7 +33,7 @@ def slowdown(model: str, variant: str, complete: str = settings.COMPLETE) -> flo
 
 def efficiency(model: str, algorithm: str, period: int | None = None) -> float:
     """Return the steps that DDP needs for the held-out loss of a training, divided by the steps of the training."""
-    if model == settings.TRAINED_BY_QUALITY and algorithm not in (ASYNCHRONOUS, settings.ALONE):
+    if model == settings.TRAINED_IN_LIBRARY and algorithm not in (ASYNCHRONOUS, settings.ALONE):
         return _efficiency_in_library(algorithm)
     return LEARNING.one(model=model, algorithm=algorithm, period=period, steps=settings.TRAINING_STEPS)["efficiency"]
 

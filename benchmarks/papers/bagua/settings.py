@@ -79,7 +79,7 @@ CHECKED_MODEL = "transformer"
 """The model whose measured steps are also predicted, which shows the error of the predictor."""
 
 TRAINING_STEPS = 250
-TRAINED_BY_QUALITY = "transformer"
+TRAINED_IN_LIBRARY = "transformer"
 """The model whose synchronous trainings are taken from benchmarks/convergence/library, where it is the task "gpt"."""
 QADAM_WARM_UP = 0.2
 """The fraction of a training's steps in which `qadam` sends its gradients in full."""

@@ -28,7 +28,7 @@ from benchmarks.papers.swarm_sgd.study import (
     runs,
     time_to_target,
 )
-from benchmarks.support.plots import BASELINE, COLOURS, PEER
+from benchmarks.support.plots import BASELINE, COLOURS, OTHER
 from benchmarks.support.results import Row
 from benchmarks.support.tables import table
 
@@ -66,7 +66,7 @@ def _name(algorithm: str) -> str:
 
 def by_workers(data: str) -> str:
     rows = [[_name(name), *(_outcome(Run(name, workers, data)) for workers in WORKERS)] for name in ALGORITHMS]
-    return table([f"{data} data", *(f"{workers} workers" for workers in WORKERS)], rows)
+    return table([DATA[data], *(f"{workers} workers" for workers in WORKERS)], rows)
 
 
 def alone() -> str:
@@ -79,7 +79,7 @@ def graphs() -> str:
         for name in GRAPHS
         for graph in GRAPHS[name]
     ]
-    return table([f"{GRAPH_WORKERS} workers", "graph", *(f"{data} data" for data in DATA)], rows)
+    return table([f"{GRAPH_WORKERS} workers", "graph", *DATA.values()], rows)
 
 
 def steps() -> str:
@@ -99,7 +99,7 @@ def own_losses() -> str:
         return f"{result(run)['losses'][-1]:.2f} / {result(run)['own_loss']:.2f}" if is_measured(run) else NOT_MEASURED
 
     rows = [[_name(name), *(cell(Run(name, GRAPH_WORKERS, data)) for data in DATA)] for name in ALGORITHMS]
-    return table([f"{GRAPH_WORKERS} workers: average / own weights", *(f"{data} data" for data in DATA)], rows)
+    return table([f"{GRAPH_WORKERS} workers: average / own weights", *DATA.values()], rows)
 
 
 def rates() -> str:
@@ -107,13 +107,13 @@ def rates() -> str:
         return ", ".join(str(SEARCHES.one(algorithm=name, workers=workers, data=data)["rate"]) for workers in WORKERS)
 
     names = dict.fromkeys(row["algorithm"] for row in SEARCHES.rows(workers=WORKERS[0]))
-    header = [f"best rates for {', '.join(map(str, WORKERS))} workers", *(f"{data} data" for data in DATA)]
+    header = [f"best rates for {', '.join(map(str, WORKERS))} workers", *DATA.values()]
     return table(header, ([_name(name), *(cell(name, data) for data in DATA)] for name in names))
 
 
 def doubled_rates() -> str:
     outcomes = "; ".join(f"{_name(run.algorithm)}, {_outcome(run)}" for run in DOUBLED_RATES)
-    return f"With twice this rate, {DOUBLED_RATES[0].workers} workers and equal data: {outcomes}."
+    return f"With twice this rate, {DOUBLED_RATES[0].workers} workers and IID data: {outcomes}."
 
 
 def load() -> str:
@@ -128,10 +128,10 @@ def load() -> str:
 
 
 def _panels(figure: Figure) -> dict[str, Axes]:
-    """Return one titled panel for each kind of data."""
+    """Return a titled panel for IID data and one for non-IID data."""
     panels = dict(zip(DATA, figure.subplots(1, len(DATA), sharey=True), strict=True))
     for data, axes in panels.items():
-        axes.set_title(f"{data.capitalize()} data")
+        axes.set_title(DATA[data])
         axes.grid(axis="y")
     return panels
 
@@ -165,9 +165,9 @@ def plot_seconds(figure: Figure) -> None:
 
 
 def _plot_curves(figure: Figure, runs_of: Callable[[str], Mapping[str, Run]]) -> None:
-    """Draw the loss over time. `runs_of` returns the runs for a kind of data, by their labels."""
+    """Draw the loss over time. `runs_of` returns the runs for a key of DATA, by their labels."""
     for data, axes in _panels(figure).items():
-        axes.axhline(TARGET, color=PEER, linestyle="--", linewidth=1)
+        axes.axhline(TARGET, color=OTHER, linestyle="--", linewidth=1)
         for (label, run), colour in zip(runs_of(data).items(), COLOURS, strict=False):
             losses = result(run)["losses"]
             times = [SNAPSHOT_SECONDS * index for index in range(len(losses))]
@@ -186,7 +186,8 @@ def plot_graphs(figure: Figure) -> None:
 
 
 TEXTS = {
-    **{data: partial(by_workers, data) for data in DATA},
+    "iid": partial(by_workers, "equal"),
+    "non_iid": partial(by_workers, "divided"),
     **{text.__name__: text for text in (alone, graphs, steps, own_losses, rates, doubled_rates, load)},
 }
 PLOTS = {"swarm-seconds": plot_seconds, "swarm-curves": plot_algorithms, "swarm-graphs": plot_graphs}

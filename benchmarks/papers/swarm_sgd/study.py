@@ -25,7 +25,8 @@ DDP = "DDP"
 ASYNCHRONOUS = ("swarm", "swarm_8bit", "adpsgd")
 ALGORITHMS = (*ASYNCHRONOUS, "dpsgd", "sgp", "local_sgd", DDP)
 WORKERS = (4, 8, 16)
-DATA = ("equal", "divided")
+DATA = {"equal": "IID data", "divided": "non-IID data"}
+"""The values of `Run.data` in the saved results, each with its label."""
 GRAPHS = {"swarm": ("complete", "ring", "star"), "dpsgd": ("hypercube", "ring")}
 GRAPH_WORKERS = 8
 """The number of workers with which the GRAPHS are compared."""

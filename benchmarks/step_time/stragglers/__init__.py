@@ -1,1 +1,1 @@
-"""How much does a slow worker hold up the others?"""
+"""How much does a straggler hold up the others?"""

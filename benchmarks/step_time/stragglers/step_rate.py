@@ -79,15 +79,15 @@ def rate_together(iterate: Iteration, steps: int) -> float:
 
 
 def rates(exchange: str) -> Row:
-    """Return the steps per second of rank 0, among equal workers and beside the slow worker."""
+    """Return the steps per second of rank 0, among equal workers and beside the straggler."""
     slow = SLOWER * STEP if dist.get_rank() == WORKERS - 1 else STEP
     if exchange == "DDP":
         steps = round(WINDOW / STEP)
         equal = partial(rate_together, with_ddp(STEP), steps)
-        uneven = partial(rate_together, with_ddp(slow), steps // SLOWER)
+        with_straggler = partial(rate_together, with_ddp(slow), steps // SLOWER)
     else:
-        equal, uneven = partial(rate, attached(STEP)), partial(rate, attached(slow))
-    return medians({"equal_workers": equal, "one_slow_worker": uneven}, ROUNDS)
+        equal, with_straggler = partial(rate, attached(STEP)), partial(rate, attached(slow))
+    return medians({"equal_workers": equal, "one_slow_worker": with_straggler}, ROUNDS)
 
 
 def measure() -> None:
