@@ -29,7 +29,7 @@ class KernelInterpreter(VectorizedInterpreter):
         is_tensor = isinstance(values, np.ndarray) and values.shape[1] == scope.parameter.elements
         if not (is_tensor and _has_kernels(exchange, self.workers)):
             return super()._exchange(exchange, values, scope)
-        key = exchange.encoding_id, scope.parameter.number
+        key = exchange.encoding_id, scope.parameter.index
         if key not in self._means:
             self._means[key] = _EncodedMean(exchange, *values.shape)
         return np.broadcast_to(self._means[key].run(np.ascontiguousarray(values, np.float32)), values.shape)

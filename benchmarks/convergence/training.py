@@ -122,7 +122,7 @@ def _train_in_interpreter(run: Run, model: nn.Module) -> float:
         if step == EXACT_STEPS:
             world = start(run.source, world.weights[0])
         optimizer.factor = task.recipe.rate_factor(step, task.steps)
-        own = [world.rows(p.number) for p in parameters]
+        own = [world.rows(p.index) for p in parameters]
         if not all(np.isfinite(rows).all() for rows in own):
             return math.nan
         gradients = []
@@ -131,7 +131,7 @@ def _train_in_interpreter(run: Run, model: nn.Module) -> float:
             gradients.append(replica.gradients(own))
         with np.errstate(all="ignore"):
             world.advance([np.stack(rows) for rows in zip(*gradients, strict=True)])
-    replicas[0].load([world.rows(p.number) for p in parameters])
+    replicas[0].load([world.rows(p.index) for p in parameters])
     return task.problem.held_out_loss(replicas[0].model)
 
 

@@ -31,8 +31,8 @@ class AllReduce:
     @torch.no_grad()
     def finish(self) -> Gradients:
         gradients = [gradient for gradient in map(self._gradients.pop, self._order) if gradient.numel()]
-        numbers, _ = dist._compute_bucket_assignment_by_size(gradients, [BUCKET_BYTES])  # type: ignore[attr-defined]  # noqa: SLF001 - as DDP does
-        for bucket in ([gradients[number] for number in of_bucket] for of_bucket in numbers):
+        indices, _ = dist._compute_bucket_assignment_by_size(gradients, [BUCKET_BYTES])  # type: ignore[attr-defined]  # noqa: SLF001 - as DDP does
+        for bucket in ([gradients[index] for index in of_bucket] for of_bucket in indices):
             flat = bucket[0].new_empty(sum(map(torch.numel, bucket)))
             copy_each(views_like(flat, bucket), bucket)
             flat = flat.div_(self._group.size()).to(self.dtype or flat.dtype)  # A sum could overflow in fp16.

@@ -69,9 +69,9 @@ def hook_loop(worker: Worker, adapter: Adapter) -> ModelCalls:
     worker.on_close.callback(unregister, register(worker, model, tensors), model, tensors)
     for handle in chain(_hook_modules(worker, calls, adapter), _hook_steps(worker, calls)):
         worker.on_close.callback(handle.remove)
-    for number, optimizer in enumerate(worker.training.optimizers):
+    for index, optimizer in enumerate(worker.training.optimizers):
         hook, slot = state_dict_hook_of(optimizer), slot_of(model, optimizer)
-        hook.make_entry[slot] = partial(_weak_event(make_entry, worker), number == 0)
+        hook.make_entry[slot] = partial(_weak_event(make_entry, worker), index == 0)
         worker.on_close.callback(hook.make_entry.pop, slot, None)
     return calls
 
@@ -111,7 +111,7 @@ def _hook_modules(worker: Worker, calls: ModelCalls, adapter: Adapter) -> Iterat
 def _hook_steps(worker: Worker, calls: ModelCalls) -> Iterator[Any]:
     """Register the hooks on the optimizers and the scaler, and yield their handles."""
     training = worker.training
-    step_hooks = [StepHooks(calls, number) for number in range(len(training.optimizers))]
+    step_hooks = [StepHooks(calls, index) for index in range(len(training.optimizers))]
     for hooks, optimizer in zip(step_hooks, training.optimizers, strict=True):
         yield from register_step_hooks(hooks, optimizer)
     if training.scaler is not None:

@@ -43,7 +43,7 @@ class ParameterHooks(Adapter):
         self._parameters = parameters
         self._is_blocked = False
         self._ready: set[int] | None = None
-        """The numbers of the gradients that the running pass has completed. None between two passes."""
+        """The indices of the gradients that the running pass has completed. None between two passes."""
         self._handles: list[Any] = []
         self._accumulators: list[Any] = []
         """The nodes that accumulate the gradients. Without a reference, autograd frees such a node with its hooks."""
@@ -51,8 +51,8 @@ class ParameterHooks(Adapter):
         self._of_fsdp = {id(p) for p in parameters.tensors if has_replicas(groups.get(id(p)), parameters.worker_ranks)}
         """The ids of the parameters for which a plan replaces FSDP's all-reduce between the replicas."""
         with unfrozen(parameters.tensors):
-            for number, parameter in enumerate(parameters.tensors):
-                self._hook(parameter, partial(weak_call(self._add), number), groups.get(id(parameter)))
+            for index, parameter in enumerate(parameters.tensors):
+                self._hook(parameter, partial(weak_call(self._add), index), groups.get(id(parameter)))
 
     def _hook(self, parameter: nn.Parameter, on_ready: Callable[[], None], fsdp_group: Any) -> None:
         if is_sharded(parameter):
@@ -85,7 +85,7 @@ class ParameterHooks(Adapter):
     def is_exchanging(self) -> bool:
         return self.wants_exchange and not self._is_blocked
 
-    def _add(self, number: int) -> None:
+    def _add(self, index: int) -> None:
         if not self.is_exchanging:
             return
         if self._ready is None:
@@ -93,19 +93,19 @@ class ParameterHooks(Adapter):
             self._ready = set()
             _EndOfPass(self._end_pass, self._forget_pass).queue()
             self.begin_exchange()
-        self.order.append(self._parameters.tensors[number])
-        self._ready.add(number)
+        self.order.append(self._parameters.tensors[index])
+        self._ready.add(index)
         if self.worker is not None:
-            self._hand_over(number)
+            self._hand_over(index)
 
-    def _hand_over(self, number: int) -> None:
+    def _hand_over(self, index: int) -> None:
         assert self.worker is not None
-        parameter = self._parameters.tensors[number]
+        parameter = self._parameters.tensors[index]
         complete_sum(parameter)
         if (gradient := local_gradient(parameter)) is None:
             raise ModelError(
                 "RX0475",
-                f"the gradient of parameter {self._parameters.parameters[number].name} was set to None during "
+                f"the gradient of parameter {self._parameters.parameters[index].name} was set to None during "
                 "backward(), before it was exchanged. The script probably steps an optimizer in a hook",
                 "call optimizer.step() after backward(), with one optimizer for all layers",
             )
@@ -118,9 +118,9 @@ class ParameterHooks(Adapter):
     def _finish(self, ready: set[int]) -> None:
         if self.worker is None:
             return
-        for number, parameter in enumerate(self._parameters.tensors):
-            if number not in ready and parameter.requires_grad and parameter.grad is not None:
-                self._hand_over(number)  # Its gradient is from an earlier micro-batch.
+        for index, parameter in enumerate(self._parameters.tensors):
+            if index not in ready and parameter.requires_grad and parameter.grad is not None:
+                self._hand_over(index)  # Its gradient is from an earlier micro-batch.
         for tensor, mean in self.worker.finish():
             if tensor.requires_grad and (tensor.grad is not None or id(tensor) not in self._of_fsdp):
                 set_local_gradient(tensor, mean)

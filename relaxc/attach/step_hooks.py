@@ -32,9 +32,9 @@ class StepHooks:
     gradients that `before_step` has hidden.
     """
 
-    def __init__(self, calls: ModelCalls, number: int) -> None:
+    def __init__(self, calls: ModelCalls, index: int) -> None:
         self._calls = weakref.ref(calls)  # the optimizer may live longer than the model
-        self._number = number
+        self._index = index
         self._step: FrameType | None = None
         self._inner_steps = 0
 
@@ -47,15 +47,15 @@ class StepHooks:
             self._inner_steps += 1
             return None
         if self._step is not None:
-            worker.passes.unhide(self._number)
+            worker.passes.unhide(self._index)
         self._step = _frame_of_step()
         self._inner_steps = 0
         closure = closure_of(args, kwargs)
         if closure is None:  # A closure has a forward pass, which restarts the plan.
             restart_if_loaded(worker, follows_pass=worker.phase is Phase.TRAINING)
-        replaced = _run_once(closure, worker) if closure is not None and worker.needs_gradients(self._number) else None
+        replaced = _run_once(closure, worker) if closure is not None and worker.needs_gradients(self._index) else None
         calls.trains_in_train_mode = worker.training.model.training
-        worker.before_step(self._number, has_gradients=closure is None or replaced is not None)
+        worker.before_step(self._index, has_gradients=closure is None or replaced is not None)
         if replaced is None:
             return None
         return (args[0], replaced, *args[2:]), {k: v for k, v in kwargs.items() if k != "closure"}
@@ -67,7 +67,7 @@ class StepHooks:
             return
         self._step = None
         if (calls := self._calls()) is not None:
-            calls.worker.after_step(self._number)
+            calls.worker.after_step(self._index)
 
     @property
     def running(self) -> bool:

@@ -29,12 +29,12 @@ class CheckedWorker:
     def __init__(self, worker: Worker, candidate: Candidate, group: dist.ProcessGroup) -> None:
         self._worker = worker
         self._group = group
-        self._numbers = {id(tensor): number for number, tensor in enumerate(worker.checked.parameters.tensors)}
+        self._indices = {id(tensor): index for index, tensor in enumerate(worker.checked.parameters.tensors)}
         self._device = worker.checked.parameters.device
         parameters = [parameter for parameter in worker.checked.parameters.parameters if parameter.elements]
         sampled = parameters and random.Random(0).choices(parameters, [p.elements for p in parameters], k=BLOCKS)
-        bits = {p.number: 8 * candidate.bytes_of(p) / p.elements for p in sampled}
-        self._rows = {number: row for row, number in enumerate(bits)}
+        bits = {p.index: 8 * candidate.bytes_of(p) / p.elements for p in sampled}
+        self._rows = {index: row for row, index in enumerate(bits)}
         limits = [max(ERROR_FACTOR / 2**each, SMALLEST_LIMIT) for each in bits.values()]
         self._limits = torch.tensor(limits, dtype=torch.float64, device="cpu").unsqueeze(1)
         self._samples: dict[int, torch.Tensor] = {}
@@ -48,16 +48,16 @@ class CheckedWorker:
     @torch.no_grad()
     def ready(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
         if gradient.numel():
-            number = self._numbers[id(parameter)]
-            self._means[number] = gradient
-            if number in self._rows:
-                self._samples[number] = _sample(gradient).clone()
+            index = self._indices[id(parameter)]
+            self._means[index] = gradient
+            if index in self._rows:
+                self._samples[index] = _sample(gradient).clone()
             self._peaks.append(LARGEST_GROWTH * _peak(gradient))  # This is inf if rounding could overflow.
         self._worker.ready(parameter, gradient)
 
     def finish(self) -> Gradients:
         created = self._worker.finish()
-        self._means |= {self._numbers[id(parameter)]: mean for parameter, mean in created if mean.numel()}
+        self._means |= {self._indices[id(parameter)]: mean for parameter, mean in created if mean.numel()}
         return created
 
     @torch.no_grad()
@@ -86,7 +86,7 @@ class CheckedWorker:
         if not peak.isfinite():  # A GradScaler lets gradients overflow, and the script then skips the step.
             return False
         self.has_checked = True
-        means = self._table({number: _sample(mean) for number, mean in self._means.items() if number in self._rows})
+        means = self._table({index: _sample(mean) for index, mean in self._means.items() if index in self._rows})
         error = float((means.flatten() - exact).norm())
         largest = float(_largest(list(map(_peak, self._means.values()))))
         return not (error <= self._allowed_error and largest <= self._allowed_peak)
@@ -94,8 +94,8 @@ class CheckedWorker:
     def _table(self, samples: dict[int, torch.Tensor]) -> torch.Tensor:
         """Return a row for each sampled parameter, on the CPU. A missing gradient counts as zeros."""
         table = torch.zeros(len(self._rows), BLOCK, dtype=torch.float32, device=self._device)
-        for number, sample in samples.items():
-            table[self._rows[number], : len(sample)] = sample
+        for index, sample in samples.items():
+            table[self._rows[index], : len(sample)] = sample
         return table.cpu().double()
 
 

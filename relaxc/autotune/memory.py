@@ -30,7 +30,7 @@ def needed_bytes(
     `has_host_slices` is False if each process stays a worker.
     """
     if has_host_slices and (hosts := layout.placement) is not None and hosts.have_shared_links:
-        counted = count_memory(manifest, parameters, hosts.count, hosts.number, hosts).total
+        counted = count_memory(manifest, parameters, hosts.count, hosts.index, hosts).total
     else:
         counted = count_memory(manifest, parameters, layout.replicas).total
     reserve = NCCL_RESERVE_OF_DIRECT_LINK if layout.has_direct_link else NCCL_RESERVE

@@ -138,7 +138,7 @@ def _selector_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
 
     bodies = program.program.bodies
     used = set(assign([body.selector for body in bodies], task.parameters))
-    unused = (body for number, body in enumerate(bodies) if number not in used and names_parts(body.selector))
+    unused = (body for index, body in enumerate(bodies) if index not in used and names_parts(body.selector))
     return [f"`{body.text}` governs no weight of the task" for body in unused]
 
 
@@ -148,13 +148,13 @@ def _optimizer_warnings(program: CheckedProgram, task: LoadedTask) -> list[str]:
     from relaxc.plan.parameters import assign
     from relaxc.plan.weight_prediction import momentum_warnings
 
-    numbers = assign([body.selector for body in program.program.bodies], task.parameters)
+    indices = assign([body.selector for body in program.program.bodies], task.parameters)
     uses = program.spec.uses
     optimizer = task.optimizer(None)
     return momentum_warnings(
         optimizer.group_of(parameter)
-        for parameter, number in zip(task.parameters, numbers, strict=True)
-        if number is not None and uses[number].definition.name == COMPENSATED_DELAY
+        for parameter, index in zip(task.parameters, indices, strict=True)
+        if index is not None and uses[index].definition.name == COMPENSATED_DELAY
     )
 
 

@@ -45,16 +45,16 @@ def part_elements(tensors: Iterable[torch.Tensor]) -> int:
 def in_parts(flats: Iterable[torch.Tensor], size: int) -> Iterator[list[tuple[int, torch.Tensor]]]:
     """Cut the concatenation of flat tensors into parts of `size` elements, without a copy. The last part may be short.
 
-    A part is a list of slices, each with the number of its tensor. So one operator can serve many small tensors.
+    A part is a list of slices, each with the index of its tensor. So one operator can serve many small tensors.
     """
     part = []
     room = size
-    for number, flat in enumerate(flats):
+    for index, flat in enumerate(flats):
         start = 0
         elements = flat.numel()
         while start < elements:
             count = min(room, elements - start)
-            part.append((number, flat[start : start + count]))
+            part.append((index, flat[start : start + count]))
             start += count
             room -= count
             if not room:
@@ -160,12 +160,12 @@ def checksums(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     A checksum is the polynomial `n + w1 * BASE + w2 * BASE**2 + ...` of the tensor's n integers, modulo 2^63. So any
     single flipped bit changes it, and it also depends on the order of the elements.
     """
-    plain = [(number, part) for number, tensor in enumerate(tensors) for part in plain_parts(tensor) if part.numel()]
+    plain = [(index, part) for index, tensor in enumerate(tensors) for part in plain_parts(tensor) if part.numel()]
     totals, counts = [0] * len(tensors), [0] * len(tensors)
-    for (number, part), value in zip(plain, _polynomials([part for _, part in plain]), strict=True):
+    for (index, part), value in zip(plain, _polynomials([part for _, part in plain]), strict=True):
         count = _integer_count(part)
-        totals[number] += count + value * pow(BASE, counts[number], MODULUS)
-        counts[number] += count
+        totals[index] += count + value * pow(BASE, counts[index], MODULUS)
+        counts[index] += count
     return torch.tensor([total % MODULUS for total in totals], dtype=torch.int64, device="cpu")
 
 
@@ -180,17 +180,17 @@ def _polynomials(tensors: Sequence[torch.Tensor]) -> list[int]:
         powers = torch.full((size,), BASE, dtype=torch.int64, device=device).cumprod_(0)
         lengths, sums = [], []
         for dtype in dict.fromkeys(_integer_type(t) for t in tensors if t.device == device):
-            numbers = [n for n, t in enumerate(tensors) if t.device == device and _integer_type(t) == dtype]
-            for part in in_parts((_integers(tensors[n]) for n in numbers), size):
-                lengths.append([(numbers[n], len(integers)) for n, integers in part])
+            indices = [n for n, t in enumerate(tensors) if t.device == device and _integer_type(t) == dtype]
+            for part in in_parts((_integers(tensors[n]) for n in indices), size):
+                lengths.append([(indices[n], len(integers)) for n, integers in part])
                 sums.append(_running_sums([integers for _, integers in part], powers))
         running = iter(torch.cat(sums).tolist())
         for slices in lengths:
             start = before = 0
-            for (number, count), total in zip(slices, running, strict=False):
+            for (index, count), total in zip(slices, running, strict=False):
                 # The powers move from the slice's position in the part to its position in its tensor.
-                values[number] += (total - before) * pow(BASE, done[number] - start, MODULUS)
-                done[number] += count
+                values[index] += (total - before) * pow(BASE, done[index] - start, MODULUS)
+                done[index] += count
                 start += count
                 before = total
     return values

@@ -112,8 +112,8 @@ def connect(
             group_store.addresses.set_exception(error)
         wait(groups)
         raise
-    for number, group_store in enumerate(stores):
-        group_store.addresses.set_result(dict(filter(None, (each[number] for each in all_addresses))))
+    for index, group_store in enumerate(stores):
+        group_store.addresses.set_result(dict(filter(None, (each[index] for each in all_addresses))))
     end = time.monotonic() + seconds
     try:
         while wait(groups, CHECK_INTERVAL).not_done:

@@ -108,4 +108,4 @@ class StoreGroup:
 def _parts(name: str, tensor: torch.Tensor) -> dict[str, torch.Tensor]:
     """Return views of the bytes of a message, by their keys in the store."""
     parts = torch.split(tensor.detach().view(-1).view(torch.uint8), PART_BYTES)
-    return {f"{name}/{number}": part for number, part in enumerate(parts)}
+    return {f"{name}/{index}": part for index, part in enumerate(parts)}

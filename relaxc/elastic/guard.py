@@ -83,7 +83,7 @@ class GradientGuard:
     def _may_send(self) -> bool:
         """Whether a program may send values before the next gradients show whether the weights are finite."""
         groups = self._programs.lockstep_groups
-        return self._sends_at_start or any(group.path.numbers_of(OperationKind.START) for group in groups)
+        return self._sends_at_start or any(group.path.indices_of(OperationKind.START) for group in groups)
 
     def _request_state_transfer(self) -> bool:
         self._count_faults(FAULTS_PER_STATE_TRANSFER)

@@ -121,13 +121,13 @@ class Elastic:
         if not worker.is_step_aborted and not self._guard.is_healthy(has_stepped):
             worker.connection.failures.abort_step("values aren't finite")
 
-    def after_step(self, worker: Worker, number: int) -> None:
+    def after_step(self, worker: Worker, index: int) -> None:
         self.agree(worker)
-        self._stepped.append(number)
+        self._stepped.append(index)
         is_step_aborted = worker.is_step_aborted
         if is_step_aborted and self._earlier_settings is None:
             self._earlier_settings = worker.training.copy_settings()
-        if number < len(worker.training.optimizers) - 1:
+        if index < len(worker.training.optimizers) - 1:
             if len(self._stepped) > MAX_STEPS_PER_ITERATION:
                 self._check_steps()
             return

@@ -49,20 +49,20 @@ class ElasticBatchSampler(Sampler[list[int]]):
         self._per_iteration = batches_per_iteration
         self._order: tuple[int, list[int]] = (-1, [])
 
-    def _batch_numbers(self) -> Iterator[int]:
-        """Yield the number of each batch. The iteration is only a lower bound, since a DataLoader prefetches."""
+    def _batch_indices(self) -> Iterator[int]:
+        """Yield the index of each batch. The iteration is only a lower bound, since a DataLoader prefetches."""
         membership = self._membership
-        number = 0
+        index = 0
         aborted = membership.left_out_count
         while True:
-            number -= (membership.left_out_count - aborted) * self._per_iteration  # an aborted iteration is repeated
-            number = max(number, membership.iteration * self._per_iteration)  # this worker may have been excluded
+            index -= (membership.left_out_count - aborted) * self._per_iteration  # an aborted iteration is repeated
+            index = max(index, membership.iteration * self._per_iteration)  # this worker may have been excluded
             aborted = membership.left_out_count
-            yield number
-            number += 1
+            yield index
+            index += 1
 
     def __iter__(self) -> Iterator[list[int]]:
-        for number in self._batch_numbers():
+        for index in self._batch_indices():
             replica = self._membership.replica
             rank = self._membership.rank * replica.shards + replica.shard
             workers = self._membership.workers * replica.shards
@@ -72,7 +72,7 @@ class ElasticBatchSampler(Sampler[list[int]]):
                     f"a batch of {self._batch_size} samples for {workers} workers",
                     "give ElasticBatchSampler the batch size of all workers together",
                 )
-            first = number * self._batch_size
+            first = index * self._batch_size
             yield [self._sample(position) for position in range(first + rank, first + self._batch_size, workers)]
 
     def _sample(self, position: int) -> int:

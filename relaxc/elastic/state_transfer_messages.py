@@ -173,9 +173,9 @@ def _receive(rank: int, groups: ProcessGroups) -> tuple[dict[str, Any], dict[str
     announced = {n: leaf for n, leaf in enumerate(leaves) if isinstance(leaf, torch.Tensor) and leaf.is_meta}
     refuse_size(sum(leaf.numel() * leaf.element_size() for leaf in announced.values()), rank)
     checksum = 0
-    for number, leaf in announced.items():
-        leaves[number] = torch.empty(leaf.shape, dtype=leaf.dtype, device="cpu")
-        for message in _messages(leaves[number]):
+    for index, leaf in announced.items():
+        leaves[index] = torch.empty(leaf.shape, dtype=leaf.dtype, device="cpu")
+        for message in _messages(leaves[index]):
             checksum = crc32(receive(message, rank, groups).numpy().data, checksum)
     expected, latest = receive_object(rank, groups)
     if checksum != expected:

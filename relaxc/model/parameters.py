@@ -208,9 +208,9 @@ def describe_parameters(trained: Mapping[str, nn.Parameter], roles: Mapping[str,
     """Describe tensors, which need not belong to a model. Both arguments are by name."""
     parameters = tuple(
         Parameter(
-            number, name, tuple(local_shard(tensor).shape), DTYPES[tensor.dtype], _unsharded_shape(tensor), roles[name]
+            index, name, tuple(local_shard(tensor).shape), DTYPES[tensor.dtype], _unsharded_shape(tensor), roles[name]
         )
-        for number, (name, tensor) in enumerate(trained.items())
+        for index, (name, tensor) in enumerate(trained.items())
     )
     return ModelParameters(parameters, tuple(trained.values()), ())
 

@@ -140,15 +140,15 @@ def find_groups(
 ) -> list[OptimizerGroup]:
     """Return each parameter's group. Raises ModelError (RX0414) if a parameter with a program is in no optimizer."""
     positions = {
-        id(tensor): (number, group)
-        for number, optimizer in reversed(list(enumerate(optimizers)))
+        id(tensor): (index, group)
+        for index, optimizer in reversed(list(enumerate(optimizers)))
         for group, settings in enumerate(optimizer.param_groups)
         for tensor in settings["params"]
     }
     before, total = elements_before(parameters.parameters)
     groups = []
     for parameter, tensor in zip(parameters.parameters, parameters.tensors, strict=True):
-        body = manifest.bodies[bodies[parameter.number]]
+        body = manifest.bodies[bodies[parameter.index]]
         program = body.program
         if program is not None and id(tensor) not in positions:
             raise ModelError(
@@ -156,7 +156,7 @@ def find_groups(
                 f"parameter {parameter.name} is in no optimizer, whose step its program needs",
                 "give it to the model's optimizer, or freeze it. Two optimizers must not share a parameter",
             )
-        offsets = stagger_offsets(program, before[parameter.number], total, workers)
+        offsets = stagger_offsets(program, before[parameter.index], total, workers)
         groups.append(OptimizerGroup(*positions.get(id(tensor), (-1, -1)), offsets))
     return groups
 
@@ -208,7 +208,7 @@ def _updates_weights(program: ProgramPlan, path: PathPlan) -> bool:
 
     A path without `step` may merely wait for a delayed gradient. Then it doesn't read `lr`, and another path steps.
     """
-    scalars = [n for number in path.numbers_of(OperationKind.COMPUTE) for n in program.fused_kernels[number].numbers]
+    scalars = [n for index in path.indices_of(OperationKind.COMPUTE) for n in program.fused_kernels[index].numbers]
     read = {name for expression in [*scalars, *(value for _, value in path.numbers)] for name in names(expression)}
     return not path.steps and ("lr" in read or not any(other.steps for other in program.paths))
 
@@ -216,9 +216,9 @@ def _updates_weights(program: ProgramPlan, path: PathPlan) -> bool:
 def optimizer_settings(optimizers: Sequence[torch.optim.Optimizer]) -> list[str]:
     """Return a line for each parameter group, with its numeric settings such as the learning rate."""
     return [
-        f"{', '.join(f'{key} = {value}' for key, value in _numbers(group))} (optimizer {number}, group {index})"
-        for number, optimizer in enumerate(optimizers)
-        for index, group in enumerate(optimizer.param_groups)
+        f"{', '.join(f'{key} = {value}' for key, value in _numbers(group))} (optimizer {index}, group {position})"
+        for index, optimizer in enumerate(optimizers)
+        for position, group in enumerate(optimizer.param_groups)
     ]
 
 

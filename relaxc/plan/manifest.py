@@ -285,7 +285,7 @@ class PathPlan(msgspec.Struct, frozen=True):
     def stage(self, stage: Stage) -> tuple[OperationPlan, ...]:
         return self.stages.get(stage, ())
 
-    def numbers_of(self, kind: OperationKind) -> list[int]:
+    def indices_of(self, kind: OperationKind) -> list[int]:
         """Return the fused kernels that the path runs, or the transfers that it starts or finishes, in order."""
         return [o.number for operations in self.stages.values() for o in operations if o.kind == kind]
 
@@ -365,16 +365,16 @@ class ProgramPlan(msgspec.Struct, frozen=True):
 
     def starts_exchange(self, path: PathPlan) -> bool:
         """Return whether a path starts a synchronous exchange."""
-        return any(not self.transfers[number].asynchronous for number in path.numbers_of(OperationKind.START))
+        return any(not self.transfers[index].asynchronous for index in path.indices_of(OperationKind.START))
 
     def blocks(self, path: PathPlan) -> bool:
         """Return whether a path starts an exchange without a delay, so that its own iteration waits for the result."""
-        return any(self.transfers[number].after < 0 for number in path.numbers_of(OperationKind.START))
+        return any(self.transfers[index].after < 0 for index in path.indices_of(OperationKind.START))
 
     @property
     def starts_from_weights(self) -> bool:
         """Whether the first value of a state depends on the weights."""
-        return any(WEIGHT in kernel.operands for number in self.start for kernel in self.fused_kernels[number].kernels)
+        return any(WEIGHT in kernel.operands for index in self.start for kernel in self.fused_kernels[index].kernels)
 
     @property
     def writes_weights(self) -> bool:

@@ -191,7 +191,7 @@ def owned(parameter: int, elements: int, block: int, workers: int) -> list[tuple
     """
     blocks = -(-elements // block)
     ranges = [(0, 0)] * workers
-    for number in range(workers):
-        start, end = (blocks * k // workers * block for k in (number, number + 1))
-        ranges[(parameter + number) % workers] = (min(start, elements), min(end, elements))
+    for index in range(workers):
+        start, end = (blocks * k // workers * block for k in (index, index + 1))
+        ranges[(parameter + index) % workers] = (min(start, elements), min(end, elements))
     return ranges

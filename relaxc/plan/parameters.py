@@ -26,7 +26,7 @@ def plain_name(name: str) -> str:
 
 @dataclass(frozen=True)
 class Parameter:
-    number: int
+    index: int
     """The position among the model's parameters in registration order, counting tied parameters once. Ownership and
     random numbers depend on it."""
     name: str
@@ -76,12 +76,12 @@ class Parameter:
         return 8 if self.dtype == "f64" else 4
 
 
-def largest_part(number: int, name: str, shape: tuple[int, ...], dtype: str, shards: int) -> Parameter:
+def largest_part(index: int, name: str, shape: tuple[int, ...], dtype: str, shards: int) -> Parameter:
     """The parameter as the first rank has it if its rows are divided among `shards` ranks."""
     if shards == 1:
-        return Parameter(number, name, shape, dtype)
+        return Parameter(index, name, shape, dtype)
     part = (-(-shape[0] // shards), *shape[1:]) if shape else shape
-    return Parameter(number, name, part, dtype, shape)
+    return Parameter(index, name, part, dtype, shape)
 
 
 def elements_before(parameters: Sequence[Parameter]) -> tuple[list[int], int]:
@@ -149,5 +149,5 @@ def _value(side: Any, parameter: Parameter) -> Any:
 
 
 def assign(selectors: Sequence[Any], parameters: Sequence[Parameter]) -> list[int | None]:
-    """For each parameter the number of the first selector that matches it, or None."""
+    """For each parameter the index of the first selector that matches it, or None."""
     return [next((n for n, s in enumerate(selectors) if matches(s, p)), None) for p in parameters]

@@ -32,8 +32,8 @@ NAME_WIDTH = max(map(len, LANES))
 class BucketRow:
     """A bucket and its times in the iteration that the timeline shows."""
 
-    number: int
-    """The number of the bucket in timelines."""
+    index: int
+    """The index of the bucket in timelines."""
     exchange: str
     """The kind of the exchange, with its topology and route."""
     codec: str
@@ -53,10 +53,10 @@ def bucket_rows(manifest: Manifest, profile: Profile, forecast: Forecast, timeli
     for bucket in forecast.schedule.buckets:
         exchanges = [transfer.exchange for transfer in bucket.program.transfers]
         names = (_exchange_name("gradients" if bucket.holds_gradients else "", e) for e in exchanges)
-        spans = [span for span in timeline.spans if span.bucket == bucket.number]
+        spans = [span for span in timeline.spans if span.bucket == bucket.index]
         rows.append(
             BucketRow(
-                bucket.number,
+                bucket.index,
                 ", ".join(dict.fromkeys(names)) or "no exchange",
                 ", ".join(dict.fromkeys(map(_codec_name, exchanges))),
                 manifest.bodies[bucket.body].statement,
@@ -102,7 +102,7 @@ def chart(timeline: Timeline, width: int = 64) -> str:
 
 def _row(timeline: Timeline, lane: str, width: int) -> str:
     column = timeline.length / width
-    columns = clip_spans(timeline.spans, [(number * column, (number + 1) * column) for number in range(width)])
+    columns = clip_spans(timeline.spans, [(index * column, (index + 1) * column) for index in range(width)])
     return "".join(SHADES[_shade(busy(spans, lane) / column if spans else 0.0)] for spans in columns)
 
 

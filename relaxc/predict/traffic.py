@@ -220,9 +220,9 @@ def describe_staleness(summary: BodySummary) -> str:
     return f"{delay}, results are applied {delay} {iterations} after the exchange starts"
 
 
-def schedule_statement(manifest: Manifest, number: int, workers: int) -> Schedule:
-    """Return the schedule of a plan in which statement `number` governs MATRIX, whatever its selector is."""
-    alone = structs.replace(manifest, bodies=(structs.replace(manifest.bodies[number], selector=None),))
+def schedule_statement(manifest: Manifest, index: int, workers: int) -> Schedule:
+    """Return the schedule of a plan in which statement `index` governs MATRIX, whatever its selector is."""
+    alone = structs.replace(manifest, bodies=(structs.replace(manifest.bodies[index], selector=None),))
     return schedule_plan(alone, [MATRIX], workers, rank=0)
 
 
@@ -256,10 +256,10 @@ def _gpt2_roles(name: str) -> tuple[str, ...]:
 
 
 def governed_parameters(manifest: Manifest, parameters: Sequence[Parameter]) -> list[Parameter]:
-    """Return the parameters that match a statement of the plan, with new numbers."""
+    """Return the parameters that match a statement of the plan, with new indices."""
     bodies = assign([body.selector for body in manifest.bodies], parameters)
     governed = [p for p, body in zip(parameters, bodies, strict=True) if body is not None]
-    return [replace(p, number=number) for number, p in enumerate(governed)]
+    return [replace(p, index=index) for index, p in enumerate(governed)]
 
 
 def bytes_per_parameter(
@@ -269,10 +269,10 @@ def bytes_per_parameter(
 
     Each of the `workers` is a host with `per_host` processes.
     """
-    numbered = governed_parameters(manifest, parameters)
+    governed = governed_parameters(manifest, parameters)
     hosts = Placement.of_size(workers * per_host, per_host) if per_host > 1 else None
-    use = count_memory(manifest, numbered, workers, 0, hosts) if numbered else MemoryUse()
-    elements = max(sum(p.elements for p in numbered), 1)
+    use = count_memory(manifest, governed, workers, 0, hosts) if governed else MemoryUse()
+    elements = max(sum(p.elements for p in governed), 1)
     return tuple(size / elements for size in (*astuple(use), use.total))
 
 

@@ -173,7 +173,7 @@ def page(report: PageContent) -> str:
         reason=_text(report.advice.reason),
         command=f"<pre>{escape(report.advice.command)}</pre>" if report.advice.command else "",
         summary=_table(("", "predicted"), summary(report.predicted)),
-        lanes=drawing(report.predicted, [row.number for row in report.buckets]),
+        lanes=drawing(report.predicted, [row.index for row in report.buckets]),
         buckets="".join(_bucket(row) for row in report.buckets),
         reasons=_reasons(report.schedule),
     )
@@ -205,12 +205,12 @@ def _bucket(row: BucketRow) -> str:
     lanes = ", ".join(f"{lane} {format_seconds(seconds)}" for lane, seconds in row.lanes if seconds)
     count = len(row.parameters)
     head = (
-        f"<b>bucket {row.number}</b> {escape(row.exchange)} <code>{escape(row.codec)}</code> "
+        f"<b>bucket {row.index}</b> {escape(row.exchange)} <code>{escape(row.codec)}</code> "
         f"<span>{count} parameter{'s' if count != 1 else ''}, {row.elements:,} elements; {lanes or 'no time'}</span>"
     )
     table = _table(("parameter", "shape", "gradient ready", "weight needed"), (_parameter(p) for p in row.parameters))
     return (
-        f'<details id="bucket-{row.number}" data-bucket="{row.number}"><summary>{head}</summary>'
+        f'<details id="bucket-{row.index}" data-bucket="{row.index}"><summary>{head}</summary>'
         f"<p><code>{escape(row.statement)}</code></p>{table}</details>"
     )
 

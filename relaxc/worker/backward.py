@@ -18,7 +18,7 @@ from relaxc.worker.setup.checks import AttachOptions
 
 
 class Countdown:
-    """Counts the gradients that each bucket still lacks. `buckets` has the numbers of each bucket's parameters.
+    """Counts the gradients that each bucket still lacks. `buckets` has the indices of each bucket's parameters.
 
     A bucket counts as complete only when all earlier buckets are complete too. So all workers send their buckets in
     the same order, no matter when their gradients become ready.
@@ -26,7 +26,7 @@ class Countdown:
 
     def __init__(self, buckets: Iterable[Iterable[int]]) -> None:
         members = [list(bucket) for bucket in buckets]
-        self.bucket_of = {parameter: number for number, bucket in enumerate(members) for parameter in bucket}
+        self.bucket_of = {parameter: index for index, bucket in enumerate(members) for parameter in bucket}
         self._sizes = list(map(len, members))
         self.reset()
 
@@ -55,7 +55,7 @@ def order_of_sending(scheduled: ScheduledPlan, connection: Connection) -> list[B
     trace = scheduled.manifest.trace
 
     def ready(bucket: BoundBucket) -> float:
-        return max(-p.number if trace is None or trace.failure else trace.ready(p.name) for p in bucket.members)
+        return max(-p.index if trace is None or trace.failure else trace.ready(p.name) for p in bucket.members)
 
     return list(heapq.merge(connection.gradients.buckets, connection.programs.early_buckets, key=ready))
 
@@ -76,18 +76,18 @@ class BackwardPass:
         self._connection = connection
         self._parameters = checked.parameters
         self._groups = scheduled.optimizer_groups
-        self._numbers = {id(tensor): number for number, tensor in enumerate(checked.parameters.tensors)}
+        self._indices = {id(tensor): index for index, tensor in enumerate(checked.parameters.tensors)}
         self._dtypes = [weight.dtype for weight in checked.parameters.local]
         self._of_host = Countdown([] if host is None else host.mean.buckets)
         self._outgoing = order_of_sending(scheduled, connection)
         self._of_outgoing = Countdown(bucket.sources for bucket in self._outgoing)
         """The countdowns for the buckets of the host mean, and for the buckets that go to other workers."""
-        self._averaged = {number for bucket in connection.gradients.buckets for number in bucket.sources}
+        self._averaged = {index for bucket in connection.gradients.buckets for index in bucket.sources}
         """The parameters of the gradient exchange."""
         self._given: dict[int, torch.Tensor] = {}
-        """The gradients of this pass, by the numbers of their parameters."""
+        """The gradients of this pass, by the indices of their parameters."""
         self.order: list[int] = []
-        """The numbers of the parameters, in the order in which the last pass has given their gradients."""
+        """The indices of the parameters, in the order in which the last pass has given their gradients."""
         self._host_overlaps = False
         self.is_open = False
 
@@ -101,30 +101,30 @@ class BackwardPass:
     def add(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
         """Take a gradient, and send the buckets that are now complete."""
         self._connection.failures.raise_if_ended()
-        number = self._numbers[id(parameter)]
-        is_second = number in self._given
-        if is_second and any(number in countdown.bucket_of for countdown in self._countdowns):
-            raise self._second_gradient(number)
-        self._given[number] = gradient
-        self._connection.sources[number].grad = self._for_kernels(number, gradient)
+        index = self._indices[id(parameter)]
+        is_second = index in self._given
+        if is_second and any(index in countdown.bucket_of for countdown in self._countdowns):
+            raise self._second_gradient(index)
+        self._given[index] = gradient
+        self._connection.sources[index].grad = self._for_kernels(index, gradient)
         if is_second:
             return
         if (host := self._connection.host) is None:
-            self._send([number])
-        elif self._host_overlaps and self._of_host.add(number):
+            self._send([index])
+        elif self._host_overlaps and self._of_host.add(index):
             self._before_host_mean()
             self._send(chain.from_iterable(host.mean.send(self._of_host.complete, self._connection.gradients.passes)))
 
-    def _for_kernels(self, number: int, gradient: torch.Tensor) -> torch.Tensor:
+    def _for_kernels(self, index: int, gradient: torch.Tensor) -> torch.Tensor:
         """Return the gradient, or a copy that kernels can overwrite. Raises ModelError (RX0406, RX0409)."""
-        weight = self._connection.sources[number].local
+        weight = self._connection.sources[index].local
         if gradient.layout != torch.strided:
-            message = f"parameter {self._name(number)} has a sparse gradient"
+            message = f"parameter {self._name(index)} has a sparse gradient"
             raise ModelError("RX0406", message, "use sparse=False in its embedding")
-        if gradient.dtype != self._dtypes[number]:
+        if gradient.dtype != self._dtypes[index]:
             raise ModelError(
                 "RX0409",
-                f"the gradient of parameter {self._name(number)} has another dtype than the parameter had when "
+                f"the gradient of parameter {self._name(index)} has another dtype than the parameter had when "
                 "training began",
                 "convert the model (double(), half(), to()) before training begins, and leave grad_dtype alone",
             )
@@ -133,24 +133,24 @@ class BackwardPass:
             return torch.empty_like(weight).copy_(gradient)
         return gradient
 
-    def _send(self, numbers: Iterable[int]) -> None:
-        """Count the complete gradients `numbers`, and send each bucket that has all its gradients.
+    def _send(self, indices: Iterable[int]) -> None:
+        """Count the complete gradients `indices`, and send each bucket that has all its gradients.
 
-        With a host mean, `numbers` is lazy, and the host mean sends its own messages between two numbers. So all ranks
+        With a host mean, `indices` is lazy, and the host mean sends its own messages between two indices. So all ranks
         launch their messages in the same order, as NCCL requires.
         """
-        for number in numbers:
+        for index in indices:
             first = self._of_outgoing.complete
-            if self._of_outgoing.add(number):
+            if self._of_outgoing.add(index):
                 self._send_buckets(self._outgoing[first : self._of_outgoing.complete])
 
     def _send_buckets(self, buckets: Iterable[BoundBucket]) -> None:
         gradients, programs = self._connection.gradients, self._connection.programs
         for bucket in buckets:
             if bucket.bucket.holds_gradients:
-                gradients.send(bucket.number + 1)
+                gradients.send(bucket.index + 1)
             else:
-                programs.bucket_ready(bucket.number, gradients.scale)
+                programs.bucket_ready(bucket.index, gradients.scale)
 
     def _before_host_mean(self) -> None:
         assert self.host_processes is not None and self._connection.host is not None
@@ -160,8 +160,8 @@ class BackwardPass:
     def exchange(self) -> None:
         """Send the remaining buckets, and wait for their means. A missing gradient counts as zeros."""
         connection = self._connection
-        for number in set(self._of_host.bucket_of or self._averaged) - self._given.keys():
-            connection.sources[number].grad = torch.zeros_like(connection.sources[number].local)
+        for index in set(self._of_host.bucket_of or self._averaged) - self._given.keys():
+            connection.sources[index].grad = torch.zeros_like(connection.sources[index].local)
         if connection.host is not None and self.host_processes is not None:
             self._before_host_mean()
             self._send(chain.from_iterable(connection.host.mean.finish(connection.gradients.passes)))
@@ -175,7 +175,7 @@ class BackwardPass:
     def optimizers(self) -> set[int]:
         """Return the optimizers whose parameters take part in this pass. The processes of a host must agree on them."""
         if self._connection.host is None:
-            return {self._groups[number].optimizer for number in self._given}
+            return {self._groups[index].optimizer for index in self._given}
         pairs = zip(self._groups, self._parameters.tensors, strict=True)
         return {group.optimizer for group, tensor in pairs if tensor.requires_grad}
 
@@ -191,8 +191,8 @@ class BackwardPass:
     def close(self) -> Gradients:
         """End the pass, and return the gradients that the plan has created, or has written to a copy."""
         created: Gradients = []
-        for number, source in enumerate(self._connection.sources):
-            if (gradient := source.grad) is not None and gradient is not self._given.get(number):
+        for index, source in enumerate(self._connection.sources):
+            if (gradient := source.grad) is not None and gradient is not self._given.get(index):
                 created.append((source.parameter, gradient))
             source.grad = None
         for countdown in self._countdowns:
@@ -201,13 +201,13 @@ class BackwardPass:
         self.is_open = False
         return created
 
-    def _name(self, number: int) -> str:
-        return self._parameters.parameters[number].name
+    def _name(self, index: int) -> str:
+        return self._parameters.parameters[index].name
 
-    def _second_gradient(self, number: int) -> ExchangeError:
+    def _second_gradient(self, index: int) -> ExchangeError:
         return ExchangeError(
             "RX0611",
-            f"parameter {self._name(number)} received two gradients in one backward. Reentrant activation "
+            f"parameter {self._name(index)} received two gradients in one backward. Reentrant activation "
             "checkpointing does this to a module that is used twice",
             "checkpoint with use_reentrant=False",
         )

@@ -38,14 +38,14 @@ def lacks_order(plan: ConnectedPlan, options: AttachOptions) -> bool:
 def schedule_in_order(plan: ConnectedPlan, own_order: Sequence[int]) -> ScheduledPlan | None:
     """Schedule the plan in the order of rank 0. Return None if that gives the same buckets. Collective.
 
-    `own_order` has the numbers of the parameters, in the order in which this process has got their gradients.
+    `own_order` has the indices of the parameters, in the order in which this process has got their gradients.
     """
     checked, scheduled, connection = plan
     with connection.collective():
         order = connection.groups.gather(list(own_order) if connection.groups.rank == 0 else [])[0]
     if not order:
         return None
-    fractions = {checked.parameters.parameters[number].name: place / len(order) for place, number in enumerate(order)}
+    fractions = {checked.parameters.parameters[index].name: place / len(order) for place, index in enumerate(order)}
     trace = ModelTrace({name: WeightUse(at, 1 - at) for name, at in fractions.items()}, is_observed=True)
     manifest, old = msgspec.structs.replace(scheduled.manifest, trace=trace), scheduled.schedule
     new, _ = schedule_model(manifest, checked.parameters, checked.training.optimizers, old.workers, old.rank)

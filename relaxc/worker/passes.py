@@ -115,22 +115,22 @@ class Passes:
                     set_local_gradient(source.parameter, source.grad)
                 source.grad = None
 
-    def hide(self, number: int, sources: Sequence[native.GradientSource]) -> None:
-        """Set `.grad` to None, so that optimizer `number` skips `sources`, as every optimizer of torch then does.
+    def hide(self, index: int, sources: Sequence[native.GradientSource]) -> None:
+        """Set `.grad` to None, so that optimizer `index` skips `sources`, as every optimizer of torch then does.
 
         A fused SGD also gets the momentum buffers that it would otherwise miss.
         """
-        self.unhide(number)
-        self._hidden[number] = [(source.parameter, source.parameter.grad) for source in sources]
+        self.unhide(index)
+        self._hidden[index] = [(source.parameter, source.parameter.grad) for source in sources]
         for source in sources:
             source.parameter.grad = None
-        optimizer = self._optimizers[number]
+        optimizer = self._optimizers[index]
         for group in optimizer.param_groups:
             if group.get("fused") and group.get("momentum") and len(optimizer.state) < len(self._sources):
                 add_momentum_buffers(optimizer, group)
 
-    def unhide(self, number: int) -> None:
-        for parameter, gradient in self._hidden.pop(number, ()):
+    def unhide(self, index: int) -> None:
+        for parameter, gradient in self._hidden.pop(index, ()):
             parameter.grad = gradient
 
 

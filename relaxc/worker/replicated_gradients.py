@@ -29,11 +29,11 @@ class ReplicatedGradients:
         self._replicated: list[list[native.GradientSource]] = [[] for _ in training.optimizers]
         self._local: list[list[native.GradientSource]] = [[] for _ in training.optimizers]
         """For each optimizer, the parameters whose gradients are replicated, and the other parameters."""
-        numbers = (group.optimizer for group in scheduled.optimizer_groups)
-        for source, body, number in zip(connection.sources, scheduled.schedule.bodies, numbers, strict=True):
-            if number >= 0:
+        indices = (group.optimizer for group in scheduled.optimizer_groups)
+        for source, body, index in zip(connection.sources, scheduled.schedule.bodies, indices, strict=True):
+            if index >= 0:
                 kind = self._replicated if scheduled.manifest.bodies[body].has_replicated_gradient else self._local
-                kind[number].append(source)
+                kind[index].append(source)
         self.active = self._groups.workers > 1 and any(self._replicated) and any(self._local)
 
     @torch.no_grad()
@@ -47,16 +47,16 @@ class ReplicatedGradients:
         if not needed or self._scaler is None or not self._scaler.is_enabled():
             return
         overflows = self._gather(torch.tensor([_overflows(sources) for sources in self._local], device="cpu"))
-        for number, overflow in enumerate(torch.stack(overflows).any(0).tolist()):
-            sources = [*self._replicated[number], *self._local[number]]
+        for index, overflow in enumerate(torch.stack(overflows).any(0).tolist()):
+            sources = [*self._replicated[index], *self._local[index]]
             gradient = next((source.grad for source in sources if source.grad is not None), None)
             if overflow and gradient is not None:
                 gradient.fill_(torch.nan)  # With inf on some workers and NaN on others, clipping would differ.
 
     @torch.no_grad()
-    def pre_step(self, number: int) -> None:
+    def pre_step(self, index: int) -> None:
         """If the replicated gradients of this optimizer have become different, average them. Collective."""
-        sources = self._replicated[number] if self.active else []
+        sources = self._replicated[index] if self.active else []
         if not sources:
             return
         gradients = [source.grad if source.grad is not None else torch.zeros_like(source.local) for source in sources]

@@ -47,29 +47,29 @@ class SharedSkips:
     """
 
     def __init__(self, optimizers: int, scheduled: ScheduledPlan, connection: Connection) -> None:
-        self._by_number: dict[int, OptimizerSkips] = {}
+        self._by_index: dict[int, OptimizerSkips] = {}
         is_exempt = connection.failures.is_fault_tolerant or scheduled.manifest.has_asynchronous_exchanges
         if is_exempt or scheduled.schedule.workers == 1 or not scheduled.has_local_gradients:
             return
-        for number in range(optimizers):
-            programs = connection.programs.for_optimizer(number)
+        for index in range(optimizers):
+            programs = connection.programs.for_optimizer(index)
             if programs is not None and any(group.program.transfers for group in programs.lockstep_groups):
-                self._by_number[number] = OptimizerSkips(programs, FIRST_TAG + number, scheduled, connection)
+                self._by_index[index] = OptimizerSkips(programs, FIRST_TAG + index, scheduled, connection)
 
     def after_backward(self, accumulates: bool) -> None:
-        for skips in self._by_number.values():
+        for skips in self._by_index.values():
             skips.after_backward(accumulates)
 
-    def end_step(self, number: int, iteration: int, is_skipped: bool) -> None:
-        if number in self._by_number:
-            self._by_number[number].end_step(iteration, is_skipped)
+    def end_step(self, index: int, iteration: int, is_skipped: bool) -> None:
+        if index in self._by_index:
+            self._by_index[index].end_step(iteration, is_skipped)
 
     def drain(self) -> None:
-        for skips in self._by_number.values():
+        for skips in self._by_index.values():
             skips.drain()
 
     def forget(self) -> None:
-        for skips in self._by_number.values():
+        for skips in self._by_index.values():
             skips.forget()
 
 

@@ -2,8 +2,8 @@
 
     worker.ready(parameter, gradient)    sends each bucket that is now complete
     worker.finish()                      the gradients now hold their means
-    worker.before_step(number)           only for a plan that does more than round gradients
-    worker.after_step(number)            `number` is the number of the optimizer
+    worker.before_step(index)            only for a plan that does more than round gradients
+    worker.after_step(index)             `index` is the index of the optimizer
 
 A `Worker` lasts from attach to detach. Each change of its state ends with `restart`:
 
@@ -96,8 +96,8 @@ class Recovery(Protocol):
     def after_update(self, worker: Worker) -> None:
         """After the optimizer's update, and before the plan sends anything that depends on it."""
 
-    def after_step(self, worker: Worker, number: int) -> None:
-        """After the step of optimizer `number`, also if it was skipped or aborted."""
+    def after_step(self, worker: Worker, index: int) -> None:
+        """After the step of optimizer `index`, also if it was skipped or aborted."""
 
     def before_detach(self) -> None:
         """Before the worker waits for its last exchanges."""
@@ -220,8 +220,8 @@ class Worker:
             self._end_iteration()
         return created
 
-    def before_step(self, number: int, has_gradients: bool = True) -> None:
-        """Run the plan's part before the update of optimizer `number`.
+    def before_step(self, index: int, has_gradients: bool = True) -> None:
+        """Run the plan's part before the update of optimizer `index`.
 
         `has_gradients` is False if the step itself runs the backward pass. That requires `not needs_gradients(number)`.
         """
@@ -233,22 +233,22 @@ class Worker:
             )
         if self.recovery is not None:
             self.recovery.before_step(self)
-        self.connection.attempt(self._before_update, number, has_gradients)
+        self.connection.attempt(self._before_update, index, has_gradients)
         if self.recovery is not None:
             self.recovery.agree(self)
-        self.checks.before_update(number)
-        programs = self.programs.for_optimizer(number)
+        self.checks.before_update(index)
+        programs = self.programs.for_optimizer(index)
         updated_by_programs = () if programs is None or self.is_step_aborted else programs.updated_by_programs
-        self.passes.hide(number, self.connection.sources if self.is_step_aborted else updated_by_programs)
+        self.passes.hide(index, self.connection.sources if self.is_step_aborted else updated_by_programs)
 
-    def after_step(self, number: int) -> None:
-        """Run the plan's part after the update of optimizer `number`. The weights are then complete."""
-        self.passes.unhide(number)
+    def after_step(self, index: int) -> None:
+        """Run the plan's part after the update of optimizer `index`. The weights are then complete."""
+        self.passes.unhide(index)
         if self.recovery is not None:
             self.recovery.after_update(self)
         self._end_pass()
-        self.connection.attempt(self._after_update, number)
-        self._end_step(number)
+        self.connection.attempt(self._after_update, index)
+        self._end_step(index)
 
     # --- passes
 
@@ -304,54 +304,54 @@ class Worker:
 
     # --- steps
 
-    def needs_gradients(self, number: int) -> bool:
-        """Whether the plan must see the gradients before the update of optimizer `number` begins."""
-        return self.programs.for_optimizer(number) is not None or self._replicated.active or self.recovery is not None
+    def needs_gradients(self, index: int) -> bool:
+        """Whether the plan must see the gradients before the update of optimizer `index` begins."""
+        return self.programs.for_optimizer(index) is not None or self._replicated.active or self.recovery is not None
 
     @torch.no_grad()
-    def _before_update(self, number: int, has_gradients: bool) -> None:
-        self.checks.steps[number].pre_step(has_gradients)
+    def _before_update(self, index: int, has_gradients: bool) -> None:
+        self.checks.steps[index].pre_step(has_gradients)
         self.passes.expect_no_step()
-        programs = self.programs.for_optimizer(number)
+        programs = self.programs.for_optimizer(index)
         if programs is not None and self.backward.host_processes is not None:
             self.backward.host_processes.pre_step()
         self.connection.failures.loop.reach(self.progress.iterations, LoopEvent.STEP)
         if programs is not None or self._replicated.active:
             with self.passes.lending_gradients():
-                self._replicated.pre_step(number)
+                self._replicated.pre_step(index)
                 if programs is not None:
                     programs.pre_step()
 
     @torch.no_grad()
-    def _after_update(self, number: int) -> None:
+    def _after_update(self, index: int) -> None:
         self.consensus.last = None  # frees the average, which the step has made useless
         self.programs.allow_changes()
-        self.checks.after_update(number)
-        if (programs := self.programs.for_optimizer(number)) is not None:
-            self._skips.end_step(number, self.progress.iterations, is_skipped=False)
+        self.checks.after_update(index)
+        if (programs := self.programs.for_optimizer(index)) is not None:
+            self._skips.end_step(index, self.progress.iterations, is_skipped=False)
             with self.passes.lending_gradients():
                 programs.post_step()
-        self.checks.end_step(number)
+        self.checks.end_step(index)
 
-    def skip_step(self, number: int) -> None:
+    def skip_step(self, index: int) -> None:
         """Run the plan's part of a step that a GradScaler or the loop skips, in place of both calls around a step."""
         if self.recovery is not None:
             self.recovery.before_step(self)
         self._end_pass()
         self.connection.failures.loop.skip(self.progress.iterations)
-        self.connection.attempt(self._skip_update, number)
+        self.connection.attempt(self._skip_update, index)
         if self.recovery is None or self.phase is not Phase.BETWEEN:  # all workers must count the same iterations
-            self._end_step(number)
+            self._end_step(index)
 
     @torch.no_grad()
-    def _skip_update(self, number: int) -> None:
+    def _skip_update(self, index: int) -> None:
         """Run the programs of a skipped step, because the other workers wait for them."""
-        self.checks.before_programs_end(number)
-        if (programs := self.programs.for_optimizer(number)) is not None and programs.backwards:
-            self._replicated.pre_step(number)
-            self._skips.end_step(number, self.progress.iterations, is_skipped=True)
+        self.checks.before_programs_end(index)
+        if (programs := self.programs.for_optimizer(index)) is not None and programs.backwards:
+            self._replicated.pre_step(index)
+            self._skips.end_step(index, self.progress.iterations, is_skipped=True)
             programs.skip()
-        self.checks.end_step(number)
+        self.checks.end_step(index)
 
     def finish_skipped_step(self) -> None:
         """If the loop has dropped the gradients of a backward pass without any step, do the plan's part of the step."""
@@ -364,15 +364,15 @@ class Worker:
             self._skip_all_steps()
 
     def _skip_all_steps(self) -> None:
-        for number in range(len(self.training.optimizers)):
-            self.skip_step(number)
+        for index in range(len(self.training.optimizers)):
+            self.skip_step(index)
 
-    def _end_step(self, number: int) -> None:
+    def _end_step(self, index: int) -> None:
         if self.recovery is not None:
-            self.recovery.after_step(self, number)
+            self.recovery.after_step(self, index)
         self.passes.expect_no_step()
         self.passes.passes_since_step = 0
-        if number == len(self.training.optimizers) - 1:
+        if index == len(self.training.optimizers) - 1:
             self._end_iteration()
 
     def _end_iteration(self) -> None:

@@ -83,7 +83,7 @@ def test_the_kernels_give_the_bits_of_the_plain_interpreter(spec: str) -> None:
         world = kind(program_of(spec), parameters, 4, 0, None, optimizer)
         for _ in range(9):
             world.advance([draw.standard_normal((4, p.elements), np.float32) for p in parameters])
-        weights.append([world.rows(p.number).tobytes() for p in parameters])
+        weights.append([world.rows(p.index).tobytes() for p in parameters])
     assert weights[0] == weights[1]
 
 

@@ -73,7 +73,7 @@ def test_a_host_of_four_processes_over_nccl_has_the_counted_memory(pool: Pool) -
     hosts, manifest = "abbbba", pipeline.manifest_of(pipeline.read_spec("four_bits"), {}, "")
     gpu.needs_devices(len(hosts))
     places = [Placement.named(hosts, rank) for rank in range(len(hosts))]
-    counted = [count_memory(manifest, MODEL, 2, place.number, place).total for place in places]
+    counted = [count_memory(manifest, MODEL, 2, place.index, place).total for place in places]
     elements = sum(p.elements for p in MODEL)
     assert pool.run(with_host_slices, len(hosts), hosts) == pytest.approx(
         [size / elements for size in counted], rel=0.1

@@ -42,7 +42,7 @@ def interpreted(spec: str, workers: int) -> list[np.ndarray]:
     parameters = [Parameter(n, name, shape, "f32") for n, (name, shape) in enumerate(SHAPES.items())]
     running, found = Interpreter(program_of(spec), parameters, workers, SEED), []
     for t in range(STEPS):
-        grads = [[gradient(w, t, torch.empty(p.shape), p.number).numpy() for p in parameters] for w in range(workers)]
+        grads = [[gradient(w, t, torch.empty(p.shape), p.index).numpy() for p in parameters] for w in range(workers)]
         found += running.iterate(grads)[0]
     return found
 

@@ -41,7 +41,7 @@ class Descent:
         self.held: dict[tuple[int, int], Any] = {}
 
     def step(self, worker: int, parameter: Parameter, weight: Any, grad: Any) -> Any:
-        key = worker, parameter.number
+        key = worker, parameter.index
         self.held[key] = MOMENTUM * self.held.get(key, 0) + grad
         return (weight - RATE * self.held[key]).astype(weight.dtype)
 

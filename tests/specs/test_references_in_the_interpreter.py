@@ -28,7 +28,7 @@ class Sgd:
         self.buffers: dict[tuple[int, int], Any] = {}
 
     def step(self, worker: int, parameter: Parameter, weight: Any, grad: Any) -> Any:
-        key, grad = (worker, parameter.number), grad + self.of.decay * weight
+        key, grad = (worker, parameter.index), grad + self.of.decay * weight
         self.buffers[key] = grad if key not in self.buffers else self.of.momentum * self.buffers[key] + grad
         return weight - self.rate * self.buffers[key]
 
@@ -44,9 +44,9 @@ class Sgd:
 
 def interpreted(spec: str, of: Setup, workers: int, steps: int) -> Weights:
     parameters = [Parameter(number, str(number), shape, "f64") for number, shape in enumerate(of.shapes)]
-    starts, sgd = [start(p.number, p.shape).numpy() for p in parameters], Sgd(of)
+    starts, sgd = [start(p.index, p.shape).numpy() for p in parameters], Sgd(of)
     interpreter = MessageInterpreter(program_of(spec), parameters, workers, SEED, starts, sgd)
-    problems = [[problem(rank, p.number, p.shape) for p in parameters] for rank in range(workers)]
+    problems = [[problem(rank, p.index, p.shape) for p in parameters] for rank in range(workers)]
     made: Weights = [[] for _ in range(workers)]
     for step in range(steps):
         sgd.rate = rate(step)

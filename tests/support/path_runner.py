@@ -116,7 +116,7 @@ class PathRunner:
         native = Program(tuple(Body(b.selector, (), _native(b.gradient)) for b in paths.bodies))
         self._native = Interpreter(native, parameters, workers, seed)
         self.residuals: dict[tuple[int, int], Residuals] = self._native.residuals
-        self._stores = [self._started(p, None if weights is None else weights[p.number]) for p in parameters]
+        self._stores = [self._started(p, None if weights is None else weights[p.index]) for p in parameters]
 
     @property
     def weights(self) -> list[list[Array]]:
@@ -136,12 +136,12 @@ class PathRunner:
         that the user's optimizer sees, in the same shape.
         """
         made = self._native.iterate(grads)
-        results = [_iteration(self, p, [g[p.number] for g in made]) for p in self.parameters]
+        results = [_iteration(self, p, [g[p.index] for g in made]) for p in self.parameters]
         self.iteration += 1
         return [[result[w] for result in results] for w in range(self.workers)]
 
     def _body(self, parameter: Parameter) -> PathBody:
-        number = self.bodies[parameter.number]
+        number = self.bodies[parameter.index]
         return _NO_BODY if number is None else self.paths.bodies[number]
 
     def _started(self, parameter: Parameter, weight: Array | None) -> _Store:
@@ -183,7 +183,7 @@ class PathRunner:
             WorkerMatrices([evaluator.array(e)], body.extents.get(body.operands.get(name_of(e)), WHOLE), is_transposed)
             for e, is_transposed in map(untransposed, call.arguments)
         ]
-        key = matrix_key(self.seed, self.iteration, call.random_id, parameter.number)
+        key = matrix_key(self.seed, self.iteration, call.random_id, parameter.index)
         return [(target, run_function(call.function, arguments, parameter, kernel.extent, 1, key)[0])]
 
     def _add_control(self, store: _Store, body: PathBody, parameter: Parameter, w: int) -> None:
@@ -192,17 +192,17 @@ class PathRunner:
         before, total = elements_before(self.parameters)
         for predicate in plan:
             if predicate.how == "staggered":
-                offset = stagger_offset(before[parameter.number], total, evaluate(predicate.value, scalars))
+                offset = stagger_offset(before[parameter.index], total, evaluate(predicate.value, scalars))
                 control.start_staggered(predicate.block, offset)
 
         def start(block: int, round: int) -> AsyncRound:
             peers = possible_peers([t.exchange for t in _async_transfers(body, block)], self.workers, w)
-            number = self.bodies[parameter.number] or 0
-            return AsyncRound(w, number, parameter.number, block, round, self.iteration, peers)
+            number = self.bodies[parameter.index] or 0
+            return AsyncRound(w, number, parameter.index, block, round, self.iteration, peers)
 
         def is_sent(exchange: AsyncRound) -> bool:
             return all(
-                self.post.is_complete(_summed(t), parameter.number, w, exchange.round, self.peers(exchange))
+                self.post.is_complete(_summed(t), parameter.index, w, exchange.round, self.peers(exchange))
                 for t in _async_transfers(body, exchange.block)
             )
 
@@ -275,7 +275,7 @@ class _Run:
 
     def __init__(self, owner: PathRunner, parameter: Parameter, grad: Array | None, w: int) -> None:
         self.owner, self.parameter, self.body, self.w = owner, parameter, owner._body(parameter), w
-        self.store = owner._stores[parameter.number]
+        self.store = owner._stores[parameter.index]
         self.real = real_type(parameter)
         self.present = grad is not None
         self.store.tensors[w]["grad"] = np.zeros(parameter.elements, self.real) if grad is None else grad
@@ -411,7 +411,7 @@ class _Run:
 
     def residuals(self, transfer: Transfer) -> Residuals:
         parameter = self.sent_of(transfer)
-        key = (transfer.exchange.encoding_id, parameter.number)
+        key = (transfer.exchange.encoding_id, parameter.index)
         return self.owner.residuals.setdefault(key, Residuals.zeros(parameter, self.owner.workers))
 
     def finish(self, operation: OperationPlan, transfer: Transfer) -> Iterator[None]:
@@ -432,7 +432,7 @@ class _Run:
     def apply(self, number: int, transfer: Transfer) -> Iterator[None]:
         applying = self.store.blocks[self.w][transfer.after].applying
         assert applying is not None and transfer.receives_into == "buffer"
-        work, exchange, parameter = applying.work, _summed(transfer), self.parameter.number
+        work, exchange, parameter = applying.work, _summed(transfer), self.parameter.index
         while not self.owner.post.is_complete(exchange, parameter, self.w, work.round, self.owner.peers(work)):
             yield
         peers, residuals = self.owner.peers(work), self.residuals(transfer)

@@ -361,7 +361,7 @@ class Descent:
         self.steps: dict[tuple[int, int], int] = {}
 
     def step(self, worker: int, parameter: Parameter, weight: Any, grad: Any) -> Any:
-        key = worker, parameter.number
+        key = worker, parameter.index
         self.steps[key] = self.steps.get(key, 0) + 1
         with np.errstate(all="ignore"):
             return weight - weight.dtype.type(0.125) * grad
@@ -371,7 +371,7 @@ class Descent:
 
     def state(self, worker: int, parameter: Parameter, name: str) -> Any:
         real = np.float64 if parameter.dtype == "f64" else np.float32
-        return np.full(parameter.elements, 0.5 * self.steps.get((worker, parameter.number), 0), real)
+        return np.full(parameter.elements, 0.5 * self.steps.get((worker, parameter.index), 0), real)
 
 
 def check_agreement(
@@ -398,8 +398,8 @@ def check_agreement(
         after.iterate(grads)
         for worker in range(workers):
             for p in parameters:
-                assert_same(before.weights[worker][p.number], after.weights[worker][p.number])
-                expected, found = before.states(worker, p.number), after.states(worker, p.number)
+                assert_same(before.weights[worker][p.index], after.weights[worker][p.index])
+                expected, found = before.states(worker, p.index), after.states(worker, p.index)
                 assert expected.keys() == found.keys()
                 for name in expected:
                     assert_same(expected[name], found[name])

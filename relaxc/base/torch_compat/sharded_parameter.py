@@ -56,14 +56,14 @@ def as_dtensor(part: torch.Tensor, like: Any) -> Any:
 
 
 def part_of(parameter: Any) -> tuple[int, int]:
-    """Return the number of this rank's part of a DTensor, and the number of parts. Copies have the same number."""
-    number, parts = 0, 1
+    """Return the index of this rank's part of a DTensor, and the number of parts. Copies have the same index."""
+    index, parts = 0, 1
     coordinate = parameter.device_mesh.get_coordinate()
     for size, position, placement in zip(parameter.device_mesh.shape, coordinate, parameter.placements, strict=True):
         if hasattr(placement, "dim"):
-            number = number * size + position
+            index = index * size + position
             parts = parts * size
-    return number, parts
+    return index, parts
 
 
 def first_element(parameter: Any) -> int:

@@ -84,7 +84,7 @@ class AsyncInterpreter:
         self.exchanges = [{e.encoding_id: e for e in exchanges(body.statements)} for body in interpreter.program.bodies]
 
     def _body(self, scope: Scope) -> int:
-        return self.interpreter.bodies[scope.parameter.number] or 0
+        return self.interpreter.bodies[scope.parameter.index] or 0
 
     def _blocks(self, scope: Scope) -> AsyncBlocks:
         return self.blocks[self._body(scope)] if self.blocks else AsyncBlocks()
@@ -212,7 +212,7 @@ class AsyncInterpreter:
         scope.store.rounds[block, worker] = round + 1
         neighbours = possible_peers(self._exchanges(block, scope), self.interpreter.workers, worker)
         start = AsyncRound(
-            worker, self._body(scope), scope.parameter.number, block, round, self.interpreter.iteration, neighbours
+            worker, self._body(scope), scope.parameter.index, block, round, self.interpreter.iteration, neighbours
         )
         lets = {name: values[worker] for name, values in scope.lets.items() if values[worker] is not None}
         pending = scope.store.pending.pop((block, worker), [])

@@ -103,7 +103,7 @@ class Mailbox:
 
     def put(self, instance: ExchangeInstance, worker: int) -> None:
         """Store the contribution of a worker, encoded if the exchange encodes it. `instance.iteration` is the round."""
-        key = (instance.exchange.encoding_id, instance.parameter.number, worker, instance.iteration)
+        key = (instance.exchange.encoding_id, instance.parameter.index, worker, instance.iteration)
         self.sent[key] = instance.contribution(worker) if instance.gathers else instance.tensor(worker)
 
     def row(self, exchange: Exchange, worker: int, round: int, peers: Peers | None) -> Sequence[tuple[int, float]]:
@@ -127,11 +127,11 @@ class Mailbox:
         self, exchange: Exchange, parameter: Parameter, start: AsyncRound, peers: Peers | None, residuals: Residuals
     ) -> Array:
         """The result of an exchange on one worker. Raises ValueError if a message has not been sent yet."""
-        if not self.is_complete(exchange, parameter.number, start.worker, start.round, peers):
+        if not self.is_complete(exchange, parameter.index, start.worker, start.round, peers):
             raise ValueError(f"worker {start.worker} applies round {start.round}, which not all its peers have started")
         row = self.row(exchange, start.worker, start.round, peers)
         rounds = dict(peers or ())
-        keys = {w: (exchange.encoding_id, parameter.number, w, rounds.get(w, start.round)) for w, _ in row}
+        keys = {w: (exchange.encoding_id, parameter.index, w, rounds.get(w, start.round)) for w, _ in row}
         own = self.sent.get(keys[start.worker])
         if exchange.kind in NEIGHBOURLY or isinstance(own, Encoded):
             values: list[Any] = [own] * self.workers
@@ -150,7 +150,7 @@ class Mailbox:
         self, exchange: Exchange, parameter: Parameter, start: AsyncRound, keys: Mapping[int, Key], residuals: Residuals
     ) -> Array:
         """A mean or sum that is the same on all workers. The first worker that reads it computes it."""
-        key = (exchange.encoding_id, parameter.number, start.round)
+        key = (exchange.encoding_id, parameter.index, start.round)
         if key not in self.results:
             values = [self.sent.pop(keys[w]) for w in range(self.workers)]
             self.results[key] = run_exchange(

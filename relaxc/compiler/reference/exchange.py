@@ -197,7 +197,7 @@ class ExchangeInstance:
 
     def chunk(self, owner: int) -> slice:
         parameter = self.parameter
-        return slice(*chunk_ranges(parameter.number, parameter.elements, self.codec.layout, self.workers)[owner])
+        return slice(*chunk_ranges(parameter.index, parameter.elements, self.codec.layout, self.workers)[owner])
 
     def row(self, worker: int) -> Row:
         """The workers that `worker` receives from, with their weights. In a mean or sum each has the weight 1."""
@@ -251,12 +251,12 @@ class ExchangeInstance:
 
 def encoding_keys(seed: int, iteration: int, encoding_id: int, worker: int, parameter: Parameter) -> tuple[int, int]:
     """The keys of the random numbers with which `worker` encodes a parameter."""
-    return parameter_keys(message_key(seed, iteration, encoding_id, worker), parameter.number)
+    return parameter_keys(message_key(seed, iteration, encoding_id, worker), parameter.index)
 
 
 def shared_keys(seed: int, iteration: int, parameter: Parameter) -> tuple[int, int]:
     """The keys of random numbers that are the same on all workers."""
-    return parameter_keys(shared_key(seed, iteration), parameter.number)
+    return parameter_keys(shared_key(seed, iteration), parameter.index)
 
 
 # --- all exchanges

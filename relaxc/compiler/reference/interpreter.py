@@ -163,7 +163,7 @@ class Interpreter:
         self.members = self.everyone if members is None else tuple(members)
         self.asynchronous = AsyncInterpreter(self, arrivals or FixedDelay(), mailbox or Mailbox(workers, seed))
         self._types = [infer_types(body) for body in program.bodies]
-        self._stores = [self._initialize(p, None if weights is None else weights[p.number]) for p in parameters]
+        self._stores = [self._initialize(p, None if weights is None else weights[p.index]) for p in parameters]
 
     @property
     def weights(self) -> list[list[Array]]:
@@ -189,7 +189,7 @@ class Interpreter:
         return store
 
     def _body(self, parameter: Parameter) -> Body | None:
-        number = self.bodies[parameter.number]
+        number = self.bodies[parameter.index]
         return None if number is None else self.program.bodies[number]
 
     def _scope(self, parameter: Parameter, body: Body, store: ParameterState, grads: Sequence[Array | None]) -> Scope:
@@ -207,7 +207,7 @@ class Interpreter:
         `grads[worker][parameter]` is the gradient that backward made, or None for a parameter without one. Return the
         `.grad` that the user sees when backward returns, in the same form. None means that `step` has no gradient.
         """
-        scopes = self._run_iteration([[g[p.number] for g in grads] for p in self.parameters])
+        scopes = self._run_iteration([[g[p.index] for g in grads] for p in self.parameters])
         return [[scope.grad[w] if scope.has_gradient[w] else None for scope in scopes] for w in self.everyone]
 
     def _run_iteration(self, grads: Sequence[Any]) -> list[Scope]:
@@ -217,7 +217,7 @@ class Interpreter:
         """
         scopes = []
         for p, store in zip(self.parameters, self._stores, strict=True):
-            scope = self._scope(p, self._body(p) or Body(None, (), (Step(),)), store, grads[p.number])
+            scope = self._scope(p, self._body(p) or Body(None, (), (Step(),)), store, grads[p.index])
             scopes.append(replace(scope, members=self.members))
         runs = [self._run_parameter(scope) for scope in scopes]
         if self.max_norm is not None:
@@ -307,7 +307,7 @@ class Interpreter:
         if every.how == "geometric":
             return geometric(self.seed, block, reached, period)
         if every.how == "staggered" and reached == 0:
-            before = self._elements_before[scope.parameter.number]
+            before = self._elements_before[scope.parameter.index]
             store.waited[block] = stagger_offset(before, self._elements, period)
         waited = store.waited.get(block, 0) + 1
         store.waited[block] = 0 if waited >= period else waited
@@ -389,7 +389,7 @@ class Interpreter:
         return Read(name)
 
     def _extent(self, e: Expression, scope: Scope) -> Extent:
-        body = self.bodies[scope.parameter.number]
+        body = self.bodies[scope.parameter.index]
         assert body is not None, "a parameter without a statement only steps"
         return type_of(e, self._types[body]).extent or WHOLE
 
@@ -407,7 +407,7 @@ class Interpreter:
             WorkerMatrices(self._evaluate(matrix, scope), self._extent(matrix, scope), is_transposed)
             for matrix, is_transposed in map(untransposed, e.arguments)
         ]
-        key = matrix_key(self.seed, self.iteration, e.random_id, parameter.number)
+        key = matrix_key(self.seed, self.iteration, e.random_id, parameter.index)
         return run_function(e.function, arguments, parameter, self._extent(e, scope), self.workers, key)
 
     def _encode(self, encoding: Encode, values: Values, scope: Scope) -> Values:
@@ -445,7 +445,7 @@ class Interpreter:
         return list(self._run_exchange(instance))
 
     def residuals_of(self, encoding_id: int, parameter: Parameter) -> Residuals:
-        return self.residuals.setdefault((encoding_id, parameter.number), Residuals.zeros(parameter, self.workers))
+        return self.residuals.setdefault((encoding_id, parameter.index), Residuals.zeros(parameter, self.workers))
 
     def _mixing_matrix(self, topology: Topology, round: int) -> list[Row]:
         return [weights(topology, self.workers, round, self.seed, rank) for rank in range(self.workers)]

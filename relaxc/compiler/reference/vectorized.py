@@ -188,7 +188,7 @@ class VectorizedExchange:
     def _reduce_to_owners(self, values: Rows, codec: Codec) -> Array:
         result: Array = np.zeros_like(values[0])
         workers = len(values)
-        for start, stop in chunk_ranges(self.parameter.number, self.parameter.elements, codec.layout, workers):
+        for start, stop in chunk_ranges(self.parameter.index, self.parameter.elements, codec.layout, workers):
             if start < stop:
                 result[start:stop] = self._reduce_chunk(values, codec, slice(start, stop))
         return result
@@ -483,7 +483,7 @@ class VectorizedInterpreter(Interpreter):
         return messages.decoded() if isinstance(messages, EncodedBatch) else np.stack(super()._decode(messages))
 
     def residuals_of(self, encoding_id: int, parameter: Parameter) -> Residuals:
-        key = encoding_id, parameter.number
+        key = encoding_id, parameter.index
         if key not in self.residuals:
             zeros = Residuals.zeros(parameter, self.workers)
             self.residuals[key] = Residuals(np.stack(zeros.worker), zeros.owner, zeros.states)  # type: ignore[arg-type]

@@ -57,8 +57,8 @@ def _costs(engine: Any, ranks: int, shards: int) -> flat_mesh.ReplicaCosts:
     weights = sum(prod(shapes[name]) * tensor.element_size() for name, tensor in tensors.items())
     dtype = torch.float32 if engine.zero_use_cpu_optimizer() else engine.get_data_types()[1]
     parts = [
-        Parameter(number, name, (-(-prod(shapes[name]) // shards),), DTYPES[dtype], shapes[name])
-        for number, name in enumerate(trained)
+        Parameter(index, name, (-(-prod(shapes[name]) // shards),), DTYPES[dtype], shapes[name])
+        for index, name in enumerate(trained)
     ]
     sent = _bytes_of_zero(engine, elements, weights) * (ranks - 1) // ranks
     return flat_mesh.ReplicaCosts(

@@ -74,7 +74,7 @@ def _shard_groups(model_or_tensors: object, templates: Templates) -> Iterator[di
     """Yield the groups over which DTensors or FSDP1 have sharded the templates."""
     tensor: Any
     for tensor in filter(is_sharded, templates.tensors.values()):
-        dimensions = (number for number, placement in enumerate(tensor.placements) if hasattr(placement, "dim"))
+        dimensions = (index for index, placement in enumerate(tensor.placements) if hasattr(placement, "dim"))
         yield from map(tensor.device_mesh.get_group, dimensions)
     fsdp = sys.modules.get("torch.distributed.fsdp")  # Importing it takes long.
     if fsdp is not None and isinstance(model_or_tensors, nn.Module):

@@ -89,12 +89,12 @@ def _with_first_pass(lazy_init: Callable[[Any], None]) -> Callable[[Any], None]:
 def _with_moved_states(load_state_dict: Callable[..., None]) -> Callable[..., None]:
     @wraps(load_state_dict)
     def replaced(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
-        numbers = [number for group in state_dict.get("param_groups", ()) for number in group["params"]]
+        indices = [index for group in state_dict.get("param_groups", ()) for index in group["params"]]
         states = dict(state_dict.get("state", {}))  # The script's dictionaries stay as they are.
-        for number, weight in zip(numbers, parameters_of(optimizer), strict=False):
-            for watch in _watches_of([weight]) if number in states else ():
-                states[number] = dict(states[number])
-                move_state(watch.hsdp, states[number])
+        for index, weight in zip(indices, parameters_of(optimizer), strict=False):
+            for watch in _watches_of([weight]) if index in states else ():
+                states[index] = dict(states[index])
+                move_state(watch.hsdp, states[index])
                 state_dict = {**state_dict, "state": states}
         load_state_dict(optimizer, state_dict)
 

@@ -135,15 +135,15 @@ class TrainedModels:
         """Describe the parameters with the ids `keys`: their unsharded shapes, and their dtypes in torch's exchange."""
         tensors = {key: tensor for key, tensor in self.tensors.items() if key in keys}
         return {
-            # The number keeps the names of several models apart.
+            # The index keeps the names of several models apart.
             key: Parameter(
-                number,
-                f"{number}.{self._names.get(key, '')}",
+                index,
+                f"{index}.{self._names.get(key, '')}",
                 _whole_shape(tensor),
                 DTYPES[self._dtypes.get(key) or tensor.dtype],
                 roles=self._roles.get(key, ()),
             )
-            for number, (key, tensor) in enumerate(tensors.items())
+            for index, (key, tensor) in enumerate(tensors.items())
         }
 
     @property

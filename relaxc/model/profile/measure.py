@@ -178,8 +178,8 @@ def profile_model(model: nn.Module, sample: Any, *, runs: int = 7) -> Profile:
             forward, backward = trace.seconds, 2 * trace.seconds
     roles = roles_of(model, trace)
     parameters = [
-        Parameter(number, name, tuple(weight.shape), name_of(weight.dtype), roles=roles[name])
-        for number, (name, weight) in enumerate(weights.items())
+        Parameter(index, name, tuple(weight.shape), name_of(weight.dtype), roles=roles[name])
+        for index, (name, weight) in enumerate(weights.items())
     ]
     uses = trace.weights or in_order_of_registration(parameters)
     times = tuple(times_of(p, uses.get(p.name), forward, backward) for p in parameters)

@@ -37,7 +37,7 @@ class Bucket:
     body: int
     dtype: str
     parameters: tuple[int, ...]
-    """The numbers of the parameters, in the order in which they are expected to be ready."""
+    """The indices of the parameters, in the order in which they are expected to be ready."""
     group: Hashable = None
 
 
@@ -74,7 +74,7 @@ def buckets_by_size(
 
 def _bucket(key: _Key, members: Sequence[Parameter]) -> Bucket:
     body, dtype, group = key
-    return Bucket(body, dtype, tuple(p.number for p in members), group)
+    return Bucket(body, dtype, tuple(p.index for p in members), group)
 
 
 def with_grown_buckets(manifest: Manifest, parameters: Sequence[Parameter], workers: int) -> Manifest:
@@ -108,22 +108,22 @@ def make_buckets(
     first_bytes, trace = manifest.first_bucket_bytes, manifest.trace
 
     def divide(members: Sequence[Parameter]) -> tuple[Bucket, ...]:
-        keys = [groups[p.number] for p in members]
-        return buckets_by_size(members, [bodies[p.number] for p in members], first_bytes, limits, keys)
+        keys = [groups[p.index] for p in members]
+        return buckets_by_size(members, [bodies[p.index] for p in members], first_bytes, limits, keys)
 
     def in_order(members: Sequence[Parameter], time: Callable[[str], float], due: int) -> list[Bucket]:
         """Fill buckets in the order of `time`, and sort them by their first (`due` is 0) or last member (-1)."""
         buckets = divide(sorted(members, key=lambda p: time(p.name), reverse=True))
         return sorted(buckets, key=lambda bucket: time(parameters[bucket.parameters[due]].name))
 
-    members = [p for p in parameters if programs[bodies[p.number]]]
+    members = [p for p in parameters if programs[bodies[p.index]]]
     if trace is None or trace.failure:
         return divide(members)
     # An observed order is that of the backward pass, and doesn't say when the forward pass needs a weight.
     in_backward = [trace.is_observed or (p is not None and _sends_in_backward(p)) for p in programs]
     return (
-        *in_order([p for p in members if in_backward[bodies[p.number]]], trace.ready, -1),
-        *in_order([p for p in members if not in_backward[bodies[p.number]]], trace.needed, 0),
+        *in_order([p for p in members if in_backward[bodies[p.index]]], trace.ready, -1),
+        *in_order([p for p in members if not in_backward[bodies[p.index]]], trace.needed, 0),
     )
 
 
@@ -138,7 +138,7 @@ def _has_codec(program: ProgramPlan) -> bool:
 
 
 StaggerOffsets = tuple[tuple[int, int], ...]
-"""The number of each staggered block, and its offset in iterations."""
+"""The index of each staggered block, and its offset in iterations."""
 
 
 def stagger_offsets(program: ProgramPlan | None, before: int, total: int, workers: int) -> StaggerOffsets:

@@ -70,7 +70,7 @@ class IterationControl:
 
 @dataclass
 class BlockCounters:
-    """The state of control flow between iterations, by the number of the block."""
+    """The state of control flow between iterations, by the index of the block."""
 
     waited: dict[int, int] = field(default_factory=dict)
     """Iterations since an `every` ran."""
@@ -95,7 +95,7 @@ class Control:
         self.seed = seed
         self.counts = BlockCounters()
         self.async_blocks: Mapping[int, AsyncBlock] = {}
-        """The asynchronous blocks, by number."""
+        """The asynchronous blocks, by index."""
 
     def start_staggered(self, block: int, offset: int) -> None:
         """Set the stagger offset of an `every staggered`."""

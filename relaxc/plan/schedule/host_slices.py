@@ -95,8 +95,8 @@ class HostSlices:
         self._parameters = parameters
         self._least_piece_bytes = manifest.first_bucket_bytes
         layouts = [_layout_of(manifest.bodies[body]) for body in govern(manifest, parameters)]
-        self._borders = [chunk_ranges(p.number, p.elements, layouts[p.number], self.hosts.smallest) for p in parameters]
-        self.own = [self.range_of(p.number, hosts.position) for p in parameters]
+        self._borders = [chunk_ranges(p.index, p.elements, layouts[p.index], self.hosts.smallest) for p in parameters]
+        self.own = [self.range_of(p.index, hosts.position) for p in parameters]
         """This process's elements of each parameter."""
         self.parts = [replace(p, shape=(own.elements,)) for p, own in zip(parameters, self.own, strict=True)]
         """The elements of `own` as flat parameters. The exchange between the hosts is scheduled for them."""
@@ -107,17 +107,17 @@ class HostSlices:
         return Range(parameter, first, end - first)
 
     def pieces(self, buckets: Sequence[Sequence[int]]) -> list[HostPiece]:
-        """Cut each bucket, which has the numbers of its parameters, into one or more pieces."""
+        """Cut each bucket, which has the indices of its parameters, into one or more pieces."""
         processes = len(self.hosts.local)
         size = max(
             sum(p.bytes for p in self._parameters) * self.hosts.smallest // processes // PIECES, self._least_piece_bytes
         )
         pieces = []
-        for number, bucket in enumerate(buckets):
+        for index, bucket in enumerate(buckets):
             members = [self._parameters[p] for p in bucket]
             ranges = [[r for p in bucket if (r := self.range_of(p, n)).elements] for n in range(processes)]
             cut = cut_ranges(ranges, members, EXACT, size) or (((),) * processes,)
-            pieces += [HostPiece(number, members[0].dtype, chunks, self.hosts.position) for chunks in cut]
+            pieces += [HostPiece(index, members[0].dtype, chunks, self.hosts.position) for chunks in cut]
         return pieces
 
 

@@ -36,8 +36,8 @@ class Placement:
     @staticmethod
     def named(names: Sequence[Hashable], rank: int = 0) -> Placement:
         """Make a placement from the host name of each process: ["b", "b", "a"] gives the hosts 0, 0 and 1."""
-        numbers = {name: number for number, name in enumerate(dict.fromkeys(names))}
-        return Placement(tuple(numbers[name] for name in names), rank)
+        indices = {name: index for index, name in enumerate(dict.fromkeys(names))}
+        return Placement(tuple(indices[name] for name in names), rank)
 
     @staticmethod
     def of_size(processes: int, per_host: int, rank: int = 0) -> Placement:
@@ -48,14 +48,14 @@ class Placement:
         return max(self.by_rank) + 1
 
     @property
-    def number(self) -> int:
+    def index(self) -> int:
         """The host of this process."""
         return self.by_rank[self.rank]
 
     @cached_property
     def local(self) -> list[int]:
         """The ranks on the host of this process. The first one is the leader."""
-        return [rank for rank, host in enumerate(self.by_rank) if host == self.number]
+        return [rank for rank, host in enumerate(self.by_rank) if host == self.index]
 
     @cached_property
     def smallest(self) -> int:
@@ -70,7 +70,7 @@ class Placement:
     @cached_property
     def matching(self) -> list[int]:
         """The rank with the position of this process on each host. It is empty if some host has no such process."""
-        of_hosts = [[rank for rank, host in enumerate(self.by_rank) if host == number] for number in range(self.count)]
+        of_hosts = [[rank for rank, host in enumerate(self.by_rank) if host == index] for index in range(self.count)]
         return [ranks[self.position] for ranks in of_hosts] if self.position < self.smallest else []
 
     @cached_property
@@ -150,12 +150,12 @@ def _follow(piece: Piece, results: Sequence[int], hosts: Placement) -> Piece:
     return replace(piece, phases=(first, *[()] * (len(piece.phases) - 1), last))
 
 
-def _follower_memory(piece: Piece, results: Sequence[int], schedule: TransferSchedule, number: int) -> Piece:
+def _follower_memory(piece: Piece, results: Sequence[int], schedule: TransferSchedule, index: int) -> Piece:
     """Give memory only to the `results`, and to a new last buffer for the messages that the follower encodes.
 
     The leader's messages may arrive at any time, so they share no memory with the encoded messages.
     """
-    encoded = [a.buffer for a in piece.phases[0]] or [c.buffers[0] for c in schedule.encodes if c.piece == number]
+    encoded = [a.buffer for a in piece.phases[0]] or [c.buffers[0] for c in schedule.encodes if c.piece == index]
     if not encoded:  # a direct sum
         return piece
     sizes = [*(size if b in results else 0 for b, size in enumerate(piece.buffers)), piece.buffers[encoded[0]]]

@@ -38,7 +38,7 @@ def mean_bytes(schedule: Schedule, iteration: float = math.inf) -> MeanBytes:
 
     The count is for the `phase` block that contains `iteration`. The default is the time after any warm-up.
     """
-    return _per_iteration(schedule, iteration, lambda bucket, number: sum(_mean_sends(bucket, number, 1).values()))
+    return _per_iteration(schedule, iteration, lambda bucket, index: sum(_mean_sends(bucket, index, 1).values()))
 
 
 def own_mean_bytes(schedule: Schedule) -> MeanBytes:
@@ -50,7 +50,7 @@ def host_mean_bytes(schedule: Schedule, per_host: int) -> MeanBytes:
     """Return the bytes that leave a host with `per_host` workers after any warm-up."""
     if per_host == 1:
         return own_mean_bytes(schedule)
-    return _per_iteration(schedule, math.inf, lambda bucket, number: _host_bytes(bucket, number, per_host))
+    return _per_iteration(schedule, math.inf, lambda bucket, index: _host_bytes(bucket, index, per_host))
 
 
 def bytes_by_local_size(schedule: Schedule) -> dict[int, tuple[float, float]]:
@@ -60,11 +60,11 @@ def bytes_by_local_size(schedule: Schedule) -> dict[int, tuple[float, float]]:
     """
     by_size: dict[int, tuple[float, float]] = {}
     for bucket in schedule.buckets:
-        for number, transfer in enumerate(bucket.program.transfers):
+        for index, transfer in enumerate(bucket.program.transfers):
             topology = transfer.exchange.topology
             if topology is not None and (local_size := local_size_of(from_plain(topology))) is not None:
                 between, within = by_size.get(local_size, (0.0, 0.0))
-                sent = _mean_sends(bucket, number, local_size)
+                sent = _mean_sends(bucket, index, local_size)
                 by_size[local_size] = between + sent.get(True, 0), within + sent.get(False, 0)
     return by_size
 
@@ -72,15 +72,15 @@ def bytes_by_local_size(schedule: Schedule) -> dict[int, tuple[float, float]]:
 def _per_iteration(
     schedule: Schedule, iteration: float, bytes_of: Callable[[ScheduledBucket, int], float]
 ) -> MeanBytes:
-    """Add up the transfers of all buckets. `bytes_of` takes a bucket and the number of a transfer."""
+    """Add up the transfers of all buckets. `bytes_of` takes a bucket and the index of a transfer."""
     total = 0.0
     is_limit = False
     for bucket in schedule.buckets:
         fractions = _block_fractions(bucket.program, schedule.workers, iteration)
-        for number, transfer in enumerate(bucket.program.transfers):
+        for index, transfer in enumerate(bucket.program.transfers):
             fraction, has_changing_period = fractions[transfer.block]
             if fraction:
-                total += fraction * bytes_of(bucket, number)
+                total += fraction * bytes_of(bucket, index)
                 is_limit |= has_changing_period or transfer.asynchronous
     return MeanBytes(total, is_limit)
 
@@ -110,38 +110,38 @@ def _block_fractions(program: ProgramPlan, workers: int, iteration: float) -> di
 # --- one run of a transfer
 
 
-def _own_bytes(bucket: ScheduledBucket, number: int) -> float:
-    peers = PeerSchedule(bucket.program.transfers[number].exchange, bucket.workers, bucket.rank, seed=0)
-    return _bytes_to_one_peer(bucket, number) if peers.candidates else bucket.first_round[number].sent_bytes
+def _own_bytes(bucket: ScheduledBucket, index: int) -> float:
+    peers = PeerSchedule(bucket.program.transfers[index].exchange, bucket.workers, bucket.rank, seed=0)
+    return _bytes_to_one_peer(bucket, index) if peers.candidates else bucket.first_round[index].sent_bytes
 
 
-def _host_bytes(bucket: ScheduledBucket, number: int, per_host: int) -> float:
-    exchange = bucket.program.transfers[number].exchange
+def _host_bytes(bucket: ScheduledBucket, index: int, per_host: int) -> float:
+    exchange = bucket.program.transfers[index].exchange
     workers = bucket.workers
     if exchange.codec is None:  # the ring of an all-reduce leaves the host once
-        return bucket.first_round[number].sent_bytes
-    sent = _mean_sends(bucket, number, per_host)
+        return bucket.first_round[index].sent_bytes
+    sent = _mean_sends(bucket, index, per_host)
     if exchange.topology and not has_dynamic_pairs(from_plain(exchange.topology)):
         return per_host * sent.get(True, 0)
     return per_host * sum(sent.values()) * (workers - per_host) / (workers - 1)  # all peers get the same amount
 
 
-def _bytes_to_one_peer(bucket: ScheduledBucket, number: int) -> int:
+def _bytes_to_one_peer(bucket: ScheduledBucket, index: int) -> int:
     peer = (bucket.rank + 1) % bucket.workers
-    return bucket.schedule(number, Peers((peer,), (peer,))).sent_bytes
+    return bucket.schedule(index, Peers((peer,), (peer,))).sent_bytes
 
 
-def _mean_sends(bucket: ScheduledBucket, number: int, local_size: int) -> dict[bool, float]:
+def _mean_sends(bucket: ScheduledBucket, index: int, local_size: int) -> dict[bool, float]:
     """Return the mean bytes that a worker sends to other nodes (True) and within its node (False)."""
     # Only this rank's schedule is used, since the schedules of a thousand workers would take minutes.
-    exchange = bucket.program.transfers[number].exchange
+    exchange = bucket.program.transfers[index].exchange
     if exchange.topology is not None:
-        size = _bytes_to_one_peer(bucket, number)
+        size = _bytes_to_one_peer(bucket, index)
         peers = _mean_peers(from_plain(exchange.topology), bucket.workers, local_size)
         return {is_remote: count * size for is_remote, count in peers.items()}
     if exchange.codec is None or is_gathered(exchange):  # all workers send the same
-        return {True: bucket.first_round[number].sent_bytes}
-    return {True: _bytes_with_equal_chunks(bucket, number)}
+        return {True: bucket.first_round[index].sent_bytes}
+    return {True: _bytes_with_equal_chunks(bucket, index)}
 
 
 @cache
@@ -160,9 +160,9 @@ def _mean_peers(topology: Topology, workers: int, local_size: int) -> dict[bool,
     return {is_remote: count / (rounds * workers) for is_remote, count in counts.items()}
 
 
-def _bytes_with_equal_chunks(bucket: ScheduledBucket, number: int) -> float:
+def _bytes_with_equal_chunks(bucket: ScheduledBucket, index: int) -> float:
     """Return the mean bytes of all workers on the route `all`: each sends two chunks to each other worker."""
-    transfer = bucket.program.transfers[number]
+    transfer = bucket.program.transfers[index]
     workers = bucket.workers
     exchange = transfer.exchange
     members = members_of(transfer, bucket.members)

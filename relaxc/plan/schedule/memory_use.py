@@ -59,8 +59,8 @@ MATRIX_COPIES = 3
 
 def temporaries_of(program: ProgramPlan) -> dict[Operand, SavedValuePlan | TransferPlan]:
     """Return the plan of each temporary. A transfer is listed even if it has only messages and no exchange buffer."""
-    saved = {Operand.saved(number): plan for number, plan in enumerate(program.saved_values)}
-    return {**saved, **{Operand.buffer(number): plan for number, plan in enumerate(program.transfers)}}
+    saved = {Operand.saved(index): plan for index, plan in enumerate(program.saved_values)}
+    return {**saved, **{Operand.buffer(index): plan for index, plan in enumerate(program.transfers)}}
 
 
 def outlives_iteration(program: ProgramPlan, operand: Operand) -> bool:
@@ -215,7 +215,7 @@ class _ProgramCounter:
         self._hosts = hosts
         self.members = [[parameters[p] for p in bucket.parameters] for bucket in buckets]
         self._elements = [sum(p.elements for p in members) for members in self.members]
-        self._messages = [self._count_messages(number) for number in range(len(program.transfers))]
+        self._messages = [self._count_messages(index) for index in range(len(program.transfers))]
         """The sizes of the messages, by transfer and then by bucket."""
 
     def _bytes(self, *extents: Extent) -> list[int]:
@@ -257,8 +257,8 @@ class _ProgramCounter:
     def _in_path(self, path: PathPlan) -> MemoryUse:
         """Count the memory that only iterations on this path need."""
         program = self._program
-        started = [(n, program.transfers[n]) for n in path.numbers_of(OperationKind.START)]
-        kernels = [program.fused_kernels[number] for number in path.numbers_of(OperationKind.COMPUTE)]
+        started = [(n, program.transfers[n]) for n in path.indices_of(OperationKind.START)]
+        kernels = [program.fused_kernels[index] for index in path.indices_of(OperationKind.COMPUTE)]
         moments = (use for part in parts_of(program, path) for use in self._in_part(path, part))
         return max(moments, key=lambda use: use.total, default=MemoryUse()) + MemoryUse(
             in_flight=sum(self._in_flight(Operand.buffer(n)) for n, transfer in started if transfer.after < 0),
@@ -326,15 +326,15 @@ class _ProgramCounter:
         for first in set(turns):
             yield sum(size for size, turn in zip(by_bucket, turns, strict=True) if (turn - first) % period < overlap)
 
-    def _count_messages(self, number: int) -> list[_MessageBytes]:
+    def _count_messages(self, index: int) -> list[_MessageBytes]:
         """Count the messages of a transfer in each bucket. Of buckets with equal shapes, only one is scheduled."""
         keys = [tuple((p.shape, p.dtype, p.roles) for p in members) for members in self.members]
-        counted = {key: self._messages_of(number, m) for key, m in dict(zip(keys, self.members, strict=True)).items()}
+        counted = {key: self._messages_of(index, m) for key, m in dict(zip(keys, self.members, strict=True)).items()}
         return [counted[key] for key in keys]
 
-    def _messages_of(self, number: int, members: Sequence[Parameter]) -> _MessageBytes:
+    def _messages_of(self, index: int, members: Sequence[Parameter]) -> _MessageBytes:
         manifest = self._manifest
-        transfer = self._program.transfers[number]
+        transfer = self._program.transfers[index]
         rounds = PeerSchedule(transfer.exchange, self._workers, self._rank, manifest.seed)
         peers = (rounds.candidates and rounds.peers_among(0, rounds.candidates[:1])) or rounds.peers_at(0)
         schedule = schedule_transfer(
@@ -348,8 +348,8 @@ class _ProgramCounter:
             sources=peers.receive_from,
         )
         schedule = schedule_of_process(schedule, self._hosts)
-        aliased = zero_copy_pieces(self._program, number, members[0].dtype, schedule)
-        aliased = aliased.union(messages_in_saved_value(self._program, number, members, schedule))
+        aliased = zero_copy_pieces(self._program, index, members[0].dtype, schedule)
+        aliased = aliased.union(messages_in_saved_value(self._program, index, members, schedule))
         areas = [piece.areas for piece in schedule.pieces]
         kept = sum(each[Area.DECODED] + (0 if n in aliased else each[Area.ENCODED]) for n, each in enumerate(areas))
         transient = max((each[Area.TRANSIENT] for each in areas), default=0)
@@ -386,8 +386,8 @@ def _scratch(manifest: Manifest, body: int, members: Sequence[Parameter]) -> int
 
 
 def kernel_operands(program: ProgramPlan, fused_kernels: Iterable[int]) -> list[Operand]:
-    """Return the operands on the device that the fused kernels with these numbers use."""
-    kernels = (program.fused_kernels[number].kernels[0] for number in fused_kernels)
+    """Return the operands on the device that the fused kernels with these indices use."""
+    kernels = (program.fused_kernels[index].kernels[0] for index in fused_kernels)
     return list(dict.fromkeys(o for kernel in kernels for o in kernel.operands if o.kind in ON_DEVICE))
 
 

@@ -31,7 +31,7 @@ class ScheduledBucket:
 
     def __init__(
         self,
-        number: int,
+        index: int,
         bucket: Bucket,
         program: ProgramPlan,
         parameters: Sequence[Parameter],
@@ -41,7 +41,7 @@ class ScheduledBucket:
         first_tags: Sequence[int],
     ) -> None:
         """`first_tags` has the tag of the first message of each transfer."""
-        self.number = number
+        self.index = index
         self.program = program
         self.workers = workers
         self.rank = rank
@@ -67,25 +67,25 @@ class ScheduledBucket:
     def elements(self) -> int:
         return sum(p.elements for p in self.members)
 
-    def schedule(self, number: int, peers: Peers, on_demand: bool = False) -> TransferSchedule:
-        """Schedule transfer `number` with these peers. With `on_demand`, a delayed result may stay encoded."""
-        transfer = self.program.transfers[number]
+    def schedule(self, index: int, peers: Peers, on_demand: bool = False) -> TransferSchedule:
+        """Schedule transfer `index` with these peers. With `on_demand`, a delayed result may stay encoded."""
+        transfer = self.program.transfers[index]
         if on_demand and stays_encoded(transfer, self.workers):
-            return self._schedule(number, with_encoded_result(transfer, self.workers), peers)
-        is_first = peers == self._first_peers[number]
-        return self.first_round[number] if is_first else self._schedule(number, transfer, peers)
+            return self._schedule(index, with_encoded_result(transfer, self.workers), peers)
+        is_first = peers == self._first_peers[index]
+        return self.first_round[index] if is_first else self._schedule(index, transfer, peers)
 
-    def _schedule(self, number: int, transfer: TransferPlan, peers: Peers) -> TransferSchedule:
+    def _schedule(self, index: int, transfer: TransferPlan, peers: Peers) -> TransferSchedule:
         return schedule_transfer(
             transfer,
             self.members,
-            self.number,
+            self.index,
             self.workers,
             self.rank,
             self._manifest.piece_bytes,
             targets=peers.send_to,
             sources=peers.receive_from,
-            first_tag=self._first_tags[number],
+            first_tag=self._first_tags[index],
             avoids_rings=self._manifest.compresses,
         )
 
@@ -95,7 +95,7 @@ class Schedule:
     workers: int
     rank: int
     bodies: tuple[int, ...]
-    """The number of the body that governs each parameter."""
+    """The index of the body that governs each parameter."""
     gradient_buckets: tuple[ScheduledBucket, ...]
     """The buckets of the gradient exchange, in the order in which they are sent."""
     program_buckets: tuple[ScheduledBucket, ...]
@@ -145,13 +145,13 @@ def schedule_plan(
         buckets: Sequence[Bucket], programs: Sequence[ProgramPlan | None], first: int
     ) -> Iterator[ScheduledBucket]:
         programs = [program and on_routes(program, workers) for program in programs]
-        for number, bucket in enumerate(buckets, first):
+        for index, bucket in enumerate(buckets, first):
             program = programs[bucket.body]
             assert program is not None
             # Buckets that may be sent in one job need different tags. All buckets of gradients are one job.
             jobs = [None if t.is_gradient_exchange else (bucket.body, n) for n, t in enumerate(program.transfers)]
             tags = [next_tags.get(job, 0) for job in jobs]
-            result = ScheduledBucket(number, bucket, program, parts or parameters, manifest, workers, rank, tags)
+            result = ScheduledBucket(index, bucket, program, parts or parameters, manifest, workers, rank, tags)
             next_tags.update(zip(jobs, (transfer.next_tag for transfer in result.first_round), strict=True))
             yield result
 
@@ -184,7 +184,7 @@ def gradient_programs(manifest: Manifest) -> list[ProgramPlan | None]:
 
 
 def govern(manifest: Manifest, parameters: Sequence[Parameter]) -> tuple[int, ...]:
-    """The number of the body that governs each parameter. Raises ModelError (RX0401) where there is none."""
+    """The index of the body that governs each parameter. Raises ModelError (RX0401) where there is none."""
     bodies = assign([body.selector for body in manifest.bodies], parameters)
     missing = [p.name for p, body in zip(parameters, bodies, strict=True) if body is None]
     if missing:
@@ -200,7 +200,7 @@ def govern(manifest: Manifest, parameters: Sequence[Parameter]) -> tuple[int, ..
 def unused_bodies(manifest: Manifest, bodies: Sequence[int]) -> list[BodyPlan]:
     """The bodies that govern no parameter of the model."""
     used = set(bodies)
-    return [body for number, body in enumerate(manifest.bodies) if number not in used]
+    return [body for index, body in enumerate(manifest.bodies) if index not in used]
 
 
 def unused_statements(manifest: Manifest, parameters: Sequence[Parameter]) -> list[str]:

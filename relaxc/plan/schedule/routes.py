@@ -71,15 +71,15 @@ def cut_pieces(
     """The pieces of a bucket, each with one chunk per worker. `piece_bytes` counts the bytes of parameters."""
     by_owner: list[list[Range]] = [[] for _ in range(workers)]
     for p in parameters:
-        for ranges, (first, end) in zip(by_owner, chunk_ranges(p.number, p.elements, layout, workers), strict=True):
+        for ranges, (first, end) in zip(by_owner, chunk_ranges(p.index, p.elements, layout, workers), strict=True):
             if end > first:
-                ranges.append(Range(p.number, first, end - first))
+                ranges.append(Range(p.index, first, end - first))
     return cut_ranges(by_owner, parameters, layout, piece_bytes)
 
 
 def cut_whole(parameters: Sequence[Parameter], layout: Layout, piece_bytes: int) -> tuple[tuple[Chunk, ...], ...]:
     """The pieces of an exchange without owners, each with a single chunk."""
-    return cut_ranges([[Range(p.number, 0, p.elements) for p in parameters]], parameters, layout, piece_bytes)
+    return cut_ranges([[Range(p.index, 0, p.elements) for p in parameters]], parameters, layout, piece_bytes)
 
 
 def cut_apart(parameters: Sequence[Parameter], layout: Layout, piece_bytes: int) -> tuple[tuple[Chunk, ...], ...]:
@@ -113,10 +113,10 @@ def _divide(ranges: Sequence[Range], layout: Layout, count: int) -> list[Chunk]:
         end = range_.first + range_.elements
         block = layout.block_of(range_.elements)
         while first < end:
-            number = done * count // total
-            room = -(-(number + 1) * total // count) - done
+            index = done * count // total
+            room = -(-(index + 1) * total // count) - done
             elements = min(end - first, -(-room // block) * block)
-            chunks[number].append(Range(range_.parameter, first, elements))
+            chunks[index].append(Range(range_.parameter, first, elements))
             first, done = first + elements, done + elements
     return [tuple(chunk) for chunk in chunks]
 
@@ -195,7 +195,7 @@ def residual_of(exchange: ExchangePlan, parameter: Parameter, workers: int, rank
     kernels = kernels_of(exchange.kind, exchange.route, exchange.feedback, exchange.encoded)
     as_worker = any(k.residual and not k.owner for k in kernels)
     as_owner = any(k.residual and k.owner for k in kernels)
-    owned = chunk_ranges(parameter.number, parameter.elements, exchange.codec.layout, workers)[rank]
+    owned = chunk_ranges(parameter.index, parameter.elements, exchange.codec.layout, workers)[rank]
     return ResidualElements(parameter.elements if as_worker else 0, owned if as_owner else (0, 0))
 
 

@@ -229,17 +229,17 @@ class _Binding:
     places: dict[_Key, tuple[Area, int]] = field(default_factory=dict)
     ends: list[int] = field(default_factory=lambda: [0] * len(Area))
     buffers: dict[tuple[Area, int, int], int] = field(default_factory=dict)
-    """The number of each buffer, by its area, its offset and its bytes."""
+    """The index of each buffer, by its area, its offset and its bytes."""
     encoded_outside: set[_Key] = field(default_factory=set)
 
     def calls_by_phase(self, phases: Sequence[Phase]) -> list[list[_Call]]:
         """Group the runs by their kernel. All results are decoded in the last phase, and checks are not grouped."""
         calls: list[dict[object, list[Run]]] = [{} for _ in phases]
-        for number, phase in enumerate(phases):
+        for index, phase in enumerate(phases):
             runs = [o for o in phase if isinstance(o, Run) and self.bytes[o.chunk]]
             for run in runs:
                 kernel = self.kernels[run.kernel]
-                calls[-1 if kernel.decodes else number].setdefault(run if kernel.checks else kernel, []).append(run)
+                calls[-1 if kernel.decodes else index].setdefault(run if kernel.checks else kernel, []).append(run)
         return [list(of_phase.values()) for of_phase in calls]
 
     def _outputs(self, call: _Call) -> tuple[_Key, ...]:
@@ -293,12 +293,12 @@ class _Binding:
         assert self.places[self._holder(keys[-1])] == (area, first + size - self._bytes_of(keys[-1][1]))
         return area, first, size
 
-    def _number(self, span: tuple[Area, int, int]) -> int:
+    def _index(self, span: tuple[Area, int, int]) -> int:
         return self.buffers.setdefault(span, len(self.buffers))
 
     def buffer(self, *keys: _Key) -> int:
         """The buffer of adjacent messages. It is added to the piece when it is first used."""
-        return self._number(self._span(keys))
+        return self._index(self._span(keys))
 
     # --- actions
 
@@ -309,7 +309,7 @@ class _Binding:
         made = {self._outputs(call) for call in calls}
         read = [keys for call in calls for keys in _inputs(call)]
         arrived = [self._span(keys) for keys in read if keys not in made and keys[0] not in self.encoded_outside]
-        yield from (Action(ActionKind.TO_DEVICE, buffer=self._number(span)) for span in _joined(arrived))
+        yield from (Action(ActionKind.TO_DEVICE, buffer=self._index(span)) for span in _joined(arrived))
         yield from filter(None, map(self._internal_part, calls))
         for call in calls:  # a check copies its own result, which the host needs at once
             keys = self._outputs(call)
@@ -457,11 +457,11 @@ def schedule_transfer(
         for i, chunks in enumerate(pieces_of(exchange, members, workers, piece_bytes))
     ]
     pieces = tuple(piece for piece, _ in bound)
-    calls = [(number, action) for number, (_, actions) in enumerate(bound) for action in actions]
+    calls = [(index, action) for index, (_, actions) in enumerate(bound) for action in actions]
     return TransferSchedule(
         pieces,
-        tuple(_message_call(number, action) for number, action in calls if action.buffer >= 0),
-        tuple(_message_call(number, action) for number, action in calls if action.buffer < 0),
+        tuple(_message_call(index, action) for index, action in calls if action.buffer >= 0),
+        tuple(_message_call(index, action) for index, action in calls if action.buffer < 0),
         0,
         sum(piece.sent for piece in pieces),
         first_tag + tags * len(pieces),
@@ -515,28 +515,28 @@ def with_encoded_result(transfer: TransferPlan, workers: int) -> TransferPlan:
     return structs.replace(transfer, sends_from=Endpoint.MESSAGE, receives_into=Endpoint.MESSAGE)
 
 
-def _encoders(program: ProgramPlan, number: int) -> list[FusedKernelPlan]:
+def _encoders(program: ProgramPlan, index: int) -> list[FusedKernelPlan]:
     """Return the kernels that encode a transfer, or none if its route writes results over the encoded messages."""
-    encoders = [kernel for kernel in program.fused_kernels if kernel.encodes == number]
-    return encoders if is_gathered(program.transfers[number].exchange) else []
+    encoders = [kernel for kernel in program.fused_kernels if kernel.encodes == index]
+    return encoders if is_gathered(program.transfers[index].exchange) else []
 
 
-def zero_copy_pieces(program: ProgramPlan, number: int, dtype: str, schedule: TransferSchedule) -> frozenset[int]:
+def zero_copy_pieces(program: ProgramPlan, index: int, dtype: str, schedule: TransferSchedule) -> frozenset[int]:
     """Return the pieces in which this worker sends the memory of a weight as it is, without a buffer."""
-    encoders = _encoders(program, number)
+    encoders = _encoders(program, index)
     if not encoders or not all(f.sends_weight_in_place for f in encoders) or dtype not in ("f32", "f64"):
         return frozenset()
     return frozenset(call.piece for call in schedule.encodes if len(call.ranges) == 1)
 
 
 def messages_in_saved_value(
-    program: ProgramPlan, number: int, members: Sequence[Parameter], schedule: TransferSchedule
+    program: ProgramPlan, index: int, members: Sequence[Parameter], schedule: TransferSchedule
 ) -> dict[int, tuple[int, slice]]:
     """Find this worker's messages that are views of a saved value. Return (saved value, slice) for each such piece."""
-    saved = {kernel.sends_saved for kernel in _encoders(program, number)}
+    saved = {kernel.sends_saved for kernel in _encoders(program, index)}
     if len(saved) != 1 or (value := saved.pop()) is None:
         return {}
-    offsets = dict(zip((p.number for p in members), accumulate((p.elements for p in members), initial=0), strict=False))
+    offsets = dict(zip((p.index for p in members), accumulate((p.elements for p in members), initial=0), strict=False))
     shared = {}
     for call in schedule.encodes:
         spans = [(first := offsets[r.parameter] + r.first, first + r.elements) for r in call.ranges]

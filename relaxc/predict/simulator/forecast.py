@@ -93,7 +93,7 @@ class TrainingLoop:
 
     def _stepped_fraction(self) -> float:
         """The fraction of the elements that the user's optimizer updates in this iteration."""
-        total = sum({p.number: p.elements for b in self._schedule.buckets for p in b.members}.values()) or 1
+        total = sum({p.index: p.elements for b in self._schedule.buckets for p in b.members}.values()) or 1
         skipped = sum(b.elements for g in self._programs.groups if not g.path.steps for b in g.buckets)
         return 1 - skipped / total
 
@@ -103,7 +103,7 @@ class TrainingLoop:
         if not buckets:
             yield from self._send_when_ready([])
             return
-        by_bucket = (queued_pieces(b.number, b.program.transfers[0].exchange, b.first_round[0]) for b in buckets)
+        by_bucket = (queued_pieces(b.index, b.program.transfers[0].exchange, b.first_round[0]) for b in buckets)
         work = Work(list(chain.from_iterable(by_bucket)))
         self._queue.push(work)
         yield from self._send_when_ready([(b, self._send(b, work)) for b in buckets])
@@ -134,13 +134,13 @@ class TrainingLoop:
     def _send(self, bucket: ScheduledBucket, work: Work) -> Thread:
         if bucket.program.transfers[0].has_buffer:
             yield self._collect(bucket)
-        if bucket.number in work.ready:
-            self._simulator.set(work.ready[bucket.number])
+        if bucket.index in work.ready:
+            self._simulator.set(work.ready[bucket.index])
 
     def _collect(self, bucket: ScheduledBucket) -> Compute:
         """A copy between the gradients of a bucket and its exchange buffer."""
         seconds = self._costs.elementwise(sum(p.bytes for p in bucket.members), 2, 1)
-        return Compute(seconds, "compute", "collect", bucket.number)
+        return Compute(seconds, "compute", "collect", bucket.index)
 
 
 class Simulation(NamedTuple):

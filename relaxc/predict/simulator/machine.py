@@ -394,7 +394,7 @@ class _Execution:
         """The next phase of each piece."""
         self._all_reduces: dict[int, SimulatedEvent] = {}
         self._in_flight: list[tuple[float, int, int]] = []
-        """A heap with the slot, the next phase and the number of each started piece."""
+        """A heap with the slot, the next phase and the index of each started piece."""
         self._unfinished = Counter(piece.bucket for piece in self._pieces)
         """The number of unfinished pieces by bucket."""
         self._started = 0
@@ -422,25 +422,25 @@ class _Execution:
             return False
         return slot >= self._started + 2 * self._depth or self._next_ready().time is not None
 
-    def _advance(self, number: int) -> Thread:
+    def _advance(self, index: int) -> Thread:
         """Do the next phase of a piece."""
-        queued, phase = self._pieces[number], self._phase[number]
+        queued, phase = self._pieces[index], self._phase[index]
         if queued.piece is not None:
-            yield from self._actions(number, queued, queued.piece, queued.piece.phases[phase])
+            yield from self._actions(index, queued, queued.piece, queued.piece.phases[phase])
         elif phase == 0:
-            self._all_reduces[number] = self._links.all_reduce(queued.dense_bytes, queued.bucket)
+            self._all_reduces[index] = self._links.all_reduce(queued.dense_bytes, queued.bucket)
         else:
-            yield self._all_reduces[number]
-        self._phase[number] = next_phase = phase + 1
+            yield self._all_reduces[index]
+        self._phase[index] = next_phase = phase + 1
         if next_phase < queued.phases:
-            slot = math.inf if queued.piece is None else number + next_phase * self._depth  # all-reduces end last
-            heapq.heappush(self._in_flight, (slot, next_phase, number))
+            slot = math.inf if queued.piece is None else index + next_phase * self._depth  # all-reduces end last
+            heapq.heappush(self._in_flight, (slot, next_phase, index))
             return
         self._unfinished[queued.bucket] -= 1
         if not self._unfinished[queued.bucket]:
             self._simulator.set(self._work.completed[queued.bucket])
 
-    def _actions(self, number: int, queued: QueuedPiece, piece: Piece, actions: Iterable[Action]) -> Thread:
+    def _actions(self, index: int, queued: QueuedPiece, piece: Piece, actions: Iterable[Action]) -> Thread:
         shared = self._links.shared(queued.exchange)
         per_machine = self._links.network.per_machine
         for (kind, tag, within_node), alike in groupby(actions, lambda a: (a.kind, a.tag, a.peer < per_machine)):
@@ -448,7 +448,7 @@ class _Execution:
                 yield from self._kernels(queued, alike)
             elif kind in (ActionKind.SEND, ActionKind.RECEIVE):
                 sizes = [piece.buffers[action.buffer] for action in alike]
-                run = MessageRun((self, number, tag), within_node, sizes, queued.bucket)
+                run = MessageRun((self, index, tag), within_node, sizes, queued.bucket)
                 if kind == ActionKind.SEND:
                     self._links.send(run, shared.out, self._start_time)
                 else:

@@ -125,10 +125,10 @@ class SimulatedGroup:
     def stage(self, name: Stage) -> tuple[OperationPlan, ...]:
         return self.path.stage(name)
 
-    def peers(self, number: int) -> Peers:
+    def peers(self, index: int) -> Peers:
         """The peers of a transfer in this iteration. With `ready_pairs`, any neighbour will do."""
-        schedule = self.peer_schedules[number]
-        round = self.flow.rounds.get(self.program.transfers[number].block, 0)
+        schedule = self.peer_schedules[index]
+        round = self.flow.rounds.get(self.program.transfers[index].block, 0)
         pair = schedule.candidates and schedule.peers_among(round, schedule.candidates[:1])
         return pair or schedule.peers_at(round)
 
@@ -212,41 +212,41 @@ class Programs:
     def copies(self, bucket: ScheduledBucket, operands: int) -> Thread:
         """With offload, wait until this number of operands of a bucket is copied between host and device."""
         if seconds := self._costs.offload_copies(bucket, operands):
-            yield Compute(seconds, "compute", "offload", bucket.number)
+            yield Compute(seconds, "compute", "offload", bucket.index)
 
     def early_buckets(self) -> Iterator[tuple[ScheduledBucket, int, Thread]]:
         """Start the exchanges of the backward pass. Yield (bucket, number of operands to offload, work that sends)."""
         for starting in early_parts(self.groups, self._exchange_key):
-            fetched = {b.number: len(early_operands(part.group)) for part in starting for b in part.group.buckets}
-            yield from ((bucket, fetched[bucket.number], send) for bucket, send in self._by_bucket(starting))
+            fetched = {b.index: len(early_operands(part.group)) for part in starting for b in part.group.buckets}
+            yield from ((bucket, fetched[bucket.index], send) for bucket, send in self._by_bucket(starting))
 
-    def _exchange_key(self, group: SimulatedGroup, number: int) -> Hashable:
+    def _exchange_key(self, group: SimulatedGroup, index: int) -> Hashable:
         """Return a key that is equal for the transfers of several groups that are sent as one exchange."""
-        transfer = group.program.transfers[number]
+        transfer = group.program.transfers[index]
         bucket = group.buckets[0]
         if transfer.asynchronous:  # each group has its own
-            return bucket.number, number
+            return bucket.index, index
         round = group.flow.rounds[transfer.block]
-        return bucket.body, -1 - number, group.peer_schedules[number].round_of(round), round % transfer.copies
+        return bucket.body, -1 - index, group.peer_schedules[index].round_of(round), round % transfer.copies
 
     def _by_bucket(self, starting: Sequence[StagePart[SimulatedGroup]]) -> Iterator[tuple[ScheduledBucket, Thread]]:
         work = None if starting[0].transfer is None else self._start_exchange(starting, starting[0].transfer)
-        for part, bucket in sorted(((s, b) for s in starting for b in s.group.buckets), key=lambda sb: sb[1].number):
+        for part, bucket in sorted(((s, b) for s in starting for b in s.group.buckets), key=lambda sb: sb[1].index):
             yield bucket, self._run_part(part, bucket, work)
 
     def _run_part(self, part: StagePart[SimulatedGroup], bucket: ScheduledBucket, work: Work | None) -> Thread:
         yield from self._operations(part.group, bucket, part.operations)
-        if work is not None and bucket.number in work.ready:
-            self._simulator.set(work.ready[bucket.number])
+        if work is not None and bucket.index in work.ready:
+            self._simulator.set(work.ready[bucket.index])
 
-    def _start_exchange(self, starting: Sequence[StagePart[SimulatedGroup]], number: int) -> Work:
+    def _start_exchange(self, starting: Sequence[StagePart[SimulatedGroup]], index: int) -> Work:
         group = starting[0].group
-        transfer = group.program.transfers[number]
-        buckets = sorted((b for part in starting for b in part.group.buckets), key=lambda b: b.number)
-        pieces = (queued_pieces(b.number, transfer.exchange, self._schedule(group, number, b)) for b in buckets)
+        transfer = group.program.transfers[index]
+        buckets = sorted((b for part in starting for b in part.group.buckets), key=lambda b: b.index)
+        pieces = (queued_pieces(b.index, transfer.exchange, self._schedule(group, index, b)) for b in buckets)
         work = Work([piece for of_bucket in pieces for piece in of_bucket])
         for bucket in buckets:
-            self._in_flight[bucket.number, number].append(work)
+            self._in_flight[bucket.index, index].append(work)
         if not transfer.asynchronous:
             self._queue.push(work)
             return work
@@ -256,8 +256,8 @@ class Programs:
         exchange.queue.push(work)
         return work
 
-    def _schedule(self, group: SimulatedGroup, number: int, bucket: ScheduledBucket) -> TransferSchedule:
-        return self._schedules(bucket, number, group.peers(number))
+    def _schedule(self, group: SimulatedGroup, index: int, bucket: ScheduledBucket) -> TransferSchedule:
+        return self._schedules(bucket, index, group.peers(index))
 
     def _operations(
         self, group: SimulatedGroup, bucket: ScheduledBucket, operations: Sequence[OperationPlan]
@@ -274,17 +274,17 @@ class Programs:
             yield from self._wait(bucket, operation)
 
     def _wait(self, bucket: ScheduledBucket, operation: OperationPlan) -> Thread:
-        in_flight = self._in_flight[bucket.number, operation.number]
+        in_flight = self._in_flight[bucket.index, operation.number]
         if in_flight:
             work = in_flight.popleft() if operation.delayed else in_flight.pop()
-            if bucket.number in work.completed:
-                yield work.completed[bucket.number]
+            if bucket.index in work.completed:
+                yield work.completed[bucket.index]
 
     def _fused_kernel(self, group: SimulatedGroup, bucket: ScheduledBucket, plan: FusedKernelPlan) -> Thread:
         operands = len(plan.kernels[0].operands)
         if plan.matrix is not None:
             seconds = self._costs.processor.matrices.seconds(plan, bucket.members)
-            yield Compute(seconds, "compute", plan.matrix.label, bucket.number)
+            yield Compute(seconds, "compute", plan.matrix.label, bucket.index)
         elif plan.encodes is not None:
             for call in self._schedule(group, plan.encodes, bucket).encodes:
                 is_weight_itself = plan.sends_weight_in_place and len(call.ranges) == 1
@@ -296,13 +296,13 @@ class Programs:
         else:
             elements = sum(resized(p, plan.extent).elements for p in bucket.members)
             seconds = self._costs.elementwise(elements, operands, bucket.members[0].real_bytes)
-            yield Compute(seconds, "compute", plan.label, bucket.number)
+            yield Compute(seconds, "compute", plan.label, bucket.index)
 
     def _message_call(
-        self, group: SimulatedGroup, number: int, call: MessageCall, operands: int, lane: str, bucket: ScheduledBucket
+        self, group: SimulatedGroup, index: int, call: MessageCall, operands: int, lane: str, bucket: ScheduledBucket
     ) -> Compute:
-        codec = group.program.transfers[number].exchange.codec
+        codec = group.program.transfers[index].exchange.codec
         assert codec is not None
         elements = sum(r.elements for r in call.ranges)
         seconds = self._costs.coding(codec, elements) * (1 if lane == "encode" else len(call.buffers))
-        return Compute(seconds + self._costs.elementwise(elements, operands - 1), lane, lane, bucket.number)
+        return Compute(seconds + self._costs.elementwise(elements, operands - 1), lane, lane, bucket.index)

@@ -85,12 +85,12 @@ def clip_spans(spans: Iterable[Activity], windows: Sequence[tuple[float, float]]
     clipped: list[list[Activity]] = [[] for _ in windows]
     starts = [start for start, _ in windows]
     for span in spans:
-        number = max(bisect_right(starts, span.start) - 1, 0)
-        while number < len(windows) and windows[number][0] < span.end:
-            start, end = max(span.start, windows[number][0]), min(span.end, windows[number][1])
+        index = max(bisect_right(starts, span.start) - 1, 0)
+        while index < len(windows) and windows[index][0] < span.end:
+            start, end = max(span.start, windows[index][0]), min(span.end, windows[index][1])
             if end > start:
-                clipped[number].append(replace(span, start=start, end=end))
-            number += 1
+                clipped[index].append(replace(span, start=start, end=end))
+            index += 1
     return clipped
 
 

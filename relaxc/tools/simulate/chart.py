@@ -59,7 +59,7 @@ def axes(series: Sequence[Series], width: int, height: int) -> Axes:
 
 
 def cells(series: Sequence[Series], frame: Axes) -> list[list[int | None]]:
-    """The number of the series at each character. Overlapping series alternate by column, so none is hidden."""
+    """The index of the series at each character. Overlapping series alternate by column, so none is hidden."""
     grid: list[list[list[int]]] = [[[] for _ in range(frame.width)] for _ in range(frame.height)]
     for index, one in enumerate(series):
         places = {(frame.row(y), frame.column(x)) for x, y in one.points}

@@ -91,18 +91,18 @@ class TorchOptimizer:
 
     def group_of(self, parameter: Parameter) -> tuple[torch.optim.Optimizer, dict[str, Any]]:
         """Return an optimizer and its parameter group that has the settings of `parameter`."""
-        return self._shared.optimizer, self._shared.groups[parameter.number]
+        return self._shared.optimizer, self._shared.groups[parameter.index]
 
     def number(self, worker: int, parameter: Parameter, name: str) -> float:
         if name == "lr":
-            return self.factor * self._shared.rates[parameter.number]
+            return self.factor * self._shared.rates[parameter.index]
         if (value := setting_of(*self.group_of(parameter), name)) is None:
             raise self._missing(name)
         return value
 
     def state(self, worker: int, parameter: Parameter, name: str) -> Array:
         instance = self._of_worker.get(worker, self._shared)
-        states = instance.optimizer.state.get(instance.tensors[parameter.number])
+        states = instance.optimizer.state.get(instance.tensors[parameter.index])
         name = state_key(states or {}, name)
         # torch's optimizers make their states in the first step, and some of them have no second moment.
         if states is None or name == SECOND_MOMENT:
@@ -140,11 +140,11 @@ class _Instance:
 
     def step(self, parameter: Parameter, weight: Array, grad: Array, factor: float) -> Array:
         """Update `weight` in place and return it. The optimizer skips the other parameters, which have no `.grad`."""
-        tensor = self.tensors[parameter.number]
+        tensor = self.tensors[parameter.index]
         shape = (*weight.shape[:-1], *parameter.shape)
         tensor.data = torch.from_numpy(weight).view(shape)
         tensor.grad = torch.from_numpy(grad).view(shape)
-        self.groups[parameter.number]["lr"] = factor * self.rates[parameter.number]
+        self.groups[parameter.index]["lr"] = factor * self.rates[parameter.index]
         self.optimizer.step()
         tensor.grad = None
         return weight
@@ -273,10 +273,10 @@ def load_task(option: str, workers: int, seed: int) -> LoadedTask:
     return LoadedTask(task, option, parameters, tuple(array.ravel() for array in arrays.values()))
 
 
-def _parameter(number: int, name: str, array: Array, option: str) -> Parameter:
+def _parameter(index: int, name: str, array: Array, option: str) -> Parameter:
     if array.dtype.name not in DTYPES:
         raise ModelError("RX0452", f"{name} of {option} is of {array.dtype.name}", f"use {' or '.join(DTYPES)}")
-    return Parameter(number, name, array.shape, DTYPES[array.dtype.name])
+    return Parameter(index, name, array.shape, DTYPES[array.dtype.name])
 
 
 def _make(module: str, name: str, workers: int, seed: int) -> Any:

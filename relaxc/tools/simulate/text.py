@@ -30,7 +30,7 @@ Batch = tuple[Tensor, Tensor]
 
 
 def encode(text: bytes) -> bytes:
-    """The number of each character in VOCABULARY, as a byte."""
+    """The index of each character in VOCABULARY, as a byte."""
     return text.replace(b"\r\n", b"\n").replace(b"\t", b"    ").translate(_TABLE, _DROP)
 
 

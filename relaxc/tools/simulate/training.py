@@ -108,8 +108,8 @@ def _run_vectorized(
     for iteration in range(iterations):
         optimizer.factor = task.rate_factor(iteration, iterations)
         with np.errstate(all="ignore"):
-            world.advance(task.gradients(world.iteration, [world.rows(p.number) for p in task.parameters]))
-        yield [world.rows(p.number) for p in task.parameters]
+            world.advance(task.gradients(world.iteration, [world.rows(p.index) for p in task.parameters]))
+        yield [world.rows(p.index) for p in task.parameters]
 
 
 def _run_in_lockstep(

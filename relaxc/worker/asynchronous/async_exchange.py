@@ -112,7 +112,7 @@ class AsyncExchange:
         self.block = block
         self.buckets = tuple(buckets)
         self.body = buckets[0].bucket.body
-        self.parameter = min(p.number for bucket in buckets for p in bucket.members)
+        self.parameter = min(p.index for bucket in buckets for p in bucket.members)
         self.name = f"{self.body}.{self.parameter}.{block}"
         self.transfers = [n for n, t in enumerate(program.transfers) if t.asynchronous and t.block == block]
         self.engine = engine
@@ -163,7 +163,7 @@ class AsyncExchange:
     def start_round(self, t: int, rounds: Mapping[int, int]) -> int:
         """Start a round in iteration `t`, and return its number."""
         number, self.next_round = self.next_round, self.next_round + 1
-        messages = {(transfer, bucket.number) for transfer in self.transfers for bucket in self.buckets}
+        messages = {(transfer, bucket.index) for transfer in self.transfers for bucket in self.buckets}
         self.in_flight = AsyncWork(number, t, {**rounds, self.block: number}, not_encoded=messages)
         self.stats.started += 1
         self.on_event("start", self, self.in_flight, t)
@@ -198,7 +198,7 @@ class AsyncExchange:
 
         def on_encoded(bucket: BoundBucket) -> None:
             assert self.in_flight is not None
-            self.in_flight.not_encoded.discard((transfer, bucket.number))
+            self.in_flight.not_encoded.discard((transfer, bucket.index))
 
         return on_encoded
 

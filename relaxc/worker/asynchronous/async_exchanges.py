@@ -40,8 +40,8 @@ class EventLog:
 
     def write_group(self, exchange: AsyncExchange) -> None:
         """Write which parameters the lockstep group of `exchange` has."""
-        numbers = sorted(p.number for bucket in exchange.buckets for p in bucket.members)
-        self._write("group", exchange, 0, parameters=numbers)
+        indices = sorted(p.index for bucket in exchange.buckets for p in bucket.members)
+        self._write("group", exchange, 0, parameters=indices)
 
     def write(self, event: str, exchange: AsyncExchange, work: AsyncWork, t: int) -> None:
         self._write(event, exchange, t, round=work.number, peers=[list(peer) for peer in work.peers])

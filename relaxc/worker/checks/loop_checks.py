@@ -9,7 +9,7 @@ from relaxc.worker.setup.checks import AttachOptions
 
 
 class LoopChecks:
-    """The checks of one connection. `number` is the number of an optimizer."""
+    """The checks of one connection. `index` is the index of an optimizer."""
 
     def __init__(self, plan: ConnectedPlan, options: AttachOptions) -> None:
         checked, scheduled, connection = plan
@@ -30,26 +30,26 @@ class LoopChecks:
             self.resumed.compare()
         self.replicas.compare_after_load()
 
-    def before_update(self, number: int) -> None:
-        for check in self._first.get(number, ()):
+    def before_update(self, index: int) -> None:
+        for check in self._first.get(index, ()):
             check.pre_update()
 
-    def after_update(self, number: int) -> None:
-        self.steps[number].post_step()
-        self.before_programs_end(number)
-        for check in self._first.get(number, ()):
+    def after_update(self, index: int) -> None:
+        self.steps[index].post_step()
+        self.before_programs_end(index)
+        for check in self._first.get(index, ()):
             check.post_update()
 
-    def before_programs_end(self, number: int) -> None:
+    def before_programs_end(self, index: int) -> None:
         """Run the checks that are due before the programs end a step that was made or skipped."""
-        programs = self._connection.programs.for_optimizer(number)
+        programs = self._connection.programs.for_optimizer(index)
         self.replicas.note_exchange(programs)
         if self._finite_values is not None and programs is not None:
             self._finite_values.check_round(programs, self._connection)
 
-    def end_step(self, number: int) -> None:
+    def end_step(self, index: int) -> None:
         """Run the checks that are due after the programs have ended a step that was made or skipped."""
-        if number == len(self.steps) - 1:
+        if index == len(self.steps) - 1:
             self.replicas.end_iteration()
 
     def end_iteration(self) -> None:

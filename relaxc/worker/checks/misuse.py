@@ -43,10 +43,8 @@ CALLS_IN_A_ROW = 5
 class StepChecks:
     """The checks that run before each step of one optimizer."""
 
-    def __init__(
-        self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection, number: int
-    ) -> None:
-        optimizer = training.optimizers[number]
+    def __init__(self, training: TrainingObjects, scheduled: ScheduledPlan, connection: Connection, index: int) -> None:
+        optimizer = training.optimizers[index]
         self._optimizer = optimizer
         self._gradients = connection.gradients
         self._model = training.model
@@ -59,7 +57,7 @@ class StepChecks:
         pairs = zip(scheduled.parameters.parameters, connection.sources, strict=True)
         self._weights = [(p.name, source.parameter, source.local, source.local.dtype) for p, source in pairs]
         self._alone = connection.groups.workers == 1
-        self._has_program = connection.programs.for_optimizer(number) is not None
+        self._has_program = connection.programs.for_optimizer(index) is not None
         self._group_sizes = group_sizes(optimizer)
         self._passes = self._gradients.passes
         """The number of backward passes with an exchange at the end of the last step."""
@@ -293,7 +291,7 @@ def first_checks(
     scheduled: ScheduledPlan,
     connection: Connection,
 ) -> dict[int, list[GatheredWeights | MasterWeights | BlockingCalls]]:
-    """Return the checks by the number of their optimizer. `workers` is the user's process group.
+    """Return the checks by the index of their optimizer. `workers` is the user's process group.
 
     `pre_update` and `post_update` of a check run around the optimizer's own update, between the plan's parts of a step.
     """
@@ -301,18 +299,18 @@ def first_checks(
     checks: dict[int, list[GatheredWeights | MasterWeights | BlockingCalls]] = {}
     if not programs or connection.groups.workers == 1:
         return checks
-    for number in range(len(optimizers)):
-        optimizer_programs = programs.for_optimizer(number)
+    for index in range(len(optimizers)):
+        optimizer_programs = programs.for_optimizer(index)
         groups = optimizer_programs.lockstep_groups if optimizer_programs is not None else ()
         buckets = [bucket for group in groups for bucket in group.buckets]
         local = [b for b in buckets if not scheduled.manifest.bodies[b.bucket.body].has_replicated_gradient]
-        checks[number] = []
+        checks[index] = []
         if local:
-            sources = {p.name: bucket.sources[p.number] for bucket in local for p in bucket.members}
-            checks[number].append(GatheredWeights(optimizers[number], sources, workers, connection))
+            sources = {p.name: bucket.sources[p.index] for bucket in local for p in bucket.members}
+            checks[index].append(GatheredWeights(optimizers[index], sources, workers, connection))
         if written := [source for b in buckets if b.program.writes_weights for source in b.sources.values()]:
             # The last parameter is watched, since its gradient is the densest.
-            checks[number].append(MasterWeights(optimizers[number], written[-1].parameter))
+            checks[index].append(MasterWeights(optimizers[index], written[-1].parameter))
     if scheduled.manifest.has_steps_without_blocking:
         checks[len(optimizers) - 1].append(BlockingCalls(workers, programs))
     return checks

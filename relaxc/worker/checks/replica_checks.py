@@ -201,7 +201,7 @@ class EqualReplicas:
         good, bad = totals.index(common), next(rank for rank, total in enumerate(totals) if total != common)
         kind = next(kind for kind in pending.facts if all_facts[good][kind] != all_facts[bad][kind])
         pairs = enumerate(zip(all_facts[good][kind], all_facts[bad][kind], strict=False))
-        number, (usual, other) = next(((n, pair) for n, pair in pairs if pair[0] != pair[1]), (0, ("fewer", "more")))
+        index, (usual, other) = next(((n, pair) for n, pair in pairs if pair[0] != pair[1]), (0, ("fewer", "more")))
         both = f"{pending.moment}: rank {good} has {usual}, rank {bad} has {other}"
         if kind == "iteration":
             raise ExchangeError("RX0605", f"the workers differ {both}", "load the files of one step on all workers")
@@ -210,7 +210,7 @@ class EqualReplicas:
                 "RX0605", f"the optimizers differ {both}",
                 "step schedulers alike on all workers; give ReduceLROnPlateau a loss that is averaged over them",
             )  # fmt: skip
-        name, _ = replicated_values(self._scheduled, self._connection)[number]
+        name, _ = replicated_values(self._scheduled, self._connection)[index]
         raise ExchangeError(
             "RX0605",
             f"replicas differ {pending.moment}: {name} of rank {bad} differs from its value on "
@@ -228,17 +228,17 @@ def _norms(weights: Sequence[torch.Tensor] = (), others: Sequence[torch.Tensor] 
     """
     tensors = [*weights, *others]
     kinds: dict[torch.device, dict[tuple[torch.dtype, int], list[int]]] = {}
-    for number, tensor in enumerate(tensors):
-        order = 2 if number < len(weights) else 1
-        kinds.setdefault(tensor.device, {}).setdefault((tensor.dtype, order), []).append(number)
+    for index, tensor in enumerate(tensors):
+        order = 2 if index < len(weights) else 1
+        kinds.setdefault(tensor.device, {}).setdefault((tensor.dtype, order), []).append(index)
     norms: dict[int, float] = {}
     for device_kinds in kinds.values():
         stacked = []
-        for (_, order), numbers in device_kinds.items():
-            kind_norms = norm_of_each([tensors[n] for n in numbers], order)
+        for (_, order), indices in device_kinds.items():
+            kind_norms = norm_of_each([tensors[n] for n in indices], order)
             stacked.append(torch.stack(kind_norms).double())
         norms.update(zip(chain(*device_kinds.values()), torch.cat(stacked).tolist(), strict=True))
-    return [norms[number] for number in range(len(tensors))]
+    return [norms[index] for index in range(len(tensors))]
 
 
 def _are_finite(weights: Sequence[torch.Tensor] = (), others: Sequence[torch.Tensor] = ()) -> list[bool]:
@@ -275,7 +275,7 @@ class FiniteValues:
         """Raises ExchangeError (RX0701) if this worker's weights aren't finite in several rounds in a row."""
         if 0 <= (t := programs.t) - self._finite_at < ITERATIONS_BETWEEN_CHECKS:
             return
-        if not any(group.path.numbers_of(OperationKind.START) for group in programs.lockstep_groups):
+        if not any(group.path.indices_of(OperationKind.START) for group in programs.lockstep_groups):
             return
         if self.weights_are_finite():
             self._finite_at, self._dropped = t, 0

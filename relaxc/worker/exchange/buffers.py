@@ -114,7 +114,7 @@ class NamedBuffer(NamedTuple):
 
 @dataclass(frozen=True)
 class BucketMemory:
-    """The flat buffers of a bucket. `states` are by name, the others by the number of the saved value or transfer.
+    """The flat buffers of a bucket. `states` are by name, the others by the index of the saved value or transfer.
 
     A saved value or an exchange buffer has several versions if several exchanges may be in flight. The states in
     `codecs` are by name, and have one element for each codec block.
@@ -129,7 +129,7 @@ class BucketMemory:
     on_demand: bool = False
     """Whether temporaries and messages have memory only while they are needed."""
     encoded: frozenset[int] = frozenset()
-    """The numbers of the transfers whose delayed result stays encoded."""
+    """The indices of the transfers whose delayed result stays encoded."""
 
     def of(self, operand: Operand, version: int) -> FlatBuffer:
         """Return the buffer of a kernel's operand."""
@@ -139,20 +139,20 @@ class BucketMemory:
     def named(self) -> Iterator[NamedBuffer]:
         """Yield all buffers. A residual that the exchange keeps is listed even if this worker has no elements of it."""
         yield from (NamedBuffer("state", name, flat) for name, flat in self.states.items())
-        for number, versions in enumerate(self.saved_values):
+        for index, versions in enumerate(self.saved_values):
             for version, flat in enumerate(versions):
-                yield NamedBuffer("saved", f"{number}.{version}", flat, None, (Operand.saved(number), version))
-        for number, transfer in enumerate(self.transfers):
-            name = "grad" if transfer.is_gradient_exchange else str(number)
+                yield NamedBuffer("saved", f"{index}.{version}", flat, None, (Operand.saved(index), version))
+        for index, transfer in enumerate(self.transfers):
+            name = "grad" if transfer.is_gradient_exchange else str(index)
             exchange = transfer.exchange
-            for version, flat in enumerate(self.exchange_buffers[number]):
-                yield NamedBuffer("buffer", f"{name}.{version}", flat, transfer, (Operand.buffer(number), version))
-            for state, flat in self.codecs[number].items():
+            for version, flat in enumerate(self.exchange_buffers[index]):
+                yield NamedBuffer("buffer", f"{name}.{version}", flat, transfer, (Operand.buffer(index), version))
+            for state, flat in self.codecs[index].items():
                 yield NamedBuffer("codec", f"{name}.{state}", flat, transfer)
             if exchange.feedback != "none" and exchange.codec:
-                yield NamedBuffer("residual", name, self.residuals[number].worker, transfer)
+                yield NamedBuffer("residual", name, self.residuals[index].worker, transfer)
             if exchange.feedback == "both" and exchange.codec:
-                yield NamedBuffer("owner", name, self.residuals[number].owner, transfer)
+                yield NamedBuffer("owner", name, self.residuals[index].owner, transfer)
 
 
 def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketMemory:
@@ -171,10 +171,10 @@ def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketM
         numel: Callable[[Parameter], int], owned_from: Mapping[int, int] | None = None, dtype: torch.dtype = real
     ) -> FlatBuffer:
         offsets = {}
-        numels = {p.number: numel(p) for p in members}
+        numels = {p.index: numel(p) for p in members}
         total = 0
-        for number, elements in numels.items():
-            offsets[number] = total
+        for index, elements in numels.items():
+            offsets[index] = total
             total += elements
         return FlatBuffer(torch.zeros(total, dtype=dtype, device=device), offsets, numels, owned_from or {})
 
@@ -194,21 +194,21 @@ def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketM
 
     def residuals(transfer: TransferPlan) -> ErrorFeedback:
         exchange = transfer.exchange
-        sizes = {p.number: residual_of(exchange, resized(p, transfer.extent), workers, rank) for p in members}
-        owned = {number: size.owner for number, size in sizes.items()}
-        firsts = {number: first for number, (first, _) in owned.items()}
+        sizes = {p.index: residual_of(exchange, resized(p, transfer.extent), workers, rank) for p in members}
+        owned = {index: size.owner for index, size in sizes.items()}
+        firsts = {index: first for index, (first, _) in owned.items()}
         dtype = torch.bfloat16 if exchange.codec and exchange.codec.layout.has_bf16_residuals(bucket.dtype) else real
-        worker = allocate(lambda p: sizes[p.number].worker, dtype=dtype)
-        owner = allocate(lambda p: owned[p.number][1] - owned[p.number][0], firsts, dtype)
+        worker = allocate(lambda p: sizes[p.index].worker, dtype=dtype)
+        owner = allocate(lambda p: owned[p.index][1] - owned[p.index][0], firsts, dtype)
         return ErrorFeedback(replace(worker, extent=transfer.extent), replace(owner, extent=transfer.extent))
 
     def codec_states(transfer: TransferPlan) -> dict[str, FlatBuffer]:
         codec = transfer.exchange.codec
         if codec is None or not codec.states:
             return {}
-        sizes = {p.number: resized(p, transfer.extent).elements for p in members}
-        blocks = {number: -(-size // codec.layout.block_of(size)) for number, size in sizes.items()}
-        states = {name: allocate(lambda p: blocks[p.number]) for name, _ in codec.states}
+        sizes = {p.index: resized(p, transfer.extent).elements for p in members}
+        blocks = {index: -(-size // codec.layout.block_of(size)) for index, size in sizes.items()}
+        states = {name: allocate(lambda p: blocks[p.index]) for name, _ in codec.states}
         for name, value in codec.states:
             states[name].tensor.fill_(value)
         return states

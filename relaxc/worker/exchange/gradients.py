@@ -64,28 +64,28 @@ class GradientBuckets:
             if self._sent == 0:
                 self.engine.start(self._job, self.passes, deferred=True, tag=TAG)
                 self.exchanges += 1
-            if views := self._views[bucket.number]:
+            if views := self._views[bucket.index]:
                 copy_each(views, _gradients(bucket))
                 bucket.memory.exchange_buffers[0][0].tensor.mul_(1 / bucket.bucket.workers)  # A sum could overflow.
             self._sent += 1
-            self.engine.mark_ready(self._job, bucket.number)
+            self.engine.mark_ready(self._job, bucket.index)
 
     def finish(self, on_mean: Callable[[int, int], None] | None = None) -> None:
         """Send the remaining buckets, and wait until all gradients hold their means.
 
-        `on_mean(bucket, pass)` is called with the numbers of the bucket and the pass, when a bucket has its means.
+        `on_mean(bucket, pass)` is called with the indices of the bucket and the pass, when a bucket has its means.
         """
         self.send(len(self.buckets), wait=True)
         self._read = self._sent = 0
         self.passes += 1
         for bucket, views in zip(self.buckets, self._views, strict=True):
-            self.engine.wait(self._job, bucket.number)
+            self.engine.wait(self._job, bucket.index)
             if views:
                 copy_each(_gradients(bucket), views)
             if bucket.offloaded is not None:
                 bucket.offloaded.store([GRAD])
             if on_mean is not None:
-                on_mean(bucket.number, self.passes - 1)
+                on_mean(bucket.index, self.passes - 1)
 
 
 def _views_of_buffer(bucket: BoundBucket) -> list[torch.Tensor]:

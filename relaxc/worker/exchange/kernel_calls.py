@@ -72,9 +72,9 @@ class SquaredErrors:
         """0 if each segment is one block. A parameter then has at most one segment for each worker."""
         self._members = [resized(p, transfer.extent) for p in members if p.elements]
         columns = [-(-p.elements // self._block) if self._block else workers for p in self._members]
-        self._first_columns = {p.number: int(n) for p, n in zip(self._members, np.cumsum([0, *columns]), strict=False)}
+        self._first_columns = {p.index: int(n) for p, n in zip(self._members, np.cumsum([0, *columns]), strict=False)}
         self._segments: dict[int, dict[int, int]] = defaultdict(dict)
-        """By parameter and first element, the number of each segment that is one block."""
+        """By parameter and first element, the index of each segment that is one block."""
         self.sums = torch.zeros(2, sum(columns), dtype=dtype, device=device)
         self.interval = ROUNDS_BETWEEN_MEASUREMENTS if transfer.asynchronous else ITERATIONS_BETWEEN_MEASUREMENTS
         self.last_iteration = torch.full((1,), -1, dtype=torch.int64, device="cpu")
@@ -100,7 +100,7 @@ class SquaredErrors:
 
 @dataclass(frozen=True)
 class BoundBucket:
-    """One bucket with its memory. `sources` are keyed by the number of the parameter."""
+    """One bucket with its memory. `sources` are keyed by the index of the parameter."""
 
     bucket: ScheduledBucket
     sources: Mapping[int, native.GradientSource]
@@ -110,11 +110,11 @@ class BoundBucket:
     offloaded: OffloadedBucket | None = None
     """The copies in host memory that the kernels work on, if this worker offloads."""
     errors: dict[int, SquaredErrors] = field(default_factory=dict)
-    """By the number of each compressed transfer that has been bound."""
+    """By the index of each compressed transfer that has been bound."""
 
     @cached_property
-    def number(self) -> int:
-        return self.bucket.number
+    def index(self) -> int:
+        return self.bucket.index
 
     @cached_property
     def program(self) -> ProgramPlan:
@@ -188,7 +188,7 @@ class BoundBucket:
             return bind(operand, range)
 
         segments = self.segments(kernel.measure, ranges, bind_sums)
-        label = f"relaxc::measure/bucket{self.number}"
+        label = f"relaxc::measure/bucket{self.index}"
         measure = self.engine.call(kernel.measure.symbol, label, segments, [], output, encoding_id)
         call.measure_with(measure, errors.last_iteration, errors.interval)
 
@@ -239,25 +239,25 @@ class BoundBucket:
         return value.as_strided((weight.numel(),), (1,))
 
 
-def plain_calls(bucket: BoundBucket, number: int, versions: BufferVersions) -> list[native.Call]:
+def plain_calls(bucket: BoundBucket, index: int, versions: BufferVersions) -> list[native.Call]:
     """Return the call of a fused kernel that neither encodes nor decodes messages."""
-    fused_kernel = bucket.program.fused_kernels[number]
+    fused_kernel = bucket.program.fused_kernels[index]
     members = [resized(p, fused_kernel.extent) for p in bucket.members]
-    ranges = [Range(p.number, 0, p.elements) for p in members if p.elements or fused_kernel.writes_scalars]
-    return [fused_call(bucket, number, ranges, versions)]
+    ranges = [Range(p.index, 0, p.elements) for p in members if p.elements or fused_kernel.writes_scalars]
+    return [fused_call(bucket, index, ranges, versions)]
 
 
-def zero_copy_send(bucket: BoundBucket, number: int, range: Range, message: torch.Tensor) -> native.Call:
+def zero_copy_send(bucket: BoundBucket, index: int, range: Range, message: torch.Tensor) -> native.Call:
     """Return a call that makes `message` a view of a weight's memory, so that the weight is sent without a copy."""
-    fused_kernel = bucket.program.fused_kernels[number]
+    fused_kernel = bucket.program.fused_kernels[index]
     operand = bucket.operand(WEIGHT, range, {}, (), fused_kernel.encodes)
     segment = native.Segment(range.parameter, range.first, range.elements, [operand])
-    return bucket.engine.call("", f"relaxc::zero_copy/bucket{bucket.number}", [segment], [], message)
+    return bucket.engine.call("", f"relaxc::zero_copy/bucket{bucket.index}", [segment], [], message)
 
 
 def fused_call(
     bucket: BoundBucket,
-    number: int,
+    index: int,
     ranges: Sequence[Range],
     versions: BufferVersions,
     inputs: Sequence[torch.Tensor] = (),
@@ -270,7 +270,7 @@ def fused_call(
     `decode_reference` is for a codec that decodes with the receiver's value.
     `own_input` is the position of this worker's own message in `inputs`, or -1.
     """
-    fused_kernel = bucket.program.fused_kernels[number]
+    fused_kernel = bucket.program.fused_kernels[index]
     kernel = bucket.typed_kernel(fused_kernel)
 
     def bind(operand: Operand, range: Range) -> native.Operand:
@@ -278,7 +278,7 @@ def fused_call(
 
     transfer = fused_kernel.transfer
     encoding_id = 0 if transfer is None else bucket.program.transfers[transfer].exchange.encoding_id
-    label = f"relaxc::{fused_kernel.label}/bucket{bucket.number}"
+    label = f"relaxc::{fused_kernel.label}/bucket{bucket.index}"
     segments = bucket.segments(kernel, ranges, bind)
     call = bucket.engine.call(
         kernel.symbol, label, segments, list(inputs), output, encoding_id, False, decode_reference, own_input
@@ -289,19 +289,19 @@ def fused_call(
 
 
 def route_kernel_call(
-    bucket: BoundBucket, number: int, version: int, action: Action, messages: Sequence[torch.Tensor]
+    bucket: BoundBucket, index: int, version: int, action: Action, messages: Sequence[torch.Tensor]
 ) -> native.Call:
-    """Return the call of the route's kernel that `action` runs, for transfer `number` of a bucket."""
-    exchange = bucket.program.transfers[number].exchange
+    """Return the call of the route's kernel that `action` runs, for transfer `index` of a bucket."""
+    exchange = bucket.program.transfers[index].exchange
     kernel = action.kernel
     assert kernel is not None
     plan = next(k for k in exchange.kernels if k.kernel == kernel.name and k.dtype == bucket.dtype)
-    residual = bucket.memory.residuals[number]
+    residual = bucket.memory.residuals[index]
     inputs = [messages[i] for i in action.inputs]
 
     def bind(operand: Operand, range: Range) -> native.Operand:
         if operand.kind == OperandKind.CODEC:
-            return bucket.codec_state_operand(operand.name, number, range)
+            return bucket.codec_state_operand(operand.name, index, range)
         if operand == RESIDUAL:
             return bucket.buffer_operand(
                 residual.owner if kernel.owner else residual.worker, range.parameter, range.first
@@ -309,22 +309,22 @@ def route_kernel_call(
         assert operand == VALUE, f"a route's kernel has no operand {operand}"
         if bucket.bucket.holds_gradients:
             return native.Operand("gradient", bucket.kernel_sources[range.parameter], written=kernel.decodes)
-        return bucket.buffer_operand(bucket.memory.exchange_buffers[number][version], range.parameter, range.first)
+        return bucket.buffer_operand(bucket.memory.exchange_buffers[index][version], range.parameter, range.first)
 
     segments = bucket.segments(plan, action.ranges, bind)
     output = messages[action.buffer] if action.buffer >= 0 else None
-    label = f"relaxc::{kernel.label}/bucket{bucket.number}"
+    label = f"relaxc::{kernel.label}/bucket{bucket.index}"
     call = bucket.engine.call(plan.symbol, label, segments, inputs, output, exchange.encoding_id, kernel.owner)
-    bucket.add_measurement(call, plan, number, action.ranges, bind, output)
+    bucket.add_measurement(call, plan, index, action.ranges, bind, output)
     return call
 
 
-def decode_call(bucket: BoundBucket, number: int, version: int, call: MessageCall, messages: Messages) -> native.Call:
+def decode_call(bucket: BoundBucket, index: int, version: int, call: MessageCall, messages: Messages) -> native.Call:
     """Return the call that decodes one piece of a result that stays encoded, and writes it to the exchange buffer."""
-    exchange = bucket.program.transfers[number].exchange
+    exchange = bucket.program.transfers[index].exchange
     kernels = kernels_of(exchange.kind, exchange.route, exchange.feedback, exchange.encoded)
     action = Action(ActionKind.RUN, next(k for k in kernels if k.decodes), call.ranges, call.buffers)
-    return route_kernel_call(bucket, number, version, action, messages[call.piece])
+    return route_kernel_call(bucket, index, version, action, messages[call.piece])
 
 
 @dataclass(frozen=True)
@@ -341,18 +341,18 @@ def chunk_calls(
     bucket: BoundBucket,
     kernel: int,
     versions: BufferVersions,
-    number: int,
+    index: int,
     decodes: Sequence[MessageCall],
     messages: Messages,
 ) -> ChunkCalls:
-    """Bind a fused kernel that reads the result of transfer `number` chunk by chunk. Its buffer has no memory yet."""
+    """Bind a fused kernel that reads the result of transfer `index` chunk by chunk. Its buffer has no memory yet."""
     largest = max(sum(r.elements for r in call.ranges) for call in decodes)
-    decoded = bucket.memory.exchange_buffers[number][0].tensor.new_empty(largest)
+    decoded = bucket.memory.exchange_buffers[index][0].tensor.new_empty(largest)
     calls = []
     for call in decodes:
-        narrow = _with_buffer(bucket, number, decoded, call.ranges)
+        narrow = _with_buffer(bucket, index, decoded, call.ranges)
         reads = fused_call(narrow, kernel, call.ranges, versions)
-        calls.append((decode_call(narrow, number, 0, call, messages), reads))
+        calls.append((decode_call(narrow, index, 0, call, messages), reads))
     return ChunkCalls(release(decoded), calls)
 
 
@@ -366,10 +366,10 @@ class _PartialBuffer(FlatBuffer):
         return self.starts[parameter, element]
 
 
-def _with_buffer(bucket: BoundBucket, number: int, decoded: torch.Tensor, chunk: Chunk) -> BoundBucket:
+def _with_buffer(bucket: BoundBucket, index: int, decoded: torch.Tensor, chunk: Chunk) -> BoundBucket:
     """Return a copy of the bucket whose exchange buffer is `decoded`, which has only the elements of `chunk`."""
     starts = zip(chunk, accumulate((r.elements for r in chunk), initial=0), strict=False)
     flat = _PartialBuffer(decoded, {}, {}, {}, starts={(r.parameter, r.first): start for r, start in starts})
     buffers = list(bucket.memory.exchange_buffers)
-    buffers[number] = (flat,) * len(buffers[number])
+    buffers[index] = (flat,) * len(buffers[index])
     return replace(bucket, memory=replace(bucket.memory, exchange_buffers=tuple(buffers)))

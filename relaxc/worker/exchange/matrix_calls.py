@@ -42,7 +42,7 @@ class MatrixCall:
         if plan.function in WHOLE:
             self._numbers.copy_(self._lengths)
             return
-        label = f"relaxc::{plan.label}/bucket{self._bucket.number}"
+        label = f"relaxc::{plan.label}/bucket{self._bucket.index}"
         with torch.profiler.record_function(label), full_precision(device):
             for (p, result), readers in zip(self._results, self._readers, strict=True):
                 pairs = zip(plan.arguments, readers, strict=True)
@@ -50,7 +50,7 @@ class MatrixCall:
                     (as_matrix(_contiguous_and_aligned(read()), p, a.extent), a.is_transposed) for a, read in pairs
                 ]
                 dense = _contiguous_and_aligned(result)
-                key = matrix_key(self._seed, iteration, plan.random_id, p.number)
+                key = matrix_key(self._seed, iteration, plan.random_id, p.index)
                 arguments = [matrix.T if is_transposed else matrix for matrix, is_transposed in matrices]
                 compute(plan.function, arguments, as_matrix(dense, p, self._extent), key)
                 if dense is not result:
@@ -58,23 +58,23 @@ class MatrixCall:
 
     def _view(self, operand: Operand, parameter: Parameter, extent: Extent) -> torch.Tensor:
         """Return the elements of a parameter in one of the plan's buffers."""
-        flat = self._bucket.memory.of(operand, self._versions.get(operand, 0)).view(parameter.number)
+        flat = self._bucket.memory.of(operand, self._versions.get(operand, 0)).view(parameter.index)
         return self._like_weight(flat, parameter) if extent == WHOLE else flat
 
     def _like_weight(self, flat: torch.Tensor, parameter: Parameter) -> torch.Tensor:
-        weight = self._bucket.kernel_sources[parameter.number].local
+        weight = self._bucket.kernel_sources[parameter.index].local
         return flat.as_strided(weight.shape, weight.stride())
 
     def _reader(self, operand: Operand, parameter: Parameter, extent: Extent) -> Callable[[], torch.Tensor]:
         """Return a function that gives an argument in the arithmetic type. Each step may replace the user's tensors."""
         bucket, real = self._bucket, self._real
-        source = bucket.kernel_sources[parameter.number]
+        source = bucket.kernel_sources[parameter.index]
         if operand == WEIGHT:
             return lambda: source.local.to(real)
         if operand == GRAD:
             return lambda: torch.zeros_like(source.local, dtype=real) if source.grad is None else source.grad.to(real)
         if operand.kind == OperandKind.OPTIMIZER:
-            return lambda: self._like_weight(bucket.optimizer_state(operand, parameter.number), parameter).to(real)
+            return lambda: self._like_weight(bucket.optimizer_state(operand, parameter.index), parameter).to(real)
         view = self._view(operand, parameter, extent)
         return (lambda: view.to(real) / F8_SCALE) if view.dtype == F8 else (lambda: view)
 

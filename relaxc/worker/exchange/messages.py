@@ -18,7 +18,7 @@ Areas = dict[Area, torch.Tensor]
 
 
 def aliased_messages(
-    bucket: BoundBucket, number: int, schedule: TransferSchedule, zero_copy: Collection[int]
+    bucket: BoundBucket, index: int, schedule: TransferSchedule, zero_copy: Collection[int]
 ) -> dict[int, torch.Tensor]:
     """Return the messages of this worker that share the memory of another tensor, by piece.
 
@@ -27,7 +27,7 @@ def aliased_messages(
     messages = {piece: torch.empty(0, dtype=torch.uint8, device=bucket.device) for piece in zero_copy}
     if not bucket.memory.on_demand:
         return messages
-    for piece, (value, elements) in messages_in_saved_value(bucket.program, number, bucket.members, schedule).items():
+    for piece, (value, elements) in messages_in_saved_value(bucket.program, index, bucket.members, schedule).items():
         saved = bucket.memory.saved_values[value][0].tensor
         allocate(saved)
         messages[piece] = saved[elements].view(torch.uint8)

@@ -87,7 +87,7 @@ class HostGradient:
 class OffloadedBucket:
     """Holds the host copies of the weights, gradients and optimizer states that the kernels of one bucket use.
 
-    Kernels get `sources` in place of `on_device`. The keys of both mappings are the numbers of the parameters.
+    Kernels get `sources` in place of `on_device`. The keys of both mappings are the indices of the parameters.
     """
 
     def __init__(

@@ -60,7 +60,7 @@ class SlicedHostMean:
         buckets: Sequence[Sequence[int]],
         slices: HostSlices,
     ) -> None:
-        """`sources` have the whole parameters, and `buckets` the numbers of the parameters in the gradient exchange."""
+        """`sources` have the whole parameters, and `buckets` the indices of the parameters in the gradient exchange."""
         self.engine = engine
         self.buckets = buckets
         self.started = 0
@@ -79,9 +79,9 @@ class SlicedHostMean:
         size = max(sum(piece.buffers) for piece in pieces)
         memory = [torch.empty(size, dtype=torch.uint8, device=device) for _ in range(PIECES_IN_FLIGHT)]
         self._pieces: list[list[BoundPiece]] = [[] for _ in buckets]
-        for number, piece in enumerate(pieces):
+        for index, piece in enumerate(pieces):
             dtype = sources[buckets[piece.bucket][0]].local.dtype
-            self._pieces[piece.bucket].append(BoundPiece(piece, engine, memory[number % PIECES_IN_FLIGHT], dtype))
+            self._pieces[piece.bucket].append(BoundPiece(piece, engine, memory[index % PIECES_IN_FLIGHT], dtype))
         self._in_flight: BoundPiece | None = None
 
     def send(self, count: int, iteration: int) -> Iterator[Sequence[int]]:

@@ -42,7 +42,7 @@ from relaxc.worker.exchange.messages import (
 MAX_CACHED_JOBS = 256
 """The capacity of each cache. Random peers among many workers would otherwise fill the memory."""
 Key = tuple[int, int, int]
-"""The numbers of a bucket, a transfer, and a version of its exchange buffer."""
+"""The indices of a bucket, a transfer, and a version of its exchange buffer."""
 
 
 @dataclass(frozen=True)
@@ -92,49 +92,49 @@ class TransferCache:
     # --- synchronous exchanges
 
     def start(
-        self, buckets: Sequence[BoundBucket], number: int, peers: Peers, version: int, t: int
+        self, buckets: Sequence[BoundBucket], index: int, peers: Peers, version: int, t: int
     ) -> native.PersistentExchange:
-        """Start transfer `number` of these buckets as one job. Each bucket is sent after `send_bucket`."""
-        transfers = [self.bound_transfer(bucket, number, peers, version) for bucket in buckets]
-        job = self._job(buckets, number, peers, version, transfers)
+        """Start transfer `index` of these buckets as one job. Each bucket is sent after `send_bucket`."""
+        transfers = [self.bound_transfer(bucket, index, peers, version) for bucket in buckets]
+        job = self._job(buckets, index, peers, version, transfers)
         for bucket, transfer in zip(buckets, transfers, strict=True):
             shared = transfer.shared
             if shared.last_job is not None and shared.last_job is not job:
                 self._engine.wait_reusable(shared.last_job)
             shared.last_job = job
-            self._active[bucket.number, number, version] = (job, transfer)
+            self._active[bucket.index, index, version] = (job, transfer)
             self.any_started = True
-            if number in bucket.memory.encoded:
-                self._encoded[bucket.number, number, version] = transfer, t
+            if index in bucket.memory.encoded:
+                self._encoded[bucket.index, index, version] = transfer, t
             self.predicted_bytes += transfer.schedule.sent_bytes
         self._engine.start(job, t, list(peers.weights) or None, deferred=True)
         return job
 
     def send_bucket(self, job: native.PersistentExchange, bucket: BoundBucket) -> None:
         """Send a bucket, whose messages are encoded."""
-        self._engine.mark_ready(job, bucket.number)
+        self._engine.mark_ready(job, bucket.index)
 
-    def wait(self, bucket: BoundBucket, number: int, version: int) -> None:
+    def wait(self, bucket: BoundBucket, index: int, version: int) -> None:
         """Wait for the result of a transfer. Returns at once if it was never started, as after loading a checkpoint."""
-        if (bucket.number, number, version) in self._active:
-            job, _ = self._active[bucket.number, number, version]
+        if (bucket.index, index, version) in self._active:
+            job, _ = self._active[bucket.index, index, version]
             assert job is not None
-            self._engine.wait(job, bucket.number)
+            self._engine.wait(job, bucket.index)
 
     # --- asynchronous exchanges
 
-    def use_async(self, bucket: BoundBucket, number: int, peers: Peers, round: int) -> None:
+    def use_async(self, bucket: BoundBucket, index: int, peers: Peers, round: int) -> None:
         """Let kernels use the messages of this round of an asynchronous exchange. Its job runs on another engine."""
-        transfer = self.bound_transfer(bucket, number, peers, 0)
-        self._active[bucket.number, number, 0] = (None, transfer)
-        if number in bucket.memory.encoded:
-            self._encoded[bucket.number, number, 0] = transfer, round
+        transfer = self.bound_transfer(bucket, index, peers, 0)
+        self._active[bucket.index, index, 0] = (None, transfer)
+        if index in bucket.memory.encoded:
+            self._encoded[bucket.index, index, 0] = transfer, round
 
-    def replace_buffers(self, bucket: BoundBucket, number: int) -> None:
+    def replace_buffers(self, bucket: BoundBucket, index: int) -> None:
         """Never use the messages of a transfer again, since a failed job may still write to them."""
-        self._bound.pop((bucket.number, number), None)
+        self._bound.pop((bucket.index, index), None)
         for by_key in (self._messages, self._active, self._encoded):
-            by_key.pop((bucket.number, number, 0), None)
+            by_key.pop((bucket.index, index, 0), None)
 
     def discard(self) -> None:
         """Wait until nothing is in flight, and forget all results."""
@@ -143,29 +143,29 @@ class TransferCache:
 
     # --- results that stay encoded
 
-    def is_encoded(self, bucket: BoundBucket, number: int, version: int) -> bool:
+    def is_encoded(self, bucket: BoundBucket, index: int, version: int) -> bool:
         """Return whether the latest result of a transfer is still encoded. A result from a checkpoint never is."""
-        return (bucket.number, number, version) in self._encoded
+        return (bucket.index, index, version) in self._encoded
 
-    def decode(self, bucket: BoundBucket, number: int, version: int) -> None:
+    def decode(self, bucket: BoundBucket, index: int, version: int) -> None:
         """Write a complete result to the exchange buffer, if it has stayed encoded."""
-        if self.is_encoded(bucket, number, version):
-            transfer, iteration = self._encoded[bucket.number, number, version]
-            self.allocate(bucket.memory.exchange_buffers[number][version].tensor)
+        if self.is_encoded(bucket, index, version):
+            transfer, iteration = self._encoded[bucket.index, index, version]
+            self.allocate(bucket.memory.exchange_buffers[index][version].tensor)
             if "decode" not in transfer.calls:
                 decodes = transfer.schedule.decodes
-                transfer.calls["decode"] = [decode_call(bucket, number, version, c, transfer.messages) for c in decodes]
+                transfer.calls["decode"] = [decode_call(bucket, index, version, c, transfer.messages) for c in decodes]
             self._engine.run(transfer.calls["decode"], iteration, [], list(transfer.peers.weights) or None)
 
     def decode_by_chunk(
-        self, bucket: BoundBucket, number: int, kernel: int, versions: BufferVersions
+        self, bucket: BoundBucket, index: int, kernel: int, versions: BufferVersions
     ) -> Iterator[native.Call]:
         """Decode a result chunk by chunk. After each chunk, yield the call of the fused kernel that reads it."""
-        transfer, iteration = self._encoded[bucket.number, number, versions[Operand.buffer(number)]]
+        transfer, iteration = self._encoded[bucket.index, index, versions[Operand.buffer(index)]]
         key = (kernel, *sorted(versions.items()))
         if key not in transfer.by_chunk or kernel in bucket.optimizer_readers:
             decodes = transfer.schedule.decodes
-            transfer.by_chunk[key] = chunk_calls(bucket, kernel, versions, number, decodes, transfer.messages)
+            transfer.by_chunk[key] = chunk_calls(bucket, kernel, versions, index, decodes, transfer.messages)
         bound = transfer.by_chunk[key]
         allocate(bound.decoded)
         for decode, read in bound.calls:
@@ -185,21 +185,21 @@ class TransferCache:
         self._retired.pop(id(tensor), None)
         allocate(tensor)
 
-    def retire(self, bucket: BoundBucket, number: int, version: int, in_flight: bool) -> None:
+    def retire(self, bucket: BoundBucket, index: int, version: int, in_flight: bool) -> None:
         """Mark the tensors of a transfer that no later iteration reads, for `release_retired`.
 
         `in_flight` says that the result has yet to be applied. The tensors that hold the result are then kept.
         """
-        key = (bucket.number, number, version)
-        storage = self._storage(bucket, number, version)
-        is_encoded = self.is_encoded(bucket, number, version)
-        is_async = bucket.program.transfers[number].asynchronous
+        key = (bucket.index, index, version)
+        storage = self._storage(bucket, index, version)
+        is_encoded = self.is_encoded(bucket, index, version)
+        is_async = bucket.program.transfers[index].asynchronous
         if not in_flight:
             self._encoded.pop(key, None)
         if not in_flight or not (is_encoded or is_async):
             self._retire(storage.flat_tensors, storage.last_job)
         if not in_flight or is_encoded:
-            buffers = bucket.memory.exchange_buffers[number][version : version + 1]
+            buffers = bucket.memory.exchange_buffers[index][version : version + 1]
             self._retire([flat.tensor for flat in buffers], self._active.get(key, (None,))[0])
 
     def _retire(self, tensors: Sequence[torch.Tensor], job: native.PersistentExchange | None) -> None:
@@ -221,13 +221,13 @@ class TransferCache:
     # --- calls of fused kernels
 
     def message_calls(
-        self, bucket: BoundBucket, kernel: int, number: int, version: int, versions: BufferVersions
+        self, bucket: BoundBucket, kernel: int, index: int, version: int, versions: BufferVersions
     ) -> tuple[list[native.Call], list[float] | None]:
-        """Return the calls of a fused kernel that encodes or decodes the messages of transfer `number`.
+        """Return the calls of a fused kernel that encodes or decodes the messages of transfer `index`.
 
         The second value has the mixing weights of the messages that the kernel decodes, if there are any.
         """
-        transfer = self._active[bucket.number, number, version][1]
+        transfer = self._active[bucket.index, index, version][1]
         encodes = bucket.program.fused_kernels[kernel].encodes is not None
         key = (kernel, *versions.values())
         if key not in transfer.calls or kernel in bucket.optimizer_readers:
@@ -255,18 +255,18 @@ class TransferCache:
 
     # --- making transfers
 
-    def bound_transfer(self, bucket: BoundBucket, number: int, peers: Peers, version: int) -> BoundTransfer:
+    def bound_transfer(self, bucket: BoundBucket, index: int, peers: Peers, version: int) -> BoundTransfer:
         """Return the transfer with these peers, and allocate its exchange buffer and its messages.
 
         The last MAX_CACHED_JOBS transfers are kept.
         """
-        if bucket.memory.on_demand and number not in bucket.memory.encoded:
-            for flat in bucket.memory.exchange_buffers[number][version : version + 1]:
+        if bucket.memory.on_demand and index not in bucket.memory.encoded:
+            for flat in bucket.memory.exchange_buffers[index][version : version + 1]:
                 self.allocate(flat.tensor)
-        transfers = self._bound[bucket.number, number]
+        transfers = self._bound[bucket.index, index]
         key = (peers, version)
         if key not in transfers:
-            transfers[key] = self._bind(bucket, number, peers, version)
+            transfers[key] = self._bind(bucket, index, peers, version)
             if len(transfers) > MAX_CACHED_JOBS:
                 transfers.popitem(last=False)
         transfers.move_to_end(key)
@@ -275,21 +275,21 @@ class TransferCache:
                 self.allocate(tensor)
         return transfers[key]
 
-    def _bind(self, bucket: BoundBucket, number: int, peers: Peers, version: int) -> BoundTransfer:
-        schedule = schedule_of_process(bucket.bucket.schedule(number, peers, bucket.memory.on_demand), self.hosts)
-        exchange = bucket.program.transfers[number].exchange
+    def _bind(self, bucket: BoundBucket, index: int, peers: Peers, version: int) -> BoundTransfer:
+        schedule = schedule_of_process(bucket.bucket.schedule(index, peers, bucket.memory.on_demand), self.hosts)
+        exchange = bucket.program.transfers[index].exchange
         if exchange.codec is not None or not (schedule.dense_bytes or schedule.pieces):
-            return self._bind_messages(bucket, number, peers, version, schedule)
-        shared = self._storage(bucket, number, version)
-        buffer = bucket.memory.exchange_buffers[number][version].tensor
-        return BoundTransfer(schedule, peers, (sum_piece(bucket.number, schedule, buffer),), shared)
+            return self._bind_messages(bucket, index, peers, version, schedule)
+        shared = self._storage(bucket, index, version)
+        buffer = bucket.memory.exchange_buffers[index][version].tensor
+        return BoundTransfer(schedule, peers, (sum_piece(bucket.index, schedule, buffer),), shared)
 
     def _bind_messages(
-        self, bucket: BoundBucket, number: int, peers: Peers, version: int, schedule: TransferSchedule
+        self, bucket: BoundBucket, index: int, peers: Peers, version: int, schedule: TransferSchedule
     ) -> BoundTransfer:
-        zero_copy = zero_copy_pieces(bucket.program, number, bucket.dtype, schedule)
-        aliased = aliased_messages(bucket, number, schedule, zero_copy)
-        shared = self._storage(bucket, number, version)
+        zero_copy = zero_copy_pieces(bucket.program, index, bucket.dtype, schedule)
+        aliased = aliased_messages(bucket, index, schedule, zero_copy)
+        shared = self._storage(bucket, index, version)
         areas, storage = shared.make_areas(schedule.pieces, aliased)
         references = tuple(native.DecodeReferences() for _ in schedule.pieces)
         pieces = []
@@ -300,7 +300,7 @@ class TransferCache:
                 transient = torch.empty(piece.areas[Area.TRANSIENT], dtype=torch.uint8, device=bucket.device)
                 areas[n][Area.TRANSIENT] = transient
             messages.append(tuple(buffers_of(piece, areas[n])))
-            call = partial(route_kernel_call, bucket, number, version, messages=messages[n])
+            call = partial(route_kernel_call, bucket, index, version, messages=messages[n])
             pieces.append(runtime_piece(piece, messages[n], call, n in zero_copy, references[n], transient))
             if transient is not None:
                 transient.untyped_storage().resize_(0)
@@ -308,10 +308,10 @@ class TransferCache:
             schedule, peers, tuple(pieces), shared, tuple(messages), references, zero_copy, storage=storage
         )
 
-    def _storage(self, bucket: BoundBucket, number: int, version: int) -> MessageStorage:
+    def _storage(self, bucket: BoundBucket, index: int, version: int) -> MessageStorage:
         """Return the storage of a transfer's messages, which may be the same for all versions."""
-        is_own = has_messages_per_version(bucket.program.transfers[number], bucket.bucket.workers)
-        key = (bucket.number, number, version if is_own else 0)
+        is_own = has_messages_per_version(bucket.program.transfers[index], bucket.bucket.workers)
+        key = (bucket.index, index, version if is_own else 0)
         if key not in self._messages:
             self._messages[key] = MessageStorage(bucket.device, bucket.memory.on_demand)
         return self._messages[key]
@@ -319,12 +319,12 @@ class TransferCache:
     def _job(
         self,
         buckets: Sequence[BoundBucket],
-        number: int,
+        index: int,
         peers: Peers,
         version: int,
         transfers: Sequence[BoundTransfer],
     ) -> native.PersistentExchange:
-        key = (tuple([bucket.number for bucket in buckets]), number, peers, version)
+        key = (tuple([bucket.index for bucket in buckets]), index, peers, version)
         if key not in self._jobs:
             self._jobs[key] = self._engine.make_exchange([piece for transfer in transfers for piece in transfer.pieces])
             if len(self._jobs) > MAX_CACHED_JOBS:

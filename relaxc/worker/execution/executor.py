@@ -175,15 +175,15 @@ class Executor:
     def _start_exchange(self, work: Sequence[BucketWork]) -> Send:
         """Start the transfer that ends the parts of these buckets. The returned function must then send each bucket."""
         part = work[0].part
-        group, number = part.group, part.transfer
-        assert number is not None
-        transfer = group.program.transfers[number]
+        group, index = part.group, part.transfer
+        assert index is not None
+        transfer = group.program.transfers[index]
         if transfer.asynchronous:
-            return group.async_exchanges[transfer.block].reserve_messages(number)
+            return group.async_exchanges[transfer.block].reserve_messages(index)
         buckets = [each.bucket for each in work]
-        peers = group.peer_schedules[number].peers_at(group.flow.rounds[transfer.block])
-        version = group.buffer_version(Operand.buffer(number), delayed=False)
-        return partial(self._transfers.send_bucket, self._transfers.start(buckets, number, peers, version, group.t))
+        peers = group.peer_schedules[index].peers_at(group.flow.rounds[transfer.block])
+        version = group.buffer_version(Operand.buffer(index), delayed=False)
+        return partial(self._transfers.send_bucket, self._transfers.start(buckets, index, peers, version, group.t))
 
     def _run_buckets(self, buckets: Sequence[BucketWork], send: Send | None) -> None:
         for bucket, part, operations in buckets:
@@ -191,7 +191,7 @@ class Executor:
             done = 0
             try:
                 for operation in operations:
-                    calls = self._calls.get((bucket.number, operation.key))
+                    calls = self._calls.get((bucket.index, operation.key))
                     needs_memory = bucket.offloaded or (bucket.memory.on_demand and operation.versions)
                     if calls is not None and not needs_memory:
                         self._engine.run(calls, group.t, group.kernel_scalars[operation.number])
@@ -204,7 +204,7 @@ class Executor:
                     if bucket.memory.on_demand and operation.versions:
                         self.temporaries.after_operation(bucket, part, done)
                     done += 1
-                    group.has_run[bucket.number] = True
+                    group.has_run[bucket.index] = True
             finally:  # if an exchange fails, the weights must still agree with the states that the kernels have written
                 if bucket.offloaded is not None:
                     bucket.offloaded.store(stored_operands(group.program, part.operations[:done]))
@@ -212,16 +212,16 @@ class Executor:
                 send(bucket)
 
     def _compute(self, group: LockstepGroup, bucket: BoundBucket, operation: BoundOperation) -> None:
-        number = operation.number
+        index = operation.number
         versions = operation.versions
         key = group.t
-        fused_kernel = bucket.program.fused_kernels[number]
-        scalars = group.kernel_scalars[number]
+        fused_kernel = bucket.program.fused_kernels[index]
+        scalars = group.kernel_scalars[index]
         encoded = self.temporaries.prepare(bucket, versions) if bucket.memory.on_demand else []
         if operation.transfer is not None and (transfer := group.program.transfers[operation.transfer]).asynchronous:
             key = group.flow.rounds[transfer.block]  # its workers need equal random numbers in different iterations
         if encoded and reads_by_chunk(fused_kernel, len(encoded), bucket.members):
-            for call in self._transfers.decode_by_chunk(bucket, encoded[0].number, number, versions):
+            for call in self._transfers.decode_by_chunk(bucket, encoded[0].number, index, versions):
                 self._engine.run([call], key, scalars)
             return
         for operand in encoded:
@@ -234,20 +234,20 @@ class Executor:
             self._engine.run(self._plain_calls(bucket, operation), key, scalars, None)
         else:
             version = operation.version
-            calls, weights = self._transfers.message_calls(bucket, number, operation.transfer, version, versions)
+            calls, weights = self._transfers.message_calls(bucket, index, operation.transfer, version, versions)
             self._engine.run(calls, key, scalars, weights)
         for operand in encoded:
             release(bucket.memory.of(operand, versions[operand]).tensor)
 
     def _matrix_call(self, bucket: BoundBucket, operation: BoundOperation, seed: int) -> MatrixCall:
-        key = (bucket.number, operation.key)
+        key = (bucket.index, operation.key)
         if key not in self._matrix_calls:
             kernel = bucket.program.fused_kernels[operation.number]
             self._matrix_calls[key] = MatrixCall(bucket, kernel, operation.versions, seed)
         return self._matrix_calls[key]
 
     def _plain_calls(self, bucket: BoundBucket, operation: BoundOperation) -> list[native.Call]:
-        key = (bucket.number, operation.key)
+        key = (bucket.index, operation.key)
         calls = self._calls.get(key) or plain_calls(bucket, operation.number, operation.versions)
         if operation.number not in bucket.optimizer_readers:
             self._calls[key] = calls
@@ -259,17 +259,17 @@ def _by_bucket(parts: Sequence[Part]) -> list[BucketWork]:
     for part in parts:
         operations = part.group.bound(part.operations)
         work += [BucketWork(bucket, part, operations) for bucket in part.group.buckets]
-    return sorted(work, key=lambda each: each.bucket.number)
+    return sorted(work, key=lambda each: each.bucket.index)
 
 
-def _exchange_key(group: LockstepGroup, number: int) -> tuple[int, ...]:
+def _exchange_key(group: LockstepGroup, index: int) -> tuple[int, ...]:
     """Return a key that is equal for transfers that are sent together. An asynchronous transfer is sent alone."""
-    transfer = group.program.transfers[number]
+    transfer = group.program.transfers[index]
     if transfer.asynchronous:
-        return group.buckets[0].number, number, -1
-    round = group.peer_schedules[number].round_of(group.flow.rounds[transfer.block])
-    version = group.buffer_version(Operand.buffer(number), delayed=False)
-    return group.buckets[0].bucket.body, number, round, version, group.t
+        return group.buckets[0].index, index, -1
+    round = group.peer_schedules[index].round_of(group.flow.rounds[transfer.block])
+    version = group.buffer_version(Operand.buffer(index), delayed=False)
+    return group.buckets[0].bucket.body, index, round, version, group.t
 
 
 class BackwardOverlap:
@@ -283,7 +283,7 @@ class BackwardOverlap:
     def __init__(self, groups: Sequence[LockstepGroup], executor: Executor) -> None:
         self._lockstep_groups = groups
         self._executor = executor
-        self.buckets = sorted((bucket for group in groups for bucket in group.buckets), key=lambda b: b.number)
+        self.buckets = sorted((bucket for group in groups for bucket in group.buckets), key=lambda b: b.index)
         """The buckets that are sent early in some iterations."""
         self._groups: list[LockstepGroup] = []
         """The groups whose first exchange starts early in this iteration, until the backward stage runs."""
@@ -301,12 +301,12 @@ class BackwardOverlap:
         self._unsent = deque()
 
     def send(self, last: float = math.inf, scale: float = 1.0) -> None:
-        """Send the buckets up to number `last`.
+        """Send the buckets up to the index `last`.
 
         The gradients are first divided by the loss scale `scale`. With offload, a bucket that has not reached the host
         is left to a later call. Only a call without `last` waits for the copies.
         """
-        while self._unread and self._unread[0][1].number <= last:
+        while self._unread and self._unread[0][1].index <= last:
             group, bucket = self._unread.popleft()
             multiply_gradients(bucket.sources.values(), 1 / scale)
             if bucket.offloaded is not None:

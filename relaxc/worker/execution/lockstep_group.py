@@ -109,16 +109,16 @@ class BoundOperation:
 
 
 class KernelScalars(dict[int, list[float]]):
-    """The host scalars of each fused kernel, by its number. They are evaluated when an iteration first reads them."""
+    """The host scalars of each fused kernel, by its index. They are evaluated when an iteration first reads them."""
 
     def __init__(self, expressions: Sequence[Any], constants: Mapping[int, list[float]], values: LazyScalars) -> None:
         super().__init__(constants)
         self._expressions = expressions
         self._values = values
 
-    def __missing__(self, number: int) -> list[float]:
-        self[number] = [evaluate(expression, self._values) for expression in self._expressions[number]]
-        return self[number]
+    def __missing__(self, index: int) -> list[float]:
+        self[index] = [evaluate(expression, self._values) for expression in self._expressions[index]]
+        return self[index]
 
 
 class PathScalars:
@@ -134,9 +134,9 @@ class PathScalars:
                 known[name] = value
         self.of_kernels = [[folded(value, known) for value in kernel.numbers] for kernel in program.fused_kernels]
         self.constants = {n: values for n, values in enumerate(self.of_kernels) if not any(map(names, values))}
-        """The scalars of the kernels whose scalars never change, by the number of the kernel."""
+        """The scalars of the kernels whose scalars never change, by the index of the kernel."""
         expressions = [value for *_, value in (*path.numbers, *path.captures)]
-        expressions += [value for number in path.numbers_of(OperationKind.COMPUTE) for value in self.of_kernels[number]]
+        expressions += [value for index in path.indices_of(OperationKind.COMPUTE) for value in self.of_kernels[index]]
         self.inputs = set[str]().union(*map(names, expressions)) & {*program.settings, *program.self_weights}
         """The settings of the optimizer and the self weights that the path reads."""
 
@@ -162,7 +162,7 @@ class LockstepGroup:
         self.captured_scalars: dict[tuple[int, int], dict[str, float]] = {}
         """The scalars that an `after` block will read, by the block and the iteration that started its exchange."""
         self.has_run: dict[int, bool] = {}
-        """The keys are the numbers of the buckets that have run an operation since the stage `pre_step`."""
+        """The keys are the indices of the buckets that have run an operation since the stage `pre_step`."""
         self.peer_schedules = [
             PeerSchedule(t.exchange, worker.workers, worker.rank, worker.seed) for t in program.transfers
         ]
@@ -244,8 +244,8 @@ class LockstepGroup:
     def _pop_captured(self) -> dict[str, float]:
         """Return the scalars that were captured at the start of the exchanges that this iteration applies."""
         captured: dict[str, float] = {}
-        for number in self.flow.applied_rounds:
-            predicate = self._predicates[number]
+        for index in self.flow.applied_rounds:
+            predicate = self._predicates[index]
             delay = predicate.delay
             started = self.async_exchanges[predicate.block].applied_from if delay is None else self.t - delay
             captured |= self.captured_scalars.pop((predicate.block, started), {})
@@ -320,18 +320,18 @@ class LockstepGroup:
         return self._bound[key]
 
     def _bind(self, operation: OperationPlan) -> BoundOperation:
-        kind, number = operation.kind, operation.number
+        kind, index = operation.kind, operation.number
         if kind != OperationKind.COMPUTE:
-            version = self.buffer_version(Operand.buffer(number), operation.delayed)
-            waits = kind == OperationKind.FINISH and not self.program.transfers[number].asynchronous
-            return BoundOperation(kind, number, {}, number, version, waits)
-        kernel = self.program.fused_kernels[number]
+            version = self.buffer_version(Operand.buffer(index), operation.delayed)
+            waits = kind == OperationKind.FINISH and not self.program.transfers[index].asynchronous
+            return BoundOperation(kind, index, {}, index, version, waits)
+        kernel = self.program.fused_kernels[index]
         temporaries = (operand for typed in kernel.kernels for operand in typed.operands if operand.is_temporary)
         versions = {o: self.buffer_version(o, o in kernel.delayed_operands) for o in temporaries}
         version = 0 if kernel.transfer is None else self.buffer_version(Operand.buffer(kernel.transfer), False)
-        applies = number in self._applying.get(self.flow.predicate_values, ())
-        key = (number, *versions.values())
-        return BoundOperation(kind, number, versions, kernel.transfer, version, applies_collective=applies, key=key)
+        applies = index in self._applying.get(self.flow.predicate_values, ())
+        key = (index, *versions.values())
+        return BoundOperation(kind, index, versions, kernel.transfer, version, applies_collective=applies, key=key)
 
     def buffer_version(self, operand: Operand, delayed: bool) -> int:
         """Return the version to use of a saved value or an exchange buffer. Each exchange in flight has its own.

@@ -52,7 +52,7 @@ class OptimizerPrograms:
         """Snapshots of the lockstep groups from before the iteration started."""
         buckets = [bucket for group in self.lockstep_groups for bucket in group.buckets]
         self.parameters = tuple(p for bucket in buckets for p in bucket.members)
-        self.sources = tuple(bucket.sources[p.number] for bucket in buckets for p in bucket.members)
+        self.sources = tuple(bucket.sources[p.index] for bucket in buckets for p in bucket.members)
         self.versions = WeightVersions(self.parameters, [source.local for source in self.sources])
         self._initial = [flatten(take_snapshot(group)) for group in self.lockstep_groups]
 
@@ -179,7 +179,7 @@ class OptimizerPrograms:
             if (alone := group.path_without_exchanges()) is not None:
                 path, group.path = group.path, alone
                 for bucket in group.buckets:
-                    if bucket.number not in group.has_run:
+                    if bucket.index not in group.has_run:
                         self.executor.run_bucket(group, bucket, Stage.POST_STEP)
                 group.path = path
                 self.reached = Reached.BACKWARD_DONE
@@ -239,6 +239,6 @@ def _can_repeat_backward(group: LockstepGroup) -> bool:
         {operation.number for operation in operations if operation.kind == kind}
         for kind in (OperationKind.COMPUTE, OperationKind.START, OperationKind.FINISH)
     )
-    written = (operand for number in kernels for operand in group.program.fused_kernels[number].writes)
+    written = (operand for index in kernels for operand in group.program.fused_kernels[index].writes)
     is_late = started != finished or any(operation.delayed for operation in operations)
     return not is_late and all(operand.is_temporary or operand == GRAD for operand in written)

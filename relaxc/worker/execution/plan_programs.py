@@ -32,14 +32,14 @@ class PlanPrograms:
         self,
         engine: native.Engine,
         transfers: TransferCache,
-        by_number: Mapping[int, OptimizerPrograms],
+        by_index: Mapping[int, OptimizerPrograms],
         async_exchanges: AsyncExchanges | None = None,
     ) -> None:
         self.engine = engine
         self.transfers = transfers
         self.async_exchanges = async_exchanges
-        self._by_number = by_number
-        self.per_optimizer = list(by_number.values())
+        self._by_index = by_index
+        self.per_optimizer = list(by_index.values())
         self.lockstep_groups = [group for programs in self.per_optimizer for group in programs.lockstep_groups]
         # Which optimizers take part in a backward pass is known only at its end. So only the first optimizer that
         # may exchange there starts early. Otherwise the order of exchanges would depend on the order of gradients.
@@ -49,15 +49,15 @@ class PlanPrograms:
         self._overlapping = self.per_optimizer[: self.per_optimizer.index(first) + 1] if first else []
         self.early_buckets: Sequence[BoundBucket] = first.overlap.buckets if first and first.overlap else ()
         """The buckets that may be sent while the backward pass runs."""
-        self.early_optimizer = next((n for n, each in by_number.items() if each is first and each.overlap), None)
-        """The number of the optimizer whose parameters are in `early_buckets`."""
+        self.early_optimizer = next((n for n, each in by_index.items() if each is first and each.overlap), None)
+        """The index of the optimizer whose parameters are in `early_buckets`."""
 
     def __bool__(self) -> bool:
         return bool(self.per_optimizer)
 
-    def for_optimizer(self, number: int) -> OptimizerPrograms | None:
+    def for_optimizer(self, index: int) -> OptimizerPrograms | None:
         """Return the programs of an optimizer, or None if its parameters have no program."""
-        return self._by_number.get(number)
+        return self._by_index.get(index)
 
     @property
     def results(self) -> int:
@@ -90,12 +90,12 @@ class PlanPrograms:
                 programs.undo_backward()
 
     @torch.no_grad()
-    def bucket_ready(self, number: int, scale: float) -> None:
-        """Send `early_buckets` up to the bucket `number`. Their gradients have the loss scale `scale`."""
+    def bucket_ready(self, index: int, scale: float) -> None:
+        """Send `early_buckets` up to the bucket `index`. Their gradients have the loss scale `scale`."""
         for programs in self._overlapping:
             programs.start()
         if (overlap := self._overlapping[-1].overlap) is not None:
-            overlap.send(number, scale)
+            overlap.send(index, scale)
 
     def backward_done(self, optimizers: Collection[int], scale: float = 1.0) -> None:
         """End a backward pass with the loss scale `scale`, which has given gradients to `optimizers`.
@@ -104,9 +104,9 @@ class PlanPrograms:
         means before the loop clips the gradients.
         """
         with torch.no_grad():
-            for number, programs in self._by_number.items():
+            for index, programs in self._by_index.items():
                 programs.start()
-                if number in optimizers:
+                if index in optimizers:
                     programs.versions.note_backward()
                     programs.backwards += 1
                     _exchange_gradients(programs, scale)

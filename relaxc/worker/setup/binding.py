@@ -43,7 +43,7 @@ def make_engine(
     The workers are the `hosts`, or else the processes of `groups`.
     """
     kernels = checked.kernels
-    rank, workers = (groups.rank, groups.workers) if hosts is None else (hosts.number, hosts.count)
+    rank, workers = (groups.rank, groups.workers) if hosts is None else (hosts.index, hosts.count)
     engine = native.Engine(
         channel,
         rank,
@@ -106,11 +106,11 @@ def make_programs(
         all_groups.append(lockstep)
         lockstep_groups.setdefault(group.optimizer, []).append(lockstep)
     exchanges = _make_async_exchanges(checked, all_groups, groups, failures, transfers, window)
-    by_number = {
-        number: OptimizerPrograms(of_optimizer, executor, _only_average(of_optimizer, manifest))
-        for number, of_optimizer in sorted(lockstep_groups.items())
+    by_index = {
+        index: OptimizerPrograms(of_optimizer, executor, _only_average(of_optimizer, manifest))
+        for index, of_optimizer in sorted(lockstep_groups.items())
     }
-    programs = PlanPrograms(engine, transfers, by_number, exchanges)
+    programs = PlanPrograms(engine, transfers, by_index, exchanges)
     if exchanges is not None:
         for exchange in exchanges.exchanges:
             exchange.has_sync_exchanges = manifest.exchanges_gradients or programs.is_synchronous
@@ -152,11 +152,11 @@ def _make_async_exchanges(
     return AsyncExchanges(exchanges, matchmaker, groups, failures) if exchanges else None
 
 
-def _async_process_group(groups: ProcessGroups, number: int) -> dist.ProcessGroup | None:
-    """Make the process group of asynchronous exchange `number`. A single worker needs none."""
+def _async_process_group(groups: ProcessGroups, index: int) -> dist.ProcessGroup | None:
+    """Make the process group of asynchronous exchange `index`. A single worker needs none."""
     if groups.workers == 1:
         return None
-    name = f"async-exchange/{number}"
+    name = f"async-exchange/{index}"
     limit = BACKEND_TIMEOUT_FACTOR * groups.timeout
     with groups.detector.waiting():
         return join_group(groups.store, name, groups.rank, groups.workers, limit)

@@ -201,7 +201,7 @@ def part_facts(parameters: ModelParameters) -> list[str]:
     """Describe this worker's part of each sharded parameter. All workers of a group must have the same parts."""
     named = zip(parameters.parameters, parameters.tensors, strict=True)
     parts = [(f"{p.name} {list(t.shape)}", *part_of(t)) for p, t in named if is_sharded(t)]
-    return [f"part {number + 1} of {count} of {name}" for name, number, count in parts]
+    return [f"part {index + 1} of {count} of {name}" for name, index, count in parts]
 
 
 def check_optimizers(
@@ -242,11 +242,11 @@ def _groups_with_prediction(
 ) -> list[tuple[torch.optim.Optimizer, dict[str, Any]]]:
     """Return the parameter groups that have a parameter with a compensated delay, each with its optimizer."""
     bodies = manifest.bodies
-    numbers = assign([body.selector for body in bodies], model.parameters)
+    indices = assign([body.selector for body in bodies], model.parameters)
     predicted = {
         id(tensor)
-        for tensor, number in zip(model.tensors, numbers, strict=True)
-        if number is not None and bodies[number].compensates_delay
+        for tensor, index in zip(model.tensors, indices, strict=True)
+        if index is not None and bodies[index].compensates_delay
     }
     groups = [(optimizer, group) for optimizer in optimizers for group in optimizer.param_groups]
     return [(optimizer, group) for optimizer, group in groups if not predicted.isdisjoint(map(id, group["params"]))]

@@ -74,8 +74,8 @@ def connect_host(
 ) -> HostConnection:
     """Connect the processes of this host. Their engine may use NCCL even if Gloo connects the hosts."""
     hosts, slices = scheduled.hosts, scheduled.host_slices
-    of_host = Rendezvous(PrefixStore(f"host/{hosts.number}", groups.store), hosts.position, len(hosts.local), 0.0)
-    of_matching = Rendezvous(PrefixStore(f"matching/{hosts.position}", groups.store), hosts.number, hosts.count, 0.0)
+    of_host = Rendezvous(PrefixStore(f"host/{hosts.index}", groups.store), hosts.position, len(hosts.local), 0.0)
+    of_matching = Rendezvous(PrefixStore(f"matching/{hosts.position}", groups.store), hosts.index, hosts.count, 0.0)
     has_local_values = scheduled.has_local_gradients or scheduled.weights_with("local", "runs")
     make = partial(make_groups, detector=groups.detector, gloo=groups.gloo, connect_seconds=groups.connect_seconds)
     try:
@@ -119,6 +119,6 @@ def host_buckets(scheduled: ScheduledPlan) -> Sequence[Bucket]:
     parameters = scheduled.parameters.parameters
     if (trace := manifest.trace) is not None and not trace.failure:
         parameters = tuple(sorted(parameters, key=lambda p: trace.ready(p.name), reverse=True))
-    kinds = [int(manifest.bodies[scheduled.schedule.bodies[p.number]].has_replicated_gradient) for p in parameters]
+    kinds = [int(manifest.bodies[scheduled.schedule.bodies[p.index]].has_replicated_gradient) for p in parameters]
     size = min(max(sum(p.bytes for p in parameters) // BUCKETS, manifest.first_bucket_bytes), manifest.bucket_bytes)
     return buckets_by_size(parameters, kinds, manifest.first_bucket_bytes, [size, size])

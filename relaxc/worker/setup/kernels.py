@@ -317,8 +317,8 @@ def _self_test(
 
 def large_block_warnings(manifest: Manifest, schedule: Schedule) -> Iterator[str]:
     """Yield a warning for each statement whose largest tensor has a block that is too large for one thread block."""
-    for number, body in enumerate(manifest.bodies):
-        members = (p for bucket in schedule.buckets if bucket.body == number for p in bucket.members)
+    for index, body in enumerate(manifest.bodies):
+        members = (p for bucket in schedule.buckets if bucket.body == index for p in bucket.members)
         largest = max(members, key=lambda p: p.elements, default=None)
         elements = 0 if largest is None else _largest_block(body, largest, schedule.workers)
         if largest is not None and elements > LARGE_FOR_THREAD_BLOCK:

@@ -142,7 +142,7 @@ def prepare(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> 
     Raises ModelError or ExchangeError if the plan can't serve this number of workers.
     """
     unsupported = why_hosts_are_not_workers(checked, options, hosts)
-    rank, workers = (hosts.number, hosts.count) if unsupported is None else (hosts.rank, len(hosts.by_rank))
+    rank, workers = (hosts.index, hosts.count) if unsupported is None else (hosts.rank, len(hosts.by_rank))
     manifest, parameters = checked.compiled, checked.parameters
     schedule, optimizer_groups = schedule_model(manifest, parameters, checked.training.optimizers, workers, rank)
     is_named = bool(checked.training.optimizers)  # The user can't change a plan that the run has chosen.

@@ -57,7 +57,7 @@ class SavedState:
         self.workers = self._saved.count
         """The number of workers that saved the state."""
         self.same_workers = self._saved.by_rank == workers.by_rank
-        self._rank, self._worker, self._new_workers = workers.rank, workers.number, workers.count
+        self._rank, self._worker, self._new_workers = workers.rank, workers.index, workers.count
 
     def own(self, key: str, elements: int) -> torch.Tensor:
         """Return the value that this rank saved."""
@@ -128,7 +128,7 @@ class SavedState:
             yield ranks[0], 0, parameter
             return
         for position, rank in enumerate(ranks):
-            if (own := self._slices.range_of(parameter.number, position)).elements:
+            if (own := self._slices.range_of(parameter.index, position)).elements:
                 yield rank, own.first, replace(parameter, shape=(own.elements,))
 
 
@@ -160,11 +160,11 @@ def saved_scalars(saved: SavedState, group: LockstepGroup, scheduled: ScheduledP
     start = control_prefix(group)
     bodies = scheduled.schedule.bodies
     groups = scheduled.optimizer_groups
-    first = group.buckets[0].members[0].number
+    first = group.buckets[0].members[0].index
     alike = (
         f"control/{p.name}/"
         for p in scheduled.parameters.parameters
-        if (bodies[p.number], groups[p.number].stagger_offsets) == (bodies[first], groups[first].stagger_offsets)
+        if (bodies[p.index], groups[p.index].stagger_offsets) == (bodies[first], groups[first].stagger_offsets)
     )
     stems = {Key.parse(key).stem for key in saved.state}
     source = next((prefix for prefix in (start, *alike) if f"{prefix}t" in stems), start)
@@ -242,7 +242,7 @@ def _refuse_unknown_keys(saved: SavedState, own: Sequence[Entry], connection: Co
 
 def _value(saved: SavedState, entry: Entry, scheduled: ScheduledPlan) -> torch.Tensor:
     """Return this worker's saved value of an entry."""
-    parameter = resized(scheduled.parameters.parameters[entry.parameter.number], entry.buffer.flat.extent)
+    parameter = resized(scheduled.parameters.parameters[entry.parameter.index], entry.buffer.flat.extent)
     transfer = entry.buffer.transfer
     if transfer is None or not entry.is_residual:
         if entry.bucket.holds_gradients:
@@ -252,7 +252,7 @@ def _value(saved: SavedState, entry: Entry, scheduled: ScheduledPlan) -> torch.T
         return saved.mean(entry.key, entry.elements, is_replicated)
     if saved.same_workers:
         return saved.own(entry.key, entry.elements)
-    first = entry.first + (0 if scheduled.host_slices is None else scheduled.host_slices.own[parameter.number].first)
+    first = entry.first + (0 if scheduled.host_slices is None else scheduled.host_slices.own[parameter.index].first)
     as_saved = on_route(transfer.exchange, saved.workers)
     if entry.buffer.kind == "owner":
         residual = saved.owner_residual(entry.key, parameter, as_saved)

@@ -13,7 +13,7 @@ from relaxc.worker.state.state import CONTROL, State
 
 def control_prefix(group: LockstepGroup) -> str:
     """Return the start of the keys of a lockstep group's host scalars and counters."""
-    first = min((p for bucket in group.buckets for p in bucket.members), key=lambda p: p.number)
+    first = min((p for bucket in group.buckets for p in bucket.members), key=lambda p: p.index)
     return f"{CONTROL}{first.name}/"
 
 
@@ -51,11 +51,11 @@ def stopped_counters(programs: PlanPrograms) -> dict[str, float]:
     """
     values: dict[str, float] = {}
     for each in programs.per_optimizer:
-        for number, group in enumerate(each.lockstep_groups):
+        for index, group in enumerate(each.lockstep_groups):
             counters = flatten(take_snapshot(group))
-            if number < len(each.snapshots) and each.snapshots[number].t == group.t:
+            if index < len(each.snapshots) and each.snapshots[index].t == group.t:
                 queues = {key: value for key, value in counters.items() if "queue/" in key}
-                counters = flatten(each.snapshots[number]) | queues
+                counters = flatten(each.snapshots[index]) | queues
             for block, exchange in group.async_exchanges.items():
                 counters[f"runs/{block}"] = float(exchange.next_round)
             values |= with_prefix(group, counters)

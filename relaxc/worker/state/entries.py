@@ -1,7 +1,7 @@
 """The tensors that a plan keeps from one iteration to the next, as one list of named entries.
 
 Checkpoints and state transfers to new members both walk this list. A key ends in `/NAME`, the
-parameter. T is the number of a transfer in its program, or `grad` for the gradient exchange.
+parameter. T is the index of a transfer in its program, or `grad` for the gradient exchange.
 
     state/STATE        a state of the program
     saved/N.COPY       saved value N, if a delayed block reads it; zeros if no exchange in flight uses this copy
@@ -46,7 +46,7 @@ class Key(NamedTuple):
     rank: int | None = None
     """The worker that the value belongs to."""
     part: tuple[int, int] | None = None
-    """For a value that fits only one shard: the number of this shard, and the number of all shards."""
+    """For a value that fits only one shard: the index of this shard, and the number of all shards."""
 
     @classmethod
     def parse(cls, text: str) -> Key:
@@ -98,7 +98,7 @@ class Entry:
 
     @property
     def elements(self) -> int:
-        return self.buffer.flat.numels[self.parameter.number]
+        return self.buffer.flat.numels[self.parameter.index]
 
     @property
     def view(self) -> torch.Tensor:
@@ -107,16 +107,16 @@ class Entry:
         A temporary gets memory if it has none, so call `PlanPrograms.release_temporaries` after the last write.
         """
         buffers.allocate(self.buffer.flat.tensor)
-        return self.buffer.flat.view(self.parameter.number)
+        return self.buffer.flat.view(self.parameter.index)
 
     @property
     def first(self) -> int:
         """The position in the parameter of the first element of `view`."""
-        return self.buffer.flat.owned_from.get(self.parameter.number, 0)
+        return self.buffer.flat.owned_from.get(self.parameter.index, 0)
 
     def unscaled(self) -> torch.Tensor:
         """Return the values without the loss scale. They may share the memory of `view`."""
-        values = self.read(self.parameter.number)
+        values = self.read(self.parameter.index)
         return values if self.scale == 1 else values / self.scale
 
     def host_copy(self) -> torch.Tensor:

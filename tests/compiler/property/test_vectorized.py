@@ -41,10 +41,10 @@ def test_both_interpreters_give_the_same_bits(body: Body, workers: int, dtype: s
         slow.iterate([[rows[w] for rows in grads] for w in range(workers)])
         quick.advance(grads)
         for p in parameters:
-            assert_same(np.stack([of[p.number] for of in slow.weights]), quick.rows(p.number))
+            assert_same(np.stack([of[p.index] for of in slow.weights]), quick.rows(p.index))
             for w in range(workers):
-                for name, value in slow.states(w, p.number).items():
-                    assert_same(np.ravel(value), np.ravel(quick.states(w, p.number)[name]))
+                for name, value in slow.states(w, p.index).items():
+                    assert_same(np.ravel(value), np.ravel(quick.states(w, p.index)[name]))
     for key, residuals in slow.residuals.items():
         for one, other in zip(residuals.worker, quick.residuals[key].worker, strict=True):
             assert_same(one, other)

@@ -42,16 +42,16 @@ class Momentum:
         self.steps: list[tuple[int, int]] = []
 
     def step(self, worker: int, parameter: Parameter, weight: Array, grad: Array) -> Array:
-        self.steps.append((worker, parameter.number))
+        self.steps.append((worker, parameter.index))
         buffer = self.momentum * self.state(worker, parameter, "momentum_buffer") + grad
-        self.buffers[worker, parameter.number] = buffer
+        self.buffers[worker, parameter.index] = buffer
         return weight - self.rate(self.t) * buffer
 
     def number(self, worker: int, parameter: Parameter, name: str) -> float:
         return {"lr": self.rate(self.t), "momentum": self.momentum, "weight_decay": 0.25}[name]
 
     def state(self, worker: int, parameter: Parameter, name: str) -> Array:
-        return self.buffers.get((worker, parameter.number), np.zeros(parameter.elements))
+        return self.buffers.get((worker, parameter.index), np.zeros(parameter.elements))
 
 
 def one(dtype: str = "f64", elements: int = SIZE) -> list[Parameter]:

@@ -128,9 +128,9 @@ def test_the_vectorized_interpreter_has_the_same_bits(name: str) -> None:
         one.iterate(grads)
         other.advance([np.stack(of_parameter) for of_parameter in zip(*grads, strict=True)])
     for p in PARAMETERS:
-        np.testing.assert_array_equal(other.rows(p.number), [of_worker[p.number] for of_worker in one.weights])
-        for state, value in one.states(1, p.number).items():
-            np.testing.assert_array_equal(other.states(1, p.number)[state], value)
+        np.testing.assert_array_equal(other.rows(p.index), [of_worker[p.index] for of_worker in one.weights])
+        for state, value in one.states(1, p.index).items():
+            np.testing.assert_array_equal(other.states(1, p.index)[state], value)
 
 
 # --- PowerSGD

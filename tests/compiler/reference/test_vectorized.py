@@ -64,11 +64,11 @@ def same(program: Program, workers: int, iterations: int = ITERATIONS) -> None:
         slow.iterate([[rows[w] for rows in grads] for w in range(workers)])
         quick.advance(grads)
         for p in PARAMETERS:
-            wanted = np.stack([weights[p.number] for weights in slow.weights])
-            assert wanted.tobytes() == quick.rows(p.number).tobytes(), f"{p.name} in iteration {iteration}"
+            wanted = np.stack([weights[p.index] for weights in slow.weights])
+            assert wanted.tobytes() == quick.rows(p.index).tobytes(), f"{p.name} in iteration {iteration}"
             for w in range(workers):
-                for name, value in slow.states(w, p.number).items():
-                    found = np.asarray(quick.states(w, p.number)[name], np.asarray(value).dtype)
+                for name, value in slow.states(w, p.index).items():
+                    found = np.asarray(quick.states(w, p.index)[name], np.asarray(value).dtype)
                     assert np.asarray(value).tobytes() == found.tobytes(), f"{name} of {p.name} in {iteration}"
 
 

@@ -114,9 +114,9 @@ def test_parameters_without_a_gradient_exchange_are_in_no_bucket() -> None:
     plan = by_hand.manifest(by_hand.body(MATRICES, by_hand.exchange()), by_hand.body(None, None, program))
     given = [Parameter(0, "v", (8,), "f32"), Parameter(1, "m", (2, 2), "f32"), Parameter(2, "w", (8,), "f32")]
     schedule = schedule_plan(plan, given, 2, 0)
-    assert [(b.number, b.parameters) for b in schedule.gradient_buckets] == [(0, (1,))]
+    assert [(b.index, b.parameters) for b in schedule.gradient_buckets] == [(0, (1,))]
     assert schedule.sent_bytes == 16
-    assert [(b.number, b.parameters) for b in schedule.program_buckets] == [(1, (2, 0))]
+    assert [(b.index, b.parameters) for b in schedule.program_buckets] == [(1, (2, 0))]
 
 
 def test_without_gradients_nothing_is_sent() -> None:
@@ -147,7 +147,7 @@ def test_a_run_that_is_one_block_is_not_divided() -> None:
         [(1, 0, 512), (2, 0, 1024 * KIB)],
     ]
     owned = [r for piece in cut_pieces(given, layout, 3, 64 * KIB) for chunk in piece for r in chunk]
-    assert sorted((r.parameter, r.first, r.elements) for r in owned) == [(p.number, 0, p.elements) for p in given]
+    assert sorted((r.parameter, r.first, r.elements) for r in owned) == [(p.index, 0, p.elements) for p in given]
 
 
 def test_residuals_by_feedback() -> None:

@@ -33,8 +33,8 @@ def test_no_process_forwards_anything(spec: str, names: str) -> None:
     for rank in range(len(names)):
         hosts = Placement.named(names, rank)
         slices = HostSlices(manifest, SMALL, hosts)
-        whole = schedule_plan(manifest, SMALL, hosts.count, hosts.number)
-        own = schedule_plan(manifest, SMALL, hosts.count, hosts.number, parts=slices.parts)
+        whole = schedule_plan(manifest, SMALL, hosts.count, hosts.index)
+        own = schedule_plan(manifest, SMALL, hosts.count, hosts.index, parts=slices.parts)
         fraction = 1 / hosts.smallest if hosts.matching else 0
         assert own.sent_bytes == pytest.approx(fraction * whole.sent_bytes, rel=0.02)
         of_host = slices.pieces([bucket.parameters for bucket in whole.buckets])

@@ -21,7 +21,7 @@ def messages(spec: str, hosts: int, per_host: int, kind: ActionKind) -> Counter[
     manifest, found = pipeline.manifest_of(pipeline.read_spec(spec), {}, spec), Counter()
     for rank in range(hosts * per_host):
         workers = planned_workers(manifest, hosts * per_host, per_host, rank=rank)
-        buckets = schedule_plan(manifest, MODEL, workers.count, workers.number).buckets
+        buckets = schedule_plan(manifest, MODEL, workers.count, workers.index).buckets
         transfers = (schedule_of_process(transfer, workers) for bucket in buckets for transfer in bucket.first_round)
         for piece in (piece for transfer in transfers for piece in transfer.pieces):
             for phase, action in ((n, a) for n, actions in enumerate(piece.phases) for a in actions if a.kind == kind):

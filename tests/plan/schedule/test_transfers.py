@@ -98,7 +98,7 @@ def test_kernels_that_fused_kernels_replace_are_left_out() -> None:
 @pytest.mark.parametrize("workers", [1, 2, 3])
 @pytest.mark.parametrize("exchange", [MEAN, CODED, MIX])
 def test_fused_kernels_are_called_once_for_each_element(exchange: object, workers: int) -> None:
-    elements = {(p.number, e) for p in MEMBERS for e in range(p.elements)}
+    elements = {(p.index, e) for p in MEMBERS for e in range(p.elements)}
     for schedule in world(by_hand.transfer(exchange, "message", "message"), workers):  # type: ignore[arg-type]
         for calls in (schedule.encodes, schedule.decodes):
             seen = Counter(e for c in calls for r in c.ranges for e in covered(r))

@@ -73,12 +73,12 @@ SPECS |= {name: (ROOT / "specs" / f"{name}.relax").read_text() for name in LIBRA
 
 
 def first_weight(p: Parameter) -> np.ndarray[Any, Any]:
-    drawn = np.random.default_rng(p.number).normal(size=p.elements)
+    drawn = np.random.default_rng(p.index).normal(size=p.elements)
     return drawn.astype(np.float64 if p.dtype == "f64" else np.float32)
 
 
 def gradient(worker: int, iteration: int, p: Parameter) -> np.ndarray[Any, Any]:
-    drawn = np.random.default_rng(1000 * worker + 10 * iteration + p.number).normal(size=p.elements)
+    drawn = np.random.default_rng(1000 * worker + 10 * iteration + p.index).normal(size=p.elements)
     return drawn.astype(np.float64 if p.dtype == "f64" else np.float32)
 
 
@@ -148,5 +148,5 @@ def test_the_interpreter_repeats_a_record(pool: Pool, name: str, workers: int, t
     for worker in range(workers):
         for iteration in range(len(found[worker])):
             for p in PARAMETERS:
-                one, other = found[worker][iteration][p.number], wanted[worker][iteration][p.number]
+                one, other = found[worker][iteration][p.index], wanted[worker][iteration][p.index]
                 assert np.array_equal(one, other), f"worker {worker}, {p.name} after iteration {iteration}"

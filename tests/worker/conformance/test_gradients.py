@@ -85,7 +85,7 @@ def gradient(worker: int, iteration: int, parameter: Parameter) -> np.ndarray[An
         return None
     if iteration == ABSENT_EVERYWHERE_AT and parameter.name in ("seven", "large", "in_brain"):
         return None
-    draw = np.random.default_rng([worker, iteration, parameter.number])
+    draw = np.random.default_rng([worker, iteration, parameter.index])
     values = draw.standard_normal(parameter.elements) * 10.0 ** draw.integers(-3, 3)
     if iteration % 2:
         values[64:1100] = 0  # as in the unused rows of an embedding
@@ -156,9 +156,9 @@ def test_gradients_are_those_of_the_interpreter(pool: Pool, name: str, workers: 
         assert sent == predicted, "bytes on the wire are not the plan's"
         for iteration in range(ITERATIONS):
             for p in PARAMETERS:
-                exact = codecs[interpreter.bodies[p.number]] is not None
+                exact = codecs[interpreter.bodies[p.index]] is not None
                 same_gradient(
-                    results[iteration][p.name], expected[iteration][rank][p.number], exact, f"{p.name} at {iteration}"
+                    results[iteration][p.name], expected[iteration][rank][p.index], exact, f"{p.name} at {iteration}"
                 )
         same_residuals(state, interpreter, rank, workers)
 

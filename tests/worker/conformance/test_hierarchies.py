@@ -29,7 +29,7 @@ def test_mixes(pool: Pool, name: str, workers: int, inner: int) -> None:
         for iteration in range(programs.ITERATIONS):
             for p in programs.PARAMETERS:
                 where = f"rank {rank}, {p.name} after iteration {iteration}"
-                programs.same(seen[iteration][p.name], wanted[iteration][rank][p.number], True, p, where)
+                programs.same(seen[iteration][p.name], wanted[iteration][rank][p.index], True, p, where)
         programs.same_states(state, interpreter, rank, True)
 
 

@@ -47,7 +47,7 @@ SPECS = {
 
 
 def drawn(parameter: Parameter, *seed: int) -> torch.Tensor:
-    values = torch.tensor(np.random.default_rng([parameter.number, *seed]).normal(size=parameter.shape))
+    values = torch.tensor(np.random.default_rng([parameter.index, *seed]).normal(size=parameter.shape))
     values = values.to({"f64": torch.float64, "bf16": torch.bfloat16, "f32": torch.float32}[parameter.dtype])
     if parameter.name == "channels_last":
         return values.contiguous(memory_format=torch.channels_last)
@@ -116,7 +116,7 @@ def test_real_workers_have_the_bits_of_the_interpreter(pool: Pool, name: str, wo
         for t, weights in enumerate(found):
             for parameter, weight in zip(PARAMETERS, weights, strict=True):
                 assert np.isfinite(weight).all()
-                np.testing.assert_array_equal(weight, wanted[t][rank][parameter.number], f"{parameter.name}, step {t}")
+                np.testing.assert_array_equal(weight, wanted[t][rank][parameter.index], f"{parameter.name}, step {t}")
 
 
 def with_reduced_precision(rank: int, _workers: int) -> None:

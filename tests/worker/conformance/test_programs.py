@@ -272,7 +272,7 @@ def gradient(worker: int, iteration: int, parameter: Parameter, broken: bool) ->
     NaN and infinite ones."""
     if parameter.name in ABSENT.get((iteration, worker), ()):
         return None
-    draw = np.random.default_rng([worker, iteration, parameter.number])
+    draw = np.random.default_rng([worker, iteration, parameter.index])
     values = draw.standard_normal(parameter.elements)
     if broken and (iteration, worker, parameter.name) in ((3, 0, "matrix"), (3, 0, "in_brain")):
         values[3], values[-1] = np.nan, np.inf
@@ -280,7 +280,7 @@ def gradient(worker: int, iteration: int, parameter: Parameter, broken: bool) ->
 
 
 def first_weight(parameter: Parameter) -> np.ndarray[Any, Any]:
-    return np.random.default_rng([77, parameter.number]).standard_normal(parameter.elements).reshape(parameter.shape)
+    return np.random.default_rng([77, parameter.index]).standard_normal(parameter.elements).reshape(parameter.shape)
 
 
 def kinds() -> dict[str, Any]:
@@ -335,7 +335,7 @@ def train(
         plan = relaxc.compile(spec, model=model)
     relaxed = plan.attach(model, optimizer)
     if broken:  # The kernels must get the NaN. `SharedSkips` would replace it by zeros, which test_skipped_steps tests.
-        relaxed._worker._skips._by_number.clear()
+        relaxed._worker._skips._by_index.clear()
     seen = []
     for iteration in range(ITERATIONS):
         model(rank, iteration, broken).backward()
@@ -358,7 +358,7 @@ class Sgd:
     def step(self, worker: int, parameter: Parameter, weight: Any, grad: Any) -> Any:
         import torch
 
-        key = (worker, parameter.number)
+        key = (worker, parameter.index)
         kind = kinds()[parameter.dtype]
         if key not in self._held:
             tensor = torch.nn.Parameter(torch.zeros(parameter.shape, dtype=kind))
@@ -437,7 +437,7 @@ def test_weights_are_those_of_the_interpreter(pool: Pool, name: str, workers: in
         for iteration in range(ITERATIONS):
             for p in PARAMETERS:
                 where = f"rank {rank}, {p.name} after iteration {iteration}"
-                same(seen[iteration][p.name], wanted[iteration][rank][p.number], exact, p, where)
+                same(seen[iteration][p.name], wanted[iteration][rank][p.index], exact, p, where)
         same_states(state, interpreter, rank, exact)
 
 
@@ -468,7 +468,7 @@ def test_nan_and_inf_on_one_worker(pool: Pool, name: str) -> None:
         for iteration in range(ITERATIONS):
             for p in PARAMETERS:
                 where = f"rank {rank}, {p.name} after iteration {iteration}"
-                same(seen[iteration][p.name], wanted[iteration][rank][p.number], exact, p, where)
+                same(seen[iteration][p.name], wanted[iteration][rank][p.index], exact, p, where)
         same_states(state, interpreter, rank, exact)
 
 
@@ -484,7 +484,7 @@ def same(found: Any, wanted: Any, exact: bool, parameter: Parameter, where: str)
 
 def same_states(state: dict[str, Any], interpreter: Interpreter, rank: int, exact: bool) -> None:
     for p in PARAMETERS:
-        for name, value in interpreter.states(rank, p.number).items():
+        for name, value in interpreter.states(rank, p.index).items():
             key = f"state/{name}/{p.name}/rank{rank}"
             if isinstance(value, np.ndarray) and value.size:
                 same(state[key].ravel(), np.ravel(value), exact, p, key)
