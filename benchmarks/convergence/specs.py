@@ -4,7 +4,7 @@ from relaxc.predict.cost_model import CANDIDATES
 from relaxc.predict.efficiency import ALONE
 
 DEFAULT = {candidate.spec: candidate.change for candidate in CANDIDATES}
-"""The plans that a run without a spec chooses from, each with its difference from DDP."""
+"""The autotuner's candidates, each with its difference from DDP."""
 RECOMMENDED = {
     "late_updates": "each worker steps with its own gradient, and the updates are averaged in 2 bits, every 2 steps "
     "and 1 step late",

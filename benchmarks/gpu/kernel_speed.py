@@ -35,7 +35,7 @@ Row = tuple[str, Codec, Kernel]
 
 def benchmark_rows() -> list[Row]:
     kernels = [KERNELS[name] for name in ("encode", "encode_with_feedback", "decode")]
-    codecs = ("bf16", "8bit", "fitted(4)", "fitted(3)")  # a run without a spec takes one of the last two
+    codecs = ("bf16", "8bit", "fitted(4)", "fitted(3)")  # the autotuner takes one of the last two
     return [(codec, lowered(codec), kernel) for codec in codecs for kernel in kernels]
 
 

@@ -1,1 +1,1 @@
-"""Picks the bit width of a run without a spec, and collects the run summary. Begin with tuner.py."""
+"""Autotunes the bit width in automatic mode, and collects the run summary. Begin with tuner.py."""

@@ -156,7 +156,7 @@ def _cpu_kernels(folder: Path, request: BuildRequest) -> Path | None:
 
 
 def build_default_plans() -> None:
-    """Build the runtime, and each plan that a run without a spec may choose for a model in f32 on CPUs.
+    """Build the runtime, and each of the autotuner's candidates for a model in f32 on CPUs.
 
     The build runs in this process. Call it before a timed run, which would otherwise stay with DDP during the build.
     """

@@ -1,4 +1,4 @@
-"""Logs the decisions of a run without a spec. Only rank 0 writes the lines."""
+"""Logs the autotuner's decisions. Only rank 0 writes the lines."""
 
 from __future__ import annotations
 

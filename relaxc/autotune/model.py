@@ -1,4 +1,4 @@
-"""Connects the plans of one model in a run without a spec, and assigns the worker of the model's adapter.
+"""Connects the plans of one model in automatic mode, and assigns the worker of the model's adapter.
 
 A plan connects and closes in the thread that trains, after the same exchange on all processes. NCCL needs one order of
 launches on all ranks, and the launches of another thread would interleave with the script's collective calls.
@@ -70,7 +70,7 @@ class AutotunedModel:
         self._check: CheckedWorker | None = None
 
     def suits_named_spec(self) -> bool:
-        """Whether a named spec could attach. Unlike a chosen plan, it may need to find the script's optimizer."""
+        """Whether a named spec could attach. Unlike an autotuned plan, it may need to find the script's optimizer."""
         return True
 
     def suits_local_steps(self) -> bool:

@@ -1,4 +1,4 @@
-"""Keeps the account of models whose plan the run doesn't choose: they have a named spec, or no plan can train them."""
+"""Collects run statistics when autotuning is off: the model has a named spec, or no plan can train it."""
 
 from __future__ import annotations
 

@@ -17,10 +17,10 @@ SLOWER_FACTOR = 3
 
 
 class TrialPreparer:
-    """Runs the builds of this process.
+    """Runs the builds of this process, and knows which plan connects next.
 
     `proposal` is the plan that the run waits for, and `times` has the step times for which the policy has picked it.
-    Both are None while the run wants no plan.
+    Both are None while the policy has proposed no plan.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -51,7 +51,7 @@ class TrialPreparer:
     def start(self, proposal: Estimate, times: TypicalStep, dtypes: set[str]) -> None:
         """Build a plan for parameters of `dtypes`, unless its build has begun. End any other running build."""
         assert proposal.candidate is not None
-        if self.proposal is None:  # During a search, the builds themselves would make the cores look busy.
+        if self.proposal is None:  # Builds that are already running would make the cores look busy.
             self._is_idle = self._cores.are_enough()
         self.proposal, self.times = proposal, times
         spec = proposal.candidate.spec
@@ -64,12 +64,12 @@ class TrialPreparer:
             self._builds[spec] = PlanBuild(spec, self._device, dtypes, self._is_idle)
 
     def stop(self) -> None:
-        """Forget the wanted plan, and end its build. The plans that are ready stay."""
+        """Forget the proposal, and end its build. The plans that are ready stay."""
         self.proposal = self.times = self.connecting = None
         self._builds = {spec: build for spec, build in self._builds.items() if build.is_ready}
 
     def is_stale(self, times: TypicalStep) -> bool:
-        """Whether the policy must pick a plan: no plan is wanted, or the times have changed since the pick.
+        """Whether the policy must pick a plan: there is no proposal, or the times have changed since the pick.
 
         The limit for longer waits is wider than the limit for shorter waits, since the builds themselves slow the
         steps. On a link with a long latency, the first steps wait for the first report, which looks like computing.

@@ -1,4 +1,4 @@
-"""Merges the reports of all processes through the store, so that the choice needs no process group of its own.
+"""Merges the reports of all processes through the store, so that autotuning needs no process group of its own.
 
 Each process appends its report to a key. Rank 0 merges the reports, and the other processes read the merged report.
 A thread makes these calls, so the training loop waits for no round trip.
@@ -39,7 +39,7 @@ Two round trips would suffice if all processes sent at the same time, and polled
 MOST_STEPS = 8
 """A report is read after at most this many steps, since the steps may have become much slower."""
 NEGLIGIBLE_FRACTION = 0.01
-"""If a round takes less than this fraction of a step, a run that searches for a plan waits for the round at once."""
+"""If a round takes less than this fraction of a step, a run that prepares a trial waits for the round at once."""
 
 
 class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -59,7 +59,7 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     unsupported_reason: str = ""
     """Why no plan can train a model."""
     failure: str = ""
-    """Why the plan that the run wants to try can't be built or connected."""
+    """Why the proposed plan can't be built or connected."""
     is_unchecked: bool = False
     """Whether a model had a gradient that isn't finite in each step of the present trial."""
     built: list[str] = []

@@ -1,4 +1,4 @@
-"""Chooses the plan of a run without a spec, for all models of a process together.
+"""Autotunes the plan in automatic mode, for all models of a process together.
 
 All processes count the same exchanges, so this count tells them when to act together. Each process times its
 steps, and sends a report from time to time (reports.py). All processes read the same merged report after the same
@@ -93,7 +93,7 @@ class Autotuner:
         self._last = StepReport()
         """The last merged report that had samples."""
         self._next_report: float = 0
-        """The step after which the next report is sent. It is infinite if the choice has ended."""
+        """The step after which the next report is sent. It is infinite if autotuning has stopped."""
         self._next_read: int | None = None
         """The step after which the merged report is read, or None if no report is under way."""
         self._needs_further_report = False
@@ -110,7 +110,7 @@ class Autotuner:
         return [worker for model in self._models if (worker := model.worker_of(self._policy.candidate))]
 
     def restart(self, model: AutotunedModel) -> None:
-        """Go back to torch's own exchange, and choose anew. All processes call this between the same two exchanges."""
+        """Go back to torch's own exchange, and restart autotuning. All processes call this between the same two exchanges."""
         self._policy.reset()
         self.preparer.stop()
         self._log.torch_name, self._log.reason, self._last = model.name, "", StepReport()
@@ -118,7 +118,7 @@ class Autotuner:
         self._begin_period()
 
     def stop(self, reason: str) -> None:
-        """Go back to torch's own exchange, and stop choosing."""
+        """Go back to torch's own exchange, and stop autotuning."""
         has_plan = self._policy.candidate is not None
         self._log.stopped(reason, has_plan)
         self._policy.reset()
@@ -172,7 +172,7 @@ class Autotuner:
 
     def _count_exchange(self, model: AutotunedModel) -> _ModelCounters:
         self._exchanges += 1
-        # A new model restarts the choice. Each earlier model counts as trained again from its next exchange on.
+        # A new model restarts autotuning. Each earlier model counts as trained again from its next exchange on.
         if model.adapter.ended_exchanges == 1:
             self._trained.clear()
             self.restart(model)
@@ -203,7 +203,7 @@ class Autotuner:
         model.switch(policy.candidate, is_checked=policy.trial is not None)
 
     def _restart_if_without_plan(self, model: AutotunedModel, trained: _ModelCounters) -> None:
-        """Choose anew if a model that was idle at the switch has trained for long without the policy's plan."""
+        """Restart autotuning if a model that was idle at the switch has trained for long without the policy's plan."""
         lacks_plan = model.candidate != self._policy.candidate
         trained.exchanges_without_plan = trained.exchanges_without_plan + 1 if lacks_plan else 0
         if trained.exchanges_without_plan > IDLE_EXCHANGES:
@@ -302,7 +302,7 @@ class Autotuner:
             self._prepare_coarser(report, times)
 
     def _leave_unchecked_plan(self) -> None:
-        """Go back to torch's own exchange, and choose again later: a GradScaler may overflow only at the start."""
+        """Go back to torch's own exchange, and resume autotuning later: a GradScaler may overflow only at the start."""
         pause = max(PAUSE_AFTER_UNCHECKED, self._steps)
         self._log.trial_unchecked(self._policy.candidate, pause)
         self._policy.reset()
@@ -314,11 +314,11 @@ class Autotuner:
         self.preparer.stop()
         if (earlier := self._policy.earlier) is None:
             self._begin_trial(None, times)
-        elif not (was_preparing or report.missing_memory):  # During a search, `missing_memory` is about another plan.
+        elif not (was_preparing or report.missing_memory):  # `missing_memory` may be about the plan that was prepared.
             self.preparer.connecting, self._needs_further_report = earlier, True
 
     def _prepare_coarser(self, report: StepReport, times: TypicalStep) -> None:
-        """Build the coarser plan that the policy wants, and then connect it. Otherwise log why no trial follows."""
+        """Build the coarser plan that the policy proposes, and then connect it. Otherwise log why no trial follows."""
         preparer = self.preparer
         is_new = preparer.is_stale(times)
         proposal = self._policy.propose(self._workload(report, times), times) if is_new else preparer.proposal

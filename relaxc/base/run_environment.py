@@ -7,7 +7,7 @@ from pathlib import Path
 
 SPEC = "RELAXC_SPEC"
 """The default spec of `relaxc.DistributedDataParallel`. `relaxc run` sets it to a plan's folder, or
-removes it so that the run chooses its plan."""
+removes it to select automatic mode."""
 
 SOURCE = "RELAXC_RUN_SOURCE"
 """The text of the plan's spec. A worker compiles this text if its machine lacks the plan's folder."""
@@ -40,7 +40,7 @@ def lacks_plan() -> bool:
 def note_attached(plan: Path | None) -> None:
     """If `plan` is the plan of `relaxc run`, delete the marker, and its variable in this process.
 
-    None stands for a plan that the run chooses.
+    None stands for automatic mode.
     """
     if MARKER in os.environ and (str(plan or "") == os.environ.get(SPEC, "") or lacks_plan()):
         Path(os.environ.pop(MARKER)).unlink(missing_ok=True)

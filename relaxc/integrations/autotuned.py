@@ -1,4 +1,4 @@
-"""Connects the adapters of DDP, FSDP2 and ZeRO with the choice of a run without a spec (relaxc/autotune/)."""
+"""Connects the adapters of DDP, FSDP2 and ZeRO with the autotuner (relaxc/autotune/)."""
 
 from __future__ import annotations
 
@@ -66,13 +66,13 @@ def observe_spec(adapter: Adapter, worker: Worker, group: Any, dtype: torch.dtyp
 
 
 def unsupported_ranks_reason(processes: int) -> str:
-    """Return why the run can't choose a plan for a model that `processes` ranks train together, or an empty string."""
-    # Another group could choose another plan, and weights that both groups hold would then drift apart.
+    """Return why autotuning can't serve a model that `processes` ranks train together, or an empty string."""
+    # Another group could pick another plan, and weights that both groups hold would then drift apart.
     if processes == dist.get_world_size():
         return ""
     return (
-        f"only {processes} of the {dist.get_world_size()} ranks train this model together, and a run chooses a plan "
-        "only for all ranks. `--spec four_bits` trains the model with a plan"
+        f"only {processes} of the {dist.get_world_size()} ranks train this model together, and autotuning needs "
+        "all ranks. `--spec four_bits` trains the model with a plan"
     )
 
 
@@ -92,7 +92,7 @@ def has_plain_steps(weights: Sequence[nn.Parameter]) -> bool:
 
 
 class AutotunedDdpModel:
-    """The `WrappedModel` of a wrapper without a spec. If relaxc has no `hook` on the wrapper, `reason` says why."""
+    """The `WrappedModel` of a wrapper in automatic mode. If relaxc has no `hook` on the wrapper, `reason` says why."""
 
     def __init__(self, wrapper: Any, hook: DdpHook | None, arguments: Mapping[str, Any], reason: str) -> None:
         self.hook = hook
@@ -136,7 +136,7 @@ class AutotunedDdpModel:
 
 
 def _options_of_worker(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Leave out the arguments of `Plan.attach` that a chosen plan doesn't need."""
+    """Leave out the arguments of `Plan.attach` that an autotuned plan doesn't need."""
     return {name: value for name, value in arguments.items() if name not in ("optimizer", "scaler", "state", "sample")}
 
 
@@ -171,7 +171,7 @@ class _ZeroModel(WatchedModel):
 
 
 def autotune_zero(exchange: Any, dtype: torch.dtype, arguments: Mapping[str, Any]) -> AutotunedPlan:
-    """Let the run choose the plan of a `ZeroExchange`, which sends in `dtype` without a plan."""
+    """Autotune the plan of a `ZeroExchange`, which sends in `dtype` without a plan."""
     _ZeroModel(
         exchange, exchange.parameters, exchange.group, arguments, gradient_bytes(exchange.parameters.tensors, dtype)
     )
@@ -182,7 +182,7 @@ def autotune_zero(exchange: Any, dtype: torch.dtype, arguments: Mapping[str, Any
 
 
 class AutotunedPlan:
-    """Stands in for `AttachedPlan` in a run without a spec, in which all workers always have the same weights."""
+    """Replaces `AttachedPlan` in automatic mode, in which all workers always have the same weights."""
 
     def __init__(self, adapter: Adapter | None, workers: int) -> None:
         self._adapter = adapter
@@ -193,7 +193,7 @@ class AutotunedPlan:
     def __getattr__(self, name: str) -> Any:
         if name not in ("record", "no_sync"):
             raise AttributeError(name)
-        message = f"relaxed.{name}() needs a named spec, and this run chooses its plan"
+        message = f"relaxed.{name}() needs a named spec, and this run is in automatic mode"
         raise ModelError("RX0457", message, "give the run a spec. For no_sync(), call the method of the wrapper")
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -243,7 +243,7 @@ class AutotunedPlan:
         return metrics if times is None else metrics | {"wait_share": times.waiting / times.step}
 
     def detach(self) -> None:
-        """Go back to torch's own exchange, and choose anew. All workers must call it."""
+        """Go back to torch's own exchange, and restart autotuning. All workers must call it."""
         if (model := self._model) is not None and model.autotuner is not None and model.candidate is not None:
             model.autotuner.restart(model)
             model.switch(None)

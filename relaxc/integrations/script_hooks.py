@@ -18,7 +18,7 @@ Hook = Callable[..., Any]
 
 PACKAGE = "torch.distributed.algorithms.ddp_comm_hooks"
 STATELESS = {f"{PACKAGE}.default_hooks"}
-"""The modules of torch whose hooks only average the gradients. A chosen plan may replace these hooks."""
+"""The modules of torch whose hooks only average the gradients. An autotuned plan may replace these hooks."""
 AVERAGING = STATELESS | {f"{PACKAGE}.{name}" for name in ("powerSGD_hook", "quantization_hooks", "post_localSGD_hook")}
 """The modules of torch whose hooks compute or approximate a mean. A named spec replaces these hooks."""
 STEPPING = {f"{PACKAGE}.optimizer_overlap_hooks", f"{PACKAGE}.ddp_zero_hook"}
@@ -28,7 +28,7 @@ COMM_HOOK_MODULE = "relaxc.integrations.explicit.exchange"
 
 
 def unsupported_hook_reason(hook: Hook) -> str:
-    """Return why a chosen plan can't replace the hook, or an empty string."""
+    """Return why an autotuned plan can't replace the hook, or an empty string."""
     modules = _modules_of(hook)
     if modules <= STATELESS:
         return ""

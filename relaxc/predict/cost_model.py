@@ -1,4 +1,4 @@
-"""The plans that a run without a spec chooses from, and the formula that picks one. It needs no torch and no compiler.
+"""The autotuner's candidates, and the formula that picks one. It needs no torch and no compiler.
 
 The formula divides the bytes of a plan by the rate of the link, and subtracts the time that overlaps with computing.
 It adds the time of the plan's kernels. It only picks the plan to try: in a run, the measured steps of the trial decide.
@@ -57,7 +57,7 @@ CANDIDATES = (
     Candidate("three_bits", "gradients are sent in 3 bits", 3.02, 3.02, 8.02),
     Candidate("two_bits", "gradients are sent in about 2 bits", 2.52, 1.52, 8.02),
 )
-"""The plans that a run may choose, from the finest to the coarsest. They only round gradients."""
+"""The plans that the autotuner may pick, from the finest to the coarsest. They only round gradients."""
 
 LOCAL_STEPS = (
     Candidate(

@@ -1,4 +1,4 @@
-"""A loop that has trained without a spec also trains with each `--spec` that its log has named."""
+"""A loop that has trained in automatic mode also trains with each `--spec` that its log has named."""
 
 from __future__ import annotations
 

@@ -82,7 +82,7 @@ def with_failing_start(rank: int, workers: int, function: str, seconds: float) -
         pytest.param("worker.setup.steps.make_engine", HANG, marks=SLOW),
     ],
 )
-def test_a_failure_to_connect_ends_the_choice_with_one_line(pool: Pool, function: str, seconds: float) -> None:
+def test_a_failure_to_connect_stops_autotuning_with_one_line(pool: Pool, function: str, seconds: float) -> None:
     """In the cases with a short limit, rank 0 gets no message about the failure of rank 1."""
     (line,) = pool.run(with_failing_start, 2, function, seconds)[0]
     assert line.startswith("the run stays with torch's DDP, since a plan can't connect: ")
@@ -151,7 +151,7 @@ def with_damaged_means(rank: int, workers: int, damage: str, is_sharded: bool) -
 @pytest.mark.parametrize(
     ("damage", "is_sharded"), [*((damage, False) for damage in DAMAGES), pytest.param("a sum", True, marks=SLOW)]
 )
-def test_a_wrong_mean_on_one_rank_reaches_no_step_and_ends_the_choice(
+def test_a_wrong_mean_on_one_rank_reaches_no_step_and_stops_autotuning(
     pool: Pool, damage: str, is_sharded: bool
 ) -> None:
     pool.run(with_damaged_means, 4 if is_sharded else 2, damage, is_sharded)

@@ -1,4 +1,4 @@
-"""The log of the choice is short and true, and the account counts the bytes that torch would have sent."""
+"""The autotuner's log is short and true, and the account counts the bytes that torch would have sent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The choice under the loops of real scripts: several models, ranks that differ, pauses, copies and join()."""
+"""Autotuning under the loops of real scripts: several models, ranks that differ, pauses, copies and join()."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def with_two_models(rank: int, workers: int, loop: str, name: str) -> None:
         pytest.param("gan", "three_bits", marks=SLOW),
     ],
 )
-def test_all_models_of_a_process_choose_together(pool: Pool, loop: str, name: str) -> None:
+def test_all_models_of_a_process_switch_together(pool: Pool, loop: str, name: str) -> None:
     pool.run(with_two_models, 2, loop, name)
 
 
@@ -140,7 +140,7 @@ def with_odd_rank(rank: int, workers: int, case: str, odd_rank: int) -> list[str
     ("case", "odd_rank"),
     [("skips", 1), pytest.param("evaluates", 0, marks=SLOW), pytest.param("evaluates with gradients", 0, marks=SLOW)],
 )
-def test_a_step_or_an_evaluation_of_only_some_ranks_does_not_shift_the_choice(
+def test_a_step_or_an_evaluation_of_only_some_ranks_does_not_shift_the_switch(
     pool: Pool, case: str, odd_rank: int
 ) -> None:
     (plans, of_rank_1), (usual, _) = pool.run(with_odd_rank, 2, case, odd_rank), pool.run(with_odd_rank, 2, case, -1)
@@ -167,7 +167,7 @@ def with_pause(rank: int, workers: int, first_pause: int) -> None:
 
 @pytest.mark.parametrize("first_pause", [0, 2, STEPS])
 @SLOW
-def test_an_optimizer_that_pauses_does_not_stop_the_choice(pool: Pool, first_pause: int) -> None:
+def test_an_optimizer_that_pauses_does_not_stop_autotuning(pool: Pool, first_pause: int) -> None:
     pool.run(with_pause, 2, first_pause)
 
 

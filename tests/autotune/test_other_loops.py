@@ -1,4 +1,4 @@
-"""The choice under loops in which a call of the wrapper or of the optimizer is not what it seems to be."""
+"""Autotuning under loops in which a call of the wrapper or of the optimizer is not what it seems to be."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A chosen plan puts nothing on the script's module or optimizer, and torch's own forward pass runs."""
+"""An autotuned plan puts nothing on the script's module or optimizer, and torch's own forward pass runs."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ def test_the_longer_the_waits_the_fewer_steps_prove_them(waiting: float, steps: 
     assert [is_communication_bound(times(waiting, steps=count)) for count in (steps - 1, steps)] == [False, True]
 
 
-def test_the_finest_plan_near_the_best_one_is_wanted_if_it_gains_notably() -> None:
+def test_the_finest_plan_near_the_best_one_is_proposed_if_it_gains_notably() -> None:
     assert [proposed(Policy(), times(waiting)) for waiting in (0.16, 1.0, 100.0)] == [None, FOUR_BITS, TWO_BITS]
 
 

@@ -1,4 +1,4 @@
-"""A chosen plan leaves nothing in a checkpoint, and each start begins with torch's own exchange."""
+"""An autotuned plan leaves nothing in a checkpoint, and each start begins with torch's own exchange."""
 
 from __future__ import annotations
 
@@ -51,5 +51,5 @@ def save_and_resume(rank: int, workers: int) -> None:
         assert in_order(train(model, optimizer, link, 12)) == [TORCH, "four_bits"]
 
 
-def test_a_checkpoint_has_only_the_keys_of_torch_and_a_resumed_run_chooses_anew(pool: Pool) -> None:
+def test_a_checkpoint_has_only_the_keys_of_torch_and_a_resumed_run_autotunes_anew(pool: Pool) -> None:
     pool.run(save_and_resume, 2)

@@ -1,4 +1,4 @@
-"""A run without a spec is torch's own until a plan pays. It tries the plan, and it can go back."""
+"""In automatic mode, a run is torch's own until a plan pays. It tries the plan, and it can go back."""
 
 from __future__ import annotations
 
@@ -177,7 +177,7 @@ def with_unfrozen_layer(rank: int, workers: int) -> None:
     assert_equal_on_all_ranks(module.parameters())
 
 
-def test_a_sharded_run_chooses_anew_when_the_script_unfreezes_a_layer(pool: Pool) -> None:
+def test_a_sharded_run_autotunes_anew_when_the_script_unfreezes_a_layer(pool: Pool) -> None:
     pool.run(with_unfrozen_layer, 2)
 
 
@@ -276,5 +276,5 @@ def with_observed_order(rank: int, workers: int) -> list[str]:
     return sorted(trace.weights, key=trace.ready)
 
 
-def test_a_chosen_plan_sends_the_gradients_in_their_observed_order(pool: Pool) -> None:
+def test_an_autotuned_plan_sends_the_gradients_in_their_observed_order(pool: Pool) -> None:
     assert pool.run(with_observed_order, 2) == [["0.weight", "1.weight"]] * 2

@@ -306,6 +306,6 @@ def test_a_running_plan_stays_if_one_worker_cannot_build_the_next_one(pool: Pool
 def test_the_wrapper_refuses_a_membership_without_a_spec() -> None:
     wrap = partial(relaxc.DistributedDataParallel, nn.Linear(4, 2))
     with patch("sys.unraisablehook") as report:
-        assert "can't choose its plan" in loops.refused("RX0457", lambda: wrap(membership=object()))
+        assert "can't autotune its plan" in loops.refused("RX0457", lambda: wrap(membership=object()))
         gc.collect()
     assert not report.called, "a wrapper that is only half built has raised a second error"

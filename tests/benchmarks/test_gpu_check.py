@@ -119,7 +119,7 @@ def test_the_limits_of_all_parts_add_up_to_at_most_70_minutes() -> None:
 
 
 class Programs:
-    """Replaces the programs of the check on a machine with two slow GPUs. A run without a spec takes `plans`."""
+    """Replaces the programs of the check on a machine with two slow GPUs. The autotuner picks `plans`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, plans: list[str], failing: str | None = None) -> None:
         self.plans, self.failing = plans, failing

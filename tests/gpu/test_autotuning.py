@@ -1,4 +1,4 @@
-"""A run without a spec over NCCL: it is torch's own, times its steps with events, hands over to a plan and goes back."""
+"""Automatic mode over NCCL: a run is torch's own, times its steps with events, hands over to a plan and goes back."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A run without a spec over NCCL never steps with a failed exchange, and a switch never ends it for lack of memory."""
+"""Automatic mode over NCCL never steps with a failed exchange, and a switch never ends a run for lack of memory."""
 
 from __future__ import annotations
 

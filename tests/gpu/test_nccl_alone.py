@@ -82,7 +82,7 @@ def test_a_named_spec_has_the_same_bits_without_gloo(pool: Pool, hosts: str, how
     assert sum("over NCCL, since Gloo can't connect the workers" in line for line in lines) == 1, lines
 
 
-def without_spec(rank: int, _workers: int) -> list[torch.Tensor]:
+def in_automatic_mode(rank: int, _workers: int) -> list[torch.Tensor]:
     device = gpu.use_nccl()
     with broken_gloo("no interface"), simulated_link("ab", 1.0) as link:
         model = relaxc.DistributedDataParallel(loops.mlp().to(device), device_ids=[device.index])
@@ -96,9 +96,9 @@ def without_spec(rank: int, _workers: int) -> list[torch.Tensor]:
     return [weight.detach().cpu() for weight in model.parameters()]
 
 
-def test_a_run_without_a_spec_switches_without_gloo(pool: Pool) -> None:
+def test_the_autotuner_switches_without_gloo(pool: Pool) -> None:
     gpu.needs_devices(2)
-    loops.same(*pool.run(without_spec, 2))
+    loops.same(*pool.run(in_automatic_mode, 2))
 
 
 def refused(rank: int, _workers: int, on_gpu: bool) -> None:

@@ -1,4 +1,4 @@
-"""Loops and checks for the tests of a run that chooses its plan on a `simulated_link`."""
+"""Loops and checks for the tests of autotuning on a `simulated_link`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lets a run without a spec choose its plan from invented times, since no test may depend on a clock.
+"""Lets the autotuner pick its plan from invented times, since no test may depend on a clock.
 
 The policy, the formula, the reports and the switches are the real ones. The builds run in the test's own processes, so
 the steps of all switches are the same in each run.
@@ -46,7 +46,7 @@ class Link:
     computing: dict[str, float] = field(default_factory=dict)
     """The seconds of computing of the plans that don't compute for COMPUTING."""
     plans: Sequence[str] = ("four_bits",)
-    """The plans that the run may choose. They are read only at the start, as `latency` is."""
+    """The autotuner's candidates. They are read only at the start, as `latency` is."""
     latency: float = 50e-6
     connect_seconds: float = HANG
     """The limit for each wait of a plan that connects."""
@@ -57,7 +57,7 @@ class Link:
 
     @property
     def plan(self) -> str:
-        """The name of the plan that the run has chosen for its next step."""
+        """The name of the plan that the autotuner has picked for the next step."""
         return name_of(_autotuner()._policy.candidate if tuner._autotuners else None)
 
     def summary(self) -> RunRecord:

@@ -114,7 +114,7 @@ def test_a_model_with_several_buckets(pool: Pool, spec: str, hosts: str) -> None
 
 
 def on_bare_tensors(rank: int, _workers: int, hosts: str) -> tuple[list[float], dict[str, float]]:
-    """Connect in another thread, as a chosen plan does. Return the extremes of the means, and the bytes of a pass."""
+    """Connect in another thread, as an autotuned plan does. Return the extremes of the means, and the bytes of a pass."""
     weight = torch.zeros(64, 64, 8, 8).to(memory_format=torch.channels_last)
     tensors = {"weight": nn.Parameter(weight), "half": nn.Parameter(torch.zeros(64, 64, dtype=torch.bfloat16))}
     plan, parameters = loops.plan("four_bits"), describe_parameters(tensors, dict.fromkeys(tensors, ()))
@@ -143,7 +143,7 @@ def test_each_process_has_its_slice_of_the_messages_and_the_residuals(pool: Pool
 
 
 def memory_of_the_autotuner(rank: int, _workers: int, hosts: str, options: dict[str, str]) -> float:
-    """Return the bytes that the choice wants for a plan, divided by the count for the connected process."""
+    """Return the bytes that the autotuner expects for a plan, divided by the count for the connected process."""
     weights = {f"weight{number}": nn.Parameter(torch.zeros(2048, 1024)) for number in range(4)}
     plan, parameters = loops.plan("four_bits"), describe_parameters(weights, dict.fromkeys(weights, ()))
     with on_host(hosts, rank):
@@ -155,7 +155,7 @@ def memory_of_the_autotuner(rank: int, _workers: int, hosts: str, options: dict[
 
 
 @pytest.mark.parametrize(("hosts", "options"), [("aaab", {}), ("aabb", {}), ("aabb", {"worker_per": "process"})])
-def test_the_choice_counts_the_memory_of_each_process(pool: Pool, hosts: str, options: dict[str, str]) -> None:
+def test_the_autotuner_counts_the_memory_of_each_process(pool: Pool, hosts: str, options: dict[str, str]) -> None:
     assert pool.run(memory_of_the_autotuner, 4, hosts, options) == pytest.approx([MARGIN] * 4, rel=0.01)
 
 

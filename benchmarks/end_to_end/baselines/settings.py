@@ -30,7 +30,7 @@ class Network:
         scale: The factor by which the model and the bandwidth are scaled down.
             See benchmarks/step_time/steps/timing.py.
         ranks: The ranks of PowerSGD that are timed.
-        default: The plan that a run without a spec takes.
+        default: The plan that the autotuner picks.
         named: The spec with local steps that `relaxc tune` ranks first.
     """
 

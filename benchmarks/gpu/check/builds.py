@@ -1,4 +1,4 @@
-"""Builds the runtime and the plans of a run without a spec, all at the same time.
+"""Builds the runtime and the autotuner's candidates, all at the same time.
 
 A run would build them in the background. On a few slow cores, a short run would end before its plan is ready.
 """

@@ -19,7 +19,7 @@ KERNELS = {
 QUANTIZERS = ("bf16", "8bit", "absmax", "minmax(4)")
 """The codecs that should encode and decode nearly as fast as memcpy."""
 DEFAULT = ("fitted(4)", "fitted(3)", "fitted(2.5)")
-"""The codecs of the plans from which `relaxc run` chooses."""
+"""The codecs of the autotuner's candidates."""
 RECOMMENDED = ("bf16", "4bit", "2bit", "1bit")
 """The codecs that the guides recommend for a named spec."""
 

@@ -20,11 +20,11 @@ MEBIBYTE = 1 << 20
 DDP_BUCKET_BYTES = 25 * MEBIBYTE
 SMALLEST_BYTES = 4 * MEBIBYTE
 BUCKETS = 16
-"""A run without a spec divides a small model into this many buckets. Each bucket has at least SMALLEST_BYTES."""
+"""In automatic mode, a small model gets this many buckets. Each bucket has at least SMALLEST_BYTES."""
 
 
 def smaller_buckets(module: nn.Module, plan: Plan | None, ddp_args: Mapping[str, Any]) -> int | None:
-    """Return the bytes of a bucket, or None for DDP's own size. `plan` is None in a run without a spec."""
+    """Return the bytes of a bucket, or None for DDP's own size. `plan` is None in automatic mode."""
     if ddp_args.get("bucket_cap_mb") or ddp_args.get("bucket_cap_mb_list"):
         return None
     if plan is not None:

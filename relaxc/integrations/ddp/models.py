@@ -1,4 +1,4 @@
-"""Constructs torch's DistributedDataParallel, and gives it a hook that runs a named spec or a chosen plan."""
+"""Constructs torch's DistributedDataParallel, and gives it a hook that runs a named spec or an autotuned plan."""
 
 from __future__ import annotations
 
@@ -65,7 +65,9 @@ def wrap(
     error = unsupported_arguments_error(ddp_args) or unsupported_module_error(module)
     if plan is None and membership is not None:
         remedy = 'give one, such as spec="four_bits"; `relaxc tune` names the best spec for a network'
-        raise ModelError("RX0457", "a run with a membership can't choose its plan, and the wrapper has no spec", remedy)
+        raise ModelError(
+            "RX0457", "a run with a membership can't autotune its plan, and the wrapper has no spec", remedy
+        )
     if error is not None:
         if plan is not None:
             raise error

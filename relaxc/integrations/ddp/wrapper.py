@@ -38,8 +38,8 @@ class DistributedDataParallel(TorchDDP):
     The plan runs in DDP's communication hook. So `forward`, `no_sync()`, unused parameters and `state_dict()` are
     torch's own. A copy of the wrapper has no plan.
 
-    Without a spec, the hook all-reduces as DDP does, and times the steps. If they wait for the network, it tries a plan
-    that rounds the gradients, and keeps the plan only if the steps become faster.
+    Without a spec, the wrapper is in automatic mode: the hook all-reduces as DDP does, and times the steps. If they
+    wait for the network, the autotuner tries a plan that rounds the gradients, and keeps it only if it is faster.
 
     A named spec is attached in the first forward pass that records gradients after an optimizer was created. All
     workers must run this pass. The wrapper finds the optimizers and the GradScaler itself. If the script replaces them,
@@ -53,7 +53,7 @@ class DistributedDataParallel(TorchDDP):
         *args: The positional arguments of DDP.
         spec: A plan, the path of a plan's folder, or an argument for `relaxc.compile`, such as the name of a spec.
             A folder is loaded, or with `settings` compiled again. Default: the spec of `relaxc run`.
-            Without any spec, the run chooses among plans that only round the gradients.
+            Without any spec, the autotuner picks among plans that only round the gradients.
         settings: Values for the params of the spec.
         advise: Warn once if the spec gives each worker its own weights.
         **kwargs: The keyword arguments of DDP and of `Plan.attach`. DDP broadcasts buffers only if the spec keeps the
@@ -94,7 +94,7 @@ class DistributedDataParallel(TorchDDP):
         """The compiled spec.
 
         Returns:
-            The plan of the named spec, or the chosen plan. While torch's all-reduce runs, it is `allreduce`.
+            The plan of the named spec, or the autotuned plan. While torch's all-reduce runs, it is `allreduce`.
 
         Example:
             >>> relaxc.DistributedDataParallel(model).plan.manifest.spec
@@ -107,7 +107,7 @@ class DistributedDataParallel(TorchDDP):
         """The attached plan, for `consensus()`, `state_dict()` and the like.
 
         Before the first training pass this attaches a named spec, which all workers must do together. Without a spec,
-        the result follows the run's choice, and its methods also work while torch's all-reduce runs.
+        the result follows the autotuner's plan, and its methods also work while torch's all-reduce runs.
 
         Returns:
             The attached plan. It stays the same object when the plan restarts.
@@ -135,7 +135,7 @@ class DistributedDataParallel(TorchDDP):
     def attach(self, optimizer: Any = None, **arguments: Any) -> AttachedPlan:
         """Attach the plan now, and not in the next training pass. All workers must call it.
 
-        Without a spec, the arguments are kept for a plan that the run may choose.
+        Without a spec, the arguments are kept for a plan that the autotuner may pick.
 
         Args:
             optimizer: The optimizer or optimizers, if the wrapper should not look for them.
@@ -158,7 +158,7 @@ class DistributedDataParallel(TorchDDP):
         """Detach the plan, so that `module` is a plain model. All workers must call it.
 
         The next training pass through the wrapper attaches a named spec anew. Without a spec, the run goes back to
-        torch's all-reduce, and may choose a plan again.
+        torch's all-reduce, and autotuning starts again.
 
         Example:
             >>> model = relaxc.DistributedDataParallel(model, spec="four_bits")
@@ -208,7 +208,7 @@ def warn_of_unused_shards(subject: str) -> None:
 
 
 def plan_of(spec: str | Path | Plan | None, settings: Mapping[str, Any] | None) -> Plan | None:
-    """Return the plan of `spec`, or else of `relaxc run --spec`. None means that the run chooses its plan."""
+    """Return the plan of `spec`, or else of `relaxc run --spec`. None means automatic mode."""
     if spec is None and SPEC in os.environ:
         spec = os.environ[SOURCE if lacks_plan() else SPEC]
     if spec is None:

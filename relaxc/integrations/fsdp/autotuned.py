@@ -1,4 +1,4 @@
-"""Lets a run without a spec choose the plan of a model of FSDP2."""
+"""Autotunes the plan of a model of FSDP2."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def autotune_fsdp(module: Any, group: dist.ProcessGroup, arguments: Mapping[str,
 
 
 def read_sharded(module: Any, group: dist.ProcessGroup | None) -> tuple[ModelParameters, str]:
-    """Return the parameters, and why the run can't choose a plan for them. Raises ModelError if no plan serves them.
+    """Return the parameters, and why autotuning can't serve them. Raises ModelError if no plan serves them.
 
     `group` connects the replicas. It is None for a prediction, which doesn't have the replicas yet.
     """
@@ -55,7 +55,7 @@ def read_sharded(module: Any, group: dist.ProcessGroup | None) -> tuple[ModelPar
 
 
 class FsdpModel(WatchedModel, ShardedPasses):
-    """A model of FSDP2 whose plan the run chooses.
+    """A model of FSDP2 in automatic mode.
 
     While the model has a plan, FSDP's all-reduce between the replicas is off. It stays on in a backward pass that goes
     through only a part of the model.

@@ -1,7 +1,7 @@
 """Lets `relaxc run` reach `fully_shard` and `replicate`, which change a model in place and have no wrapper.
 
 The script keeps its mesh, its DTensors and its settings. A plan takes the place of FSDP's all-reduce between the
-replicas. The call of the outermost module attaches a named spec, or lets the run choose a plan.
+replicas. The call of the outermost module attaches a named spec, or starts autotuning.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 _outermost: weakref.WeakKeyDictionary[nn.Module, Callable[[nn.Module], None]] = weakref.WeakKeyDictionary()
 """The outermost modules that have not trained yet, each with the function that prepares its training."""
 _autotuned: weakref.WeakKeyDictionary[nn.Module, FsdpModel] = weakref.WeakKeyDictionary()
-"""The modules of `fully_shard` whose plan the run chooses, each with the `FsdpModel` of its outermost module."""
+"""The modules of `fully_shard` in automatic mode, each with the `FsdpModel` of its outermost module."""
 _in_forward: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 """The wrappers of `replicate` whose forward pass is running."""
 
@@ -183,7 +183,7 @@ def _prepare_sharded(module: Any) -> None:
 def patch_replicate(source: Any) -> None:
     """Change `source`, the module of torch that defines `replicate`, so that a named spec sees the whole model.
 
-    torch wraps only a list of the parameters in DistributedDataParallel. That suffices for a run without a spec.
+    torch wraps only a list of the parameters in DistributedDataParallel. That suffices in automatic mode.
     """
     if SPEC not in os.environ:
         return

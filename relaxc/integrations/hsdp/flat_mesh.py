@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from relaxc.plan.parameters import Parameter
 
 LIKELY_SPEC = "four_bits"
-"""The spec that a run without `--spec` chooses on a slow link."""
+"""The spec that the autotuner picks on a slow link."""
 
 HAS_DIMENSIONS = "--shards can't split a mesh with dp_mesh_dims, on which the parameters lie"
 HAS_SOME_RANKS = "--shards can't split this mesh, which has only some of the ranks"
@@ -221,7 +221,7 @@ def _gain_and_memory(costs: ReplicaCosts, hosts: int, shards: int) -> str:
 
     manifest = _likely_manifest()
     relaxed = shards * own_mean_bytes(schedule_plan(manifest, costs.parts, hosts, 0)).size
-    likely = "" if plan_of(None, None) else f". This assumes {LIKELY_SPEC}, which the run may choose on a slow link"
+    likely = "" if plan_of(None, None) else f". This assumes {LIKELY_SPEC}, which autotuning may pick on a slow link"
     return (
         f"With `--shards host`, each of the {hosts} hosts holds a replica, and sends {format_bytes(relaxed)} per "
         f"step instead of at least {format_bytes(costs.sent)}{likely}. A rank then needs "

@@ -23,7 +23,7 @@ SCRIPT = Path(__file__).with_name("train.py")
 STEP = re.compile(r"step +(\d+) +(\S+) s(?: +held-out loss (\S+))?")
 HOSTS = 2
 SPEC_WITHOUT_LINKS = "four_bits"
-"""The spec to use if hosts can't be emulated. Without a slow link, a run without a spec may stay with DDP."""
+"""The spec to use if hosts can't be emulated. Without a slow link, the autotuner may stay with DDP."""
 PROGRAMS = {
     "python": [sys.executable],
     "relaxc": [sys.executable, "-m", "relaxc"],
@@ -38,7 +38,7 @@ STEPS_TO_AVERAGE = 40
 
 
 class Evaluation(NamedTuple):
-    """A line that train.py prints. `seconds` counts from the model's creation, so it includes choosing the plan."""
+    """A line that train.py prints. `seconds` counts from the model's creation, so it includes autotuning."""
 
     step: int
     seconds: float

@@ -145,7 +145,7 @@ def prepare(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> 
     rank, workers = (hosts.index, hosts.count) if unsupported is None else (hosts.rank, len(hosts.by_rank))
     manifest, parameters = checked.compiled, checked.parameters
     schedule, optimizer_groups = schedule_model(manifest, parameters, checked.training.optimizers, workers, rank)
-    is_named = bool(checked.training.optimizers)  # The user can't change a plan that the run has chosen.
+    is_named = bool(checked.training.optimizers)  # The user can't change an autotuned plan.
     warnings = (
         *(selector_warnings(manifest, parameters.parameters) if is_named else ()),
         *mixing_warnings(manifest, workers),

@@ -362,7 +362,7 @@ def test_each_gradient_is_applied_as_with_ddp_if_only_one_head_has_a_delay(pool:
     pool.run(applied_once, 2, spec, seeds)
 
 
-# --- without a spec
+# --- automatic mode
 
 DDP_OPTIONS: dict[str, dict[str, bool]] = {
     "plain": {},
@@ -374,7 +374,7 @@ DDP_OPTIONS: dict[str, dict[str, bool]] = {
 
 
 class AutotunedScript(Script):
-    """Runs a loop with one of DDP_OPTIONS. Without a `link` it has torch's wrapper, and otherwise the run chooses."""
+    """Runs a loop with one of DDP_OPTIONS. Without a `link` it has torch's wrapper, and otherwise it autotunes."""
 
     def __init__(self, rank: int, loop: Loop, kind: str, link: Link | None) -> None:
         self.kind, self.link, self.plans = kind, link, [TORCH]
@@ -436,7 +436,7 @@ def across_switches(rank: int, workers: int, kind: str, seeds: range) -> None:
 
 
 @pytest.mark.parametrize(("number", "kind"), list(enumerate(DDP_OPTIONS)))
-def test_without_a_spec_each_gradient_is_applied_as_with_ddp_across_a_switch_and_back(
+def test_in_automatic_mode_each_gradient_is_applied_as_with_ddp_across_a_switch_and_back(
     pool: Pool, number: int, kind: str
 ) -> None:
     count = short_or_full(2, 10)

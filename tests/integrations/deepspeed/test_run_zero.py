@@ -105,7 +105,7 @@ def test_allreduce_gives_the_losses_and_norms_of_deepspeed(case: str) -> None:
 
 
 @pytest.mark.slow
-def test_without_a_spec_the_first_steps_are_exact() -> None:
+def test_in_automatic_mode_the_first_steps_are_exact() -> None:
     cases = ("train_1", "train_2_fp16_overflow", "train_3_offload", "read_2")
     for case, found in run("--shards host", *cases).items():
         assert_same_training(found, without_relaxc(case), 2e-3 if "fp16" in case else 1e-5)
@@ -212,7 +212,7 @@ def test_selectors_see_the_name_and_the_shape_of_a_parameter(tmp_path: Path) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", AUTOTUNED[:2])
-def test_without_a_spec_the_run_tries_a_plan_and_goes_back_when_the_link_recovers(case: str) -> None:
+def test_in_automatic_mode_the_run_tries_a_plan_and_goes_back_when_the_link_recovers(case: str) -> None:
     found = run("--shards host", *AUTOTUNED, script="autotuned")[case]
     assert (found["on_slow_link"], found["plan"]) == ("three_bits", "allreduce"), found["log"]
     assert found["plans"][0] == found["plans"][-1] == "torch's all-reduce" and "three_bits" in found["plans"]
@@ -230,7 +230,7 @@ def test_tensor_and_sequence_parallelism_are_refused(kind: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_replicas_stay_equal_if_a_chosen_plan_returns_wrong_means() -> None:
+def test_the_replicas_stay_equal_if_an_autotuned_plan_returns_wrong_means() -> None:
     found = run("--shards host", *AUTOTUNED, script="autotuned")[AUTOTUNED[2]]
     assert found["on_slow_link"] == "allreduce" and found["last"]["are_equal"], found["log"]
     assert "far from the exact mean" in found["log"]

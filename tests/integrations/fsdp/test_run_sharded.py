@@ -99,7 +99,7 @@ def test_without_the_option_the_log_has_its_gain_and_its_memory() -> None:
     assert re.search(r"needs 2\.[12]\d* MB instead of 1\.[01]\d* MB", log), log
 
 
-def test_without_a_spec_the_advice_has_the_likely_plan_and_the_memory_of_all_models() -> None:
+def test_in_automatic_mode_the_advice_has_the_likely_plan_and_the_memory_of_all_models() -> None:
     """A second model without an optimizer adds 4 bytes to Adam's 16. A later model gets no second line."""
     found = run("", "plain", "flat_with_teacher", "flat")["flat_with_teacher"]
     assert re.search(r"needs 2\.[67]\d* MB instead of 1\.3\d* MB", found["log"]), found["log"]
@@ -155,7 +155,7 @@ def test_evaluations_change_nothing_and_a_checkpoint_resumes(spec: str) -> None:
 @pytest.mark.parametrize(
     ("options", "case"), [("", "until_switch"), ("--shards host", "flat_until_switch"), ("", "replicate_until_switch")]
 )
-def test_without_a_spec_all_shards_switch_to_one_plan_on_a_slow_link(options: str, case: str) -> None:
+def test_in_automatic_mode_all_shards_switch_to_one_plan_on_a_slow_link(options: str, case: str) -> None:
     found = run(options, "plain", case, network="10Mbps")[case]
     assert "the run switches to" in found["log"] and "no effect" not in found["log"], found["log"]
     assert all(plans == found["plans"][0] for plans in found["plans"]) and len(set(found["bits"])) == 1

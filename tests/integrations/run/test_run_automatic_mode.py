@@ -1,4 +1,4 @@
-"""`relaxc run` chooses a plan for the link that it finds. The links are so slow that the outcome is certain."""
+"""`relaxc run` autotunes a plan for the link that it finds. The links are so slow that the outcome is certain."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ VALUE = re.compile(
 
 
 def documented_lines(page: str) -> list[str]:
-    """Return a pattern for each line of the log that a page shows about the choice. Figures and specs may differ."""
+    """Return a pattern for each line of the log that a page shows about autotuning. Figures and specs may differ."""
     text = (ROOT / page).read_text().replace("\n  ", " ")
     lines = re.findall(rf"^relaxc: ((?:step \d+:|{KEEPS}|`--spec) .*)", text, re.MULTILINE)
     return [".+".join(map(re.escape, VALUE.split(line))) for line in lines]

@@ -1,4 +1,4 @@
-"""Trains with Trainer without a spec, stops after a switch, and then resumes.
+"""Trains with Trainer in automatic mode, stops after a switch, and then resumes.
 
 resuming_trainer.py FOLDER
 """

@@ -272,7 +272,7 @@ def has_autotuned_plan(model):
 
 
 def until_switch(model):
-    """Train until a run without a spec has taken a plan, and then for 8 more steps. Evaluate all the time."""
+    """Train until the autotuner has picked a plan, and then for 8 more steps. Evaluate all the time."""
     optimizer, losses, plans = torch.optim.AdamW(model.parameters(), lr=1e-4), [], []
     while len(plans) < 8 or plans[-8] == plans[0]:
         train(model, steps=[len(plans)], optimizer=optimizer)
