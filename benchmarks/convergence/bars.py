@@ -21,7 +21,7 @@ Summary = Callable[[Iterable[float]], float]
 
 @dataclass(frozen=True)
 class Bounds:
-    """The bars of a plan that only rounds gradients."""
+    """The bars of a plan that only quantizes gradients."""
 
     percent_of_bytes: float | None
     median: float

@@ -52,7 +52,7 @@ class CheckedWorker:
             self._means[index] = gradient
             if index in self._rows:
                 self._samples[index] = _sample(gradient).clone()
-            self._peaks.append(LARGEST_GROWTH * _peak(gradient))  # This is inf if rounding could overflow.
+            self._peaks.append(LARGEST_GROWTH * _peak(gradient))  # This is inf if quantizing could overflow.
         self._worker.ready(parameter, gradient)
 
     def finish(self) -> Gradients:
@@ -78,7 +78,7 @@ class CheckedWorker:
         exact, noise = sums[:-1], sums[-1]
         own_peak = _largest(self._peaks).nan_to_num(torch.inf, torch.inf)
         peak = _reduce(own_peak, dist.ReduceOp.MAX, self._group, self._device)
-        # If the workers' gradients cancel each other, the mean is small, but their rounding errors remain.
+        # If the workers' gradients cancel each other, the mean is small, but their quantization errors remain.
         self._allowed_error = max(self._allowed_error, float((self._limits * exact.view_as(own)).norm()), float(noise))
         # A step with an infinite or NaN gradient raises the limits too, since its finite blocks keep their residuals.
         # Their peak is unknown, so for the rest of the trial only the sample can show a wrong mean.

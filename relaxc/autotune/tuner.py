@@ -110,7 +110,7 @@ class Autotuner:
         return [worker for model in self._models if (worker := model.worker_of(self._policy.candidate))]
 
     def restart(self, model: AutotunedModel) -> None:
-        """Go back to torch's own exchange, and restart autotuning. All processes call this between the same two exchanges."""
+        """Restart autotuning from torch's own exchange. All processes call this between the same two exchanges."""
         self._policy.reset()
         self.preparer.stop()
         self._log.torch_name, self._log.reason, self._last = model.name, "", StepReport()

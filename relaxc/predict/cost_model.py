@@ -57,7 +57,7 @@ CANDIDATES = (
     Candidate("three_bits", "gradients are sent in 3 bits", 3.02, 3.02, 8.02),
     Candidate("two_bits", "gradients are sent in about 2 bits", 2.52, 1.52, 8.02),
 )
-"""The plans that the autotuner may pick, from the finest to the coarsest. They only round gradients."""
+"""The plans that the autotuner may pick, from the finest to the coarsest. They only quantize gradients."""
 
 LOCAL_STEPS = (
     Candidate(

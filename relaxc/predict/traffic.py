@@ -1,6 +1,6 @@
 """Describes the exchanges of a program without a model, for `relaxc explain`, editors and the table of the library.
 
-It finds how often the exchanges run and round values, and which numbers of workers they allow. The bytes of a statement
+It finds how often exchanges run and encode values, and which numbers of workers they allow. The bytes of a statement
 are counted for one matrix, and the memory is given in bytes per parameter.
 """
 

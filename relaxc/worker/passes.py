@@ -23,8 +23,8 @@ from relaxc.worker.connection import ConnectedPlan
 
 UNCAPPED_FEEDBACK = (
     "two backward passes have exchanged their gradients without a step between them. If the loop drops the gradients "
-    "of a pass, the spec's error feedback still applies their rounding error. Run such a pass within no_sync(), or "
-    "take a spec with `feedback = capped`, such as four_bits"
+    "of a pass, the spec's error feedback still applies their quantization error. Run such a pass within no_sync(), "
+    "or take a spec with `feedback = capped`, such as four_bits"
 )
 
 

@@ -2,7 +2,7 @@
 
     worker.ready(parameter, gradient)    sends each bucket that is now complete
     worker.finish()                      the gradients now hold their means
-    worker.before_step(index)            only for a plan that does more than round gradients
+    worker.before_step(index)            only for a plan that does more than quantize gradients
     worker.after_step(index)             `index` is the index of the optimizer
 
 A `Worker` lasts from attach to detach. Each change of its state ends with `restart`:

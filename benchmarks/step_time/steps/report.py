@@ -53,7 +53,7 @@ def link_limit() -> str:
 
 
 def _bounds_of_link_limit() -> Iterator[tuple[str, tuple[float, float]]]:
-    """Yield each target for the plans that round gradients: its name, and then its bound and its measured value."""
+    """Yield each target for the plans that quantize gradients: its name, and then its bound and its measured value."""
     for row in LINK_LIMIT.rows():
         for spec in DEFAULT:
             ratio = median(row[spec]) / row["bounds"][spec]["bytes"]

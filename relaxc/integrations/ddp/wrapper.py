@@ -39,7 +39,7 @@ class DistributedDataParallel(TorchDDP):
     torch's own. A copy of the wrapper has no plan.
 
     Without a spec, the wrapper is in automatic mode: the hook all-reduces as DDP does, and times the steps. If they
-    wait for the network, the autotuner tries a plan that rounds the gradients, and keeps it only if it is faster.
+    wait for the network, the autotuner tries a plan that quantizes the gradients, and keeps it only if it is faster.
 
     A named spec is attached in the first forward pass that records gradients after an optimizer was created. All
     workers must run this pass. The wrapper finds the optimizers and the GradScaler itself. If the script replaces them,
@@ -53,7 +53,7 @@ class DistributedDataParallel(TorchDDP):
         *args: The positional arguments of DDP.
         spec: A plan, the path of a plan's folder, or an argument for `relaxc.compile`, such as the name of a spec.
             A folder is loaded, or with `settings` compiled again. Default: the spec of `relaxc run`.
-            Without any spec, the autotuner picks among plans that only round the gradients.
+            Without any spec, the autotuner picks among plans that only quantize the gradients.
         settings: Values for the params of the spec.
         advise: Warn once if the spec gives each worker its own weights.
         **kwargs: The keyword arguments of DDP and of `Plan.attach`. DDP broadcasts buffers only if the spec keeps the

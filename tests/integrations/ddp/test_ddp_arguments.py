@@ -1,7 +1,7 @@
 """Each pair of DDP's arguments gives the gradients, weights and buffers that torch's own DDP gives.
 
 The model has two dtypes and small buckets, so that DDP has several buckets from the first pass on. The learning rate
-is 0, so the rounding of a plan doesn't add up over the steps. To test another way of attaching, add it to WAYS.
+is 0, so the quantization error of a plan doesn't add up over the steps. To test another way of attaching, add it to WAYS.
 """
 
 from __future__ import annotations

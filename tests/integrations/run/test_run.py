@@ -135,7 +135,7 @@ def test_each_family_trains_on_two_hosts_with_a_trace(family: str, monkeypatch: 
         assert "can't act as one worker" in output and all(found["workers"] == 4 for found in ranks), output
         return
     assert "on 2 hosts, which act as one worker each" in output, output
-    tolerance = 0.02 if family in ("compressed", "gossip") else 1e-4  # a last bit can change a rounded value
+    tolerance = 0.02 if family in ("compressed", "gossip") else 1e-4  # a last bit can change a quantized value
     for leader, follower in (ranks[:2], ranks[2:]):
         assert torch.equal(leader["change"], follower["change"])
         assert (leader["change"] - leader["alone"]).norm() < tolerance * leader["alone"].norm()

@@ -204,7 +204,7 @@ def test_byte_grad_to_the_bit(pool: Pool, workers: int) -> None:
 
 @pytest.mark.parametrize("workers", [2, 4])
 def test_bytegrad_is_byte_grad_on_a_finer_grid(pool: Pool, workers: int) -> None:
-    """Each value is rounded twice, by half a level, without error feedback. Blocks are parts of Bagua's chunks, so no
+    """Each value is quantized twice, by half a level, without error feedback. Blocks are parts of Bagua's chunks, so no
     level is wider."""
     import torch
 
