@@ -38,7 +38,7 @@ class DecisionLog:
         self._logged_topics |= {once} - {""}
 
     def _decide(self, line: str, level: int = logging.INFO, stays: bool = False, once: str = "") -> None:
-        """Log a decision. With `stays`, no switch follows, so the account gets the line for the current plan."""
+        """Log a decision. With `stays`, no switch follows, so the summary gets the line for the current plan."""
         self.reason = line
         if stays:
             self._summary.explain(line)
@@ -74,7 +74,7 @@ class DecisionLog:
     # --- trials
 
     def build_running(self, spec: str | None, running: Candidate | None) -> None:
-        """Log the build of `spec` once, and record it in the account. `spec` is None if no build runs."""
+        """Log the build of `spec` once, and record it in the run summary. `spec` is None if no build runs."""
         self._summary.unfinished_build = spec
         if spec is not None:
             line = f"the run builds {spec} in the background, and goes on with {self.name_of(running)} meanwhile"

@@ -1,7 +1,7 @@
-"""The account of a run: its plans, their measured steps and bytes, and the time that they have saved.
+"""The run summary: the plans of a run, their measured steps and bytes, and the time that they have saved.
 
-Rank 0 logs the account when its process ends, and writes it into the file of `relaxc run --report`. If the process has
-models with different specs, each spec has an `RunSummary`, and rank 0 adds them up.
+Rank 0 logs the summary when its process ends, and writes it into the file of `relaxc run --report`. If the process has
+models with different specs, each spec has a `RunSummary`, and rank 0 adds them up.
 """
 
 from __future__ import annotations
@@ -181,14 +181,14 @@ class RunSummary:
 
 
 def note_optimizer_step() -> None:
-    """Count a step of an optimizer in each account of this process."""
+    """Count a step of an optimizer in each summary of this process."""
     for summary in _written_summaries(os.getpid()):
         summary.count_optimizer_step()
 
 
 @cache
 def _written_summaries(_process: int) -> list[RunSummary]:
-    """Return the list of the accounts that a process writes at its exit. A forked process gets a list of its own."""
+    """Return the list of the summaries that a process writes at its exit. A forked process gets a list of its own."""
     summaries: list[RunSummary] = []
     # A forked process of multiprocessing ends without atexit. Finalize runs once, and only in this process.
     atexit.register(Finalize(None, _write, [summaries], exitpriority=0))
@@ -196,7 +196,7 @@ def _written_summaries(_process: int) -> list[RunSummary]:
 
 
 def _write(summaries: Sequence[RunSummary]) -> None:
-    """Log the joined accounts, and write the report."""
+    """Log the joined summaries, and write the report."""
     if not summaries:
         return
     for summary in summaries:
@@ -253,7 +253,7 @@ def _saved_seconds(periods: Sequence[PlanPeriod]) -> float | None:
 
 
 def describe(record: RunRecord) -> list[str]:
-    """Return the lines of the log for an account. A run that has ended in its first step has none."""
+    """Return the lines of the log for a summary. A run that has ended in its first step has none."""
     if record.steps < 2:
         return []
     accumulates = record.optimizer_steps is not None and record.steps >= ACCUMULATION_RATIO * record.optimizer_steps

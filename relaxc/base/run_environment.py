@@ -22,7 +22,7 @@ PREDICT = "RELAXC_RUN_PREDICT"
 """With `--predict`, the file to which the script's measurement is written. torch's classes then stay as they are."""
 
 REPORT = "RELAXC_RUN_REPORT"
-"""The file of `--report`, into which rank 0 writes the account of the run."""
+"""The file of `--report`, into which rank 0 writes the run summary."""
 
 LOG_LEVEL = "RELAXC_RUN_LOG_LEVEL"
 """The value of `--log-level`, as a number of `logging`. If it is set, the log ignores the script's configuration."""

@@ -46,7 +46,7 @@ def run(
 ) -> int:
     """Compile the spec, run the command, and return its exit status. `attach_arguments` go to `Plan.attach`.
 
-    Without a spec, the workers autotune the plan. Rank 0 writes the account of the run into the file `report`.
+    Without a spec, the workers autotune the plan. Rank 0 writes the run summary into the file `report`.
     If `predict` describes a network, the command runs only for a few steps, and relaxc predicts the step time on
     `hosts` machines with this network.
 

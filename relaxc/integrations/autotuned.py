@@ -38,7 +38,7 @@ ONE_REPLICA = "the model has only one replica"
 
 
 def stay_with_torch(name: str, reason: str) -> PlanPeriod:
-    """Log why no plan can train a model, and return the only period of its account."""
+    """Log why no plan can train a model, and return the only period of its run summary."""
     note_attached(None)
     if dist.get_rank() == 0:
         logger.info("the run stays with %s, since %s", name, reason)
@@ -46,14 +46,14 @@ def stay_with_torch(name: str, reason: str) -> PlanPeriod:
 
 
 def only_observe(adapter: Adapter, period: PlanPeriod, tensors: Sequence[torch.Tensor], group: Any) -> None:
-    """Keep the account of a model that no plan can train. Collective for `group`."""
+    """Collect the statistics of a model that no plan can train. Collective for `group`."""
     device = local_shard(tensors[0]).device
     torch_bytes = find_layout(group, device, shards=1).torch_bytes(gradient_bytes(tensors))
     adapter.watcher = ObservedModel(period, device, torch_bytes)
 
 
 def observe_spec(adapter: Adapter, worker: Worker, group: Any, dtype: torch.dtype | None = None) -> None:
-    """Keep the account of a named spec. Without a plan, torch would send in `dtype`. The first call is collective."""
+    """Collect the statistics of a named spec. Without a plan, torch would send in `dtype`. The first call is collective."""
     if not isinstance(adapter.watcher, ObservedModel):
         parameters = worker.checked.parameters
         layout = find_layout(cast("Any", group or dist.group.WORLD), parameters.device, shard_of(parameters)[1])

@@ -1,4 +1,4 @@
-"""The autotuner's log is short and true, and the account counts the bytes that torch would have sent."""
+"""The autotuner's log is short and true, and the summary counts the bytes that torch would have sent."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def test_one_line_announces_a_build_and_the_summary_says_if_it_is_unfinished(poo
     assert not any("build" in line for line in after)
 
 
-# --- the bytes of the account
+# --- the bytes of the summary
 
 ELEMENTS = sum(parameter.numel() for parameter in loops.mlp().parameters())
 
@@ -140,12 +140,12 @@ def bytes_of_ddp(rank: int, workers: int, case: str, spec: str | None) -> float:
         ("bf16 weights", "four_bits", 2),
     ],
 )
-def test_the_account_counts_the_dtype_that_ddp_sends(pool: Pool, case: str, spec: str | None, size: int) -> None:
+def test_the_summary_counts_the_dtype_that_ddp_sends(pool: Pool, case: str, spec: str | None, size: int) -> None:
     assert pool.run(bytes_of_ddp, 2, case, spec)[0] == size
 
 
 def summary_soon_after_a_switch(rank: int, workers: int) -> Any:
-    """The account as it is if the script frees its model now. The plan's counters can then not be read again."""
+    """The summary as it is if the script frees its model now. The plan's counters can then not be read again."""
     with simulated_link("ab", SLOW_LINK) as link:
         model = relaxc.DistributedDataParallel(loops.mlp())
         optimizer = loops.sgd(model)
@@ -156,7 +156,7 @@ def summary_soon_after_a_switch(rank: int, workers: int) -> Any:
     return summary
 
 
-def test_the_account_has_the_bytes_of_a_plan_from_its_first_step(pool: Pool) -> None:
+def test_the_summary_has_the_bytes_of_a_plan_from_its_first_step(pool: Pool) -> None:
     with_ddp, with_plan = pool.run(summary_soon_after_a_switch, 2)[0].plans
     assert with_plan.steps == 1 and 0 < with_plan.bytes < with_ddp.bytes / with_ddp.steps
 
@@ -172,7 +172,7 @@ def summary_of_spec(rank: int, workers: int, spec: str) -> Any:
 
 
 @pytest.mark.parametrize("spec", ["four_bits", pytest.param("late_updates", marks=SLOW)])
-def test_a_named_spec_has_an_account_too(pool: Pool, spec: str) -> None:
+def test_a_named_spec_has_a_summary_too(pool: Pool, spec: str) -> None:
     summary = pool.run(summary_of_spec, 2, spec)[0]
     (plan,) = summary.plans
     assert (plan.plan, plan.steps, plan.step_seconds) == (spec, 24, pytest.approx(0.1 + SLOW_LINK))
@@ -180,7 +180,7 @@ def test_a_named_spec_has_an_account_too(pool: Pool, spec: str) -> None:
 
 
 def bytes_across_a_restart(_rank: int, _workers: int) -> tuple[int, int]:
-    """Return the bytes of the account, and the bytes that the plan's counters have added in the same steps."""
+    """Return the bytes of the summary, and the bytes that the plan's counters have added in the same steps."""
     with simulated_link("ab", SLOW_LINK) as link:
         model = relaxc.DistributedDataParallel(loops.mlp(width=1024), spec=loops.plan("four_bits"))
         train(model, loops.sgd(model, lr=0.01), link, 12)
@@ -212,7 +212,7 @@ def summary_of_wrappers(_rank: int, _workers: int, spec: str, together: bool) ->
 
 @pytest.mark.parametrize("together", [True, False])
 @pytest.mark.parametrize("spec", ["four_bits", pytest.param("late_updates", marks=SLOW)])
-def test_wrappers_with_the_same_spec_share_an_account(pool: Pool, spec: str, together: bool) -> None:
+def test_wrappers_with_the_same_spec_share_a_summary(pool: Pool, spec: str, together: bool) -> None:
     summary = pool.run(summary_of_wrappers, 2, spec, together)[0]
     assert [(plan.plan, plan.steps) for plan in summary.plans] == [(spec, 6 if together else 12)]
     assert summary.torch_bytes == 12 * 4 * ELEMENTS and summary.bytes > 0
@@ -229,8 +229,8 @@ def bytes_before_and_after_last_record(_rank: int, _workers: int) -> tuple[int, 
     return before, summary.as_record().bytes
 
 
-def test_the_account_has_its_bytes_if_the_model_is_freed_before_the_exit(pool: Pool) -> None:
-    """The account then can't read the worker's counters at the exit."""
+def test_the_summary_has_its_bytes_if_the_model_is_freed_before_the_exit(pool: Pool) -> None:
+    """The summary then can't read the worker's counters at the exit."""
     before_exit, at_exit = pool.run(bytes_before_and_after_last_record, 2)[0]
     assert before_exit == pytest.approx(at_exit, rel=0.25)
 
@@ -255,5 +255,5 @@ def bytes_of_shards(rank: int, workers: int, reduce_dtype: Any) -> list[float]:
 
 @SLOW
 @pytest.mark.parametrize(("reduce_dtype", "size"), [(None, 4), (torch.bfloat16, 2)])
-def test_the_account_counts_all_shards_of_the_host(pool: Pool, reduce_dtype: Any, size: int) -> None:
+def test_the_summary_counts_all_shards_of_the_host(pool: Pool, reduce_dtype: Any, size: int) -> None:
     assert pool.run(bytes_of_shards, 4, reduce_dtype)[0] == pytest.approx([size, 4 / 8], rel=0.05)

@@ -145,7 +145,7 @@ def with_gan(rank: int, workers: int) -> None:
         assert link.summary().torch_bytes == pytest.approx(STEPS * (of_generator + 3 * of_critic), rel=0.1)
 
 
-def test_the_account_counts_only_the_models_of_each_exchange(pool: Pool) -> None:
+def test_the_summary_counts_only_the_models_of_each_exchange(pool: Pool) -> None:
     pool.run(with_gan, 2)
 
 

@@ -69,7 +69,7 @@ def test_the_report_has_the_figures_of_the_last_lines(tmp_path: Path, monkeypatc
     assert [(plan["first_step"], plan["reason"]) for plan in report["plans"]] == [(0, ""), (10, "it is faster")]
 
 
-def test_the_report_has_all_accounts_of_a_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_report_has_all_summaries_of_a_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(REPORT, str(file := tmp_path / "report.json"))
     add(named := new_summary(), PlanPeriod("given"), 50, 1.0, 0.1, DDP_BYTES // 10)
     _write([with_plan(1.0), named])
@@ -78,7 +78,7 @@ def test_the_report_has_all_accounts_of_a_process(tmp_path: Path, monkeypatch: p
     assert [plan["plan"] for plan in report["plans"]] == ["torch's DDP", "a_plan", "given"]
 
 
-def test_the_summary_names_an_unfinished_build_of_any_account() -> None:
+def test_the_summary_names_an_unfinished_build_of_any_model() -> None:
     add(building := new_summary(), PlanPeriod("torch's DDP", is_torch=True), 10, 2.0, 1.5)
     building.unfinished_build = "two_bits"
     with logged() as lines:

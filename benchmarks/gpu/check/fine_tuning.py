@@ -1,4 +1,4 @@
-"""Runs examples/fine_tune.py with DDP or under `relaxc run`, and reads its steps and its account."""
+"""Runs examples/fine_tune.py with DDP or under `relaxc run`, and reads its steps and its run summary."""
 
 import math
 import sys
@@ -49,7 +49,7 @@ class FineTuning:
             yield f"{DEFAULT} --spec {self.workload.spec or CANDIDATES[0].spec}"
 
     def _has_tried_plan(self) -> bool:
-        """Whether a run has switched to a plan. False with two machines, since only the first one has the accounts."""
+        """Whether a run has switched to a plan. False with two machines, since only the first one has the summaries."""
         summaries = [each.summary for each in self.comparison.trainings if each.summary]
         return self.machines.count == 1 and any(len(summary.plans) > 1 for summary in summaries)
 

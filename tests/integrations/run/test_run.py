@@ -312,7 +312,7 @@ dist.barrier()
 
 
 @pytest.mark.slow
-def test_two_wrappers_that_accumulate_have_one_account_of_their_exchanges() -> None:
+def test_two_wrappers_that_accumulate_have_one_summary_of_their_exchanges() -> None:
     Path("train.py").write_text(TWO_WRAPPERS)
     options = ["--spec", "compress=8bit", "--report", "report.json"]
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "train.py"]

@@ -1,4 +1,4 @@
-"""Under `relaxc run` a script is torch's own until a plan pays, can go back, and ends with an account."""
+"""Under `relaxc run` a script is torch's own until a plan pays, can go back, and ends with a summary."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_a_run_that_never_switches_has_the_bits_of_torch_without_a_compiler(
 
 
 @pytest.mark.slow
-def test_a_run_ends_with_its_account_and_writes_it_into_the_report(
+def test_a_run_ends_with_its_summary_and_writes_it_into_the_report(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CXX", "false")  # On a busy machine, the run could otherwise switch.
