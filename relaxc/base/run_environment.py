@@ -1,4 +1,4 @@
-"""The environment variables by which `relaxc run` reaches the processes of its command."""
+"""The environment variables by which `relaxc run` configures the processes of its command."""
 
 from __future__ import annotations
 

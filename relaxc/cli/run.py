@@ -27,7 +27,7 @@ STARTUP = PACKAGE / "integrations" / "run" / "startup"
 NOTHING_ATTACHED = (
     "relaxc: no process on this machine has trained with a plan\n"
     "  = help: unless the workers ran on other machines, `relaxc run` had no effect. Any warning above has the cause. "
-    "A run needs several workers, which keep PYTHONPATH and name no spec themselves. It reaches "
+    "A run needs several workers, which keep PYTHONPATH and name no spec themselves. It supports "
     "DistributedDataParallel, and fully_shard or ZeRO with replicas. `--shards host` gives replicas to a flat mesh.\n"
 )
 

@@ -48,7 +48,7 @@ def version_error(difference: str) -> ModelError:
 
     return ModelError(
         "RX0492",
-        f"--shards can't reach DeepSpeed {deepspeed.__version__}, which {difference}",
+        f"--shards doesn't support DeepSpeed {deepspeed.__version__}, which {difference}",
         f"install a tested version, such as `pip install deepspeed=={TESTED_VERSIONS[-1]}`",
     )
 

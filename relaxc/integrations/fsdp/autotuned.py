@@ -49,7 +49,7 @@ def read_sharded(module: Any, group: dist.ProcessGroup | None) -> tuple[ModelPar
         return parameters, HAS_GRADIENT_HOOKS
     if uses_compiled_autograd():
         return parameters, "compiled autograd doesn't run the hooks of a plan"
-    # This obstacle comes last, since its remedy is a spec, which the other obstacles would stop too.
+    # This check comes last, since its remedy is a spec, which would fail the other checks too.
     sharded: list[Any] = [p for p in all_parameters(module) if is_sharded(p)]
     return parameters, unsupported_ranks_reason(max(p.device_mesh.size() for p in sharded))
 

@@ -1,4 +1,4 @@
-"""Lets `relaxc run` reach `fully_shard` and `replicate`, which change a model in place and have no wrapper.
+"""Patches `fully_shard` and `replicate`, which change a model in place and have no wrapper.
 
 The script keeps its mesh, its DTensors and its settings. A plan takes the place of FSDP's all-reduce between the
 replicas. The call of the outermost module attaches a named spec, or starts autotuning.

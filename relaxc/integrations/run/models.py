@@ -66,7 +66,7 @@ class TrainedModels:
     def add(self, optimizer: Optimizer) -> Unsupported | None:
         """Add the parameters of an optimizer, and the other parameters that DDP exchanges together with them.
 
-        Returns the obstacle if a run would stay with torch's own exchange. Raises ModelError if no plan serves a model.
+        Returns why a run would stay with torch's own exchange, or None. Raises ModelError if no plan serves a model.
         """
         tensors = parameters_of(optimizer)
         modules = _modules_with(set(map(id, tensors)) - self.tensors.keys())

@@ -44,7 +44,7 @@ connected_exchanges: weakref.WeakSet[object] = weakref.WeakSet()
 
 
 def unsupported_library(optimizer: Optimizer) -> Unsupported | None:
-    """Return the obstacle if FSDP1 or one of LIBRARIES makes the current step of `optimizer`, or it has a plan.
+    """Return the reason if FSDP1 or one of LIBRARIES makes the current step of `optimizer`, or it has a plan.
 
     This function reads the call stack and not the imported modules, since Trainer imports all installed libraries.
     """

@@ -135,7 +135,7 @@ def times_of(parameter: Parameter, use: WeightUse | None, forward: float, backwa
 
 
 def describe(profile: Profile) -> Iterator[str]:
-    """Describe a profile in lines of text: its times, the order of its buckets, and obstacles to overlap."""
+    """Describe a profile in lines of text: its times, the order of its buckets, and what prevents overlap."""
     source = "estimated from operations and bytes" if profile.estimated else "medians of several runs"
     yield (
         f"profile on {profile.device}: forward {format_seconds(profile.forward)}, backward "

@@ -228,7 +228,7 @@ def test_signals_reach_the_command_and_its_status_is_returned() -> None:
     assert process.returncode == 128 + signal.SIGTERM
 
 
-NOT_REACHED = """
+UNSUPPORTED = """
 from relaxc import DistributedDataParallel  # A script may import it before torch.
 import torch, torch.distributed as dist
 from torch.distributed.fsdp import FullyShardedDataParallel
@@ -250,8 +250,8 @@ step(torch.nn.Linear(2, 2))
 
 
 @pytest.mark.slow
-def test_what_is_not_reached_is_named_at_its_first_step() -> None:
-    output = relaxc_run("allreduce", "-c", NOT_REACHED)
+def test_an_unsupported_script_is_named_at_its_first_step() -> None:
+    output = relaxc_run("allreduce", "-c", UNSUPPORTED)
     names = ["the old FullyShardedDataParallel", "DeepSpeed", "Megatron", "by hand", "names a spec itself"]
     for name, text in zip(names, output.split("next script")[1:], strict=True):
         assert "has no effect so far" in text and [other for other in names if other in text] == [name], output

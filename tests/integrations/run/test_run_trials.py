@@ -13,9 +13,9 @@ from folders import DDP_SCRIPTS
 from torchrun import output_of, start, torchrun
 
 
-def relaxc_run(script: str, imports: str, *options: str, is_reached: bool = True) -> str:
+def relaxc_run(script: str, imports: str, *options: str, is_patched: bool = True) -> str:
     command = [str(DDP_SCRIPTS / "launch.py"), str(DDP_SCRIPTS / script), *imports.split()]
-    launcher = ["-m", "relaxc", "run", *options, "--", sys.executable] if is_reached else []
+    launcher = ["-m", "relaxc", "run", *options, "--", sys.executable] if is_patched else []
     return output_of(start(*launcher, *command))
 
 
@@ -28,7 +28,7 @@ def test_a_run_that_never_switches_has_the_bits_of_torch_without_a_compiler(
     monkeypatch.delenv("CXX", raising=False)
     monkeypatch.setenv("RELAXC_CACHE", str(cache := tmp_path / "cache"))
     imports = "torch._dynamo torch.distributed.fsdp torch.distributed.checkpoint"
-    output, of_torch = (relaxc_run("on_fast_link.py", imports, is_reached=each) for each in (True, False))
+    output, of_torch = (relaxc_run("on_fast_link.py", imports, is_patched=each) for each in (True, False))
     found, wanted = (re.findall(r"^case .*", each, re.MULTILINE) for each in (output, of_torch))
     assert found == wanted and len(found) == 5, output
     assert "case checkpoint: rank 0 writes 50%" in found
