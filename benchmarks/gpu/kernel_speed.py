@@ -106,7 +106,7 @@ def compare_with_copy(elements: int = ELEMENTS) -> list[dict[str, Any]]:
 
 
 def measure() -> None:
-    if os.environ.get("TEST_GPU") != "mock":  # times on the stand-in say nothing about a card
+    if os.environ.get("TEST_GPU") != "mock":  # times on the mock GPU say nothing about a card
         RESULTS.measure(lambda: {"kernels": compare_with_copy()}, device=torch.cuda.get_device_name(0))
 
 

@@ -1,6 +1,6 @@
-"""Measures on the stand-in who waits for whom: the script's `synchronize()` for an exchange, and the host for its GPU.
+"""Measures on the mock GPU who waits for whom: the script's `synchronize()` for an exchange, and the host for its GPU.
 
-The stand-in's streams sleep for given durations. NCCL gets the rate and the latency of the emulated link between the
+The mock GPU's streams sleep for given durations. NCCL gets the rate and the latency of the emulated link between the
 two hosts, which Gloo uses. The model is small, so that it needs little processor time, and the link is slow.
 """
 
@@ -79,7 +79,7 @@ class Training:
 
 def use_gpu() -> torch.device:
     os.environ["RELAXC_TRACE_SECONDS"] = "0"  # the layers are registered in the order of their use
-    os.environ["LOCAL_RANK"] = str(dist.get_rank())  # the hosts share the GPUs of the stand-in
+    os.environ["LOCAL_RANK"] = str(dist.get_rank())  # the hosts share the mock GPUs
     return gpu.use_nccl("cpu:gloo,cuda:nccl", os.environ["MASTER_ADDR"])
 
 

@@ -1,4 +1,4 @@
-"""The tables and the targets of GPU memory, of the waits on the stand-in, and of the CUDA kernels."""
+"""The tables and the targets of GPU memory, of the waits on the mock GPU, and of the CUDA kernels."""
 
 from collections.abc import Iterator
 
@@ -12,7 +12,7 @@ COLUMNS = {"peak": "measured peak", "predicted": "`relaxc explain`", "peak_with_
 
 def memory() -> str:
     ddp = MEMORY.one(spec="DDP")
-    device = "the software stand-in for a GPU" if ddp["device"] == "stand-in" else ddp["device"]
+    device = "the mock GPU" if ddp["device"] == "stand-in" else ddp["device"]
     rows = [
         ["DDP" if row == ddp else f"`{row['spec']}`", *(f"{row[name]:.1f}" if name in row else "" for name in COLUMNS)]
         for row in MEMORY.rows()
@@ -34,7 +34,7 @@ def synchronize() -> str:
         )
         for row in OVERLAP.rows(times="step")
     ]
-    return table(["step on the stand-in, relative to its computation", "transport", "without", "with", "ratio"], rows)
+    return table(["step on the mock GPU, relative to its computation", "transport", "without", "with", "ratio"], rows)
 
 
 def host_time() -> str:
@@ -43,7 +43,7 @@ def host_time() -> str:
         (label, *(f"{row[f'{name} {part}'] / row['seconds']:.3f}" for part in ("backward", "step")))
         for name, label in (("DDP", "DDP"), ("relaxc", "relaxc before a switch"))
     ]
-    return table(["time on the host, relative to the stand-in's computation", "`backward()`", "whole step"], rows)
+    return table(["time on the host, relative to the mock GPU's computation", "`backward()`", "whole step"], rows)
 
 
 def kernel_speed() -> str:
@@ -64,7 +64,7 @@ def targets() -> Iterator[Target]:
     offloaded = max(row["peak_with_offload"] for row in plans)
     yield Target("`offload=True`: bytes per parameter on the GPU", 0.5, offloaded, at_most=True)
     slowdown = max(row["with"] / row["without"] for row in OVERLAP.rows(transport="auto") if row["spec"] != "DDP")
-    yield Target("on the stand-in for a GPU: step with `synchronize()` relative to none", 1.05, slowdown, at_most=True)
+    yield Target("on the mock GPU: step with `synchronize()` relative to none", 1.05, slowdown, at_most=True)
 
 
 TEXTS = {"memory": memory, "synchronize": synchronize, "host_time": host_time, "kernel_speed": kernel_speed}

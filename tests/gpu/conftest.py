@@ -1,4 +1,4 @@
-"""A test fails if the stand-in reports a mistake in any of its processes."""
+"""A test fails if the mock GPU reports a mistake in any of its processes."""
 
 from __future__ import annotations
 
@@ -42,4 +42,4 @@ def socket_pool() -> Iterator[Pool]:
 def _no_reports() -> Iterator[None]:
     yield
     reports = list(dict.fromkeys(gpu.take_reports()))
-    assert not reports, "\n".join(["the stand-in reported:", *reports[:20]])
+    assert not reports, "\n".join(["the mock GPU reported:", *reports[:20]])

@@ -1,7 +1,7 @@
 """Makes the Python environment of `make test-gpu` in the folder that the argument names.
 
 It has the newest CUDA build of torch that suits the driver, and takes all other packages from the environment that runs
-this file. Without a real card it leaves out gigabytes of libraries that the stand-in never calls, such as cuBLAS and cuDNN.
+this file. Without a real card it leaves out gigabytes of libraries that the mock GPU never calls, such as cuBLAS and cuDNN.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from environments import NEWEST
 UNUSED_FUNCTIONS = ("cublas", "cudnn", "cufft", "curand", "cusparse", "cuFile", "nvshmem")
 UNUSED_LIBRARIES = tuple(f"lib{prefix.lower()}" for prefix in UNUSED_FUNCTIONS)
 CUOBJDUMP = "nvidia-cuda-cuobjdump==13.2.86"
-"""Extracts the PTX of NCCL for the stand-in."""
+"""Extracts the PTX of NCCL for the mock GPU."""
 KEPT_REQUIREMENTS = ("cuda-toolkit", "nvidia-cuda-", "nvidia-nccl")
 HEADERS_FOR_CUDA_12 = ("nvidia-cuda-cccl-cu12", "nvidia-cuda-nvcc-cu12")
 """A build for CUDA 12 requires single packages instead of the toolkit. These packages have its other headers."""
@@ -46,7 +46,7 @@ def wanted_torch() -> str:
 
 def main(folder: Path) -> None:
     torch = wanted_torch()
-    wanted, stamp = f"{torch} for a {'card' if uses_card() else f'stand-in, with {CUOBJDUMP}'}", folder / "installed"
+    wanted, stamp = f"{torch} for a {'card' if uses_card() else f'mock GPU, with {CUOBJDUMP}'}", folder / "installed"
     if stamp.is_file() and stamp.read_text() == wanted:
         return
     print(f"installing {wanted} into {folder}; this happens once", flush=True)
@@ -68,7 +68,7 @@ def install(folder: Path, *arguments: str) -> None:
 
 
 def libraries_for_mock_gpu(packages: Path) -> list[str]:
-    """The requirements for NVRTC and NCCL, for the headers of the stand-in, and for what torch calls when it is imported."""
+    """The requirements for NVRTC and NCCL, for the headers of the mock GPU, and for what torch calls when it is imported."""
     (torch,) = importlib.metadata.distributions(name="torch", path=[str(packages)])
     kept = [line for line in torch.requires or [] if line.startswith(KEPT_REQUIREMENTS)]
     if not any(line.startswith("cuda-toolkit") for line in kept):

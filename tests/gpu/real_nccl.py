@@ -1,4 +1,4 @@
-"""Prepares the libnccl that torch has installed for the stand-in, which interprets the PTX of its kernels."""
+"""Prepares the libnccl that torch has installed for the mock GPU, which interprets the PTX of its kernels."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from relaxc.build import cache
 LIBRARY = PACKAGES / "nvidia/nccl/lib/libnccl.so.2"
 ONLY_THIS_MACHINE = {"NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1", "NCCL_RAS_ENABLE": "0"}
 WITHOUT_VIRTUAL_MEMORY = {"NCCL_CUMEM_HOST_ENABLE": "0"}
-"""The stand-in lacks the functions of CUDA that map memory."""
+"""The mock GPU lacks the functions of CUDA that map memory."""
 
 START_OF_DEFINITION = re.compile(r"^(?=\.(?:visible|weak|extern|func|entry|global)\b)", re.MULTILINE)
 FUNCTION = re.compile(r"(?:\.visible |\.weak )?\.(?:func|entry)\s+(?:\([^)]*\)\s*)?([\w$]+)[^;{]*\{")
@@ -22,7 +22,7 @@ SYMBOL = re.compile(r"^(\w+) [tT] (cuda[A-Z]\w+|_Z\d+ncclDevKernel\w+)$", re.MUL
 
 
 def environment() -> dict[str, str]:
-    """Return the environment variables with which NCCL runs on the stand-in. The first call extracts the PTX."""
+    """Return the environment variables with which NCCL runs on the mock GPU. The first call extracts the PTX."""
     key = cache.key_of([Path(__file__).read_bytes(), str(LIBRARY.stat().st_size)])
     folder = cache.get_or_build("nccl-ptx", key, _extract, what="the PTX of NCCL", report=cache.on_stderr)
     return {"MOCK_GPU_NCCL_FOLDER": str(folder), **ONLY_THIS_MACHINE, **WITHOUT_VIRTUAL_MEMORY}

@@ -41,7 +41,7 @@ FAST, SLOW = 0.005, 1.0
 LEAD = 2
 """The steps by which the host is ahead of the GPU at most. On a card, the queue of launches sets such a limit."""
 COMPUTING, EXCHANGE = 0.03, 0.02
-"""The seconds that the stand-in takes for the passes of a step, and for a kernel of NCCL."""
+"""The seconds that the mock GPU takes for the passes of a step, and for a kernel of NCCL."""
 
 
 def the_autotuner() -> tuner.Autotuner:

@@ -13,7 +13,7 @@ pytestmark = gpu.only_mock_gpu
 def count(rank: int, _workers: int) -> None:
     device = gpu.use_device(rank)
     value = torch.ones(1, device=device)
-    with gpu.counting() as one_read:  # the stand-in counts both the copy and the synchronization as waits
+    with gpu.counting() as one_read:  # the mock GPU counts both the copy and the synchronization as waits
         value.tolist()
     few, many = (
         costs_of_checks(Weights(tensors).to(device), gpu.counting, "host_waits", "copies_to_host", "operators")

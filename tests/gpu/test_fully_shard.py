@@ -73,7 +73,7 @@ def beside_fsdp(rank: int, _workers: int, spec: str) -> None:
 @pytest.mark.also_mock_nccl
 @pytest.mark.parametrize("spec", ["relax gradients", "relax gradients { compress = quadratic }"])
 def test_buckets_go_over_nccl_between_the_calls_of_fsdp(spec: str, pool: Pool) -> None:
-    """The stand-in reports a race between streams, and the mock NCCL reports ranks that launch in different orders."""
+    """The mock GPU reports a race between streams, and the mock NCCL reports ranks that launch in different orders."""
     gpu.needs_devices(4)
     pool.run(beside_fsdp, 4, spec)
 

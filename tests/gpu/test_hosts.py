@@ -69,7 +69,7 @@ def with_host_slices(rank: int, workers: int, hosts: str) -> float:
 
 
 def test_a_host_of_four_processes_over_nccl_has_the_counted_memory(pool: Pool) -> None:
-    """The stand-in has four GPUs. In this order of the ranks, no NCCL group has a GPU twice."""
+    """The mock GPU has four GPUs. In this order of the ranks, no NCCL group has a GPU twice."""
     hosts, manifest = "abbbba", pipeline.manifest_of(pipeline.read_spec("four_bits"), {}, "")
     gpu.needs_devices(len(hosts))
     places = [Placement.named(hosts, rank) for rank in range(len(hosts))]

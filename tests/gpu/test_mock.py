@@ -1,4 +1,4 @@
-"""The stand-in finds planted mistakes, accepts their corrections, and fails where NCCL fails."""
+"""The mock GPU finds planted mistakes, accepts their corrections, and fails where NCCL fails."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The check of GPUs works on the stand-in. Whether a run switches its plan depends on the clock, and isn't tested."""
+"""The check of GPUs works on the mock GPU. Whether a run switches its plan depends on the clock, and isn't tested."""
 
 from __future__ import annotations
 

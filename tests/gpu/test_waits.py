@@ -1,4 +1,4 @@
-"""Each wait between streams is needed, and the stand-in notices if it is missing."""
+"""Each wait between streams is needed, and the mock GPU notices if it is missing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What tests and benchmarks need on a GPU, or on the stand-in for one (tests/gpu/README.md)."""
+"""What tests and benchmarks need on a GPU, or on the mock GPU (tests/gpu/README.md)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 IS_MOCK = os.environ.get("TEST_GPU") == "mock"
 HAS_MOCK_NCCL = IS_MOCK and os.environ["TEST_NCCL"] == "mock"
-only_mock_gpu = pytest.mark.skipif(not IS_MOCK, reason="uses the counters, settings or reports of the stand-in")
+only_mock_gpu = pytest.mark.skipif(not IS_MOCK, reason="uses the counters, settings or reports of the mock GPU")
 
 FAMILIES = {
     "exact": "relax gradients",
@@ -94,7 +94,7 @@ class Callbacks:
 
 @dataclass
 class Counts:
-    """What one process has asked of the stand-in.
+    """What one process has asked of the mock GPU.
 
     `launches` counts relaxc's kernels, and `operators` torch's. `longest_warp` is the largest number of instructions that
     a warp ran for one thread block. The last three count communicators.
@@ -142,7 +142,7 @@ def _take_counters() -> dict[str, int]:
 
 @contextmanager
 def settings(**values: int) -> Iterator[None]:
-    """Change settings of the stand-in in this process, for the time of the block. tests/gpu/README.md lists them."""
+    """Change settings of the mock GPU in this process, for the time of the block. tests/gpu/README.md lists them."""
     before = {name: _swap_setting(name, value) for name, value in values.items()}
     try:
         yield
@@ -154,17 +154,17 @@ def settings(**values: int) -> Iterator[None]:
 def _swap_setting(name: str, value: int) -> int:
     swap, place = ctypes.CDLL(None).mock_gpu_swap_setting, ctypes.c_int64(value)
     swap.restype = ctypes.c_bool
-    assert swap(name.encode(), ctypes.byref(place)), f"the stand-in has no setting {name}"
+    assert swap(name.encode(), ctypes.byref(place)), f"the mock GPU has no setting {name}"
     return place.value
 
 
 def compute(seconds: float) -> None:
-    """Launch a kernel on the current stream that only takes time. Only the stand-in has it."""
+    """Launch a kernel on the current stream that only takes time. Only the mock GPU has it."""
     ctypes.CDLL(None).mock_gpu_compute(_current_stream(), ctypes.c_int64(round(1e6 * seconds)))
 
 
 class Computation(torch.nn.Module):
-    """A layer that changes nothing, and takes `seconds` on the stand-in: a third forward, and the rest backward."""
+    """A layer that changes nothing, and takes `seconds` on the mock GPU: a third forward, and the rest backward."""
 
     def __init__(self, seconds: float) -> None:
         super().__init__()
@@ -179,7 +179,7 @@ class Computation(torch.nn.Module):
 
 @contextmanager
 def held_back() -> Iterator[None]:
-    """Stop the current stream of the stand-in until the block ends. A wait for the stream within the block never ends.
+    """Stop the current stream of the mock GPU until the block ends. A wait for the stream within the block never ends.
 
     The stream then has all work of the block at once, so the times between its events are exactly the durations.
     """
@@ -198,7 +198,7 @@ def _current_stream() -> ctypes.c_void_p:
 
 
 def take_reports() -> list[str]:
-    """Return the mistakes that the stand-in has reported in any process of the test. They then don't fail the test."""
+    """Return the mistakes that the mock GPU has reported in any process of the test. They then don't fail the test."""
     with Path(os.environ["MOCK_GPU_REPORTS"]).open("r+") as file:
         reports = file.read().splitlines()
         file.truncate(0)

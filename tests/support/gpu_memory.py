@@ -1,6 +1,6 @@
 """Measures the peak of GPU memory in training, for tests/gpu/test_memory.py and benchmarks/gpu/memory.py.
 
-The model has no activations and the optimizer no states, so the peak shows all that a plan adds. On the stand-in
+The model has no activations and the optimizer no states, so the peak shows all that a plan adds. On the mock GPU
 relaxc's kernels are launched with their buffers and scratch, but not interpreted.
 """
 

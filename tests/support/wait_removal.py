@@ -1,6 +1,6 @@
 """Finds the places where relaxc makes one stream wait for another, and removes one of them for a while.
 
-The runtime's waits are calls of functions whose names begin with stream_wait. The stand-in ignores a wait if the return
+The runtime's waits are calls of functions whose names begin with stream_wait. The mock GPU ignores a wait if the return
 address of the call is on the stack, so nothing is compiled again. A function in Python is compiled without the line.
 """
 

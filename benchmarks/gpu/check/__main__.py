@@ -20,7 +20,7 @@ from benchmarks.gpu.check.workload import LONG, QUICK, ROOT, Workload
 from relaxc.errors import RelaxError
 from relaxc.tools.hosts.hosts import Link
 
-ON_MOCK_GPU = "CUDA finds no GPU (see `nvidia-smi`), so this is a rehearsal with a tiny model on a software stand-in"
+ON_MOCK_GPU = "CUDA finds no GPU (see `nvidia-smi`), so this is a rehearsal with a tiny model on a mock GPU"
 
 
 def parse_arguments(words: list[str]) -> argparse.Namespace:

@@ -38,7 +38,7 @@ LIMITS = {
 A training that is longer than `LONG.seconds` gets a proportionally longer limit.
 """
 SLOWNESS_OF_MOCK_GPU = 4
-"""The limits are multiplied by this factor on the stand-in."""
+"""The limits are multiplied by this factor on the mock GPU."""
 TIME_FOR_LAST_TEST = 120
 """pytest begins no test within this many seconds of its time limit, so that it can print its summary."""
 FEW_TESTS = ("tests/gpu/test_checks.py",)

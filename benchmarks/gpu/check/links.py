@@ -37,7 +37,7 @@ def own_links(machines: Machines) -> Iterator[Placement]:
     facts = [each.facts for each in machines.findings if each.facts]
     gpus = sum(len(each.gpus) for each in facts)
     if machines.count > 1:
-        # The stand-ins of two machines report the same GPUs, and NCCL refuses duplicate GPUs.
+        # The mocks of two machines report the same GPUs, and NCCL refuses duplicate GPUs.
         backend = "Gloo" if machines.own.is_mock_gpu else "NCCL"
         commands = partial(_with_torchrun, machines, machines.address, machines.port)
         yield Placement(
@@ -62,7 +62,7 @@ def sockets(gpus: int, link: Link | None) -> Iterator[Placement]:
         ]
         if hosts.reason:
             notes.insert(0, f"**No link could be emulated** ({hosts.reason}).")
-        # The mock NCCL of the stand-in uses no network, but can sleep for as long as its bytes would take.
+        # The mock NCCL uses no network, but can sleep for as long as its bytes would take.
         only_sleeps = os.environ.get("TEST_NCCL") == "mock" and gpus > 1
         variables = {"MOCK_GPU_NCCL_MBIT": f"{link.megabits:.0f}"} if only_sleeps and hosts.link else {}
         yield Placement(

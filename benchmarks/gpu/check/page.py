@@ -10,7 +10,7 @@ from benchmarks.support.tables import table
 from relaxc.base.units import format_bytes, format_seconds
 
 MOCK_GPU = (
-    "> [!WARNING]\n> **No real GPU ran.** This page is from the software stand-in for a GPU, which computes on the "
+    "> [!WARNING]\n> **No real GPU ran.** This page is from the mock GPU, which computes on the "
     "CPU. The model is tiny, and the times and speeds say nothing about a card."
 )
 ABOUT_TIMES = (

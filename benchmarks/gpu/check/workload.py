@@ -31,7 +31,7 @@ class Workload:
     """Further options of examples/fine_tune.py."""
 
     def for_mock_gpu(self) -> "Workload":
-        """Return a workload that is small enough for the software stand-in for a GPU."""
+        """Return a workload that is small enough for the mock GPU."""
         options = ("--steps=20", "--length=8", "--learning-rate=0.003")
         return replace(self, characters=20_000, network=self.network and "1Mbps", model=TINY, options=options)
 

@@ -48,7 +48,7 @@ void count_maximum(const std::string& name, int64_t value) {
 }
 
 void report(const std::string& mistake) {
-  std::fprintf(stderr, "stand-in, process %d: %s\n", getpid(), mistake.c_str());
+  std::fprintf(stderr, "mock GPU, process %d: %s\n", getpid(), mistake.c_str());
   const char* path = std::getenv("MOCK_GPU_REPORTS");
   if (FILE* file = path ? std::fopen(path, "ae") : nullptr) {
     std::fprintf(file, "%s\n", mistake.c_str());

@@ -1,4 +1,4 @@
-// The stand-in's interface for tests: its settings, its counters and its reports. tests/support/gpu.py calls it from Python.
+// The mock GPU's interface for tests: its settings, its counters and its reports. tests/support/gpu.py calls it from Python.
 #pragma once
 #include <cstdint>
 #include <string>

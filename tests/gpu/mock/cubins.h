@@ -1,4 +1,4 @@
-// The stand-in can't run a cubin's machine code. It runs the PTX that relaxc's build cache keeps beside each cubin.
+// The mock GPU can't run a cubin's machine code. It runs the PTX that relaxc's build cache keeps beside each cubin.
 #pragma once
 #include <string>
 

@@ -42,7 +42,7 @@ CUresult cuInit(unsigned) { return exists(0) ? CUDA_SUCCESS : CUDA_ERROR_NO_DEVI
 CUresult cuDriverGetVersion(int* version) { return *version = setting("driver_version"), CUDA_SUCCESS; }
 CUresult cuDeviceGetCount(int* devices) { return *devices = setting("devices"), CUDA_SUCCESS; }
 CUresult cuDeviceGet(CUdevice* device, int index) { return *device = index, exists(index) ? CUDA_SUCCESS : CUDA_ERROR_INVALID_DEVICE; }
-CUresult cuDeviceGetName(char* name, int room, CUdevice) { return std::snprintf(name, room, "software stand-in"), CUDA_SUCCESS; }
+CUresult cuDeviceGetName(char* name, int room, CUdevice) { return std::snprintf(name, room, "mock GPU"), CUDA_SUCCESS; }
 CUresult cuDeviceTotalMem(size_t* bytes, CUdevice) { return *bytes = setting("memory_mb") << 20, CUDA_SUCCESS; }
 
 CUresult cuDeviceGetAttribute(int* value, CUdevice_attribute which, CUdevice) {
@@ -68,7 +68,7 @@ CUresult cuGetErrorName(CUresult error, const char** name) {
   return *name != nullptr ? CUDA_SUCCESS : CUDA_ERROR_INVALID_VALUE;
 }
 
-CUresult cuGetErrorString(CUresult, const char** text) { return *text = "an error of the stand-in", CUDA_SUCCESS; }
+CUresult cuGetErrorString(CUresult, const char** text) { return *text = "an error of the mock GPU", CUDA_SUCCESS; }
 
 // NVRTC asks for the driver's private functions, and does without its cache if there are none.
 CUresult cuGetExportTable(const void** table, const CUuuid*) { return *table = nullptr, CUDA_ERROR_NOT_SUPPORTED; }

@@ -1,4 +1,4 @@
-// Replaces the kernels of torch's CUDA operators by its CPU kernels, which then run on the stand-in's streams and memory.
+// Replaces the kernels of torch's CUDA operators by its CPU kernels, which then run on the mock GPU's streams and memory.
 // Allocation, views, copies, streams, events, autograd and c10d remain the code of torch's CUDA build.
 #include <ATen/Context.h>
 #include <ATen/core/dispatch/Dispatcher.h>

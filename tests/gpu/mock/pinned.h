@@ -1,4 +1,4 @@
-// Pinned memory of the host. The stand-in can't see the host's accesses, so it makes copies as late as CUDA allows. A copy to the
+// Pinned memory of the host. The mock GPU can't see the host's accesses, so it makes copies as late as CUDA allows. A copy to the
 // host arrives only when the host has observed its end, and the source of a copy to the device must stay unchanged until then.
 #pragma once
 #include <cstddef>

@@ -44,7 +44,7 @@ void host_wait_for_device();
 bool poll(Marker& marker);
 // The time at which the stream has passed the marker, or nothing if it hasn't yet.
 std::optional<Time> time_of(const Marker& marker);
-// Waits for the stream for the stand-in's own purposes. The race detector does not count this wait.
+// Waits for the stream for the mock GPU's own purposes. The race detector does not count this wait.
 void drain(Stream& stream);
 
 }  // namespace mock_gpu

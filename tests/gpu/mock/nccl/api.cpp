@@ -46,7 +46,7 @@ ncclResult_t add(ncclComm_t comm, NcclKernel kernel) {
 
 ncclResult_t add_message(ncclComm_t comm, cudaStream_t stream, const void* data, size_t bytes, int peer, bool is_send) {
   if (peer < 0 || peer >= comm->size) return ncclInvalidArgument;
-  if (peer == comm->rank) return report("the stand-in has no messages of NCCL to the own rank"), ncclInvalidArgument;
+  if (peer == comm->rank) return report("the mock NCCL has no messages to the own rank"), ncclInvalidArgument;
   return add(comm, {messages_name, &stream_of(stream), {{data, bytes, !is_send}}, {{peer, is_send, storage_of(data), {bytes}}}, nullptr});
 }
 

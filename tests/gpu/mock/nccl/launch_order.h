@@ -1,5 +1,5 @@
 // NCCL requires that all ranks launch the operations of all communicators of a device in the same order, and may hang otherwise
-// ("Using multiple NCCL communicators concurrently" in its user guide). The stand-in does not hang, but reports the difference.
+// ("Using multiple NCCL communicators concurrently" in its user guide). The mock NCCL does not hang, but reports the difference.
 #pragma once
 #include <map>
 #include <mutex>

@@ -1,4 +1,4 @@
-// The arithmetic of NCCL's reductions. The stand-in combines the ranks in ascending order; NCCL's order is not specified.
+// The arithmetic of NCCL's reductions. The mock NCCL combines the ranks in ascending order; NCCL's order is not specified.
 #pragma once
 #include <nccl.h>
 

@@ -26,7 +26,7 @@ struct Step {
   }
 
   bool has(Modifier modifier) const { return instruction.has(modifier); }
-  [[noreturn]] void refuse() const { throw Error("the stand-in does not know the instruction " + instruction.text); }
+  [[noreturn]] void refuse() const { throw Error("the mock GPU does not know the instruction " + instruction.text); }
 };
 
 template <typename Real>

@@ -59,7 +59,7 @@ uint64_t load(const char* place, int bytes) {
 uint64_t combine_atomically(const Instruction& instruction, uint64_t old_value, uint64_t operand) {
   const Type type = instruction.type;
   const bool is_less = type.kind == 's' ? int64_t(type.extend(operand)) < int64_t(type.extend(old_value)) : type.cut(operand) < old_value;
-  if (type.kind == 'f') throw Error("the stand-in does not know the instruction " + instruction.text);
+  if (type.kind == 'f') throw Error("the mock GPU does not know the instruction " + instruction.text);
   if (instruction.has(Modifier::add_)) return old_value + operand;
   if (instruction.has(Modifier::and_)) return old_value & operand;
   if (instruction.has(Modifier::or_)) return old_value | operand;
@@ -210,7 +210,7 @@ class Warp {
       return;
     }
     const bool reduces = instruction.has(Modifier::red_), has_count = !reduces || !instruction.operands[3].is_constant;
-    if (reduces && !instruction.has(Modifier::or_)) throw Error("the stand-in does not know the instruction " + instruction.text);
+    if (reduces && !instruction.has(Modifier::or_)) throw Error("the mock GPU does not know the instruction " + instruction.text);
     NamedBarrier& barrier = memories_.barriers.at(value(reduces));
     barrier.expected = has_count ? value(1 + reduces) : 0;
     barrier.any |= reduces && (where_true(instruction.operands[2 + has_count]) & active);

@@ -53,7 +53,7 @@ void decode_name(Token name, Instruction& instruction) {
     else if (start > 0 && modifiers.contains(part))
       instruction.modifiers |= uint64_t{1} << int(modifiers.at(part));
     else if (start == 0 || !without_effect.contains(part))
-      throw Error("the stand-in does not know the instruction " + instruction.text);
+      throw Error("the mock GPU does not know the instruction " + instruction.text);
   }
 }
 
@@ -185,7 +185,7 @@ class Decoder {
       else if (token == "}") instruction.vector_size = instruction.operands.size() - vector_start;
       else if (token == "+") instruction.address_offset = number_of(tokens_[++at]);
       else if (token == "|") instruction.has_second_result = true;
-      else if (token == "!") throw Error("the stand-in does not know negated operands, in " + instruction.text);
+      else if (token == "!") throw Error("the mock GPU does not know negated operands, in " + instruction.text);
       else if (token != "," && token != "[" && token != "]") instruction.operands.push_back(operand(token, function));
     }
     instruction.operands.resize(std::max<size_t>(instruction.operands.size(), 5));  // missing operands read as zero
@@ -220,7 +220,7 @@ class Decoder {
     if (module_.shared_variables_.contains(token)) return constant(shared_offset(token));
     if (module_.tables_.contains(token)) return constant(reinterpret_cast<uint64_t>(module_.tables_.at(token).data()));
     if (token.starts_with("_Z") || token.starts_with("__") || token.find('.') != Token::npos)
-      throw Error("the stand-in does not know the operand " + std::string(token));
+      throw Error("the mock GPU does not know the operand " + std::string(token));
     const auto [entry, is_new] = function.registers.try_emplace(token, kernel_.registers);
     kernel_.registers += is_new;
     return {false, entry->second};

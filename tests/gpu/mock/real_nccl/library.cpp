@@ -1,4 +1,4 @@
-// libnccl contains a copy of libcudart, which preloading can't replace. So each function of this copy gets a jump to the stand-in.
+// libnccl contains a copy of libcudart, which preloading can't replace. So each function of this copy gets a jump to the mock GPU.
 #include "real_nccl/library.h"
 
 #include <cuda_runtime_api.h>
@@ -40,7 +40,7 @@ struct Nccl {
 };
 
 cudaError_t report_missing(const char* name) {
-  report(std::string("NCCL calls ") + name + ", which the stand-in lacks");
+  report(std::string("NCCL calls ") + name + ", which the mock GPU lacks");
   return cudaErrorNotSupported;
 }
 

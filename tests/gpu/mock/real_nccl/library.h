@@ -4,7 +4,7 @@
 
 namespace mock_gpu {
 
-// Returns the address of a function of libnccl, even if the stand-in has a function with the same name.
+// Returns the address of a function of libnccl, even if the mock GPU has a function with the same name.
 void* function_of_nccl(const char* name);
 
 // Returns the kernel that a stub in the host code of libnccl stands for, or null if the PTX lacks this kernel.

@@ -19,7 +19,7 @@ extern "C" {
 
 Result nvmlInit() { return success; }
 Result nvmlInit_v2() { return success; }
-const char* nvmlErrorString(Result) { return "an error of the stand-in"; }
+const char* nvmlErrorString(Result) { return "an error of the mock GPU"; }
 Result nvmlDeviceGetCount_v2(int* devices) { return *devices = setting("devices"), success; }
 Result nvmlDeviceGetHandleByIndex(unsigned index, intptr_t* handle) { return *handle = index + 1, success; }
 Result nvmlDeviceGetIndex(intptr_t handle, unsigned* index) { return *index = handle - 1, success; }
