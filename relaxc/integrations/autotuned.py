@@ -53,7 +53,7 @@ def only_observe(adapter: Adapter, period: PlanPeriod, tensors: Sequence[torch.T
 
 
 def observe_spec(adapter: Adapter, worker: Worker, group: Any, dtype: torch.dtype | None = None) -> None:
-    """Collect the statistics of a named spec. Without a plan, torch would send in `dtype`. The first call is collective."""
+    """Collect the statistics of a named spec. Plain torch would send in `dtype`. The first call is collective."""
     if not isinstance(adapter.watcher, ObservedModel):
         parameters = worker.checked.parameters
         layout = find_layout(cast("Any", group or dist.group.WORLD), parameters.device, shard_of(parameters)[1])
