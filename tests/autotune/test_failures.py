@@ -178,7 +178,7 @@ def with_hard_gradients(rank: int, workers: int, name: str, case: str) -> None:
 
 @pytest.mark.parametrize("name", ["four_bits", "two_bits"])
 @pytest.mark.parametrize("case", ["overflow", "embedding", "spikes", "opposite", "zeros", "heavy tails"])
-def test_rounding_errors_and_overflows_are_no_faults(pool: Pool, name: str, case: str) -> None:
+def test_quantization_errors_and_overflows_are_no_faults(pool: Pool, name: str, case: str) -> None:
     pool.run(with_hard_gradients, 2, name, case)
 
 

@@ -62,7 +62,7 @@ def run_on_hosts(
     return output
 
 
-def test_without_an_option_a_training_rounds_its_gradients_and_logs_the_lines_of_the_documents() -> None:
+def test_a_default_run_quantizes_its_gradients_and_logs_the_lines_of_the_documents() -> None:
     output = run_on_hosts([], ["until_lines.py", SWITCH, KEEPS, "times as fast", "of the time"], link="5Mbps, 1ms")
     assert re.findall(rf"{SWITCH} (\w+)", output) == ["two_bits"]
     assert output.count("times as fast") == 1
