@@ -46,7 +46,8 @@ def wanted_torch() -> str:
 
 def main(folder: Path) -> None:
     torch = wanted_torch()
-    wanted, stamp = f"{torch} for a {'card' if uses_card() else f'mock GPU, with {CUOBJDUMP}'}", folder / "installed"
+    # Any change of this text makes each checkout install torch again.
+    wanted, stamp = f"{torch} for a {'card' if uses_card() else f'stand-in, with {CUOBJDUMP}'}", folder / "installed"
     if stamp.is_file() and stamp.read_text() == wanted:
         return
     print(f"installing {wanted} into {folder}; this happens once", flush=True)
