@@ -36,7 +36,7 @@ class ExchangeError(RelaxError, RuntimeError):
 
 
 class WorkerLost(ExchangeError):
-    """Another worker has ended, hangs or can't be reached. A run with a membership survives only this error."""
+    """Another worker has ended, hangs or can't be reached. An elastic run survives only this error."""
 
 
 class UsageError(Exception):

@@ -65,7 +65,7 @@ class AttachedPlan:
         call this method alone. Otherwise all workers must call it. They compare checksums, and send the tensors that
         differ in their own dtype. The average is kept in host memory until the next step.
 
-        If a run with a membership loses a worker before the average is complete, the block runs with this worker's own
+        If an elastic run loses a worker before the average is complete, the block runs with this worker's own
         weights and buffers, after a warning.
 
         Raises:
@@ -157,7 +157,7 @@ class AttachedPlan:
                 of the dictionaries of all ranks.
 
         Raises:
-            ExchangeError: (RX0606) `state` belongs to another plan or model, or a run with a membership has begun to
+            ExchangeError: (RX0606) `state` belongs to another plan or model, or an elastic run has begun to
                 train.
 
         Example:
@@ -267,8 +267,8 @@ class AttachedPlan:
     def detach(self) -> None:
         """Remove all hooks and leave the process groups. The model keeps this worker's weights, and then trains alone.
 
-        Delayed results that are still in flight are dropped. All workers must call it after the same iteration. With a
-        membership, a worker may leave earlier, and detach() waits until the other members have finished or go on.
+        Delayed results that are still in flight are dropped. All workers must call it after the same iteration. In
+        elastic training, a worker may leave earlier, and detach() waits until the other members have finished or go on.
 
         Raises:
             ExchangeError: (RX06) An exchange has failed. The hooks are removed before the error is raised.

@@ -67,22 +67,22 @@ class Plan:
         All workers of `group` (default: all processes) must call it. Parameters and buffers are copied from rank 0.
         If it fails on one worker, it raises an error on all workers, and leaves no hook on the model.
 
-        With a `membership`, the run goes on when workers fail, and takes them back. An iteration in which a worker is
-        lost is aborted: backward() returns, and the optimizer changes nothing. A worker that joins takes over the
-        state of the run here, unless its model and its optimizer have loaded a checkpoint that is ahead of the run.
+        A `membership` makes the run elastic: it goes on when workers fail, and takes them back. An iteration in which a
+        worker is lost is aborted: backward() returns, and the optimizer changes nothing. A worker that joins takes over
+        the state of the run here, unless its model and its optimizer have loaded a checkpoint that is ahead of the run.
 
         Args:
             model: The bare model, on a CPU or an accelerator. `fully_shard` may have sharded it.
             optimizer: The optimizer or optimizers that update the model's parameters, in the order of their steps.
             group: The process group of the workers, or a DeviceMesh of one dimension. For a sharded model a worker is
                 a replica, and `group` connects the ranks that have the same part: `mesh["replicate"]`. Leave it out
-                with a membership.
+                in elastic training.
             scaler: The GradScaler, if the loop uses one.
             timeout: Seconds after which a wait for another worker fails. Default: the timeout of the process group.
             check_every: Iterations between two comparisons of the weights and states that must be equal on all workers.
                 They also measure the drift. 0 turns them off, for workers whose devices round differently.
             membership: The result of `relaxc.membership()`, for a run that goes on when workers fail.
-            state: With a membership, the objects with `state_dict()` and `load_state_dict()` that are the same on all
+            state: In elastic training, the objects with `state_dict()` and `load_state_dict()` that are the same on all
                 workers, such as a learning-rate scheduler.
             transport: How exchanges travel. "nccl" sends from GPU to GPU, and "gloo" through the memory of the host.
                 "auto" takes NCCL if the process group has it, the plan can use it, and the link has a low latency. If
@@ -95,8 +95,8 @@ class Plan:
             worker_per: The unit that is one worker, on several hosts. With "host", the processes of a host average
                 their gradients exactly, and only one of them sends messages to other hosts. With "process", each
                 process is a worker, as it always is on a single machine. "auto" means "host", except that a spec
-                without any relaxation, such as `allreduce`, keeps the all-reduce and the bits of DDP. With a membership
-                or an asynchronous spec, "auto" means "process", and "host" is refused.
+                without any relaxation, such as `allreduce`, keeps the all-reduce and the bits of DDP. In elastic
+                training or an asynchronous spec, "auto" means "process", and "host" is refused.
             bandwidth: The rate of the link, such as "100Gbps" or a number of bits per second. It sets how many bytes a
                 worker sends before it waits for an answer, and changes no result. Default: the rate in the spec's
                 `cluster`, or else the speed of the network interface, or else 10 Gbit/s.

@@ -311,13 +311,13 @@ class FailureMonitor:
     ) -> Iterator[None]:
         """Run a block that needs other workers.
 
-        If a call in the block fails, find out which worker has failed, and raise WorkerLost. A fault-tolerant run
+        If a call in the block fails, find out which worker has failed, and raise WorkerLost. An elastic run
         aborts the step, and leaves the block without an error instead.
 
         Args:
             name: The user's call, such as "consensus()", for reports and for the lines about long waits.
             iteration: Returns the iteration that a report names.
-            reraise: Raise the error also in a fault-tolerant run, so that an enclosing block is left too.
+            reraise: Raise the error also in an elastic run, so that an enclosing block is left too.
         """
         outer = self._detector.call
         self._detector.call = name or outer

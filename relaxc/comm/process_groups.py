@@ -109,7 +109,7 @@ class ControlTraffic:
 
 
 class RecoverableStore(Store):
-    """The store of a fault-tolerant run. It may be lost for a while, and its keys end with the present workers."""
+    """The store of an elastic run. It may be lost for a while, and its keys end with the present workers."""
 
     def is_unavailable(self) -> bool:
         """Whether the store is lost for now. Its calls then wait for it."""
@@ -144,7 +144,7 @@ class ProcessGroups:
     """Like `gradients`, for plans that spread each message over several connections."""
     more_programs: Sequence[dist.ProcessGroup] = ()
     matching_store: RecoverableStore | None = None
-    """In a fault-tolerant run, the keys by which asynchronous exchanges find their peers."""
+    """In an elastic run, the keys by which asynchronous exchanges find their peers."""
     traffic: ControlTraffic = field(default_factory=ControlTraffic)
     gloo: Gloo = Gloo.NEEDED
     """NEEDED or ABSENT, alike on all workers. Further groups of these workers are made with this value."""
@@ -153,7 +153,7 @@ class ProcessGroups:
     script_store: Store | None = None
     """See `Rendezvous.script_store`."""
     waiter: native.AbortableWaiter | None = None
-    """In a fault-tolerant run, it lets `abort` interrupt a partly written send. Gloo would wait until the timeout."""
+    """In an elastic run, it lets `abort` interrupt a partly written send. Gloo would wait until the timeout."""
 
     def with_waiter(self) -> ProcessGroups:
         """Return these groups with a `waiter`. It needs the C++ runtime, and starts a thread for each wait."""

@@ -27,7 +27,7 @@ from relaxc.plan.schedule.plan_schedule import Schedule
 from relaxc.plan.schedule.transport import NCCL_SUITS
 
 TRANSPORTS = ("auto", "nccl", "gloo")
-FAULT_TOLERANT = "the run has a membership"
+FAULT_TOLERANT = "the run is elastic"
 ASKED_FOR_GLOO = 'attach got transport="gloo"'
 NO_GLOO = "Gloo can't connect the workers"
 
@@ -67,7 +67,7 @@ class TransportChoice(NamedTuple):
 def check_transport(transport: object, is_fault_tolerant: bool) -> None:
     """Check the argument of attach before this worker joins others.
 
-    Raises ExchangeError: RX0607 for an unknown transport, RX0625 for NCCL with a membership.
+    Raises ExchangeError: RX0607 for an unknown transport, RX0625 for NCCL in elastic training.
     """
     if transport not in TRANSPORTS:
         raise ExchangeError("RX0607", f"transport = {transport!r}", 'give "auto", "nccl" or "gloo"')

@@ -99,7 +99,7 @@ class Elastic:
         if missing := set(range(len(self._checked.training.optimizers))) - set(self._stepped):
             raise ExchangeError(
                 "RX0617",
-                f"optimizer {min(missing)} made no step in the last iteration of a run with a membership",
+                f"optimizer {min(missing)} made no step in the last iteration of an elastic run",
                 "step all optimizers in each iteration, and give them to attach in the order of their steps",
             )
 

@@ -12,7 +12,7 @@ from relaxc.errors import ExchangeError
 
 
 class ElasticBatchSampler(Sampler[list[int]]):
-    """The `batch_sampler` of a DataLoader for a run with a membership.
+    """The `batch_sampler` of a DataLoader for elastic training.
 
     The workers divide each batch among themselves. So the batch, and the learning rate that suits it, stay the same
     when the number of workers changes. The iteration of the run determines the next samples: a worker that joins goes

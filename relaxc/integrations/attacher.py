@@ -303,7 +303,7 @@ class Attacher:
         with torch.inference_mode(False):
             worker = self._start_worker(optimizers, scaler, trained)
             self._attachment = self._hook(worker)
-        if not self._has_membership:  # The workers of a membership have no common steps to time.
+        if not self._has_membership:  # The workers of an elastic run have no common steps to time.
             self._attachment.adapter.watcher = self._observer
             observe_spec(self._attachment.adapter, worker, self._arguments.get("group"))
             self._observer = self._attachment.adapter.watcher
@@ -340,7 +340,7 @@ class Attacher:
         if self.relaxed is not None and self._has_membership:
             raise ModelError(
                 "RX0458",
-                "the optimizer or the scaler has changed, and with a membership a plan is attached only once",
+                "the optimizer or the scaler has changed, and in elastic training a plan is attached only once",
                 "create both before the first training pass, and keep them",
             )
 

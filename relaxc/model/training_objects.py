@@ -36,7 +36,7 @@ class TrainingObjects:
     scaler: Any = None
     """The GradScaler, or None."""
     shared: tuple[Any, ...] = ()
-    """With a membership, the objects that are the same on all workers, such as a learning-rate scheduler."""
+    """In elastic training, the objects that are the same on all workers, such as a learning-rate scheduler."""
     trained: Sequence[nn.Parameter] | None = None
     """The parameters that the plan serves. None stands for all parameters that require gradients."""
 

@@ -186,7 +186,7 @@ class Connection:
         return self.failures.collective(name, lambda: self.gradients.passes, reraise)
 
     def attempt(self, call: Callable[..., None], *arguments: Any) -> None:
-        """Call `call(*arguments)`, unless the step is aborted. With a membership, a lost worker aborts the step."""
+        """Call `call(*arguments)`, unless the step is aborted. In elastic training, a lost worker aborts the step."""
         if not self.failures.is_fault_tolerant:
             call(*arguments)
         elif not self.failures.is_step_aborted:

@@ -269,7 +269,7 @@ def load_state_dict(worker: Worker, values: Mapping[str, Any]) -> None:
     """See AttachedPlan.load_state_dict."""
     # A restarted worker would return to the checkpoint while the other members train on.
     if worker.options.is_fault_tolerant and worker.progress.iterations:
-        message = "with a membership, load_state_dict() can't be called after the run has begun to train"
+        message = "in elastic training, load_state_dict() can't be called after the run has begun to train"
         raise ExchangeError("RX0606", message, USE_OPTIMIZER)
     without_checksums = {key: value for key, value in values.items() if not key.startswith(CHECKSUM)}
     worker.restart(from_state_dict(without_checksums, worker.scheduled, worker.connection))

@@ -43,7 +43,7 @@ INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 class SharedSkips:
     """Passes the events of the loop to the `OptimizerSkips` of each optimizer that needs them.
 
-    A fault-tolerant run has its own guard for gradients, and with an asynchronous plan the loops need not stay in step.
+    An elastic run has its own guard for gradients, and with an asynchronous plan the loops need not stay in step.
     """
 
     def __init__(self, optimizers: int, scheduled: ScheduledPlan, connection: Connection) -> None:

@@ -223,7 +223,7 @@ class Worker:
     def before_step(self, index: int, has_gradients: bool = True) -> None:
         """Run the plan's part before the update of optimizer `index`.
 
-        `has_gradients` is False if the step itself runs the backward pass. That requires `not needs_gradients(number)`.
+        `has_gradients` is False if the step itself runs the backward pass. That requires `not needs_gradients(index)`.
         """
         if self.phase is Phase.CONSENSUS:
             raise ExchangeError(

@@ -38,7 +38,7 @@ def test_nccl_is_refused_if_any_worker_cannot_use_it(other: Vote) -> None:
 def test_the_argument_is_checked_before_a_worker_joins() -> None:
     with pytest.raises(ExchangeError, match="RX0607: transport = 'mpi'"):
         check_transport("mpi", is_fault_tolerant=False)
-    with pytest.raises(ExchangeError, match=r"RX0625.*since the run has a membership"):
+    with pytest.raises(ExchangeError, match=r"RX0625.*since the run is elastic"):
         check_transport("nccl", is_fault_tolerant=True)
 
 

@@ -172,7 +172,7 @@ def test_a_worker_that_has_no_finite_gradient_any_more_ends(pool: Pool) -> None:
     assert message.startswith("100: ") and "RX0701" in message
 
 
-# --- without a membership
+# --- without elastic training
 
 
 def fixed_worker(rank: int, _workers: int, family: str, fault: str) -> str:

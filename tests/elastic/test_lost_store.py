@@ -1,4 +1,4 @@
-"""The store of a membership is killed, frozen or damaged, and the run goes on."""
+"""The store of an elastic run is killed, frozen or damaged, and the run goes on."""
 
 from __future__ import annotations
 

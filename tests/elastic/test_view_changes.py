@@ -1,4 +1,4 @@
-"""The overhead of a membership, and the effects of view changes. All views have the same members here."""
+"""The overhead of elastic training, and the effects of view changes. All views have the same members here."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ STEPS = {"plain": plain, "closure": with_closure, "scaled": scaled_and_clipped, 
 
 
 def trained(rank: int, workers: int, spec: str, kind: str) -> list[list[float]]:
-    """The weights after some steps, without a membership, and with one that changes between them."""
+    """The weights after some steps, without elastic training, and with changes of the view between them."""
     weights = []
     for context in (nullcontext(), same_members(workers)):
         torch.manual_seed(0)

@@ -1,4 +1,4 @@
-"""Two replicas of two GPUs in a run with a membership. FSDP uses NCCL within each replica."""
+"""Two replicas of two GPUs in an elastic run. FSDP uses NCCL within each replica."""
 
 from __future__ import annotations
 

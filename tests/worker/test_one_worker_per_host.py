@@ -201,7 +201,7 @@ def asking_for_hosts(rank: int, workers: int, has_membership: bool) -> str:
             return loops.refused("RX0607", lambda: Training("compressed", membership, worker_per="host"))
 
 
-@pytest.mark.parametrize(("has_membership", "reason"), [(False, "whenever they arrive"), (True, "has a membership")])
+@pytest.mark.parametrize(("has_membership", "reason"), [(False, "whenever they arrive"), (True, "is elastic")])
 def test_hosts_as_workers_are_refused_if_the_run_can_not_have_them(
     pool: Pool, has_membership: bool, reason: str
 ) -> None:
@@ -220,7 +220,7 @@ def as_members(rank: int, workers: int, port: int) -> list[str]:
 @slow
 def test_the_log_says_that_members_do_not_share_their_messages(pool: Pool) -> None:
     (warning,) = (line for lines in pool.run(as_members, 3, free_port()) for line in lines if "one worker" in line)
-    assert "the run has a membership" in warning and "instead of" in warning and "sharded=True" in warning
+    assert "the run is elastic" in warning and "instead of" in warning and "sharded=True" in warning
 
 
 def members_with(rank: int, workers: int, spec: str) -> list[str]:

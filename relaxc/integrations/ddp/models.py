@@ -65,9 +65,7 @@ def wrap(
     error = unsupported_arguments_error(ddp_args) or unsupported_module_error(module)
     if plan is None and membership is not None:
         remedy = 'give one, such as spec="four_bits"; `relaxc tune` names the best spec for a network'
-        raise ModelError(
-            "RX0457", "a run with a membership can't autotune its plan, and the wrapper has no spec", remedy
-        )
+        raise ModelError("RX0457", "an elastic run can't autotune its plan, and the wrapper has no spec", remedy)
     if error is not None:
         if plan is not None:
             raise error
@@ -210,7 +208,7 @@ class NamedDdpModel:
         if not self._waits_in_each_pass:
             raise ModelError(
                 "RX0457",
-                "join() needs a spec that only compresses gradients, and a run without a membership",
+                "join() needs a spec that only compresses gradients, and doesn't work in elastic training",
                 "give all workers the same number of batches, as DistributedSampler does, or take four_bits",
             )
         if (worker := self.attacher.worker) is not None:

@@ -409,7 +409,7 @@ class AsyncExchange:
         - A peer waits at a barrier, in consensus() or at the end of its loop, and starts no rounds.
         - The workers are in lockstep, and a peer has not requested its round yet. It may be blocked by a synchronous
           exchange that needs this worker.
-        - The store of a membership is unavailable.
+        - The store of an elastic run is unavailable.
 
         Raises ExchangeError RX0623 after the timeout.
         """

@@ -230,7 +230,7 @@ class Matchmaker:
 
     @property
     def store_is_unavailable(self) -> bool:
-        """Whether the store of a membership is lost for now. The thread then waits for it, and matches nobody."""
+        """Whether the store of an elastic run is lost for now. The thread then waits for it, and matches nobody."""
         return isinstance(self.store, RecoverableStore) and self.store.is_unavailable()
 
     def check(self) -> None:

@@ -61,7 +61,7 @@ class EqualReplicas:
     """Sends a checksum to all other workers every `check_every` iterations, in the next iteration with an exchange.
 
     The checksums are compared when the result of that exchange is due, so the check adds no wait for a slow worker.
-    In a fault-tolerant run, a worker in the minority aborts the step, and so gets the majority's state.
+    In an elastic run, a worker in the minority aborts the step, and so gets the majority's state.
 
     If the weights differ between workers, a sketch of them travels with the checksum, and gives the `drift`.
     """
@@ -76,7 +76,7 @@ class EqualReplicas:
         is_synchronous = not programs or scheduled.manifest.exchanges_gradients or programs.is_synchronous
         self._period = options.check_every if is_synchronous and workers > 1 else 0
         self._interval = None if options.is_fault_tolerant else 0
-        """`iteration // check_every` at the last checksum. In a fault-tolerant run it is None until the first
+        """`iteration // check_every` at the last checksum. In an elastic run it is None until the first
         exchange, because a worker that joins may skip the iterations before that exchange."""
         self._due: int | None = None
         """The number of the current iteration, if it sends the checksums."""

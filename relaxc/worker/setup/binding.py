@@ -135,7 +135,7 @@ def _make_async_exchanges(
     window: int,
 ) -> AsyncExchanges | None:
     """Give each lockstep group its asynchronous exchanges, in the same order on all workers. Collective."""
-    # In a fault-tolerant run, `groups.store` fails as soon as the workers change, but this worker completes its step.
+    # In an elastic run, `groups.store` fails as soon as the workers change, but this worker completes its step.
     store = PrefixStore("asynchronous", groups.store) if groups.matching_store is None else groups.matching_store
     matchmaker = Matchmaker(store, groups.detector, groups.timeout.total_seconds())
     exchanges: list[AsyncExchange] = []

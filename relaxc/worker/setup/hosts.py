@@ -24,9 +24,7 @@ from relaxc.worker.setup.consistency import prefers_nccl_within_host
 
 BUCKETS = 16
 """The number of buckets for the host mean of a small model. The exchange between hosts lags by one such bucket."""
-FAULT_TOLERANT = Unsupported(
-    "the run has a membership", "shard the model over each host, with membership(sharded=True)"
-)
+FAULT_TOLERANT = Unsupported("the run is elastic", "shard the model over each host, with membership(sharded=True)")
 
 
 def hosts_of(groups: ProcessGroups) -> Placement:

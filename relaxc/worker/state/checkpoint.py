@@ -36,7 +36,7 @@ STATE_DICT = "pass the result of relaxed.state_dict()"
 FORMAT = 4
 INCOMPLETE = "incomplete"
 """The only key of a state that was saved while the members of a run changed."""
-USE_OPTIMIZER = "with a membership, load the model and the optimizer before attach"
+USE_OPTIMIZER = "in elastic training, load the model and the optimizer before attach"
 
 
 class SavedState:

@@ -1,7 +1,7 @@
 """A worker that trains with each family of specs, and prints a JSON object with a digest of its weights for each.
 
 Gradients and steps are exact in every build of torch, so the digests depend on relaxc alone. The environment has the
-variables of torchrun, and an optional argument is a free port for the store of a membership.
+variables of torchrun, and an optional argument is a free port for the store of an elastic run.
 """
 
 from __future__ import annotations

@@ -330,7 +330,7 @@ def elastic(job, log):
 
 
 def store(job, log):
-    """Serve the store of a membership, in the network namespace of a host if the job names one."""
+    """Serve the store of an elastic run, in the network namespace of a host if the job names one."""
     for path in job.get("namespaces", ()):
         in_host.enter(path)
     server = serve(job["port"])

@@ -66,7 +66,7 @@ def set_collective_timeout(seconds):
         set_gloo_timeout(group, seconds)
 
 
-# --- runs without a membership
+# --- runs that aren't elastic
 
 
 def set_timeout(relaxed, seconds):
@@ -103,7 +103,7 @@ def wait_until_all_are_ready(job, relaxed):
     until(lambda: all(Path(f"{log}.ready").exists() for log in job["logs"]))
 
 
-# --- runs with a membership
+# --- elastic runs
 
 
 @dataclasses.dataclass
