@@ -7,9 +7,9 @@ DEFAULT = {candidate.spec: candidate.change for candidate in CANDIDATES}
 """The autotuner's candidates, each with its difference from DDP."""
 RECOMMENDED = {
     "late_updates": "each worker steps with its own gradient, and the updates are averaged in 2 bits, every 2 steps "
-    "and 1 step late",
-    "late_signs": "the same in 1 bit, every 4 steps and 1 step late",
-    "late_moments": "as `late_updates`, also 1 step late, but with a shared second moment, for non-IID data",
+    "and with a delay of 1 step",
+    "late_signs": "the same in 1 bit, every 4 steps and with a delay of 1 step",
+    "late_moments": "as `late_updates`, also with a delay of 1 step, but with a shared second moment, for non-IID data",
 }
 """The specs that the guides recommend for `--spec`."""
 OTHERS = ("low_rank", "bf16", "late_embeddings", "late_gradients", "late_rounds_4", "late_rounds")

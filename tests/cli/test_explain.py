@@ -127,9 +127,9 @@ def test_the_disagreement_after_a_period_is_explained(topology: str, workers: in
 
 
 def test_the_stability_of_a_delayed_mix() -> None:
-    """A ring of four has the eigenvalues 1, 1/3, 1/3, -1/3; one round late is stable below 2 sin(pi / 6) = 1."""
+    """A ring of four has the eigenvalues 1, 1/3, 1/3, -1/3; a delay of one round is stable below 2 sin(pi / 6) = 1."""
     every = "algorithm a(n = 1) { step every n { weight += delay(mix(weight, ring) - weight, 1) } }\nrelax with a"
-    assert "1 - lambda_min(W) 1.333; a mix that is 1 round late is stable below 1.000" in explained(
+    assert "1 - lambda_min(W) 1.333; a mix with a delay of 1 round is stable below 1.000" in explained(
         every, analyzed=(4,)
     )
     assert "lambda_min" not in explained(f"{every} {{ n = 2 }}", analyzed=(4,))

@@ -1,4 +1,4 @@
-"""The late specs scale the steps of each worker, and keep the weight decay of DDP."""
+"""The delayed specs scale the steps of each worker, and keep the weight decay of DDP."""
 
 from __future__ import annotations
 

@@ -90,7 +90,7 @@ def guarded(rank: int, workers: int, spike: float, port: int | None) -> list[flo
 
 
 @pytest.mark.parametrize(("spike", "has_membership"), [(torch.nan, False), (1e3, False), (1e3, True)])
-def test_a_late_gradient_that_the_loop_drops_costs_no_other_gradient(
+def test_a_delayed_gradient_that_the_loop_drops_costs_no_other_gradient(
     pool: Pool, spike: float, has_membership: bool
 ) -> None:
     assert pool.run(guarded, 2, spike, free_port() if has_membership else None) == [[0, 1, 2, 4, 5, 6]] * 2

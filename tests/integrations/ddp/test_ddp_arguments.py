@@ -123,7 +123,7 @@ class Way:
     error: float = 0.0
     """The largest error of a gradient, relative to the largest gradient of its parameter in the run."""
     delay: int = 0
-    """The steps by which the gradients are late."""
+    """The steps by which the gradients are delayed."""
     refuses: frozenset[str] = frozenset()
     epochs: int = 2
 

@@ -30,7 +30,7 @@ ITERATIONS = 6
 FEATURES = 64
 """More than the passes of a loop, so that each pass has a feature of its own."""
 IDLE_STEPS = 16
-"""Steps without gradients, in which all that is late or was rounded away arrives."""
+"""Steps without gradients, in which all that is delayed or was rounded away arrives."""
 STEPS_UNTIL_SKIP = 10
 """With local gradients, all ranks get the NaN of one rank within this many steps."""
 DROPS = ("none", "zeros", "data")

@@ -196,7 +196,7 @@ relax with both"""
 
 
 def applies_late(rank: int, workers: int) -> int:
-    """The exchange of rank 1 is applied two iterations late, so its next one starts two iterations after that of rank
+    """The exchange of rank 1 is delayed by two iterations, so its next one starts two iterations after that of rank
     0."""
     from relaxc.worker.asynchronous.async_exchange import AsyncExchange
 
