@@ -1,6 +1,6 @@
 """Measures the GPU memory that DDP and six plans add to a model with the shapes of GPT-2, with and without `offload`.
 
-Without a card this runs on the mock GPU, with torch's own allocator. The mock GPU keeps all of it in host memory, so
+Without a card this runs on the mock GPU, with torch's own allocator. The mock GPU keeps all of it in CPU memory, so
 there the model is a third as wide and has a ninth of the parameters.
 """
 

@@ -1,4 +1,4 @@
-"""Measures on the mock GPU who waits for whom: the script's `synchronize()` for an exchange, and the host for its GPU.
+"""Measures on the mock GPU who waits for whom: the script's `synchronize()` for an exchange, and the CPU for its GPU.
 
 The mock GPU's streams sleep for given durations. NCCL gets the rate and the latency of the emulated link between the
 two hosts, which Gloo uses. The model is small, so that it needs little processor time, and the link is slow.
@@ -51,7 +51,7 @@ class Training:
         torch.cuda.synchronize()
 
     def step(self) -> float:
-        """Make a step, and return the seconds for which `backward()` has kept the host."""
+        """Make a step, and return the seconds for which `backward()` has kept the CPU."""
         seconds = seconds_of(self.model(self.inputs).square().mean().backward)
         self.optimizer.step()
         self.optimizer.zero_grad()
@@ -72,7 +72,7 @@ class Training:
         return seconds_of(partial(train, TIMED)) / TIMED
 
     def host_seconds(self, only_backward: bool) -> float:
-        """Return the seconds for which a step, or its `backward()`, keeps the host if the GPU is idle before."""
+        """Return the seconds for which a step, or its `backward()`, keeps the CPU if the GPU is idle before."""
         torch.cuda.synchronize()
         return self.step() if only_backward else seconds_of(self.step)
 
@@ -98,7 +98,7 @@ def with_synchronize(spec: str, transport: str, mbit: int) -> Row:
 
 
 def before_a_switch() -> Row:
-    """Return the seconds on the host under DDP and under relaxc. NCCL takes no time, so the run doesn't switch."""
+    """Return the seconds on the CPU under DDP and under relaxc. NCCL takes no time, so the run doesn't switch."""
     device = use_gpu()
     trainings = {DDP: Training(device, TorchDDP), "relaxc": Training(device, relaxc.DistributedDataParallel)}
     turns = {

@@ -43,7 +43,7 @@ def host_time() -> str:
         (label, *(f"{row[f'{name} {part}'] / row['seconds']:.3f}" for part in ("backward", "step")))
         for name, label in (("DDP", "DDP"), ("relaxc", "relaxc before a switch"))
     ]
-    return table(["time on the host, relative to the mock GPU's computation", "`backward()`", "whole step"], rows)
+    return table(["time on the CPU, relative to the mock GPU's computation", "`backward()`", "whole step"], rows)
 
 
 def kernel_speed() -> str:

@@ -18,7 +18,7 @@ from relaxc.worker.execution import executor
 
 FORWARD_FRACTION = 1 / 3
 QUEUE_SECONDS = 0.002
-"""The host may be this far behind without stalling the accelerator. So a sleep that ends late doesn't add time."""
+"""The CPU may be this far behind without stalling the accelerator. So a sleep that ends late doesn't add time."""
 DUMMY_ELEMENTS = 10**11
 Layers = Sequence[tuple[Sequence[Sequence[int]], float]]
 

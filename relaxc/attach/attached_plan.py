@@ -63,7 +63,7 @@ class AttachedPlan:
 
         If the plan keeps the weights equal and no buffer has changed since attach, nothing is sent, and one worker may
         call this method alone. Otherwise all workers must call it. They compare checksums, and send the tensors that
-        differ in their own dtype. The average is kept in host memory until the next step.
+        differ in their own dtype. The average is kept in CPU memory until the next step.
 
         If an elastic run loses a worker before the average is complete, the block runs with this worker's own
         weights and buffers, after a warning.
@@ -213,7 +213,7 @@ class AttachedPlan:
           prediction for one gradient exchange.
         - `exchange_seconds`: an exchange was in flight. `kernel_seconds`: kernels ran. `exposed_seconds`: the training
           loop waited. `control_seconds` is the part of this wait for the messages of `control_bytes`. These are times
-          of the host: on a GPU `kernel_seconds` counts only launches, and over NCCL so does `exchange_seconds`.
+          of the CPU: on a GPU `kernel_seconds` counts only launches, and over NCCL so does `exchange_seconds`.
         - `resent_blocks`: blocks that failed their decode check and were sent to this worker again, uncompressed.
         - `staleness`: the largest number of iterations between the start of an exchange and its result. An
           asynchronous exchange without a limit counts as 0.

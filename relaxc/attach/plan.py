@@ -84,10 +84,10 @@ class Plan:
             membership: The result of `relaxc.membership()`, for a run that goes on when workers fail.
             state: In elastic training, the objects with `state_dict()` and `load_state_dict()` that are the same on all
                 workers, such as a learning-rate scheduler.
-            transport: How exchanges travel. "nccl" sends from GPU to GPU, and "gloo" through the memory of the host.
+            transport: How exchanges travel. "nccl" sends from GPU to GPU, and "gloo" through CPU memory.
                 "auto" takes NCCL if the process group has it, the plan can use it, and the link has a low latency. If
                 the run has several hosts and the plan has a delay, "auto" takes Gloo.
-            offload: Keep the plan's states, residuals and buffers in host memory, and run its kernels on the CPU. The
+            offload: Keep the plan's states, residuals and buffers in CPU memory, and run its kernels on the CPU. The
                 result has the same bits, so only some workers may offload. It has no effect for a model on the CPU.
                 A worker whose device can't run the kernels, or fails their self-test, warns and offloads by itself.
             sample: An input of the model, as for `relaxc.compile`. The model is traced with it, and the buckets follow

@@ -19,7 +19,7 @@ LOCAL_STEPS_BYTES = 12
 NCCL_RESERVE, NCCL_RESERVE_OF_DIRECT_LINK = 500_000_000, 3_200_000_000
 """The memory that stays free for a plan's NCCL communicators, which allocate outside of torch. Users report up to
 1.6 GB for each communicator between GPUs with a direct link, and a host with several GPUs needs two communicators.
-Without such a link, NCCL keeps its buffers in the memory of the host."""
+Without such a link, NCCL keeps its buffers in CPU memory."""
 
 
 def needed_bytes(

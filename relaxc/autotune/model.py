@@ -58,8 +58,8 @@ class AutotunedModel:
         """Why no plan can train the model, or an empty string."""
         self.memory_remedies = ["take a smaller batch"]
         """The changes that leave more memory for a plan, as words for the log."""
-        if parameters.device.type != "cpu" and arguments.get("transport") != "nccl":  # NCCL can't send host memory.
-            self.memory_remedies.append("keep the plan in host memory with `relaxc run --offload`")
+        if parameters.device.type != "cpu" and arguments.get("transport") != "nccl":  # NCCL can't send CPU memory.
+            self.memory_remedies.append("keep the plan in CPU memory with `relaxc run --offload`")
         self.candidate: Candidate | None = None
         """The plan that the next exchange runs."""
         self.agreed: set[Candidate | None] = set()

@@ -16,7 +16,7 @@ from relaxc.base.torch_compat.objects import never_compiled
 from relaxc.worker.worker import Worker
 
 Mark = Any
-"""A point in time: the seconds of the host's clock, or an event on the stream of an accelerator."""
+"""A point in time: the seconds of the CPU's clock, or an event on the stream of an accelerator."""
 
 
 @dataclass
@@ -41,7 +41,7 @@ class _Marks:
 class StepTimer:
     """Takes a `StepSample` from each call of `begin_sample` to the next call of `end_sample`.
 
-    The host runs ahead of an accelerator, so its clock is misleading. The timer records events on the training stream
+    The CPU runs ahead of an accelerator, so its clock is misleading. The timer records events on the training stream
     instead, and reads them some steps later, when the accelerator has reached them.
     """
 
@@ -127,7 +127,7 @@ class StepTimer:
 
 
 def _engine_seconds(workers: Sequence[Worker]) -> tuple[float, float]:
-    """Return the seconds that the host has waited for the plans so far, and the seconds of exchanges in flight."""
+    """Return the seconds that the CPU has waited for the plans so far, and the seconds of exchanges in flight."""
     connections = [worker.connection for worker in workers]
     counters = [engine.counters() for each in connections for engine in (each.gradients.engine, each.programs.engine)]
     return sum(each["exposed_seconds"] for each in counters), sum(each["exchange_seconds"] for each in counters)

@@ -28,7 +28,7 @@ from relaxc.predict.verdict import Verdict
 
 POLL_SECONDS = 0.1
 COPY_RATE = 100e9
-"""The bits per second between a GPU and its host, for workers that offload."""
+"""The bits per second between a GPU and the CPU, for workers that offload."""
 
 
 def predict_run(

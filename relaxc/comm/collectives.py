@@ -155,7 +155,7 @@ MODULUS = 1 << 63
 
 
 def checksums(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Return a checksum of the bits of each tensor: i64[tensors], on the CPU. The host waits once for each device.
+    """Return a checksum of the bits of each tensor: i64[tensors], on the CPU. The CPU waits once for each device.
 
     A checksum is the polynomial `n + w1 * BASE + w2 * BASE**2 + ...` of the tensor's n integers, modulo 2^63. So any
     single flipped bit changes it, and it also depends on the order of the elements.

@@ -204,6 +204,6 @@ def _make_group(store: Store, rank: int, workers: int, limit: timedelta, device:
     # The backend `nccl2` would guess its GPU from the rank. The older backend takes the GPU of the first tensor.
     is_nccl2 = dist.ProcessGroupNCCL is getattr(dist.distributed_c10d, "ProcessGroupNCCL2", None)
     backend = dist.ProcessGroupNCCL(store, rank, workers, options, *([device] if is_nccl2 else []))
-    for kind in ("cuda", "cpu"):  # A channel needs a group for host memory. Without Gloo, NCCL refuses such messages.
+    for kind in ("cuda", "cpu"):  # A channel needs a group for CPU memory. Without Gloo, NCCL refuses such messages.
         register_backend(group, kind, "NCCL", backend)
     return group

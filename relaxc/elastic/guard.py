@@ -110,6 +110,6 @@ def _is_bounded(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _all(flags: Sequence[torch.Tensor]) -> bool:
-    """Whether all flags are true. The host waits once for a device."""
+    """Whether all flags are true. The CPU waits once for a device."""
     on_device = [flag for flag in flags if not flag.is_cpu]
     return all(flag for flag in flags if flag.is_cpu) and (not on_device or bool(torch.stack(on_device).all()))

@@ -15,7 +15,7 @@ class Shape(StrEnum):
     """The shape of a value, from the smallest to the largest."""
 
     HOST_SCALAR = "number"
-    """A number that the host knows."""
+    """A number that the CPU knows."""
     PARAMETER_SCALAR = auto()
     """One number for each parameter, such as its norm or an exchanged number. It is stored like a tensor."""
     TENSOR = auto()
@@ -102,13 +102,13 @@ class ActionKind(StrEnum):
     SEND = auto()
     RECEIVE = auto()
     TO_HOST = auto()
-    """Copies `buffer` from the device to the host and waits, if messages go through the memory of the host."""
+    """Copies `buffer` from the device to the CPU and waits, if messages go through CPU memory."""
     TO_DEVICE = auto()
-    """Copies `buffer` back to the device, if messages go through the memory of the host."""
+    """Copies `buffer` back to the device, if messages go through CPU memory."""
     READ_SUM = auto()
-    """Copies the uncompressed values of a direct sum to `buffer`, which is on the host."""
+    """Copies the uncompressed values of a direct sum to `buffer`, which is on the CPU."""
     ADD = auto()
-    """Adds the uncompressed `inputs` on the host, and writes the result to `buffer`."""
+    """Adds the uncompressed `inputs` on the CPU, and writes the result to `buffer`."""
     WRITE_SUM = auto()
     """Copies the result of a direct sum back from `buffer`."""
     CHECK = auto()

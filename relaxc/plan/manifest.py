@@ -291,7 +291,7 @@ class PathPlan(msgspec.Struct, frozen=True):
 
 
 class ControlPlan(msgspec.Struct, frozen=True):
-    """A predicate: a decision of the host before an iteration, about one block. The other fields depend on `kind`.
+    """A predicate: a decision of the CPU before an iteration, about one block. The other fields depend on `kind`.
 
     - EVERY: the block is due by `how` and the period `value` (see Every in compiler/ir/program.py).
     - PHASE: the block is active from run `first` to run `end` of the enclosing block.

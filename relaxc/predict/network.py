@@ -55,7 +55,7 @@ class Network:
     loss: float = 0.0
     """The fraction of the packets between nodes that is lost."""
     offload: LinearCost | None = None
-    """A copy between a worker's device and its host, in one direction. None unless the workers offload."""
+    """A copy between a worker's device and the CPU, in one direction. None unless the workers offload."""
 
     @property
     def rate(self) -> float:

@@ -32,7 +32,7 @@ def parse_network(text: str) -> Network:
 
     In "10Gbps, 50us, 0.02%, inner=100Gbps, per_machine=4" only the bandwidth is required. The second value is the
     latency, the third one the fraction of lost packets. `inner` is the bandwidth within a node. For workers that
-    offload, `offload=12GB/s` is the rate of copies between a device and its host.
+    offload, `offload=12GB/s` is the rate of copies between a device and the CPU.
     """
     values = parse_measures(text)
     return network_from_rates(

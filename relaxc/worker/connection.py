@@ -40,7 +40,7 @@ class LoadedKernels:
     device_library: native.DeviceLibrary | None
     """The kernels for a GPU. None for a CPU."""
     copy_stream: torch.Stream | None = None
-    """The stream that copies gradients to the host. None unless this worker offloads."""
+    """The stream that copies gradients to the CPU. None unless this worker offloads."""
     warning: str = ""
     """Why this worker offloads, if the user has not asked for it."""
 
@@ -57,7 +57,7 @@ class CheckedModel:
 
     @property
     def offloads(self) -> bool:
-        """Whether the model is on an accelerator, and the plan's kernels and memory are on the host."""
+        """Whether the model is on an accelerator, and the plan's kernels and memory are on the CPU."""
         return self.kernels.copy_stream is not None
 
     @property

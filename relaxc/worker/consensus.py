@@ -25,7 +25,7 @@ Tensors = Mapping[str, torch.Tensor]
 class Consensus:
     """Computes the average of the replicas, and puts it into the model for the duration of a block.
 
-    All copies are in host memory. Only persistent buffers count, since the others are caches. The buffers are equal on
+    All copies are in CPU memory. Only persistent buffers count, since the others are caches. The buffers are equal on
     all workers at attach, so they can differ later only if a worker has changed them.
     """
 
@@ -87,7 +87,7 @@ class Consensus:
         replicas = answers[:, :-1]
         if self.last is None or not answers[:, -1].all() or not torch.equal(self.last[0], replicas):
             self.last = None  # frees the memory first
-            means = {name: _host_copy(tensors[name]) for name in _differing(names, replicas)}
+            means = {name: _cpu_copy(tensors[name]) for name in _differing(names, replicas)}
             self._average([t for t in means.values() if _has_mean(t)], groups)
             broadcast([t for t in means.values() if not _has_mean(t)], 0, groups)
             self.last = replicas, means
@@ -118,7 +118,7 @@ class Consensus:
         """
         # Weights that happen to be equal are watched too, so that the error doesn't depend on the iteration.
         tensors = {**self._weights, **{name: buffer for name, buffer in self._buffers().items() if name in values}}
-        own = {name: _host_copy(tensors[name]) for name in values}
+        own = {name: _cpu_copy(tensors[name]) for name in values}
         try:
             _write(tensors, values)
             before = checksums(list(tensors.values()))
@@ -177,7 +177,7 @@ def _has_mean(tensor: torch.Tensor) -> bool:
     return tensor.is_floating_point() or tensor.is_complex()
 
 
-def _host_copy(tensor: torch.Tensor) -> torch.Tensor:
+def _cpu_copy(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.detach().to("cpu", copy=True)
 
 

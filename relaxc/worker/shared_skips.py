@@ -27,7 +27,7 @@ from relaxc.comm.process_groups import CollectiveError
 from relaxc.model.parameters import is_first_process, is_plain
 from relaxc.plan.enums import Stage
 from relaxc.worker.connection import Connection, ScheduledPlan
-from relaxc.worker.exchange.offload import HostCopy
+from relaxc.worker.exchange.offload import CpuCopy
 from relaxc.worker.execution.optimizer_programs import OptimizerPrograms
 
 FIRST_TAG = 32
@@ -91,8 +91,8 @@ class OptimizerSkips:
         """`t // period` at the last report. The first exchange of each interval has a report."""
         self._messages: list[dist.Work] = []
         device = scheduled.parameters.device
-        on_host = torch.zeros((), dtype=torch.bool, device="cpu", pin_memory=device.type != "cpu")
-        self._copy = None if device.type == "cpu" else HostCopy(on_host, device)
+        on_cpu = torch.zeros((), dtype=torch.bool, device="cpu", pin_memory=device.type != "cpu")
+        self._copy = None if device.type == "cpu" else CpuCopy(on_cpu, device)
         self.forget()
 
     def forget(self) -> None:
@@ -102,7 +102,7 @@ class OptimizerSkips:
         self._has_nan = False
         """Whether the current iteration has got the NaN of a report."""
         self._unread: tuple[torch.Tensor, int] | None = None
-        """`_is_bad` of the last step on the host, and its iteration. An earlier read would wait for the GPU."""
+        """`_is_bad` of the last step on the CPU, and its iteration. An earlier read would wait for the GPU."""
         self._report = (0, 0)
         """The bits of this worker's bad iterations since its last report, and the first of these iterations."""
         self._reports = torch.zeros(self._scheduled.schedule.workers, 2, dtype=torch.int64, device="cpu")
@@ -208,7 +208,7 @@ class OptimizerSkips:
 def _zero_unless_finite(gradients: Sequence[torch.Tensor]) -> torch.Tensor:
     """Set all gradients to zero unless their norm is finite. Return on their device whether they were set.
 
-    On a CPU this reads each gradient once. A GPU also reads and writes it again, so that the host doesn't wait.
+    On a CPU this reads each gradient once. A GPU also reads and writes it again, so that the CPU doesn't wait.
     """
     by_dtype: dict[torch.dtype, list[torch.Tensor]] = {}
     for gradient in gradients:

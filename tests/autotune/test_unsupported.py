@@ -270,7 +270,7 @@ def with_little_memory(rank: int, workers: int, has_views: bool) -> list[str]:
 def test_a_plan_must_fit_into_the_memory_of_each_worker(pool: Pool, has_views: bool) -> None:
     (line,) = pool.run(with_little_memory, 2, has_views)[0]
     assert line.startswith("the run can't try four_bits, which needs") and "smaller batch" in line
-    assert "--offload" not in line, "the model is in host memory already"
+    assert "--offload" not in line, "the model is in CPU memory already"
     assert ("gradient_as_bucket_view" in line) != has_views
 
 

@@ -39,7 +39,7 @@ from relaxc.integrations.fsdp.patch import patch_fully_shard
 FAST, SLOW = 0.005, 1.0
 """The invented seconds for which a step of DDP waits."""
 LEAD = 2
-"""The steps by which the host is ahead of the GPU at most. On a card, the queue of launches sets such a limit."""
+"""The steps by which the CPU is ahead of the GPU at most. On a card, the queue of launches sets such a limit."""
 COMPUTING, EXCHANGE = 0.03, 0.02
 """The seconds that the mock GPU takes for the passes of a step, and for a kernel of NCCL."""
 
@@ -160,7 +160,7 @@ def test_the_events_give_the_step_and_the_wait_of_the_gpu(pool: Pool, wrap: Call
 
 
 def time_steps_of_plan(rank: int, _workers: int) -> list[StepSample]:
-    """The GPU begins each step only when the host waits for the exchange, so the host waits for the computing too."""
+    """The GPU begins each step only when the CPU waits for the exchange, so the CPU waits for the computing too."""
     device = gpu.use_nccl()
     with on_host("ab", rank), ExitStack() as hold:
         training = Training(relaxc.DistributedDataParallel(timed_model().to(device), spec="four_bits"), device)

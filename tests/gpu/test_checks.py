@@ -1,4 +1,4 @@
-"""A check of all weights makes the host wait once, and its operators don't grow with the number of tensors."""
+"""A check of all weights makes the CPU wait once, and its operators don't grow with the number of tensors."""
 
 from __future__ import annotations
 

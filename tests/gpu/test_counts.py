@@ -1,4 +1,4 @@
-"""The launches and the waits of the host in a step, for GPT-2 with an eighth of its width and smaller buckets."""
+"""The launches and the waits of the CPU in a step, for GPT-2 with an eighth of its width and smaller buckets."""
 
 from __future__ import annotations
 

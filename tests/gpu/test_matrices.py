@@ -101,6 +101,6 @@ def without_a_wait(rank: int, _workers: int, spec: str) -> None:
 
 @pytest.mark.parametrize("name", ["quantized", "own update"])
 def test_a_step_never_waits_for_the_gpu(pool: Pool, name: str) -> None:
-    """torch raises an error if the host waits."""
+    """torch raises an error if the CPU waits."""
     gpu.needs_devices(2)
     pool.run(without_a_wait, 2, MATRIX_SPECS[name])

@@ -1,4 +1,4 @@
-"""The NaN in the local gradients of one worker reaches all workers, and the host doesn't wait for its backward pass."""
+"""The NaN in the local gradients of one worker reaches all workers, and the CPU doesn't wait for its backward pass."""
 
 from __future__ import annotations
 

@@ -86,7 +86,7 @@ def chosen(rank: int, _workers: int, backend: str, spec: str, of_last_rank: dict
         ("gloo", COMPRESSED, {"transport": "nccl"}, 'NCCL, since attach got transport="nccl"'),
         ("nccl", COMPRESSED, {"transport": "gloo"}, 'Gloo, since attach got transport="gloo" on rank 1'),
         ("nccl", COMPRESSED, {"far": True}, "Gloo, since the link has a latency of 10 ms on rank 1"),
-        ("nccl", COMPRESSED, {"offload": True}, "Gloo, since the plan is offloaded to the host on rank 1"),
+        ("nccl", COMPRESSED, {"offload": True}, "Gloo, since the plan is offloaded to the CPU on rank 1"),
         ("nccl", "swarm", {}, "Gloo, since the plan has asynchronous exchanges"),
     ],
     ids=["nccl", "both backends", "gloo", "asked for nccl", "asked for gloo", "long link", "offload", "swarm"],

@@ -80,7 +80,7 @@ RUNS: list[Run] = [
     (train, 2, gpu.FAMILIES["delayed"], {"transport": "nccl"}),
     *((drop_a_result, 2, polls) for polls in (False, True)),
 ]
-"""The arguments of `pool.run`. One worker sends nothing through the host, so no wait of the host hides a race."""
+"""The arguments of `pool.run`. One worker sends nothing through the CPU, so no wait of the CPU hides a race."""
 
 
 def test_removing_any_wait_between_streams_gives_a_race(pool: Pool) -> None:

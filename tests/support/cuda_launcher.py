@@ -62,7 +62,7 @@ class Device:
 
 
 class Arena:
-    """The memory of one call. It is laid out on the host and copied in one piece; addresses are those of the device."""
+    """The memory of one call. It is laid out on the CPU and copied in one piece; addresses are those of the device."""
 
     def __init__(self, memory: Any) -> None:
         self._there, self._base = memory, memory.data_ptr()

@@ -42,7 +42,7 @@ def megabytes(spec: str) -> int:
 
 def sharded_memory() -> str:
     return (
-        f"With a model of 100 MB and AdamW, a rank needs {megabytes(EXACT)} MB of host memory with `{EXACT}`, and "
+        f"With a model of 100 MB and AdamW, a rank needs {megabytes(EXACT)} MB of CPU memory with `{EXACT}`, and "
         f"{megabytes(HSDP)} MB with HSDP."
     )
 

@@ -46,7 +46,7 @@ def set_local_gradient(parameter: Any, value: torch.Tensor | None) -> None:
 def as_dtensor(part: torch.Tensor, like: Any) -> Any:
     """Return a DTensor whose local shard is `part`, with the mesh and the layout of `like`.
 
-    Unlike `DTensor.from_local`, this function doesn't move a part from host memory to the device.
+    Unlike `DTensor.from_local`, this function doesn't move a part from CPU memory to the device.
     """
     whole = torch.empty(like.shape, device="meta")
     described = type(like).from_local(

@@ -52,7 +52,7 @@ class KernelScope:
     has_reduction: bool = False
 
     def is_scalar(self, e: Expression) -> bool:
-        """Whether the host evaluates `e`, because nothing in it is in memory."""
+        """Whether the CPU evaluates `e`, because nothing in it is in memory."""
         match e:
             case Read(name=name):
                 if name in self.lets:

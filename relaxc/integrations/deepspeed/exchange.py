@@ -61,7 +61,7 @@ class ZeroExchange(Adapter):
         super().__init__()
         zero = engine.optimizer
         self._partition = Stage3Partition(zero) if engine.zero_optimization_stage() == 3 else Stage1And2Partition(zero)
-        # Offloaded gradients are in host memory, which NCCL can't send.
+        # Offloaded gradients are in CPU memory, which NCCL can't send.
         self.group = make_peers(groups.replica.size(), "gloo") if self._partition.is_offloaded else groups.peers
         weights = self._partition.weights()
         names = {p: name for name, p in engine.module.named_parameters() if p in weights}

@@ -1,6 +1,6 @@
 """Decides which blocks of a program run in an iteration, and in which order the operations of a stage run.
 
-The host evaluates the predicates of a lockstep group (parameters with the same body, optimizer settings and stagger
+The CPU evaluates the predicates of a lockstep group (parameters with the same body, optimizer settings and stagger
 offsets) before the iteration. Their values choose the path that all parameters of the group take.
 """
 

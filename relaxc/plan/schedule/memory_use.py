@@ -5,8 +5,8 @@ peak over all iterations, and doesn't include the rounding of torch's allocator.
 
 The count includes the *temporaries*, which are saved values and exchange buffers, only while they are needed.
 
-A worker with offload copies operands between the device and the host. The functions from `kernel_operands` on list
-these operands for the runtime (worker/exchange/offload.py), the check of the host's memory and the planner.
+A worker with offload copies operands between the device and the CPU. The functions from `kernel_operands` on list
+these operands for the runtime (worker/exchange/offload.py), the check of CPU memory and the planner.
 """
 
 from __future__ import annotations
@@ -392,7 +392,7 @@ def kernel_operands(program: ProgramPlan, fused_kernels: Iterable[int]) -> list[
 
 
 def bucket_operands(bucket: ScheduledBucket) -> list[Operand]:
-    """Return the operands of a bucket that need a copy in host memory."""
+    """Return the operands of a bucket that need a copy in CPU memory."""
     if bucket.holds_gradients:
         return [GRAD]
     return kernel_operands(bucket.program, range(len(bucket.program.fused_kernels)))

@@ -5,7 +5,7 @@ and `decodes` tell how to call the fused kernel instead.
 
 The *actions* of a piece are the operations of a route with their buffers, byte counts and tags. A route runs a kernel
 for each chunk. Here the messages of all chunks follow one another in memory, so a phase calls each kernel once, and
-copies once to the host and once back. Only the transport gets the messages one by one.
+copies once to the CPU and once back. Only the transport gets the messages one by one.
 
 A device may allocate messages on demand. A message is *transient* if only the exchange queue uses it. One piece at a
 time has its transient messages on the device (runtime/engine/piece_memory.cpp). The other messages are encoded or
@@ -60,7 +60,7 @@ class Area(IntEnum):
     TRANSIENT = 2
     """The messages that only the exchange queue uses."""
     HOST = 3
-    """The messages that no kernel uses. They are on the host, also if the model is on a device."""
+    """The messages that no kernel uses. They are on the CPU, also if the model is on a device."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -303,7 +303,7 @@ class _Binding:
     # --- actions
 
     def actions(self, phase: Phase, calls: Sequence[_Call]) -> Iterator[Action]:
-        """Receive, copy to the device, run the kernels, copy to the host, and send."""
+        """Receive, copy to the device, run the kernels, copy to the CPU, and send."""
         messages = [o for o in phase if not isinstance(o, Run) and self.bytes[o.message.chunk]]
         yield from (self._message_action(o) for o in messages if isinstance(o, Receive))
         made = {self._outputs(call) for call in calls}
@@ -311,7 +311,7 @@ class _Binding:
         arrived = [self._span(keys) for keys in read if keys not in made and keys[0] not in self.encoded_outside]
         yield from (Action(ActionKind.TO_DEVICE, buffer=self._index(span)) for span in _joined(arrived))
         yield from filter(None, map(self._internal_part, calls))
-        for call in calls:  # a check copies its own result, which the host needs at once
+        for call in calls:  # a check copies its own result, which the CPU needs at once
             keys = self._outputs(call)
             if keys and keys not in read and not self.kernels[call[0].kernel].checks:
                 yield Action(ActionKind.TO_HOST, buffer=self.buffer(*keys))

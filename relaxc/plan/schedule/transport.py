@@ -10,7 +10,7 @@ from relaxc.plan.manifest import Manifest
 LONG_DELAY = 0.001
 """The one-way delay in seconds above which Gloo is preferred. NCCL sends one group of messages after the other, so each
 phase of each piece waits for the delay. Above this limit, the waits take longer than sending the bytes."""
-OFFLOADED = "the plan is offloaded to the host"
+OFFLOADED = "the plan is offloaded to the CPU"
 NCCL_SUITS = "the process group has it and the link has a low latency"
 """The reason for NCCL if there is no reason against it."""
 

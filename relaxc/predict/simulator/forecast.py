@@ -114,7 +114,7 @@ class TrainingLoop:
     def _send_when_ready(self, of_gradients: Sequence[tuple[ScheduledBucket, Thread]]) -> Thread:
         """Run the backward pass, and the work for each bucket at its time. Buckets of programs keep their order.
 
-        With offload, the buckets are copied to the host one after the other while the backward pass goes on.
+        With offload, the buckets are copied to the CPU one after the other while the backward pass goes on.
         """
         backward, copy_seconds = self._profile.backward, self._costs.offload_copies
         sends = [(_ready(self._profile, b.parameters), copy_seconds(b), send) for b, send in of_gradients]

@@ -200,7 +200,7 @@ class KernelCosts:
         return self.processor.kernel.at(elements * operands * real_bytes)
 
     def offload_copies(self, bucket: ScheduledBucket, operands: int = 1) -> float:
-        """The cost of copying this number of operands of a bucket between host and device; 0 without offload."""
+        """The cost of copying this number of operands of a bucket between CPU and device; 0 without offload."""
         return 0.0 if self.offload is None else operands * sum(self.offload.at(p.bytes) for p in bucket.members)
 
 

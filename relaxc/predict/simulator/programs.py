@@ -210,7 +210,7 @@ class Programs:
                 yield from operations
 
     def copies(self, bucket: ScheduledBucket, operands: int) -> Thread:
-        """With offload, wait until this number of operands of a bucket is copied between host and device."""
+        """With offload, wait until this number of operands of a bucket is copied between CPU and device."""
         if seconds := self._costs.offload_copies(bucket, operands):
             yield Compute(seconds, "compute", "offload", bucket.index)
 

@@ -20,10 +20,10 @@ SUMS = 251
 
 
 def make_sketch(weights: Sequence[torch.Tensor], seed: int) -> torch.Tensor:
-    """Return f32[SUMS + 1] in host memory: the sums of the weights, and then their norm.
+    """Return f32[SUMS + 1] in CPU memory: the sums of the weights, and then their norm.
 
     The concatenated weights are cut into rows of SUMS elements, and the rows are added up with the signs of `seed`.
-    The number of operators does not depend on the number of tensors, and the host waits once for the device.
+    The number of operators does not depend on the number of tensors, and the CPU waits once for the device.
     """
     device = weights[0].device
     rows_of_part = part_elements(weights) // SUMS

@@ -224,7 +224,7 @@ class EqualReplicas:
 def _norms(weights: Sequence[torch.Tensor] = (), others: Sequence[torch.Tensor] = ()) -> list[float]:
     """Return the Euclidean norm of each weight, and then the sum of the magnitudes of each other tensor.
 
-    Tensors of one kind share their operators, and the host waits once for each device.
+    Tensors of one kind share their operators, and the CPU waits once for each device.
     """
     tensors = [*weights, *others]
     kinds: dict[torch.device, dict[tuple[torch.dtype, int], list[int]]] = {}

@@ -28,7 +28,7 @@ from relaxc.plan.schedule.plan_schedule import ScheduledBucket
 from relaxc.plan.schedule.routes import residual_of
 from relaxc.plan.schedule.transfers import stays_encoded
 
-HOST = torch.device("cpu")
+CPU = torch.device("cpu")
 F8 = torch.float8_e5m2
 F8_SCALE = 256
 """A saved result of round8 has the type F8, and holds F8_SCALE times the value."""
@@ -37,7 +37,7 @@ F8_SCALE = 256
 def allocates_on_demand(device: torch.device) -> bool:
     """Return whether buffers and messages on this device release their memory between uses.
 
-    On an accelerator the memory returns to torch's caching allocator, where activations can take it. The host has no
+    On an accelerator the memory returns to torch's caching allocator, where activations can take it. The CPU has no
     such allocator, so there each use would cost page faults.
     """
     return device.type != "cpu"
@@ -61,8 +61,8 @@ def release(tensor: torch.Tensor) -> torch.Tensor:
     return tensor
 
 
-def move_to_host(tensor: torch.Tensor) -> None:
-    """Let a tensor keep its values in host memory. Its earlier views lose their memory."""
+def move_to_cpu(tensor: torch.Tensor) -> None:
+    """Let a tensor keep its values in CPU memory. Its earlier views lose their memory."""
     values = tensor.to("cpu", copy=True)
     release(tensor).data = values
 
@@ -155,7 +155,7 @@ class BucketMemory:
                 yield NamedBuffer("owner", name, self.residuals[index].owner, transfer)
 
 
-def make_memory(bucket: ScheduledBucket, device: torch.device = HOST) -> BucketMemory:
+def make_memory(bucket: ScheduledBucket, device: torch.device = CPU) -> BucketMemory:
     """Allocate the memory of a bucket. All values are zero, except the states of codecs.
 
     On a device the temporaries have no memory yet, except for the buffer of an all-reduce of gradients.

@@ -39,7 +39,7 @@ class GradientBuckets:
         self._job = engine.make_exchange([piece for transfer in bound for piece in transfer.pieces])
         self._views = [_views_of_buffer(bucket) for bucket in buckets]
         self._read = 0
-        """How many buckets of this pass have all their gradients. With offload, their copies to the host have begun."""
+        """How many buckets of this pass have all their gradients. With offload, their copies to the CPU have begun."""
         self._sent = 0
 
     def set_scale(self, scale: float) -> None:
@@ -53,7 +53,7 @@ class GradientBuckets:
         self.scale = scale
 
     def send(self, count: int, wait: bool = False) -> None:
-        """Send the first `count` buckets. Without `wait`, a bucket that has not reached the host is sent later."""
+        """Send the first `count` buckets. Without `wait`, a bucket that has not reached the CPU is sent later."""
         for bucket in self.buckets[self._read : count]:
             if bucket.offloaded is not None:
                 bucket.offloaded.fetch([GRAD], in_backward=True)

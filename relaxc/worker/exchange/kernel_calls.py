@@ -108,7 +108,7 @@ class BoundBucket:
     optimizer: torch.optim.Optimizer | None
     engine: native.Engine
     offloaded: OffloadedBucket | None = None
-    """The copies in host memory that the kernels work on, if this worker offloads."""
+    """The copies in CPU memory that the kernels work on, if this worker offloads."""
     errors: dict[int, SquaredErrors] = field(default_factory=dict)
     """By the index of each compressed transfer that has been bound."""
 

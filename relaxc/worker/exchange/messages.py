@@ -10,7 +10,7 @@ import torch
 from relaxc.build import native
 from relaxc.plan.enums import ActionKind
 from relaxc.plan.schedule.transfers import Action, Area, Piece, TransferSchedule, aligned, messages_in_saved_value
-from relaxc.worker.exchange.buffers import HOST, allocate
+from relaxc.worker.exchange.buffers import CPU, allocate
 from relaxc.worker.exchange.kernel_calls import BoundBucket
 
 Areas = dict[Area, torch.Tensor]
@@ -110,7 +110,7 @@ def sum_piece(bucket: int, schedule: TransferSchedule, values: torch.Tensor) -> 
     if not schedule.pieces:
         return native.Piece(bucket, sum=values)
     piece = schedule.pieces[0]
-    memory = torch.empty(piece.areas[Area.HOST], dtype=torch.uint8, device=HOST)  # NCCL never touches these pages.
+    memory = torch.empty(piece.areas[Area.HOST], dtype=torch.uint8, device=CPU)  # NCCL never touches these pages.
     phases = [[_action(action) for action in phase] for phase in piece.phases]
     return native.Piece(piece.bucket, buffers_of(piece, {Area.HOST: memory}), phases, values, bytes=piece.size)
 

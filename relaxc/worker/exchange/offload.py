@@ -1,7 +1,7 @@
-"""Copies tensors between the device and the host, where the kernels of `attach(..., offload=True)` run.
+"""Copies tensors between the device and the CPU, where the kernels of `attach(..., offload=True)` run.
 
-States, residuals and messages never leave the host. Weights, gradients and states of the optimizer are on the device.
-They are *fetched* to the host before the kernels run, and *stored* on the device if a kernel has written them. All
+States, residuals and messages never leave the CPU. Weights, gradients and states of the optimizer are on the device.
+They are *fetched* to the CPU before the kernels run, and *stored* on the device if a kernel has written them. All
 copies are asynchronous. The module uses only torch's device-neutral calls, so it works with any accelerator.
 """
 
@@ -20,8 +20,8 @@ from relaxc.plan.schedule.memory_use import bucket_operands
 from relaxc.plan.schedule.plan_schedule import ScheduledBucket
 
 
-class HostCopy:
-    """A tensor in pinned host memory that mirrors a tensor on `device`."""
+class CpuCopy:
+    """A tensor in pinned CPU memory that mirrors a tensor on `device`."""
 
     def __init__(self, tensor: torch.Tensor, device: torch.device) -> None:
         self.tensor = tensor
@@ -30,7 +30,7 @@ class HostCopy:
         """The event that is recorded after each copy, in either direction."""
 
     def fetch(self, value: torch.Tensor, stream: torch.Stream | None = None) -> None:
-        """Start to copy `value` to the host. With a side `stream`, the current stream doesn't wait for the copy."""
+        """Start to copy `value` to the CPU. With a side `stream`, the current stream doesn't wait for the copy."""
         current = torch.accelerator.current_stream(self._device)
         value = value.detach()
         if stream is None:
@@ -48,7 +48,7 @@ class HostCopy:
         self._copied.record(torch.accelerator.current_stream(self._device))
 
     def is_idle(self, wait: bool) -> bool:
-        """Return whether the latest copy has ended, so that the host may use the tensor. With `wait`, wait for it."""
+        """Return whether the latest copy has ended, so that the CPU may use the tensor. With `wait`, wait for it."""
         if self._copied.query():
             return True
         if wait:
@@ -56,16 +56,16 @@ class HostCopy:
         return wait
 
 
-class HostGradient:
+class CpuGradient:
     """Copies the gradient of `source`."""
 
-    def __init__(self, source: native.GradientSource, copy: HostCopy, stream: torch.Stream) -> None:
+    def __init__(self, source: native.GradientSource, copy: CpuCopy, stream: torch.Stream) -> None:
         self._source = source
         self._copy = copy
         self._stream = stream
 
     def fetch(self, in_backward: bool) -> torch.Tensor | None:
-        """Start to copy the gradient to the host, and return the destination. Return None if there is no gradient."""
+        """Start to copy the gradient to the CPU, and return the destination. Return None if there is no gradient."""
         gradient = self._source.grad
         if gradient is None:
             return None
@@ -73,7 +73,7 @@ class HostGradient:
         return self._copy.tensor
 
     def store(self, value: torch.Tensor) -> None:
-        """Start to copy `value`, a tensor on the host, to the gradient."""
+        """Start to copy `value`, a tensor on the CPU, to the gradient."""
         if value.data_ptr() != self._copy.tensor.data_ptr():
             self._copy.is_idle(wait=True)
             self._copy.tensor.copy_(value)
@@ -85,7 +85,7 @@ class HostGradient:
 
 
 class OffloadedBucket:
-    """Holds the host copies of the weights, gradients and optimizer states that the kernels of one bucket use.
+    """Holds the CPU copies of the weights, gradients and optimizer states that the kernels of one bucket use.
 
     Kernels get `sources` in place of `on_device`. The keys of both mappings are the indices of the parameters.
     """
@@ -103,21 +103,21 @@ class OffloadedBucket:
         self._stream = stream
         weights = [source.local for source in on_device.values()]
         self.copies = {o: dict(zip(on_device, _pinned_like(weights), strict=True)) for o in bucket_operands(bucket)}
-        """The host copies, by operand and then by parameter."""
-        self._gradients = {p: HostGradient(on_device[p], copy, stream) for p, copy in self.copies.get(GRAD, {}).items()}
+        """The CPU copies, by operand and then by parameter."""
+        self._gradients = {p: CpuGradient(on_device[p], copy, stream) for p, copy in self.copies.get(GRAD, {}).items()}
         self.sources = {
-            p: native.GradientSource(source.parameter, self._host_weight(p), source.offset)
+            p: native.GradientSource(source.parameter, self._cpu_weight(p), source.offset)
             for p, source in on_device.items()
         }
 
-    def _host_weight(self, parameter: int) -> torch.Tensor:
+    def _cpu_weight(self, parameter: int) -> torch.Tensor:
         if WEIGHT in self.copies:
             return self.copies[WEIGHT][parameter].tensor
         # Only the layout is read. The system gives no memory to pages that are never touched.
         return torch.empty_like(self._on_device[parameter].local, device="cpu", requires_grad=False)
 
     def fetch(self, operands: Iterable[Operand], in_backward: bool = False) -> None:
-        """Start to copy these operands to the host."""
+        """Start to copy these operands to the CPU."""
         stream = self._stream if in_backward else None
         for operand in operands:
             for p, copy in self.copies[operand].items():
@@ -133,7 +133,7 @@ class OffloadedBucket:
                     copy.tensor.zero_()
 
     def has_arrived(self, operands: Iterable[Operand], wait: bool) -> bool:
-        """Return whether kernels may use these operands. Operands that stay on the host are ignored."""
+        """Return whether kernels may use these operands. Operands that stay on the CPU are ignored."""
         return all(copy.is_idle(wait) for operand in operands for copy in self.copies.get(operand, {}).values())
 
     def store(self, written: Collection[Operand]) -> None:
@@ -145,10 +145,10 @@ class OffloadedBucket:
                 self._gradients[p].store(gradient)
 
 
-def _pinned_like(weights: Sequence[torch.Tensor]) -> list[HostCopy]:
+def _pinned_like(weights: Sequence[torch.Tensor]) -> list[CpuCopy]:
     """Return copies with the layouts of `weights`.
 
     They share one allocation, since torch rounds each pinned allocation up to a power of two.
     """
     flat = torch.empty(sum(map(torch.numel, weights)), dtype=weights[0].dtype, device="cpu", pin_memory=True)
-    return [HostCopy(view.detach(), w.device) for view, w in zip(views_like(flat, weights), weights, strict=True)]
+    return [CpuCopy(view.detach(), w.device) for view, w in zip(views_like(flat, weights), weights, strict=True)]

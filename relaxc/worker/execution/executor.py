@@ -290,7 +290,7 @@ class BackwardOverlap:
         self._unread: deque[GroupBucket] = deque()
         """The buckets whose gradients have not been read yet, in the order in which they are sent."""
         self._unsent: deque[GroupBucket] = deque()
-        """The buckets that have been read but not sent. With offload, their gradients are being copied to the host."""
+        """The buckets that have been read but not sent. With offload, their gradients are being copied to the CPU."""
         self._sends: Iterator[None] = iter(())
 
     def begin_iteration(self) -> None:
@@ -303,7 +303,7 @@ class BackwardOverlap:
     def send(self, last: float = math.inf, scale: float = 1.0) -> None:
         """Send the buckets up to the index `last`.
 
-        The gradients are first divided by the loss scale `scale`. With offload, a bucket that has not reached the host
+        The gradients are first divided by the loss scale `scale`. With offload, a bucket that has not reached the CPU
         is left to a later call. Only a call without `last` waits for the copies.
         """
         while self._unread and self._unread[0][1].index <= last:

@@ -1,4 +1,4 @@
-"""Checks that the device, or the host with offload, has room for the plan's buffers before they are allocated."""
+"""Checks that the device, or the CPU with offload, has room for the plan's buffers before they are allocated."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ MEMINFO = Path("/proc/meminfo")
 CGROUP = Path("/sys/fs/cgroup")
 
 
-def check_host_memory(schedule: Schedule) -> None:
-    """Check the free memory of the host, since Linux would kill the process without a message.
+def check_cpu_memory(schedule: Schedule) -> None:
+    """Check the free CPU memory, since Linux would kill the process without a message.
 
     Raises ModelError (RX0425) if the plan needs more.
     """
-    needed = sum(map(host_bytes, schedule.buckets))
+    needed = sum(map(cpu_bytes, schedule.buckets))
     available = available_bytes()
     if available is not None and needed > available:
         raise ModelError(
             "RX0425",
-            f"with offload the plan needs {format_bytes(needed)} of host memory for each worker, and "
+            f"with offload the plan needs {format_bytes(needed)} of CPU memory for each worker, and "
             f"{format_bytes(available)} are available",
             "give the machine or the container more memory, or take a spec that stores less",
         )
 
 
-def host_bytes(bucket: ScheduledBucket) -> int:
+def cpu_bytes(bucket: ScheduledBucket) -> int:
     """Return the bytes of a bucket's states, residuals, buffers and messages, and of its copies in pinned memory."""
     memory = make_memory(bucket, torch.device("meta"))
     kept = sum(named.flat.tensor.nbytes for named in memory.named())
@@ -89,6 +89,6 @@ def require_free_memory(needed: int, device: torch.device) -> None:
         raise ModelError(
             "RX0425",
             f"the plan needs {format_bytes(needed)} on {device} beside the model, and {format_bytes(free)} are free",
-            "keep this memory on the host (offload=True, `relaxc run --offload`), or take a spec that stores less: "
+            "keep this memory on the CPU (offload=True, `relaxc run --offload`), or take a spec that stores less: "
             "`relaxc explain` shows the bytes of each parameter",
         )

@@ -52,7 +52,7 @@ from relaxc.worker.setup.checks import AttachOptions, check_optimizers, check_sh
 from relaxc.worker.setup.consistency import compare_workers, confirm_success, need_of_gloo
 from relaxc.worker.setup.hosts import connect_host, why_hosts_are_not_workers
 from relaxc.worker.setup.kernels import KernelFiles, large_block_warnings, load_kernels
-from relaxc.worker.setup.memory_check import check_host_memory, check_memory
+from relaxc.worker.setup.memory_check import check_cpu_memory, check_memory
 from relaxc.worker.setup.scheduling import mixing_warnings, schedule_model, selector_warnings
 
 
@@ -156,7 +156,7 @@ def prepare(checked: CheckedModel, options: AttachOptions, hosts: Placement) -> 
         scheduled = replace(scheduled, warnings=(*warnings, worker_per_process_warning(scheduled, unsupported)))
     check_memory(scheduled, checked.device)
     if checked.offloads:
-        check_host_memory(scheduled.own_schedule)
+        check_cpu_memory(scheduled.own_schedule)
     return scheduled
 
 

@@ -119,7 +119,7 @@ class Entry:
         values = self.read(self.parameter.index)
         return values if self.scale == 1 else values / self.scale
 
-    def host_copy(self) -> torch.Tensor:
+    def cpu_copy(self) -> torch.Tensor:
         """Return the values as a checkpoint holds them: residuals and saved values have the arithmetic type."""
         values = self.unscaled().to("cpu", copy=True)
         return values.to(real_type(self.bucket.dtype)) if self.is_residual or values.dtype == F8 else values

@@ -26,14 +26,14 @@ CAPTURED = "/captured/"
 def take_kept(scheduled: ScheduledPlan, connection: Connection) -> State:
     """Wait for the synchronous exchanges, and return a copy of the state. Asynchronous rounds in flight are left out.
 
-    The copy is in host memory, since a device may have no room for a second set of states.
+    The copy is in CPU memory, since a device may have no room for a second set of states.
     """
     programs = connection.programs
     connection.gradients.engine.drain()
     programs.end_interrupted_steps()
     programs.complete()
     programs.drain()
-    values: dict[str, Any] = {entry.key: entry.host_copy() for entry in entries(connection) if entry.elements}
+    values: dict[str, Any] = {entry.key: entry.cpu_copy() for entry in entries(connection) if entry.elements}
     return State.of(scheduled, values | running_counters(programs), connection.gradients.passes)
 
 
@@ -71,7 +71,7 @@ def free_device(connection: Connection) -> None:
     for bucket in connection.buckets:
         for buffer in bucket.memory.named():
             if buffer.temporary is None:
-                buffers.move_to_host(buffer.flat.tensor)
+                buffers.move_to_cpu(buffer.flat.tensor)
             else:
                 buffers.release(buffer.flat.tensor)
 

@@ -286,7 +286,7 @@ def test_the_exchange_of_a_program_overlaps_with_the_backward_pass(statements: s
     ("spec", "ready", "copies"),
     [
         ("relax gradients", 2.0, 2),
-        ("relax gradients", 0.5, 1),  # the copy to the host overlaps with the backward pass
+        ("relax gradients", 0.5, 1),  # the copy to the CPU overlaps with the backward pass
         ("algorithm a { grad = mean(2 * grad)  step }\nrelax with a", 2.0, 2),
         ("algorithm a { step  every 4 { weight = weight / 2 } }\nrelax with a", 2.0, 2 / 4),
     ],

@@ -1,4 +1,4 @@
-"""The check of the host's memory for a plan that is offloaded."""
+"""The check of CPU memory for a plan that is offloaded."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ def test_the_limit_of_a_container_counts(machine: Path) -> None:
 def test_buffers_and_pinned_copies_count() -> None:
     def check(elements: int) -> None:
         parameters = [Parameter(0, "weight", (elements,), "f32")]
-        memory_check.check_host_memory(schedule_plan(manifest_of("relax gradients"), parameters, 2, 0))
+        memory_check.check_cpu_memory(schedule_plan(manifest_of("relax gradients"), parameters, 2, 0))
 
     check(2_000_000)  # a buffer of 8 MB, and 2 ** 23 pinned bytes
-    with pytest.raises(ModelError, match=r"RX0425: with offload the plan needs 25\S* MB of host memory"):
+    with pytest.raises(ModelError, match=r"RX0425: with offload the plan needs 25\S* MB of CPU memory"):
         check(2_100_000)
 
 
@@ -45,6 +45,6 @@ def test_the_messages_of_each_delayed_exchange_count() -> None:
     def needed(delay: int) -> int:
         manifest = manifest_of(f"relax gradients {{ compress = 4bit, delay = {delay}, compensate = none }}")
         schedule = schedule_plan(manifest, [Parameter(0, "weight", (1000,), "f32")], 2, 0)
-        return sum(map(memory_check.host_bytes, schedule.buckets))
+        return sum(map(memory_check.cpu_bytes, schedule.buckets))
 
     assert needed(2) - needed(1) >= 4000 + 2 * 500  # a buffer, and the messages of both workers
