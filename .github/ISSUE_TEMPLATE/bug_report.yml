@@ -18,14 +18,14 @@ body:
     id: command
     attributes:
       label: Command and script
-      description: Give the whole command, your spec if you have one, the machines and their link. A short script that shows the problem helps most.
+      description: Give the whole command, your spec if you have one, the hosts and their link. A short script that shows the problem helps most.
     validations:
       required: true
   - type: textarea
     id: doctor
     attributes:
       label: Output of relaxc doctor
-      description: Run `relaxc doctor` in the environment in which you train. If your machines differ, run it on each kind.
+      description: Run `relaxc doctor` in the environment in which you train. If your hosts differ, run it on each kind.
       render: text
     validations:
       required: true
@@ -33,7 +33,7 @@ body:
     id: report
     attributes:
       label: The run's report
-      description: Start the run with `relaxc run --report report.json -- ...`, and paste this file from the machine of rank 0. Leave the field empty if the run ends without the file.
+      description: Start the run with `relaxc run --report report.json -- ...`, and paste this file from the host of rank 0. Leave the field empty if the run ends without the file.
       render: json
   - type: textarea
     id: log

@@ -89,7 +89,7 @@ which each worker steps with its own gradient.
 
 ² The bytes per parameter that the plan adds on a GPU, on top of the 4 bytes of DDP's buckets.
 Weights, gradients and AdamW take 16.
-With {GPUS_OF_A_HOST} GPUs in each machine, a default plan adds {per_slice:.1f}."""
+With {GPUS_OF_A_HOST} GPUs in each host, a default plan adds {per_slice:.1f}."""
 
 
 def low_rank() -> str:

@@ -94,7 +94,7 @@ class Plan:
                 the FX graph. If the trace fails or differs between workers, they follow the order of the first steps.
             worker_per: The unit that is one worker, on several hosts. With "host", the processes of a host average
                 their gradients exactly, and only one of them sends messages to other hosts. With "process", each
-                process is a worker, as it always is on a single machine. "auto" means "host", except that a spec
+                process is a worker, as it always is on a single host. "auto" means "host", except that a spec
                 without any relaxation, such as `allreduce`, keeps the all-reduce and the bits of DDP. In elastic
                 training or an asynchronous spec, "auto" means "process", and "host" is refused.
             bandwidth: The rate of the link, such as "100Gbps" or a number of bits per second. It sets how many bytes a

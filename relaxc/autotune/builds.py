@@ -60,7 +60,7 @@ class PlanBuild:
 
     If the cache has both, the plan is ready at once, and no process starts.
 
-    `spec` is the name of a spec of the library. If several processes of a machine build the same spec, only one of
+    `spec` is the name of a spec of the library. If several processes of a host build the same spec, only one of
     them does the work. The build ends when this object is deleted.
 
     The plan fits only parameters of `dtypes`, since each dtype adds to the time of the build. It has the same hash

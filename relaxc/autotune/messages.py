@@ -78,7 +78,7 @@ class DecisionLog:
         self._summary.unfinished_build = spec
         if spec is not None:
             line = f"the run builds {spec} in the background, and goes on with {self.name_of(running)} meanwhile"
-            self._say(f"{line}. The first build on a machine can take minutes", once=f"build of {spec}")
+            self._say(f"{line}. The first build on a host can take minutes", once=f"build of {spec}")
 
     def coarser_trial(self, candidate: Candidate, times: TypicalStep, step: int) -> None:
         self._has_tried = True

@@ -24,7 +24,7 @@ from relaxc.autotune.traffic import ExchangeSize, device_for
 from relaxc.base.torch_compat.distributed import PrefixStore, Store, default_group, default_store, timeout_of
 from relaxc.comm.collectives import own_calls
 from relaxc.comm.failure import first_line
-from relaxc.comm.failure_detector import Poller, machine
+from relaxc.comm.failure_detector import Poller, host_id
 from relaxc.comm.rendezvous import Rendezvous, measure_latency, own_client, to_timedelta
 
 ABSENT = "absent"
@@ -49,7 +49,7 @@ class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The rank also makes each report unique, since a FileStore may drop the second of two equal texts."""
     samples: list[StepSample] = []
     machines: dict[str, int] = {}
-    """The number of processes on each machine."""
+    """The number of processes on each host, by its `host_id`."""
     latency: float = 0.0
     round_seconds: float = 0.0
     """The time that the last round of reports has taken."""
@@ -205,7 +205,7 @@ class Reports:
         """Start the next round."""
         self._rounds += 1
         seconds = self._recent[-1].seconds if self._recent else 0.0
-        report = msgspec.structs.replace(report, machines={machine(): 1}, latency=self._latency, round_seconds=seconds)
+        report = msgspec.structs.replace(report, machines={host_id(): 1}, latency=self._latency, round_seconds=seconds)
         self._recent.append(ReportRound(self._place(), self._rounds, report))
 
     def receive(self) -> StepReport:

@@ -225,7 +225,7 @@ def _joined(records: Sequence[RunRecord]) -> RunRecord:
 
 
 def _sent_bytes(worker: Worker) -> float:
-    """Return the bytes that this host has sent for the worker's shard. On one machine, only this process counts."""
+    """Return the bytes that this host has sent for the worker's shard. On one host, only this process counts."""
     stats = worker.metrics.stats()
     return stats.get("host_bytes", stats["bytes_sent"])
 

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 from relaxc.base.torch_compat.sharded_parameter import local_shard
-from relaxc.comm.failure_detector import machine
+from relaxc.comm.failure_detector import host_id
 from relaxc.comm.replicas import Replicas
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.hosts import Placement
@@ -24,7 +24,7 @@ class ReplicaLayout:
 
     replicas: int
     hosts: int
-    """The number of hosts among which a gradient is averaged. On a single machine, the number of replicas."""
+    """The number of hosts among which a gradient is averaged. On a single host, the number of replicas."""
     shards: int
     """The number of this host's processes that send different shards."""
     has_nccl: bool
@@ -44,7 +44,7 @@ class ReplicaLayout:
 
 def find_layout(group: dist.ProcessGroup, device: torch.device, shards: int) -> ReplicaLayout:
     """Find the hosts of the replicas of `group`. Each replica has `shards` processes. Collective for this group."""
-    own = crc32(machine().encode())
+    own = crc32(host_id().encode())
     (group_hosts,) = Replicas(group, device_for(group, device)).gather([own])
     if shards > 1 and shards * group.size() == dist.get_world_size():
         (all_hosts,) = Replicas(None, device_for(None, device)).gather([own])

@@ -35,7 +35,7 @@ from relaxc.autotune.timer import StepTimer
 from relaxc.autotune.times import SAMPLES, TypicalStep, typical_step
 from relaxc.autotune.traffic import ExchangeSize, merge_alike
 from relaxc.base.torch_compat.distributed import default_group
-from relaxc.comm.failure_detector import machine
+from relaxc.comm.failure_detector import host_id
 from relaxc.predict.cost_model import Candidate, Workload, added_kernel_seconds, much_faster_local_steps
 from relaxc.worker.worker import Worker
 
@@ -259,7 +259,7 @@ class Autotuner:
         if candidate is None or candidate.spec not in self.preparer.built:
             return 0
         needed = sum(model.needed_bytes(self.preparer.plan(candidate)) for model in self._models)
-        return self._memory.missing_bytes(needed, self._last.machines.get(machine(), 1))
+        return self._memory.missing_bytes(needed, self._last.machines.get(host_id(), 1))
 
     def _read(self, report: StepReport) -> None:
         if reason := report.unsupported_reason or (report.failure if self._policy.candidate is None else ""):
@@ -379,6 +379,6 @@ class Autotuner:
         if local is not None and local.candidate is not None:
             self._log.may_suggest = False
             elements = sum(parameter.elements for model in self._models for parameter in model.sizes)
-            fits = not self._memory.missing_bytes(memory.LOCAL_STEPS_BYTES * elements, report.machines[machine()])
+            fits = not self._memory.missing_bytes(memory.LOCAL_STEPS_BYTES * elements, report.machines[host_id()])
             if fits and all(model.suits_local_steps() for model in self._models):
                 self._log.suggestion(local.candidate, to_beat / local.time_to_loss)

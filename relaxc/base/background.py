@@ -2,7 +2,7 @@
 
 With the usual priority, such a process slows the steps if it shares a core with a worker. With the *idle* priority it
 runs only on a core that has nothing else to do, so it would never finish if all cores are busy or spin. A process
-without privileges can't raise a priority again. So `SpareCores` measures beforehand which priority suits the machine.
+without privileges can't raise a priority again. So `SpareCores` measures beforehand which priority suits the host.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ ENOUGH_CORES = 0.5
 """If this many cores are idle on average, a process with the idle priority makes good progress."""
 SESSION_PRIORITY = Path("/proc/self/autogroup")
 SESSION_TRIES, SESSION_PAUSE = 30, 0.1
-"""On the whole machine, Linux allows only one change of a session's priority in SESSION_PAUSE seconds."""
+"""On the whole host, Linux allows only one change of a session's priority in SESSION_PAUSE seconds."""
 
 
 class SpareCores:
@@ -71,7 +71,7 @@ def start_idle_session() -> None:
     """Move this process into a new session with the lowest priority.
 
     Linux may first share a core between sessions, and only then between their processes. In the session of its own
-    worker, an idle process would take time from the other workers of the machine.
+    worker, an idle process would take time from the other workers of the host.
     """
     os.setsid()
     for _ in range(SESSION_TRIES):

@@ -10,7 +10,7 @@ SPEC = "RELAXC_SPEC"
 removes it to select automatic mode."""
 
 SOURCE = "RELAXC_RUN_SOURCE"
-"""The text of the plan's spec. A worker compiles this text if its machine lacks the plan's folder."""
+"""The text of the plan's spec. A worker compiles this text if its host lacks the plan's folder."""
 
 ATTACH = "RELAXC_RUN_ATTACH"
 """Keyword arguments of `Plan.attach` as JSON. The arguments that a script gives to the wrapper take precedence."""
@@ -32,7 +32,7 @@ MARKER = "RELAXC_RUN_MARKER"
 
 
 def lacks_plan() -> bool:
-    """Whether `relaxc run` has compiled its plan on another machine, into a folder that this machine doesn't share."""
+    """Whether `relaxc run` has compiled its plan on another host, into a folder that this host doesn't share."""
     folder = Path(os.environ.get(SPEC, ""))
     return SOURCE in os.environ and folder.is_absolute() and not os.access(folder, os.R_OK)
 

@@ -104,7 +104,7 @@ def _sha256(path: Path) -> str:
 
 
 def on_stderr(line: str) -> None:
-    """Print a line on stderr, in local rank 0 only: under torchrun all workers of a node request the same build."""
+    """Print a line on stderr, in local rank 0 only: under torchrun all workers of a host request the same build."""
     if os.environ.get("LOCAL_RANK", "0") == "0":
         on_any_rank(line)
 
@@ -161,7 +161,7 @@ def log_path(folder: Path, key: str) -> Path:
 
 
 def _build_entry(parent: Path, key: str, build: Build) -> Path:
-    """Build the entry `key` in `parent`. Another machine may build it too, since a lock on NFS may be only local."""
+    """Build the entry `key` in `parent`. Another host may build it too, since a lock on NFS may be only local."""
     entry = parent / key
     if is_complete(entry, LISTING):  # another process built it while this one waited for the lock
         return entry
@@ -233,7 +233,7 @@ def _locked(path: Path, what: str, report: Report, status: Status | None) -> Ite
 def _lockable(path: Path) -> Path:
     """Return `path`, or a file in the temporary cache if the disk of `path` has no locks, as some NFS mounts do.
 
-    A lock only has to keep the processes of this machine from building the same entry at once.
+    A lock only has to keep the processes of this host from building the same entry at once.
     """
     import fcntl
 

@@ -76,7 +76,7 @@ def cpu_from_macros(macros: frozenset[str], architecture: str) -> Cpu:
     if architecture != "x86_64":
         return Cpu(architecture, cpu_from_system().flags)
     names = {m.strip("_") for m in macros}
-    # An AVX extension newer than the table keeps its macro's name. No other machine reports that name, so the plan's
+    # An AVX extension newer than the table keeps its macro's name. No other host reports that name, so the plan's
     # library is not used there.
     used = [n for n in names if n in _CPUINFO_FLAGS or n.startswith("AVX")]
     return Cpu(architecture, frozenset(_CPUINFO_FLAGS.get(n, n.lower()) for n in used))
@@ -179,7 +179,7 @@ def _architecture(macros: dict[str, str]) -> str:
 
 
 def this_cpu() -> Cpu:
-    """This machine's processor: the flags of /proc/cpuinfo, and the flags that the compiler detects if there is one."""
+    """This host's processor: the flags of /proc/cpuinfo, and the flags that the compiler detects if there is one."""
     cpu = cpu_from_system()
     try:
         detected = find().cpu
@@ -189,7 +189,7 @@ def this_cpu() -> Cpu:
 
 
 def missing_flags(required: str) -> tuple[str, ...]:
-    """The flags of `required`, a manifest's `cpu`, that this machine lacks. If there are none, it can run the plan."""
+    """The flags of `required`, a manifest's `cpu`, that this host lacks. If there are none, it can run the plan."""
     cpu = parse_cpu(required)
     # Asking the compiler starts a process, so it is asked only if /proc/cpuinfo lacks some of the flags.
     return missing_instructions(cpu, this_cpu()) if missing_instructions(cpu, cpu_from_system()) else ()

@@ -50,7 +50,7 @@ TARGET_NAMES = ("cpu", "cuda")
 
 
 def build_kernels(source: str) -> Path:
-    """Compile generated kernels for this machine's processor. The result is cached, and then needs no compiler.
+    """Compile generated kernels for this host's processor. The result is cached, and then needs no compiler.
 
     `source` may include headers of relaxrt/ only. Returns the path of the library in the cache. Raises BuildError:
     RX0501 if a compiler is needed and missing, RX0503 if it fails, RX0504 and RX0505 from the cache.
@@ -227,7 +227,7 @@ def newest_compatible(architectures: tuple[str, ...], capability: Capability) ->
 
 @dataclass(frozen=True, slots=True)
 class Targets:
-    """The processors to compile for: this machine's processor if `cpu`, and GPU `architectures` such as sm_80."""
+    """The processors to compile for: this host's processor if `cpu`, and GPU `architectures` such as sm_80."""
 
     cpu: bool = True
     architectures: tuple[str, ...] = ()

@@ -88,7 +88,7 @@ def usable_library(folder: Path, plan: Manifest) -> Path:
         if error.code != "RX0501" or not missing:
             raise
         message = f"the plan {folder} was compiled for another processor: this one has no {', '.join(missing)}"
-        help = "install a C++ compiler here, or compile the plan on such a machine"
+        help = "install a C++ compiler here, or compile the plan on such a host"
         raise BuildError("RX0514", message, help) from error
 
 

@@ -37,7 +37,7 @@ KIND = "runtime"
 OBJECTS = "objects"
 LIBRARY = f"{MODULE}.so"
 FLAGS = ("-O2", "-fPIC", "-pthread")
-"""There is no -march: torch and the generated kernels do the arithmetic, and other machines may use the library."""
+"""There is no -march: torch and the generated kernels do the arithmetic, and other hosts may use the library."""
 OPENMP = "-fopenmp"
 """Enables at::parallel_for of torch's headers; without it kernels run on one thread. The library is not linked with
 OpenMP, so it uses the copy that torch has loaded, and the number of threads that torch.set_num_threads has set."""

@@ -1,4 +1,4 @@
-"""`relaxc doctor`: a table of the tools that relaxc needs on this machine, with advice for each missing part.
+"""`relaxc doctor`: a table of the tools that relaxc needs on this host, with advice for each missing part.
 
 It works without torch, without a compiler and without a home folder.
 """
@@ -110,7 +110,7 @@ def _cpu() -> Finding:
     detail = f"{cpu.architecture}, {os.cpu_count()} cores, {' '.join(vectors) or 'no wide vectors'}"
     if cpu.flags:
         return Finding("processor", Level.OK, detail)
-    help = "compile plans on this machine: it can't run plans from other machines"
+    help = "compile plans on this host: it can't run plans from other hosts"
     return Finding("processor", Level.WARN, f"{detail}; its flags are unknown", help)
 
 

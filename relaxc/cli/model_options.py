@@ -60,7 +60,7 @@ def count_replicas(workers: int, shards: int) -> int:
     """Return how many replicas `--workers` processes hold. Raises ModelError (RX0442) if a replica is incomplete."""
     if workers % shards:
         problem = f"{workers} workers don't fill replicas of {shards} shards"
-        help = "--workers counts the processes on all machines, so give a multiple of --shards"
+        help = "--workers counts the processes on all hosts, so give a multiple of --shards"
         raise ModelError("RX0442", problem, help)
     return workers // shards
 
@@ -68,24 +68,24 @@ def count_replicas(workers: int, shards: int) -> int:
 def replicas_on(network: Network, workers: int, shards: int = 1) -> tuple[int, Network]:
     """Return the replicas that `--workers` processes hold, and the network with `per_machine` counted in replicas.
 
-    The planner counts replicas, while the options count processes. Without `per_machine`, a machine has one replica.
+    The planner counts replicas, while the options count processes. Without `per_machine`, a host has one replica.
 
     Raises:
-        ModelError: (RX0442) The processes don't fill the machines, or a machine doesn't hold whole replicas.
+        ModelError: (RX0442) The processes don't fill the hosts, or a host doesn't hold whole replicas.
     """
     per_machine = shards if network.per_machine == 1 else network.per_machine
     replicas = count_replicas(workers, shards)
     if workers % per_machine:
-        problem = f"{workers} workers don't fill nodes of {per_machine}"
+        problem = f"{workers} workers don't fill hosts of {per_machine}"
         raise ModelError("RX0442", problem, "give a multiple of per_machine")
-    return replicas, with_machines_of(network, per_machine, shards)
+    return replicas, with_hosts_of(network, per_machine, shards)
 
 
-def with_machines_of(network: Network, processes: int, shards: int) -> Network:
-    """Return the network whose machines each have `processes`. Raises ModelError (RX0442) if they split a replica."""
+def with_hosts_of(network: Network, processes: int, shards: int) -> Network:
+    """Return the network whose hosts each have `processes`. Raises ModelError (RX0442) if they split a replica."""
     if processes % shards:
-        problem = f"nodes of {processes} processes don't hold whole replicas of {shards} shards"
-        help = "a prediction needs each replica within a machine, so give a per_machine that the shards divide"
+        problem = f"hosts of {processes} processes don't hold whole replicas of {shards} shards"
+        help = "a prediction needs each replica within a host, so give a per_machine that the shards divide"
         raise ModelError("RX0442", problem, help)
     return replace(network, per_machine=processes // shards)
 

@@ -82,5 +82,5 @@ def _setting(target: Target, planned_workers: int) -> str:
     shards = target.profile.shards
     replicas = f" in {target.workers} replicas of {shards} shards" if shards > 1 else ""
     network = replace(target.network, per_machine=target.network.per_machine * shards)
-    nodes = f", whose {planned_workers} nodes act as one worker each," if planned_workers < target.workers else ""
-    return f"{target.workers * shards} workers{replicas}{nodes} over {describe_network(network)}"
+    hosts = f", whose {planned_workers} hosts act as one worker each," if planned_workers < target.workers else ""
+    return f"{target.workers * shards} workers{replicas}{hosts} over {describe_network(network)}"

@@ -25,8 +25,8 @@ STARTUP = PACKAGE / "integrations" / "run" / "startup"
 """The folder with the sitecustomize.py that patches torch and DeepSpeed in the processes of the command."""
 
 NOTHING_ATTACHED = (
-    "relaxc: no process on this machine has trained with a plan\n"
-    "  = help: unless the workers ran on other machines, `relaxc run` had no effect. Any warning above has the cause. "
+    "relaxc: no process on this host has trained with a plan\n"
+    "  = help: unless the workers ran on other hosts, `relaxc run` had no effect. Any warning above has the cause. "
     "A run needs several workers, which keep PYTHONPATH and name no spec themselves. It supports "
     "DistributedDataParallel, and fully_shard or ZeRO with replicas. `--shards host` gives replicas to a flat mesh.\n"
 )
@@ -48,7 +48,7 @@ def run(
 
     Without a spec, the workers autotune the plan. Rank 0 writes the run summary into the file `report`.
     If `predict` describes a network, the command runs only for a few steps, and relaxc predicts the step time on
-    `hosts` machines with this network.
+    this number of `hosts` with this network.
 
     Raises:
         UsageError: The options contradict each other, or `spec` names no spec.
@@ -66,7 +66,7 @@ def run(
         if predict is None:
             raise UsageError('--hosts requires --predict: add the link, for example --predict "1Gbps, 200us"')
         if hosts is None:
-            raise UsageError("--predict requires --hosts: add the number of machines, for example --hosts 2")
+            raise UsageError("--predict requires --hosts: add the number of hosts, for example --hosts 2")
         if report is not None:
             raise UsageError("--predict doesn't train, so it has no account for --report")
         _check_prediction(spec is not None or bool(settings), attach_arguments["worker_per"], command)
@@ -100,7 +100,7 @@ def _check_prediction(has_spec: bool, worker_per: object, command: list[str]) ->
     if worker_per != "auto":
         raise UsageError("--predict assumes the default workers, so it doesn't take --worker-per")
     if _only_submits_job(command):
-        raise UsageError(f"--predict measures on this machine, so put `relaxc run` into the job of {command[0]}")
+        raise UsageError(f"--predict measures on this host, so put `relaxc run` into the job of {command[0]}")
 
 
 def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
@@ -121,7 +121,7 @@ def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
 
 
 def _only_submits_job(command: list[str]) -> bool:
-    """Whether the workers start after the command has ended, or on other machines.
+    """Whether the workers start after the command has ended, or on other hosts.
 
     The marker file then can't show whether a worker has attached a plan.
     """

@@ -1,4 +1,4 @@
-"""`relaxc run --predict`: measures a few steps of a script on this machine, and predicts them on several machines.
+"""`relaxc run --predict`: measures a few steps of a script on this host, and predicts them on several hosts.
 
 relaxc/integrations/run/ measures the steps in the processes of the command.
 """
@@ -39,10 +39,10 @@ def predict_run(
     command: list[str],
     environment: Mapping[str, str],
 ) -> int:
-    """Measure the command, end it, and print the prediction for `hosts` machines. Return the exit status.
+    """Measure the command, end it, and print the prediction for `hosts` hosts. Return the exit status.
 
     Raises:
-        ModelError: RX0440 if `network` is wrong, RX0442 if the shards don't fit a machine, and RX0491 if the script
+        ModelError: RX0440 if `network` is wrong, RX0442 if the shards don't fit a host, and RX0491 if the script
             can't be measured, or `relaxc run` would have no effect on it.
     """
     link = parse_network(network)  # Mistakes are reported before the script starts.
@@ -59,7 +59,7 @@ def predict_run(
     if measured.has_one_replica:
         profile = with_shards(profile, int(shards) if shards.isdecimal() else per_machine)
         options += [] if measured.mesh_remedy else ["--shards", shards or "host"]
-    replica_network = model_options.with_machines_of(link, per_machine, profile.shards)
+    replica_network = model_options.with_hosts_of(link, per_machine, profile.shards)
     ranking = rank(Target(profile, replica_network, hosts * replica_network.per_machine)).repeated(measured.exchanges)
     verdict = Verdict(ranking, measured, tuple(options))
     print("\n")  # The script's last line may be unfinished, as with a progress bar.
@@ -97,14 +97,14 @@ def _failure(measured: ScriptProfile, status: int) -> ModelError:
         return ModelError("RX0491", measured.refusal, measured.remedy)
     if status:
         message = f"the command has failed with the status {status}, after {measured.steps} of {STEPS} steps"
-        return ModelError("RX0491", message, "see that the command trains on this machine without `relaxc run`")
+        return ModelError("RX0491", message, "see that the command trains on this host without `relaxc run`")
     if measured.steps:
         message = f"the command has ended after {measured.steps} of the {STEPS} steps that a prediction needs"
         return ModelError("RX0491", message, f"let the script train for at least {STEPS} steps")
     return ModelError(
         "RX0491",
         "the command has ended, and no torch.optim.Optimizer has made a step after a backward pass",
-        "give a command that trains on this machine and keeps PYTHONPATH, such as torchrun or python",
+        "give a command that trains on this host and keeps PYTHONPATH, such as torchrun or python",
     )
 
 

@@ -100,7 +100,7 @@ def _network(text: str, workers: int) -> Network:
     if 1 < network.per_machine < workers:
         sys.stderr.write(
             "warning: the losses are simulated with each process as a worker, while the times let the processes of a "
-            "machine act as one worker if a real run would\n"
+            "host act as one worker if a real run would\n"
         )
     return network
 

@@ -1,4 +1,4 @@
-"""`relaxc tune`: compares the recommended plans for a model, on machines that you don't have yet."""
+"""`relaxc tune`: compares the recommended plans for a model, on hosts that you don't have yet."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def _print_ranking(ranking: Ranking, hosts: int) -> None:
     print_paragraph(" ".join(_legend(ranking)))
     if ranking.alone.efficiency is not None:
         print()
-        print_paragraph(_gain_over_one_machine(ranking, hosts))
+        print_paragraph(_gain_over_one_host(ranking, hosts))
     print()
     print_paragraph(_choice_of_a_run(ranking))
     print("\n    relaxc run -- COMMAND")
@@ -66,12 +66,12 @@ def _print_ranking(ranking: Ranking, hosts: int) -> None:
         print(f"\n    relaxc run --spec {faster.spec} -- COMMAND")
 
 
-def _gain_over_one_machine(ranking: Ranking, hosts: int) -> str:
-    """Return sentences that say whether the further machines pay, with DDP and with the plans that are advised."""
+def _gain_over_one_host(ranking: Ranking, hosts: int) -> str:
+    """Return sentences that say whether the further hosts pay, with DDP and with the plans that are advised."""
     plans = dict.fromkeys(filter(None, (ranking.ddp, ranking.without_spec, ranking.much_faster)))
     gains = [f"{ranking.alone.time_to_loss / plan.time_to_loss:.2f} times as fast with {_name(plan)}" for plan in plans]
-    verdict = " One machine alone is faster than each plan." if ranking.alone_is_faster else ""
-    return f"Compared with one machine alone, {hosts} machines reach a loss {join_words(gains, 'and')}.{verdict}"
+    verdict = " One host alone is faster than each plan." if ranking.alone_is_faster else ""
+    return f"Compared with one host alone, {hosts} hosts reach a loss {join_words(gains, 'and')}.{verdict}"
 
 
 def _choice_of_a_run(ranking: Ranking) -> str:
@@ -92,7 +92,7 @@ def _offer(faster: Prediction, ranking: Ranking) -> str:
 
 
 def _name(plan: Prediction) -> str:
-    return {DDP: "DDP", ALONE: "one machine alone"}.get(plan.spec, plan.spec)
+    return {DDP: "DDP", ALONE: "one host alone"}.get(plan.spec, plan.spec)
 
 
 def _on_a_gpu(model: str, seconds: float, shards: int) -> Profile:

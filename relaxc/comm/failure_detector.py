@@ -147,6 +147,7 @@ class Process(NamedTuple):
     """The address of its liveness socket."""
     port: int
     machine: str = ""
+    """The `host_id` of the process."""
     """Equal for the processes of one host."""
 
     @property
@@ -183,7 +184,7 @@ class LivenessSocket:
 
     @property
     def process(self) -> Process:
-        return self._process._replace(machine=machine())
+        return self._process._replace(machine=host_id())
 
     def start(self) -> None:
         """Let the C++ runtime answer. Further calls do nothing."""
@@ -198,10 +199,10 @@ class LivenessSocket:
             self._server.record_wait()
 
 
-def machine() -> str:
+def host_id() -> str:
     """Return a name that is equal only for processes with the same Linux kernel and network namespace.
 
-    Machines of one image may have equal host names, and emulated hosts differ only in their network namespaces.
+    Hosts of one image may have equal names, and emulated hosts differ only in their network namespaces.
     """
     if os.environ.get(HOST):
         return os.environ[HOST]

@@ -33,9 +33,7 @@ ANSWER_SECONDS = 5.0
 """The time in which the server of a store must accept a further client."""
 START = "init_process_group"
 """The place at which the workers of `relaxc run` first wait for each other."""
-LACKS_RELAXC_RUN = (
-    ". Either it starts slowly, or it was started without `relaxc run`. Use `relaxc run` on every machine"
-)
+LACKS_RELAXC_RUN = ". Either it starts slowly, or it was started without `relaxc run`. Use `relaxc run` on every host"
 ABSENT = "absent"
 """The key with the ranks that did not call attach in time. The first worker that gives up writes it."""
 ARRIVED = "arrived"

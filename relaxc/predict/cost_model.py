@@ -104,7 +104,7 @@ class Workload:
     torch_bytes: float
     """The bytes that leave a host in a step without a plan."""
     hosts: int
-    """The hosts among which a gradient is averaged. On a single machine, the processes."""
+    """The hosts among which a gradient is averaged. On a single host, the processes."""
     computing: float
     """The seconds of a step without its waits."""
     kernel_seconds: float

@@ -1,4 +1,4 @@
-"""Models a network: the costs of its links, the time of an all-reduce, and how many messages share the link of a node.
+"""Models a network: the costs of its links, the time of an all-reduce, and how many messages share the link of a host.
 
 All costs are linear, `fixed + each * n` seconds for n bytes (the alpha-beta model of Hockney, 1994).
 """
@@ -23,7 +23,7 @@ PACKET_BYTES = 1448
 """Bytes of data in a packet of TCP over Ethernet."""
 BITS = 8
 BITS_ON_A_LINK = BITS / 0.93
-"""The bits that a byte takes on a link between nodes, with the headers and the acknowledgements of TCP."""
+"""The bits that a byte takes on a link between hosts, with the headers and the acknowledgements of TCP."""
 
 RankPair = tuple[int, int]
 """The sender and the receiver of a message."""
@@ -44,26 +44,26 @@ class LinearCost:
 
 @dataclass(frozen=True)
 class Network:
-    """The links of a cluster. All nodes have the same link."""
+    """The links of a cluster. All hosts have the same link."""
 
     link: LinearCost
-    """A message between workers on different nodes. `fixed` is the delay in one direction."""
+    """A message between workers on different hosts. `fixed` is the delay in one direction."""
     per_machine: int = 1
-    """Workers on a node. They share its link to other nodes."""
+    """Workers on a host. They share its link to other hosts."""
     inner: LinearCost | None = None
-    """A message within a node. If it is None, such a message costs the same as `link`."""
+    """A message within a host. If it is None, such a message costs the same as `link`."""
     loss: float = 0.0
-    """The fraction of the packets between nodes that is lost."""
+    """The fraction of the packets between hosts that is lost."""
     offload: LinearCost | None = None
     """A copy between a worker's device and the CPU, in one direction. None unless the workers offload."""
 
     @property
     def rate(self) -> float:
-        """The bits per second of the link between nodes."""
+        """The bits per second of the link between hosts."""
         return BITS_ON_A_LINK / self.link.each if self.link.each else math.inf
 
-    def cost(self, within_node: bool) -> LinearCost:
-        return self.inner if within_node and self.inner is not None else self.link
+    def cost(self, within_host: bool) -> LinearCost:
+        return self.inner if within_host and self.inner is not None else self.link
 
     def of_one_rank(self, shards: int, connections: int) -> Network:
         """Return the network as one rank sees it: `shards` ranks share the link, each with `connections` of TCP."""
@@ -80,9 +80,9 @@ def network_from_rates(
     offload: float | None = None,
 ) -> Network:
     """Make a network. Rates are in bits per second, and `latency` is half of the round trip, in seconds."""
-    within_node = None if inner is None else LinearCost(min(latency, DEFAULT_LATENCY), BITS / inner)
+    within_host = None if inner is None else LinearCost(min(latency, DEFAULT_LATENCY), BITS / inner)
     copies = None if offload is None else LinearCost(0.0, BITS / offload)
-    return Network(LinearCost(latency, BITS_ON_A_LINK / bandwidth), per_machine, within_node, loss, copies)
+    return Network(LinearCost(latency, BITS_ON_A_LINK / bandwidth), per_machine, within_host, loss, copies)
 
 
 def tcp_seconds_per_byte(loss: float, latency: float) -> float:
@@ -119,15 +119,15 @@ def ring_utilization(network: Network, workers: int) -> float:
 
 def _slowest_of_ring(network: Network, workers: int) -> tuple[float, float]:
     """The longest round trip between neighbours, and the longest time of a byte."""
-    link = network.cost(within_node=workers <= network.per_machine)
+    link = network.cost(within_host=workers <= network.per_machine)
     return 2 * link.fixed, link.each
 
 
 @dataclass(frozen=True, slots=True)
 class SharedLinks:
-    """How many messages cross the link of a node for each message of one worker, in each direction.
+    """How many messages cross the link of a host for each message of one worker, in each direction.
 
-    If 4 workers on a node each send 3 messages to other nodes, `out` is 4. If only this worker sends, `out` is 1.
+    If 4 workers on a host each send 3 messages to other hosts, `out` is 4. If only this worker sends, `out` is 1.
     """
 
     out: float = 1.0
@@ -160,7 +160,7 @@ def _routed_sharing(route: str, workers: int, per_machine: int) -> SharedLinks:
 def _gathered_sharing(topology: Topology | None, workers: int, per_machine: int) -> SharedLinks:
     if topology is None:
         return _sharing(list(permutations(range(workers), 2)), per_machine)
-    if has_dynamic_pairs(topology):  # assume that each pair is on two different nodes
+    if has_dynamic_pairs(topology):  # assume that each pair is on two different hosts
         return SharedLinks(min(per_machine, workers), min(per_machine, workers))
     messages: list[RankPair] = []
     for round in range(base_period(topology, workers)):

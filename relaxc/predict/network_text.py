@@ -31,7 +31,7 @@ def parse_network(text: str) -> Network:
     """Read a network from text. Raises ModelError (RX0440) where the text is wrong.
 
     In "10Gbps, 50us, 0.02%, inner=100Gbps, per_machine=4" only the bandwidth is required. The second value is the
-    latency, the third one the fraction of lost packets. `inner` is the bandwidth within a node. For workers that
+    latency, the third one the fraction of lost packets. `inner` is the bandwidth within a host. For workers that
     offload, `offload=12GB/s` is the rate of copies between a device and the CPU.
     """
     values = parse_measures(text)
@@ -100,8 +100,8 @@ def _error(text: str, problem: str, help: str) -> ModelError:
 
 
 def describe_network(network: Network) -> str:
-    """Describe a network as in `10 Gbit/s, 50 us, 4 per node`."""
-    per_node = f", {network.per_machine} per node" if network.per_machine > 1 else ""
+    """Describe a network as in `10 Gbit/s, 50 us, 4 per host`."""
+    per_host = f", {network.per_machine} per host" if network.per_machine > 1 else ""
     loss = f", {100 * network.loss:g} % loss" if network.loss else ""
     offload = ", with offload" if network.offload is not None else ""
-    return f"{format_rate(network.rate)}, {format_seconds(network.link.fixed)}{loss}{per_node}{offload}"
+    return f"{format_rate(network.rate)}, {format_seconds(network.link.fixed)}{loss}{per_host}{offload}"

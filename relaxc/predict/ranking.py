@@ -23,7 +23,7 @@ from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, MUCH_FASTER, NOTA
 from relaxc.predict.efficiency import ALONE, DDP, WORKERS, Efficiency, measured, source_of
 from relaxc.predict.network import Network
 from relaxc.predict.simulator.forecast import Forecast
-from relaxc.predict.simulator.machine import CORES, processor_of
+from relaxc.predict.simulator.hardware import CORES, processor_of
 
 FOR_NON_IID_DATA = "late_moments"
 """The spec for non-IID data. A prediction knows nothing of the data, so it never picks it."""

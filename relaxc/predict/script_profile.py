@@ -28,7 +28,7 @@ class ScriptProfile(msgspec.Struct, frozen=True, kw_only=True):
     is_sharded: bool = False
     """Whether the script uses FSDP2 or ZeRO."""
     has_one_replica: bool = False
-    """Whether the model is sharded over all processes, so that several machines need `--shards`."""
+    """Whether the model is sharded over all processes, so that several hosts need `--shards`."""
     mesh_remedy: str = ""
     """How the script gets replicas if `--shards` can't split its mesh."""
     suits_local_steps: bool = False

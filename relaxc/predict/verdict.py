@@ -1,4 +1,4 @@
-"""The answer of `relaxc run --predict`: whether further machines pay for a measured script, and with which command."""
+"""The answer of `relaxc run --predict`: whether further hosts pay for a measured script, and with which command."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from relaxc.predict.ranking import Prediction, Ranking
 from relaxc.predict.script_profile import ScriptProfile
 
 WITHOUT_WRAPPER = (
-    "This holds only if the script uses DDP on several machines, which one process doesn't show. relaxc has no effect "
+    "This holds only if the script uses DDP on several hosts, which one process doesn't show. relaxc has no effect "
     "on FSDP1, Megatron or a script's own all_reduce. To check this, or to predict FSDP2 or ZeRO, start two processes."
 )
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """The `ranking` for the `script` on several machines. `options` are the options that `relaxc run` needs there."""
+    """The `ranking` for the `script` on several hosts. `options` are the options that `relaxc run` needs there."""
 
     ranking: Ranking
     script: ScriptProfile
@@ -30,23 +30,23 @@ class Verdict:
         return self.ranking.much_faster if self.script.suits_local_steps else None
 
     def answer(self) -> str:
-        """Return a sentence that says whether the further machines pay, and the conditions under which it holds."""
-        default, local, machines = self.ranking.without_spec, self.local, f"{self.ranking.alone.workers} machines"
+        """Return a sentence that says whether the further hosts pay, and the conditions under which it holds."""
+        default, local, hosts = self.ranking.without_spec, self.local, f"{self.ranking.alone.workers} hosts"
         if self._speed(default) > 1 + TOLERANCE:
-            answer = f"{machines} would pay: {self._gain(default)}"
+            answer = f"{hosts} would pay: {self._gain(default)}"
         elif local is not None and self._speed(local) > 1 + TOLERANCE:
-            answer = f"{machines} would pay only with a named spec: {self._gain(local)}"
+            answer = f"{hosts} would pay only with a named spec: {self._gain(local)}"
         else:
             answer = (
-                f"{machines} would not pay: one machine alone reaches a loss {1 / self._speed(default):.2f} times as "
+                f"{hosts} would not pay: one host alone reaches a loss {1 / self._speed(default):.2f} times as "
                 f"fast as they do with `{self._command(default)}`."
             )
         return f"{answer} {self._condition}".rstrip()
 
     def table(self) -> Iterator[str]:
-        """Yield the lines of a table with one machine alone, torch's own exchange, and the commands of relaxc."""
+        """Yield the lines of a table with one host alone, torch's own exchange, and the commands of relaxc."""
         ranking, default = self.ranking, self.ranking.without_spec
-        rows = {"one machine alone": ranking.alone, self._baseline: ranking.ddp}
+        rows = {"one host alone": ranking.alone, self._baseline: ranking.ddp}
         if default is not ranking.ddp:
             rows[f"{self._command(default)} (takes {default.spec})"] = default
         if self.local is not None:
@@ -65,13 +65,13 @@ class Verdict:
 
     @property
     def _baseline(self) -> str:
-        """The name of the exchange without a plan. A sharded model is predicted with its shards within the machines."""
+        """The name of the exchange without a plan. A sharded model is predicted with its shards within the hosts."""
         return "hybrid sharding" if self.script.is_sharded else "DDP"
 
     @property
     def _condition(self) -> str:
         if self.script.has_one_replica and self.script.mesh_remedy:
-            return f"This holds only with a replica on each machine, so {self.script.mesh_remedy}."
+            return f"This holds only with a replica on each host, so {self.script.mesh_remedy}."
         return "" if self.script.is_wrapped else WITHOUT_WRAPPER
 
     def _speed(self, plan: Prediction) -> float:
@@ -84,6 +84,6 @@ class Verdict:
         over_torch = 1 / self.ranking.time_ratio(plan)
         factor = "but no faster than" if plan is self.ranking.ddp else f"and {over_torch:.2f} times as fast as"
         return (
-            f"with `{self._command(plan)}` they reach a loss {self._speed(plan):.2f} times as fast as one machine "
+            f"with `{self._command(plan)}` they reach a loss {self._speed(plan):.2f} times as fast as one host "
             f"alone, {factor} with {self._baseline}."
         )

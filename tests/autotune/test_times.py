@@ -75,14 +75,14 @@ def test_the_merged_report_has_what_holds_for_all_processes() -> None:
 
 
 SHORT = TypicalStep(0.01, 0.0, 0.0)
-TWO_MACHINES = StepReport(machines={"a": 1, "b": 1}, latency=1e-4)
+TWO_HOSTS = StepReport(machines={"a": 1, "b": 1}, latency=1e-4)
 
 
 def test_reports_are_rare_unless_the_run_begins_or_searches() -> None:
-    assert steps_until_report(TWO_MACHINES, SHORT, is_preparing=False) == 100
+    assert steps_until_report(TWO_HOSTS, SHORT, is_preparing=False) == 100
     assert steps_until_report(StepReport(machines={"a": 1000}), SHORT, is_preparing=False) == 1000
-    assert steps_until_report(TWO_MACHINES, SHORT, is_preparing=True) == 10
-    assert steps_until_report(TWO_MACHINES, SHORT._replace(steps=2), is_preparing=False) == 0
+    assert steps_until_report(TWO_HOSTS, SHORT, is_preparing=True) == 10
+    assert steps_until_report(TWO_HOSTS, SHORT._replace(steps=2), is_preparing=False) == 0
 
 
 @pytest.mark.parametrize(

@@ -25,8 +25,8 @@ from waiting import HANG, until
 from benchmarks.end_to_end.fine_tuning.training import Step
 from benchmarks.gpu.check import check, fine_tuning, links
 from benchmarks.gpu.check.__main__ import groups_of, main, parse_arguments
+from benchmarks.gpu.check.cluster import Cluster
 from benchmarks.gpu.check.findings import Comparison, Facts, Findings, Training, Verdict
-from benchmarks.gpu.check.machines import Machines
 from benchmarks.gpu.check.page import page
 from benchmarks.gpu.check.parts import Command, PartFailed, run_commands
 from benchmarks.gpu.check.workload import QUICK, ROOT
@@ -71,7 +71,7 @@ def on_card() -> Findings:
 
 
 def test_a_part_that_fails_or_does_not_end_is_on_the_page_and_the_next_part_runs(tmp_path: Path) -> None:
-    checking = check.Check(Machines(on_card()), QUICK, tmp_path, tmp_path)
+    checking = check.Check(Cluster(on_card()), QUICK, tmp_path, tmp_path)
 
     def part(name: str, *programs: str, limit: float = HANG) -> None:
         commands = [Command([sys.executable, "-c", program]) for program in programs]
@@ -119,7 +119,7 @@ def test_the_limits_of_all_parts_add_up_to_at_most_70_minutes() -> None:
 
 
 class Programs:
-    """Replaces the programs of the check on a machine with two slow GPUs. The autotuner picks `plans`."""
+    """Replaces the programs of the check on a host with two slow GPUs. The autotuner picks `plans`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, plans: list[str], failing: str | None = None) -> None:
         self.plans, self.failing = plans, failing
@@ -188,7 +188,7 @@ def test_slow_kernels_get_no_verdict_and_a_failed_build_is_on_the_page(
     assert [command.arguments[-1] for command in programs.trainings] == ["--seconds=7.0"] * 3
 
 
-def test_on_two_machines_the_quick_check_trains_over_their_link() -> None:
+def test_on_two_hosts_the_quick_check_trains_over_their_link() -> None:
     assert list(groups_of(parse_arguments(["--first=10.0.0.1"]))) == ["kernels", "own-links"]
 
 
@@ -235,35 +235,35 @@ def test_without_the_rights_for_a_link_the_workers_are_two_hosts_on_loopback(
     assert first["NCCL_SHM_DISABLE"] == first["NCCL_P2P_DISABLE"] == "1" and first["NCCL_SOCKET_IFNAME"] == "=lo"
 
 
-def test_two_machines_exchange_their_findings_and_notice_a_loss(tmp_path: Path) -> None:
-    def meet(machines: Machines) -> Machines:
-        machines.connect("127.0.0.1", port, "the same settings", HANG)
-        machines.own.doctor = f"of rank {machines.rank}"
-        machines.meet()
-        return machines
+def test_two_hosts_exchange_their_findings_and_notice_a_loss(tmp_path: Path) -> None:
+    def meet(cluster: Cluster) -> Cluster:
+        cluster.connect("127.0.0.1", port, "the same settings", HANG)
+        cluster.own.doctor = f"of rank {cluster.rank}"
+        cluster.meet()
+        return cluster
 
     port = free_port() - 1
     with ThreadPoolExecutor(2) as threads:
-        one, other = threads.map(meet, [Machines(on_card()), Machines(on_card())])
+        one, other = threads.map(meet, [Cluster(on_card()), Cluster(on_card())])
     assert one.findings == other.findings and [each.doctor for each in one.findings] == ["of rank 0", "of rank 1"]
     assert page(one.findings, is_complete=True).startswith("# relaxc on 4 x L4")
     other.close()
     with closing(one):
         check.Check(one, QUICK, tmp_path, tmp_path)._meet("meeting")
-    assert one.own.outcomes[0].verdict is Verdict.FAILED and "the other machine is lost" in one.own.outcomes[0].message
+    assert one.own.outcomes[0].verdict is Verdict.FAILED and "the other host is lost" in one.own.outcomes[0].message
 
 
-def test_a_machine_goes_on_alone_if_the_other_one_never_appears() -> None:
-    machines = Machines(on_card())
+def test_a_host_goes_on_alone_if_the_other_one_never_appears() -> None:
+    cluster = Cluster(on_card())
     with pytest.raises(PartFailed, match="goes on alone"):
-        machines.connect("127.0.0.1", free_port() - 1, "settings", limit=0.01)
-    assert machines.count == 1
+        cluster.connect("127.0.0.1", free_port() - 1, "settings", limit=0.01)
+    assert cluster.count == 1
 
 
-def test_a_port_scan_is_ignored_and_machines_with_different_settings_stay_alone() -> None:
+def test_a_port_scan_is_ignored_and_hosts_with_different_settings_stay_alone() -> None:
     def connect(settings: str) -> str:
         with pytest.raises(PartFailed) as failure:
-            Machines(on_card()).connect("127.0.0.1", port, settings, HANG)
+            Cluster(on_card()).connect("127.0.0.1", port, settings, HANG)
         return str(failure.value)
 
     def scan() -> bool:
@@ -285,4 +285,4 @@ def test_an_unknown_address_fails_at_once(monkeypatch: pytest.MonkeyPatch) -> No
 
     monkeypatch.setattr(socket, "gethostbyname", refuse)
     with pytest.raises(PartFailed, match="the host name frist can't be resolved"):
-        Machines(on_card()).connect("frist", 29500, "settings")
+        Cluster(on_card()).connect("frist", 29500, "settings")

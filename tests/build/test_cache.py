@@ -150,7 +150,7 @@ def test_an_interrupted_build_is_removed_and_repeated(root: Path) -> None:
     assert not left[0].exists()
 
 
-def test_two_machines_whose_locks_are_local_both_get_the_entry(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_hosts_whose_locks_are_local_both_get_the_entry(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def build_while_the_other_builds(folder: Path) -> None:
         get_thing()
         build_thing(folder)

@@ -114,10 +114,10 @@ def test_a_plan_without_a_measured_efficiency_is_never_called_the_best(explain: 
     assert re.search(r"only if its efficiency on your model is above 0\.\d\d", page.section("next"))
 
 
-def test_the_page_says_where_one_machine_is_faster(explain: Explain, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "One machine alone" not in explain("bf16", LONG).html
+def test_the_page_says_where_one_host_is_faster(explain: Explain, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert "One host alone" not in explain("bf16", LONG).html
     invent(monkeypatch, alone=(0.9,))
-    assert "One machine alone is faster" in explain("bf16", LONG).section("next")
+    assert "One host alone is faster" in explain("bf16", LONG).section("next")
 
 
 def test_one_worker_has_a_page(explain: Explain) -> None:

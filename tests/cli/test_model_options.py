@@ -119,7 +119,7 @@ def test_missing_options_are_named(
             (
                 [*command, *ON, "--network", "1Gbps, per_machine=3", "--workers", "16"],
                 1,
-                "error[RX0442]: 16 workers don't fill nodes of 3",
+                "error[RX0442]: 16 workers don't fill hosts of 3",
             )
             for command in (["explain", "s.relax"], ["tune"])
         ),
@@ -267,6 +267,6 @@ def test_workers_counts_processes_also_with_shards(folder: Path, capsys: pytest.
         return " ".join(capsys.readouterr().out.split())
 
     tune = ["tune", *ON[:2], "--computation", "0.001"]
-    assert "2 machines reach a loss" in (out := output(*tune, network="1Gbps, per_machine=8"))
+    assert "2 hosts reach a loss" in (out := output(*tune, network="1Gbps, per_machine=8"))
     assert out == output(*tune, network="1Gbps")
     assert "16 workers in 2 replicas of 8 shards" in output("explain", "s.relax", *ON, network="1Gbps, per_machine=8")

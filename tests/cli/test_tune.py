@@ -43,11 +43,11 @@ def commands_of(out: str) -> list[str]:
     return re.findall(r"^    (relaxc .*)", out, re.MULTILINE)
 
 
-def test_the_recommended_specs_stand_beside_ddp_and_one_machine(tune: Tune) -> None:
+def test_the_recommended_specs_stand_beside_ddp_and_one_host(tune: Tune) -> None:
     rows = rows_of(tune("--network", "20Mbps, 1ms"))
     assert rows.pop("plan") == ["time to a loss", "step", "efficiency", "bytes", "memory"]
     local_steps = ["late_updates", "late_signs", "late_moments"]
-    assert list(rows) == ["DDP", "four_bits", "three_bits", "two_bits", *local_steps, "one machine alone"]
+    assert list(rows) == ["DDP", "four_bits", "three_bits", "two_bits", *local_steps, "one host alone"]
     assert rows["late_signs"][2] == "0.75 (0.70 to 0.80)"
     assert (rows["DDP"][0], rows["DDP"][3]) == ("1.000", "100 %")
 
@@ -58,13 +58,13 @@ def test_tune_says_which_plan_a_run_would_take_and_names_a_much_faster_spec(tune
     assert "A run without a spec would probably take three_bits" in prose(out)
     assert re.search(r"late_updates is predicted to reach a loss \S+ times as fast .* name late_moments", prose(out))
     assert commands_of(out) == ["relaxc run -- COMMAND", "relaxc run --spec late_updates -- COMMAND"]
-    assert "One machine alone is faster" not in prose(out)
+    assert "One host alone is faster" not in prose(out)
 
 
-def test_ddp_or_one_machine_alone_can_be_fastest(tune: Tune) -> None:
+def test_ddp_or_one_host_alone_can_be_fastest(tune: Tune) -> None:
     out = tune("--network", "1000Gbps, 1us")
     assert "would probably stay with DDP" in prose(out) and commands_of(out) == ["relaxc run -- COMMAND"]
-    assert "One machine alone is faster" in prose(tune("--network", "100kbps, 1ms"))
+    assert "One host alone is faster" in prose(tune("--network", "100kbps, 1ms"))
 
 
 def test_an_efficiency_that_was_measured_only_with_fewer_workers_is_marked(tune: Tune) -> None:
@@ -72,7 +72,7 @@ def test_an_efficiency_that_was_measured_only_with_fewer_workers_is_marked(tune:
     out = tune("--network", "20Mbps, 1ms", workers=7)
     rows = rows_of(out)
     assert [rows[name][2] for name in ("DDP", "late_signs")] == ["1.00", "~0.60 (0.54 to 0.67)"]
-    assert rows["one machine alone"][2] == "~0.22"
+    assert rows["one host alone"][2] == "~0.22"
     assert "An efficiency marked with ~ is extrapolated" in prose(out)
 
 

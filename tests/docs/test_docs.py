@@ -132,8 +132,8 @@ def test_the_site_builds(tmp_path: Path) -> None:
     run(f"sphinx-build --fail-on-warning --quiet --conf-dir {ROOT}/docs {ROOT} {tmp_path}/site", tmp_path)
 
 
-@pytest.mark.parametrize("page", ["tutorial", "how-to/several-machines", "how-to/internet", "how-to/failed-worker"])
-def test_the_commands_for_several_machines_use_the_default(page: str) -> None:
+@pytest.mark.parametrize("page", ["tutorial", "how-to/multi-host", "how-to/internet", "how-to/failed-worker"])
+def test_the_commands_for_several_hosts_use_the_default(page: str) -> None:
     text = (ROOT / "docs" / f"{page}.md").read_text()
     assert "relaxc run -- torchrun --nnodes" in text and "relaxc run --spec" not in text
 

@@ -1,4 +1,4 @@
-"""The commands of docs/how-to/internet.md take machines behind NAT to a running job."""
+"""The commands of docs/how-to/internet.md take hosts behind NAT to a running job."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from waiting import HANG
 pytestmark = pytest.mark.slow
 
 GUIDE = (ROOT / "docs" / "how-to" / "internet.md").read_text()
-COMMANDS = re.findall(r"<!-- not run: on machines? ([^\n]*) -->\n```sh\n(.*?)```", GUIDE, re.DOTALL)
+COMMANDS = re.findall(r"<!-- not run: on hosts? ([^\n]*) -->\n```sh\n(.*?)```", GUIDE, re.DOTALL)
 """The machines of each block, and its commands."""
 OVER_SSH = re.findall(r"<!-- not run: in ([^\n]*containers?) -->\n```sh\n(.*?)```", GUIDE, re.DOTALL)
 PACKAGES = {

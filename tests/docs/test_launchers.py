@@ -1,4 +1,4 @@
-"""The recipes of docs/how-to/several-machines.md run on Slurm and on Ray.
+"""The recipes of docs/how-to/multi-host.md run on Slurm and on Ray.
 
 The machines are emulated hosts, each with its own name and temporary folder. Each command has its own namespace of
 processes, so its daemons end with it.
@@ -26,7 +26,7 @@ from relaxc.tools.hosts.hosts import Hosts, Link, Unavailable, linked_hosts
 
 pytestmark = pytest.mark.slow
 
-PAGE = (ROOT / "docs" / "how-to" / "several-machines.md").read_text()
+PAGE = (ROOT / "docs" / "how-to" / "multi-host.md").read_text()
 RECIPES = {
     note: text.replace("relaxc run --", "relaxc run --spec four_bits --")
     for note, text in re.findall(r"<!-- (?:file|not run): ([^\n]*) -->\n```\w+\n(.*?)```", PAGE, re.DOTALL)
@@ -46,13 +46,13 @@ unset GLOO_SOCKET_IFNAME
 
 @dataclass
 class Cluster:
-    """Three machines that share `folder`."""
+    """Three hosts that share `folder`."""
 
     hosts: Hosts
     folder: Path
 
     def start(self, name: str, commands: str) -> tuple[subprocess.Popen[bytes], Path]:
-        """Start shell commands on a machine. Return the process and its log."""
+        """Start shell commands on a host. Return the process and its log."""
         log = self.folder / f"{name}.{len(self.hosts.processes)}.log"
         script = f"cd {self.folder}\n{MACHINE}\n{commands}\nexit"  # bash stays process 1, which gets no signals
         environment = {
@@ -65,7 +65,7 @@ class Cluster:
             return self.hosts.spawn(NAMES.index(name), command, env=environment, stdout=file, stderr=file), log
 
     def run(self, name: str, commands: str) -> str:
-        """Run shell commands on a machine, and return what they have printed."""
+        """Run shell commands on a host, and return what they have printed."""
         process, log = self.start(name, commands)
         with self.logs_on_failure():
             assert process.wait(HANG) == 0
@@ -84,7 +84,7 @@ class Cluster:
 @contextmanager
 def cluster_in(folder: Path, programs: list[str], remedy: str) -> Iterator[Cluster]:
     if os.geteuid() != 0:
-        pytest.skip("machines with their own names and mounts need root")
+        pytest.skip("hosts with their own names and mounts need root")
     if not all(shutil.which(p) or shutil.which(p, path=Path(sys.executable).parent) for p in programs):
         pytest.skip(f"programs are missing: {remedy}")
     relaxc.compile("four_bits")  # fills the cache before the workers start
@@ -176,14 +176,14 @@ def test_a_batch_job_starts_torchrun_on_each_node(slurm: Cluster) -> None:
     (slurm.folder / "job.sh").write_text(RECIPES["job.sh"].replace("--nproc-per-node gpu", "--nproc-per-node 1"))
     output = slurm.run("login", "sbatch --wait --output job.log job.sh; cat job.log")
     check_training(output, ["node1", "node2"])
-    assert "attached four_bits on 2 workers" in output and "no process on this machine" not in output, output
+    assert "attached four_bits on 2 workers" in output and "no process on this host" not in output, output
 
 
 @pytest.mark.parametrize("place", ["behind srun", "before srun"])
 def test_the_tasks_of_a_node_act_as_one_worker_without_torchrun(slurm: Cluster, place: str) -> None:
     output = slurm.run("login", RECIPES[place].replace("--ntasks-per-node=4", "--ntasks=3"))
     check_training(output, ["node1", "node1", "node2"])
-    assert ONE_WORKER_FOR_EACH_NODE in output and "no process on this machine" not in output, output
+    assert ONE_WORKER_FOR_EACH_NODE in output and "no process on this host" not in output, output
 
 
 COUNTS_SIGNALS = """
@@ -253,4 +253,4 @@ def test_ray_train_trains_with_an_unchanged_prepare_model(tmp_path: Path, place:
         wait = "touch head; until [ -e other ]; do sleep 0.1; done"
         output = cluster.run("node1", f"{home}{first}{wait}\npython train.py; cat results") + log.read_text()
     check_training(output, ["node1", "node2"])
-    assert "no process on this machine" not in output, output
+    assert "no process on this host" not in output, output

@@ -37,7 +37,7 @@ assert not {"lark", "jinja2"} & set(sys.modules)
 
 
 def compiled(folder: Path, *options: str) -> Path:
-    """A plan directory, made with this machine's compiler."""
+    """A plan directory, made with this host's compiler."""
     spec = folder / "spec.relax"
     spec.write_text("relax gradients { compress = 8bit }")
     assert status(["compile", str(spec), "-o", str(folder / "plan"), *options]) == 0

@@ -106,7 +106,7 @@ def test_a_sharded_replica_finishes_a_run(monkeypatch: pytest.MonkeyPatch) -> No
 
 @pytest.mark.slow
 def test_two_hosts() -> None:
-    """Two agents on one machine, as two hosts would start them."""
+    """Two agents on one host, as two hosts would start them."""
     command = [
         "-m", "torch.distributed.run", "--nnodes", "2", "--nproc-per-node", "1", "--rdzv-backend", "c10d",
         "--rdzv-id", "relaxed", "--rdzv-endpoint", f"127.0.0.1:{free_port()}", str(EXAMPLES / "two_hosts.py"),

@@ -128,7 +128,7 @@ def test_a_model_that_ddp_still_exchanges_is_refused(pool: Pool) -> None:
     assert pool.run(_under_ddp, 2) == ["RX0403", "RX0403"]
 
 
-# --- a plan for another machine
+# --- a plan for another host
 
 
 @pytest.mark.slow

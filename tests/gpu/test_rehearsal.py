@@ -61,7 +61,7 @@ def test_the_notebook_prints_a_page_on_two_t4(tmp_path: Path) -> None:
 
 
 def start_check(folder: Path, *options: str, **variables: str) -> subprocess.Popen[bytes]:
-    """Start the check on a machine with a single GPU."""
+    """Start the check on a host with a single GPU."""
     command = [sys.executable, "-m", "benchmarks.gpu.check", f"--output={folder}", *options]
     return subprocess.Popen(command, env=os.environ | {"MOCK_GPU_DEVICES": "1"} | variables)
 
@@ -83,10 +83,10 @@ def test_the_long_check_on_a_single_gpu(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_two_machines_write_the_same_page(tmp_path: Path) -> None:
+def test_two_hosts_write_the_same_page(tmp_path: Path) -> None:
     options = ("--first=127.0.0.1", f"--port={free_port()}", "--only", "own-links")
     checks = {name: start_check(tmp_path / name, *options, RELAXC_HOST=name) for name in "ab"}
     for name, check in checks.items():
         page = page_of(check, tmp_path / name)
         assert methods_in(page) == ["DDP", "relaxc run", "relaxc run --spec four_bits"]
-        assert "2 workers run on 2 machines" in page and "## Versions (machine 2)" in page, page
+        assert "2 workers run on 2 hosts" in page and "## Versions (host 2)" in page, page

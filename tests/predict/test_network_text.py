@@ -30,11 +30,11 @@ def test_rates_and_times(text: str, fixed: float, each: float) -> None:
     assert (network.per_machine, network.inner) == (1, None)
 
 
-def test_machines() -> None:
+def test_hosts() -> None:
     network = parse_network("10 Gbit/s, 50us, per_machine=4, inner=80Gbps")
-    assert network.cost(within_node=True).each == pytest.approx(1e-10)
-    assert network.cost(within_node=False) == network.link
-    assert describe_network(network) == "10 Gbit/s, 50 us, 4 per node"
+    assert network.cost(within_host=True).each == pytest.approx(1e-10)
+    assert network.cost(within_host=False) == network.link
+    assert describe_network(network) == "10 Gbit/s, 50 us, 4 per host"
 
 
 @pytest.mark.parametrize(

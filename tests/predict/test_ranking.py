@@ -73,11 +73,11 @@ def test_one_bad_task_does_not_decide_the_rank_of_a_plan(monkeypatch: pytest.Mon
     assert (best.spec, str(best.efficiency)) == ("late_updates", "0.90 (0.30 to 1.00)")
 
 
-def test_one_machine_alone_can_be_faster(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_host_alone_can_be_faster(monkeypatch: pytest.MonkeyPatch) -> None:
     invent(monkeypatch)
     assert rank(target("10Mbps")).alone_is_faster
     assert not rank(target("10Gbps")).alone_is_faster
-    assert not rank(target("10Mbps, per_machine=4")).alone_is_faster, "there is only one machine"
+    assert not rank(target("10Mbps, per_machine=4")).alone_is_faster, "there is only one host"
 
 
 def test_more_workers_lower_the_efficiency_of_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:

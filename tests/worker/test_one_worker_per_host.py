@@ -180,7 +180,7 @@ def test_the_log_and_the_metrics_give_the_bytes_that_leave_the_host(pool: Pool) 
 
 
 @pytest.mark.parametrize(("spec", "hosts"), [(FAMILIES["diloco"], "aaa"), (loops.EXACT, "aab")])
-def test_each_process_is_a_worker_on_one_machine_and_with_allreduce(pool: Pool, spec: str, hosts: str) -> None:
+def test_each_process_is_a_worker_on_one_host_and_with_allreduce(pool: Pool, spec: str, hosts: str) -> None:
     for answer in pool.run(attached, 3, spec, hosts, {}):
         assert answer["stats"]["workers"] == 3 and not answer["warnings"]
 

@@ -1,4 +1,4 @@
-"""Times relaxc's kernels on this machine's GPUs, and fine-tunes a model with DDP and under `relaxc run`.
+"""Times relaxc's kernels on this host's GPUs, and fine-tunes a model with DDP and under `relaxc run`.
 
 The result is one Markdown page. A part that fails is reported there, and the other parts still run. The exit status is
 then 1. The check is planned to take about ten minutes, or about an hour with --long.
@@ -13,9 +13,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from benchmarks.gpu.check.check import GROUPS, PAGE, Check
+from benchmarks.gpu.check.cluster import Cluster
 from benchmarks.gpu.check.facts import output_of
 from benchmarks.gpu.check.findings import Findings, Verdict
-from benchmarks.gpu.check.machines import Machines
 from benchmarks.gpu.check.workload import LONG, QUICK, ROOT, Workload
 from relaxc.errors import RelaxError
 from relaxc.tools.hosts.hosts import Link
@@ -26,7 +26,7 @@ ON_MOCK_GPU = "CUDA finds no GPU (see `nvidia-smi`), so this is a rehearsal with
 def parse_arguments(words: list[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m benchmarks.gpu.check", description=__doc__)
     parser.add_argument("--long", action="store_true", help="run all parts, and train longer (`make gpu-check`)")
-    parser.add_argument("--first", metavar="ADDRESS", help="with two machines: the IP address of the first machine")
+    parser.add_argument("--first", metavar="ADDRESS", help="with two hosts: the IP address of the first host")
     parser.add_argument("--port", type=int, default=29500, help="with --first: the first of two ports to meet at")
     parser.add_argument("--only", nargs="+", choices=GROUPS, help="run only these parts")
     parser.add_argument("--model", help=f"a model on the Hugging Face Hub, or its folder (default: {QUICK.model})")
@@ -68,29 +68,29 @@ def main(words: list[str]) -> int:
         os.environ.setdefault("MOCK_GPU_DEVICES", "2")
     groups, workload = groups_of(arguments), workload_of(arguments, is_mock_gpu)
     arguments.output.mkdir(parents=True, exist_ok=True)
-    machines = Machines(Findings(is_mock_gpu))
+    cluster = Cluster(Findings(is_mock_gpu))
 
     def connect(_log: Path) -> str:
         commit, parts = output_of("git", "rev-parse", "HEAD")[:8], " ".join(sorted(groups))
         options = f"{'--long ' if arguments.long else ''}--only {parts} --seconds {workload.seconds:g}"
-        machines.connect(arguments.first, arguments.port, f"commit {commit}, {options}")
-        return f"this is machine {machines.rank + 1} of {machines.count}"
+        cluster.connect(arguments.first, arguments.port, f"commit {commit}, {options}")
+        return f"this is host {cluster.rank + 1} of {cluster.count}"
 
     with TemporaryDirectory(prefix="gpu-check-") as scratch:
-        check = Check(machines, workload, arguments.output.absolute(), Path(scratch))
+        check = Check(cluster, workload, arguments.output.absolute(), Path(scratch))
         print(f"the page and the logs are in {check.folder}", flush=True)
         check.keep_earlier_page()
         try:
             if arguments.first:
-                check.part("connection to the other machine", connect)
+                check.part("connection to the other host", connect)
             check.run(groups)
         except KeyboardInterrupt:
             check.write_page(is_complete=False)
             print(f"\ninterrupted; the results so far are in {check.folder / PAGE}")
             return 130
-    machines.close()
+    cluster.close()
     print(f"the page is {check.folder / PAGE}")
-    return int(any(outcome.verdict is Verdict.FAILED for each in machines.findings for outcome in each.outcomes))
+    return int(any(outcome.verdict is Verdict.FAILED for each in cluster.findings for outcome in each.outcomes))
 
 
 if __name__ == "__main__":

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import msgspec
 
+from benchmarks.gpu.check.cluster import Cluster
 from benchmarks.gpu.check.findings import Comparison, Facts, Findings, Verdict
 from benchmarks.gpu.check.fine_tuning import FineTuning
 from benchmarks.gpu.check.links import Placement, own_links, sockets
-from benchmarks.gpu.check.machines import Machines
 from benchmarks.gpu.check.page import page
 from benchmarks.gpu.check.parts import Command, PartFailed, Skipped, in_background, last_line, run_commands, run_part
 from benchmarks.gpu.check.workload import LONG, Workload, text_of_checkout
@@ -55,18 +55,18 @@ PAGE = "gpu-check.md"
 class Check:
     """Runs the parts, and writes the page and the logs into `folder`. `scratch` holds the model and temporary files."""
 
-    machines: Machines
+    cluster: Cluster
     workload: Workload
     folder: Path
     scratch: Path
 
     @property
     def own(self) -> Findings:
-        return self.machines.own
+        return self.cluster.own
 
     def run(self, groups: Collection[str]) -> None:
         """Run the parts of these GROUPS, and write the page."""
-        runs_own_links, runs_sockets = "own-links" in groups, "sockets" in groups and self.machines.rank == 0
+        runs_own_links, runs_sockets = "own-links" in groups, "sockets" in groups and self.cluster.rank == 0
         # The builds take longest, so they begin first. The part "builds" then waits at the locks of the cache.
         with in_background(Command([sys.executable, "-m", BUILDS])):
             self.part("versions", self._versions)
@@ -99,7 +99,7 @@ class Check:
             print(f"renamed the previous page to {earlier.rename(earlier.with_stem(f'{earlier.stem}-{written}'))}")
 
     def write_page(self, is_complete: bool) -> None:
-        (self.folder / PAGE).write_text(page(self.machines.findings, is_complete), encoding="utf-8")
+        (self.folder / PAGE).write_text(page(self.cluster.findings, is_complete), encoding="utf-8")
 
     def _limit(self, kind: str) -> int:
         return LIMITS[kind] * (SLOWNESS_OF_MOCK_GPU if self.own.is_mock_gpu else 1)
@@ -108,7 +108,7 @@ class Check:
         command = Command([sys.executable, "-m", *map(str, arguments)], {"COLUMNS": "120"})
         return run_commands([command], log, self._limit(kind))
 
-    # --- the parts of one machine
+    # --- the parts of one host
 
     def _versions(self, log: Path) -> str:
         file = self.scratch / "facts.json"
@@ -157,16 +157,16 @@ class Check:
     # --- the fine-tunings
 
     def _fine_tune(self, runs_own_links: bool, runs_sockets: bool) -> None:
-        """Run the fine-tunings. The sockets come last, since only the first machine takes part in their runs."""
+        """Run the fine-tunings. The sockets come last, since only the first host takes part in their runs."""
         if runs_own_links:
-            self._meet("waiting for the other machine")
-            title = "the machine's own links" if self.machines.count == 1 else "the link between the machines"
-            self._compare(title, self.machines, partial(own_links, self.machines))
-        self._meet("the results of the other machine")
+            self._meet("waiting for the other host")
+            title = "the host's own links" if self.cluster.count == 1 else "the link between the hosts"
+            self._compare(title, self.cluster, partial(own_links, self.cluster))
+        self._meet("the results of the other host")
         if runs_sockets:
             gpus = len(self.own.facts.gpus) if self.own.facts else 0
             link = Link.parse(self.workload.network) if self.workload.network else None
-            self._compare("TCP sockets", Machines(self.own), partial(sockets, gpus, link))
+            self._compare("TCP sockets", Cluster(self.own), partial(sockets, gpus, link))
 
     def _model(self, log: Path) -> str:
         _require_gpus(self.own)
@@ -175,29 +175,29 @@ class Check:
         try:
             return last_line(self._run_module("model", log, *arguments))
         except PartFailed as error:
-            remedy = "If this machine can't reach the Hugging Face Hub, pass a local folder to --model"
+            remedy = "If this host can't reach the Hugging Face Hub, pass a local folder to --model"
             raise PartFailed(f"loading {self.workload.model} {error}. {remedy}") from error
 
     def _meet(self, name: str) -> None:
         def meet(_log: Path) -> str:
-            self.machines.meet()
+            self.cluster.meet()
             return "it has answered"
 
-        if self.machines.count > 1:
+        if self.cluster.count > 1:
             self.part(name, meet)
 
     def _compare(
-        self, title: str, machines: Machines, place_workers: Callable[[], AbstractContextManager[Placement]]
+        self, title: str, cluster: Cluster, place_workers: Callable[[], AbstractContextManager[Placement]]
     ) -> None:
         """Train with DDP and with relaxc on the same link."""
-        if not all(_has_model(each) for each in machines.findings):
+        if not all(_has_model(each) for each in cluster.findings):
             self.part(f"fine-tuning on {title}", _leave_out_fine_tuning)
             return
         with place_workers() as placement:
             comparison = Comparison(title, placement.notes)
             self.own.comparisons.append(comparison)
             limit = self._limit("training") * max(1, self.workload.seconds / LONG.seconds)
-            runs = FineTuning(self.workload, self.scratch, placement, machines, comparison, limit)
+            runs = FineTuning(self.workload, self.scratch, placement, cluster, comparison, limit)
             for method in runs.methods():
                 self.part(f"{method} on {title}", partial(runs.run, method))
 
@@ -212,4 +212,4 @@ def _has_model(findings: Findings) -> bool:
 
 
 def _leave_out_fine_tuning(_log: Path) -> str:
-    raise Skipped("it needs a GPU and the model on each machine")
+    raise Skipped("it needs a GPU and the model on each host")

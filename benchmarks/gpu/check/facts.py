@@ -1,4 +1,4 @@
-"""Writes the `Facts` of this machine into the file that the argument names.
+"""Writes the `Facts` of this host into the file that the argument names.
 
 This module runs in its own process, since a faulty driver may crash, and since the check must hold no memory on a GPU.
 """

@@ -1,4 +1,4 @@
-"""The results of the check on one machine. Two machines send them to each other as JSON."""
+"""The results of the check on one host. Two hosts send them to each other as JSON."""
 
 from enum import StrEnum
 
@@ -25,7 +25,7 @@ class Outcome(msgspec.Struct):
 
 
 class Facts(msgspec.Struct):
-    """The GPUs and the software of a machine. `lacks_p2p` is true for cards whose driver breaks NCCL's P2P."""
+    """The GPUs and the software of a host. `lacks_p2p` is true for cards whose driver breaks NCCL's P2P."""
 
     gpus: list[str]
     versions: dict[str, str]
@@ -52,7 +52,7 @@ class Comparison(msgspec.Struct):
 
 
 class Findings(msgspec.Struct):
-    """The results of one machine, from which the page is written."""
+    """The results of one host, from which the page is written."""
 
     is_mock_gpu: bool
     outcomes: list[Outcome] = []

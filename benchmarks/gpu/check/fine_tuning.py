@@ -9,9 +9,9 @@ from pathlib import Path
 import msgspec
 
 from benchmarks.end_to_end.fine_tuning.training import EXAMPLE, Step, steps_in
+from benchmarks.gpu.check.cluster import Cluster
 from benchmarks.gpu.check.findings import Comparison, Training
 from benchmarks.gpu.check.links import Placement
-from benchmarks.gpu.check.machines import Machines
 from benchmarks.gpu.check.parts import PartFailed, TimedOut, read_log, run_commands
 from benchmarks.gpu.check.workload import ROOT, Workload
 from relaxc.autotune.summary import RunRecord
@@ -38,7 +38,7 @@ class FineTuning:
     workload: Workload
     folder: Path
     placement: Placement
-    machines: Machines
+    cluster: Cluster
     comparison: Comparison
     limit: float
 
@@ -49,16 +49,16 @@ class FineTuning:
             yield f"{DEFAULT} --spec {self.workload.spec or CANDIDATES[0].spec}"
 
     def _has_tried_plan(self) -> bool:
-        """Whether a run has switched to a plan. False with two machines, since only the first one has the summaries."""
+        """Whether a run has switched to a plan. False with two hosts, since only the first one has the summaries."""
         summaries = [each.summary for each in self.comparison.trainings if each.summary]
-        return self.machines.count == 1 and any(len(summary.plans) > 1 for summary in summaries)
+        return self.cluster.count == 1 and any(len(summary.plans) > 1 for summary in summaries)
 
     def run(self, method: str, log: Path) -> str:
         """Train with DDP or with a command of relaxc, and return a line on the loss. Even a failed run is recorded.
 
         Raises PartFailed if the run fails, has bypassed the sockets, or has not learned.
         """
-        self.machines.meet()
+        self.cluster.meet()
         report = log.with_suffix(".json")
         report.unlink(missing_ok=True)
         prefix = [] if method == DDP else [sys.executable, "-m", *method.split(), f"--report={report}", "--"]
@@ -71,8 +71,8 @@ class FineTuning:
         finally:
             training = _read_training(method, log, report)
             self.comparison.trainings.append(training)
-        if self.machines.rank:
-            return "the first machine has the results"
+        if self.cluster.rank:
+            return "the first host has the results"
         if method == DDP and self.placement.sent_bytes:
             self._check_traffic(self.placement.sent_bytes() - sent_before, training.steps[-1].number)
         return _check_loss(training.steps)

@@ -1,4 +1,4 @@
-"""Places the workers of a fine-tuning: on the machines' own links, or on two hosts that share a machine."""
+"""Places the workers of a fine-tuning: on the hosts' own links, or on two emulated hosts."""
 
 import os
 import sys
@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 
-from benchmarks.gpu.check.machines import Machines
+from benchmarks.gpu.check.cluster import Cluster
 from benchmarks.gpu.check.parts import Command
 from benchmarks.support.traffic import traffic_of
 from relaxc.tools.hosts.hosts import Hosts, Link, hosts_or_loopback, loopback_hosts
@@ -25,31 +25,29 @@ class Placement:
 
     notes: list[str]
     commands: Callable[[Sequence[str], Sequence[str]], list[Command]]
-    """Returns this machine's commands. It takes a prefix such as `relaxc run --`, and the script with its arguments."""
+    """Returns this host's commands. It takes a prefix such as `relaxc run --`, and the script with its arguments."""
     backend: str
     sent_bytes: Callable[[], int] | None = None
     """Returns the bytes that the first host has sent through its sockets. On loopback, both hosts count."""
 
 
 @contextmanager
-def own_links(machines: Machines) -> Iterator[Placement]:
-    """Place a worker on each GPU of the machines. A single GPU gets two workers."""
-    facts = [each.facts for each in machines.findings if each.facts]
+def own_links(cluster: Cluster) -> Iterator[Placement]:
+    """Place a worker on each GPU of the hosts. A single GPU gets two workers."""
+    facts = [each.facts for each in cluster.findings if each.facts]
     gpus = sum(len(each.gpus) for each in facts)
-    if machines.count > 1:
-        # The mocks of two machines report the same GPUs, and NCCL refuses duplicate GPUs.
-        backend = "Gloo" if machines.own.is_mock_gpu else "NCCL"
-        commands = partial(_with_torchrun, machines, machines.address, machines.port)
-        yield Placement(
-            [f"{gpus} workers run on {machines.count} machines, over {backend}."], commands, backend.lower()
-        )
+    if cluster.count > 1:
+        # The mocks of two hosts report the same GPUs, and NCCL refuses duplicate GPUs.
+        backend = "Gloo" if cluster.own.is_mock_gpu else "NCCL"
+        commands = partial(_with_torchrun, cluster, cluster.address, cluster.port)
+        yield Placement([f"{gpus} workers run on {cluster.count} hosts, over {backend}."], commands, backend.lower())
         return
     with loopback_hosts(2) as hosts:
         if gpus == 1:
             yield Placement([ONE_GPU], partial(_on_hosts, hosts, gpus, are_apart=False), "gloo")
         else:
-            commands = partial(_with_torchrun, machines, hosts.address(0), hosts.free_port())
-            yield Placement([f"{gpus} workers run on one machine, over NCCL."], commands, "nccl")
+            commands = partial(_with_torchrun, cluster, hosts.address(0), hosts.free_port())
+            yield Placement([f"{gpus} workers run on one host, over NCCL."], commands, "nccl")
 
 
 @contextmanager
@@ -74,21 +72,21 @@ def sockets(gpus: int, link: Link | None) -> Iterator[Placement]:
 
 
 def _with_torchrun(
-    machines: Machines, address: str, port: int, prefix: Sequence[str], script: Sequence[str]
+    cluster: Cluster, address: str, port: int, prefix: Sequence[str], script: Sequence[str]
 ) -> list[Command]:
-    assert machines.own.facts is not None
+    assert cluster.own.facts is not None
     torchrun = [
-        sys.executable, "-m", "torch.distributed.run", f"--nnodes={machines.count}", f"--node-rank={machines.rank}",
-        f"--nproc-per-node={len(machines.own.facts.gpus)}", f"--master-addr={address}", f"--master-port={port}",
+        sys.executable, "-m", "torch.distributed.run", f"--nnodes={cluster.count}", f"--node-rank={cluster.rank}",
+        f"--nproc-per-node={len(cluster.own.facts.gpus)}", f"--master-addr={address}", f"--master-port={port}",
     ]  # fmt: skip
-    lacks_p2p = any(each.facts and each.facts.lacks_p2p for each in machines.findings)  # Trainer would refuse to start
+    lacks_p2p = any(each.facts and each.facts.lacks_p2p for each in cluster.findings)  # Trainer would refuse to start
     return [Command([*prefix, *torchrun, *script], WITHOUT_P2P if lacks_p2p else {})]
 
 
 def _on_hosts(
     hosts: Hosts, gpus: int, prefix: Sequence[str], script: Sequence[str], *, are_apart: bool, **variables: str
 ) -> list[Command]:
-    """Return a worker's command for each host. With `are_apart`, relaxc and NCCL treat the hosts as two machines."""
+    """Return a worker's command for each host. With `are_apart`, relaxc and NCCL treat them as two computers."""
     commands, port = [], hosts.free_port()
     for rank in range(hosts.count):
         own = variables | hosts.rendezvous(rank, port) | {"LOCAL_RANK": str(rank % gpus), "LOCAL_WORLD_SIZE": "1"}

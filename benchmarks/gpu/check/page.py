@@ -1,4 +1,4 @@
-"""Turns the findings of one or two machines into a Markdown page."""
+"""Turns the findings of one or two hosts into a Markdown page."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -21,32 +21,32 @@ ABOUT_TIMES = (
 LONGEST_MESSAGE = 300
 
 
-def page(machines: Sequence[Findings], is_complete: bool) -> str:
-    """Return the page. It shows the fine-tunings as the first machine has recorded them, since it has rank 0."""
+def page(hosts: Sequence[Findings], is_complete: bool) -> str:
+    """Return the page. It shows the fine-tunings as the first host has recorded them, since it has rank 0."""
     outcomes = [
-        (_with_machine_number(outcome.part, rank, machines), outcome)
-        for rank, machine in enumerate(machines)
-        for outcome in machine.outcomes
+        (_with_host_number(outcome.part, rank, hosts), outcome)
+        for rank, host in enumerate(hosts)
+        for outcome in host.outcomes
     ]
     blocks = [
-        *_head(machines),
+        *_head(hosts),
         *_parts(outcomes, is_complete),
-        *(block for comparison in machines[0].comparisons for block in _comparison(comparison)),
-        *(block for rank, each in enumerate(machines) for block in _machine(each, rank, machines)),
+        *(block for comparison in hosts[0].comparisons for block in _comparison(comparison)),
+        *(block for rank, each in enumerate(hosts) for block in _host(each, rank, hosts)),
     ]
     return "\n\n".join(blocks) + "\n"
 
 
-def _with_machine_number(name: str, rank: int, machines: Sequence[Findings]) -> str:
-    return name if len(machines) == 1 else f"{name} (machine {rank + 1})"
+def _with_host_number(name: str, rank: int, hosts: Sequence[Findings]) -> str:
+    return name if len(hosts) == 1 else f"{name} (host {rank + 1})"
 
 
-def _head(machines: Sequence[Findings]) -> Iterator[str]:
-    if any(machine.is_mock_gpu for machine in machines):
+def _head(hosts: Sequence[Findings]) -> Iterator[str]:
+    if any(host.is_mock_gpu for host in hosts):
         yield "# relaxc without a real GPU: a rehearsal of the check"
         yield MOCK_GPU
     else:
-        gpus = Counter(gpu for machine in machines if machine.facts for gpu in machine.facts.gpus)
+        gpus = Counter(gpu for host in hosts if host.facts for gpu in host.facts.gpus)
         yield f"# relaxc on {' and '.join(f'{count} x {gpu}' for gpu, count in gpus.items()) or 'no GPU'}"
 
 
@@ -121,28 +121,28 @@ def _plans(training: Training) -> Iterator[list[str]]:
         ]
 
 
-def _machine(machine: Findings, rank: int, machines: Sequence[Findings]) -> Iterator[str]:
-    if machine.kernels:
-        yield f"## {_with_machine_number('Speed of the kernels', rank, machines)}"
+def _host(host: Findings, rank: int, hosts: Sequence[Findings]) -> Iterator[str]:
+    if host.kernels:
+        yield f"## {_with_host_number('Speed of the kernels', rank, hosts)}"
         rows = [
             (
                 f"`{row['codec']}`",
                 row["kernel"],
                 *(f"{row[name]:.3g}" for name in ("milliseconds", "speed", "bandwidth")),
             )
-            for row in machine.kernels
+            for row in host.kernels
         ]
         yield table(
             ["codec", "kernel", "milliseconds", "speed relative to a copy", "bandwidth relative to a copy"], rows
         )
-    if (facts := machine.facts) is not None:
-        yield f"## {_with_machine_number('Versions', rank, machines)}"
+    if (facts := host.facts) is not None:
+        yield f"## {_with_host_number('Versions', rank, hosts)}"
         gpus = [("GPUs", f"{count} x {gpu}") for gpu, count in Counter(facts.gpus).items()]
         yield table(["component", "version"], [*gpus, *facts.versions.items()])
         if facts.topology:
             yield _folded("The links between the GPUs", facts.topology)
-    if machine.doctor:
-        yield _folded(_with_machine_number("relaxc doctor", rank, machines), machine.doctor)
+    if host.doctor:
+        yield _folded(_with_host_number("relaxc doctor", rank, hosts), host.doctor)
 
 
 def _folded(summary: str, text: str) -> str:

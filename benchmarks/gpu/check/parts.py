@@ -29,7 +29,7 @@ class TimedOut(PartFailed):
 
 
 class Skipped(Exception):
-    """A part can't run on this machine. The message says why."""
+    """A part can't run on this host. The message says why."""
 
 
 @dataclass(frozen=True)

@@ -43,7 +43,7 @@ def _refuse_workers_with_ddp(module: nn.Module, group: dist.ProcessGroup) -> Non
         raise ExchangeError(
             "RX0601",
             f"rank {ranks[0]} uses torch's DistributedDataParallel, and rank {group.rank()} uses relaxc",
-            "put `relaxc run` before the command on each machine",
+            "put `relaxc run` before the command on each host",
         )
 
 

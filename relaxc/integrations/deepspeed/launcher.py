@@ -1,4 +1,4 @@
-"""Passes the environment variables of `relaxc run` to the workers that `deepspeed` starts on other machines."""
+"""Passes the environment variables of `relaxc run` to the workers that `deepspeed` starts on other hosts."""
 
 from __future__ import annotations
 

@@ -138,12 +138,12 @@ def count_shards(group: dist.ProcessGroup, option: str) -> int:
 
 def _ranks_of_a_host(group: dist.ProcessGroup) -> int | None:
     """Return the number of ranks on each host, or None if it varies or the hosts' ranks interleave. Collective."""
-    from relaxc.comm.failure_detector import machine
+    from relaxc.comm.failure_detector import host_id
 
-    machines: list[Any] = [None] * group.size()
-    dist.all_gather_object(machines, machine(), group)
-    count = machines.count(machines[0])
-    return count if machines == [name for name in dict.fromkeys(machines) for _ in range(count)] else None
+    hosts: list[Any] = [None] * group.size()
+    dist.all_gather_object(hosts, host_id(), group)
+    count = hosts.count(hosts[0])
+    return count if hosts == [name for name in dict.fromkeys(hosts) for _ in range(count)] else None
 
 
 class ReplicaCosts(NamedTuple):

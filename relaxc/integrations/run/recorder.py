@@ -206,7 +206,7 @@ class _Recorder:
         passes = [each for each in self._passes[first.passes : last.passes] if each.exchanged]
         processes = dist.get_world_size() if dist.is_initialized() else 1
         if int(os.environ.get("LOCAL_WORLD_SIZE", processes)) < processes:
-            self._refuse("the script runs on several machines, so its steps include a network", "start it on one")
+            self._refuse("the script runs on several hosts, so its steps include a network", "start it on one")
         if not passes:
             self._refuse("backward() gives no gradient to the parameters of the script's optimizers", USE_TUNE)
         if processes > 1 and not self._models.are_wrapped:

@@ -54,9 +54,9 @@ def host_mean_bytes(schedule: Schedule, per_host: int) -> MeanBytes:
 
 
 def bytes_by_local_size(schedule: Schedule) -> dict[int, tuple[float, float]]:
-    """Return the mean bytes of a worker to other nodes and within its node, if each exchange runs once.
+    """Return the mean bytes of a worker to other hosts and within its host, if each exchange runs once.
 
-    Only exchanges whose topology distinguishes nodes are counted. The keys are their local sizes.
+    Only exchanges whose topology distinguishes hosts are counted. The keys are their local sizes.
     """
     by_size: dict[int, tuple[float, float]] = {}
     for bucket in schedule.buckets:
@@ -132,7 +132,7 @@ def _bytes_to_one_peer(bucket: ScheduledBucket, index: int) -> int:
 
 
 def _mean_sends(bucket: ScheduledBucket, index: int, local_size: int) -> dict[bool, float]:
-    """Return the mean bytes that a worker sends to other nodes (True) and within its node (False)."""
+    """Return the mean bytes that a worker sends to other hosts (True) and within its host (False)."""
     # Only this rank's schedule is used, since the schedules of a thousand workers would take minutes.
     exchange = bucket.program.transfers[index].exchange
     if exchange.topology is not None:
@@ -146,7 +146,7 @@ def _mean_sends(bucket: ScheduledBucket, index: int, local_size: int) -> dict[bo
 
 @cache
 def _mean_peers(topology: Topology, workers: int, local_size: int) -> dict[bool, float]:
-    """Return the mean number of a worker's peers on other nodes (True) and on its own node (False) in a round."""
+    """Return the mean number of a worker's peers on other hosts (True) and on its own host (False) in a round."""
     if has_dynamic_pairs(topology):
         return {True: 1.0}
     rounds = base_period(topology, workers)

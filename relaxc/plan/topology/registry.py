@@ -258,16 +258,16 @@ def _inner_unsupported_size(arguments: Arguments, workers: int) -> str | None:
 
 
 def _hierarchy(arguments: Arguments, workers: int, round: int, seed: int) -> Rows:
-    """The matrix of the nodes, with each weight divided equally among the workers of a node.
+    """The matrix of the hosts, with each weight divided equally among the workers of a host.
 
-    It is the Kronecker product of the nodes' matrix and the mean within a node.
+    It is the Kronecker product of the hosts' matrix and the mean within a host.
     """
     outer, local_size = arguments
-    node_rows = [
-        tuple((node * local_size + local, weight / local_size) for node, weight in row for local in range(local_size))
+    host_rows = [
+        tuple((host * local_size + local, weight / local_size) for host, weight in row for local in range(local_size))
         for row in rows(outer, workers // local_size, round, seed)
     ]
-    return tuple(node_rows[rank // local_size] for rank in range(workers))
+    return tuple(host_rows[rank // local_size] for rank in range(workers))
 
 
 def _hierarchy_base_period(arguments: Arguments, workers: int) -> int:
@@ -278,9 +278,9 @@ def _hierarchy_base_period(arguments: Arguments, workers: int) -> int:
 def _hierarchy_unsupported_size(arguments: Arguments, workers: int) -> str | None:
     outer, local_size = arguments
     if workers % local_size:
-        return f"{workers} workers don't fill nodes with {local_size} workers each"
+        return f"{workers} workers don't fill hosts with {local_size} workers each"
     reason = unsupported_size(outer, workers // local_size)
-    return reason and f"for nodes with {local_size} workers each: {reason}"
+    return reason and f"for hosts with {local_size} workers each: {reason}"
 
 
 def _ready_pairs(arguments: Arguments, workers: int, round: int, seed: int) -> Rows:
@@ -446,12 +446,12 @@ def max_laplacian_eigenvalue(topology: Topology) -> float:
 
 
 def local_size_of(topology: Topology) -> int | None:
-    """The workers of a node, for a topology that distinguishes nodes."""
+    """The workers of a host, for a topology that distinguishes hosts."""
     return cast("int", topology.arguments[1]) if topology.name == "hierarchy" else None
 
 
 def between_replicas(topology: Topology, workers: int) -> tuple[Topology, int]:
-    """The topology and the number of workers that can differ after a round. In a hierarchy these are the nodes."""
+    """The topology and the number of workers that can differ after a round. In a hierarchy these are the hosts."""
     if topology.name != "hierarchy":
         return topology, workers
     outer, local_size = cast("Arguments", topology.arguments)

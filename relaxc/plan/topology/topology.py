@@ -16,7 +16,7 @@ class Topology:
 
     name: str
     arguments: tuple[object, ...] = ()
-    """The inner topology. `hierarchy` also has the number of workers on a node. `edges` and `arrows` have the lines of
+    """The inner topology. `hierarchy` also has the number of workers on a host. `edges` and `arrows` have the lines of
     their file as (i, j) or (i, j, weight), so that a plan doesn't need the file."""
 
     def __str__(self) -> str:
@@ -26,7 +26,7 @@ class Topology:
 
 
 def argument_text(argument: object) -> str:
-    """The text of an argument in a spec. The only argument that is a number is the size of a node."""
+    """The text of an argument in a spec. The only argument that is a number is the size of a host."""
     return f"inner = {argument}" if isinstance(argument, int) else str(argument)
 
 

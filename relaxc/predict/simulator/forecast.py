@@ -22,7 +22,7 @@ from relaxc.plan.schedule.hosts import planned_workers
 from relaxc.plan.schedule.mean_bytes import ddp_bytes
 from relaxc.plan.schedule.plan_schedule import Schedule, ScheduledBucket, schedule_plan
 from relaxc.predict.network import LinearCost, Network
-from relaxc.predict.simulator.machine import (
+from relaxc.predict.simulator.hardware import (
     Compute,
     KernelCosts,
     Links,
@@ -152,7 +152,7 @@ class Simulation(NamedTuple):
 
 
 class Forecast:
-    """Predicts one plan on one model, for networks with `per_machine` workers on a node.
+    """Predicts one plan on one model, for networks with `per_machine` workers on a host.
 
     If the plan has `phase` blocks, only the last block is predicted. A method without a `processor` runs the kernels
     on the profile's device. Raises ModelError (RX0401) if no statement governs a parameter.
@@ -211,7 +211,7 @@ def _schedule(manifest: bytes, parameters: tuple[Parameter, ...], workers: int) 
 
 
 def _with_host_mean(profile: Profile, network: Network) -> Profile:
-    """Return the profile with the mean of the gradients within a node, which takes no time if `inner` is unknown."""
+    """Return the profile with the mean of the gradients within a host, which takes no time if `inner` is unknown."""
     each = 0.0 if network.inner is None else network.inner.each
     seconds = each * ddp_bytes(parameters_of(profile), network.per_machine)
     if seconds <= profile.backward:  # it overlaps with the backward pass

@@ -25,7 +25,7 @@ from relaxc.plan.schedule.memory_use import early_operands, stage_operands, stor
 from relaxc.plan.schedule.plan_schedule import ScheduledBucket
 from relaxc.plan.schedule.routes import Peers, PeerSchedule
 from relaxc.plan.schedule.transfers import MessageCall, TransferSchedule
-from relaxc.predict.simulator.machine import Compute, KernelCosts, Queue, Simulator, Thread, Work, queued_pieces
+from relaxc.predict.simulator.hardware import Compute, KernelCosts, Queue, Simulator, Thread, Work, queued_pieces
 
 UNKNOWN_SETTING = 1.0
 """The value of each setting of the optimizer, which a prediction doesn't know. No period depends on a setting."""

@@ -33,7 +33,7 @@ def check_cpu_memory(schedule: Schedule) -> None:
             "RX0425",
             f"with offload the plan needs {format_bytes(needed)} of CPU memory for each worker, and "
             f"{format_bytes(available)} are available",
-            "give the machine or the container more memory, or take a spec that stores less",
+            "give the host or the container more memory, or take a spec that stores less",
         )
 
 
@@ -49,7 +49,7 @@ def cpu_bytes(bucket: ScheduledBucket) -> int:
 
 
 def available_bytes() -> int | None:
-    """Return the free bytes of the machine or of the container, whichever has fewer, or None if both are unknown."""
+    """Return the free bytes of the host or of the container, whichever has fewer, or None if both are unknown."""
     limits = []
     with suppress(OSError, ValueError):
         limits.append(1024 * _number(MEMINFO, "MemAvailable:"))

@@ -109,7 +109,7 @@ def worker_per_process_warning(scheduled: ScheduledPlan, unsupported: Unsupporte
 
 
 def _link_bytes(scheduled: ScheduledPlan) -> MeanBytes:
-    """Return the bytes that leave this host. On a single machine, return the bytes that leave this process."""
+    """Return the bytes that leave this host. On a single host, return the bytes that leave this process."""
     is_one_worker = scheduled.worker_hosts is not None or not scheduled.hosts.have_shared_links
     return host_mean_bytes(scheduled.schedule, 1 if is_one_worker else len(scheduled.hosts.local))
 

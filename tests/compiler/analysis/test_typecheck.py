@@ -219,7 +219,7 @@ def test_no_worker_count_has_a_smaller_eigenvalue_than_declared(name: str) -> No
 
 @pytest.mark.parametrize("name", ["ring", "star", "complete", "exponential", "random_pairs"])
 def test_hierarchies_have_no_smaller_eigenvalue_than_declared(name: str) -> None:
-    """The workers of a node are averaged, which adds the eigenvalue 0."""
+    """The workers of a host are averaged, which adds the eigenvalue 0."""
     for outer in (Topology(name), Topology("lazy", (Topology(name),))):
         topology = Topology("hierarchy", (outer, 2))
         spreads = [1 - smallest_eigenvalue(topology, n) for n in (2, 4, 6, 8, 16)]

@@ -92,7 +92,7 @@ def test_exact_warnings_replace_those_for_any_number_of_workers() -> None:
     assert told(8) == ["replicas never reach consensus over ring of 8 workers"]
 
 
-def test_a_hierarchy_needs_whole_nodes() -> None:
+def test_a_hierarchy_needs_whole_hosts() -> None:
     given = "relax weights { topology = hierarchy(complete, inner = 3) }"
     assert said(given, 4) == ["error RX0376"] and said(given, 3, 6) == []
 

@@ -106,7 +106,7 @@ def test_programs_whose_workers_differ(which: str, workers: int) -> None:
     same(program_of(UNEVEN[which]), workers, 5)
 
 
-def test_nodes() -> None:
+def test_hosts() -> None:
     same(program_of("relax weights { topology = hierarchy(ring, inner = 2) }"), 6)
 
 

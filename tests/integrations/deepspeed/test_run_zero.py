@@ -295,7 +295,7 @@ wait
 
 
 @pytest.mark.slow
-def test_the_command_deepspeed_takes_the_options_to_other_machines(tmp_path: Path, monkeypatch) -> None:
+def test_the_command_deepspeed_takes_the_options_to_other_hosts(tmp_path: Path, monkeypatch) -> None:
     (tmp_path / "pdsh").write_text(PDSH)
     (tmp_path / "pdsh").chmod(0o755)
     (tmp_path / "hosts").write_text("first slots=2\nsecond slots=2\n")
@@ -335,7 +335,7 @@ LAUNCHERS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", LAUNCHERS)
-def test_a_launcher_on_each_machine_starts_a_replica(launcher: str, tmp_path: Path, monkeypatch) -> None:
+def test_a_launcher_on_each_host_starts_a_replica(launcher: str, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     port, hosts = free_port(), []
     for host in range(2):

@@ -32,7 +32,7 @@ IMPORTS = {"gpt": ["torch.export._trace"], "with_trainer": ["transformers.traine
 STEPS = 7
 DILOCO = "relax with diloco { period = 2 }"
 FROM_FX = "the buckets follow the FX graph of the model"
-NO_EFFECT = "relaxc: no process on this machine has trained with a plan"
+NO_EFFECT = "relaxc: no process on this host has trained with a plan"
 
 
 @pytest.fixture(autouse=True)
@@ -399,7 +399,7 @@ def test_a_signal_to_the_whole_job_reaches_the_command_once(command: tuple[str, 
     assert "terminated 1" in output_of(process)
 
 
-def test_a_machine_without_the_plan_compiles_the_same_plan(capfd: pytest.CaptureFixture[str], pool: Pool) -> None:
+def test_a_host_without_the_plan_compiles_the_same_plan(capfd: pytest.CaptureFixture[str], pool: Pool) -> None:
     Path("own.relax").write_text("param steps = 3\nrelax with diloco { period = steps }\n")
     program = "import json, os; print(json.dumps({k: v for k, v in os.environ.items() if 'RELAXC' in k}))"
     assert status(["run", "--spec", "own.relax", "--set", "steps=2", "--", sys.executable, "-c", program]) == 0

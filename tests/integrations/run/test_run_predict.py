@@ -1,4 +1,4 @@
-"""`relaxc run --predict` measures an unchanged script on one machine, ends it, and predicts several machines."""
+"""`relaxc run --predict` measures an unchanged script on one host, ends it, and predicts several hosts."""
 
 from __future__ import annotations
 
@@ -57,8 +57,8 @@ def commands_of(output: str) -> list[str]:
 
 
 def step_of_torch(output: str) -> float:
-    """Return the seconds by which the row of torch's own exchange exceeds the row of one machine."""
-    rows = re.search(r"one machine alone (\S+) (\w+) 1.00 (?:DDP|hybrid sharding) (\S+) (\w+)", output)
+    """Return the seconds by which the row of torch's own exchange exceeds the row of one host."""
+    rows = re.search(r"one host alone (\S+) (\w+) 1.00 (?:DDP|hybrid sharding) (\S+) (\w+)", output)
     assert rows is not None
     alone, of_torch = (float(rows[n]) * {"s": 1, "ms": 1e-3, "us": 1e-6}[rows[n + 1]] for n in (1, 3))
     return of_torch - alone
@@ -67,7 +67,7 @@ def step_of_torch(output: str) -> float:
 @pytest.mark.slow
 def test_one_process_without_a_wrapper_gets_an_answer_with_its_condition() -> None:
     output = predict(SCRIPT, habits="accumulate two_models two_optimizers checkpoint")
-    assert re.search(r"step 6 2 machines would ", output)
+    assert re.search(r"step 6 2 hosts would ", output)
     assert "This holds only if the script uses DDP" in output and "start two processes" in output
     assert "20,000 trained parameters, 1 process on cpu" in output and "exchanges the gradients" not in output
 
@@ -78,7 +78,7 @@ def test_one_process_without_a_wrapper_gets_an_answer_with_its_condition() -> No
         ("100Gbps, 1us", {}, r"would pay: with `relaxc run` they .* alone, but no faster than with DDP\.", []),
         ("50Mbps", {}, r"would pay: with `relaxc run` they .* alone, and \S+ times as fast as with DDP\.", [""]),
         ("3Mbps", {}, r"would pay only with a named spec: with `relaxc run --spec late_.*", ["", "--spec late"]),
-        ("3Mbps", {"suits_local_steps": False}, r"would not pay: one machine alone .* with `relaxc run`\.", [""]),
+        ("3Mbps", {"suits_local_steps": False}, r"would not pay: one host alone .* with `relaxc run`\.", [""]),
         ("50Mbps", {"is_sharded": True, "has_one_replica": True}, r".* with hybrid sharding\.", ["--shards host"]),
     ],
 )
@@ -97,15 +97,15 @@ def test_the_output_begins_with_its_answer_and_is_short(
     invent(monkeypatch)
     assert status([*PREDICT, "--predict", network, "--", "true"]) == 0
     first, table, notes = (" ".join(part.split()) for part in capsys.readouterr().out.strip().split("\n\n"))
-    assert re.fullmatch(f"2 machines {answer}", first), first
-    assert "one machine alone" in table and [each.split("_")[0] for each in commands_of(table)] == commands
+    assert re.fullmatch(f"2 hosts {answer}", first), first
+    assert "one host alone" in table and [each.split("_")[0] for each in commands_of(table)] == commands
     assert len(f"{first} {table} {notes}".split()) <= 130
 
 
 @pytest.mark.slow
 def test_torchrun_ends_without_a_word() -> None:
     output = predict("-m", "torch.distributed.run", "--nproc-per-node=2", f"--master-port={free_port()}", SCRIPT)
-    assert "2 processes on cpu" in output and "Assumed: 1 Mbit/s, 1 ms, 2 per node" in output
+    assert "2 processes on cpu" in output and "Assumed: 1 Mbit/s, 1 ms, 2 per host" in output
     assert "SIG" not in output and "This holds only" not in output
 
 
@@ -119,8 +119,8 @@ def test_each_exchange_of_ddp_counts(habits: str, exchanges: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_flat_mesh_becomes_a_replica_on_each_machine_and_each_command_trains() -> None:
-    habits, slow_link = "fsdp accumulate two_optimizers", ("--predict", "1kbps")  # Local steps pay on any machine.
+def test_a_flat_mesh_becomes_a_replica_on_each_host_and_each_command_trains() -> None:
+    habits, slow_link = "fsdp accumulate two_optimizers", ("--predict", "1kbps")  # Local steps pay on any host.
     output = predict(LAUNCH, SCRIPT, "torch._dynamo", habits=habits, options=slow_link)
     assert "10,000 trained parameters, 2 processes on cpu. A step exchanges the gradients 3 times" in output
     default, local = commands_of(output)
@@ -152,7 +152,7 @@ def test_gradients_that_torch_sends_in_16_bits_count_so(habits: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("habits", ["1", "3 bf16 adam"])
-def test_zero_is_predicted_with_a_replica_on_each_machine(habits: str) -> None:
+def test_zero_is_predicted_with_a_replica_on_each_host(habits: str) -> None:
     """A step has two passes, and updates two groups of parameters. ZeRO takes no spec with local steps."""
     output = with_zero(habits)
     assert "2,343 trained parameters, 2 processes on cpu. Assumed" in output and "This holds only" not in output
@@ -181,9 +181,9 @@ def test_a_script_that_a_run_would_not_speed_up_gets_no_figures(habits: str, rea
 
 
 @pytest.mark.slow
-def test_the_options_describe_larger_machines() -> None:
+def test_the_options_describe_larger_hosts() -> None:
     output = predict(SCRIPT, options=("--predict", "1Mbps, per_machine=8", "--hosts", "3"))
-    assert "3 machines would" in output and "1 Mbit/s, 50 us, 8 per node" in output
+    assert "3 hosts would" in output and "1 Mbit/s, 50 us, 8 per host" in output
 
 
 @pytest.mark.slow
@@ -229,7 +229,7 @@ def test_a_signal_ends_the_measurement() -> None:
         ([*PREDICT, "--spec", "bf16", "--", "touch", "ran"], "takes neither --spec nor --set"),
         ([*PREDICT, "--worker-per", "process", "--", "touch", "ran"], "doesn't take --worker-per"),
         ([*PREDICT, "--predict", "fast", "--", "touch", "ran"], "RX0440"),
-        ([*PREDICT, "--", "sbatch", "job.sh"], "measures on this machine"),
+        ([*PREDICT, "--", "sbatch", "job.sh"], "measures on this host"),
     ],
 )
 def test_wrong_options_are_refused_before_the_command_starts(

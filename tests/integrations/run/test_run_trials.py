@@ -32,7 +32,7 @@ def test_a_run_that_never_switches_has_the_bits_of_torch_without_a_compiler(
     found, wanted = (re.findall(r"^case .*", each, re.MULTILINE) for each in (output, of_torch))
     assert found == wanted and len(found) == 5, output
     assert "case checkpoint: rank 0 writes 50%" in found
-    assert "no effect" not in output and "no process on this machine" not in output, output
+    assert "no effect" not in output and "no process on this host" not in output, output
     assert not [file for file in cache.rglob("*") if file.is_file()]
 
 

@@ -289,7 +289,7 @@ def test_the_text_of_a_hierarchy():
 
 def test_unsupported_sizes_of_a_hierarchy():
     assert unsupported_size(Topology("hierarchy", (Topology("ring"), 4)), 6) == (
-        "6 workers don't fill nodes with 4 workers each"
+        "6 workers don't fill hosts with 4 workers each"
     )
     why = unsupported_size(Topology("hierarchy", (Topology("hypercube"), 2)), 6)
-    assert why is not None and why.startswith("for nodes with 2 workers each: a hypercube needs a power of two")
+    assert why is not None and why.startswith("for hosts with 2 workers each: a hypercube needs a power of two")

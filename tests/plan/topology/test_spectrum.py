@@ -154,7 +154,7 @@ def test_a_single_worker():
 
 @pytest.mark.parametrize("inner", [1, 2, 4])
 @pytest.mark.parametrize("name", ["ring", "exponential", "random_pairs", "one_peer_exponential"])
-def test_the_gap_of_a_hierarchy_is_that_of_its_nodes(name, inner):
+def test_the_gap_of_a_hierarchy_is_that_of_its_hosts(name, inner):
     topology = Topology("hierarchy", (Topology(name), inner))
     assert spectral_gap(topology, 6 * inner) == spectral_gap(Topology(name), 6)
     assert spectral_gap(topology, inner) == 1.0

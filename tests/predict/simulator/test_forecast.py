@@ -13,9 +13,9 @@ from relaxc.base.resources import folder
 from relaxc.model.profile.profile import Profile, with_shards
 from relaxc.plan.manifest import Manifest
 from relaxc.predict.network import LinearCost, Network
-from relaxc.predict.simulator import machine
+from relaxc.predict.simulator import hardware
 from relaxc.predict.simulator.forecast import Forecast
-from relaxc.predict.simulator.machine import Compute, Processor, SimulatedEvent, Simulator
+from relaxc.predict.simulator.hardware import Compute, Processor, SimulatedEvent, Simulator
 from relaxc.predict.simulator.timeline import Timeline, busy
 
 MILLION = 1_000_000
@@ -154,7 +154,7 @@ def test_an_all_reduce_is_divided_into_bytes_and_latency(round_trip: float) -> N
 
 
 def test_the_wait_for_a_slower_incoming_link_is_in_the_timeline() -> None:
-    """In some rounds rank 0 sends within its node, and receives from another node."""
+    """In some rounds rank 0 sends within its host, and receives from another host."""
     network = replace(network_with(1e-6, 0.1), per_machine=2, inner=LinearCost(0.0, 0.0))
     found = predict(manifest_of("sgp"), profile_of([MILLION]), network, 8)
     assert busy([replace(span, lane="any") for span in found.spans], "any") == near(found.length)
@@ -205,27 +205,27 @@ def test_each_message_has_a_latency() -> None:
     assert slow.iteration - free.iteration == near(0.75)
 
 
-def test_workers_of_a_node_share_its_link() -> None:
+def test_workers_of_a_host_share_its_link() -> None:
     mix = manifest_of("algorithm m() { weight = mix(weight, ring) step } relax with m")
     apart = predict(mix, profile_of([MILLION], 0.0, 0.0), network_with(EACH), 8)
     network = replace(network_with(EACH), per_machine=4, inner=LinearCost(0.0, 0.0))
     together = predict(mix, profile_of([MILLION], 0.0, 0.0), network, 8)
     assert apart.iteration == near(0.8)
-    assert together.iteration == near(0.4)  # the two nodes are the workers, and each has one neighbour
+    assert together.iteration == near(0.4)  # the two hosts are the workers, and each has one neighbour
 
 
-def test_the_mean_within_a_node_takes_time_on_a_slow_inner_link() -> None:
+def test_the_mean_within_a_host_takes_time_on_a_slow_inner_link() -> None:
     manifest, profile = manifest_of("relax gradients { compress = bf16 }"), profile_of([MILLION], 0.0, 0.0)
     network = replace(network_with(0.0), per_machine=2, inner=LinearCost(0.0, EACH))
     assert predict(manifest, profile, network, 4).iteration == near(0.4)
 
 
-def test_a_node_of_the_network_is_one_worker() -> None:
-    """Two nodes with four workers each. The sum of a node is sent once, as if the node were one worker."""
-    machines = replace(network_with(EACH), per_machine=4, inner=LinearCost(0.0, 0.0))
+def test_a_host_of_the_network_is_one_worker() -> None:
+    """Two hosts with four workers each. The sum of a host is sent once, as if the host were one worker."""
+    hosts = replace(network_with(EACH), per_machine=4, inner=LinearCost(0.0, 0.0))
     manifest = manifest_of("relax gradients { compress = bf16, route = all }")
-    # half of the encoded tensor goes to the other node and comes back
-    iteration = predict(manifest, profile_of([MILLION], 0.0, 0.0), machines, 8).iteration
+    # half of the encoded tensor goes to the other host and comes back
+    iteration = predict(manifest, profile_of([MILLION], 0.0, 0.0), hosts, 8).iteration
     assert iteration == pytest.approx(0.2 * EACH * 1e7, rel=0.05)
 
 
@@ -257,7 +257,7 @@ def test_the_prediction_does_not_depend_on_memory_addresses(monkeypatch: pytest.
     small = replace_buckets(manifest_of("relax gradients { compress = quadratic }"), 1024)
     network = Network(LinearCost(0.0, 8e-7))
     found = predict(small, profile, network, 5, cores=1).iteration
-    monkeypatch.setattr(machine, "id", lambda of: 0, raising=False)
+    monkeypatch.setattr(hardware, "id", lambda of: 0, raising=False)
     assert predict(small, profile, network, 5, cores=1).iteration == found
 
 

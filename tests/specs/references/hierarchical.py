@@ -1,6 +1,6 @@
-"""8-bit min-max between machines (as in Bagua, Gan et al. 2021). A worker of the team stands for a machine.
+"""8-bit min-max between hosts (as in Bagua, Gan et al. 2021). A worker of the team stands for a host.
 
-Each machine's gradient is encoded with error feedback. The mean over the machines is encoded again before it is sent back.
+Each host's gradient is encoded with error feedback. The mean over the hosts is encoded again before it is sent back.
 """
 
 from __future__ import annotations
@@ -15,5 +15,5 @@ from references.harness.team import Given, Team, step_with
 def rule(team: Team, given: Given) -> Iterator[None]:
     squeeze = Squeeze(lambda x: minmax(8, x), owner_remembers=False)
     while True:
-        step_with(team, squeeze.mean([machine.gradient for machine in team]))
+        step_with(team, squeeze.mean([host.gradient for host in team]))
         yield

@@ -62,4 +62,4 @@ def test_a_huge_rank_in_a_file_does_not_block_the_server(tmp_path: Path) -> None
 
 def test_a_topology_that_needs_other_workers_has_no_figures() -> None:
     shown = hover("relax weights { topology = hierarchy(ring, inner = 8) }")
-    assert "Not possible: 4 workers don't fill nodes" in shown and "Sent" not in shown
+    assert "Not possible: 4 workers don't fill hosts" in shown and "Sent" not in shown

@@ -1,4 +1,4 @@
-"""The topology `hierarchy` on real workers gives the same bits as the interpreter, for several numbers of nodes."""
+"""The topology `hierarchy` on real workers gives the same bits as the interpreter, for several numbers of hosts."""
 
 from __future__ import annotations
 
@@ -35,5 +35,5 @@ def test_mixes(pool: Pool, name: str, workers: int, inner: int) -> None:
 
 @pytest.mark.slow
 def test_a_local_size_of_a_mix_that_does_not_fit_is_refused(pool: Pool) -> None:
-    with pytest.raises(WorkerError, match=r"RX0608.*4 workers don't fill nodes with 3 workers each"):
+    with pytest.raises(WorkerError, match=r"RX0608.*4 workers don't fill hosts with 3 workers each"):
         pool.run(programs.train, 4, MIXES["ring"].replace("%s", ", inner = 3"), 0.0)

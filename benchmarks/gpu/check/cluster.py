@@ -1,4 +1,4 @@
-"""Connects the checks on two machines, so that they begin each shared run together and write one page."""
+"""Connects the checks on two hosts, so that they begin each shared run together and write one page."""
 
 import socket
 import time
@@ -11,39 +11,39 @@ from benchmarks.gpu.check.findings import Findings
 from benchmarks.gpu.check.parts import PartFailed
 
 START_LIMIT = 900
-"""The seconds for which a machine waits for the start of the other one, which may still be installing packages."""
+"""The seconds for which a host waits for the start of the other one, which may still be installing packages."""
 MEETING_LIMIT = 1800
-"""The seconds for which a machine waits until the other one has finished its own parts."""
+"""The seconds for which a host waits until the other one has finished its own parts."""
 GREETING = b"relaxc gpu-check: "
-"""The start of the first line that each machine sends. It distinguishes gpu-check from a port scanner."""
+"""The start of the first line that each host sends. It distinguishes gpu-check from a port scanner."""
 GREETING_LIMIT = 30
-"""The seconds for which a machine waits for this line."""
-GOES_ON_ALONE = "so this machine goes on alone"
+"""The seconds for which a host waits for this line."""
+GOES_ON_ALONE = "so this host goes on alone"
 
 
-class Machines:
-    """This machine and, after `connect`, one other machine. `findings` has their findings by rank."""
+class Cluster:
+    """This host and, after `connect`, one other host. `findings` has their findings by rank."""
 
     def __init__(self, own: Findings) -> None:
         self.own, self.findings, self.rank = own, [own], 0
         self.address, self.port = "", 0
-        """The address of the first machine, and the port for torchrun there."""
+        """The address of the first host, and the port for torchrun there."""
 
     @property
     def count(self) -> int:
         return len(self.findings)
 
     def connect(self, address: str, port: int, settings: str, limit: float = START_LIMIT) -> None:
-        """Connect to the other machine at `address` and `port` + 1. The machine that can listen there gets rank 0.
+        """Connect to the other host at `address` and `port` + 1. The host that can listen there gets rank 0.
 
-        Raises PartFailed if the address is unknown, if the other machine doesn't appear within `limit` seconds, or if
+        Raises PartFailed if the address is unknown, if the other host doesn't appear within `limit` seconds, or if
         its `settings` differ. The settings are one line of text.
         """
         meeting_point, end = (address, port + 1), time.monotonic() + limit
         with _listen(meeting_point) as listener:
             while not (greeted := _try_to_greet(listener, meeting_point, settings)):
                 if time.monotonic() > end:
-                    raise PartFailed(f"no other machine has appeared at {address}:{port + 1}, {GOES_ON_ALONE}")
+                    raise PartFailed(f"no other host has appeared at {address}:{port + 1}, {GOES_ON_ALONE}")
                 time.sleep(0.2)
         self._stream, other_settings = greeted
         if other_settings != settings:
@@ -55,7 +55,7 @@ class Machines:
             self.findings.reverse()
 
     def meet(self) -> None:
-        """Wait for the other machine, if there is one, and exchange the findings. Raises PartFailed if it is lost."""
+        """Wait for the other host, if there is one, and exchange the findings. Raises PartFailed if it is lost."""
         if self.count == 1:
             return
         try:
@@ -68,7 +68,7 @@ class Machines:
                 else:
                     raise ConnectionError("its check has ended")
         except OSError as error:
-            raise PartFailed(f"the other machine is lost: {error}") from error
+            raise PartFailed(f"the other host is lost: {error}") from error
 
     def close(self) -> None:
         if self.count > 1:
@@ -77,9 +77,9 @@ class Machines:
 
 
 def _listen(meeting_point: tuple[str, int]) -> AbstractContextManager[socket.socket | None]:
-    """Return a context with a listening socket, or with None if this machine has to connect.
+    """Return a context with a listening socket, or with None if this host has to connect.
 
-    The role is printed, so that the user can see if neither machine listens.
+    The role is printed, so that the user can see if neither host listens.
     """
     address, port = meeting_point
     try:

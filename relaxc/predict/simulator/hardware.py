@@ -1,4 +1,4 @@
-"""Simulates the machine of one worker with discrete events: its cores, its kernels, its links and its exchange threads.
+"""Simulates the host of one worker with discrete events: its cores, its kernels, its links and its exchange threads.
 
 An exchange thread processes pieces in the same order as runtime/engine/exchange_queue.cpp.
 """
@@ -215,7 +215,7 @@ class MessageRun(NamedTuple):
     """Messages with the same tag that follow one another on a link."""
 
     tag: Hashable
-    within_node: bool
+    within_host: bool
     sizes: list[int]
     bucket: int
 
@@ -238,7 +238,7 @@ class Links:
         self.window = window_bytes(rate, network.cost(workers <= network.per_machine).fixed)
         self._shared: dict[int, SharedLinks] = {}
         self._sent: dict[Hashable, dict[bool, float]] = defaultdict(dict)
-        """When the messages with a tag were sent. The key True is the link within the node, False the other link."""
+        """When the messages with a tag were sent. The key True is the link within the host, False the other link."""
         self._out_free: dict[bool, float] = defaultdict(float)
         self._in_free: dict[bool, float] = defaultdict(float)
         """When the links are free."""
@@ -246,15 +246,15 @@ class Links:
         """When the last two all-reduces end. Gloo runs two at a time."""
 
     def shared(self, exchange: ExchangePlan | None) -> SharedLinks:
-        """How the messages of an exchange share the link of the node. None stands for messages to all workers."""
+        """How the messages of an exchange share the link of the host. None stands for messages to all workers."""
         if id(exchange) not in self._shared:
             self._shared[id(exchange)] = shared_links(exchange, self._workers, self.network.per_machine)
         return self._shared[id(exchange)]
 
     def _cost(self, run: MessageRun, sharing: float) -> tuple[float, float]:
-        """The latency of messages and the seconds of their bytes. `sharing` workers share the link to other nodes."""
-        cost = self.network.cost(run.within_node)
-        return cost.fixed, cost.each * sum(run.sizes) * (1 if run.within_node else sharing)
+        """The latency of messages and the seconds of their bytes. `sharing` workers share the link to other hosts."""
+        cost = self.network.cost(run.within_host)
+        return cost.fixed, cost.each * sum(run.sizes) * (1 if run.within_host else sharing)
 
     def send(self, run: MessageRun, sharing: float, exchange_start: float) -> None:
         """Send as soon as the link is free.
@@ -263,9 +263,9 @@ class Links:
         has arrived. So an exchange on the route `all` waits for the latency three times.
         """
         latency, seconds = self._cost(run, sharing)
-        free = max(self._simulator.now, self._out_free[run.within_node])
+        free = max(self._simulator.now, self._out_free[run.within_host])
         start = max(free, exchange_start + latency)
-        self._out_free[run.within_node] = self._sent[run.tag][run.within_node] = end = start + seconds
+        self._out_free[run.within_host] = self._sent[run.tag][run.within_host] = end = start + seconds
         if start > free:
             self._simulator.spans.append(Activity("latency", free, start, "latency", run.bucket))
         self._simulator.spans.append(Activity("link", start, end, f"{sum(run.sizes)} bytes sent", run.bucket))
@@ -275,8 +275,8 @@ class Links:
         """Return an event that happens when all messages have arrived."""
         latency, seconds = self._cost(run, sharing)
         own = self._sent[run.tag]
-        sent = own.get(run.within_node, max(own.values(), default=self._simulator.now))
-        self._in_free[run.within_node] = end = max(sent, self._in_free[run.within_node] + seconds)
+        sent = own.get(run.within_host, max(own.values(), default=self._simulator.now))
+        self._in_free[run.within_host] = end = max(sent, self._in_free[run.within_host] + seconds)
         if end > sent + SAME_TIME:  # the link to this worker is slower or busier than the link from it
             self._simulator.spans.append(Activity("link", sent, end, f"{sum(run.sizes)} bytes received", run.bucket))
         self._simulator.spans.append(Activity("latency", end, end + latency, "latency", run.bucket))
@@ -443,12 +443,12 @@ class _Execution:
     def _actions(self, index: int, queued: QueuedPiece, piece: Piece, actions: Iterable[Action]) -> Thread:
         shared = self._links.shared(queued.exchange)
         per_machine = self._links.network.per_machine
-        for (kind, tag, within_node), alike in groupby(actions, lambda a: (a.kind, a.tag, a.peer < per_machine)):
+        for (kind, tag, within_host), alike in groupby(actions, lambda a: (a.kind, a.tag, a.peer < per_machine)):
             if kind in (ActionKind.RUN, ActionKind.CHECK):
                 yield from self._kernels(queued, alike)
             elif kind in (ActionKind.SEND, ActionKind.RECEIVE):
                 sizes = [piece.buffers[action.buffer] for action in alike]
-                run = MessageRun((self, index, tag), within_node, sizes, queued.bucket)
+                run = MessageRun((self, index, tag), within_host, sizes, queued.bucket)
                 if kind == ActionKind.SEND:
                     self._links.send(run, shared.out, self._start_time)
                 else:
