@@ -13,7 +13,7 @@ from relaxc.cli.explain import describe_transport
 from relaxc.compiler import pipeline
 from relaxc.plan.manifest import Manifest
 from relaxc.plan.schedule.transport import OFFLOADED
-from relaxc.predict import efficiency
+from relaxc.predict.measured_specs import name_of
 from relaxc.predict.network_text import describe_network
 from relaxc.predict.ranking import Target, predict_plan, rank
 from relaxc.predict.report import bucket_rows, chart, schedule_reasons, summary
@@ -40,7 +40,7 @@ def explain_iteration(
     setting = _setting(target, forecast.schedule.workers)
     files = [] if trace is None else [(trace, trace_events(timeline))]
     if html is not None:
-        own = predict_plan(efficiency.name_of(program.spec), manifest, target)
+        own = predict_plan(name_of(program.spec), manifest, target)
         own = replace(own, step=timeline.iteration)
         ranking = rank(target)
         profile = target.profile

@@ -15,10 +15,6 @@ from typing import NamedTuple
 import msgspec
 
 from relaxc.base.resources import MissingResource, folder
-from relaxc.compiler.check.check import check
-from relaxc.compiler.spec.spec import Spec, Use
-from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.compiler.syntax.parser import parse
 
 DDP = "allreduce"
 """The spec that computes the same results as DistributedDataParallel."""
@@ -126,28 +122,3 @@ def measured(name: str, is_non_iid: bool = False) -> Efficiency | None:
         found = [(table.relative_to_ddp(m), m.data == "divided") for m in table.of(name) if m.workers == WORKERS]
     values = [min(value, 1.0) for value, is_by_site in found if is_by_site or not is_non_iid]
     return Efficiency(median(values), min(values), max(values)) if values else None
-
-
-def name_of(spec: Spec) -> str:
-    """Return the measured spec with the same algorithms and arguments as `spec`, or "" if there is none."""
-    table = shipped()
-    others = sorted(dict.fromkeys(each.spec for each in table.measurements), key=lambda name: -len(table.of(name)))
-    names = [name for name in (*by_task().efficiencies, *others) if name not in (ALONE, ACCUMULATION)]
-    wanted = [(use.selector, _computation(use)) for use in spec.uses]
-    return next((name for name in names if _computation_of(name) == wanted), "")
-
-
-def source_of(name: str) -> Source:
-    """Return the text of a spec that the table names."""
-    return Source(name, name) if " " in name else Source.read(folder("specs") / f"{name}.relax")
-
-
-@cache
-def _computation_of(name: str) -> list[object]:
-    return [(use.selector, _computation(use)) for use in check(parse(source_of(name)), {}).uses]
-
-
-def _computation(use: Use) -> object:
-    """Return a value that is equal for statements that train alike. The route is ignored."""
-    arguments = {a.name: a.value for a in use.arguments if a.kind != "route"}
-    return use.definition.body, arguments, dict(use.names.params), dict(use.names.codecs)

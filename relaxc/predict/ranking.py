@@ -20,7 +20,8 @@ from relaxc.plan.schedule.mean_bytes import ddp_bytes, host_mean_bytes
 from relaxc.plan.schedule.memory_use import planned_memory
 from relaxc.plan.schedule.routes import full_bytes
 from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, MUCH_FASTER, NOTABLE_FACTOR, TOLERANCE, best
-from relaxc.predict.efficiency import ALONE, DDP, WORKERS, Efficiency, measured, source_of
+from relaxc.predict.efficiency import ALONE, DDP, WORKERS, Efficiency, measured
+from relaxc.predict.measured_specs import source_of
 from relaxc.predict.network import Network
 from relaxc.predict.simulator.forecast import Forecast
 from relaxc.predict.simulator.hardware import CORES, processor_of

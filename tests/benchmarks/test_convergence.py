@@ -30,6 +30,7 @@ from relaxc.compiler.reference.vectorized import VectorizedInterpreter
 from relaxc.plan.parameters import Parameter
 from relaxc.predict import efficiency as measurements
 from relaxc.predict.efficiency import ALONE
+from relaxc.predict.measured_specs import source_of
 from relaxc.tools.simulate.tasks import TorchOptimizer
 
 needs_data = pytest.mark.skipif(
@@ -202,7 +203,7 @@ def test_the_library_ships_the_saved_efficiencies() -> None:
     assert measurements.by_task() == export.table_of(SavedRuns(minutes=0)), advice
     assert {*DEFAULT, *RECOMMENDED} <= measurements.by_task().efficiencies.keys(), "run `make bench-convergence`"
     for spec in measurements.by_task().efficiencies.keys() - {ALONE}:
-        assert export.comment(spec) in measurements.source_of(spec).text.splitlines(), advice
+        assert export.comment(spec) in source_of(spec).text.splitlines(), advice
 
 
 def test_a_trial_refuses_test_tasks(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

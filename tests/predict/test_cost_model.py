@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from dataclasses import replace
 
 import pytest
@@ -99,3 +101,12 @@ def test_no_computing_hides_the_bytes_of_an_embedding(candidate: Candidate | Non
     waiting = workload.estimate(candidate).step - workload.computing
     assert waiting == pytest.approx(8 * alone.exchange_bytes(candidate) / workload.rate)
     assert workload.with_measured_wait(candidate, waiting).rate == pytest.approx(workload.rate)
+
+
+def test_the_formula_needs_no_compiler_and_no_torch() -> None:
+    program = (
+        "import sys; from relaxc.predict.cost_model import CANDIDATES, efficiency_of; "
+        "efficiency_of(CANDIDATES[0]); print(*sys.modules)"
+    )
+    modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
+    assert [name for name in modules if name.startswith(("relaxc.compiler", "lark", "torch"))] == []

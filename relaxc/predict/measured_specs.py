@@ -1,0 +1,38 @@
+"""Maps between a spec and its name in the table of efficiencies. Unlike efficiency.py, it needs the compiler."""
+
+from __future__ import annotations
+
+from functools import cache
+
+from relaxc.base.resources import folder
+from relaxc.compiler.check.check import check
+from relaxc.compiler.spec.spec import Spec, Use
+from relaxc.compiler.syntax.diagnostics import Source
+from relaxc.compiler.syntax.parser import parse
+from relaxc.predict import efficiency
+from relaxc.predict.efficiency import ACCUMULATION, ALONE
+
+
+def name_of(spec: Spec) -> str:
+    """Return the measured spec with the same algorithms and arguments as `spec`, or "" if there is none."""
+    table = efficiency.shipped()
+    others = sorted(dict.fromkeys(each.spec for each in table.measurements), key=lambda name: -len(table.of(name)))
+    names = [name for name in (*efficiency.by_task().efficiencies, *others) if name not in (ALONE, ACCUMULATION)]
+    wanted = [(use.selector, _computation(use)) for use in spec.uses]
+    return next((name for name in names if _computation_of(name) == wanted), "")
+
+
+def source_of(name: str) -> Source:
+    """Return the text of a spec that the table names."""
+    return Source(name, name) if " " in name else Source.read(folder("specs") / f"{name}.relax")
+
+
+@cache
+def _computation_of(name: str) -> list[object]:
+    return [(use.selector, _computation(use)) for use in check(parse(source_of(name)), {}).uses]
+
+
+def _computation(use: Use) -> object:
+    """Return a value that is equal for statements that train alike. The route is ignored."""
+    arguments = {a.name: a.value for a in use.arguments if a.kind != "route"}
+    return use.definition.body, arguments, dict(use.names.params), dict(use.names.codecs)
