@@ -11,4 +11,4 @@ from benchmarks.support.command import run_each
 
 if __name__ == "__main__":
     argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__).parse_args()
-    run_each([folder for folder in folders() if folder not in ("gpu", "support")])
+    run_each([*(folder for folder in folders() if folder not in ("gpu", "support")), "convergence.library"])

@@ -1,49 +1,56 @@
-"""Writes the saved efficiencies into the library and into the documents. It trains nothing.
+"""Writes the saved efficiencies into specs/efficiency.json, the comments of the specs, and the documents.
 
-The library gets them in specs/efficiency_by_task.json, and in the comment of each spec.
+It trains nothing.
 """
 
 import argparse
-from dataclasses import asdict
+import json
 
 import msgspec
 
 from benchmarks.convergence.efficiency import saved_efficiencies
-from benchmarks.convergence.library.export import COMMENT, write_comment
+from benchmarks.convergence.library import results, suite
+from benchmarks.convergence.library.efficiency import measurements
+from benchmarks.convergence.problems.problem import WORKERS
 from benchmarks.convergence.results import SavedRuns
 from benchmarks.convergence.specs import SPECS
 from benchmarks.convergence.tasks import TASKS
 from benchmarks.publish import publish
 from relaxc.base.resources import folder
 from relaxc.predict import efficiency
-from relaxc.predict.efficiency import ALONE, WORKERS, TaskTable
+from relaxc.predict.efficiency import Measurement
+
+COMMENT = "# Statistical efficiency: "
+"""Begins each line of a spec's comment that gives an efficiency."""
 
 
-def table_of(saved: SavedRuns) -> TaskTable:
-    """Return the content of specs/efficiency_by_task.json. Each spec has the tasks on which it has run."""
-    found = {spec: saved_efficiencies(saved, spec) for spec in SPECS}
-    rounded = {spec: {task: round(value, 2) for task, value in values.items()} for spec, values in found.items()}
-    non_iid = tuple(task.name for task in TASKS.values() if task.is_non_iid)
-    return TaskTable(non_iid, {spec: values for spec, values in rounded.items() if values})
+def short_runs(saved: SavedRuns) -> list[Measurement]:
+    """Return a row for each spec of specs.py and each task of tasks.py on which the spec has run."""
+    return [
+        Measurement(spec, task, WORKERS, "short", TASKS[task].steps, round(value, 2), TASKS[task].is_non_iid)
+        for spec in SPECS
+        for task, value in saved_efficiencies(saved, spec).items()
+    ]
 
 
-def comment(spec: str) -> str:
-    """Return the line of a spec's comment with the efficiency that specs/efficiency_by_task.json has."""
-    tasks = len(efficiency.by_task().efficiencies[spec])
-    return f"{COMMENT}{efficiency.measured(spec)}, the median and range of {tasks} tasks with {WORKERS} workers."
+def with_efficiencies(name: str, text: str) -> str:
+    """Return the text of a spec whose first comment ends with its efficiencies in the table, and has no others."""
+    lines = [line for line in text.splitlines() if not line.startswith(COMMENT)]
+    end = next(index for index, line in enumerate(lines) if not line.startswith("#"))
+    lines[end:end] = [f"{COMMENT}{each.with_basis}." for each in efficiency.all_measured(name)]
+    return "\n".join(lines) + "\n"
 
 
-def export(saved: SavedRuns) -> None:
-    table = table_of(saved)
-    (folder("specs") / "efficiency_by_task.json").write_bytes(
-        msgspec.json.format(msgspec.json.encode(asdict(table))) + b"\n"
-    )
-    efficiency.by_task.cache_clear()
-    for spec in table.efficiencies.keys() - {ALONE}:
-        write_comment(spec, comment(spec))
+def export() -> None:
+    rows = [*short_runs(SavedRuns(minutes=0)), *measurements(results.saved(suite.all_runs()))]
+    lines = ",\n".join(f"  {json.dumps(msgspec.to_builtins(row))}" for row in rows)
+    (folder("specs") / efficiency.FILE).write_text(f"[\n{lines}\n]\n")
+    efficiency.shipped.cache_clear()
+    for path in folder("specs").glob("*.relax"):
+        path.write_text(with_efficiencies(path.stem, path.read_text()))
+    publish("convergence", "support")
 
 
 if __name__ == "__main__":
     argparse.ArgumentParser(description=__doc__).parse_args()
-    export(SavedRuns(minutes=0))
-    publish("convergence", "support")
+    export()

@@ -1,4 +1,7 @@
-"""The tables and the plot of RESULTS.md. The README shows `cost`, and a guide shows `plans` and `low_rank`."""
+"""The texts, plots and targets of the convergence benchmark. library/tables.py adds the ones of the library benchmark.
+
+The README shows `cost`, and a guide shows `plans` and `low_rank`.
+"""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import cache
@@ -15,6 +18,7 @@ from benchmarks.convergence.efficiency import (
     saved_efficiencies,
     saved_seeds,
 )
+from benchmarks.convergence.library import tables as library
 from benchmarks.convergence.loss_ratios import compared_seeds, loss_ratio, saved_loss_ratios
 from benchmarks.convergence.results import OutOfTimeError, SavedRuns
 from benchmarks.convergence.specs import DEFAULT, ONLY_ON_STRESS_TESTS, RECOMMENDED, SPECS
@@ -22,7 +26,7 @@ from benchmarks.convergence.tasks import ORDINARY, REAL, SMALL, STRESS_TESTS, TA
 from benchmarks.convergence.training import Run
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
-from relaxc.predict.efficiency import ALONE, WORKERS, measured
+from relaxc.predict.efficiency import ALONE, WORKERS, describe_bases, measured
 from relaxc.predict.ranking import manifest_of
 from relaxc.predict.traffic import GPUS_OF_A_HOST, bytes_per_parameter, gpt2_parameters
 
@@ -40,7 +44,8 @@ def cost() -> str:
     def further_steps(spec: str) -> str:
         found = measured(spec)
         assert found is not None
-        return f"{1 / found.median - 1:.0%} more steps (at worst {1 / found.low - 1:.0%})".replace("%", " %")
+        more = f"{1 / found.median - 1:.0%} more steps (at worst {1 / found.low - 1:.0%})".replace("%", " %")
+        return f"{more}, on {found.basis}"
 
     *_, coarsest = DEFAULT
     named, *_ = RECOMMENDED
@@ -48,8 +53,9 @@ def cost() -> str:
     stress = [loss_ratio(saved, task, coarsest, compared_seeds(saved, task, coarsest)) for task in STRESS_TESTS]
     return (
         f"For GPT-2, the default sends as little as {100 * fraction_of_bytes(coarsest):.2g} % of DDP's bytes. This "
-        "gain halves with gradients in 16 bits.\nOn [our mostly small tasks](benchmarks/convergence/RESULTS.md) "
-        f"([results](benchmarks/convergence/results.jsonl)) with {WORKERS} workers, the same loss takes a median of "
+        "gain halves with gradients in 16 bits.\n"
+        "In [our benchmark of mostly small models](benchmarks/convergence/RESULTS.md) "
+        "([results](benchmarks/convergence/results.jsonl)), the same loss takes a median of "
         f"{further_steps(coarsest)}.\n[Your model may fare worse](docs/reference/limits.md#quantized-gradients): our "
         f"stress tests end at a median of {median(stress):.2f} times DDP's loss, and one at {max(stress):.1f} times.\n"
         f"[`--spec {named}`](docs/how-to/choose-a-spec.md) sends {100 * fraction_of_bytes(named):.2g} %, and takes "
@@ -68,6 +74,9 @@ def plans() -> str:
         efficiencies = [measured(spec, non_iid) or "not measured" for non_iid in (False, True)]
         return [f"{100 * fraction_of_bytes(spec):.2g} %", *efficiencies]
 
+    def bases(non_iid: bool) -> str:
+        return describe_bases({_heading(spec): measured(spec, non_iid) for spec in (*DEFAULT, *RECOMMENDED, ALONE)})
+
     header = [
         "plan",
         "what changes",
@@ -83,9 +92,9 @@ def plans() -> str:
     rows.append(["one host alone", "one worker trains on its own batches, without the others", *figures(ALONE), ""])
     return f"""{table(header, rows)}
 
-¹ The median and the range of the benchmark's tasks with {WORKERS} workers, capped at 1.
-With non-IID data, each worker has a different distribution of data. More workers lower the efficiency of the plans in
-which each worker steps with its own gradient.
+¹ The median and the range of the tasks, capped at 1. The figures come from {bases(False)}.
+The figures with non-IID data come from {bases(True)}.
+More workers lower the efficiency of the plans in which each worker steps with its own gradient.
 
 ² The bytes per parameter that the plan adds on a GPU, on top of the 4 bytes of DDP's buckets.
 Weights, gradients and AdamW take 16.
@@ -104,19 +113,22 @@ def low_rank() -> str:
         return [
             f"{100 * fraction_of_bytes(spec):.1f} %",
             *(f"{found[task.name]:.2f}" if task.name in found else "" for task in REAL),
-            f"{median(small):.2f} ({min(small):.2f} to {max(small):.2f})" if small else "",
+            f"{median(small):.2f} ({min(small):.2f} to {max(small):.2f}) on {len(small)} tasks" if small else "",
             f"{min(stress):.2f} to {max(stress):.2f}" if stress else "",
             f"{added_memory(spec):.1f}",
         ]
 
     labels = [
         "bytes relative to DDP, for GPT-2",
-        *(f"efficiency in {task.description}" for task in REAL),
-        "efficiency on the small tasks: median and range",
+        *(f"efficiency in {task.steps} steps of {task.description}" for task in REAL),
+        f"efficiency on the small tasks of {_range([task.steps for task in SMALL])} steps: median and range",
         "loss on the stress tests, relative to DDP's",
         "added bytes per parameter on a GPU",
     ]
-    return table(["", "`low_rank`", f"`{coarsest}`"], zip(labels, column("low_rank"), column(coarsest), strict=True))
+    return table(
+        [f"with {WORKERS} workers", "`low_rank`", f"`{coarsest}`"],
+        zip(labels, column("low_rank"), column(coarsest), strict=True),
+    )
 
 
 def bar_table(saved: SavedRuns) -> str:
@@ -132,7 +144,8 @@ def bars_of_plans() -> str:
 
 
 def targets() -> Iterator[Target]:
-    return (bar.target for bar in bars(_saved()) if bar.is_measured)
+    yield from (bar.target for bar in bars(_saved()) if bar.is_measured)
+    yield from library.targets()
 
 
 def efficiency_table(saved: SavedRuns, tasks: Sequence[Task], specs: Mapping[str, str]) -> str:
@@ -255,5 +268,5 @@ def draw_sizes(figure: Figure) -> None:
 TEXTS = {
     text.__name__: text
     for text in (cost, plans, low_rank, bars_of_plans, tasks, all_tasks, stress_tests, real_workers, sizes)
-}
-PLOTS = {"efficiency_against_size": draw_sizes} if _points() else {}
+} | library.TEXTS
+PLOTS = library.PLOTS | ({"efficiency_against_size": draw_sizes} if _points() else {})

@@ -4,10 +4,12 @@ import argparse
 import importlib
 import subprocess
 import sys
+from collections.abc import Iterable
 
 from benchmarks.publish import folders, publish
 from benchmarks.support.report import targets_of
 from benchmarks.support.results import parse_arguments
+from benchmarks.support.targets import Target
 from relaxc.tools.hosts.hosts import Unavailable
 
 
@@ -27,7 +29,8 @@ def main(folder: str, *scripts: str) -> None:
             module.measure()
     except Unavailable as error:
         sys.exit(f"this machine can't create emulated hosts: {error}")
-    finish(folder)
+    publish(folder, "support")
+    exit_if_missed(targets_of(folder))
 
 
 def run_subfolders(folder: str) -> None:
@@ -48,8 +51,7 @@ def run_each(selected: list[str]) -> None:
         sys.exit(f"failed or missed a target: {', '.join(failed)}")
 
 
-def finish(folder: str) -> None:
-    """Publish the results of a folder. Exit with the status 1 and a list of its missed targets if there are any."""
-    publish(folder, "support")
-    if missed := [target for target in targets_of(folder) if not target.reached]:
+def exit_if_missed(targets: Iterable[Target]) -> None:
+    """Exit with the status 1 and a list of the missed targets, if there are any."""
+    if missed := [target for target in targets if not target.reached]:
         sys.exit("\n".join(f"missed: {target.name}: {target.measured:.4g}, not {target.goal}" for target in missed))

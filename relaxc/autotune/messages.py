@@ -12,6 +12,7 @@ from relaxc.autotune.times import TypicalStep
 from relaxc.base.log import logger
 from relaxc.base.units import format_bytes, format_seconds
 from relaxc.predict.cost_model import Candidate, efficiency_of
+from relaxc.predict.efficiency import measured
 
 
 class DecisionLog:
@@ -69,7 +70,8 @@ class DecisionLog:
         self._say(f"the run no longer changes its plan, since {reason}", logging.WARNING)
 
     def suggestion(self, local: Candidate, gain: float) -> None:
-        self._say(f"`--spec {local.spec}` may reach a loss {gain:.1f} times as fast: {local.change}")
+        line = f"`--spec {local.spec}` may reach a loss {gain:.1f} times as fast: {local.change}"
+        self._say(f"{line}. This estimate uses {_efficiency(local.spec)}")
 
     # --- trials
 
@@ -99,8 +101,8 @@ class DecisionLog:
             option = f". Add `--spec {name}` to repeat this choice" if can_be_named else ""
             self._decide(f"the run keeps {name}: {comparison}{option}", stays=True)
             return
-        if times.step < trial.before.step and (efficiency := efficiency_of(trial.candidate)) < 1:
-            comparison += f". This gain is too small for a plan with a median efficiency of {efficiency:.2f}"
+        if times.step < trial.before.step and efficiency_of(trial.candidate) < 1:
+            comparison += f". This gain is too small for a plan with {_efficiency(name)}"
         self._decide(f"the run goes back to {last_name}: {comparison}")
 
     def trial_unchecked(self, candidate: Candidate | None, pause: int) -> None:
@@ -114,3 +116,10 @@ class DecisionLog:
     def ruled_out(self, candidate: Candidate | None, reason: str, following: Candidate | None) -> None:
         line = f"{self.name_of(candidate)} is ruled out, and the run goes on with {self.name_of(following)}: {reason}"
         self._decide(line, logging.WARNING, stays=True)
+
+
+def _efficiency(spec: str) -> str:
+    """Describe the median efficiency of a candidate's spec, which the library always has."""
+    efficiency = measured(spec)
+    assert efficiency is not None
+    return f"a median statistical efficiency of {efficiency.median:.2f} on {efficiency.basis}"

@@ -1,124 +1,126 @@
-"""Reads the measured efficiencies that come with the library, and finds the efficiencies of a spec.
+"""Reads specs/efficiency.json, the table of measured efficiencies that benchmarks/convergence writes.
 
-The efficiency of a plan is the number of steps that DistributedDataParallel needs for the same held-out loss, divided
-by the steps taken. specs/efficiency_by_task.json has the main specs on many kinds of training.
-specs/efficiency.json has the other specs on three tasks (`make bench-library`).
+The statistical efficiency of a plan is the number of steps that DistributedDataParallel needs for the same held-out
+loss, divided by the steps that the plan has taken. The table has a row for each spec, task, number of workers and
+length of run. A spec's rows with the same workers and length give one `Efficiency`, if they cover several tasks.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from functools import cache
 from statistics import median
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 
 from relaxc.base.resources import MissingResource, folder
 
+FILE = "efficiency.json"
 DDP = "allreduce"
 """The spec that computes the same results as DistributedDataParallel."""
 ALONE = "alone"
 """Stands for one worker with its own batch and no exchange."""
-ACCUMULATION = "accumulation"
-"""Stands for DDP that accumulates `batch_factor` batches for each step."""
 WORKERS = 4
-"""The number of workers in the measurements that `measured` uses."""
+"""The number of workers in most measurements."""
+FEWEST_TASKS = 2
+"""One task gives no efficiency, since a spec may match DDP on one task and need four times the steps on another."""
 
 
-class Efficiency(NamedTuple):
-    """The median and the range of a plan's efficiencies on several tasks."""
-
-    median: float
-    low: float
-    high: float
-
-    def __str__(self) -> str:
-        middle, low, high = (f"{value:.2f}" for value in self)
-        return middle if low == high else f"{middle} ({low} to {high})"
-
-
-@dataclass(frozen=True)
-class TaskTable:
-    """The content of specs/efficiency_by_task.json."""
-
-    tasks_with_sites: tuple[str, ...]
-    """The tasks with non-IID data."""
-    efficiencies: dict[str, dict[str, float]]
-    """For each spec, its efficiency on each task."""
-
-
-@dataclass(frozen=True)
-class Measurement:
-    """The efficiency of one spec on one task."""
+class Measurement(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A row of the table: the efficiency of one spec on one task."""
 
     spec: str
     """The name of a spec of the library, the text of a statement, or ALONE."""
     task: str
-    steps: int
     workers: int
-    data: str
-    """Either "equal", or "divided" for non-IID data."""
-    network: str
-    """The emulated link, such as "20Mbps, 25ms". It is empty for loopback."""
+    length: Literal["short", "medium", "long"]
+    """The class of the run's length. Runs of different classes are never summarized together."""
+    steps: int
     efficiency: float
-    bytes: float
-    """The bytes that were sent, as a fraction of DistributedDataParallel's."""
-    seed: int = 0
-    rate_factor: float = 1.0
-    """The learning rate, as a multiple of the task's rate."""
-    optimizer: str = ""
-    """Empty for the task's optimizer."""
-    batch_factor: int = 1
+    is_non_iid: bool = False
+    """Whether the task gives each worker data of a different distribution."""
+    changes: dict[str, str | int | float] = {}
+    """The settings that differ from the task's own, such as the optimizer. A row with changes is in no summary."""
+    network: str = ""
+    """The emulated link, such as "20Mbps, 25ms". It is empty for loopback."""
+    bytes: float | None = None
+    """The bytes that were sent for the task's model, as a fraction of DDP's, if the benchmark counts them."""
 
 
-@dataclass(frozen=True)
-class Table:
-    """The content of specs/efficiency.json."""
+class Basis(NamedTuple):
+    """The runs from which an efficiency was computed."""
 
-    tasks: dict[str, str]
-    """The description of each task."""
-    measurements: tuple[Measurement, ...]
+    tasks: int
+    fewest_steps: int
+    most_steps: int
+    workers: int
 
-    def of(self, name: str) -> list[Measurement]:
-        """Return all measurements of the spec with this name."""
-        return [each for each in self.measurements if each.spec == name]
+    def __str__(self) -> str:
+        steps = " to ".join(f"{each:,}" for each in sorted({self.fewest_steps, self.most_steps}))
+        return f"{self.tasks} tasks of {steps} steps with {self.workers} workers"
 
-    def relative_to_ddp(self, measurement: Measurement) -> float:
-        """Return the efficiency divided by DDP's efficiency with the same settings, or unchanged if DDP has none."""
-        ddp = (m for m in self.of(DDP) if m == replace(measurement, spec=DDP, efficiency=m.efficiency, bytes=m.bytes))
-        return measurement.efficiency / next((m.efficiency for m in ddp), 1.0)
+
+class Efficiency(NamedTuple):
+    """The median and the range of a plan's efficiencies on several tasks. Print its basis wherever you print it."""
+
+    median: float
+    low: float
+    high: float
+    basis: Basis | None = None
+    """None for a plan that computes what DDP computes, so that its efficiency is 1 without a measurement."""
+
+    def __str__(self) -> str:
+        middle, low, high = (f"{value:.2f}" for value in (self.median, self.low, self.high))
+        return middle if low == high else f"{middle} ({low} to {high})"
+
+    @property
+    def with_basis(self) -> str:
+        """A text such as "0.98 (0.95 to 1.00) on 19 tasks of 24 to 320 steps with 4 workers"."""
+        return f"{self} on {self.basis}" if self.basis else str(self)
 
 
 @cache
-def shipped() -> Table:
-    """Read specs/efficiency.json. Raises MissingResource if the installation lacks it."""
-    return msgspec.json.decode(_read("efficiency.json"), type=Table)
-
-
-@cache
-def by_task() -> TaskTable:
-    """Read specs/efficiency_by_task.json. Raises MissingResource if the installation lacks it."""
-    return msgspec.json.decode(_read("efficiency_by_task.json"), type=TaskTable)
-
-
-def _read(name: str) -> bytes:
-    path = folder("specs") / name
+def shipped() -> tuple[Measurement, ...]:
+    """Read the table. Raises MissingResource if the installation lacks it."""
+    path = folder("specs") / FILE
     if not path.is_file():
         raise MissingResource(f"the table of measured efficiencies, {path}, is missing: install relaxc again")
-    return path.read_bytes()
+    return msgspec.json.decode(path.read_bytes(), type=tuple[Measurement, ...])
 
 
-def measured(name: str, is_non_iid: bool = False) -> Efficiency | None:
-    """Return the efficiency of a spec with WORKERS workers, or None if it was not measured.
+def all_measured(name: str, only_non_iid: bool = False) -> list[Efficiency]:
+    """Return a spec's efficiency for each number of workers and length of run, the one with the most tasks first."""
+    groups = defaultdict(list)
+    for row in shipped():
+        if row.spec == name and not row.changes and (row.is_non_iid or not only_non_iid):
+            groups[row.workers, row.length].append(row)
+    return [_summary(rows) for rows in sorted(groups.values(), key=len, reverse=True) if len(rows) >= FEWEST_TASKS]
 
-    With `is_non_iid`, it uses only the tasks with non-IID data. A value above 1 counts as 1,
-    so that noise in the measurements can't rank a plan above DDP.
+
+def measured(name: str, only_non_iid: bool = False) -> Efficiency | None:
+    """Return the efficiency of a spec with WORKERS workers that has the most tasks, or None if there is none."""
+    found = all_measured(name, only_non_iid)
+    return next((each for each in found if each.basis and each.basis.workers == WORKERS), None)
+
+
+def _summary(rows: Sequence[Measurement]) -> Efficiency:
+    """Summarize rows. A value above 1 counts as 1, so that noise in the measurements can't rank a plan above DDP."""
+    values, steps = [min(row.efficiency, 1.0) for row in rows], [row.steps for row in rows]
+    basis = Basis(len(rows), min(steps), max(steps), rows[0].workers)
+    return Efficiency(median(values), min(values), max(values), basis)
+
+
+def describe_bases(efficiencies: Mapping[str, Efficiency | None]) -> str:
+    """Return the bases of the efficiencies in a table, by the names of its rows. Rows with one basis share a text.
+
+    Example:
+        >>> describe_bases({name: measured(name) for name in ("four_bits", "two_bits")})
+        '19 tasks of 24 to 320 steps with 4 workers'
     """
-    tasks, table = by_task(), shipped()
-    if name in tasks.efficiencies:
-        found = [(value, task in tasks.tasks_with_sites) for task, value in tasks.efficiencies[name].items()]
-    else:
-        found = [(table.relative_to_ddp(m), m.data == "divided") for m in table.of(name) if m.workers == WORKERS]
-    values = [min(value, 1.0) for value, is_by_site in found if is_by_site or not is_non_iid]
-    return Efficiency(median(values), min(values), max(values)) if values else None
+    names = defaultdict(list)
+    for name, efficiency in efficiencies.items():
+        if efficiency and efficiency.basis:
+            names[efficiency.basis].append(name)
+    return "; ".join(f"{basis} ({', '.join(each)})" if len(names) > 1 else str(basis) for basis, each in names.items())

@@ -10,16 +10,14 @@ from relaxc.compiler.spec.spec import Spec, Use
 from relaxc.compiler.syntax.diagnostics import Source
 from relaxc.compiler.syntax.parser import parse
 from relaxc.predict import efficiency
-from relaxc.predict.efficiency import ACCUMULATION, ALONE
+from relaxc.predict.efficiency import ALONE
 
 
 def name_of(spec: Spec) -> str:
     """Return the measured spec with the same algorithms and arguments as `spec`, or "" if there is none."""
-    table = efficiency.shipped()
-    others = sorted(dict.fromkeys(each.spec for each in table.measurements), key=lambda name: -len(table.of(name)))
-    names = [name for name in (*efficiency.by_task().efficiencies, *others) if name not in (ALONE, ACCUMULATION)]
+    names = dict.fromkeys(row.spec for row in efficiency.shipped() if row.spec != ALONE)
     wanted = [(use.selector, _computation(use)) for use in spec.uses]
-    return next((name for name in names if _computation_of(name) == wanted), "")
+    return next((name for name in names if efficiency.all_measured(name) and _computation_of(name) == wanted), "")
 
 
 def source_of(name: str) -> Source:

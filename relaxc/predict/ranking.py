@@ -55,7 +55,7 @@ class Prediction:
     """The prediction for one plan."""
 
     spec: str
-    """The name of the spec in the tables of efficiencies."""
+    """The name of the spec in the table of efficiencies."""
     step: float
     """The seconds of a step, on average."""
     bytes: float
@@ -130,7 +130,7 @@ class Ranking:
 
 @cache
 def manifest_of(spec: str) -> Manifest:
-    """Return the manifest of a spec that the tables of efficiencies name, without compiling its kernels."""
+    """Return the manifest of a spec that the table of efficiencies names, without compiling its kernels."""
     return pipeline.manifest_of(source_of(spec), {}, "prediction")
 
 
@@ -149,7 +149,7 @@ def rank(target: Target) -> Ranking:
 
 
 def predict_plan(spec: str, manifest: Manifest, target: Target) -> Prediction:
-    """Predict any plan. `spec` is the plan's name in the tables of efficiencies.
+    """Predict any plan. `spec` is the plan's name in the table of efficiencies.
 
     An asynchronous plan gets no efficiency, since its efficiency depends on the link.
 
@@ -191,7 +191,7 @@ def efficiency_of(spec: str, workers: int) -> Efficiency | None:
     efficiency, since its delay remains. The efficiency of ALONE is extrapolated in both directions.
 
     Args:
-        spec: The name of the spec in the tables of efficiencies, or ALONE.
+        spec: The name of the spec in the table of efficiencies, or ALONE.
         workers: The number of workers. A host that acts as one worker counts once.
     """
     if spec == DDP or (spec != ALONE and workers == 1):
@@ -201,4 +201,5 @@ def efficiency_of(spec: str, workers: int) -> Efficiency | None:
     if spec != ALONE and (workers <= WORKERS or manifest_of(spec).keeps_replicas_equal):
         return efficiency
     growth = (workers - 1) / (WORKERS - 1)
-    return Efficiency(*(value / (value + growth * (1 - value)) for value in efficiency))
+    median, low, high = (value / (value + growth * (1 - value)) for value in efficiency[:3])
+    return Efficiency(median, low, high, efficiency.basis)

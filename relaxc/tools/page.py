@@ -132,7 +132,7 @@ def ratios_to_ddp(own: Prediction, ranking: Ranking) -> Iterator[Figure]:
         yield Figure("Time to a loss", "not measured", "The plan may need more steps than DDP.")
     else:
         efficiency = "an extrapolated median efficiency" if own.is_extrapolated else "a median efficiency"
-        detail = f"The tasks of relaxc's benchmark give {efficiency} of {own.efficiency}."
+        detail = f"relaxc's benchmark gives {efficiency} of {own.efficiency.with_basis}."
         yield Figure("Time to a loss", _ratio(ranking.time_ratio(own)), detail)
 
 

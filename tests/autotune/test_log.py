@@ -31,7 +31,10 @@ SWITCH = (
 KEEPS = (
     r"the run keeps (\w+): a step takes .* with \1, and took .* with torch's DDP. Add `--spec \1` to repeat this choice"
 )
-SUGGESTION = r"`--spec late_\w+` may reach a loss [\d.]+ times as fast: each worker steps alone, .*"
+SUGGESTION = (
+    r"`--spec late_\w+` may reach a loss [\d.]+ times as fast: each worker steps alone, .*\. "
+    r"This estimate uses a median statistical efficiency of [\d.]+ on \d+ tasks of .* steps with 4 workers"
+)
 
 
 class OwnOptimizer(torch.optim.SGD):

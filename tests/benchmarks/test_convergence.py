@@ -13,14 +13,14 @@ import pytest
 import torch
 from cases import some_of
 
-from benchmarks.convergence import export, report, results, scaling, trial
+from benchmarks.convergence import report, results, scaling, trial
 from benchmarks.convergence.bars import Bar
 from benchmarks.convergence.efficiency import efficiency, saved_seeds
 from benchmarks.convergence.interpreter import KernelInterpreter
 from benchmarks.convergence.library.results import program_of
 from benchmarks.convergence.rates import with_best_rate
 from benchmarks.convergence.results import OutOfTimeError, SavedRuns
-from benchmarks.convergence.specs import DEFAULT, RECOMMENDED, WITHOUT_CURES
+from benchmarks.convergence.specs import WITHOUT_CURES
 from benchmarks.convergence.tasks import ORDINARY, SMALL, STRESS_TESTS, TASKS
 from benchmarks.convergence.training import EXACT_STEPS, Run, seed_batch, train, trained_parameters
 from benchmarks.support import data, plots
@@ -28,9 +28,7 @@ from benchmarks.support.models import CONTEXT
 from benchmarks.support.targets import Target
 from relaxc.compiler.reference.vectorized import VectorizedInterpreter
 from relaxc.plan.parameters import Parameter
-from relaxc.predict import efficiency as measurements
 from relaxc.predict.efficiency import ALONE
-from relaxc.predict.measured_specs import source_of
 from relaxc.tools.simulate.tasks import TorchOptimizer
 
 needs_data = pytest.mark.skipif(
@@ -196,14 +194,6 @@ def test_each_bar_is_marked_as_reached_or_missed(trained: list[Run], tmp_path: P
     assert "| `three_bits`: lowest efficiency | at least 0.92 |  | not measured |" in lines
     assert lines[-1].startswith("| `late_moments`") and lines[-1].endswith("**missed**, without 1 of its tasks |")
     assert Bar(Target("a figure", 0.92, 0.92)).verdict == "reached"
-
-
-def test_the_library_ships_the_saved_efficiencies() -> None:
-    advice = "run `python -m benchmarks.convergence.export`"
-    assert measurements.by_task() == export.table_of(SavedRuns(minutes=0)), advice
-    assert {*DEFAULT, *RECOMMENDED} <= measurements.by_task().efficiencies.keys(), "run `make bench-convergence`"
-    for spec in measurements.by_task().efficiencies.keys() - {ALONE}:
-        assert export.comment(spec) in source_of(spec).text.splitlines(), advice
 
 
 def test_a_trial_refuses_test_tasks(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from statistics import median
@@ -33,21 +34,41 @@ def test_each_shipped_spec(name: str) -> None:
     "spec", ["compress=8bit,topology=ring,delay=2", "relax weights { delay = 2, compress = 8bit }"]
 )
 def test_the_measured_efficiency_is_shown(spec: str, capsys: pytest.CaptureFixture[str]) -> None:
-    values = [each.efficiency for each in efficiency.shipped().of("compress=8bit, topology=ring, delay=2")]
+    values = [each.efficiency for each in efficiency.shipped() if each.spec == "compress=8bit, topology=ring, delay=2"]
     assert status(["explain", spec]) == 0
     shown = capsys.readouterr().out
-    assert f"\nefficiency: {median(values):.2f} ({min(values):.2f} to {max(values):.2f}) with 4 workers\n" in shown
+    figure = f"{median(values):.2f} ({min(values):.2f} to {max(values):.2f})"
+    assert f"\nstatistical efficiency: {figure} on 3 tasks of 1,000 steps with 4 workers\n" in shown
     assert shown.startswith("statement 1: relax weights { ") and "consensus()" in shown
 
 
 def test_a_spec_is_shown_with_the_efficiency_by_which_it_is_ranked(capsys: pytest.CaptureFixture[str]) -> None:
     assert status(["explain", "three_bits"]) == 0
-    assert f"\nefficiency: {ranking.efficiency_of('three_bits', 4)} with 4 workers\n" in capsys.readouterr().out
+    assert f" efficiency: {ranking.efficiency_of('three_bits', 4).with_basis}\n" in capsys.readouterr().out
 
 
-def test_other_settings_have_no_measured_efficiency(capsys: pytest.CaptureFixture[str]) -> None:
-    assert status(["explain", "compress=8bit, topology=ring, delay=3"]) == 0
-    assert "\nefficiency: not measured" in capsys.readouterr().out
+@pytest.mark.parametrize("spec", ["compress=8bit, topology=ring, delay=3", "late_gradients", "choco"])
+def test_other_settings_and_single_runs_have_no_efficiency(spec: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert status(["explain", spec]) == 0
+    assert "\nstatistical efficiency: not measured" in capsys.readouterr().out
+
+
+def test_each_number_of_workers_and_length_of_run_has_its_own_efficiency(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    values = {(4, "long", 1000): (0.3, 0.5), (4, "short", 100): (0.8, 0.9, 1.2), (16, "short", 100): (0.6, 0.6)}
+    table = [
+        efficiency.Measurement("late_updates", f"task {index}", workers, length, steps * (index + 1), value)
+        for (workers, length, steps), each in (values | {(2, "short", 100): (1.0,)}).items()
+        for index, value in enumerate(each)
+    ]
+    monkeypatch.setattr(efficiency, "shipped", lambda: table)
+    assert status(["explain", "late_updates"]) == 0
+    assert re.findall("statistical efficiency: (.*)", capsys.readouterr().out) == [
+        "0.90 (0.80 to 1.00) on 3 tasks of 100 to 300 steps with 4 workers",
+        "0.40 (0.30 to 0.50) on 2 tasks of 1,000 to 2,000 steps with 4 workers",
+        "0.60 on 2 tasks of 100 to 200 steps with 16 workers",
+    ]
 
 
 def test_the_cap_is_explained() -> None:

@@ -32,7 +32,7 @@ def test_a_generated_page_is_current(name: str) -> None:
 
 def test_each_spec_has_a_family_and_a_measurement() -> None:
     assert {entry.family for entry in library.entries()} == set(Family)
-    assert not [entry.name for entry in library.entries() if entry.figures is None]
+    assert not [entry.name for entry in library.entries() if entry.bytes is None]
 
 
 @pytest.mark.parametrize(

@@ -87,7 +87,7 @@ def test_more_workers_lower_the_efficiency_of_local_steps(monkeypatch: pytest.Mo
     assert efficiency_of(DELAYED, 64) == efficiency_of(DELAYED, 4), "all workers have the same weights"
     assert efficiency_of("alone", 2).median > 0.5
     by_host = predict_plan("local_sgd", manifest_of("local_sgd"), target("1Gbps, per_machine=4", workers=16))
-    assert by_host.efficiency == (0.8, 0.5, 1.0)
+    assert by_host.efficiency.with_basis == "0.80 (0.50 to 1.00) on 3 tasks of 100 steps with 4 workers"
 
 
 def test_a_step_is_no_shorter_than_three_delays_if_each_step_starts_an_exchange() -> None:

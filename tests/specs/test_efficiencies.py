@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from benchmarks.convergence import export
 from benchmarks.convergence.library import results, suite
 from benchmarks.convergence.library.efficiency import efficiency, measured_comparisons, steps_for
-from benchmarks.convergence.library.export import comment
-from benchmarks.convergence.library.report import measured
+from benchmarks.convergence.library.rows import row_of
 from benchmarks.convergence.library.targets import targets
 from benchmarks.convergence.library.training import ALONE, Outcome, Run
+from benchmarks.convergence.results import SavedRuns
+from benchmarks.convergence.specs import DEFAULT, RECOMMENDED
 from relaxc.base.resources import folder
 from relaxc.compiler import pipeline
 from relaxc.compiler.check.check import cautions_of
-from relaxc.predict.efficiency import Table, by_task, shipped
+from relaxc.predict.efficiency import Measurement, measured, shipped
 
 RUN = "run `make bench-library` and commit what it writes"
+EXPORT = "run `python -m benchmarks.convergence.export` and commit what it writes"
 
 
 @pytest.fixture(scope="module")
@@ -30,20 +35,28 @@ def test_each_spec_has_a_result_for_its_current_program(outcomes: dict[Run, Outc
     assert [run for run in suite.required() if run not in outcomes] == [], RUN
 
 
-def test_the_shipped_table_has_these_results(outcomes: dict[Run, Outcome]) -> None:
-    expected = [(run.spec, efficiency(run, outcomes)) for run in measured_comparisons(outcomes)]
-    assert [(m.spec, m.efficiency) for m in shipped().measurements] == expected, RUN
-    assert max(m.efficiency for m in shipped().measurements) == 1
+def test_the_shipped_table_has_the_saved_results(outcomes: dict[Run, Outcome]) -> None:
+    short = export.short_runs(SavedRuns(minutes=0))
+    assert list(shipped()[: len(short)]) == short, EXPORT
+    expected = [(run.spec, run.task, run.steps, efficiency(run, outcomes)) for run in measured_comparisons(outcomes)]
+    assert [(row.spec, row.task, row.steps, row.efficiency) for row in shipped()[len(short) :]] == expected, EXPORT
+
+
+def test_each_recommended_spec_has_an_efficiency_on_many_tasks() -> None:
+    assert all(measured(spec).basis.tasks > 10 for spec in (*DEFAULT, *RECOMMENDED)), "run `make bench-convergence`"
+
+
+def test_the_comment_of_each_spec_has_its_efficiencies_and_no_others() -> None:
+    texts = {path.stem: path.read_text() for path in folder("specs").glob("*.relax")}
+    assert [name for name, text in texts.items() if export.with_efficiencies(name, text) != text] == [], EXPORT
+    assert f"{measured('two_bits').with_basis}.\n" in texts["two_bits"] and export.COMMENT not in texts["choco"]
 
 
 @pytest.mark.parametrize("name", suite.library())
-def test_a_spec_states_its_efficiency_and_warns_if_one_worker_does_as_well(
-    name: str, outcomes: dict[Run, Outcome]
-) -> None:
+def test_a_spec_is_short_and_warns_if_one_worker_does_as_well(name: str, outcomes: dict[Run, Outcome]) -> None:
     run, lines = suite.library()[name], (folder("specs") / f"{name}.relax").read_text().splitlines()
-    assert name in by_task().efficiencies or comment(name, run, efficiency(run, outcomes)) in lines, RUN
     assert len(lines) <= 50, "a spec must fit on one page"
-    # The efficiency of an asynchronous spec depends on the link, which its comment names, and not on a setting.
+    # The efficiency of an asynchronous spec depends on the link, and not on a setting.
     if not run.network and efficiency(run, outcomes) <= efficiency(Run(ALONE), outcomes):
         assert cautions_of(pipeline.to_spec(pipeline.read_spec(name), {})), (
             "add a comment `# Caution: ...` with a remedy"
@@ -55,15 +68,14 @@ def test_steps_are_interpolated_in_their_logarithm(loss: float, steps: int) -> N
     assert steps_for(loss, [(100, 3.0), (400, 2.0), (1600, 1.5)]) == pytest.approx(steps)
 
 
-def missed(table: Table) -> set[str]:
+def missed(table: Sequence[Measurement]) -> set[str]:
     return {figure.name for figure in targets(table) if not figure.reached}
 
 
 @pytest.mark.parametrize(("spec", "value"), [("relax weights", 0.2), ("relax updates", 0.2), ("four_bits", 0.94)])
 def test_the_benchmark_fails_for_a_harmful_default_or_a_false_claim(spec: str, value: float) -> None:
-    table = shipped()
-    worse = [replace(m, efficiency=value) if m == measured(spec) else m for m in table.measurements]
-    new = missed(replace(table, measurements=tuple(worse))) - missed(table)
+    worse = [msgspec.structs.replace(row, efficiency=value) if row == row_of(spec) else row for row in shipped()]
+    new = missed(worse) - missed(shipped())
     assert new and all(name.startswith(f"`{spec}`") for name in new)
 
 

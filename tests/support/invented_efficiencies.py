@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from relaxc.predict import efficiency
 
 FOUR_BITS = "relax gradients { compress = quadratic }"
 DELAYED = "relax gradients { delay = 1 }"
+STEPS = 100
 BY_SPEC = {
     "alone": (0.36, 0.36),
     "allreduce": (1.0, 1.0),
@@ -28,8 +27,10 @@ BY_SPEC = {
 
 
 def invent(monkeypatch: pytest.MonkeyPatch, **changed: tuple[float, ...]) -> None:
-    """Replace the efficiencies by BY_SPEC and `changed`, which have a value for each task."""
-    values = {spec: {str(n): v for n, v in enumerate(each)} for spec, each in {**BY_SPEC, **changed}.items()}
-    table = replace(efficiency.by_task(), efficiencies=values)
-    monkeypatch.setattr(efficiency, "by_task", lambda: table)
-    monkeypatch.setattr(efficiency, "shipped", lambda: efficiency.Table({}, ()))
+    """Replace the efficiencies by BY_SPEC and `changed`, which have a value for each task, or one for two tasks."""
+    table = [
+        efficiency.Measurement(spec, f"task {index}", efficiency.WORKERS, "short", STEPS, value)
+        for spec, values in (BY_SPEC | changed).items()
+        for index, value in enumerate(values * 2 if len(values) == 1 else values)
+    ]
+    monkeypatch.setattr(efficiency, "shipped", lambda: table)

@@ -8,10 +8,11 @@ import math
 import sys
 import time
 
-from benchmarks.convergence.library.export import export
+from benchmarks.convergence.export import export
 from benchmarks.convergence.library.results import keep_only, measure, saved
 from benchmarks.convergence.library.suite import all_runs
-from benchmarks.support.command import finish
+from benchmarks.convergence.library.tables import targets
+from benchmarks.support.command import exit_if_missed
 from relaxc.tools.hosts.hosts import Unavailable
 
 
@@ -28,10 +29,9 @@ def main() -> None:
                 print(f"{number} of {len(missing)}: {run}: {measure(run)}", flush=True)
         except Unavailable as error:
             sys.exit(f"{run.spec} needs emulated hosts, which this machine can't create: {error}")
-    outcomes = saved(wanted)
-    keep_only(outcomes)
-    export(outcomes)
-    finish("convergence.library")
+    keep_only(saved(wanted))
+    export()
+    exit_if_missed(targets())
 
 
 if __name__ == "__main__":

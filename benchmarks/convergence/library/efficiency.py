@@ -2,19 +2,21 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
 from itertools import pairwise
 
 from benchmarks.convergence.library.results import spec_of
 from benchmarks.convergence.library.suite import comparisons, scale_of
-from benchmarks.convergence.library.tasks import TASKS, profile_of
-from benchmarks.convergence.library.training import ACCUMULATION, ALONE, Outcome, Run
+from benchmarks.convergence.library.tasks import profile_of
+from benchmarks.convergence.library.training import ACCUMULATION, ALONE, STEPS, Outcome, Run
 from relaxc.compiler.pipeline import manifest_of, read_spec
 from relaxc.model.profile.profile import parameters_of
 from relaxc.plan.schedule.mean_bytes import ddp_bytes, mean_bytes
+from relaxc.predict.efficiency import Measurement
 from relaxc.predict.simulator.forecast import Forecast
 
 Outcomes = Mapping[Run, Outcome]
+CHANGES = ("data", "seed", "rate_factor", "optimizer", "batch_factor")
+"""The fields of `Run` that change the settings of a task."""
 
 
 def steps_for(loss: float, scale: Sequence[tuple[int, float]]) -> float:
@@ -61,16 +63,19 @@ def fraction_of_bytes(run: Run, outcomes: Outcomes) -> float:
     return float(f"{sent / _passes(run) / ddp_bytes(parameters_of(profile), run.workers):.3g}")
 
 
-def table(outcomes: Outcomes) -> dict[str, object]:
-    """Return the content of specs/efficiency.json."""
-    measurements = [
-        {
-            **{name: value for name, value in asdict(run).items() if name not in ("rate", "per_host")},
-            "loss": outcomes[run].loss,
-            "efficiency": efficiency(run, outcomes),
-            "bytes": fraction_of_bytes(run, outcomes),
-        }
+def measurements(outcomes: Outcomes) -> list[Measurement]:
+    """Return the rows of this benchmark for specs/efficiency.json."""
+    return [
+        Measurement(
+            run.spec,
+            run.task,
+            run.workers,
+            "long" if run.steps > STEPS else "medium",
+            run.steps,
+            efficiency(run, outcomes),
+            changes={name: getattr(run, name) for name in CHANGES if getattr(run, name) != getattr(Run, name)},
+            network=run.network,
+            bytes=fraction_of_bytes(run, outcomes),
+        )
         for run in measured_comparisons(outcomes)
     ]
-    descriptions = {name: task.description for name, task in TASKS.items()}
-    return {"tasks": descriptions, "measurements": measurements}

@@ -6,9 +6,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from benchmarks.convergence.library.rows import STEPS, TASK
 from benchmarks.convergence.library.tasks import OTHER_RATES, TASKS, Task, muon, schedule, sgd
 
-STEPS = 1000
 EVALUATION_BATCHES = 8
 
 
@@ -28,7 +28,7 @@ class Run:
     """
 
     spec: str
-    task: str = "gpt"
+    task: str = TASK
     steps: int = STEPS
     workers: int = 4
     data: str = "equal"

@@ -11,9 +11,12 @@ import torch.distributed as dist
 import relaxc
 from benchmarks.convergence.library.trainer import STEPS, Run, Trainer
 from benchmarks.support.workers import on_workers
-from relaxc.predict.efficiency import ACCUMULATION, ALONE, DDP
+from relaxc.predict.efficiency import ALONE, DDP
 
 __all__ = ["ACCUMULATION", "ALONE", "DDP", "STEPS", "Outcome", "Run", "Trainer", "train"]
+
+ACCUMULATION = "accumulation"
+"""Stands for DDP that accumulates `batch_factor` batches for each step."""
 
 
 @dataclass(frozen=True)

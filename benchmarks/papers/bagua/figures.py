@@ -1,13 +1,12 @@
 """The step times, efficiencies and speedups of the study, computed from its result files."""
 
-import json
 import math
 
 import numpy as np
 
+from benchmarks.convergence.library.rows import row_of
 from benchmarks.papers.bagua import settings
 from benchmarks.papers.bagua.settings import ABLATION, ALGORITHMS, ASYNCHRONOUS, DDP, LEARNING, STEP_TIMES, Network
-from relaxc.base.resources import folder
 
 TIE = 1.1
 """Algorithms whose times to a loss differ by less than this factor count as equal."""
@@ -39,12 +38,8 @@ def efficiency(model: str, algorithm: str, period: int | None = None) -> float:
 
 
 def _efficiency_in_library(algorithm: str) -> float:
-    measurements = json.loads((folder("specs") / "efficiency.json").read_text())["measurements"]
-    wanted = {"task": "gpt", "steps": 1000, "workers": settings.WORKERS, "data": "equal"}
-    wanted |= {"seed": 0, "rate_factor": 1, "optimizer": "", "batch_factor": 1}
     spec = "relax with qadam { warmup = 200, eps = 1e-4 }" if algorithm == "qadam" else algorithm
-    (row,) = (row for row in measurements if row.items() >= (wanted | {"spec": spec}).items())
-    return row["efficiency"]
+    return row_of(spec, workers=settings.WORKERS).efficiency
 
 
 def efficiency_on(model: str, network: Network, algorithm: str) -> float:

@@ -8,7 +8,7 @@ from benchmarks.convergence.specs import DEFAULT
 from benchmarks.support.results import Results, Row
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
-from relaxc.predict.efficiency import by_task, measured
+from relaxc.predict.efficiency import measured, shipped
 
 SCRIPTS = ("links", "link_limit", "tracing", "processor_time", "overhead")
 LINKS, LINK_LIMIT, TRACING, PROCESSOR, OVERHEAD = Results.of_scripts(__file__, *SCRIPTS)
@@ -39,7 +39,7 @@ def _efficiency(spec: str) -> float:
     """Return a spec's median efficiency. `low_rank` is meant for large models, and gets its lowest figure on these."""
     if spec != "low_rank":
         return measured(spec).median
-    return min(1, *(by_task().efficiencies[spec][task] for task in LANGUAGE_MODELS))
+    return min(1, *(row.efficiency for row in shipped() if row.spec == spec and row.task in LANGUAGE_MODELS))
 
 
 def link_limit() -> str:

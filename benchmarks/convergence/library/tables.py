@@ -1,27 +1,29 @@
-"""The tables and the plot of the library benchmark.
+"""The tables, the plot and the targets of the library benchmark, which the report of the parent folder publishes."""
 
-The efficiencies are read from specs/efficiency.json, which export.py computes from results.jsonl. Some
-functions import the list of runs themselves, because it needs torch.
-"""
-
+import re
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
 from matplotlib.figure import Figure
 
+from benchmarks.convergence.library import results, suite
+from benchmarks.convergence.library.efficiency import efficiency as efficiency_in
+from benchmarks.convergence.library.rows import row_of
+from benchmarks.convergence.library.suite import UPDATES
+from benchmarks.convergence.library.targets import CLEARLY_BETTER
+from benchmarks.convergence.library.targets import targets as targets_in
+from benchmarks.convergence.library.tasks import TASKS
+from benchmarks.convergence.library.training import ACCUMULATION, Run
 from benchmarks.support import plots
 from benchmarks.support.results import Results
 from benchmarks.support.tables import table
 from benchmarks.support.targets import Target
 from relaxc.compiler.pipeline import read_spec, to_spec
-from relaxc.predict.efficiency import ALONE, DDP, Measurement, Table, shipped
+from relaxc.predict.efficiency import ALONE, DDP, Measurement, measured, shipped
 
 RESULTS = Results(Path(__file__).with_name("results.jsonl"))
-USUAL = {"task": "gpt", "steps": 1000, "workers": 4, "data": "equal"}
-USUAL |= {"seed": 0, "rate_factor": 1, "optimizer": "", "batch_factor": 1}
 TASK_COLUMNS = {"GPT": {}, "GPT-2": {"task": "gpt2"}, "CNN": {"task": "cnn"}}
-MANY_WORKERS = {"workers": 16, "rate_factor": 2}
 CONDITIONS = {
     "seed 1": {"seed": 1},
     "seed 2": {"seed": 2},
@@ -30,35 +32,27 @@ CONDITIONS = {
     "SGD": {"optimizer": "sgd"},
     "8 times the batch": {"batch_factor": 8, "steps": 250, "rate_factor": 4},
     "non-IID data": {"data": "divided"},
-    "16 workers": MANY_WORKERS,
+    "16 workers": suite.MANY_WORKERS,
 }
 """The changes to the task `gpt`."""
-UPDATES = "relax updates"
-
-
-def measured(spec: str, of: Table | None = None, **condition: object) -> Measurement | None:
-    """Return the measurement of a spec under the USUAL condition with these changes. `of` is another table."""
-    wanted, rows = (USUAL | condition).items(), (of or shipped()).of(spec)
-    return next((m for m in rows if all(getattr(m, name) == value for name, value in wanted)), None)
 
 
 def efficiency(spec: str, **condition: object) -> str:
-    measurement = measured(spec, **condition)
+    measurement = row_of(spec, **condition)
     return f"{measurement.efficiency:.2f}" if measurement else ""
 
 
 def percent(spec: str, **condition: object) -> str:
     """Return the bytes of a spec as a fraction of the bytes of DDP."""
-    return f"{100 * measured(spec, **condition).bytes:.3g} %"
+    return f"{100 * row_of(spec, **condition).bytes:.3g} %"
 
 
-def baselines() -> str:
-    accumulating = "".join(
-        f" DDP that accumulates {m.batch_factor} batches sends {100 * m.bytes:.0f} % of the bytes, and has "
-        f"an efficiency of {m.efficiency:.2f}."
-        for m in shipped().of("accumulation")
+def accumulation() -> str:
+    (row,) = (row for row in shipped() if row.spec == ACCUMULATION)
+    return (
+        f"DDP that accumulates {row.changes['batch_factor']} batches sends {100 * row.bytes:.0f} % of the bytes, and "
+        f"has an efficiency of {row.efficiency:.2f} on `{row.task}`."
     )
-    return f"For comparison, on another small task:{accumulating}"
 
 
 def under(columns: dict[str, dict[str, object]], specs: Sequence[str]) -> str:
@@ -76,42 +70,39 @@ def under(columns: dict[str, dict[str, object]], specs: Sequence[str]) -> str:
 
 
 def suggested() -> str:
-    from benchmarks.convergence.library.suite import SUGGESTED
-
-    specs = [*SUGGESTED, ALONE]
+    specs = [*suite.SUGGESTED, ALONE]
     return f"{under(TASK_COLUMNS, specs)}\n\nThe GPT under other conditions:\n\n{under(CONDITIONS, specs)}"
 
 
 def statements() -> str:
-    from benchmarks.convergence.library.suite import STATEMENTS
-
-    return under(TASK_COLUMNS, STATEMENTS)
+    return under(TASK_COLUMNS, suite.STATEMENTS)
 
 
 def progress() -> str:
-    from benchmarks.convergence.library.suite import comparisons
-
-    done, planned = len(shipped().measurements), len(comparisons())
+    done, planned = sum(row.task in TASKS for row in shipped()), len(suite.comparisons())
     note = f" Only {done} of {planned} planned runs are measured."
     return note if done < planned else ""
 
 
 def library_measurements() -> dict[str, Measurement]:
-    from benchmarks.convergence.library import suite
+    return {name: row_of(run.spec, optimizer=run.optimizer) for name, run in suite.library().items()}
 
-    return {name: measured(run.spec, optimizer=run.optimizer) for name, run in suite.library().items()}
+
+def settings_of(name: str, run: Run) -> str:
+    """Return the settings in which the run of a library spec differs from the shipped spec with AdamW on loopback."""
+    changed = re.findall(r"\{ (.*) \}", run.spec) if run.spec != name else []
+    rate = [f"learning rate {run.rate:g}"] if run.rate else []
+    return ", ".join([*changed, *rate, *filter(None, [run.network, run.optimizer.capitalize()])])
 
 
 def library() -> str:
-    from benchmarks.convergence.library import export, suite
-
     runs = suite.library()
     rows = [
         (
             f"[`{name}`](../../../specs/{name}.relax)",
-            percent(m.spec, optimizer=m.optimizer),
+            percent(m.spec, **m.changes),
             f"{m.efficiency:.2f}",
-            export.settings_of(name, runs[name]),
+            settings_of(name, runs[name]),
         )
         for name, m in sorted(library_measurements().items(), key=lambda pair: -pair[1].efficiency)
     ]
@@ -125,27 +116,23 @@ def scale() -> str:
 
 def efficiency_of_run(name: str) -> float | None:
     """Return the efficiency of a run of suite.py that specs/efficiency.json doesn't list, if it has been measured."""
-    from benchmarks.convergence.library import efficiency, results, suite
-
     run = getattr(suite, name)
     outcomes = results.saved([*suite.scale_of(run), run])
-    return efficiency.efficiency(run, outcomes) if run in outcomes else None
+    return efficiency_in(run, outcomes) if run in outcomes else None
 
 
 def clauses() -> str:
-    """Return the table of bare clauses: the statement of each line, and the efficiency if it has been measured."""
-    from benchmarks.convergence.library import results, suite
-    from benchmarks.convergence.library.efficiency import efficiency as efficiency_in
+    """Return the table of bare clauses for the reference of the language, with the statement of each line."""
+    lines = (line for codec in ("8bit", "4bit", "none") for line in suite.clause_lines(codec))
+    rows = ((f"`{line}`", f"`{to_spec(read_spec(line), {}).uses[0].title}`") for line in lines)
+    return table(["clauses", "stand for"], rows)
 
-    runs = {line: suite.Run(line) for line in suite.clause_lines(suite.MEASURED_CODEC)}
-    outcomes = results.saved([*suite.scale_of(suite.Run(DDP)), *runs.values()])
-    figures = {line: f"{efficiency_in(run, outcomes):.2f}" for line, run in runs.items() if run in outcomes}
-    rows = [
-        (f"`{line}`", f"`{to_spec(read_spec(line), {}).uses[0].title}`", figures.get(line, ""))
-        for codec in ("8bit", "4bit", "none")
-        for line in suite.clause_lines(codec)
-    ]
-    return table(["clauses", "stand for", "efficiency"], [("one worker alone", "", efficiency(ALONE)), *rows])
+
+def runs_of_clauses() -> str:
+    runs = [Run(line) for line in suite.clause_lines(suite.MEASURED_CODEC)]
+    outcomes = results.saved([*suite.scale_of(Run(DDP)), *runs])
+    rows = [(f"`{run.spec}`", f"{efficiency_in(run, outcomes):.2f}") for run in runs if run in outcomes]
+    return table(["clauses", "efficiency"], [("one worker alone", efficiency(ALONE)), *rows])
 
 
 def hosts() -> str:
@@ -162,13 +149,16 @@ def rates() -> str:
         return [f"`{task}`", efficiency("late_updates", task=task), efficiency(DDP, task=task, rate_factor=2), twice]
 
     header = ["task", "`late_updates` at the task's rate", "DDP at twice the rate", "`late_updates` at twice the rate"]
-    return table(header, map(line, shipped().tasks))
+    return table(header, map(line, TASKS))
 
 
 def examples(methods: dict[str, str]) -> str:
-    """Return a table of specs, each with its method, its bytes and its efficiency on the GPT."""
-    rows = [(f"`{spec}`", method, percent(spec), efficiency(spec)) for spec, method in methods.items()]
-    return table(["spec", "method", "bytes", "efficiency"], rows)
+    """Return a table of specs, each with its method, its bytes on the GPT, and its efficiency on several tasks."""
+    header = ["spec", "method", "bytes"]
+    rows = {spec: [f"`{spec}`", method, percent(spec)] for spec, method in methods.items()}
+    if found := {spec: each.with_basis for spec in methods if (each := measured(spec))}:
+        return table([*header, "efficiency"], ([*row, found.get(spec, "")] for spec, row in rows.items()))
+    return table(header, rows.values())
 
 
 def outer_momentum() -> str:
@@ -228,44 +218,44 @@ def efficiency_against_bytes(figure: Figure) -> None:
         axes.plot([100 * m.bytes for m in measurements], [m.efficiency for m in measurements], "o", **style)
 
     def label(spec: str, text: str, *offset: float, **style: object) -> None:
-        place = 100 * measured(spec).bytes, measured(spec).efficiency
+        place = 100 * row_of(spec).bytes, row_of(spec).efficiency
         axes.annotate(text, place, offset, textcoords="offset points", ha="center", va="center", **style)
 
     draw([m for m in others.values() if m.spec not in LABELS], color=plots.OTHER, ms=4.5, label="other specs, untuned")
-    draw([measured(spec) for spec in LABELS], color=plots.RELAXC, label="DDP and specs tuned for relaxc")
+    draw([row_of(spec) for spec in LABELS], color=plots.RELAXC, label="DDP and specs tuned for relaxc")
     for spec, place in LABELS.items():
         label(spec, *place, color=plots.RELAXC)
     for spec in NAMED:
         label(spec, spec, -8, -8, color=plots.BASELINE, fontsize=8)
-    axes.axhline(
-        measured(ALONE).efficiency, color=plots.BASELINE, linewidth=1, linestyle="--", label="one worker alone"
-    )
+    axes.axhline(row_of(ALONE).efficiency, color=plots.BASELINE, linewidth=1, linestyle="--", label="one worker alone")
     axes.set(
-        xscale="log", xlabel="bytes sent, relative to DDP", ylabel="efficiency", xlim=(0.02, 400), ylim=(-0.04, 1.2)
+        xscale="log",
+        xlabel="bytes sent, relative to DDP",
+        ylabel="efficiency in a single run",
+        xlim=(0.02, 400),
+        ylim=(-0.04, 1.2),
     )
     axes.xaxis.set_major_formatter("{x:g} %")
     axes.legend(loc="upper left")
 
 
 def targets() -> Iterator[Target]:
-    from benchmarks.convergence.library.targets import CLEARLY_BETTER
-    from benchmarks.convergence.library.targets import targets as targets_in
-
     yield from targets_in(shipped())
     if (on_hosts := efficiency_of_run("ON_HOSTS")) is not None:
         yield Target("`late_updates`: efficiency on 2 hosts x 8", 0.95, on_hosts)
-    least = CLEARLY_BETTER * measured(ALONE).efficiency
+    least = CLEARLY_BETTER * row_of(ALONE).efficiency
     yield Target("`relax updates { delay = 8 }`: efficiency on `gpt`", least, efficiency_of_run("LATE_OUTER_STEP"))
 
 
 TEXTS = {
-    "baselines": baselines,
+    "accumulation": accumulation,
     "suggested": suggested,
     "statements": statements,
     "library": library,
     "scale": scale,
     "progress": lambda: progress().strip() or "All planned runs are measured.",
     "clauses": clauses,
+    "runs_of_clauses": runs_of_clauses,
     "hosts": hosts,
     "rates": rates,
     "outer_momentum": outer_momentum,
