@@ -177,7 +177,7 @@ def test_states_and_the_timing_of_exchanges_are_listed() -> None:
 
 def test_explain_imports_no_torch() -> None:
     program = (
-        "import sys\nfrom relaxc import pipeline\nfrom relaxc.cli.explain import explain\n"
+        "import sys\nfrom relaxc.compiler import pipeline\nfrom relaxc.cli.explain import explain\n"
         "from relaxc.compiler.syntax.diagnostics import Source\n"
         "t = pipeline.to_checked(pipeline.to_spec(Source('s', 'relax weights'), {}))\n"
         "explain(t.program, pipeline.to_paths(t.program), t.facts, [4])\n"
