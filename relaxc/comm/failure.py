@@ -244,7 +244,7 @@ class FailureLog:
 class FailureMonitor:
     """Raises an error that names the rank and the cause when an exchange fails.
 
-    The C++ runtime calls `on_wait`, `on_failure`, `on_backward_exception` and `raise_error`.
+    The C++ runtime calls `on_wait` and `on_failure`.
     """
 
     _survivable: tuple[type[Exception], ...] = ()

@@ -54,9 +54,6 @@ class ViewMonitor(FailureMonitor):
         message = f"rank {self._rank}: a worker was lost or wants to join during an exchange ({first_line(error)})"
         raise WorkerLost("RX0603", message, "call it again after the next iteration, in which all members take part")
 
-    def on_backward_exception(self, iteration: int) -> None:
-        """Report nothing. The user's exception ends this worker, and the other members notice that."""
-
 
 def wait_for_weights(membership: Membership, change_view: Callable[[], None]) -> None:
     """Before an iteration, wait until a member has resumed from a checkpoint or has come back with the run's weights.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from functools import partial
 from operator import methodcaller
 from typing import Any
@@ -26,17 +26,6 @@ def broadcast_state(state: dict[Any, Any], rank: int, groups: ProcessGroups) -> 
         state = tree_map_only(torch.Tensor, lambda t: torch.empty_like(t, device="cpu") if t.is_meta else t, structure)
     broadcast(plain_tensors(state), rank, groups)
     return state
-
-
-def broadcast_optimizer_states(
-    optimizer: torch.optim.Optimizer, positions: Collection[int], rank: int, groups: ProcessGroups
-) -> None:
-    """Replace the states of the parameters at `positions` by their states on worker `rank`. Collective."""
-    own = optimizer.state_dict()
-    selected = {n: state for n, state in own["state"].items() if n in positions and groups.rank == rank}
-    states = broadcast_state(selected, rank, groups)
-    if groups.rank != rank:
-        load_exactly(optimizer, own | {"state": {n: s for n, s in own["state"].items() if n not in positions} | states})
 
 
 def load_exactly(optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any]) -> None:

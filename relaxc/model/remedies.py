@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-ONE_WORKER_PER_HOST = "the processes of a host act as one worker and must all make the same steps"
 WORKER_PER_PROCESS = 'keep each process a worker (worker_per="process", `relaxc run --worker-per process`)'
 USE_BARE_MODEL = "don't wrap it: attach the plan to the bare model, and call the bare model"
 WRAPPER_KEY = "_relaxc_wrapper_plan"

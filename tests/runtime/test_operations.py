@@ -38,19 +38,12 @@ class Watch:
     def __init__(self) -> None:
         self.waits = 0
         self.groups: Any = None
-        self.broken: list[int] = []
 
     def on_wait(self, _seconds: float, _peer: int) -> None:
         self.waits += 1
 
     def on_failure(self, iteration: int, bucket: int, peer: int, what: str) -> None:
         raise ConnectionError(f"iteration {iteration} bucket {bucket} peer {peer}: {what}")
-
-    def raise_error(self, code: str, message: str, help: str) -> None:
-        raise ValueError(f"{code} {message} {help}")
-
-    def on_backward_exception(self, iteration: int) -> None:
-        self.broken.append(iteration)
 
 
 def operations(watch: Watch | None = None) -> Any:
