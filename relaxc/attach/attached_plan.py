@@ -31,6 +31,10 @@ class AttachedPlan:
         self._worker = worker
         self._no_sync = no_sync
 
+    def _rebind(self, successor: AttachedPlan) -> None:
+        """Continue with the worker of `successor` after a restart, since the script may still hold this object."""
+        self._worker, self._no_sync = successor._worker, successor._no_sync
+
     @property
     def _programs(self) -> PlanPrograms:
         return self._worker.programs

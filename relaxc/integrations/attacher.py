@@ -283,7 +283,7 @@ class Attacher:
         relaxed, worker = self._attachment.relaxed, self._attachment.calls.worker
         ended.metrics.continue_with(worker.plan, keeps_state=False)
         worker.progress, worker.metrics = ended.progress, ended.metrics
-        vars(previous).update(vars(relaxed))  # The script may hold the earlier object.
+        previous._rebind(relaxed)  # noqa: SLF001 - not part of the public API
         _trained_ids_by_plan[previous] = _trained_ids_by_plan.pop(relaxed)
         self._module.__dict__[WRAPPER_KEY] = KeepAlive(previous)
         self._attachment = self._attachment._replace(relaxed=previous)

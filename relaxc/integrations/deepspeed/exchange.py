@@ -104,7 +104,7 @@ class ZeroExchange(Adapter):
         self.parameters = parameters
         if has_changed:
             relaxed.detach()
-            vars(relaxed).update(vars(self._start(plan, arguments)))  # The script may hold `engine.relaxed`.
+            relaxed._rebind(self._start(plan, arguments))  # noqa: SLF001 - not part of the public API
         if dist.get_rank() == 0:
             for message in selector_warnings(manifest, parameters.parameters):
                 warn_once(message)
