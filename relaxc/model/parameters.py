@@ -24,7 +24,7 @@ from relaxc.base.torch_compat.sharded_parameter import (
 from relaxc.base.torch_compat.sharded_parameter import local_shard as local_shard  # noqa: PLC0414 - for the other folders
 from relaxc.base.torch_compat.tensors import stored_values, version_of
 from relaxc.errors import ModelError
-from relaxc.model.remedies import COMPOSED_KEY, USE_BARE_MODEL
+from relaxc.model.remedies import USE_BARE_MODEL
 from relaxc.model.trace.module_roles import roles_of
 from relaxc.plan.manifest import Manifest, ModelTrace
 from relaxc.plan.parameters import Parameter, plain_name
@@ -245,9 +245,9 @@ def _refuse_wrapped(model: nn.Module) -> None:
 
 
 def _wrapper(module: nn.Module) -> str | None:
-    """Return the name of the class that wraps a module. FSDP2 and `replicate` under `relaxc run` don't count."""
+    """Return the name of the class that wraps a module. FSDP2 doesn't count."""
     classes = [c.__name__ for c in type(module).__mro__ if c.__module__.startswith(WRAPPERS)]
-    return classes[0] if classes and "FSDPModule" not in classes and COMPOSED_KEY not in vars(module) else None
+    return classes[0] if classes and "FSDPModule" not in classes else None
 
 
 def _refuse_storage(name: str, tensor: torch.Tensor, needs_data: bool) -> None:

@@ -7,7 +7,7 @@ USE_BARE_MODEL = "don't wrap it: attach the plan to the bare model, and call the
 WRAPPER_KEY = "_relaxc_wrapper_plan"
 """The attribute in which a module holds its plan, if relaxc.DistributedDataParallel has attached the plan."""
 COMPOSED_KEY = "_relaxc_composed"
-"""The attribute in which a module of `fully_shard` or `replicate` holds its `ShardedModel` or its wrapper."""
+"""The attribute in which a module of `fully_shard` holds its `ShardedModel`."""
 
 
 def begin_again(model: object) -> str:

@@ -66,6 +66,9 @@ def wrap(
     if plan is None and membership is not None:
         remedy = 'give one, such as spec="four_bits"; `relaxc tune` names the best spec for a network'
         raise ModelError("RX0457", "an elastic run can't autotune its plan, and the wrapper has no spec", remedy)
+    if plan is not None and type(module) is nn.ParameterList:  # replicate() wraps this list, and hides the model.
+        remedy = "wrap the model in DistributedDataParallel instead, or leave out the spec"
+        raise ModelError("RX0457", "a named spec can't train a model of replicate()", remedy)
     if error is not None:
         if plan is not None:
             raise error

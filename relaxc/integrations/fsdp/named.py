@@ -15,7 +15,7 @@ from relaxc.base.torch_compat.callbacks import weak_call
 from relaxc.base.torch_compat.sharded_parameter import drop_gathered_weights
 from relaxc.errors import ExchangeError
 from relaxc.integrations.attacher import Attacher
-from relaxc.integrations.fsdp.passes import ShardedPasses, expose_plan
+from relaxc.integrations.fsdp.passes import ShardedPasses
 
 
 class ShardedModel(ShardedPasses):
@@ -32,7 +32,7 @@ class ShardedModel(ShardedPasses):
             if not self.attacher.is_current():
                 drop_gathered_weights(module)
             self.attacher.before_training_pass(args, kwargs)
-            expose_plan(module, self.attacher.relaxed)
+            _expose_plan(module, self.attacher.relaxed)
         super().before_forward(module, args, kwargs)
 
     def before_method(self, module: nn.Module) -> None:
@@ -55,3 +55,9 @@ class ShardedModel(ShardedPasses):
                     "a part of the model, and none has gone through the last output of the whole model",
                     "call the whole model within torch.no_grad() if its output gets no gradient",
                 )
+
+
+def _expose_plan(module: nn.Module, relaxed: Any) -> None:
+    """Set `module.relaxed`, as relaxc's DDP wrapper has it, unless the model has its own attribute of this name."""
+    if isinstance(getattr(module, "relaxed", relaxed), type(relaxed)):
+        vars(module)["relaxed"] = relaxed

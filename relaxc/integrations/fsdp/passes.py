@@ -14,7 +14,7 @@ from relaxc.model.trace.graph import tensors_in
 
 
 class ShardedPasses(ABC):
-    """Decides in which backward passes a plan exchanges. composable.py reports the calls of the modules.
+    """Decides in which backward passes a plan exchanges. patch.py reports the calls of the modules.
 
     Each pass exchanges unless FSDP's own flags forbid it, with one exception. A chunked loss calls the last layer by
     itself, and runs this layer's backward pass first. The plan waits for the backward pass of the whole model.
@@ -58,9 +58,3 @@ class ShardedPasses(ABC):
     def _model_backward(self, _gradient: torch.Tensor) -> None:
         self._awaits_backward = self._has_unsent_part = False
         self._set_sync(True)
-
-
-def expose_plan(module: nn.Module, relaxed: Any) -> None:
-    """Set `module.relaxed`, as relaxc's DDP wrapper has it, unless the model has its own attribute of this name."""
-    if isinstance(getattr(module, "relaxed", relaxed), type(relaxed)):
-        vars(module)["relaxed"] = relaxed

@@ -23,7 +23,7 @@ IMPORTS = {
 FROM_FX = "the buckets follow the FX graph of the model"
 WITH_BITS_OF_HSDP = (
     "hsdp", "gradient_sync", "all_reduce", "divide", "bf16", "clipped", "meta", "chunked", "closure", "compiled",
-    "tensor_parallel", "named_dimensions", "replicate", "replicate_with_fsdp", "method", "teacher",
+    "tensor_parallel", "named_dimensions", "replicate_with_fsdp", "method", "teacher",
 )  # fmt: skip
 PENALTIES = ("penalty_first", "penalty_last", "penalty_alone")
 AGAINST_HSDP = (*WITH_BITS_OF_HSDP, "each_pass")
@@ -36,7 +36,7 @@ def run(options: str | None, script: str, *cases: str, network: str = "") -> dic
 
 
 def with_allreduce(case: str) -> dict[str, Any]:
-    return run("--spec allreduce", "plain", *AGAINST_HSDP, "layers", "ignored", "unfinished", "unfrozen")[case]
+    return run("--spec allreduce", "plain", *AGAINST_HSDP, "layers", "replicate", "unfinished", "unfrozen")[case]
 
 
 def without_relaxc(case: str) -> dict[str, Any]:
@@ -66,18 +66,18 @@ def test_a_model_whose_root_is_not_sharded_has_a_plan_for_each_layer() -> None:
 
 
 def test_scripts_that_would_train_wrongly_are_refused() -> None:
-    assert "RX0457: replicate() leaves out" in with_allreduce("ignored")["error"]
+    assert "RX0457: a named spec can't train a model of replicate()" in with_allreduce("replicate")["error"]
     assert "RX0613" in with_allreduce("unfinished")["error"]
     assert "RX0410" in with_allreduce("unfrozen")["error"]
 
 
 @pytest.mark.parametrize("shards", ["host", "2"])
 def test_the_option_splits_a_flat_mesh_into_replicas(shards: str) -> None:
-    cases = ("flat", "flat_tensor_parallel", "flat_named_dimensions", "hsdp", "replicate")
+    cases = ("flat", "flat_tensor_parallel", "flat_named_dimensions", "hsdp", "ddp")
     found = run(f"--spec allreduce --shards {shards}", "plain", *cases)
     assert "--shards doesn't change" not in found["flat"]["log"]
     assert "--shards doesn't change a mesh that already has replicas" in found["hsdp"]["log"]
-    assert "--shards doesn't change a model of DistributedDataParallel" in found["replicate"]["log"]
+    assert "--shards doesn't change a model of DistributedDataParallel" in found["ddp"]["log"]
     assert found["flat"]["exchanges"] == 3 and found["flat"]["bits"] == without_relaxc("hsdp")["bits"]
     assert "RX0490: --shards can't split a mesh with dp_mesh_dims" in found["flat_named_dimensions"]["error"]
     parallel = found["flat_tensor_parallel"]

@@ -14,7 +14,6 @@ import sys
 CHANGES = {
     "torch": ("run.patch_ddp", "replace_ddp"),
     "torch.distributed.fsdp._fully_shard._fully_shard": ("fsdp.patch", "patch_fully_shard"),
-    "torch.distributed._composable.replicate": ("fsdp.patch", "patch_replicate"),
     "torch.distributed.checkpoint._dedup_save_plans": ("fsdp.patch", "save_first_replica"),
     "deepspeed": ("deepspeed.patch", "patch_deepspeed"),
 }

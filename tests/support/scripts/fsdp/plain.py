@@ -212,11 +212,6 @@ def named_dimensions(replicas="replicate"):
     return train(make(before=lambda model: distribute_module(model, HSDP), dp_mesh_dims=dimensions), passes)
 
 
-def replicated():
-    torch.manual_seed(0)
-    return train(replicate(Net(), device_mesh=HSDP["replicate"]), accumulating("set_requires_gradient_sync"))
-
-
 def evaluations():
     """Train with evaluations and checkpoints, and without them."""
     losses = []
@@ -411,14 +406,14 @@ CASES = {
     "compiled": compiled,
     "tensor_parallel": tensor_parallel,
     "named_dimensions": named_dimensions,
-    "replicate": replicated,
+    "ddp": lambda: train(nn.parallel.DistributedDataParallel(Net())),
+    "replicate": lambda: train(replicate(Net())),
     "replicate_with_fsdp": lambda: train(make(HSDP["replicate"], shard=replicate_with_fsdp.replicate)),
     "flat": lambda: train(make(None)),
     "flat_and_wide": lambda: train(make(None, width=512), steps=range(1)),
     "flat_with_teacher": lambda: [make(None, width=512), train(make(None, width=512), steps=range(1))][1],
     "flat_tensor_parallel": lambda: tensor_parallel(("dp", "tp")),
     "flat_named_dimensions": lambda: named_dimensions(None),
-    "ignored": lambda: train(replicate(model := Net(), ignored_modules=[model.head])),
     "until_switch": lambda: until_switch(make(width=512)),
     "flat_until_switch": lambda: until_switch(make(None, width=512)),
     "replicate_until_switch": lambda: until_switch(replicate(Net(512))),
