@@ -10,20 +10,21 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 
 from relaxc.attach.adapter import Adapter
 from relaxc.attach.attached_plan import AttachedPlan
 from relaxc.attach.module_hooks import ModelCalls, ModuleHook, outside_of_graph
 from relaxc.attach.parameter_hooks import ParameterHooks
-from relaxc.attach.scaler_hooks import ScalerHooks, has_fused_unscaling
+from relaxc.attach.scaler_hooks import ScalerHooks, has_fused_unscaling, watch_scalers
 from relaxc.attach.step_hooks import StepHooks, register_step_hooks
 from relaxc.attach.step_watchers import watch_steps
 from relaxc.base.torch_compat.callbacks import unfrozen, weak_call
 from relaxc.base.torch_compat.objects import all_parameters
 from relaxc.errors import ModelError
 from relaxc.model.parameters import register, unregister
-from relaxc.model.remedies import begin_again, change_the_optimizer
+from relaxc.model.remedies import begin_again, change_the_optimizer, name_the_scaler
 from relaxc.model.training_objects import inner_optimizers, parameters_of
 from relaxc.worker.checks.misuse import refuse_step_in_backward
 from relaxc.worker.resume import make_entry
@@ -114,12 +115,26 @@ def _hook_steps(worker: Worker, calls: ModelCalls) -> Iterator[Any]:
     step_hooks = [StepHooks(calls, index) for index in range(len(training.optimizers))]
     for hooks, optimizer in zip(step_hooks, training.optimizers, strict=True):
         yield from register_step_hooks(hooks, optimizer)
+    if calls.lacks_scaler or isinstance(training.scaler, GradScaler):
+        yield watch_scalers(_weak_event(_refuse_other_scaler, worker))
     if training.scaler is not None:
         sees_all_skips = _weak_event(_must_see_skips, worker)
         yield from ScalerHooks(
             training.scaler, training.optimizers, weak_call(worker.skip_step), sees_all_skips
         ).handles
     yield _refuse_other_optimizers(worker, step_hooks)
+
+
+def _refuse_other_scaler(worker: Worker, scaler: GradScaler, optimizer: Optimizer) -> None:
+    """Raise ModelError (RX0432) if a GradScaler that the plan doesn't follow is about to update the model.
+
+    The plan would keep residuals and delayed gradients at a wrong loss scale, and would miss the skipped steps.
+    """
+    if scaler is worker.training.scaler:
+        return
+    if not set(map(id, worker.checked.parameters.tensors)).isdisjoint(map(id, parameters_of(optimizer))):
+        message = "the model trains with a GradScaler whose loss scale the plan doesn't follow"
+        raise ModelError("RX0432", message, name_the_scaler(worker.training.model))
 
 
 def _refuse_other_optimizers(worker: Worker, step_hooks: Sequence[StepHooks]) -> Any:

@@ -1,14 +1,17 @@
-"""Reports the optimizer steps that a GradScaler skips. It has no hooks, so two of its methods are wrapped."""
+"""Reports the optimizer steps that a GradScaler makes or skips. It has no hooks, so its methods are wrapped."""
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from functools import cache, wraps
 from typing import Any
 
 import torch
-from torch.amp.grad_scaler import OptState
+from torch.amp.grad_scaler import GradScaler, OptState
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
 from relaxc.base.torch_compat.objects import never_compiled
 from relaxc.errors import ExchangeError
@@ -16,6 +19,36 @@ from relaxc.model.training_objects import parameters_of
 
 FUSED_UNSCALING = "_step_supports_amp_scaling"
 """The attribute by which an optimizer tells a GradScaler that its step unscales gradients and handles overflows."""
+
+_watchers: OrderedDict[int, Callable[[GradScaler, Optimizer], None]] = OrderedDict()
+
+
+def watch_scalers(watcher: Callable[[GradScaler, Optimizer], None]) -> RemovableHandle:
+    """Call `watcher` before any enabled GradScaler unscales or steps an optimizer, until the handle is removed."""
+    _patch_scaler_class("unscale_")
+    _patch_scaler_class("step")
+    handle = RemovableHandle(_watchers)
+    _watchers[handle.id] = watcher
+    return handle
+
+
+@cache
+def _patch_scaler_class(name: str) -> None:
+    method = getattr(GradScaler, name)
+
+    @wraps(method)
+    def watched(self: GradScaler, optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+        _call_watchers(self, optimizer)
+        return method(self, optimizer, *args, **kwargs)
+
+    setattr(GradScaler, name, watched)
+
+
+@never_compiled
+def _call_watchers(scaler: GradScaler, optimizer: Optimizer) -> None:
+    if scaler.is_enabled():
+        for watcher in list(_watchers.values()):
+            watcher(scaler, optimizer)
 
 
 class MethodWrapper:

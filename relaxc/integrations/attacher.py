@@ -1,4 +1,4 @@
-"""Keeps a named spec attached to a model, with the optimizers and the GradScaler that the script uses at the time."""
+"""Keeps a named spec attached to a model, with the optimizers that the script uses at the time."""
 
 from __future__ import annotations
 
@@ -28,7 +28,6 @@ from relaxc.comm.collectives import checksum
 from relaxc.errors import ModelError
 from relaxc.integrations.autotuned import observe_spec
 from relaxc.integrations.find_optimizers import count_as_newest, find_optimizers, find_scalers, newest_number
-from relaxc.integrations.new_scalers import NewScalers
 from relaxc.model.parameters import KeepAlive, is_first_process, plain_parts
 from relaxc.model.remedies import WRAPPER_KEY
 from relaxc.model.trace.graph import Sample
@@ -45,7 +44,7 @@ from relaxc.worker.worker import Phase, Worker
 _trained_ids_by_plan: weakref.WeakKeyDictionary[AttachedPlan, list[int]] = weakref.WeakKeyDictionary()
 """The plans that wrappers have attached, with the ids of their parameters. A plan may outlive its wrapper."""
 
-NEW_OPTIMIZER = "the constructor of an optimizer or a GradScaler"
+NEW_OPTIMIZER = "the constructor of an optimizer"
 """The cause of a restart, for the error that is raised if only some workers restart."""
 NO_BATCH = ModelTrace(failure="the plan was attached before the first batch, and the wrapper got no `sample=`")
 
@@ -71,7 +70,7 @@ class _PassReached(BaseException):
 
 
 class Attacher:
-    """Attaches `plan` as late as possible, and restarts it when the script has new optimizers or a new scaler.
+    """Attaches `plan` as late as possible, and restarts it when the script has new optimizers.
 
     `arguments` are the keyword arguments of `Plan.attach`. If they name an optimizer or a scaler, that object is not
     searched for. With `advises`, the first attach warns if the workers will evaluate different weights.
@@ -92,8 +91,6 @@ class Attacher:
         self._attachment: Attachment | None = None
         self._observer: ExchangeWatcher | None = None
         self._optimizers: Sequence[Optimizer] = ()
-        self._scaler: Any = None
-        self._new_scalers: NewScalers | None = None
         self._group_sizes: list[int] = []
         self._newest_number = 0
         self._checked_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
@@ -132,8 +129,6 @@ class Attacher:
         if self._stops_at_pass:
             raise _PassReached(Sample(args, kwargs))
         self._update(lambda: Sample(args, kwargs))
-        if self.worker is not None and self._new_scalers is not None and self._new_scalers.watched:
-            self.worker.backward.loss_scale = self._new_scalers.loss_scale
 
     def _update(self, get_sample: Callable[[], Sample] | None = None) -> None:
         """Attach, or let the attached plan follow new optimizers. The first attach traces the sample."""
@@ -150,14 +145,13 @@ class Attacher:
         self._attach(optimizers, scaler)
 
     def _follow_script(self, worker: Worker) -> None:
-        """Restart the plan if the script has new optimizers or a new scaler for this model."""
+        """Restart the plan if the script has new optimizers for this model."""
         if self.is_current() or worker.phase is Phase.CONSENSUS:
             return
         self._newest_number = newest_number()
         optimizers = self._find_optimizers()
-        scaler = self._find_scaler()
-        if optimizers != self._optimizers or self._has_other_scaler() or self._group_sizes != group_sizes(*optimizers):
-            self._attach(optimizers, scaler)
+        if optimizers != self._optimizers or self._group_sizes != group_sizes(*optimizers):
+            self._attach(optimizers, self._find_scaler())
 
     def attach(self, arguments: Mapping[str, Any]) -> AttachedPlan:
         """Attach now, unless the plan is attached and nothing has changed."""
@@ -176,7 +170,6 @@ class Attacher:
             relaxed.detach()
         self._attachment = None
         self._optimizers = ()
-        self._scaler = None
 
     # --- finding out when to attach
 
@@ -212,14 +205,10 @@ class Attacher:
         return any(id(p) in own for p in parameters_of(optimizer))
 
     def is_current(self) -> bool:
-        """Whether the plan is attached, and the script has no new optimizer, scaler or parameter since then."""
-        if self.relaxed is None or self._has_other_scaler():
+        """Whether the plan is attached, and the script has no new optimizer or parameter since then."""
+        if self.relaxed is None:
             return False
         return newest_number() <= self._newest_number and group_sizes(*self._optimizers) == self._group_sizes
-
-    def _has_other_scaler(self) -> bool:
-        """Whether a new scaler has scaled a pass of the model."""
-        return self._new_scalers is not None and self._new_scalers.followed is not self._scaler
 
     def _find_optimizers(self) -> list[Optimizer]:
         given = self._arguments.get("optimizer")
@@ -233,17 +222,12 @@ class Attacher:
         return [p for p in all_parameters(self._module) if p.requires_grad or id(p) in self._trainable_at_wrap]
 
     def _find_scaler(self) -> Any:
+        """Return the given scaler, or else the newest one. A restart keeps its scaler, also if a newer one exists."""
         if "scaler" in self._arguments:
             return self._arguments["scaler"]
-        if self._new_scalers is not None and self.relaxed is not None:
-            self._new_scalers.watch()
-            return self._new_scalers.followed
+        if self.worker is not None:
+            return self.worker.training.scaler
         scalers = find_scalers()
-        if len(scalers) > 1:
-            warn_once(
-                "the script has several GradScalers, and relaxc follows the newest one. If this model uses another "
-                "one, create its scaler last"
-            )
         return scalers[-1] if scalers else None
 
     # --- attaching
@@ -261,11 +245,6 @@ class Attacher:
         if previous is not None and running is not None:
             self._continue(previous, running)
         self._optimizers = optimizers
-        self._scaler = scaler
-        if "scaler" in self._arguments:
-            self._new_scalers = None
-        elif previous is None:
-            self._new_scalers = NewScalers(scaler)
         self._group_sizes = group_sizes(*optimizers)
 
     def _end_for_restart(self, running: Worker, optimizers: Sequence[Optimizer]) -> None:

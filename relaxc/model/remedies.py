@@ -29,5 +29,5 @@ def change_the_optimizer(model: object) -> str:
 def name_the_scaler(model: object) -> str:
     """Return how to let the plan know the GradScaler."""
     if hasattr(model, WRAPPER_KEY):
-        return "use one GradScaler, and create it before the first training pass"
+        return "create one GradScaler before the first training pass, and keep it for the whole run"
     return "pass the GradScaler to attach(..., scaler=scaler)"

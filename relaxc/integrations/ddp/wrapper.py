@@ -42,8 +42,9 @@ class DistributedDataParallel(TorchDDP):
     wait for the network, the autotuner tries a plan that quantizes the gradients, and keeps it only if it is faster.
 
     A named spec is attached in the first forward pass that records gradients after an optimizer was created. All
-    workers must run this pass. The wrapper finds the optimizers and the GradScaler itself. If the script replaces them,
-    a named spec restarts from the average of the weights. `join()` needs a spec that only compresses gradients.
+    workers must run this pass. The wrapper finds the optimizers and the GradScaler itself. If the script replaces an
+    optimizer, a named spec restarts from the average of the weights. A new GradScaler must be passed to `attach`.
+    `join()` needs a spec that only compresses gradients.
 
     The batch of this pass is traced with torch.export, and the buckets follow the FX graph. If the script needs the
     plan earlier, for example for `model.relaxed.load_state_dict()`, pass `sample=`.

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import copy
+from functools import partial
+from itertools import product
 from unittest.mock import patch
 
 import loops
@@ -54,6 +56,7 @@ def overflow_with_a_new_scaler(rank: int, _workers: int, spec: str) -> None:
     model = relaxc.DistributedDataParallel(loops.mlp(), spec=SPECS[spec])
     for _ in range(3):
         optimizer, scaler = loops.sgd(model), torch.amp.GradScaler("cpu")
+        model.attach(scaler=scaler)
         for iteration in range(7):
             factor = float("inf") if (rank, iteration) == (1, 0) else 1
             scaler.scale(factor * loops.loss(model, loops.batch(rank, iteration))).backward()
@@ -69,6 +72,28 @@ def test_one_worker_may_overflow_in_the_first_step_of_a_new_scaler(pool: Pool, s
     pool.run(overflow_with_a_new_scaler, 2, spec)
 
 
+def step_with_another_scaler(rank: int, _workers: int, spec: str, uses_wrapper: bool, had_scaler: bool) -> None:
+    """The plan follows no scaler or an earlier one. The new scaler's step is refused before it changes a weight."""
+    model = relaxc.DistributedDataParallel(loops.mlp(), spec=SPECS[spec]) if uses_wrapper else loops.mlp()
+    optimizer, first = loops.sgd(model), torch.amp.GradScaler("cpu") if had_scaler else None
+    relaxed = model.relaxed if uses_wrapper else loops.plan(SPECS[spec]).attach(model, optimizer, scaler=first)
+    scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
+    scaler.scale(loops.loss(model, loops.batch(rank, 0))).backward()
+    if spec == "exact" and not had_scaler:  # This plan keeps no gradients, so it needs no loss scale.
+        scaler.step(optimizer)
+    else:
+        for call in (scaler.unscale_, scaler.step):
+            error = loops.refused("RX0432", partial(call, optimizer))
+            assert ("keep it" if uses_wrapper else "scaler=scaler") in error
+    relaxed.detach()
+
+
+@pytest.mark.parametrize("spec", some_of(SPECS, "exact", "compressed"))
+def test_a_scaler_that_the_plan_does_not_follow_is_refused(pool: Pool, spec: str) -> None:
+    for uses_wrapper, had_scaler in product([True, False], repeat=2):
+        pool.run(step_with_another_scaler, 2, spec, uses_wrapper, had_scaler)
+
+
 def replace_on_rank_0(rank: int, _workers: int) -> None:
     model = relaxc.DistributedDataParallel(loops.mlp(), spec="late_updates")
     train(model, optimizer := loops.sgd(model), rank, 7)
@@ -81,4 +106,4 @@ def test_a_new_optimizer_on_one_worker_alone_is_an_error_on_all(pool: Pool) -> N
     pool.close()
     for is_good, (_, error) in answers:
         assert not is_good
-        assert "rank 0 has called the constructor of an optimizer or a GradScaler after 7 steps, and rank 1" in error
+        assert "rank 0 has called the constructor of an optimizer after 7 steps, and rank 1" in error

@@ -170,6 +170,8 @@ def with_scalers(rank: int, _workers: int, spec: str) -> None:
     for t in range(6):
         if t % 3 == 0:
             scaler = torch.amp.GradScaler("cpu", init_scale=2.0 ** (8 + t), growth_interval=2)
+        if t == 3:
+            model.attach(scaler=scaler)
         for part in range(3):
             model.require_backward_grad_sync = part == 2
             scaler.scale(loops.loss(model, loops.batch(rank, 3 * t + part))).backward()
@@ -178,11 +180,11 @@ def with_scalers(rank: int, _workers: int, spec: str) -> None:
         optimizer.zero_grad()
     assert model.relaxed._worker.training.scaler is scaler
     model.detach()
-    loops.close(loops.weights(model), by_hand(spec, rank, 6, restarts=(4,)))  # after the new scaler's first step
+    loops.close(loops.weights(model), by_hand(spec, rank, 6, restarts=(3,)))
 
 
 @pytest.mark.parametrize("spec", ["four_bits", "late_gradients"])
-def test_the_plan_follows_a_later_and_then_replaced_scaler(pool: Pool, spec: str) -> None:
+def test_the_plan_finds_a_later_scaler_and_follows_the_one_that_attach_gets(pool: Pool, spec: str) -> None:
     pool.run(with_scalers, 2, spec)
 
 
