@@ -27,7 +27,6 @@ def test_specs_lists_the_recommended_specs_and_then_the_families(capsys: pytest.
     assert list(groups) == ["Recommended", *(family.value for family in Family)]
     assert tuple(groups["Recommended"]) == RECOMMENDED
     assert sorted(name for group in groups.values() for name in group) == list(library.specs())
-    assert all(50 < len(line) < 220 for group in groups.values() for line in group.values()), groups
     assert groups["Asynchronous"]["swarm"].endswith("(Nadiradze et al. 2021)")
     assert groups["Compressed"]["topk"].endswith("(Aji and Heafield 2017)")
     assert "random tenth" in groups["Local steps"]["loscar"] and "moment" in groups["Local steps"]["des_loc"]

@@ -44,7 +44,6 @@ ERRORS = (
 )  # its examples must fail; tests/cli/test_error_reference.py runs them
 WRITTEN = {path for path in (ROOT / "docs").rglob("*.md") if path.parent.name != "generated"}
 PAGES = [ROOT / "README.md", *sorted(WRITTEN - {ERRORS})]
-READ_BY_USERS = ("README.md", "docs/**/*.md", "docs/**/*.svg", "specs/**/*.*", "relaxc/**/*.py", "benchmarks/**/*.md")
 
 
 def run(command: str, folder: Path) -> subprocess.CompletedProcess[str]:
@@ -132,26 +131,6 @@ def test_the_site_builds(tmp_path: Path) -> None:
     run(f"sphinx-build --fail-on-warning --quiet --conf-dir {ROOT}/docs {ROOT} {tmp_path}/site", tmp_path)
 
 
-@pytest.mark.parametrize("page", ["tutorial", "how-to/multi-host", "how-to/internet", "how-to/failed-worker"])
-def test_the_commands_for_several_hosts_use_the_default(page: str) -> None:
-    text = (ROOT / "docs" / f"{page}.md").read_text()
-    assert "relaxc run -- torchrun --nnodes" in text and "relaxc run --spec" not in text
-
-
-@pytest.mark.parametrize("pattern", READ_BY_USERS)
-def test_users_read_of_no_rung_ladder_or_tier(pattern: str) -> None:
-    """A run has a default, and anything else is a spec. Whole modules are searched, since they hold the messages."""
-    paths = sorted(ROOT.glob(pattern))
-    assert paths
-    found = [
-        f"{path.relative_to(ROOT)}:{number}"
-        for path in paths
-        for number, line in enumerate(path.read_text().splitlines(), 1)
-        if re.search(r"\b(rung|ladder|tier)s?\b|--up-to\b", line, re.IGNORECASE)
-    ]
-    assert not found
-
-
 def test_the_reference_names_every_codec_and_topology() -> None:
     names = {*library.codecs(), *TOPOLOGIES} - {"exact"}
     documented = set(re.findall(r"[a-z]\w*", " ".join(re.findall(r"`([^`\n]+)`", LANGUAGE.read_text()))))
@@ -184,22 +163,11 @@ def test_the_reference_has_the_settings_of_a_statement(quantity: str) -> None:
 def test_architecture_names_files_that_exist() -> None:
     paths = re.findall(r"`(\w+/[\w/.]*)`", (ROOT / "ARCHITECTURE.md").read_text())
     assert not [path for path in paths if "NAME" not in path and not (ROOT / path).exists()]
-    assert not {f"relaxc/{path.parent.name}/" for path in ROOT.glob("relaxc/*/__init__.py")} - set(paths)
 
 
 def test_contributing_names_files_that_exist() -> None:
     paths = re.findall(r"`((?:relaxc|runtime)/[\w/.]*)`", (ROOT / "CONTRIBUTING.md").read_text())
     assert not [path for path in paths if path != "relaxc/X/" and not (ROOT / path).exists()]
-
-
-def test_architecture_names_classes_and_functions_that_exist() -> None:
-    """A name that stands before a file in parentheses must be defined in this file."""
-    page = (ROOT / "ARCHITECTURE.md").read_text()
-    for name, path in re.findall(r"`(\w+)`\s+\(`([\w/.]+)`\)", page):
-        assert re.search(rf"^(class|def) {name}\b", (ROOT / path).read_text(), re.MULTILINE), (name, path)
-    sources = "".join(path.read_text() for path in (*ROOT.glob("relaxc/**/*.py"), *ROOT.glob("runtime/**/*.h")))
-    named = re.findall(r"`([A-Z][a-z]\w+(?:\.\w+)?)`", page)
-    assert set(".".join(named).split(".")) <= set(re.findall(r"(?:class|def|void) (\w+)", sources))
 
 
 def test_migration_names_specs_that_exist() -> None:

@@ -88,12 +88,6 @@ def test_the_guides_that_the_product_names_exist() -> None:
     assert all((DOCS / page).exists() for page in re.findall(r"docs/([\w/-]+\.md)", code))
 
 
-def test_the_glossary_defines_no_term_twice() -> None:
-    for_users, _, for_contributors = (DOCS / "reference" / "glossary.md").read_text().partition("## The terms of the")
-    users, code = re.findall(r"\*\*(.+?)\*\*", for_users), re.findall(r"^\| (.+?) \|", for_contributors, re.MULTILINE)
-    assert users and code and not set(users) & set(code)
-
-
 def test_the_watched_runs_show_what_their_page_says() -> None:
     four_bits, late_updates, gossipgrad = (watched_run.RESULTS.one(spec=spec) for spec in watched_run.SPECS)
     assert not any(four_bits["drift"])

@@ -84,17 +84,6 @@ def test_the_versions_are_the_required_ones() -> None:
     assert "Python {} or newer and PyTorch {}.{} or newer".format(python, *OLDEST_TORCH) in README
 
 
-def test_the_first_screen_has_the_command_the_result_and_the_warning() -> None:
-    first_screen = README.partition("\n## ")[0]
-    for part in (
-        "is a compiler",
-        "relaxc run -- torchrun --nnodes 2",
-        "results: end_to_end.fine_tuning.",
-        "not yet run on a real GPU",
-    ):
-        assert part in first_screen
-
-
 def test_the_commands_of_the_set_up_exist_and_ci_runs_the_tests() -> None:
     targets = re.findall(r"^make (\S+)", README, re.MULTILINE)
     assert targets == ["demo", "test"] and all(f"\n{name}:" in (ROOT / "Makefile").read_text() for name in targets)

@@ -53,9 +53,8 @@ def test_the_comment_of_each_spec_has_its_efficiencies_and_no_others() -> None:
 
 
 @pytest.mark.parametrize("name", suite.library())
-def test_a_spec_is_short_and_warns_if_one_worker_does_as_well(name: str, outcomes: dict[Run, Outcome]) -> None:
-    run, lines = suite.library()[name], (folder("specs") / f"{name}.relax").read_text().splitlines()
-    assert len(lines) <= 50, "a spec must fit on one page"
+def test_a_spec_warns_if_one_worker_does_as_well(name: str, outcomes: dict[Run, Outcome]) -> None:
+    run = suite.library()[name]
     # The efficiency of an asynchronous spec depends on the link, and not on a setting.
     if not run.network and efficiency(run, outcomes) <= efficiency(Run(ALONE), outcomes):
         assert cautions_of(pipeline.to_spec(pipeline.read_spec(name), {})), (

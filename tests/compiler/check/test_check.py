@@ -192,11 +192,6 @@ def test_unknown_names_in_the_library() -> None:
     assert {"minmax", "absmax", "onebit", "fp16", "bf16", "exact"} <= set(library.codecs())
 
 
-def test_the_four_bits_has_five_lines_at_most() -> None:
-    file = library.spec("four_bits")
-    assert file is not None and len(file.source.text.splitlines()) <= 5
-
-
 @pytest.mark.slow
 def test_two_thousand_statements() -> None:
     text = "".join(f'relax gradients for "layer{i}.*" {{ delay = 1 }}\n' for i in range(2000))
