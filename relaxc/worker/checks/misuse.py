@@ -9,7 +9,7 @@ wait for all workers in each iteration, and so lose the gain of local steps.
 
 from __future__ import annotations
 
-import sys
+import traceback
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -277,7 +277,9 @@ class BlockingCalls:
 
 
 def _remedy_of_blocking_calls() -> str:
-    if "lightning" in sys.modules or "pytorch_lightning" in sys.modules:
+    """Return the remedy for the library that makes the current step. A library that is only imported doesn't count."""
+    callers = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None))
+    if any(module.startswith(("lightning.pytorch.", "pytorch_lightning.")) for module in callers):
         return "Lightning makes such a call to look for SIGTERM, and has no setting that turns it off"
     return (
         "Reduce losses and metrics less often, and don't use SyncBatchNorm. With a streamed data set, give Trainer or "

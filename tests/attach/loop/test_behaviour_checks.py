@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
+from types import ModuleType
 from typing import Any
-from unittest.mock import patch
 
 import loops
 import pytest
@@ -16,8 +16,6 @@ import torch.distributed.checkpoint as dcp
 from log_lines import warned
 from pool import Pool
 from torch import nn
-
-from relaxc.worker.checks import misuse
 
 FAMILIES = {
     "exact": "relax gradients",
@@ -205,14 +203,21 @@ def test_a_collective_call_in_each_step_of_a_plan_that_need_not_wait(pool: Pool,
     assert not second
 
 
-def reducing_in_lightning(rank: int, workers: int) -> list[str]:
-    with patch.object(misuse, "sys", SimpleNamespace(modules={"lightning": None})):
-        return reducing(rank, workers, "late_updates")
+def reducing_in_module(rank: int, workers: int, module: str) -> list[str]:
+    """Run the loop from code of `module`, while Lightning is imported."""
+    imported = {} if "lightning" in sys.modules else {"lightning": ModuleType("lightning")}
+    sys.modules.update(imported)  # patch.dict would also remove the modules that the loop imports.
+    try:
+        return eval("loop()", {"__name__": module, "loop": lambda: reducing(rank, workers, "late_updates")})
+    finally:
+        for name in imported:
+            del sys.modules[name]
 
 
-def test_a_script_of_lightning_gets_no_settings_of_trainer(pool: Pool) -> None:
-    (text,) = pool.run(reducing_in_lightning, 2)[0]
-    assert "Lightning makes such a call" in text and "dispatch_batches" not in text
+@pytest.mark.parametrize(("module", "is_blamed"), [("lightning.pytorch.loops.fit_loop", True), ("__main__", False)])
+def test_lightning_is_blamed_only_if_it_runs_the_loop(pool: Pool, module: str, is_blamed: bool) -> None:
+    (text,) = pool.run(reducing_in_module, 2, module)[0]
+    assert ("Lightning makes such a call" in text) == is_blamed == ("dispatch_batches" not in text)
 
 
 # --- checkpoints that keep one replica
