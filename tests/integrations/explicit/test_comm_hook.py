@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 import loops
+import pytest
 import torch
 import torch.distributed as dist
 from autotuning import SLOW_LINK
@@ -64,6 +65,36 @@ def wrong_states(rank: int, _workers: int) -> None:
 
 def test_a_state_for_other_parameters_is_refused(pool: Pool) -> None:
     pool.run(wrong_states, 2)
+
+
+class SumOfDtypes(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.weights = nn.ParameterList(torch.ones(3, dtype=t) for t in (torch.float32, torch.float64, torch.bfloat16))
+
+    def forward(self, factor: torch.Tensor) -> torch.Tensor:
+        return sum((factor * weight).sum() for weight in self.weights)
+
+
+def with_static_graph(rank: int, _workers: int, further: int) -> None:
+    """Each dtype has its own bucket. The Exchange has `further` tensors that DDP doesn't train."""
+
+    module = SumOfDtypes()
+    model = DistributedDataParallel(module, static_graph=True)
+    tensors = [*module.parameters(), *(torch.ones(3) for _ in range(further))]
+    model.register_comm_hook(relaxc.Exchange(loops.plan(loops.EXACT), tensors), relaxc.comm_hook)
+    loss = model(torch.tensor(float(rank)))
+    if further:
+        assert "no gradients for 1 of the Exchange's 4" in loops.refused("RX0640", loss.backward)
+    else:
+        loss.backward()
+        assert all(weight.grad.tolist() == [0.5] * 3 for weight in module.weights)
+
+
+@pytest.mark.slow
+def test_a_static_graph_with_several_buckets_gets_its_means_or_an_error(pool: Pool) -> None:
+    for further in (0, 1):
+        pool.run(with_static_graph, 2, further)
 
 
 def with_gaps(rank: int, workers: int) -> None:
