@@ -42,6 +42,8 @@ LARGEST_KEY = 250 * OCTAVE
 """The key of 2^123. Larger magnitudes count as this one, so that no class begins at infinity."""
 SMALLEST_THRESHOLD = 2 * OCTAVE
 """The key of 2^-125. With a smaller threshold, the arithmetic would need subnormal numbers."""
+NEVER_SENT = 2.0**-126
+"""A magnitude below the smallest threshold. An element up to this size gives the same message as 0."""
 BINS = 24 * OCTAVE
 """The number of keys in the histogram. So the smallest threshold is about 2^-24 times the largest magnitude."""
 

@@ -24,8 +24,9 @@ residual keeps its old elements where the new ones are not finite in its type.
 and r in the block, in the order of plan/message_layout.py. If R > X, the encoder takes v = x + r * sqrt(X / R). If
 R > X = 0, the block also keeps its old residual, which a later value caps in turn.
 If the codec keeps zeros (`Codec.keeps_zeros`), the last rule applies to each element instead: r counts as 0 where x is
-0, and each element with v = 0 keeps its old residual. So an element that is 0 on all workers is 0 in the result. Other
-codecs need the feedback for their zeros.
+0, and the element keeps its old residual. So an element that is 0 on all workers is 0 in the result. Other codecs need
+the feedback for their zeros. Kernels recognize such an element by v = 0. So if another x cancels its residual exactly,
+v is min(|x|, 2^-126), which has the same message as 0.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ import numpy as np
 
 from relaxc.compiler.ir.program import EXACT, Codec, Exchange
 from relaxc.compiler.numerics.codecs import NO_KEYS, States, decode, decode_reference, encode, round_to, update_states
+from relaxc.compiler.numerics.fitted import NEVER_SENT
 from relaxc.compiler.numerics.functions import ALGORITHM, Array, ordered_sum
 from relaxc.plan.enums import ExchangeKind
 from relaxc.plan.message_layout import LARGEST_BF16, chunk_ranges
@@ -93,7 +95,9 @@ def add_residual(value: Array, residual: Array, exchange: Exchange, codec: Codec
         outweighs = of_residual > of_value
         factor = np.where(outweighs, np.sqrt(of_value / of_residual), 1)
         encoded = value + residual * factor
-        return encoded, encoded == 0 if codec.keeps_zeros else outweighs & (of_value == 0)
+        if not codec.keeps_zeros:
+            return encoded, outweighs & (of_value == 0)
+        return np.where(encoded == 0, np.minimum(np.abs(value), NEVER_SENT), encoded), value == 0
 
 
 def _squares_of_blocks(x: Array, block: int) -> Array:

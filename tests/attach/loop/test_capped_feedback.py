@@ -154,6 +154,26 @@ def test_pruned_weights_get_no_residual(pool: Pool, spec: str, workers: int) -> 
     assert not pool.run(pruned_weights, workers, spec)[0].any()
 
 
+def sum_after_cancellation(_rank: int, _workers: int, spec: str) -> float:
+    """Return the sum of one element's means. Its first gradient stays in the residual, and the second cancels it."""
+    layer = nn.Linear(WIDTH, WIDTH, bias=False)
+    relaxed = loops.attach(spec, layer)
+    gradient, total = torch.randn(WIDTH, WIDTH, generator=torch.Generator().manual_seed(0)), 0.0
+    for small in [-1 / 32] + [1 / 32] * 65:
+        gradient[0, 0] = small
+        layer.zero_grad()
+        (layer.weight * gradient).sum().backward()
+        total += layer.weight.grad[0, 0].item()
+        loops.idle_step(relaxed)
+    relaxed.detach()
+    return total
+
+
+@PLANS
+def test_a_gradient_that_has_cancelled_its_residual_is_not_lost(pool: Pool, spec: str, workers: int) -> None:
+    assert pool.run(sum_after_cancellation, workers, spec)[0] == pytest.approx(2, abs=0.8)
+
+
 def mean_of_masked_gradients(rank: int, _workers: int) -> float:
     """Return the largest mean over time among the elements whose gradient is always 0."""
     layer = nn.Linear(WIDTH, WIDTH, bias=False)

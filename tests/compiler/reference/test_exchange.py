@@ -287,3 +287,14 @@ def test_a_tensor_or_a_chunk_is_one_block(unit: str) -> None:
         assert np.abs(found[start:end] - part).max() <= (part.max() - part.min()) / 255
         assert found[start:end].min() == pytest.approx(part.min(), rel=1e-6)
         assert found[start:end].max() == pytest.approx(part.max(), rel=1e-6)
+
+
+@pytest.mark.parametrize("dtype", ["f32", "f64"])
+def test_a_cancelled_residual_is_used_up_and_the_residual_of_a_zero_waits(dtype: str) -> None:
+    p, e = parameter(4096, dtype), exchange("mean", codecs.fitted(4), "capped", "gather")
+    values, residuals = drawn(4096, 2, np.float32 if dtype == "f32" else np.float64), Residuals.zeros(p, 2)
+    for value, residual in zip(values, residuals.worker, strict=True):
+        value[:2], residual[:2] = (1 / 32, 0), -1 / 32
+    mean, _ = run_exchange(instance(e, values, p, residuals=residuals))
+    assert not mean[:2].any()
+    assert residuals.worker[0][:2] == pytest.approx([0, -1 / 32], abs=1e-37)

@@ -58,7 +58,7 @@ class Squeeze:
             allowed *= self._allowed_fraction(allowed * lost, value)
         wanted = value + allowed * lost
         sent = self.code(wanted)
-        self.lost[sender] = torch.where((wanted if self.holds_zeros else allowed) == 0, lost, wanted - sent)
+        self.lost[sender] = torch.where((value if self.holds_zeros else allowed) == 0, lost, wanted - sent)
         return sent
 
     def _allowed_fraction(self, lost: Tensor, value: Tensor) -> Tensor:
