@@ -1,6 +1,6 @@
 """Gradient accumulation, mixed precision with a loss scale, and clipping:
 
-torchrun --nproc-per-node 2 examples/accumulate_amp_clip.py
+$ torchrun --nproc-per-node 2 examples/accumulate_amp_clip.py
 """
 
 from __future__ import annotations

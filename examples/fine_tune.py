@@ -1,9 +1,11 @@
 """Fine-tunes a pretrained language model on a text file with the Trainer of transformers.
 
-This is an ordinary script for DistributedDataParallel. The second command trains it with a spec:
+This is an ordinary script for DistributedDataParallel. The first command trains for a few steps with DDP, and the
+second one with a spec. Any long text can take the place of the changelog:
 
-    torchrun --nproc-per-node 2 examples/fine_tune.py distilbert/distilgpt2 text.txt
-    relaxc run --spec four_bits -- torchrun --nproc-per-node 2 examples/fine_tune.py distilbert/distilgpt2 text.txt
+$ torchrun --nproc-per-node 2 examples/fine_tune.py distilbert/distilgpt2 CHANGELOG.md --steps 4 --held-out 4
+$ relaxc run --spec four_bits -- torchrun --nproc-per-node 2 examples/fine_tune.py distilbert/distilgpt2 \\
+      CHANGELOG.md --steps 4 --held-out 4
 """
 
 import argparse

@@ -1,6 +1,6 @@
 """A model that FSDP2 has sharded: 2 replicas of 2 shards.
 
-    torchrun --nproc-per-node 4 examples/fsdp2.py
+$ torchrun --nproc-per-node 4 examples/fsdp2.py
 
 FSDP gathers weights and sums gradients within a replica, where links are fast. relaxc exchanges between replicas.
 """

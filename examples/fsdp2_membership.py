@@ -1,10 +1,14 @@
-"""Replicas that FSDP2 has sharded, in a run that goes on when a rank fails. Start the store once:
+"""Replicas that FSDP2 has sharded, in a run that goes on when a rank fails.
 
-    relaxc store --port 29400
+Start the store once, and each replica with its own torchrun. If one rank fails, torchrun restarts its replica, which
+joins again. The run waits while it has fewer replicas than MIN_REPLICAS, whose default is 1:
 
-Start each replica with a torchrun of its own. If one rank fails, torchrun restarts the replica, which joins again:
-
-    STORE=127.0.0.1:29400 torchrun --standalone --nproc-per-node 2 --max-restarts 1000 examples/fsdp2_membership.py
+$ relaxc store --port 29400 & store=$!
+$ export STORE=127.0.0.1:29400 MIN_REPLICAS=2
+$ torchrun --standalone --nproc-per-node 2 --max-restarts 3 examples/fsdp2_membership.py &
+$ torchrun --standalone --nproc-per-node 2 --max-restarts 3 examples/fsdp2_membership.py
+$ wait $!
+$ kill $store
 """
 
 from __future__ import annotations
@@ -24,7 +28,8 @@ import relaxc
 
 def main() -> None:
     arguments = parse_arguments()
-    membership = relaxc.membership(os.environ["STORE"], sharded=True)  # instead of init_process_group
+    replicas = int(os.environ.get("MIN_REPLICAS", "1"))
+    membership = relaxc.membership(os.environ["STORE"], min_workers=replicas, sharded=True)  # no init_process_group
     training, held_out = split()
 
     model = fully_shard(classifier(), mesh=init_device_mesh("cpu", (dist.get_world_size(),)))

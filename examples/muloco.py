@@ -1,6 +1,6 @@
 """MuLoCo (Therien et al. 2025): workers train alone with Muon, and average their progress in 2 bits.
 
-torchrun --nproc-per-node 2 examples/muloco.py
+$ torchrun --nproc-per-node 2 examples/muloco.py
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""A plain loop:  torchrun --nproc-per-node 2 examples/plain.py --spec dpsgd"""
+"""A plain loop:
+
+$ torchrun --nproc-per-node 2 examples/plain.py --spec dpsgd
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
-"""Training on two hosts. Run these commands on both. FIRST is the address of one of them, on which port 29500 must be
-open. eth0 is the network interface that leads to the other host:
+"""Training on two hosts. `relaxc hosts` emulates both hosts and their link, which needs root or user namespaces:
 
-    export GLOO_SOCKET_IFNAME=eth0
-    torchrun --nnodes 2 --nproc-per-node 1 --rdzv-backend c10d --rdzv-id relaxed --rdzv-endpoint FIRST:29500 \\
-        examples/two_hosts.py
+$ relaxc hosts --network "100Mbps, 1ms" -- torchrun --nproc-per-node 1 examples/two_hosts.py
+
+On real hosts, run the torchrun command on each host, with the further options of docs/how-to/multi-host.md.
 
 Each host compiles the spec here. You can also compile it on one host (`relaxc compile SPEC -o plan`) and copy the
 folder. The workers compare their plans in `attach`.

@@ -1,25 +1,73 @@
-"""The examples run and learn something."""
+"""Each example runs with the commands that its docstring prints, and learns something."""
 
 from __future__ import annotations
 
+import ast
 import os
 import re
 import signal
 import subprocess
 import sys
+import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from code_blocks import blocks
 from folders import ROOT
 from ports import free_port
-from torchrun import output_of, start, torchrun
+from torchrun import start, torchrun
 from waiting import HANG
 
 from relaxc.elastic.store import serve
 
 EXAMPLES = ROOT / "examples"
 INDEX = EXAMPLES / "README.md"
+SCRIPTS = sorted({path.stem for path in EXAMPLES.glob("*.py")} - {"task"})
+"""The examples. task.py is their library, and tests/benchmarks/test_gpu_check.py tests the notebook."""
+EXPECTED = {
+    "train": {'spec="build/gradients")': 1, "attached gradients on 2 workers": 1},
+    "two_hosts": {"rank 0 of 2": 1, "rank 1 of 2": 1},
+    "fsdp2_membership": {"is shard 0, from iteration 0": 2, "is shard 1, from iteration 0": 2},
+    "fine_tune": {"attached four_bits on 2 workers": 1},
+}
+"""For some examples, how often their output has a text."""
+
+
+def printed_commands(name: str) -> str:
+    """Return the lines of an example's docstring that begin with `$`, with their continuation lines."""
+    docstring = ast.get_docstring(ast.parse((EXAMPLES / f"{name}.py").read_text())) or ""
+    return "".join(f"{line}\n" for line in re.findall(r"^ *\$ ((?:.*\\\n)*.*)", docstring, re.MULTILINE))
+
+
+def run_in_shell(commands: str) -> str:
+    """Run the commands in a folder that has the files of the repository's root that they need. Return their output."""
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    environment = {**os.environ, "PATH": path, "PET_MASTER_PORT": str(free_port())}
+    # Unlike tmp_path, this folder doesn't stay. It may hold a fine-tuned model of 300 MB.
+    with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryFile("w+") as log:
+        for name in ("examples", "CHANGELOG.md"):
+            Path(folder, name).symlink_to(ROOT / name)
+        shell = subprocess.Popen(
+            ["bash", "-euc", commands], cwd=folder, env=environment, stdout=log, stderr=log, start_new_session=True
+        )
+        with suppress(subprocess.TimeoutExpired):
+            shell.wait(HANG)
+        with suppress(ProcessLookupError):
+            os.killpg(shell.pid, signal.SIGTERM)  # After a failure, commands may still run in the background.
+        status = shell.wait()
+        log.seek(0)
+        output = log.read()
+    assert status == 0, output
+    return output
+
+
+def skip_without_model(name: str) -> None:
+    pytest.importorskip("transformers")
+    try:
+        pytest.importorskip("huggingface_hub").hf_hub_download(name, "model.safetensors")
+    except OSError as error:
+        pytest.skip(f"{name} can't be downloaded: {error}")
 
 
 def assert_trained(text: str) -> None:
@@ -33,28 +81,27 @@ def test_the_index_lists_each_example_and_quotes_the_three_steps() -> None:
     assert set(re.findall(r"\]\((\w+\.\w+)\)", INDEX.read_text())) == files
     for block in blocks(INDEX):
         assert block.text in (EXAMPLES / ("gradients.relax" if block.language == "relax" else "train.py")).read_text()
+    assert "".join(block.text for block in blocks(INDEX) if block.language == "sh") == printed_commands("train")
+
+
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_an_example_prints_a_command_that_runs_it(name: str) -> None:
+    assert f"examples/{name}.py" in printed_commands(name), "add the command to the docstring, after a `$`"
 
 
 @pytest.mark.slow
-def test_the_three_steps_run_as_they_are_printed(tmp_path: Path) -> None:
-    (tmp_path / "examples").symlink_to(EXAMPLES)
-    commands = "".join(block.text for block in blocks(INDEX) if block.language == "sh")
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    environment = {**os.environ, "PATH": path, "PET_MASTER_PORT": str(free_port())}
-    output = subprocess.check_output(
-        ["bash", "-euc", commands], cwd=tmp_path, env=environment, stderr=subprocess.STDOUT, text=True, timeout=HANG
-    )
-    assert_trained(output)
-    assert 'spec="build/gradients")' in output and "attached gradients on 2 workers" in output, output
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["own_collectives", "plain", "accumulate_amp_clip", "muloco", "fsdp2"])
-def test_an_example_trains_with_its_printed_arguments(name: str) -> None:
-    script = EXAMPLES / f"{name}.py"
-    command = re.search(rf'torchrun --nproc-per-node (\d) examples/{name}\.py([^"\n]*)', script.read_text())
-    assert command
-    assert_trained(torchrun(script, *command[2].split(), workers=int(command[1]), imports=["sklearn.datasets"]))
+@pytest.mark.parametrize("name", SCRIPTS)
+def test_an_example_trains_with_its_printed_commands(name: str) -> None:
+    if name == "fine_tune":
+        skip_without_model("distilbert/distilgpt2")
+    output = run_in_shell(printed_commands(name))
+    for text, count in EXPECTED.get(name, {}).items():
+        assert output.count(text) == count, output
+    if name == "fine_tune":
+        before, with_ddp, _, with_spec = map(float, re.findall(r"held-out loss ([\d.]+)", output))
+        assert max(with_ddp, with_spec) < before, output
+    else:
+        assert_trained(output)
 
 
 @pytest.mark.slow
@@ -94,25 +141,3 @@ def test_torchrun_brings_back_a_sharded_replica(monkeypatch: pytest.MonkeyPatch)
         finally:
             healthy.terminate()
             faulty.terminate()
-
-
-@pytest.mark.slow
-def test_a_sharded_replica_finishes_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    store = serve(0)
-    monkeypatch.setenv("STORE", f"127.0.0.1:{store.port}")
-    launcher = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    assert_trained(output_of(start(*launcher, str(EXAMPLES / "fsdp2_membership.py"), "--steps", "40")))
-
-
-@pytest.mark.slow
-def test_two_hosts() -> None:
-    """Two agents on one host, as two hosts would start them."""
-    command = [
-        "-m", "torch.distributed.run", "--nnodes", "2", "--nproc-per-node", "1", "--rdzv-backend", "c10d",
-        "--rdzv-id", "relaxed", "--rdzv-endpoint", f"127.0.0.1:{free_port()}", str(EXAMPLES / "two_hosts.py"),
-        "--steps", "40",
-    ]  # fmt: skip
-    agents = [start(*command) for _ in range(2)]
-    texts = [output_of(agent) for agent in agents]
-    assert_trained("".join(texts))
-    assert {m for text in texts for m in re.findall(r"rank (\d) of 2", text)} == {"0", "1"}
