@@ -1,4 +1,4 @@
-"""Predicts and draws the timelines of the figures, with the predictor of `relaxc tune` and an invented model."""
+"""Predicts and draws the timelines of the figures, with the predictor of `relaxc predict` and an invented model."""
 
 from collections.abc import Iterable
 

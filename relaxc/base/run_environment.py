@@ -19,7 +19,7 @@ SHARDS = "RELAXC_RUN_SHARDS"
 """The value of `--shards`: the ranks of each replica into which a flat mesh is split, or `host`. It may be empty."""
 
 PREDICT = "RELAXC_RUN_PREDICT"
-"""With `--predict`, the file to which the script's measurement is written. torch's classes then stay as they are."""
+"""The file to which a script's measurement for `relaxc predict` is written. torch's classes then stay as they are."""
 
 REPORT = "RELAXC_RUN_REPORT"
 """The file of `--report`, into which rank 0 writes the run summary."""

@@ -13,7 +13,7 @@ import signal
 import sys
 from collections.abc import Sequence
 
-from relaxc.cli.commands import COMMANDS, make_parser
+from relaxc.cli.commands import make_parser, parse_arguments
 from relaxc.errors import RelaxError, UsageError, more_about
 from relaxc.version import __version__
 
@@ -69,9 +69,7 @@ def status(arguments: Sequence[str]) -> int:
 
 def run(arguments: Sequence[str]) -> int:
     """Run one command and return its exit status. Errors are raised."""
-    parser = make_parser(only=arguments[0] if arguments and arguments[0] in COMMANDS else None)
-    values = vars(parser.parse_args(arguments or ["--help"]))
-    del values["completion"]
+    values = parse_arguments(arguments)
     module, name = values.pop("function").split(":")
     result: int = getattr(importlib.import_module(f"relaxc.cli.{module}"), name)(**values)
     sys.stdout.flush()

@@ -39,38 +39,19 @@ def run(
     variables: dict[str, str],
     shards: str,
     log_level: str,
-    predict: str | None = None,
-    hosts: int | None = None,
     report: Path | None = None,
     **attach_arguments: object,
 ) -> int:
     """Compile the spec, run the command, and return its exit status. `attach_arguments` go to `Plan.attach`.
 
     Without a spec, the workers autotune the plan. Rank 0 writes the run summary into the file `report`.
-    If `predict` describes a network, the command runs only for a few steps, and relaxc predicts the step time on
-    this number of `hosts` with this network.
 
     Raises:
         UsageError: The options contradict each other, or `spec` names no spec.
         SpecError: The spec has a mistake.
         BuildError: (RX05) The plan can't be built or read.
     """
-    # The variables come first, so that `-- PYTHONPATH=. COMMAND` doesn't replace the folder that relaxc adds.
-    given = os.environ | variables
-    environment = {name: value for name, value in given.items() if name not in (SPEC, SOURCE, REPORT)}
-    environment["PYTHONPATH"] = os.pathsep.join(filter(None, [str(STARTUP), given.get("PYTHONPATH")]))
-    environment[LOG_LEVEL] = str(getattr(logging, log_level.upper()))
-    if predict is not None or hosts is not None:
-        from relaxc.cli.run_prediction import predict_run
-
-        if predict is None:
-            raise UsageError('--hosts requires --predict: add the link, for example --predict "1Gbps, 200us"')
-        if hosts is None:
-            raise UsageError("--predict requires --hosts: add the number of hosts, for example --hosts 2")
-        if report is not None:
-            raise UsageError("--predict doesn't train, so it has no account for --report")
-        _check_prediction(spec is not None or bool(settings), attach_arguments["worker_per"], command)
-        return predict_run(predict, hosts, shards, bool(attach_arguments["offload"]), command, environment)
+    environment = command_environment(variables) | {LOG_LEVEL: str(getattr(logging, log_level.upper()))}
     if report is not None:
         if report.is_dir() or not os.access(report.absolute().parent, os.W_OK):
             raise UsageError(f"--report can't write the file {report}: give a file in a folder that exists")
@@ -85,22 +66,17 @@ def run(
         marker.touch()
         own = {MARKER: str(marker), ATTACH: json.dumps(attach_arguments), SHARDS: shards}
         status = _run(command, environment | own)
-        if status == 0 and marker.exists() and not _only_submits_job(command):
+        if status == 0 and marker.exists() and not only_submits_job(command):
             sys.stderr.write(NOTHING_ATTACHED)
     return status
 
 
-def _check_prediction(has_spec: bool, worker_per: object, command: list[str]) -> None:
-    """Raises UsageError if `--predict` doesn't suit the other options or the command."""
-    if has_spec:
-        raise UsageError(
-            "--predict compares the recommended plans, so it takes neither --spec nor --set. "
-            "`relaxc explain SPEC` predicts one spec"
-        )
-    if worker_per != "auto":
-        raise UsageError("--predict assumes the default workers, so it doesn't take --worker-per")
-    if _only_submits_job(command):
-        raise UsageError(f"--predict measures on this host, so put `relaxc run` into the job of {command[0]}")
+def command_environment(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return this process's environment with the further `variables`, and with the startup folder in PYTHONPATH."""
+    # The variables come first, so that `-- PYTHONPATH=. COMMAND` doesn't replace the folder that relaxc adds.
+    given = {**os.environ, **variables}
+    environment = {name: value for name, value in given.items() if name not in (SPEC, SOURCE, REPORT)}
+    return environment | {"PYTHONPATH": os.pathsep.join(filter(None, [str(STARTUP), given.get("PYTHONPATH")]))}
 
 
 def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
@@ -120,7 +96,7 @@ def _plan_folder(spec: str, settings: dict[str, str]) -> Path:
     return (entry / "plan").resolve()
 
 
-def _only_submits_job(command: list[str]) -> bool:
+def only_submits_job(command: list[str]) -> bool:
     """Whether the workers start after the command has ended, or on other hosts.
 
     The marker file then can't show whether a worker has attached a plan.

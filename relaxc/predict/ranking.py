@@ -1,4 +1,4 @@
-"""Ranks the recommended plans for a model and a cluster, as `relaxc tune` and `relaxc run --predict` show them.
+"""Ranks the recommended plans for a model and a cluster, as `relaxc predict` shows them.
 
 The measure is the time to a loss: the predicted time of a step divided by the plan's median efficiency. So 0.4 s at an
 efficiency of 0.8 count as 0.5 s. Equal arguments give equal results, and no function needs torch or a C++ compiler.

@@ -1,4 +1,4 @@
-"""The file in which a process of `relaxc run --predict` reports its measurement to the command."""
+"""The file in which a process of `relaxc predict` reports its measurement to the command."""
 
 from __future__ import annotations
 

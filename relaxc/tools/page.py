@@ -150,14 +150,14 @@ def advice_for(own: Prediction, ranking: Ranking) -> Advice:
         least = own.step / best.time_to_loss
         reason = f"This plan reaches a loss sooner only if its efficiency on your model is above {least:.2f}."
         return Advice(f"Compare this plan with `{best.spec}`", reason, command)
-    none_faster = f"No plan that `relaxc tune` compares reaches a loss clearly sooner.{note}"
+    none_faster = f"No plan that `relaxc predict` compares reaches a loss clearly sooner.{note}"
     if best is ranking.ddp and best.time_to_loss <= own.time_to_loss * margin:
         return Advice("Stay with DDP", none_faster)
     if own.time_to_loss <= best.time_to_loss * margin:
         return Advice("Keep this plan", none_faster)
     times = f"{format_seconds(best.step)} an iteration, and {_ratio(ranking.time_ratio(best))} to a loss"
     return Advice(
-        f"Try `{best.spec}`", f"It is the best plan that `relaxc tune` compares, and takes {times}.{note}", command
+        f"Try `{best.spec}`", f"It is the best plan that `relaxc predict` compares, and takes {times}.{note}", command
     )
 
 

@@ -130,7 +130,7 @@ def test_the_chart_has_five_whole_bars_for_each_network() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("network", NETWORKS, ids=lambda network: network.key)
-def test_the_plans_of_relaxc_are_the_plans_that_tune_ranks_first(network: Network) -> None:
+def test_the_plans_of_relaxc_are_the_plans_that_predict_ranks_first(network: Network) -> None:
     cluster = network.cluster
     link = network_from_rates(1e6 * cluster.mbit, latency={"200us": 200e-6, "25ms": 0.025}[cluster.delay])
     ranking = rank(Target(estimated_profile(gpt2_parameters(), cluster.seconds, device="cuda"), link, cluster.hosts))

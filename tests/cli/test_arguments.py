@@ -14,7 +14,7 @@ from sample_plans import profile_of
 
 import relaxc
 from relaxc.base.run_environment import SPEC
-from relaxc.cli.commands import COMMANDS, GROUPS, make_parser
+from relaxc.cli.commands import COMMANDS, GROUPS, parse_arguments
 from relaxc.cli.main import status
 from relaxc.cli.run import STARTUP
 from relaxc.compiler import pipeline
@@ -68,8 +68,8 @@ def test_all_commands_have_one_style_of_help(command: str, capsys: pytest.Captur
 
 def test_another_program_keeps_its_options() -> None:
     for separator in ([], ["--"]):
-        parsed = make_parser().parse_args(["hosts", "--network", "1Gbps", *separator, "python", "-h", "--hosts", "9"])
-        assert parsed.command == ["python", "-h", "--hosts", "9"] and parsed.count == 2
+        parsed = parse_arguments(["hosts", "--network", "1Gbps", *separator, "python", "-h", "--hosts", "9"])
+        assert parsed["command"] == ["python", "-h", "--hosts", "9"] and parsed["count"] == 2
     assert status(["hosts", "--network", "1Gbps"]) == 2
 
 
@@ -80,7 +80,7 @@ def test_bash_completes_commands_options_and_specs(tmp_path: Path) -> None:
         relaxc() {{ {sys.executable} -m relaxc "$@"; }}
         eval "$(relaxc --completion bash)"
         function=$(complete -p relaxc | sed -E 's/.*-F ([^ ]+).*/\\1/')
-        for COMP_LINE in 'relaxc ex' 'relaxc tune --comp' 'relaxc simulate bf16 --against four'; do
+        for COMP_LINE in 'relaxc ex' 'relaxc predict --comp' 'relaxc simulate bf16 --against four'; do
             COMP_POINT=${{#COMP_LINE}}
             $function relaxc
             echo ${{COMPREPLY[@]}}
@@ -136,7 +136,8 @@ def test_a_plan_in_the_working_directory_does_not_hide_the_library() -> None:
         ("run --spec compress=8bit, topology=ring -- true", "needs quotes: --spec 'compress=8bit, topology=ring'"),
         ("run --spec relax gradients -- true", "needs quotes: --spec 'relax gradients'"),
         ("hosts --network 200Mbps, 25ms -- true", "needs quotes: --network '200Mbps, 25ms'"),
-        ("run --predict 1Gbps, 200us --hosts 2 -- true", "needs quotes: --predict '1Gbps, 200us'"),
+        ("predict --network 1Gbps, 200us --hosts 2 -- true", "needs quotes: --network '1Gbps, 200us'"),
+        ("run --spec bf16 --hosts 2 -- true", "unrecognized arguments: --hosts"),
     ],
 )
 def test_a_wrong_value_of_an_option_gets_the_right_option(
@@ -147,13 +148,13 @@ def test_a_wrong_value_of_an_option_gets_the_right_option(
 
 
 def test_a_command_may_have_its_own_double_dash() -> None:
-    assert make_parser().parse_args(["run", "--spec", "bf16", "env", "--", "true"]).command == ["env", "--", "true"]
+    assert parse_arguments(["run", "--spec", "bf16", "env", "--", "true"])["command"] == ["env", "--", "true"]
 
 
-@pytest.mark.parametrize("options", ["", "--predict 1Gbps --hosts 2"])
+@pytest.mark.parametrize("options", ["run", "predict --network 1Gbps --hosts 2"])
 def test_variables_may_stand_before_the_command(options: str, capfd: pytest.CaptureFixture[str]) -> None:
     command = ["A=0,1", "B=x=y z", "PYTHONPATH=own", "sh", "-c", 'echo "$A|$B|$PYTHONPATH|$0"', "C=2"]
-    status(["run", *options.split(), "--", *command])
+    status([*options.split(), "--", *command])
     assert capfd.readouterr().out == f"0,1|x=y z|{STARTUP}:own|C=2\n"
 
 

@@ -91,9 +91,9 @@ def test_the_page_of_each_family_on_each_link(explain: Explain, family: str, net
     assert page.texts("reasons", "td") or page.texts("reasons", "p")
 
 
-def test_the_ratio_and_the_advice_agree_with_tune(explain: Explain, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main.status(["tune", *MODEL, "--network", SLOW, "--workers", "4"]) == 0
-    found = re.search(r"(\w+) +([\d.]+) .*--spec \1 ", capsys.readouterr().out, re.DOTALL)
+def test_the_ratio_and_the_advice_agree_with_predict(explain: Explain, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.status(["predict", *MODEL, "--network", SLOW, "--workers", "4"]) == 0
+    found = re.search(r"\n +(\w+) +([\d.]+) .*--spec \1 ", capsys.readouterr().out, re.DOTALL)
     assert found is not None
     assert explain("allreduce", SLOW).action == f"Try {found[1]}"
     picked = explain(found[1], SLOW)

@@ -1,4 +1,4 @@
-"""`relaxc explain` and `tune` with a model: their output, files and errors."""
+"""`relaxc explain` and `predict` with a model: their output, files and errors."""
 
 from __future__ import annotations
 
@@ -84,10 +84,10 @@ def test_explain_of_a_spec_alone_predicts_nothing(folder: Path, capsys: pytest.C
         (["explain", "s.relax", *ON, *NETWORK], "and --workers"),
         (["explain", "s.relax", *HTML], "takes --model, --sample"),
         (["explain", "s.relax", *ON, *NETWORK, *HTML, "--workers", "2", "--workers", "4"], "give --workers only once"),
-        (["tune", *NETWORK], "give --model, and either --sample or --computation"),
-        (["tune", *ON, "--computation", "1", *NETWORK], "either --sample or --computation"),
-        (["tune", *ON[:2], "--computation", "0", *NETWORK, "--workers", "2"], "seconds above 0"),
-        (["tune", *ON, *NETWORK, "--workers", "1"], "several workers"),
+        (["predict", *NETWORK], "or give --model"),
+        (["predict", *ON, "--computation", "1", *NETWORK], "either --sample or --computation"),
+        (["predict", *ON[:2], "--computation", "0", *NETWORK, "--workers", "2"], "seconds above 0"),
+        (["predict", *ON, *NETWORK, "--workers", "1"], "at least 2 replicas"),
     ],
 )
 def test_missing_options_are_named(
@@ -101,7 +101,7 @@ def test_missing_options_are_named(
     ("arguments", "code", "said"),
     [
         (["explain", "s.relax", "--workers", "100000000"], 2, "takes a number from 1 to 1048576"),
-        (["tune", *ON, *NETWORK, "--workers", "100000000"], 2, "1048576"),
+        (["predict", *ON, *NETWORK, "--workers", "100000000"], 2, "1048576"),
         (["explain", "s.relax", *ON, "--network", "fast", "--workers", "2"], 1, "RX0440"),
         (
             ["compile", "s.relax", "--model", "toy_to_predict:leaves"],
@@ -121,11 +121,19 @@ def test_missing_options_are_named(
                 1,
                 "error[RX0442]: 16 workers don't fill hosts of 3",
             )
-            for command in (["explain", "s.relax"], ["tune"])
+            for command in (["explain", "s.relax"], ["predict"])
         ),
-        (["tune", *ON, *NETWORK, "--workers", "2", "--shards", "8"], 1, "--workers counts the processes"),
-        (["tune", *ON, *NETWORK, "--workers", "8", "--shards", "8"], 2, "give --workers 16 for 2 replicas"),
-        (["tune", *ON, "--network", "1Gbps, per_machine=4", "--workers", "16", "--shards", "8"], 1, "whole replicas"),
+        (["predict", *ON, *NETWORK, "--workers", "2", "--shards", "8"], 1, "--workers counts the processes"),
+        (
+            ["predict", *ON, *NETWORK, "--workers", "8", "--shards", "8"],
+            2,
+            "2 replicas of the model: give --workers 16",
+        ),
+        (
+            ["predict", *ON, "--network", "1Gbps, per_machine=4", "--workers", "16", "--shards", "8"],
+            1,
+            "whole replicas",
+        ),
     ],
 )
 def test_invalid_input_is_refused_before_any_output(
@@ -242,18 +250,18 @@ def test_an_unsupported_number_of_workers_is_refused(folder: Path, capsys: pytes
     assert "hypercube doesn't work with 6 workers" in capsys.readouterr().err
 
 
-def test_tune_takes_the_seconds_of_a_step_in_place_of_a_sample(
+def test_predict_takes_the_seconds_of_a_step_in_place_of_a_sample(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert status("tune", *ON[:2], "--computation", "3", *NETWORK, "--workers", "4", "--shards", "2") == 0
-    assert re.search(r"-> +DDP +1.000 +3 s", capsys.readouterr().out)
+    assert status("predict", *ON[:2], "--computation", "3", *NETWORK, "--workers", "4", "--shards", "2") == 0
+    assert re.search(r"-> +hybrid sharding +1.000 +3 s", capsys.readouterr().out)
 
 
 @pytest.mark.parametrize("time", [["--computation", "3"], ON[2:]])
-def test_tune_takes_a_model_on_the_meta_device(
+def test_predict_takes_a_model_on_the_meta_device(
     folder: Path, capsys: pytest.CaptureFixture[str], time: list[str]
 ) -> None:
-    assert status("tune", "--model", "toy_to_predict:on_meta", *time, *NETWORK, "--workers", "2") == 0
+    assert status("predict", "--model", "toy_to_predict:on_meta", *time, *NETWORK, "--workers", "2") == 0
     assert ("estimates" in capsys.readouterr().out) == ("--sample" in time)
 
 
@@ -266,7 +274,7 @@ def test_workers_counts_processes_also_with_shards(folder: Path, capsys: pytest.
         assert status(*command, "--network", network, "--workers", "16", "--shards", "8") == 0
         return " ".join(capsys.readouterr().out.split())
 
-    tune = ["tune", *ON[:2], "--computation", "0.001"]
-    assert "2 hosts reach a loss" in (out := output(*tune, network="1Gbps, per_machine=8"))
-    assert out == output(*tune, network="1Gbps")
+    predict = ["predict", *ON[:2], "--computation", "0.001"]
+    assert "2 hosts would" in (out := output(*predict, network="1Gbps, per_machine=8"))
+    assert out == output(*predict, network="1Gbps")
     assert "16 workers in 2 replicas of 8 shards" in output("explain", "s.relax", *ON, network="1Gbps, per_machine=8")

@@ -78,7 +78,7 @@ def test_all_commands_predict_the_same_time(run: Run, spec: str) -> None:
     times = {
         "explain": found("^iteration +TIME", run("explain", spec, *ON, "--html", "page.html")),
         "page": found("TIME an iteration", Path("page.html").read_text()),
-        "tune": found(rf"^[-> ]+{spec.replace('allreduce', 'DDP')} +\S+ +TIME", run("tune", *ON)),
+        "predict": found(rf"^[-> ]+{spec.replace('allreduce', 'DDP')} +\S+ +TIME", run("predict", *ON)),
         "simulate": format_seconds(float(found(rf"an iteration over .*{spec} ([\d.]+) s", simulated))),
     }
     assert len(set(times.values())) == 1, times

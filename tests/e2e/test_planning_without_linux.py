@@ -1,4 +1,4 @@
-"""People plan on their laptops, so `check`, `explain`, `tune` and `simulate` call nothing that only Linux has."""
+"""People plan on their laptops, so `check`, `explain`, `predict` and `simulate` call nothing that only Linux has."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ cluster = ["--network", "100Mbps, 20ms, 0.1%", "--workers", "4"]
 measured = ["--model", "__main__:model", "--sample", "f32[4,64]", *cluster]
 assert run(["check", "four_bits"]) == 0
 assert run(["explain", "relax gradients { compress = 4bit }", *measured, "--html", "page.html"]) == 0
-assert run(["tune", *measured]) == 0
+assert run(["predict", *measured]) == 0
 assert run(["simulate", "four_bits", "--task", "quadratic", "--iterations", "2", *cluster]) == 0
 assert "relaxc_runtime" not in sys.modules
 """

@@ -1,4 +1,4 @@
-"""`relaxc run --predict` times a script on a GPU with events."""
+"""`relaxc predict` times a script on a GPU with events."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from folders import DDP_SCRIPTS
 from relaxc.cli.main import status
 
 SCRIPT = DDP_SCRIPTS / "to_predict.py"
+PREDICT = ["predict", "--network", "1Mbps", "--hosts", "2"]
 
 
 def test_a_script_on_a_gpu_is_measured(
@@ -18,7 +19,7 @@ def test_a_script_on_a_gpu_is_measured(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("DEVICE", "cuda")
-    assert status(["run", "--predict", "1Mbps", "--hosts", "2", "--offload", "--", sys.executable, str(SCRIPT)]) == 0
+    assert status([*PREDICT, "--offload", "--", sys.executable, str(SCRIPT)]) == 0
     output = " ".join(capsys.readouterr().out.split())
     assert "1 process on cuda" in output and "with offload" in output
     assert "with `relaxc run --offload" in output

@@ -52,7 +52,7 @@ def measured_comparisons(outcomes: Outcomes) -> list[Run]:
 def fraction_of_bytes(run: Run, outcomes: Outcomes) -> float:
     """Return the bytes of a run after its warm-up as a fraction of DDP's, with three significant digits.
 
-    They are counted in the plan, as `relaxc tune` does. Only an asynchronous spec needs the count of the run.
+    They are counted in the plan, as `relaxc predict` does. Only an asynchronous spec needs the count of the run.
     """
     if run.spec == ALONE:
         return 0.0

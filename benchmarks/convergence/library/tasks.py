@@ -68,6 +68,6 @@ def schedule(step: int, steps: int) -> float:
 
 @cache
 def profile_of(name: str) -> Profile:
-    """Trace and time the model of a task, as `relaxc tune` does."""
+    """Trace and time the model of a task, as `relaxc predict` does."""
     task = TASKS[name]
     return profile_model(task.model(), task.sample())

@@ -31,7 +31,7 @@ class Network:
             See benchmarks/step_time/steps/timing.py.
         ranks: The ranks of PowerSGD that are timed.
         default: The plan that the autotuner picks.
-        named: The spec with local steps that `relaxc tune` ranks first.
+        named: The spec with local steps that `relaxc predict` ranks first.
     """
 
     key: str

@@ -1,4 +1,4 @@
-"""Predicts steps as `relaxc tune` does, for a cluster that is too large to emulate. Nothing is measured here."""
+"""Predicts steps as `relaxc predict` does, for a cluster that is too large to emulate. Nothing is measured here."""
 
 from dataclasses import replace
 

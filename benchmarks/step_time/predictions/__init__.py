@@ -1,1 +1,1 @@
-"""How close are the predictions of `relaxc tune` to measured steps?"""
+"""How close are the predictions of `relaxc predict` to measured steps?"""

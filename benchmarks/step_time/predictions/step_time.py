@@ -1,6 +1,6 @@
 """Compares predicted with measured steps of six specs, on two hosts that train a transformer with one core each.
 
-Each step is predicted as `relaxc tune` predicts it: from the shapes of the parameters, the measured step without an
+Each step is predicted as `relaxc predict` predicts it: from the shapes of the parameters, the measured step without an
 exchange, and the rate and the delay of the link.
 """
 

@@ -64,7 +64,7 @@ def wrap(
     membership = attach_args.get("membership")
     error = unsupported_arguments_error(ddp_args) or unsupported_module_error(module)
     if plan is None and membership is not None:
-        remedy = 'give one, such as spec="four_bits"; `relaxc tune` names the best spec for a network'
+        remedy = 'give one, such as spec="four_bits"; `relaxc predict` names the best spec for a network'
         raise ModelError("RX0457", "an elastic run can't autotune its plan, and the wrapper has no spec", remedy)
     if plan is not None and type(module) is nn.ParameterList:  # replicate() wraps this list, and hides the model.
         remedy = "wrap the model in DistributedDataParallel instead, or leave out the spec"

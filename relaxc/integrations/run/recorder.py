@@ -1,4 +1,4 @@
-"""Measures the first steps of a script for `relaxc run --predict`, and then stops the script.
+"""Measures the first steps of a script for `relaxc predict`, and then stops the script.
 
 The trained parameters are taken from the script's optimizers. Hooks on them record when each gradient is ready.
 A gradient counts as exchanged in each backward pass in which DDP or FSDP2 exchanges it. If neither does, it counts as
@@ -41,7 +41,7 @@ RECENT_UPDATES = 16
 """An optimizer counts as paused if it has made none of the last RECENT_UPDATES updates. No step waits for it."""
 MAX_PASSES = 2048
 """A script that runs this many backward passes without a further step is refused, since it might run for days."""
-USE_TUNE = "`relaxc tune` predicts from a model and the seconds of its step"
+USE_A_MODEL = "`relaxc predict --model` needs only a model and the seconds of its step"
 
 
 def measure_script(_torch: object) -> None:
@@ -145,7 +145,7 @@ class _Recorder:
         running.exchanged.update(self._models.exchanged_after(running.ready))
         self._passes.append(running)
         if len(self._passes) - self._passes_at_last_step >= MAX_PASSES:
-            self._refuse(f"the script has run {MAX_PASSES} backward passes without a step of an optimizer", USE_TUNE)
+            self._refuse(f"the script has run {MAX_PASSES} backward passes without a step of an optimizer", USE_A_MODEL)
 
     def _note_gradient(self, tensor: torch.Tensor) -> None:
         if self._running is not None:
@@ -208,7 +208,7 @@ class _Recorder:
         if int(os.environ.get("LOCAL_WORLD_SIZE", processes)) < processes:
             self._refuse("the script runs on several hosts, so its steps include a network", "start it on one")
         if not passes:
-            self._refuse("backward() gives no gradient to the parameters of the script's optimizers", USE_TUNE)
+            self._refuse("backward() gives no gradient to the parameters of the script's optimizers", USE_A_MODEL)
         if processes > 1 and not self._models.are_wrapped:
             self._refuse_unsupported(BY_HAND)
         return _profile_of(self._models, passes, last.end.since(first.end), processes)
@@ -233,7 +233,7 @@ class _Recorder:
             profile.write(self._path)
 
     def _stop(self, profile: ScriptProfile) -> NoReturn:
-        """Write `profile`, and wait until `relaxc run` kills this process.
+        """Write `profile`, and wait until `relaxc predict` kills this process.
 
         A script that ended by itself would save its model, and its launcher would go on or report a failure.
         """
@@ -243,7 +243,7 @@ class _Recorder:
         self._report(profile)
         while self._path.exists():
             time.sleep(0.1)
-        os._exit(0)  # `relaxc run` has ended, and could not reach this process.
+        os._exit(0)  # `relaxc predict` has ended, and could not reach this process.
 
 
 def _mark_unexchanged(keys: set[int], passes: Sequence[_BackwardPass]) -> None:

@@ -1,4 +1,4 @@
-"""The bytes that a worker sends in an average iteration. The log, `explain`, `tune` and editors all show this count.
+"""The bytes that a worker sends in an average iteration. The log, `explain`, `predict` and editors show this count.
 
 Headers of the transport are not counted, and neither are blocks that are sent again after a decode check.
 

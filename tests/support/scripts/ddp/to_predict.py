@@ -1,4 +1,4 @@
-"""A script that trains for ever, for `relaxc run --predict`. The variable HABITS has words that change its loop."""
+"""A script that trains for ever, for `relaxc predict`. The variable HABITS has words that change its loop."""
 
 import atexit
 import itertools

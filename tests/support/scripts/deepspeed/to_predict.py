@@ -1,4 +1,4 @@
-"""Trains for ever with DeepSpeed, for `relaxc run --predict`. HABITS has a stage, and words of engines.py."""
+"""Trains for ever with DeepSpeed, for `relaxc predict`. HABITS has a stage, and words of engines.py."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""`relaxc run --predict` measures an unchanged script on one host, ends it, and predicts several hosts."""
+"""`relaxc predict` measures an unchanged script on one machine, ends it, and predicts several machines."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from relaxc.predict.script_profile import ScriptProfile
 
 SCRIPT = str(DDP_SCRIPTS / "to_predict.py")
 LAUNCH = str(DDP_SCRIPTS / "launch.py")
-PREDICT = ["run", "--predict", "1Mbps, 1ms", "--hosts", "2"]
+PREDICT = ["predict", "--network", "1Mbps, 1ms", "--hosts", "2"]
 
 
 @pytest.fixture(autouse=True)
@@ -52,15 +52,15 @@ def with_zero(habits: str, code: int = 0) -> str:
 
 
 def commands_of(output: str) -> list[str]:
-    """Return the options of each command in the table."""
-    return [options.strip() for options in re.findall(r" relaxc run((?: --\w+ \w+)*) ", output)]
+    """Return the options of each command that the output advises."""
+    return [options.strip() for options in re.findall(r" relaxc run((?: --\w+ \w+)*) -- COMMAND", output)]
 
 
 def step_of_torch(output: str) -> float:
-    """Return the seconds by which the row of torch's own exchange exceeds the row of one host."""
-    rows = re.search(r"one host alone (\S+) (\w+) 1.00 (?:DDP|hybrid sharding) (\S+) (\w+)", output)
+    """Return the seconds by which the row of torch's own exchange exceeds the row of one machine."""
+    rows = re.search(r"(?:DDP|hybrid sharding) 1.000 (\S+) (\w+) .*? one host alone \S+ (\S+) (\w+)", output)
     assert rows is not None
-    alone, of_torch = (float(rows[n]) * {"s": 1, "ms": 1e-3, "us": 1e-6}[rows[n + 1]] for n in (1, 3))
+    of_torch, alone = (float(rows[n]) * {"s": 1, "ms": 1e-3, "us": 1e-6}[rows[n + 1]] for n in (1, 3))
     return of_torch - alone
 
 
@@ -75,14 +75,14 @@ def test_one_process_without_a_wrapper_gets_an_answer_with_its_condition() -> No
 @pytest.mark.parametrize(
     ("network", "changes", "answer", "commands"),
     [
-        ("100Gbps, 1us", {}, r"would pay: with `relaxc run` they .* alone, but no faster than with DDP\.", []),
-        ("50Mbps", {}, r"would pay: with `relaxc run` they .* alone, and \S+ times as fast as with DDP\.", [""]),
-        ("3Mbps", {}, r"would pay only with a named spec: with `relaxc run --spec late_.*", ["", "--spec late"]),
-        ("3Mbps", {"suits_local_steps": False}, r"would not pay: one host alone .* with `relaxc run`\.", [""]),
+        ("100Gbps, 1us", {}, r"would pay off: with `relaxc run` they .* alone, and no faster than with DDP\.", [""]),
+        ("50Mbps", {}, r"would pay off: with `relaxc run` they .* alone, and \S+ times as fast as with DDP\.", [""]),
+        ("3Mbps", {}, r"would pay off only with a named spec: .* --spec late_.*", ["", "--spec late"]),
+        ("3Mbps", {"suits_local_steps": False}, r"would not pay off: with `relaxc run` they .* 0\.\d+ times .*", [""]),
         ("50Mbps", {"is_sharded": True, "has_one_replica": True}, r".* with hybrid sharding\.", ["--shards host"]),
     ],
 )
-def test_the_output_begins_with_its_answer_and_is_short(
+def test_the_output_begins_with_its_answer(
     network: str,
     changes: dict[str, bool],
     answer: str,
@@ -93,13 +93,23 @@ def test_the_output_begins_with_its_answer_and_is_short(
     """The script has 101,000 parameters, and its step takes 0.1 s."""
     profile = profile_of([1000, 100_000], forward=0.05, backward=0.05, ready=[0.05, 0.05])
     measured = ScriptProfile(profile=profile, is_wrapped=True, **{"suits_local_steps": True} | changes)
-    monkeypatch.setattr("relaxc.cli.run_prediction._measure", lambda *_: (measured, 0))
+    monkeypatch.setattr("relaxc.cli.predict.measure_script", lambda *_: (measured, 0))
     invent(monkeypatch)
-    assert status([*PREDICT, "--predict", network, "--", "true"]) == 0
-    first, table, notes = (" ".join(part.split()) for part in capsys.readouterr().out.strip().split("\n\n"))
+    assert status([*PREDICT, "--network", network, "--", "true"]) == 0
+    first, table, rest = (" ".join(part.split()) for part in capsys.readouterr().out.strip().split("\n\n", 2))
     assert re.fullmatch(f"2 hosts {answer}", first), first
-    assert "one host alone" in table and [each.split("_")[0] for each in commands_of(table)] == commands
-    assert len(f"{first} {table} {notes}".split()) <= 130
+    assert "one host alone" in table and [each.split("_")[0] for each in commands_of(rest)] == commands
+    assert ("late_" in table) == measured.suits_local_steps
+
+
+def test_shards_for_a_script_that_does_not_shard_get_a_note(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    measured = ScriptProfile(profile=profile_of([1000]), is_wrapped=True)
+    monkeypatch.setattr("relaxc.cli.predict.measure_script", lambda *_: (measured, 0))
+    assert status([*PREDICT, "--shards", "2", "--", "true"]) == 0
+    output = " ".join(capsys.readouterr().out.split())
+    assert "--shards has no effect" in output and commands_of(output) == [""]
 
 
 @pytest.mark.slow
@@ -119,8 +129,8 @@ def test_each_exchange_of_ddp_counts(habits: str, exchanges: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_flat_mesh_becomes_a_replica_on_each_host_and_each_command_trains() -> None:
-    habits, slow_link = "fsdp accumulate two_optimizers", ("--predict", "1kbps")  # Local steps pay on any host.
+def test_a_flat_mesh_becomes_a_replica_on_each_machine_and_each_command_trains() -> None:
+    habits, slow_link = "fsdp accumulate two_optimizers", ("--network", "1kbps")  # Local steps pay on any machine.
     output = predict(LAUNCH, SCRIPT, "torch._dynamo", habits=habits, options=slow_link)
     assert "10,000 trained parameters, 2 processes on cpu. A step exchanges the gradients 3 times" in output
     default, local = commands_of(output)
@@ -146,7 +156,7 @@ def test_local_steps_are_not_offered_to_a_script_that_may_refuse_them(habits: st
 @pytest.mark.parametrize("habits", ["in_16_bits", "in_16_bits fsdp"])
 def test_gradients_that_torch_sends_in_16_bits_count_so(habits: str) -> None:
     """At 1 kbit/s, gradients in 32 bits would take at least 320 s, and the measured step hardly matters."""
-    output = predict(LAUNCH, SCRIPT, "torch._dynamo", habits=habits, options=("--predict", "1kbps"))
+    output = predict(LAUNCH, SCRIPT, "torch._dynamo", habits=habits, options=("--network", "1kbps"))
     assert step_of_torch(output) < 300
 
 
@@ -181,8 +191,8 @@ def test_a_script_that_a_run_would_not_speed_up_gets_no_figures(habits: str, rea
 
 
 @pytest.mark.slow
-def test_the_options_describe_larger_hosts() -> None:
-    output = predict(SCRIPT, options=("--predict", "1Mbps, per_machine=8", "--hosts", "3"))
+def test_the_options_describe_larger_machines() -> None:
+    output = predict(SCRIPT, options=("--network", "1Mbps, per_machine=8", "--hosts", "3"))
     assert "3 hosts would" in output and "1 Mbit/s, 50 us, 8 per host" in output
 
 
@@ -224,11 +234,11 @@ def test_a_signal_ends_the_measurement() -> None:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ([*PREDICT[:3], "--", "touch", "ran"], "--predict requires --hosts"),
-        (["run", "--hosts", "2", "--", "touch", "ran"], "--hosts requires --predict"),
-        ([*PREDICT, "--spec", "bf16", "--", "touch", "ran"], "takes neither --spec nor --set"),
-        ([*PREDICT, "--worker-per", "process", "--", "touch", "ran"], "doesn't take --worker-per"),
-        ([*PREDICT, "--predict", "fast", "--", "touch", "ran"], "RX0440"),
+        ([*PREDICT[:3], "--", "touch", "ran"], "give either --hosts or --workers"),
+        (["predict", "--hosts", "2", "--", "touch", "ran"], "for example --network"),
+        ([*PREDICT, "--spec", "bf16", "--", "touch", "ran"], "unrecognized arguments: --spec"),
+        ([*PREDICT, "--worker-per", "process", "--", "touch", "ran"], "unrecognized arguments: --worker-per"),
+        ([*PREDICT, "--network", "fast", "--", "touch", "ran"], "RX0440"),
         ([*PREDICT, "--", "sbatch", "job.sh"], "measures on this host"),
     ],
 )

@@ -1,0 +1,188 @@
+"""`relaxc predict`: compares the recommended plans for a script or a model, on a cluster that you don't have yet."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from math import inf, prod
+
+from relaxc.cli import model_options
+from relaxc.cli.measure_script import measure_script
+from relaxc.cli.ranking_report import RankingReport
+from relaxc.errors import UsageError
+from relaxc.model.profile.profile import Profile, estimated_profile, with_shards
+from relaxc.predict.network import BITS, LinearCost, Network
+from relaxc.predict.network_text import describe_network, parse_measures, parse_network
+from relaxc.predict.ranking import Target, rank
+from relaxc.predict.script_profile import ScriptProfile
+
+COPY_RATE = 100e9
+"""The bits per second between a GPU and CPU memory with `--offload`, unless `--network` gives this rate."""
+WITHOUT_WRAPPER = (
+    "This holds only if the script uses DDP on several hosts, which one process doesn't show. relaxc has no effect "
+    "on FSDP1, Megatron or a script's own all_reduce. To check this, or to predict FSDP2 or ZeRO, start two processes."
+)
+
+
+@dataclass(frozen=True)
+class _Cluster:
+    """The cluster that the options describe. Exactly one of `hosts` and `workers` is given."""
+
+    link: Network
+    per_machine: int | None
+    """The processes on each host, if `--network` gives them."""
+    hosts: int | None
+    workers: int | None
+
+    @property
+    def run_options(self) -> list[str]:
+        """The options that `relaxc run` needs on this cluster."""
+        return [] if self.link.offload is None else ["--offload"]
+
+    def replicas(self, per_machine: int, shards: int) -> tuple[Network, int]:
+        """Return the network and the number of replicas for a `Target`. Raises UsageError and ModelError (RX0442)."""
+        network = model_options.with_machines_of(self.link, per_machine, shards)
+        if self.workers is None:
+            assert self.hosts is not None
+            return network, self.hosts * network.per_machine
+        replicas, _ = model_options.replicas_on(replace(self.link, per_machine=per_machine), self.workers, shards)
+        if replicas < 2:
+            raise UsageError(f"a prediction needs at least 2 replicas of the model: give --workers {2 * shards}")
+        return network, replicas
+
+    def assumptions(self, per_machine: int) -> str:
+        network = describe_network(replace(self.link, per_machine=per_machine))
+        return f"Assumed: {network}, and the same batch size for each process."
+
+
+def predict(
+    command: list[str],
+    variables: dict[str, str],
+    model: str | None,
+    sample: str | None,
+    computation: float | None,
+    network: str | None,
+    hosts: int | None,
+    workers: int | None,
+    shards: str,
+    offload: bool,
+) -> int:
+    """Print the prediction for the script that `command` starts, or for `model`. Return the exit status.
+
+    relaxc/cli/commands.py describes the arguments.
+
+    Raises:
+        UsageError: The options are incomplete, or contradict each other.
+        ModelError: (RX04) The network or the cluster is wrong, or the script or the model can't be measured.
+    """
+    _check_source(command, model, sample, computation)
+    cluster = _read_cluster(network, hosts, workers, offload)
+    if model is not None:
+        _report_for_model(model, sample, computation, cluster, shards).print()
+        return 0
+    return _predict_script(command, variables, cluster, shards)
+
+
+def _check_source(command: list[str], model: str | None, sample: str | None, computation: float | None) -> None:
+    """Raise UsageError unless the arguments describe either a script or a model."""
+    if model is None:
+        if sample is not None or computation is not None:
+            option = "--computation" if sample is None else "--sample"
+            raise UsageError(f"{option} applies only to --model. A script's steps are measured while it runs")
+        if not command:
+            raise UsageError("give a script's command after --, such as `-- torchrun train.py`, or give --model")
+    elif command:
+        raise UsageError(f"give either --model or a script's command, not both. The command is `{shlex.join(command)}`")
+    elif (sample is None) == (computation is None):
+        raise UsageError("--model needs either --sample or --computation")
+    elif computation is not None and not 0 < computation < inf:
+        raise UsageError("--computation takes seconds above 0")
+
+
+def _read_cluster(network: str | None, hosts: int | None, workers: int | None, offload: bool) -> _Cluster:
+    if network is None:
+        raise UsageError('give the link of each host, for example --network "1Gbps, 200us"')
+    if (hosts is None) == (workers is None):
+        raise UsageError("give either --hosts or --workers, for example --hosts 2")
+    link, per_machine = parse_network(network), parse_measures(network).get("per_machine")
+    if offload and link.offload is None:
+        link = replace(link, offload=LinearCost(0.0, BITS / COPY_RATE))
+    return _Cluster(link, None if per_machine is None else int(per_machine), hosts, workers)
+
+
+# --- a model
+
+
+def _report_for_model(
+    model: str, sample: str | None, computation: float | None, cluster: _Cluster, shards: str
+) -> RankingReport:
+    if shards == "host" and cluster.per_machine is None:
+        raise UsageError('--shards host needs the processes on a host, for example --network "1Gbps, per_machine=8"')
+    count = (cluster.per_machine or 1) if shards == "host" else int(shards or 1)
+    per_machine = cluster.per_machine or count
+    network, replicas = cluster.replicas(per_machine, count)  # Mistakes are reported before the model is loaded.
+    if sample is None:
+        profile, notes = _profile_on_a_gpu(model, computation or 0.0, count), []
+    else:
+        profile = model_options.profile_of(model, sample, count)
+        notes = [f"Note: {note}." for note in model_options.notes(profile)]
+    return RankingReport(
+        rank(Target(profile, network, replicas)),
+        run_options=[*cluster.run_options, *(["--shards", shards] if count > 1 else [])],
+        is_sharded=count > 1,
+        notes=[*notes, cluster.assumptions(per_machine)],
+    )
+
+
+def _profile_on_a_gpu(model: str, seconds: float, shards: int) -> Profile:
+    from relaxc.model.parameters import read_parameters
+
+    parameters = read_parameters(model_options.load_model(model), needs_data=False).parameters
+    return with_shards(estimated_profile(parameters, seconds, "cuda"), shards)
+
+
+# --- a script
+
+
+def _predict_script(command: list[str], variables: Mapping[str, str], cluster: _Cluster, shards: str) -> int:
+    script, status = measure_script(command, variables)
+    if script is None:
+        return status
+    report = _report_for_script(script, cluster, shards)
+    print("\n")  # The script's last line may be unfinished, as with a progress bar.
+    report.print()
+    return 0
+
+
+def _report_for_script(script: ScriptProfile, cluster: _Cluster, shards: str) -> RankingReport:
+    assert script.profile is not None
+    profile, options, notes = script.profile, cluster.run_options, list(_measurements(script, script.profile))
+    per_machine = cluster.per_machine or script.processes
+    if script.has_one_replica:
+        profile = with_shards(profile, int(shards) if shards.isdecimal() else per_machine)
+        options += [] if script.mesh_remedy else ["--shards", shards or "host"]
+    elif shards:
+        notes.append("--shards has no effect, since the script doesn't shard its model over all processes.")
+    return RankingReport(
+        rank(Target(profile, *cluster.replicas(per_machine, profile.shards))).repeated(script.exchanges),
+        run_options=options,
+        is_sharded=script.is_sharded,
+        suits_local_steps=script.suits_local_steps,
+        condition=_condition(script),
+        notes=[*notes, cluster.assumptions(per_machine)],
+    )
+
+
+def _measurements(script: ScriptProfile, profile: Profile) -> Iterator[str]:
+    processes = "1 process" if script.processes == 1 else f"{script.processes} processes"
+    elements = sum(prod(parameter.shape) for parameter in profile.parameters)
+    yield f"Measured: {elements:,} trained parameters, {processes} on {profile.device}."
+    if script.exchanges > 1:
+        yield f"A step exchanges the gradients {script.exchanges:.3g} times."
+
+
+def _condition(script: ScriptProfile) -> str:
+    if script.has_one_replica and script.mesh_remedy:
+        return f"This holds only with a replica on each host, so {script.mesh_remedy}."
+    return "" if script.is_wrapped else WITHOUT_WRAPPER

@@ -1,0 +1,142 @@
+"""Prints the result of `relaxc predict`: whether more hosts pay off, a table of the plans, and the commands."""
+
+from __future__ import annotations
+
+import textwrap
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from rich.table import Table
+
+from relaxc.base.units import format_bytes, format_seconds
+from relaxc.cli import model_options
+from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, TOLERANCE
+from relaxc.predict.efficiency import ALONE, DDP
+from relaxc.predict.ranking import FOR_NON_IID_DATA, Prediction, Ranking
+
+TEXT_WIDTH = 100
+COLUMNS = ("", "plan", "time to a loss", "step", "efficiency", "bytes", "memory")
+
+
+@dataclass(frozen=True)
+class RankingReport:
+    """A ranking, and the facts about the script or the model that the report needs."""
+
+    ranking: Ranking
+    run_options: Sequence[str]
+    """The options that `relaxc run` needs on the cluster."""
+    is_sharded: bool
+    notes: Sequence[str]
+    """The last sentences of the report, which say what was measured and assumed."""
+    suits_local_steps: bool = True
+    """If it is False, the report leaves out the specs with local steps."""
+    condition: str = ""
+    """A sentence that says under which condition the answer holds."""
+
+    def print(self) -> None:
+        default, local = self.ranking.without_spec, self._local
+        print(_paragraph(self._answer(), self.condition), end="\n\n")
+        model_options.console().print(self._table(), "")
+        print(_paragraph(self._autotuned()), f"    {self._command(default)} -- COMMAND", sep="\n\n", end="\n\n")
+        if local is not None:
+            print(_paragraph(self._offer(local)), f"    {self._command(local)} -- COMMAND", sep="\n\n", end="\n\n")
+        print(_paragraph(*self._legend(), *self.notes))
+
+    @property
+    def _local(self) -> Prediction | None:
+        """The spec with local steps that is worth naming, if the script can train with it."""
+        return self.ranking.much_faster if self.suits_local_steps else None
+
+    @property
+    def _hosts(self) -> int:
+        return self.ranking.alone.workers
+
+    @property
+    def _baseline(self) -> str:
+        """The name of torch's own exchange. A sharded model is predicted with its shards within the hosts."""
+        return "hybrid sharding" if self.is_sharded else "DDP"
+
+    def _command(self, plan: Prediction) -> str:
+        return " ".join(["relaxc run", *self.run_options, *(["--spec", plan.spec] if plan is self._local else [])])
+
+    # --- sentences
+
+    def _answer(self) -> str:
+        """Return a sentence that says whether the hosts train faster than one host alone."""
+        default, local = self.ranking.without_spec, self._local
+        if self._hosts == 1:
+            return f"With `{self._command(default)}`, one host reaches a given loss {self._over_baseline(default)}."
+        if self._speed_up(default) > 1 + TOLERANCE:
+            return self._verdict("would pay off", default)
+        if local is not None and self._speed_up(local) > 1 + TOLERANCE:
+            return self._verdict("would pay off only with a named spec", local)
+        return self._verdict("would not pay off", default)
+
+    def _verdict(self, verdict: str, plan: Prediction) -> str:
+        return (
+            f"{self._hosts} hosts {verdict}: with `{self._command(plan)}` they reach a given loss "
+            f"{self._speed_up(plan):.2f} times as fast as one host alone, and {self._over_baseline(plan)}."
+        )
+
+    def _speed_up(self, plan: Prediction) -> float:
+        """Return how many times as fast as one host alone the plan reaches a loss."""
+        return self.ranking.alone.time_to_loss / plan.time_to_loss
+
+    def _over_baseline(self, plan: Prediction) -> str:
+        if plan is self.ranking.ddp:
+            return f"no faster than with {self._baseline}"
+        return f"{1 / self.ranking.time_ratio(plan):.2f} times as fast as with {self._baseline}"
+
+    def _autotuned(self) -> str:
+        if (plan := self.ranking.without_spec) is self.ranking.ddp:
+            return f"Autotuning would probably stay with {self._baseline}, since quantization isn't clearly faster:"
+        return f"Autotuning would probably pick {plan.spec}, which only quantizes the gradients:"
+
+    def _offer(self, local: Prediction) -> str:
+        default = self.ranking.without_spec
+        over_one_host = f", and {self._speed_up(local):.2f} times as fast as one host alone" if self._hosts > 1 else ""
+        change = next(each.change for each in LOCAL_STEPS if each.spec == local.spec)
+        return (
+            f"{local.spec} would reach the loss {default.time_to_loss / local.time_to_loss:.2f} times as fast as "
+            f"{self._name(default)}{over_one_host}. With this spec, {change}, so your final loss may be higher. "
+            f"For non-IID data, take {FOR_NON_IID_DATA} instead."
+        )
+
+    def _legend(self) -> Iterator[str]:
+        yield f"The time to a loss is the step time divided by the median efficiency, relative to {self._baseline}."
+        yield (
+            "The statistical efficiency is DDP's number of steps to a loss divided by the plan's number: the median "
+            "and the range of the tasks of relaxc's benchmark."
+        )
+        if any(plan.is_extrapolated for plan in self._rows()):
+            yield "An efficiency marked with ~ is extrapolated, since it was measured only with fewer workers."
+
+    # --- the table
+
+    def _rows(self) -> list[Prediction]:
+        plans = self.ranking.plans
+        specs = plans if self.suits_local_steps else (DDP, *(each.spec for each in CANDIDATES))
+        return [plan for plan in (*(plans[spec] for spec in specs), self.ranking.alone) if plan.efficiency is not None]
+
+    def _name(self, plan: Prediction) -> str:
+        return {DDP: self._baseline, ALONE: "one host alone"}.get(plan.spec, plan.spec)
+
+    def _table(self) -> Table:
+        table = Table(box=None, padding=(0, 1), pad_edge=False)
+        for index, name in enumerate(COLUMNS):
+            table.add_column(name, justify="left" if index < 2 else "right", no_wrap=index != 1)
+        for plan in self._rows():
+            table.add_row(
+                "->" if plan is self.ranking.without_spec else "",
+                self._name(plan),
+                f"{self.ranking.time_ratio(plan):.3f}",
+                format_seconds(plan.step),
+                f"~{plan.efficiency}" if plan.is_extrapolated else str(plan.efficiency),
+                f"{100 * plan.fraction:.3g} %",
+                format_bytes(plan.memory),
+            )
+        return table
+
+
+def _paragraph(*sentences: str) -> str:
+    return textwrap.fill(" ".join(sentences), TEXT_WIDTH, break_on_hyphens=False)

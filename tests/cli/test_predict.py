@@ -1,0 +1,134 @@
+"""The output of `relaxc predict`, and its options. tests/integrations/run/test_predict_script.py runs real scripts."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+from invented_efficiencies import invent
+from sample_plans import profile_of
+
+from relaxc.cli import main
+from relaxc.predict.script_profile import ScriptProfile
+
+Predict = Callable[..., str]
+PROFILE = replace(profile_of([1000, 100_000], forward=0.05, backward=0.05, ready=[0.05, 0.05]), estimated=False)
+
+
+@pytest.fixture
+def predict(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Predict:
+    """Runs the command for a model whose iteration takes about 0.1 s, and returns the output."""
+    monkeypatch.setattr("relaxc.cli.model_options.profile_of", lambda *options: PROFILE)
+    invent(monkeypatch)
+
+    def run(*options: str, workers: int = 4) -> str:
+        arguments = ["predict", "--model", "m", "--sample", "s", f"--workers={workers}", *options]
+        assert main.status(arguments) == 0
+        return capsys.readouterr().out
+
+    return run
+
+
+def rows_of(out: str) -> dict[str, list[str]]:
+    lines = [re.split(r"\s{2,}", line.lstrip("->").strip()) for line in out.split("\n\n")[1].splitlines()]
+    return {name: figures for name, *figures in lines}
+
+
+def prose(out: str) -> str:
+    return " ".join(out.split())
+
+
+def commands_of(out: str) -> list[str]:
+    return re.findall(r"^    (relaxc .*)", out, re.MULTILINE)
+
+
+def test_the_recommended_specs_stand_beside_ddp_and_one_host(predict: Predict) -> None:
+    rows = rows_of(predict("--network", "20Mbps, 1ms"))
+    assert rows.pop("plan") == ["time to a loss", "step", "efficiency", "bytes", "memory"]
+    local_steps = ["late_updates", "late_signs", "late_moments"]
+    assert list(rows) == ["DDP", "four_bits", "three_bits", "two_bits", *local_steps, "one host alone"]
+    assert rows["late_signs"][2] == "0.75 (0.70 to 0.80)"
+    assert (rows["DDP"][0], rows["DDP"][3]) == ("1.000", "100 %")
+
+
+def test_it_says_which_plan_a_run_would_take_and_names_a_much_faster_spec(predict: Predict) -> None:
+    out = predict("--network", "5Mbps, 1ms")
+    assert re.findall(r"^-> +(\w+)", out, re.MULTILINE) == ["two_bits"]
+    assert "Autotuning would probably pick two_bits" in prose(out)
+    assert re.search(r"late_updates would reach the loss \S+ times as fast .* take late_moments", prose(out))
+    assert commands_of(out) == ["relaxc run -- COMMAND", "relaxc run --spec late_updates -- COMMAND"]
+    assert out.startswith("4 hosts would pay off")
+
+
+def test_ddp_or_one_host_alone_can_be_fastest(predict: Predict) -> None:
+    out = predict("--network", "1000Gbps, 1us")
+    assert "would probably stay with DDP" in prose(out) and commands_of(out) == ["relaxc run -- COMMAND"]
+    assert predict("--network", "100kbps, 1ms").startswith("4 hosts would not pay off")
+
+
+def test_an_efficiency_that_was_measured_only_with_fewer_workers_is_marked(predict: Predict) -> None:
+    assert "~" not in predict("--network", "20Mbps, 1ms, per_machine=2", workers=8), "4 hosts are 4 workers"
+    out = predict("--network", "20Mbps, 1ms", workers=7)
+    rows = rows_of(out)
+    assert [rows[name][2] for name in ("DDP", "late_signs")] == ["1.00", "~0.60 (0.54 to 0.67)"]
+    assert rows["one host alone"][2] == "~0.22"
+    assert "An efficiency marked with ~ is extrapolated" in prose(out)
+
+
+def test_the_bytes_of_a_bf16_model(predict: Predict, monkeypatch: pytest.MonkeyPatch) -> None:
+    profile = profile_of([512 * 200], forward=0.05, backward=0.05)
+    in_bf16 = replace(profile, parameters=tuple(replace(p, dtype="bf16") for p in profile.parameters))
+    monkeypatch.setattr("relaxc.cli.model_options.profile_of", lambda *options: in_bf16)
+    rows = rows_of(predict("--network", "20Mbps, 1ms"))
+    assert rows["four_bits"][3] == "24.8 %", "about 4 of 16 bits"
+
+
+def test_a_script_and_a_model_get_the_same_report(
+    predict: Predict, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    script = ScriptProfile(profile=PROFILE, is_wrapped=True, suits_local_steps=True)
+    monkeypatch.setattr("relaxc.cli.predict.measure_script", lambda *_: (script, 0))
+    for_model = prose(predict("--network", "5Mbps"))
+    for size in ("--hosts=4", "--workers=4"):
+        assert main.status(["predict", "--network", "5Mbps", size, "--", "true"]) == 0
+        for_script = prose(capsys.readouterr().out)
+        assert for_script.replace("Measured: 101,000 trained parameters, 1 process on cpu. ", "") == for_model
+
+
+@pytest.mark.parametrize(
+    ("options", "run_options"),
+    [(["--offload"], "--offload"), (["--shards", "2"], "--shards 2"), (["--shards", "host"], "--shards host")],
+)
+def test_the_commands_have_the_options_of_the_prediction(
+    predict: Predict, options: list[str], run_options: str
+) -> None:
+    out = predict("--network", "5Mbps, per_machine=2", *options)
+    assert out.startswith("2 hosts would") and commands_of(out)[0] == f"relaxc run {run_options} -- COMMAND"
+
+
+def test_one_host_is_compared_only_with_ddp(predict: Predict) -> None:
+    out = predict("--network", "5Mbps, per_machine=4")
+    assert re.match(r"With `relaxc run`, one host reaches a given loss \S+ times as fast as with DDP", out)
+    assert "one host alone" not in prose(out)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("--network 1Gbps --hosts 2", "give a script's command after --"),
+        ("--network 1Gbps --hosts 2 --", "the command is missing"),
+        ("--network 1Gbps --hosts 2 --model m --sample s -- true", "not both. The command is `true`"),
+        ("--network 1Gbps --hosts 2 --model m", "--model needs either --sample or --computation"),
+        ("--network 1Gbps --hosts 2 --sample s -- true", "--sample applies only to --model"),
+        ("--network 1Gbps --hosts 2 --computation 1 -- true", "--computation applies only to --model"),
+        ("--network 1Gbps --hosts 2 --workers 2 -- true", "either --hosts or --workers"),
+        ("--network 1Gbps --hosts 2 --shards host --model m --sample s", "per_machine=8"),
+    ],
+)
+def test_options_that_do_not_fit_together_are_refused(
+    arguments: str, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main.status(["predict", *arguments.split()]) == 2
+    assert message in capsys.readouterr().err
