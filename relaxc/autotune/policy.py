@@ -25,8 +25,8 @@ from relaxc.predict.cost_model import (
     Candidate,
     Estimate,
     Workload,
-    best,
     efficiency_of,
+    plan_to_try,
 )
 
 TRIAL_STEPS = 6
@@ -104,11 +104,10 @@ class Policy:
 
     def propose(self, workload: Workload, times: TypicalStep) -> Estimate | None:
         """Return the plan to try, or None if no coarser plan is predicted to be notably faster than the kept plan."""
-        to_beat = self.time_to_loss(times) / NOTABLE_FACTOR
+        time_to_loss = self.time_to_loss(times)
         allowed = [each for each in self._coarser() if each not in self._ruled_out]
-        estimates = [workload.estimate(each) for each in allowed if self._barred.get(each, 0.0) <= to_beat]
-        faster = [each for each in estimates if each.time_to_loss <= to_beat]
-        return best(faster) if faster else None
+        unbarred = [each for each in allowed if self._barred.get(each, 0.0) <= time_to_loss / NOTABLE_FACTOR]
+        return plan_to_try(workload, unbarred, time_to_loss)
 
     def _coarser(self) -> tuple[Candidate, ...]:
         return CANDIDATES if self.kept is None else CANDIDATES[CANDIDATES.index(self.kept) + 1 :]

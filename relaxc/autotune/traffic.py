@@ -11,11 +11,13 @@ import msgspec
 import torch
 import torch.distributed as dist
 
+from relaxc.autotune.times import TypicalStep
 from relaxc.base.torch_compat.sharded_parameter import local_shard
 from relaxc.comm.failure_detector import host_id
 from relaxc.comm.replicas import Replicas
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.hosts import Placement
+from relaxc.predict.cost_model import Candidate, Workload, added_kernel_seconds
 
 
 @dataclass(frozen=True)
@@ -80,6 +82,20 @@ class ExchangeSize(msgspec.Struct, frozen=True):
     shards: int
     hosts: int
     has_gpu_kernels: bool
+
+    def workload(self, running: Candidate | None, times: TypicalStep, latency: float) -> Workload:
+        """Return the workload, with the link rate at which the plan `running` has the measured `times`."""
+        workload = Workload(
+            parameters=self.parameters,
+            torch_bytes=self.torch_bytes,
+            shards=self.shards,
+            hosts=self.hosts,
+            computing=times.computing,
+            kernel_seconds=added_kernel_seconds(self.has_gpu_kernels, running),
+            latency=latency,
+            overlap=times.overlap,
+        )
+        return workload.with_measured_wait(running, times.waiting)
 
 
 def merge_alike(parameters: Iterable[Parameter]) -> Sequence[Parameter]:

@@ -36,7 +36,7 @@ from relaxc.autotune.times import SAMPLES, TypicalStep, typical_step
 from relaxc.autotune.traffic import ExchangeSize, merge_alike
 from relaxc.base.torch_compat.distributed import default_group
 from relaxc.comm.failure_detector import host_id
-from relaxc.predict.cost_model import Candidate, Workload, added_kernel_seconds, much_faster_local_steps
+from relaxc.predict.cost_model import Candidate, Workload, much_faster_local_steps
 from relaxc.worker.worker import Worker
 
 if TYPE_CHECKING:
@@ -353,20 +353,8 @@ class Autotuner:
             self._policy.try_earlier(times)
 
     def _workload(self, report: StepReport, times: TypicalStep) -> Workload:
-        """Return the workload, with a link rate that fits the kept plan's `times`. It is the same in all processes."""
-        size = report.size
-        assert size is not None
-        workload = Workload(
-            parameters=size.parameters,
-            torch_bytes=size.torch_bytes,
-            shards=size.shards,
-            hosts=size.hosts,
-            computing=times.computing,
-            kernel_seconds=added_kernel_seconds(size.has_gpu_kernels, self._policy.kept),
-            latency=report.latency,
-            overlap=times.overlap,
-        )
-        return workload.with_measured_wait(self._policy.kept, times.waiting)
+        assert report.size is not None
+        return report.size.workload(self._policy.kept, times, report.latency)
 
     def _suggest_local_steps(self, report: StepReport, times: TypicalStep) -> None:
         """Suggest a spec with local steps in the log, if it is much faster than any plan that the run may take."""

@@ -2,6 +2,7 @@
 
 The formula divides the bytes of a plan by the rate of the link, and subtracts the time that overlaps with computing.
 It adds the time of the plan's kernels. It only picks the plan to try: in a run, the measured steps of the trial decide.
+`relaxc predict` picks by the same formula (ranking.py).
 """
 
 from __future__ import annotations
@@ -187,6 +188,13 @@ def best(plans: Iterable[_Plan]) -> _Plan:
         if (1 + TOLERANCE) * plan.time_to_loss < chosen.time_to_loss:
             chosen = plan
     return chosen
+
+
+def plan_to_try(workload: Workload, candidates: Iterable[Candidate], time_to_loss: float) -> Estimate | None:
+    """Return the best of the `candidates` whose time to a loss is notably shorter than `time_to_loss`, if any."""
+    estimates = map(workload.estimate, candidates)
+    faster = [each for each in estimates if each.time_to_loss <= time_to_loss / NOTABLE_FACTOR]
+    return best(faster) if faster else None
 
 
 def much_faster_local_steps(workload: Workload, time_to_loss: float) -> Estimate | None:

@@ -7,6 +7,7 @@ efficiency of 0.8 count as 0.5 s. Equal arguments give equal results, and no fun
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cache
 
@@ -19,7 +20,16 @@ from relaxc.plan.schedule.buckets import BUCKETS_IN_A_MODEL, GROWTH_WITH_THE_MOD
 from relaxc.plan.schedule.mean_bytes import ddp_bytes, host_mean_bytes
 from relaxc.plan.schedule.memory_use import planned_memory
 from relaxc.plan.schedule.routes import full_bytes
-from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, MUCH_FASTER, NOTABLE_FACTOR, TOLERANCE, best
+from relaxc.predict.cost_model import (
+    CANDIDATES,
+    LOCAL_STEPS,
+    MUCH_FASTER,
+    TOLERANCE,
+    Workload,
+    added_kernel_seconds,
+    best,
+    plan_to_try,
+)
 from relaxc.predict.efficiency import ALONE, DDP, WORKERS, Efficiency, measured
 from relaxc.predict.measured_specs import source_of
 from relaxc.predict.network import Network
@@ -92,6 +102,8 @@ class Ranking:
     """The predictions for DDP and for the RECOMMENDED specs, in this order and by name."""
     alone: Prediction
     """One host that trains with its own batches and without a network."""
+    autotuned: str
+    """The name of the plan that the autotuner would pick."""
 
     @property
     def ddp(self) -> Prediction:
@@ -100,8 +112,7 @@ class Ranking:
     @property
     def without_spec(self) -> Prediction:
         """The plan that a run without a spec would probably take. In a run, the measured steps decide."""
-        rounded = best([self.plans[each.spec] for each in CANDIDATES])
-        return rounded if NOTABLE_FACTOR * rounded.time_to_loss <= self.ddp.time_to_loss else self.ddp
+        return self.plans[self.autotuned]
 
     @property
     def best(self) -> Prediction:
@@ -125,7 +136,7 @@ class Ranking:
     def repeated(self, exchanges: float) -> Ranking:
         """Turn the ranking for one exchange into the ranking for a step with several exchanges."""
         plans = {spec: plan.repeated(exchanges) for spec, plan in self.plans.items()}
-        return Ranking(plans, self.alone.repeated(exchanges))
+        return replace(self, plans=plans, alone=self.alone.repeated(exchanges))
 
 
 @cache
@@ -145,7 +156,38 @@ def rank(target: Target) -> Ranking:
     """
     plans = {spec: predict_plan(spec, manifest_of(spec), target) for spec in (DDP, *RECOMMENDED)}
     of_one_host = efficiency_of(ALONE, target.hosts) if target.hosts > 1 else None
-    return Ranking(plans, Prediction(ALONE, target.profile.iteration, 0.0, 0.0, 0, target.hosts, of_one_host))
+    alone = Prediction(ALONE, target.profile.iteration, 0.0, 0.0, 0, target.hosts, of_one_host)
+    return Ranking(plans, alone, _autotuned_spec(plans, target))
+
+
+def _autotuned_spec(plans: Mapping[str, Prediction], target: Target) -> str:
+    """Return the plan that the autotuner would keep, if its measured steps were the predicted steps of `plans`.
+
+    As in a run, the formula of cost_model.py proposes a plan, and the step time of this plan's trial decides.
+    """
+    ddp, untried = plans[DDP], list(CANDIDATES)
+    workload = _workload(target, ddp)
+    while (proposal := plan_to_try(workload, untried, ddp.time_to_loss)) and proposal.candidate is not None:
+        if best([ddp, plans[proposal.candidate.spec]]) is not ddp:
+            return proposal.candidate.spec
+        untried.remove(proposal.candidate)
+    return DDP
+
+
+def _workload(target: Target, ddp: Prediction) -> Workload:
+    """Return the input of the formula. The autotuner doesn't know the link's rate, and infers it from DDP's wait."""
+    profile, network = target.profile, target.network
+    workload = Workload(
+        parameters=parameters_of(profile),
+        torch_bytes=ddp.bytes,
+        hosts=target.hosts if target.hosts > 1 else target.workers,
+        shards=profile.shards,
+        computing=profile.iteration,
+        kernel_seconds=added_kernel_seconds(profile.device == "cuda" and network.offload is None, None),
+        latency=network.cost(within_node=target.hosts == 1).fixed,
+        overlap=0.0 if profile.late_gradients else profile.backward,
+    )
+    return workload.with_measured_wait(None, ddp.step - profile.iteration)
 
 
 def predict_plan(spec: str, manifest: Manifest, target: Target) -> Prediction:

@@ -6,6 +6,7 @@ import json
 import subprocess
 import sys
 from dataclasses import replace
+from itertools import product
 from statistics import median
 
 import msgspec
@@ -13,9 +14,12 @@ import pytest
 from folders import ROOT
 from invented_efficiencies import DELAYED, invent
 
-from relaxc.model.profile.profile import estimated_profile
+from relaxc.autotune.policy import Policy, is_communication_bound
+from relaxc.autotune.times import TypicalStep
+from relaxc.autotune.traffic import ExchangeSize, ReplicaLayout
+from relaxc.model.profile.profile import estimated_profile, parameters_of, with_shards
 from relaxc.plan.parameters import Parameter
-from relaxc.predict.cost_model import CANDIDATES
+from relaxc.predict.cost_model import CANDIDATES, added_kernel_seconds
 from relaxc.predict.network import network_from_rates
 from relaxc.predict.network_text import parse_network
 from relaxc.predict.ranking import RECOMMENDED, Target, efficiency_of, manifest_of, predict_plan, rank
@@ -53,6 +57,57 @@ def test_a_run_without_a_spec_stays_with_ddp_for_a_small_gain(monkeypatch: pytes
     invent(monkeypatch)
     ranking = rank(target("40Gbps, 5us"))
     assert ranking.best.spec == "four_bits" and ranking.without_spec is ranking.ddp
+
+
+def autotune(cluster: Target, steps: dict[str, float]) -> str:
+    """Return the plan that the autotuner's policy keeps in the end, if it measures these step times."""
+    profile, parameters, policy = cluster.profile, parameters_of(cluster.profile), Policy()
+    layout = ReplicaLayout(cluster.workers, cluster.hosts, profile.shards, has_nccl=False)
+    size = ExchangeSize(
+        list(parameters),
+        layout.torch_bytes(sum(parameter.bytes for parameter in parameters)),
+        layout.shards,
+        layout.hosts,
+        has_gpu_kernels=profile.device == "cuda" and cluster.network.offload is None,
+    )
+
+    def measure() -> TypicalStep:
+        step, computing = steps[policy.candidate.spec if policy.candidate else "allreduce"], profile.iteration
+        if policy.candidate is not None:
+            computing += added_kernel_seconds(size.has_gpu_kernels, None) * sum(each.elements for each in parameters)
+        return TypicalStep(step, max(step - computing, 0.0), link=0.0, overlap=profile.backward)
+
+    while is_communication_bound(times := measure()):
+        workload = size.workload(policy.kept, times, cluster.network.link.fixed)
+        if (proposal := policy.propose(workload, times)) is None:
+            break
+        policy.try_coarser(proposal, times)
+        policy.end_trial(measure())
+    return policy.kept.spec if policy.kept else "allreduce"
+
+
+@pytest.mark.slow
+def test_the_prediction_names_the_plan_that_the_autotuner_keeps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The model is GPT-2 at about a hundredth of its size, so a link counts as a hundred times as fast."""
+    invent(monkeypatch)
+    parameters = gpt2_parameters(2, 128, 4096, 128)
+    links = product(("1Mbps", "10Mbps", "30Mbps", "100Mbps", "300Mbps", "3Gbps"), ("100us", "25ms"))
+    layouts = [  # the device, the replicas, the shards of a replica, and the rest of the network
+        ("cuda", 2, 1, "per_machine=1"),
+        ("cuda", 8, 1, "per_machine=4"),
+        ("cuda", 4, 2, "per_machine=1"),
+        ("cuda", 3, 1, "offload=100Gbps"),
+        ("cpu", 4, 1, "per_machine=1"),
+    ]
+    picked = set()
+    for (rate, delay), seconds, (device, workers, shards, rest) in product(links, (0.02, 0.5), layouts):
+        network = f"{rate}, {delay}, {rest}"
+        profile = with_shards(estimated_profile(parameters, seconds, device), shards)
+        ranking = rank(cluster := Target(profile, parse_network(network), workers))
+        kept = autotune(cluster, {spec: plan.step for spec, plan in ranking.plans.items()})
+        assert ranking.without_spec.spec == kept, (network, seconds, device, workers, shards)
+        picked.add(kept)
+    assert picked == {"allreduce", *(each.spec for each in CANDIDATES)}
 
 
 def test_each_recommended_spec_is_measured() -> None:
