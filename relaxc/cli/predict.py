@@ -42,7 +42,7 @@ class _Cluster:
 
     def replicas(self, per_machine: int, shards: int) -> tuple[Network, int]:
         """Return the network and the number of replicas for a `Target`. Raises UsageError and ModelError (RX0442)."""
-        network = model_options.with_machines_of(self.link, per_machine, shards)
+        network = model_options.with_hosts_of(self.link, per_machine, shards)
         if self.workers is None:
             assert self.hosts is not None
             return network, self.hosts * network.per_machine
