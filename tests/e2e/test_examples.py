@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from code_blocks import blocks
 from folders import ROOT
+from launches import skip_without_hosts
 from ports import free_port
 from torchrun import start, torchrun
 from waiting import HANG
@@ -94,6 +95,8 @@ def test_an_example_prints_a_command_that_runs_it(name: str) -> None:
 def test_an_example_trains_with_its_printed_commands(name: str) -> None:
     if name == "fine_tune":
         skip_without_model("distilbert/distilgpt2")
+    if name == "two_hosts":
+        skip_without_hosts()
     output = run_in_shell(printed_commands(name))
     for text, count in EXPECTED.get(name, {}).items():
         assert output.count(text) == count, output

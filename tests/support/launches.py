@@ -22,6 +22,14 @@ RULE = "If the script sums or counts local shards, it must do so over"
 """The line of the log with the rule of `--shards`."""
 
 
+def skip_without_hosts() -> None:
+    try:
+        with linked_hosts(2, Link(1000)):
+            pass
+    except Unavailable as error:
+        pytest.skip(f"hosts cannot be made here: {error}")
+
+
 def launch(
     options: str | None, imports: str, script: Path, cases: Sequence[str], network: str = "", folder: Path | None = None
 ) -> dict[str, Any]:
@@ -30,11 +38,7 @@ def launch(
     if options is not None:
         command = ["-m", "relaxc", "run", *options.split(), "--", sys.executable, *command]
     if network:
-        try:
-            with linked_hosts(2, Link(1000)):
-                pass
-        except Unavailable as error:
-            pytest.skip(f"hosts cannot be made here: {error}")
+        skip_without_hosts()
         command = ["-m", "relaxc", "hosts", "--hosts", "2", "--network", network, "--", sys.executable, *command]
     with TemporaryDirectory() as temporary, chdir(folder or temporary):
         return results_in(output_of(start(*command)))
