@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import subprocess
 import sys
 from dataclasses import replace
@@ -49,14 +50,19 @@ def help_of(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
     return capsys.readouterr().out
 
 
-def test_the_help_lists_the_commands_in_three_groups(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_help_groups_the_commands_and_begins_with_compile_and_run(capsys: pytest.CaptureFixture[str]) -> None:
     text = help_of(capsys, "-h")
     assert text == help_of(capsys, "--help") == help_of(capsys)
-    listed = {
-        title: re.findall(r"^  (\w+)", body, re.MULTILINE) for title, body in re.findall(r"(\w+):\n((?:  .*\n)+)", text)
-    }
-    assert list(listed)[:3] == ["run", "write", "predict"]
+    sections = re.findall(r"^([\w ]+):\n((?:  .*\n)+)", text, re.MULTILINE)
+    listed = {title: re.findall(r"^  (\w+)", body, re.MULTILINE) for title, body in sections}
+    assert next(iter(listed.values())) == ["compile", "run"]
     assert all(listed[title] == list(group) for title, group in GROUPS.items())
+
+
+@pytest.mark.parametrize("example", [example for command in COMMANDS.values() for example in command.examples])
+def test_the_examples_of_the_help_are_valid(example: str, capsys: pytest.CaptureFixture[str]) -> None:
+    arguments = shlex.split(example)
+    assert parse_arguments(arguments) and f"\n  relaxc {example}\n" in help_of(capsys, arguments[0], "-h")
 
 
 @pytest.mark.parametrize("command", COMMANDS)
