@@ -88,7 +88,12 @@ def format_seconds(time: float) -> str:
 
 
 def format_bytes(count: float) -> str:
-    """Format a number of bytes, such as `12.50 MB` or `1.50 GB`; 0 without a unit."""
+    """Format a number of bytes, such as `640 bytes`, `12.50 MB` or `1.50 GB`."""
+    return f"{count:,.0f} bytes" if count < 10_000 else format_megabytes(count)
+
+
+def format_megabytes(count: float) -> str:
+    """Format a number of bytes in MB or GB, also if it is small, so that figures compare easily; 0 without a unit."""
     if not count:
         return "0"
     return f"{count / 1e9:.2f} GB" if count >= 1e9 else f"{count / 1e6:.2f} MB"

@@ -66,3 +66,9 @@ def test_with_a_model_the_buckets_follow_its_graph(capsys: pytest.CaptureFixture
     sizes, sent = zip(*(map(float, re.findall(r"([\d.]+) MB", row)) for row in rows), strict=True)
     assert sum(sizes) == pytest.approx(21 * 4 * 1024**2 / 1e6, rel=0.01)
     assert sum(sent) == pytest.approx(1.5 * sum(sizes) / 8, rel=0.03), "4 workers send 1.5 times 4 of 32 bits"
+
+
+def test_a_small_bucket_is_shown_in_bytes(capsys: pytest.CaptureFixture[str]) -> None:
+    Path("small_model.py").write_text("import torch\nmodel = torch.nn.Linear(16, 16, bias=False)\n")
+    assert status(["compile", "allreduce", "--model", "small_model:model"]) == 0
+    assert re.search(r"\n  1 +1,024 bytes +1,536 bytes ", capsys.readouterr().out)

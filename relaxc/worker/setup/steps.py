@@ -115,7 +115,7 @@ def _link_bytes(scheduled: ScheduledPlan) -> MeanBytes:
 
 
 def _size(sent: MeanBytes) -> str:
-    size = format_bytes(sent.size) if sent.size >= 10_000 else f"{sent.size:,.0f} bytes"  # not "0.00 MB"
+    size = format_bytes(sent.size)
     return f"at most {size}" if sent.is_limit else size
 
 
