@@ -12,14 +12,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from relaxc.plan import newton_schulz
 from relaxc.plan.enums import WHOLE, Extent
 from relaxc.plan.extents import size_of
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.random_numbers import MASK64, SPLITMIX_ROUNDS, SPLITMIX_STEP
 
-NEWTON_SCHULZ = (3.4445, -4.775, 2.0315)
-NEWTON_SCHULZ_STEPS = 5
-"""The coefficients of the polynomial, and the number of iterations, as in Muon (Jordan et al. 2024)."""
 RANDOM_CHUNK = 1 << 18
 """The number of random values that are drawn at once. This limits the size of the temporary integers."""
 
@@ -93,9 +91,9 @@ def _unit_columns(a: Tensor) -> Tensor:
 def _newton_schulz(a: Tensor) -> Tensor:
     if a.shape[0] < a.shape[1]:
         return _newton_schulz(a.T).T
-    linear, cubic, quintic = NEWTON_SCHULZ
+    linear, cubic, quintic = newton_schulz.COEFFICIENTS
     a = a / torch.linalg.vector_norm(a).clamp_(min=1e-7)
-    for _ in range(NEWTON_SCHULZ_STEPS):
+    for _ in range(newton_schulz.STEPS):
         square = a.T @ a
         a = torch.addmm(a, a, torch.addmm(square, square, square, beta=cubic, alpha=quintic), beta=linear)
     return a

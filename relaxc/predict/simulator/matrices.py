@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from math import prod
 
+from relaxc.plan import newton_schulz
 from relaxc.plan.extents import size_of
 from relaxc.plan.manifest import FusedKernelPlan
 from relaxc.plan.parameters import Parameter
@@ -44,8 +45,9 @@ class MatrixCosts:
                 return seconds + self.qr.at(4 * short**2 * (long - short / 3))
             case "singular":
                 return seconds + self.svd.at(short**2 * (6 * long + 20 * short))
-            case "newton_schulz":  # five iterations with three products each
-                return seconds + 5 * (2 * self.product.at(2 * long * short**2) + self.product.at(2 * short**3))
+            case "newton_schulz":
+                of_step = 2 * self.product.at(2 * long * short**2) + self.product.at(2 * short**3)
+                return seconds + newton_schulz.STEPS * of_step
         return seconds
 
 
