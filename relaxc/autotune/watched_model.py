@@ -17,6 +17,10 @@ USES_SIDE_STREAM = (
 )
 
 
+def uses_side_stream(device: torch.device) -> bool:
+    return device.type == "cuda" and torch.cuda.current_stream(device) != torch.cuda.default_stream(device)
+
+
 class WatchedModel(AutotunedModel):
     """A model that is the `ExchangeWatcher` of its adapter. The arguments are described at `AutotunedModel`."""
 
@@ -49,6 +53,5 @@ class WatchedModel(AutotunedModel):
             queue(self._note_stream)  # Only the last callbacks of a pass run on the script's own stream.
 
     def _note_stream(self) -> None:
-        device = self.parameters.device
-        if torch.cuda.current_stream(device) != torch.cuda.default_stream(device):
+        if uses_side_stream(self.parameters.device):
             self.unsupported_reason = USES_SIDE_STREAM

@@ -25,8 +25,9 @@ from relaxc.base.log import logger
 from relaxc.base.run_environment import note_attached
 from relaxc.base.torch_compat.sharded_parameter import local_shard
 from relaxc.errors import ModelError
+from relaxc.integrations.ddp.arguments import is_of_replicate
 from relaxc.integrations.find_optimizers import find_optimizers
-from relaxc.integrations.script_hooks import dtype_of_hook, unsupported_hook_reason, unsupported_state_reason
+from relaxc.integrations.script_hooks import dtype_of_hook, unsupported_hook_reason
 from relaxc.model.parameters import ModelParameters, read_parameters, shard_of
 from relaxc.model.training_objects import parameters_of
 from relaxc.predict.efficiency import DDP
@@ -91,6 +92,16 @@ def has_plain_steps(weights: Sequence[nn.Parameter]) -> bool:
 # --- DistributedDataParallel
 
 
+def allows_named_spec(wrapper: Any) -> bool:
+    """Whether a named spec could train the model of a DDP wrapper that the autotuner supports."""
+    return not is_of_replicate(wrapper.module) and not trains_torchscript(wrapper.module)
+
+
+def allows_local_steps(wrapper: Any) -> bool:
+    """Whether a spec with local steps could train the model of such a wrapper, given an ordinary optimizer."""
+    return allows_named_spec(wrapper) and not wrapper._join_config.enable  # noqa: SLF001
+
+
 class AutotunedDdpModel:
     """The `WrappedModel` of a wrapper in automatic mode. If relaxc has no `hook` on the wrapper, `reason` says why."""
 
@@ -150,17 +161,14 @@ class _DdpModel(WatchedModel):
             self.memory_remedies.append("pass gradient_as_bucket_view=True to DDP")
 
     def note_script_hook(self, state: object, hook: Callable[..., Any]) -> None:
-        self.unsupported_reason = (
-            unsupported_hook_reason(hook) or unsupported_state_reason(state, self.group) or self.unsupported_reason
-        )
+        self.unsupported_reason = unsupported_hook_reason(hook, state, self.group) or self.unsupported_reason
         self.gradient_bytes = gradient_bytes(self.parameters.tensors, dtype_of_hook(hook))
 
     def suits_named_spec(self) -> bool:
-        return bool(find_optimizers(self.parameters.tensors)) and not trains_torchscript(self._wrapper.module)
+        return bool(find_optimizers(self.parameters.tensors)) and allows_named_spec(self._wrapper)
 
     def suits_local_steps(self) -> bool:
-        has_join = self._wrapper._join_config.enable  # noqa: SLF001
-        return not has_join and self.suits_named_spec() and has_plain_steps(self.parameters.tensors)
+        return allows_local_steps(self._wrapper) and has_plain_steps(self.parameters.tensors)
 
 
 # --- ZeRO

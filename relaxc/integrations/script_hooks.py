@@ -27,11 +27,11 @@ COMM_HOOK_MODULE = "relaxc.integrations.explicit.exchange"
 """The module of `relaxc.comm_hook`."""
 
 
-def unsupported_hook_reason(hook: Hook) -> str:
+def unsupported_hook_reason(hook: Hook, state: object, group: dist.ProcessGroup) -> str:
     """Return why an autotuned plan can't replace the hook, or an empty string."""
     modules = _modules_of(hook)
     if modules <= STATELESS:
-        return ""
+        return unsupported_state_reason(state, group)
     if COMM_HOOK_MODULE in modules:
         return "the script exchanges with its own spec, through relaxc.comm_hook"
     if modules & STEPPING:

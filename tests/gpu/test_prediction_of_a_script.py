@@ -23,3 +23,11 @@ def test_a_script_on_a_gpu_is_measured(
     output = " ".join(capsys.readouterr().out.split())
     assert "1 process on cuda" in output and "with offload" in output
     assert "with `relaxc run --offload" in output
+
+
+def test_a_script_that_moves_to_a_side_stream_gets_no_prediction(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert status([*PREDICT, "--", "DEVICE=cuda", "HABITS=side_stream", sys.executable, str(SCRIPT)]) == 1
+    assert "the script trains on a side stream" in capsys.readouterr().err

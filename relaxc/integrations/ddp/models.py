@@ -22,7 +22,7 @@ from relaxc.comm.process_groups import group_of_this_process
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.integrations.attacher import Attacher
 from relaxc.integrations.autotuned import AutotunedDdpModel
-from relaxc.integrations.ddp.arguments import unsupported_arguments_error
+from relaxc.integrations.ddp.arguments import is_of_replicate, unsupported_arguments_error
 from relaxc.integrations.ddp.bucket_size import DDP_BUCKET_BYTES, MEBIBYTE, smaller_buckets
 from relaxc.integrations.ddp.weights import ignored_names, take_model
 from relaxc.integrations.script_hooks import check_replaceable, name_of_hook, unsupported_state_reason
@@ -66,7 +66,7 @@ def wrap(
     if plan is None and membership is not None:
         remedy = 'give one, such as spec="four_bits"; `relaxc predict` names the best spec for a network'
         raise ModelError("RX0457", "an elastic run can't autotune its plan, and the wrapper has no spec", remedy)
-    if plan is not None and type(module) is nn.ParameterList:  # replicate() wraps this list, and hides the model.
+    if plan is not None and is_of_replicate(module):
         remedy = "wrap the model in DistributedDataParallel instead, or leave out the spec"
         raise ModelError("RX0457", "a named spec can't train a model of replicate()", remedy)
     if error is not None:

@@ -11,14 +11,16 @@ from math import prod
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import Optimizer
 
-from relaxc.autotune.watched_model import USES_SIDE_STREAM
+from relaxc.autotune.watched_model import USES_SIDE_STREAM, uses_side_stream
 from relaxc.base.torch_compat.objects import all_parameters
 from relaxc.base.torch_compat.sharded_parameter import fsdp_groups, fsdp_policies, is_sharded, part_of
-from relaxc.integrations.autotuned import has_plain_steps, unsupported_ranks_reason
+from relaxc.integrations.autotuned import allows_local_steps, has_plain_steps, unsupported_ranks_reason
 from relaxc.integrations.ddp.arguments import unsupported_arguments_error
 from relaxc.integrations.ddp.models import unsupported_module_error, unsupported_reducer_error
 from relaxc.integrations.ddp.weights import ignored_names
@@ -27,7 +29,7 @@ from relaxc.integrations.fsdp.autotuned import read_sharded, reduce_dtype
 from relaxc.integrations.hsdp.flat_mesh import unsupported_mesh_reason
 from relaxc.integrations.hsdp.meshes import OWN_MESH
 from relaxc.integrations.run.unsupported import Unsupported
-from relaxc.integrations.script_hooks import dtype_of_hook, unsupported_hook_reason
+from relaxc.integrations.script_hooks import Hook, dtype_of_hook, unsupported_hook_reason
 from relaxc.model.parameters import DTYPES, read_parameters
 from relaxc.model.trace.module_roles import roles_of
 from relaxc.model.training_objects import parameters_of
@@ -55,7 +57,9 @@ class TrainedModels:
         self._dtypes: dict[int, torch.dtype | None] = {}
         """The dtypes in which the gradients are sent without a plan. None stands for the dtype of the parameter."""
         self._exchanged: set[int] = set()
-        """The ids of the parameters whose gradients DDP, FSDP2 or ZeRO exchanges."""
+        """The ids of the parameters whose gradients DDP or ZeRO exchanges."""
+        self._sharded: list[Any] = []
+        """The outermost modules of fully_shard."""
         self._has_torchscript = False
 
     @property
@@ -74,9 +78,8 @@ class TrainedModels:
         sharded = _outermost([module for module in modules if hasattr(module, "_get_fsdp_state")])
         # The model of an earlier optimizer is not checked again, since the check would refuse the hooks of this class.
         unchecked = [module for module in sharded if self.fsdp_groups.keys().isdisjoint(fsdp_groups(module))]
-        if reason := next(
-            filter(None, [*map(_unsupported_ddp_reason, wrappers), *map(_unsupported_fsdp_reason, unchecked)]), ""
-        ):
+        reasons = [*map(_unsupported_ddp_reason, wrappers), *map(_unsupported_fsdp_reason, unchecked)]
+        if reason := next(filter(None, reasons), ""):
             return Unsupported(reason, PREDICT_A_SPEC)
         for model in _outermost(modules):
             self._name_parameters(model)
@@ -85,23 +88,25 @@ class TrainedModels:
             self._dtypes |= {key: reduce_dtype(policy) for key, policy in fsdp_policies(model).items()}
             if not wrappers and not sharded:
                 read_parameters(model)
-        self._exchanged.update(self.fsdp_groups)
+        self._sharded += unchecked
         for wrapper in wrappers:
             self.wrappers.append(wrapper)
             tensors += wrapper.parameters()
             # `exchanged_after` reads this flag, which stays False if the script calls only the inner module.
             wrapper.require_forward_param_sync = False
-            for hook in _hooks_of(wrapper):
+            for hook, _ in _hooks_of(wrapper):
                 self._dtypes |= dict.fromkeys(map(id, wrapper.parameters()), dtype_of_hook(hook))
         for tensor in tensors:
             if tensor.requires_grad and tensor.is_leaf and tensor.dtype in DTYPES and id(tensor) not in self.tensors:
                 self.tensors[id(tensor)] = tensor
                 tensor.register_post_accumulate_grad_hook(self._on_gradient)  # type: ignore[no-untyped-call]
-        if self.device.type == "cuda" and torch.cuda.current_stream(self.device) != torch.cuda.default_stream(
-            self.device
-        ):
-            return Unsupported(USES_SIDE_STREAM, PREDICT_A_SPEC)
         return None
+
+    @property
+    def unsupported_stream(self) -> Unsupported | None:
+        """Why a run would stay with torch's own exchange if a backward pass ran on the current stream, or None."""
+        is_refused = not self.engines and uses_side_stream(self.device)  # ZeRO exchanges after the backward pass.
+        return Unsupported(USES_SIDE_STREAM, PREDICT_A_SPEC) if is_refused else None
 
     def add_engine(self, engine: Any) -> set[int]:
         """Add the parameters of a ZeRO engine, and return their ids. Raises ModelError if `--shards` refuses it."""
@@ -150,7 +155,10 @@ class TrainedModels:
     def are_wrapped(self) -> bool:
         """Whether DDP, FSDP2 or ZeRO has exchanged nearly all gradients."""
         elements = {key: prod(_whole_shape(tensor)) for key, tensor in self.tensors.items()}
-        return sum(elements.get(key, 0) for key in self._exchanged) >= EXCHANGED_FRACTION * sum(elements.values())
+        # A run gives a plan to an outermost module when the script calls it. FSDP notes its root in that call.
+        called = [module for module in self._sharded if module._get_fsdp_state()._is_root]  # noqa: SLF001
+        exchanged = self._exchanged.union(*map(fsdp_groups, called))
+        return sum(elements.get(key, 0) for key in exchanged) >= EXCHANGED_FRACTION * sum(elements.values())
 
     @property
     def shards(self) -> int:
@@ -164,8 +172,9 @@ class TrainedModels:
         return OWN_MESH if any(map(unsupported_mesh_reason, self.fsdp_groups.values())) else ""
 
     def suit_local_steps(self) -> bool:
-        has_join = any(wrapper._join_config.enable for wrapper in self.wrappers)  # noqa: SLF001
-        return not (self.engines or has_join or self._has_torchscript) and has_plain_steps(list(self.tensors.values()))
+        if self.engines or self._has_torchscript or not all(map(allows_local_steps, self.wrappers)):
+            return False
+        return has_plain_steps(list(self.tensors.values()))
 
 
 def _modules_with(keys: set[int]) -> list[nn.Module]:
@@ -184,8 +193,11 @@ def _whole_shape(tensor: torch.Tensor) -> tuple[int, ...]:
     return tuple(getattr(tensor, "ds_shape", tensor.shape))  # ZeRO 3 empties the parameters between the passes.
 
 
-def _hooks_of(wrapper: DistributedDataParallel) -> list[Callable[..., Any]]:
-    return [hook for hook, _ in wrapper._comm_hooks]  # noqa: SLF001 - it has no public getter
+def _hooks_of(wrapper: DistributedDataParallel) -> list[tuple[Hook, object]]:
+    """Return the script's communication hooks with their states. torch has no public getter for them."""
+    if str(dist.BuiltinCommHookType.FP16_COMPRESS) in wrapper._get_ddp_logging_data().values():  # type: ignore[attr-defined, no-untyped-call]  # noqa: SLF001
+        return [(fp16_compress_hook, None)]  # A hook that is built into the C++ reducer is in no list.
+    return wrapper._comm_hooks  # noqa: SLF001
 
 
 def _unsupported_ddp_reason(wrapper: DistributedDataParallel) -> str:
@@ -198,11 +210,9 @@ def _unsupported_ddp_reason(wrapper: DistributedDataParallel) -> str:
     ):
         raise error
     read_parameters(wrapper.module)
-    reasons = [
-        unsupported_ranks_reason(wrapper.process_group.size()),
-        *map(unsupported_hook_reason, _hooks_of(wrapper)),
-    ]
-    return next(filter(None, reasons), "")
+    group = wrapper.process_group
+    of_hooks = (unsupported_hook_reason(hook, state, group) for hook, state in _hooks_of(wrapper))
+    return next(filter(None, [unsupported_ranks_reason(group.size()), *of_hooks]), "")
 
 
 def _unsupported_fsdp_reason(module: nn.Module) -> str:

@@ -135,6 +135,7 @@ class _Recorder:
         if self._running is not None:  # Reentrant checkpoints call backward() within backward().
             backward()
             return
+        self._refuse_unsupported(self._models.unsupported_stream)
         start = _Moment(self._models.device)
         self._running = running = _BackwardPass(start, start)
         try:

@@ -153,7 +153,13 @@ def test_local_steps_are_not_offered_to_a_script_that_may_refuse_them(habits: st
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("habits", ["in_16_bits", "in_16_bits fsdp"])
+def test_no_named_spec_is_offered_for_a_model_of_replicate() -> None:
+    output = predict(LAUNCH, SCRIPT, "torch._dynamo", habits="replicate", options=("--network", "1kbps"))
+    assert commands_of(output) == [""] and "late_" not in output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("habits", ["in_16_bits", "in_16_bits fsdp", "builtin_hook"])
 def test_gradients_that_torch_sends_in_16_bits_count_so(habits: str) -> None:
     """At 1 kbit/s, gradients in 32 bits would take at least 320 s, and the measured step hardly matters."""
     output = predict(LAUNCH, SCRIPT, "torch._dynamo", habits=habits, options=("--network", "1kbps"))
@@ -175,10 +181,12 @@ def test_zero_is_predicted_with_a_replica_on_each_host(habits: str) -> None:
     [
         ("by_hand", "exchanges its gradients by hand"),
         ("bypass", "exchanges its gradients by hand"),
+        ("inner_fsdp", "outermost module of fully_shard"),
         ("fsdp1", r"FSDP1\) = help: .*fsdp_version: 2"),
         ("megatron", "Megatron"),
         ("own_spec", "names a spec itself"),
         ("powersgd", "communication hook powerSGD_hook"),
+        ("subgroup", "communication hook averages over only 1 of the 2 ranks"),
         ("sparse", "sparse gradients"),
         ("0", "DeepSpeed, but ZeRO doesn't shard"),
         ("3 plusplus", r"ZeRO\+\+"),

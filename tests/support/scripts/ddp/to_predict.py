@@ -51,6 +51,19 @@ def with_mesh_dims():
     return fully_shard(distribute_module(OnMesh(8, 1000), mesh), mesh=mesh, dp_mesh_dims=DataParallelMeshDims("shard"))
 
 
+def with_ddp(model):
+    model = nn.parallel.DistributedDataParallel(model)
+    if "in_16_bits" in HABITS:
+        model.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    elif "builtin_hook" in HABITS:
+        model._register_builtin_comm_hook(dist.BuiltinCommHookType.FP16_COMPRESS)
+    elif "subgroup" in HABITS:
+        model.register_comm_hook(dist.new_subgroups(1)[0], default_hooks.allreduce_hook)
+    elif "powersgd" in HABITS:
+        model.register_comm_hook(powerSGD_hook.PowerSGDState(None), powerSGD_hook.powerSGD_hook)
+    return model
+
+
 class OwnOptimizer(torch.optim.SGD):
     pass
 
@@ -63,12 +76,20 @@ def make_model():
         policy = MixedPrecisionPolicy(reduce_dtype=torch.bfloat16 if "in_16_bits" in HABITS else None)
         fully_shard(model.head, mp_policy=policy)
         fully_shard(model, mp_policy=policy)
+    elif "inner_fsdp" in HABITS:
+        from torch.distributed.fsdp import fully_shard
+
+        WRAPPERS.append(fully_shard(nn.Sequential(fully_shard(model))))
     elif "fsdp1" in HABITS:
         from torch.distributed.fsdp import FullyShardedDataParallel
 
         model = FullyShardedDataParallel(model, device_id=torch.device("cpu"), use_orig_params=True)
     elif "mesh_dims" in HABITS:
         return with_mesh_dims()
+    elif "replicate" in HABITS:
+        from torch.distributed._composable.replicate import replicate
+
+        replicate(model)
     elif "own_spec" in HABITS:
         import relaxc
 
@@ -78,11 +99,7 @@ def make_model():
     elif "bypass" in HABITS:
         WRAPPERS.append(nn.parallel.DistributedDataParallel(model))
     elif dist.is_initialized() and "by_hand" not in HABITS:
-        model = nn.parallel.DistributedDataParallel(model)
-        if "in_16_bits" in HABITS:
-            model.register_comm_hook(None, default_hooks.fp16_compress_hook)
-        elif "powersgd" in HABITS:
-            model.register_comm_hook(powerSGD_hook.PowerSGDState(None), powerSGD_hook.powerSGD_hook)
+        model = with_ddp(model)
     return torch.compile(model, backend="aot_eager") if "compile" in HABITS else model
 
 
@@ -93,6 +110,8 @@ optimizers = [(OwnOptimizer if "own_optimizer" in HABITS else torch.optim.SGD)(g
 passes = 3 if "accumulate" in HABITS else 1
 for step in range(3) if "short" in HABITS else itertools.count():
     print(f"step {step}")
+    if "side_stream" in HABITS and step == 3:
+        torch.cuda.set_stream(torch.cuda.Stream())
     for model, number in itertools.product(models, range(passes)):
         with model.no_sync() if "no_sync" in HABITS and number < passes - 1 else nullcontext():
             model(torch.randint(50, (8,), device=parameters[0].device)).backward()
