@@ -23,9 +23,9 @@ from relaxc.autotune.traffic import find_layout, gradient_bytes
 from relaxc.autotune.watched_model import WatchedModel
 from relaxc.base.log import logger
 from relaxc.base.run_environment import note_attached
+from relaxc.base.torch_compat.objects import is_of_replicate
 from relaxc.base.torch_compat.sharded_parameter import local_shard
 from relaxc.errors import ModelError
-from relaxc.integrations.ddp.arguments import is_of_replicate
 from relaxc.integrations.find_optimizers import find_optimizers
 from relaxc.integrations.script_hooks import dtype_of_hook, unsupported_hook_reason
 from relaxc.model.parameters import ModelParameters, read_parameters, shard_of

@@ -72,3 +72,8 @@ def prepend_step_post_hook(optimizer: Optimizer, hook: Callable[..., None]) -> R
 def has_scaled(scaler: Any) -> bool:
     """Whether a GradScaler has scaled a loss."""
     return getattr(scaler, "_scale", None) is not None
+
+
+def is_of_replicate(module: nn.Module) -> bool:
+    """Whether DDP's argument `module` comes from replicate(), which wraps a list of parameters and hides the model."""
+    return type(module) is nn.ParameterList

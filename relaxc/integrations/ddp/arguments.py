@@ -6,8 +6,6 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from torch import nn
-
 from relaxc.errors import ModelError
 
 
@@ -45,8 +43,3 @@ def unsupported_arguments_error(ddp_args: Mapping[str, Any]) -> ModelError | Non
     }
     name = next((name for name in remedies if ddp_args.get(name)), None)
     return None if name is None else ModelError("RX0457", f"no plan can serve DDP's argument {name}", remedies[name])
-
-
-def is_of_replicate(module: nn.Module) -> bool:
-    """Whether DDP's argument `module` comes from replicate(), which wraps a list of parameters and hides the model."""
-    return type(module) is nn.ParameterList

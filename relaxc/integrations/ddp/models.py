@@ -16,13 +16,13 @@ from relaxc.attach.module_hooks import ModuleHook, outside_of_graph
 from relaxc.attach.plan import Plan
 from relaxc.base.log import warn_once
 from relaxc.base.torch_compat.callbacks import weak_call
-from relaxc.base.torch_compat.objects import all_parameters
+from relaxc.base.torch_compat.objects import all_parameters, is_of_replicate
 from relaxc.base.torch_compat.sharded_parameter import uses_fsdp
 from relaxc.comm.process_groups import group_of_this_process
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.integrations.attacher import Attacher
 from relaxc.integrations.autotuned import AutotunedDdpModel
-from relaxc.integrations.ddp.arguments import is_of_replicate, unsupported_arguments_error
+from relaxc.integrations.ddp.arguments import unsupported_arguments_error
 from relaxc.integrations.ddp.bucket_size import DDP_BUCKET_BYTES, MEBIBYTE, smaller_buckets
 from relaxc.integrations.ddp.weights import ignored_names, take_model
 from relaxc.integrations.script_hooks import check_replaceable, name_of_hook, unsupported_state_reason
