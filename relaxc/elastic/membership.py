@@ -23,7 +23,7 @@ import msgspec
 import torch.distributed as dist
 
 from relaxc.base.log import logger
-from relaxc.base.torch_compat.distributed import Store, TCPStore, reset_group_names
+from relaxc.base.torch_compat.distributed import Store, TCPStore, abort_all_groups, reset_group_names
 from relaxc.comm.failure_detector import SILENT, Answer, FailureDetector, Poller, Tracker, ask, own_socket
 from relaxc.comm.group_addresses import lazy_gloo
 from relaxc.comm.network_interface import use_interface
@@ -324,6 +324,7 @@ class Membership:
                 "RX0600", "a membership makes the process groups itself", "remove the call of init_process_group"
             )
         own_socket().start()
+        is_broken = self.current.is_aborted
         self.current.abort()
         if self.detector is not None:
             self.detector.stop()
@@ -333,7 +334,7 @@ class Membership:
         self._raise_error_of_watcher()
         self._end.catch_sigterm()
         if not self.replica.is_sharded:
-            _close_default_group()
+            _close_default_group(is_broken)
         view = self.replica.on_first_shard(lambda: self._agree(iteration), View)
         self._wait(lambda: self._has_store)
         self.current = CurrentView(view, self.watcher.store.shared)
@@ -454,20 +455,24 @@ class Membership:
             >>> membership = relaxc.membership(address, run="short")
             >>> membership.close()
         """
+        is_broken = self.current.is_aborted
         self._leave_now(reason)
         self._stop_threads()
         self.replica.close()
         if not self.replica.is_sharded and self.current.view.number:
-            _close_default_group().join(EXIT_TIMEOUT)
+            _close_default_group(is_broken).join(EXIT_TIMEOUT)
 
 
-def _close_default_group() -> threading.Thread:
+def _close_default_group(is_broken: bool) -> threading.Thread:
     """Close the default process group in a new thread, and return the thread.
 
-    Closing may block until the timeout: Gloo waits for abandoned exchanges with a worker that was stopped.
+    Closing may block until the timeout: Gloo waits for abandoned exchanges with a worker that was stopped. NCCL
+    would wait for such a worker for ever, so its group is aborted if the view `is_broken`, and may lack a member.
     """
     groups = [dist.group.WORLD]
-    if dist.is_initialized():
+    if dist.is_initialized() and is_broken and "nccl" in dist.get_backend():
+        abort_all_groups()
+    elif dist.is_initialized():
         dist.destroy_process_group()
     closing = threading.Thread(target=groups.clear, name="close group", daemon=True)
     closing.start()
@@ -496,7 +501,8 @@ def membership(
         timeout: Seconds for any other wait: for `min_workers`, for the store, or for a worker that hangs in its own
             code. Default: 5 minutes.
         run: The name of the run, if the store serves several, one after the other or at the same time.
-        backend: The backend of the process groups, as for `init_process_group`.
+        backend: The backend of the process groups, as for `init_process_group`. The plan uses Gloo in any case.
+            Recent versions of torch connect an NCCL group at once, so a failure at this moment stops the members.
         sharded: Whether this member is a replica that FSDP2 shards over all processes of its torchrun. The call then
             makes the default process group of these processes, which stays while the members change.
 

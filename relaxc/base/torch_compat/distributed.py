@@ -15,6 +15,8 @@ __all__ = ["HashStore", "PrefixStore", "Store", "TCPStore"]
 
 default_group = dist.distributed_c10d._get_default_group
 default_store = dist.distributed_c10d._get_default_store
+abort_all_groups = dist.distributed_c10d._abort_process_group
+"""Like `destroy_process_group`, but waits for no other rank."""
 
 
 def register_backend(group: dist.ProcessGroup, device: str, name: str, backend: Any) -> None:
