@@ -1,4 +1,4 @@
-"""Gradient accumulation, mixed precision with a loss scale, and clipping:
+"""Gradient accumulation, mixed precision with loss scaling, and gradient clipping:
 
 $ torchrun --nproc-per-node 2 examples/accumulate_amp_clip.py
 """
@@ -36,7 +36,7 @@ def main() -> None:
                     loss = functional.cross_entropy(model(x).float(), y) / MICRO_BATCHES
                 scaler.scale(loss).backward()
         scaler.unscale_(optimizer)
-        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)  # clips the exchanged gradient
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)  # clips the averaged gradient
         scaler.step(optimizer)
         scaler.update()
         optimizer.zero_grad()

@@ -1,7 +1,7 @@
 """Fine-tunes a pretrained language model on a text file with the Trainer of transformers.
 
-This is an ordinary script for DistributedDataParallel. The first command trains for a few steps with DDP, and the
-second one with a spec. Any long text can take the place of the changelog:
+This is an ordinary DDP script, which doesn't import relaxc. The first command trains for a few steps with DDP, and the
+second one with gradients that are quantized to 4 bits. Any long text file can replace the changelog:
 
 $ torchrun --nproc-per-node 2 examples/fine_tune.py distilbert/distilgpt2 CHANGELOG.md --steps 4 --held-out 4
 $ relaxc run --spec four_bits -- torchrun --nproc-per-node 2 examples/fine_tune.py distilbert/distilgpt2 \\
@@ -36,13 +36,13 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("text", type=Path, help="a text file in UTF-8")
     parser.add_argument("--output", default="fine-tuned", help="the folder for the trained model")
     parser.add_argument("--steps", type=int, default=36)
-    parser.add_argument("--seconds", type=float, help="end at the first evaluation after this much time of training")
+    parser.add_argument("--seconds", type=float, help="stop at the first evaluation after this much training time")
     parser.add_argument("--backend", choices=["nccl", "gloo"], help="default: nccl on GPUs, and gloo on CPUs")
-    parser.add_argument("--fp16-hook", action="store_true", help="let DDP send the gradients in fp16")
-    parser.add_argument("--batch", type=int, default=2, help="sequences for each worker and step")
-    parser.add_argument("--length", type=int, default=64, help="tokens in a sequence")
+    parser.add_argument("--fp16-hook", action="store_true", help="use DDP's fp16 compression hook")
+    parser.add_argument("--batch", type=int, default=2, help="the batch size per worker, in sequences")
+    parser.add_argument("--length", type=int, default=64, help="the sequence length, in tokens")
     parser.add_argument("--learning-rate", type=float, default=1e-4)
-    parser.add_argument("--held-out", type=int, default=24, help="sequences that are kept for the evaluation")
+    parser.add_argument("--held-out", type=int, default=24, help="the size of the validation set, in sequences")
     parser.add_argument("--evaluate-every", type=int, default=4, help="steps between two evaluations")
     return parser.parse_args()
 
@@ -64,14 +64,14 @@ def mean_loss(model: torch.nn.Module, batches: tuple[torch.Tensor, ...]) -> floa
 
 
 def peak_gigabytes(device: torch.device) -> float:
-    """Return the most memory that this process has used on the device."""
+    """Return the peak memory of this process on the device."""
     if device.type == "cuda":
         return torch.cuda.max_memory_allocated(device) / 1e9
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e9
 
 
 class Progress(TrainerCallback):
-    """Prints the seconds of training after each step, and the held-out loss after every few steps.
+    """Prints the elapsed training time after each step, and the validation loss every few steps.
 
     Rank 0 evaluates alone, because Trainer saves the weights of rank 0. Meanwhile the other workers wait, and the
     clock is paused.

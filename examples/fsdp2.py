@@ -1,8 +1,9 @@
-"""A model that FSDP2 has sharded: 2 replicas of 2 shards.
+"""Hybrid sharding with FSDP2: 2 replicas with 2 shards each.
 
 $ torchrun --nproc-per-node 4 examples/fsdp2.py
 
-FSDP gathers weights and sums gradients within a replica, where links are fast. relaxc exchanges between replicas.
+FSDP2 all-gathers the weights and reduce-scatters the gradients within a replica, where links are fast. relaxc handles
+the communication between replicas, and compresses it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Replicas that FSDP2 has sharded, in a run that goes on when a rank fails.
+"""Elastic training with FSDP2: the other replicas continue when a rank fails.
 
-Start the store once, and each replica with its own torchrun. If one rank fails, torchrun restarts its replica, which
-joins again. The run waits while it has fewer replicas than MIN_REPLICAS, whose default is 1:
+Start the rendezvous store once, and each replica with its own torchrun. If a rank fails, torchrun restarts its replica,
+which rejoins. The run waits while it has fewer replicas than MIN_REPLICAS, whose default is 1:
 
 $ relaxc store --port 29400 & store=$!
 $ export STORE=127.0.0.1:29400 MIN_REPLICAS=2

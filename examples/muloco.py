@@ -1,4 +1,4 @@
-"""MuLoCo (Therien et al. 2025): workers train alone with Muon, and average their progress in 2 bits.
+"""MuLoCo (Therien et al. 2025): DiLoCo with Muon as the inner optimizer, and 2-bit pseudo-gradients.
 
 $ torchrun --nproc-per-node 2 examples/muloco.py
 """

@@ -2,7 +2,8 @@
 
 $ torchrun --nproc-per-node 4 examples/own_collectives.py
 
-The optimizer is sharded within each host, where links are fast. Only the Exchange crosses the link between the hosts.
+The optimizer is sharded within each host, where links are fast. Between the hosts, `relaxc.Exchange` runs a quantized
+all-reduce of the gradient shards.
 """
 
 from __future__ import annotations

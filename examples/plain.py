@@ -1,4 +1,4 @@
-"""A plain loop:
+"""A plain training loop without DDP. This command trains with decentralized SGD (D-PSGD):
 
 $ torchrun --nproc-per-node 2 examples/plain.py --spec dpsgd
 """
@@ -29,7 +29,7 @@ def main() -> None:
         optimizer.step()
         optimizer.zero_grad()
 
-    with relaxed.consensus():  # every worker has the average of all weights
+    with relaxed.consensus():  # every worker holds the averaged model
         report(model, held_out)
     relaxed.detach()
     dist.destroy_process_group()

@@ -14,13 +14,13 @@ from torch.utils.data import TensorDataset
 
 def parse_arguments(spec: str = "four_bits") -> argparse.Namespace:
     parser = argparse.ArgumentParser()
-    parser.add_argument("--spec", default=spec, help="a .relax file, or the name of a shipped spec")
+    parser.add_argument("--spec", default=spec, help="a .relax file, or the name of a spec in the library")
     parser.add_argument("--steps", type=int, default=400)
     return parser.parse_args()
 
 
 def split() -> tuple[TensorDataset, TensorDataset]:
-    """Return the training set and the held-out set: images f32[n, 64] from 0 to 1, and labels i64[n]."""
+    """Return the training set and the validation set: images f32[n, 64] from 0 to 1, and labels i64[n]."""
     data = load_digits()
     images, labels = torch.tensor(data.data / 16, dtype=torch.float32), torch.tensor(data.target)
     held_out = torch.arange(len(labels)) % 5 == 0
@@ -28,7 +28,7 @@ def split() -> tuple[TensorDataset, TensorDataset]:
 
 
 def batches(data: TensorDataset, rank: int, size: int = 32) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Draw batches without end. Each worker draws others."""
+    """Yield random batches indefinitely, with a different seed on each rank."""
     generator = torch.Generator().manual_seed(rank)
     while True:
         images, labels = data[torch.randint(len(data), (size,), generator=generator)]

@@ -1,4 +1,4 @@
-"""Trains with a compiled plan. Only the line with `relaxc` differs from a script for DDP.
+"""Trains with a compiled plan. Only the line with `relaxc` differs from a DDP script.
 
 $ relaxc compile examples/gradients.relax -o build/gradients
 $ torchrun --nproc-per-node 2 examples/train.py
