@@ -52,14 +52,15 @@ def cost() -> str:
     saved = _saved()
     stress = [loss_ratio(saved, task, coarsest, compared_seeds(saved, task, coarsest)) for task in STRESS_TESTS]
     return (
-        f"For GPT-2, the default sends as little as {100 * fraction_of_bytes(coarsest):.2g} % of DDP's bytes. This "
-        "gain halves with gradients in 16 bits.\n"
+        f"For GPT-2, autotuned quantization sends as little as {100 * fraction_of_bytes(coarsest):.2g} % of DDP's "
+        "bytes. The compression ratio halves if the gradients are in fp16 or bf16.\n"
         "In [our benchmark of mostly small models](benchmarks/convergence/RESULTS.md) "
-        "([results](benchmarks/convergence/results.jsonl)), the same loss takes a median of "
-        f"{further_steps(coarsest)}.\n[Your model may fare worse](docs/reference/limits.md#quantized-gradients): our "
+        "([results](benchmarks/convergence/results.jsonl)), reaching DDP's validation loss takes a median of "
+        f"{further_steps(coarsest)}.\n"
+        "[Your model may converge worse](docs/reference/limits.md#quantized-gradients): our "
         f"stress tests end at a median of {median(stress):.2f} times DDP's loss, and one at {max(stress):.1f} times.\n"
-        f"[`--spec {named}`](docs/how-to/choose-a-spec.md) sends {100 * fraction_of_bytes(named):.2g} %, and takes "
-        f"{further_steps(named)}."
+        f"[`--spec {named}`](docs/how-to/choose-a-spec.md), a quantized form of local SGD, sends "
+        f"{100 * fraction_of_bytes(named):.2g} %, and takes {further_steps(named)}."
     )
 
 

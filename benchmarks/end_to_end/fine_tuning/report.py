@@ -70,11 +70,11 @@ def table() -> str:
     header = [
         f"{SETTING.steps} steps of {TOKENS:,} tokens",
         "[time](benchmarks/end_to_end/fine_tuning/results.jsonl)",
-        "last loss",
+        "validation loss",
     ]
     rows = ([_name(each), f"{seconds(each):.0f} s", f"{run_of(each)['last_loss']:.2f}"] for each in METHODS)
     tokens = round(break_even_tokens(), -1)
-    limit = f"One host alone [should win](docs/studies/fine-tuning.md) below about {tokens:,.0f} tokens in a step."
+    limit = f"One host alone [should be faster](docs/studies/fine-tuning.md) below about {tokens:,.0f} tokens per step."
     return f"{tables.table(header, rows)}\n\n{limit}"
 
 
