@@ -172,28 +172,28 @@ def outer_momentum() -> str:
 
 FAMILIES = {
     "fewer_bits": {
-        "bytegrad": "gradients in 8 bits",
-        "four_bits": "gradients in 4 bits",
-        "double_squeeze": "gradients in 1 bit",
-        "late_signs": "updates in 1 bit",
+        "bytegrad": "8-bit gradients (ByteGrad)",
+        "four_bits": "4-bit gradients",
+        "double_squeeze": "1-bit gradients (DoubleSqueeze)",
+        "late_signs": "1-bit updates",
     },
     "later_results": {
-        "delayed_sgd": "the gradient of the iteration before",
-        "relax gradients { delay = 1 }": "the same, computed at predicted weights",
+        "delayed_sgd": "gradients that are one step stale",
+        "relax gradients { delay = 1 }": "the same, with weight prediction",
     },
     "fewer_rounds": {
-        "late_updates": "a parameter is sent in every 2nd iteration",
-        "late_signs": "in every 4th iteration",
-        "local_sgd": "in every 8th iteration",
-        UPDATES: "in every 16th iteration",
-        "late_rounds": "in every 16th iteration, and applied 8 iterations later",
+        "late_updates": "each parameter is synchronized every 2 steps",
+        "late_signs": "every 4 steps",
+        "local_sgd": "every 8 steps",
+        UPDATES: "every 16 steps (DiLoCo)",
+        "late_rounds": "every 16 steps, with a delay of 8 steps",
     },
     "fewer_peers": {
-        "dpsgd": "weights are mixed on a ring",
-        "choco": "the same with 1 bit",
-        "one_peer_exponential": "another peer in each iteration",
+        "dpsgd": "D-PSGD on a ring",
+        "choco": "CHOCO-SGD on a ring, with 1-bit messages",
+        "one_peer_exponential": "gossip with a different peer in each step",
     },
-    "no_waiting": {"swarm": "pairs average their weights", "async_average": "all workers average their weights"},
+    "no_waiting": {"swarm": "pairwise model averaging (SwarmSGD)", "async_average": "global model averaging"},
 }
 """The examples of each kind of relaxation in docs/explanation/costs.md."""
 LABELS = {

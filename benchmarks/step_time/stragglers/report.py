@@ -16,7 +16,7 @@ def kept_rate(exchange: str) -> float:
 def step_rate() -> str:
     return (
         f"If one of four workers is five times as slow, another worker keeps {100 * kept_rate('ready_pairs'):.0f} % of "
-        f"its step rate with asynchronous averages of pairs, and {100 * kept_rate('DDP'):.0f} % with DDP."
+        f"its throughput with asynchronous pairwise averaging, and {100 * kept_rate('DDP'):.0f} % with DDP."
     )
 
 
