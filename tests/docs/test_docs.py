@@ -160,14 +160,10 @@ def test_the_reference_has_the_settings_of_a_statement(quantity: str) -> None:
         assert (builtin.parameters[key], default) in defaults or default in ("0", "none"), key
 
 
-def test_architecture_names_files_that_exist() -> None:
-    paths = re.findall(r"`(\w+/[\w/.]*)`", (ROOT / "ARCHITECTURE.md").read_text())
+@pytest.mark.parametrize("page", ["ARCHITECTURE.md", "CONTRIBUTING.md"])
+def test_a_page_for_contributors_names_files_that_exist(page: str) -> None:
+    paths = re.findall(r"`(?:pytest )?(\w+/[\w/.]*)`", (ROOT / page).read_text())
     assert not [path for path in paths if "NAME" not in path and not (ROOT / path).exists()]
-
-
-def test_contributing_names_files_that_exist() -> None:
-    paths = re.findall(r"`((?:relaxc|runtime)/[\w/.]*)`", (ROOT / "CONTRIBUTING.md").read_text())
-    assert not [path for path in paths if path != "relaxc/X/" and not (ROOT / path).exists()]
 
 
 def test_migration_names_specs_that_exist() -> None:
