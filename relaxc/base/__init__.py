@@ -1,1 +1,4 @@
-"""Logging, units, files and processes. A module belongs here if it knows nothing of specs or plans."""
+"""Provides the utilities of all other packages: logging, units, files, processes and access to torch's internals.
+
+A module belongs here if it needs no other package of relaxc.
+"""

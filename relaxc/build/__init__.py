@@ -1,1 +1,4 @@
-"""Compiles kernels and the runtime library with g++ and NVRTC, caches them, and writes the folder of a plan."""
+"""Compiles and caches the kernels and the C++ runtime with g++ and NVRTC, and writes the folder of a plan.
+
+Code belongs here if it runs a native compiler, or stores or loads its output. relaxc/compiler/ generates the source.
+"""

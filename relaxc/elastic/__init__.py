@@ -1,1 +1,5 @@
-"""Elastic training: lets a run go on when workers fail, leave or join. layer.py connects it with a `Worker`."""
+"""Implements elastic training: keeps a run going when workers fail, leave or join.
+
+The membership protocol and the state transfer to other members belong here. Start with layer.py, which connects them
+with a `Worker`. Failure detection belongs in relaxc/comm/.
+"""

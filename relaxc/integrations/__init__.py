@@ -1,4 +1,4 @@
-"""Brings a plan into frameworks and scripts. Each patch of torch or DeepSpeed belongs here.
+"""Connects plans with frameworks and unchanged scripts. Each patch of DDP, FSDP2 or DeepSpeed belongs here.
 
     ddp/         the wrapper `relaxc.DistributedDataParallel`
     fsdp/        FSDP2
@@ -7,5 +7,5 @@
     explicit/    `relaxc.Exchange` and `relaxc.comm_hook`, for a script with its own collectives
     run/         the code that `relaxc run` and `relaxc predict` start within a script
 
-The modules at the top serve several of these folders.
+A module belongs at the top if several of these folders use it.
 """

@@ -1,4 +1,5 @@
-"""The format of a plan: its manifest, the wire format, the topologies and the schedule.
+"""Defines the format of a plan: its manifest, the wire format, the topologies and the schedule.
 
-The compiler and a running plan share these modules. Their results must be equal to the bit on all workers.
+A module belongs here if both the compiler and a running plan need it. Its results must be the same on all workers, bit
+for bit. Start with manifest.py.
 """

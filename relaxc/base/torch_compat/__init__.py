@@ -1,4 +1,4 @@
-"""Gives public names to the private names of torch that relaxc needs, and checks the version of torch.
+"""Wraps the private names of torch that relaxc needs, and checks the version of torch.
 
-Outside of this folder, only relaxc/attach/ and relaxc/integrations/ may use a private name of torch.
+Each use of a private name belongs here, unless it is in relaxc/attach/ or relaxc/integrations/.
 """

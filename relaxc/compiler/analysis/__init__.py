@@ -1,1 +1,4 @@
-"""Check that a program makes sense, and find out its properties without running it. typecheck.py is the entry."""
+"""Checks a lowered program, and derives its properties without running it. Start with typecheck.py.
+
+An error or a warning belongs here if it needs the program's types or data flow, as a check of stability does.
+"""

@@ -1,1 +1,4 @@
-"""Lower a checked spec to the program IR: arguments are substituted and constants folded. lower.py is the entry."""
+"""Lowers a `Spec` to a `Program`: substitutes the arguments, and folds the constants. Start with lower.py.
+
+Code belongs here if it expresses a construct of the language in the intermediate representation.
+"""

@@ -1,1 +1,4 @@
-"""The functions of the language and codecs in numpy. They define the results of kernels, to the bit."""
+"""Computes the functions and codecs of the language in numpy.
+
+The reference definition of each function and field type belongs here. Generated kernels must match it bit for bit.
+"""

@@ -1,6 +1,6 @@
-"""Supports DeepSpeed's ZeRO under `relaxc run --shards`.
+"""Runs a plan under DeepSpeed's ZeRO, for `relaxc run --shards`. Each patch of DeepSpeed belongs here.
 
-ZeRO shards the model within each replica, and relaxc averages the gradients of the replicas. Begin with patch.py.
+ZeRO shards the model within each replica, and relaxc averages the gradients of the replicas. Start with patch.py.
 
 relaxc doesn't depend on DeepSpeed, so these modules import it only within functions. internals.py lists the private
 names of DeepSpeed that they use.

@@ -1,5 +1,6 @@
-"""Checks an FSDP2 script that was written for a flat mesh, after `--shards` has split this mesh into replicas.
+"""Splits the flat mesh of an FSDP2 script into an HSDP mesh for `--shards`. Start with flat_mesh.py.
 
-Such a script may give the replicas different weights (`equal_replicas`), or load tensors that lie on its own mesh
-(`loads`). These modules repair such a mistake, or report it. `watch` patches torch to call them.
+Code also belongs here if it repairs or reports a mistake that the split causes. The script may give the replicas
+different weights (equal_replicas.py), or load tensors that lie on its own mesh (loads.py). watch.py patches torch to
+run these checks.
 """

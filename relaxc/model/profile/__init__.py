@@ -1,4 +1,4 @@
-"""Profiles of models: how long an iteration takes, when each gradient is ready and when each weight is read.
+"""Profiles a model: how long an iteration takes, when each gradient is ready and when each weight is read.
 
-profile.py is plain data. The other modules import torch.
+The measurement belongs in measure.py, which needs torch. Its result belongs in profile.py, which is plain data.
 """

@@ -1,4 +1,5 @@
 """Divides the parameters into buckets and pieces, and lists the messages of each exchange.
 
-The worker and the predictions both use this package. It doesn't import torch.
+Code belongs here if it computes who sends what from the manifest and the parameters' shapes alone. Workers and
+predictions share this code, which doesn't import torch. Start with plan_schedule.py.
 """

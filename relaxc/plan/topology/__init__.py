@@ -1,1 +1,4 @@
-"""Topologies: their edges in each round, their mixing matrices, and how fast they mix."""
+"""Defines the topologies of decentralized training: their edges, mixing matrices and spectral gaps.
+
+A new topology belongs in registry.py.
+"""

@@ -1,1 +1,5 @@
-"""Simulates an iteration of one worker, from a plan, the profile of a model and a network."""
+"""Simulates an iteration of one worker with discrete events, from a plan, a model's profile and a network.
+
+Code belongs here if it models how long kernels and messages take, and how they overlap. Start with forecast.py. The
+simulated training of `relaxc simulate` is in relaxc/tools/simulate/.
+"""

@@ -1,1 +1,4 @@
-"""`relaxc simulate`: trains with many simulated workers in one process, and compares specs."""
+"""Implements `relaxc simulate`: trains many simulated workers in one process, and compares the loss of specs.
+
+The built-in tasks, the training loop and the charts belong here. Start with training.py.
+"""

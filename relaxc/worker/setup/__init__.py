@@ -1,1 +1,4 @@
-"""The steps of `plan.attach`: each checks or prepares one thing."""
+"""Prepares a `Worker`: checks the model, schedules the buckets, and connects the processes.
+
+Code belongs here if it runs before the first step, or again when the workers change. Start with steps.py.
+"""

@@ -1,4 +1,4 @@
-"""Takes the three steps of `plan.attach`, and logs what they have set up. attach_results.py has their results.
+"""Takes the three steps of `plan.attach`, and logs what they have set up. worker/connection.py has their results.
 
 `check_model` needs no other worker. `prepare` depends on this worker's rank and the number of workers, and `connect`
 belongs to one set of connected workers: both are repeated when the members of the run change.

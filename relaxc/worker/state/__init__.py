@@ -1,1 +1,5 @@
-"""The `State` of a plan: takes it, fits it to other workers, loads it, and converts it for files."""
+"""Collects and restores the `State` of a plan, for checkpoints and for state transfers between workers.
+
+Code belongs here if it handles a value that outlives an iteration, such as a residual. state.py and entries.py list
+the keys of these values.
+"""
