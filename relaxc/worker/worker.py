@@ -2,8 +2,9 @@
 
     worker.ready(parameter, gradient)    sends each bucket that is now complete
     worker.finish()                      the gradients now hold their means
-    worker.before_step(index)            only for a plan that does more than quantize gradients
-    worker.after_step(index)             `index` is the index of the optimizer
+
+These two calls run a default plan. A named spec also gets the other events of the loop, such as `begin`, `before_step`,
+`after_step` and `skip_step`. ARCHITECTURE.md lists these events.
 
 A `Worker` lasts from attach to detach. Each change of its state ends with `restart`:
 
@@ -184,7 +185,7 @@ class Worker:
         """Return the checksum of the weights that this process holds."""
         return int(checksum(self.scheduled.parameters.local))
 
-    # --- the four calls
+    # --- the calls of an ordinary step
 
     @torch.no_grad()
     def ready(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
