@@ -11,7 +11,7 @@ from rich.table import Table
 from relaxc.base.units import format_bytes, format_seconds
 from relaxc.cli import model_options
 from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, TOLERANCE
-from relaxc.predict.efficiency import ALONE, DDP, Basis
+from relaxc.predict.efficiency import ALONE, DDP, describe_bases
 from relaxc.predict.ranking import FOR_NON_IID_DATA, Prediction, Ranking
 
 TEXT_WIDTH = 100
@@ -105,11 +105,7 @@ class RankingReport:
     def _legend(self) -> Iterator[str]:
         yield f"The time to a loss is the step time divided by the median efficiency, relative to {self._baseline}."
         yield "The statistical efficiency is DDP's number of steps to a loss divided by the plan's number."
-        names_by_basis: dict[Basis, list[str]] = {}
-        for plan in self._rows():
-            if plan.efficiency is not None and plan.efficiency.basis is not None:
-                names_by_basis.setdefault(plan.efficiency.basis, []).append(self._name(plan))
-        bases = "; ".join(f"{basis} ({', '.join(names)})" for basis, names in names_by_basis.items())
+        bases = describe_bases({self._name(plan): plan.efficiency for plan in self._rows()})
         yield f"Its median and range come from relaxc's benchmark: {bases}."
         if any(plan.is_extrapolated for plan in self._rows()):
             yield "An efficiency marked with ~ is extrapolated, since it was measured only with fewer workers."

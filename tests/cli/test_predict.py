@@ -46,7 +46,7 @@ def commands_of(out: str) -> list[str]:
 
 def test_the_recommended_specs_stand_beside_ddp_and_one_host(predict: Predict) -> None:
     rows = rows_of(out := predict("--network", "20Mbps, 1ms"))
-    assert "benchmark: 2 tasks of 100 steps with 4 workers (four_bits, three_bits, " in prose(out)
+    assert "benchmark: 2 tasks of 100 steps with 4 workers." in prose(out)
     assert rows.pop("plan") == ["time to a loss", "step", "efficiency", "bytes", "memory"]
     local_steps = ["late_updates", "late_signs", "late_moments"]
     assert list(rows) == ["DDP", "four_bits", "three_bits", "two_bits", *local_steps, "one host alone"]

@@ -20,6 +20,7 @@ from relaxc.autotune.traffic import ExchangeSize, ReplicaLayout
 from relaxc.model.profile.profile import estimated_profile, parameters_of, with_shards
 from relaxc.plan.parameters import Parameter
 from relaxc.predict.cost_model import CANDIDATES, added_kernel_seconds
+from relaxc.predict.efficiency import describe_bases
 from relaxc.predict.network import network_from_rates
 from relaxc.predict.network_text import parse_network
 from relaxc.predict.ranking import RECOMMENDED, Target, efficiency_of, manifest_of, predict_plan, rank
@@ -120,6 +121,14 @@ def test_the_plans_of_a_run_without_a_spec_change_only_the_precision_of_gradient
     for body in manifest_of(spec).bodies:
         assert body.gradient is not None and body.staleness == 0
         assert body.gradient.exchange.topology is None and body.replication == "replicated" and body.program is None
+
+
+def test_efficiencies_of_different_tasks_are_named_beside_their_bases(monkeypatch: pytest.MonkeyPatch) -> None:
+    invent(monkeypatch, late_updates=(0.3, 0.9, 1.2))
+    specs = ("allreduce", "four_bits", "late_updates", "two_bits")
+    assert describe_bases({spec: efficiency_of(spec, 4) for spec in specs}) == (
+        "2 tasks of 100 steps with 4 workers (four_bits, two_bits); 3 tasks of 100 steps with 4 workers (late_updates)"
+    )
 
 
 def test_one_bad_task_does_not_decide_the_rank_of_a_plan(monkeypatch: pytest.MonkeyPatch) -> None:
