@@ -93,9 +93,9 @@ def plans() -> str:
     rows.append(["one host alone", "one worker trains on its own batches, without the others", *figures(ALONE), ""])
     return f"""{table(header, rows)}
 
-¹ The median and the range of the tasks, capped at 1. The figures come from {bases(False)}.
+¹ The median and the range over the tasks, capped at 1. The figures come from {bases(False)}.
 The figures with non-IID data come from {bases(True)}.
-More workers lower the efficiency of the plans in which each worker steps with its own gradient.
+The efficiency of local SGD drops with more workers.
 
 ² The bytes per parameter that the plan adds on a GPU, on top of the 4 bytes of DDP's buckets.
 Weights, gradients and AdamW take 16.

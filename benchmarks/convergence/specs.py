@@ -6,8 +6,7 @@ from relaxc.predict.efficiency import ALONE
 DEFAULT = {candidate.spec: candidate.change for candidate in CANDIDATES}
 """The autotuner's candidates, each with its difference from DDP."""
 RECOMMENDED = {
-    "late_updates": "each worker steps with its own gradient, and the updates are averaged in 2 bits, every 2 steps "
-    "and with a delay of 1 step",
+    "late_updates": "local SGD whose updates are averaged in 2 bits, every 2 steps and with a delay of 1 step",
     "late_signs": "the same in 1 bit, every 4 steps and with a delay of 1 step",
     "late_moments": "as `late_updates`, also with a delay of 1 step, but with a shared second moment, for non-IID data",
 }

@@ -31,9 +31,9 @@ def kills() -> str:
 def member_changes() -> str:
     few, many = MEMBER_CHANGES.rows()
     return (
-        f"With a tiny model and a round trip of 100 ms, a join holds up {few['workers']} workers for "
+        f"With a tiny model and a round trip of 100 ms, a join stalls {few['workers']} workers for "
         f"{few['join_seconds']:.1f} s and {many['workers']} workers for {many['join_seconds']:.1f} s. "
-        f"A kill holds them up for {few['kill_seconds']:.1f} s and {many['kill_seconds']:.1f} s."
+        f"A killed worker stalls them for {few['kill_seconds']:.1f} s and {many['kill_seconds']:.1f} s."
     )
 
 

@@ -12,7 +12,7 @@ HSDP, NO_EXCHANGE, EXACT = "HSDP", "no exchange", "relax gradients"
 
 
 def long_links() -> str:
-    header = ["lost packets", "DDP", "`relax gradients` over 8 connections", "4-bit gradients over one"]
+    header = ["packet loss", "DDP", "`relax gradients` over 8 connections", "4-bit gradients over one"]
     rows = [
         (
             f"{100 * Link.parse(row['network']).loss:g} %",
@@ -21,19 +21,20 @@ def long_links() -> str:
         for row in LONG_LINKS.rows()
     ]
     intro = (
-        "This is the mean time of consecutive steps with 16.8 MB of gradients, on two hosts at 200 Mbit/s with 25 ms:"
+        "This is the mean time of consecutive steps with 16.8 MB of gradients, on two hosts at 200 Mbit/s with a "
+        "latency of 25 ms:"
     )
     return f"{intro}\n\n{table(header, rows)}"
 
 
 def sharded() -> str:
     seconds = SHARDED.one()["seconds"]
-    names = {HSDP: "PyTorch's hybrid sharding (HSDP)", NO_EXCHANGE: "no exchange between the hosts"}
+    names = {HSDP: "PyTorch's hybrid sharding (HSDP)", NO_EXCHANGE: "no communication between the hosts"}
     rows = [
         (names.get(way, f"`{way}`"), f"{step:.2f} s", f"{step / seconds[HSDP]:.2f}") for way, step in seconds.items()
     ]
-    intro = "This is the time of a step of a sharded model of 17 MB, on two hosts at 100 Mbit/s with two shards each:"
-    return f"{intro}\n\n{table(['exchange', 'step', 'relative to HSDP'], rows)}"
+    intro = "This is the step time of a sharded model of 17 MB, on two hosts at 100 Mbit/s with two shards each:"
+    return f"{intro}\n\n{table(['method', 'step time', 'relative to HSDP'], rows)}"
 
 
 def megabytes(spec: str) -> int:

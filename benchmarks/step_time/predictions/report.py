@@ -25,7 +25,7 @@ def percent_errors(row: Row) -> list[float]:
 def errors() -> str:
     rows = [(setting(row), *(f"{of(percent_errors(row)):.0f} %" for of in (median, max))) for row in STEPS.rows()]
     count = len(STEPS.rows()[0]["predicted"])
-    intro = f"This is the error of the predicted step of {count} specs, on two emulated hosts:"
+    intro = f"This is the error of the predicted step time for {count} specs, on two emulated hosts:"
     return f"{intro}\n\n{table(['link', 'median', 'largest'], rows)}"
 
 
