@@ -40,8 +40,8 @@ def test_explain_gives_the_delay_and_the_memory_of_a_recommended_spec(
 ) -> None:
     assert status(["explain", spec, "--workers", str(WORKERS)]) == 0
     text, row = capsys.readouterr().out, RECOMMENDED[spec]
-    late = re.search(r"(\d+|one) steps? late", row["sends"])
-    delay = late[1].replace("one", "1") if late else "0"
+    stated = re.search(r"a delay of (\d+) step", row["sends"])
+    delay = stated[1] if stated else "0"
     assert max(map(int, re.findall(r"staleness: (\d+)", text))) == int(delay)
     assert re.search(rf"^ +{WORKERS} .* {row['memory']}$", text.partition("GPU memory")[2], re.MULTILINE), text
 
