@@ -1,7 +1,11 @@
-"""relaxc compiles specs for relaxed exchange in PyTorch data-parallel training.
+"""relaxc is a compiler for relaxed communication in PyTorch data-parallel training.
 
-To embed a plan, wrap the model in `DistributedDataParallel(model, spec="FOLDER")`. For a model without DDP, `compile` a
-spec or `load` a plan, and call `plan.attach(model, optimizer)`. A script with its own collectives uses an `Exchange`.
+A *spec* describes how the workers communicate: with compression, delays, local steps or gossip. relaxc compiles a spec
+into a *plan*, which replaces DDP's all-reduce.
+
+To train with a plan, wrap the model in `DistributedDataParallel(model, spec="FOLDER")`. For a model without DDP,
+`compile` a spec or `load` a plan, and call `plan.attach(model, optimizer)`. A script that calls `all_reduce` itself
+uses an `Exchange`.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
-"""The errors that relaxc raises on purpose. Any other exception from relaxc is a bug.
+"""The exceptions of relaxc. Any other exception from relaxc is a bug.
 
-Mistakes in the text of a spec are SpecErrors (compiler/syntax/diagnostics.py).
+Errors in the source of a spec are SpecErrors (compiler/syntax/diagnostics.py).
 """
 
 from __future__ import annotations
 
 
 class RelaxError(Exception):
-    """An error with a code, a sentence that states the problem, and `help`, which says what to do.
+    """The base class: an error with a `code`, a `message` that states the problem, and `help` on how to fix it.
 
     `relaxc explain CODE` explains each code. If a script under `relaxc run` can cause the error, `help` names no
     function of relaxc.
@@ -21,7 +21,7 @@ class RelaxError(Exception):
 
 
 class ModelError(RelaxError):
-    """RX04: the plan does not fit the model, the network or the simulated task."""
+    """RX04: the plan is incompatible with the model, the network or the simulated task."""
 
 
 class BuildError(RelaxError):
@@ -29,18 +29,18 @@ class BuildError(RelaxError):
 
 
 class ExchangeError(RelaxError, RuntimeError):
-    """RX06: the workers don't agree, a worker has failed, or the training loop misuses the plan.
+    """RX06: the workers are inconsistent, a worker has failed, or the training loop misuses the plan.
 
     It is a RuntimeError, as the errors of torch.distributed are, so that a script's handler for those errors runs.
     """
 
 
 class WorkerLost(ExchangeError):
-    """Another worker has ended, hangs or can't be reached. An elastic run survives only this error."""
+    """Another worker has exited, hangs or is unreachable. Elastic training recovers only from this error."""
 
 
 class UsageError(Exception):
-    """A command was used wrongly. It ends with exit status 2 and this sentence."""
+    """A command-line usage error. The command prints the message, and exits with status 2."""
 
 
 def more_about(code: str) -> str:

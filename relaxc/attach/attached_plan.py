@@ -1,4 +1,4 @@
-"""The public object that `plan.attach` returns. Its `Worker` (worker/worker.py) holds all state."""
+"""`AttachedPlan`, the public object that `plan.attach` returns. Its `Worker` (worker/worker.py) holds all state."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from relaxc.worker.worker import Worker
 
 
 class AttachedPlan:
-    """A plan that exchanges the gradients and weights of a model while it trains.
+    """A plan that is attached to a model, and synchronizes its gradients or weights during training.
 
-    When backward() returns, `.grad` has the exchanged gradient. Weights are complete when optimizer.step() returns.
-    With local steps or gossip, each worker has its own weights and gradients.
-    Buffers, such as the running statistics of BatchNorm, are each worker's own, and averaged within `consensus()`.
+    When backward() returns, `.grad` holds the synchronized gradient. When optimizer.step() returns, the plan has
+    finished updating the weights. With local SGD or gossip, weights and gradients differ between workers. Buffers, such
+    as the running statistics of BatchNorm, are local to each worker, and are averaged within `consensus()`.
 
-    The plan stays attached as long as the model exists, also if nobody holds this object.
+    The plan stays attached as long as the model exists, even if the script keeps no reference to this object.
     """
 
     def __init__(self, worker: Worker, no_sync: Callable[[], AbstractContextManager[None]] = nullcontext) -> None:
@@ -45,7 +45,9 @@ class AttachedPlan:
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Accumulate gradients without an exchange. The next backward() outside the block exchanges their sum.
+        """Disable gradient synchronization for gradient accumulation, as DDP's `no_sync()` does.
+
+        The first backward() outside the block synchronizes the accumulated gradients.
 
         Example:
             >>> with relaxed.no_sync():
@@ -60,20 +62,20 @@ class AttachedPlan:
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
-        """Replace the weights by their average over all workers, for evaluation and for saving a model.
+        """Temporarily replace the weights by their average over all workers, to evaluate or save the model.
 
-        The buffers of `state_dict()` are averaged, too; integer buffers are copied from rank 0. At the end of the block
-        each worker gets back its own weights and buffers.
+        Persistent buffers are averaged too, and integer buffers are broadcast from rank 0. At the end of the block,
+        each worker's local weights and buffers are restored.
 
-        If the plan keeps the weights equal and no buffer has changed since attach, nothing is sent, and one worker may
-        call this method alone. Otherwise all workers must call it. They compare checksums, and send the tensors that
-        differ in their own dtype. The average is kept in CPU memory until the next step.
+        This is a collective call: the workers compare checksums, and average the tensors that differ, in their original
+        dtype. The average is cached in CPU memory until the next step. If the plan keeps the replicas identical and no
+        buffer has changed since `attach`, there is no communication, and a single worker may call this method.
 
-        If an elastic run loses a worker before the average is complete, the block runs with this worker's own
-        weights and buffers, after a warning.
+        In elastic training, if a worker fails before the average is complete, the method warns, and the block runs with
+        this worker's local weights and buffers.
 
         Raises:
-            ExchangeError: (RX0664) The block has changed weights that differ between workers.
+            ExchangeError: (RX0664) The block modified weights that differ between workers, so the change would be lost.
 
         Example:
             >>> with relaxed.consensus(), torch.no_grad():
@@ -84,12 +86,11 @@ class AttachedPlan:
 
     @property
     def iterations(self) -> int:
-        """The progress of the run.
+        """The global step count of the run.
 
         Returns:
-            How many iterations the run has finished, including the iterations before this worker joined. An
-            iteration counts even if a GradScaler has skipped its step. After `optimizer.load_state_dict()` it is the
-            number of the checkpoint.
+            The number of completed iterations, including the iterations before this worker joined. An iteration counts
+            even if a GradScaler skipped its step. `optimizer.load_state_dict()` restores the count from the checkpoint.
 
         Example:
             >>> while relaxed.iterations < 3:
@@ -98,13 +99,13 @@ class AttachedPlan:
         return resume.finished_iterations(self._worker)
 
     def every(self, period: int) -> bool:
-        """Tell all workers when to do periodic work, such as an evaluation.
+        """Return whether periodic work, such as an evaluation, is due. All workers get the same result.
 
-        All workers must call it after each step. They get the same answer, even if a worker has just joined or has left
-        out an iteration. So they can call consensus() together.
+        All workers must call this method after each step. They agree even if a worker has just joined or has aborted an
+        iteration, so the result can guard a collective call such as `consensus()`.
 
         Args:
-            period: A number of iterations.
+            period: The interval in iterations.
 
         Returns:
             Whether the run has passed a multiple of `period` since the last call with this period.
@@ -132,17 +133,18 @@ class AttachedPlan:
         return True
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the plan's state for a checkpoint: residuals, states of algorithms, and results in flight.
+        """Return the plan's state for a checkpoint: error-feedback residuals, algorithm state and pending results.
 
-        `optimizer.state_dict()` has the same state. Use this method with torch.distributed.checkpoint, whose
-        `get_state_dict` leaves that entry out, and to share the residuals among another number of workers.
+        `optimizer.state_dict()` already includes this state. Call this method if you use torch.distributed.checkpoint,
+        whose `get_state_dict` omits that entry, or to redistribute the residuals when you resume with another world
+        size.
 
-        While the members of a run change, the plan has no complete state. The method then warns, and returns a
-        dictionary that `load_state_dict` refuses.
+        During a membership change in elastic training, the plan's state is incomplete. The method then warns, and
+        returns a dictionary that `load_state_dict` rejects.
 
         Returns:
-            A flat dictionary of tensors and numbers, whose keys name the parameter and the rank. For a sharded model
-            the tensors are DTensors, for torch.distributed.checkpoint.
+            A flat dictionary of tensors and numbers, whose keys include the parameter name and the rank. For a sharded
+            model the tensors are DTensors, for torch.distributed.checkpoint.
 
         Raises:
             ExchangeError: (RX06) An exchange has failed.
@@ -154,15 +156,14 @@ class AttachedPlan:
         return resume.state_dict(self._worker)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from a checkpoint. With the same number of workers, training continues with the same bits.
+        """Resume from a checkpoint. With the same world size, training resumes with bitwise identical results.
 
         Args:
-            state: The result of `state_dict()` on this rank. To continue with another number of workers, pass the union
-                of the dictionaries of all ranks.
+            state: The result of `state_dict()` on this rank. To resume with another world size, merge the dictionaries
+                of all ranks.
 
         Raises:
-            ExchangeError: (RX0606) `state` belongs to another plan or model, or an elastic run has begun to
-                train.
+            ExchangeError: (RX0606) `state` belongs to another plan or model, or elastic training has already started.
 
         Example:
             >>> state = relaxed.state_dict()
@@ -171,29 +172,31 @@ class AttachedPlan:
         resume.load_state_dict(self._worker, state)
 
     def metrics(self, reader: str = "") -> dict[str, float | str]:
-        """Return figures that show whether the plan works, for the interval since the last call.
+        """Return metrics of communication and convergence for the interval since the last call.
 
-        The method sends nothing and waits for nothing, so one worker may call it alone. Each figure is defined in
+        The method is local and non-blocking, so a single worker may call it. Each metric is defined in
         the guide "Watch and fix a run".
 
         Args:
-            reader: A name of your choice. Each reader has its own intervals, and the first one begins with attach.
+            reader: A name for the caller, such as a logger. Each reader has separate intervals, and its first interval
+                begins at `attach`.
 
         Returns:
-            This worker's figures by name. A figure that is not known yet, or doesn't apply to the plan, is left out.
-            All values are numbers, except `worst_parameter`.
+            This worker's metrics by name. A metric is omitted if it is not known yet, or doesn't apply to the plan. All
+            values are numbers, except `worst_parameter`.
 
-            - `iterations`, `seconds`, `bytes_sent`: the totals of the interval.
-            - `wait_share`: the fraction of the time in which the loop waited for exchanges.
-            - `host_bytes`: on several hosts, the bytes that have left this host, from all its processes.
+            - `iterations`, `seconds`, `bytes_sent`: the totals for the interval.
+            - `wait_share`: the fraction of the time in which the training loop was blocked on communication.
+            - `host_bytes`: in a multi-host run, the inter-host bytes that all processes of this host have sent.
             - `bytes_share`: `host_bytes`, or else `bytes_sent`, as a fraction of the bytes that DDP would have sent.
-            - `compression_error`: the norm of the error of an encoding, relative to the norm of the encoded values.
-              `worst_compression_error` is the largest value of one parameter, which `worst_parameter` names.
-            - `drift`: the distance of the replicas from their average, relative to the norm of the weights.
+            - `compression_error`: the norm of the compression error, relative to the norm of the uncompressed values.
+              `worst_compression_error` is the maximum over the parameters, and `worst_parameter` names that parameter.
+            - `drift`: the relative consensus distance, which is the distance of the replicas from their average,
+              divided by the norm of the weights.
             - `staleness`: the iterations between the start of an exchange and the use of its result.
-            - `members`: the number of workers that take part now.
+            - `members`: the current number of workers.
 
-            The compression error and the drift are measured now and then, and have their latest values.
+            The compression error and the drift are sampled periodically, and the latest samples are returned.
 
         Example:
             >>> train_step()
@@ -204,27 +207,29 @@ class AttachedPlan:
         return self._worker.metrics.of_interval(reader, self._worker.checks.replicas.drift)
 
     def stats(self) -> dict[str, Any]:
-        """Return counters since attach. Bytes and seconds are this worker's.
+        """Return cumulative counters since `attach`. Bytes and seconds refer to this worker.
 
         - `iterations`, `workers`, `buckets`.
         - `transport`: "nccl" or "gloo". All other values are numbers.
         - `steps`: steps of the last optimizer. `ddp_bytes`: the bytes that DDP would have sent for these steps.
-        - `exchanges`: exchanges of gradients. `program_exchanges`: exchanges of programs.
-        - `bytes_sent`: all messages to other workers. `control_bytes` of them are not exchanges of the plan: they
-          belong to attach, `consensus()`, checks and state transfers.
-        - `host_bytes`: on several hosts, the bytes that have left this host, from all its processes.
-        - `predicted_bytes`: the plan's prediction for its exchanges. `predicted_bytes_per_iteration` is the
+        - `exchanges`: gradient exchanges. `program_exchanges`: all other exchanges of the spec's algorithm, such as
+          averaging the weights.
+        - `bytes_sent`: all traffic to other workers. `control_bytes` is the control traffic within it, which comes from
+          `attach`, `consensus()`, consistency checks and state transfers.
+        - `host_bytes`: in a multi-host run, the inter-host bytes that all processes of this host have sent.
+        - `predicted_bytes`: the predicted traffic of the plan's exchanges. `predicted_bytes_per_iteration` is the
           prediction for one gradient exchange.
-        - `exchange_seconds`: an exchange was in flight. `kernel_seconds`: kernels ran. `exposed_seconds`: the training
-          loop waited. `control_seconds` is the part of this wait for the messages of `control_bytes`. These are times
-          of the CPU: on a GPU `kernel_seconds` counts only launches, and over NCCL so does `exchange_seconds`.
-        - `resent_blocks`: blocks that failed their decode check and were sent to this worker again, uncompressed.
-        - `staleness`: the largest number of iterations between the start of an exchange and its result. An
-          asynchronous exchange without a limit counts as 0.
+        - `exchange_seconds`: the time with an exchange in flight. `kernel_seconds`: the time in the plan's kernels.
+          `exposed_seconds`: the exposed communication time, in which the training loop was blocked. `control_seconds`
+          is the part of it that is due to control traffic. All times are measured on the CPU: on a GPU `kernel_seconds`
+          covers only the launches, and with NCCL so does `exchange_seconds`.
+        - `resent_blocks`: blocks that failed the codec's `guard`, and were resent to this worker uncompressed.
+        - `staleness`: the maximum number of iterations between the start of an exchange and its result. An asynchronous
+          exchange with unbounded staleness counts as 0.
 
-        A plan with asynchronous exchanges counts them in `started`, `applied` and `dropped`. `matching_seconds` is how
-        long they waited for their peers, and `lost_workers` is the number of lost workers. `summed_staleness` is the
-        sum over the applied results.
+        A plan with asynchronous exchanges counts them in `started`, `applied` and `dropped`. `matching_seconds` is the
+        time that they waited to be matched with peers, and `lost_workers` is the number of failed workers.
+        `summed_staleness` is the total staleness of the applied results.
 
         Returns:
             The counters by name.
@@ -238,7 +243,7 @@ class AttachedPlan:
 
     @contextmanager
     def record(self, path: str | Path) -> Iterator[None]:
-        """Record the events of this worker's asynchronous exchanges within the block.
+        """Log this worker's asynchronous exchanges within the block, for deterministic replay.
 
         Each line has the event, the iteration and the peers. `relaxc.compiler.reference.replay` reads the files.
 
@@ -269,10 +274,13 @@ class AttachedPlan:
                 exchanges.event_log = None
 
     def detach(self) -> None:
-        """Remove all hooks and leave the process groups. The model keeps this worker's weights, and then trains alone.
+        """Remove all hooks and close the plan's process groups.
 
-        Delayed results that are still in flight are dropped. All workers must call it after the same iteration. In
-        elastic training, a worker may leave earlier, and detach() waits until the other members have finished or go on.
+        The model keeps this worker's weights, and is no longer synchronized.
+
+        Delayed results that are still in flight are dropped. All workers must call this method after the same
+        iteration. In elastic training a worker may leave earlier, and the method waits until the other workers have
+        finished, or continue without this worker.
 
         Raises:
             ExchangeError: (RX06) An exchange has failed. The hooks are removed before the error is raised.

@@ -1,4 +1,4 @@
-"""A built plan, and how it is attached to a training loop."""
+"""`Plan`, a compiled spec, and `Plan.attach`, which hooks it into a training loop."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Plan:
-    """A plan that `relaxc.compile` or `relaxc.load` returned.
+    """A compiled spec, as `relaxc.compile` and `relaxc.load` return it.
 
-    `library` is the file with its compiled kernels for a CPU, and `runtime` is a binary of the C++ runtime that the
-    plan carries. Both may be None. `folder` has the plan's files.
+    `library` is the shared library with the CPU kernels, and `runtime` is the prebuilt C++ runtime that is bundled with
+    the plan. Both may be None. `folder` contains the plan's files.
     """
 
     manifest: Manifest
@@ -62,50 +62,54 @@ class Plan:
         worker_per: str = "auto",
         bandwidth: str | float | None = None,
     ) -> AttachedPlan:
-        """Exchange gradients and weights of `model` as the plan says, from the next iteration on.
+        """Synchronize the gradients or weights of `model` according to the plan, from the next iteration on.
 
-        All workers of `group` (default: all processes) must call it. Parameters and buffers are copied from rank 0.
-        If it fails on one worker, it raises an error on all workers, and leaves no hook on the model.
+        This is a collective call over `group` (default: all processes). Parameters and buffers are broadcast from
+        rank 0. If the call fails on one worker, it raises an error on all workers, and leaves no hook on the model.
 
-        A `membership` makes the run elastic: it goes on when workers fail, and takes them back. An iteration in which a
-        worker is lost is aborted: backward() returns, and the optimizer changes nothing. A worker that joins takes over
-        the state of the run here, unless its model and its optimizer have loaded a checkpoint that is ahead of the run.
+        A `membership` turns on elastic training: the run continues when workers fail, and workers can rejoin. An
+        iteration in which a worker fails is aborted: backward() returns, and the optimizer step is a no-op. A joining
+        worker receives the current training state in this call, unless its model and its optimizer have loaded a
+        checkpoint that is ahead of the run.
 
         Args:
-            model: The bare model, on a CPU or an accelerator. `fully_shard` may have sharded it.
-            optimizer: The optimizer or optimizers that update the model's parameters, in the order of their steps.
-            group: The process group of the workers, or a DeviceMesh of one dimension. For a sharded model a worker is
-                a replica, and `group` connects the ranks that have the same part: `mesh["replicate"]`. Leave it out
-                in elastic training.
-            scaler: The GradScaler, if the loop uses one.
-            timeout: Seconds after which a wait for another worker fails. Default: the timeout of the process group.
-            check_every: Iterations between two comparisons of the weights and states that must be equal on all workers.
-                They also measure the drift. 0 turns them off, for workers whose devices round differently.
-            membership: The result of `relaxc.membership()`, for a run that goes on when workers fail.
-            state: In elastic training, the objects with `state_dict()` and `load_state_dict()` that are the same on all
-                workers, such as a learning-rate scheduler.
-            transport: How exchanges travel. "nccl" sends from GPU to GPU, and "gloo" through CPU memory.
-                "auto" takes NCCL if the process group has it, the plan can use it, and the link has a low latency. If
-                the run has several hosts and the plan has a delay, "auto" takes Gloo.
-            offload: Keep the plan's states, residuals and buffers in CPU memory, and run its kernels on the CPU. The
-                result has the same bits, so only some workers may offload. It has no effect for a model on the CPU.
-                A worker whose device can't run the kernels, or fails their self-test, warns and offloads by itself.
-            sample: An input of the model, as for `relaxc.compile`. The model is traced with it, and the buckets follow
-                the FX graph. If the trace fails or differs between workers, they follow the order of the first steps.
-            worker_per: The unit that is one worker, on several hosts. With "host", the processes of a host average
-                their gradients exactly, and only one of them sends messages to other hosts. With "process", each
-                process is a worker, as it always is on a single host. "auto" means "host", except that a spec
-                without any relaxation, such as `allreduce`, keeps the all-reduce and the bits of DDP. In elastic
-                training or an asynchronous spec, "auto" means "process", and "host" is refused.
-            bandwidth: The rate of the link, such as "100Gbps" or a number of bits per second. It sets how many bytes a
-                worker sends before it waits for an answer, and changes no result. Default: the rate in the spec's
-                `cluster`, or else the speed of the network interface, or else 10 Gbit/s.
+            model: The model without a DDP wrapper, on a CPU or an accelerator. It may be sharded with `fully_shard`.
+            optimizer: The optimizer or optimizers that update the model's parameters, in the order in which they step.
+            group: The data-parallel process group, or a 1-D DeviceMesh. For a sharded model, each replica counts as one
+                worker, and `group` is the replicate dimension of the HSDP mesh: `mesh["replicate"]`. Omit it in elastic
+                training.
+            scaler: The GradScaler, if the loop uses loss scaling.
+            timeout: The timeout in seconds for waiting on another worker. Default: the timeout of the process group.
+            check_every: The interval in iterations between consistency checks, which compare the weights and states
+                that must be identical on all workers, and measure the drift of the replicas. 0 disables the checks, for
+                heterogeneous devices whose floating-point results differ.
+            membership: The result of `relaxc.membership()`, for elastic training.
+            state: In elastic training, further objects with `state_dict()` and `load_state_dict()` that are replicated
+                on all workers, such as a learning-rate scheduler.
+            transport: The communication backend. "nccl" sends from GPU to GPU, and "gloo" through CPU memory. "auto"
+                selects NCCL if the process group has it, the plan supports it, and the network has a low latency. In a
+                multi-host run of a plan with a delay, "auto" selects Gloo.
+            offload: Offload the plan's states, residuals and buffers to CPU memory, and run its kernels on the CPU. The
+                results are bitwise identical, so workers may differ in this option. It has no effect for a model on the
+                CPU. If a device can't run the kernels, or they fail their self-test on it, the worker warns and falls
+                back to offloading.
+            sample: An example input of the model, as for `relaxc.compile`. The model is traced with it, and the buckets
+                are ordered by the FX graph. If tracing fails, or the traces differ between workers, the buckets follow
+                the order of the gradients in the first steps.
+            worker_per: What counts as one worker in a multi-host run. "host" makes the communication hierarchical: the
+                processes of a host average their gradients exactly, and the spec applies only between hosts. With
+                "process", each process is a worker, as it always is on a single host. "auto" means "host", except that
+                an exact spec such as `allreduce` keeps DDP's all-reduce and its bitwise results. In elastic training or
+                with an asynchronous spec, "auto" means "process", and "host" raises an error.
+            bandwidth: The network bandwidth, such as "100Gbps" or a number of bits per second. It sets the send window,
+                which is the number of bytes that a worker keeps in flight, and doesn't affect the results. Default: the
+                bandwidth in the spec's `cluster`, or else the speed of the network interface, or else 10 Gbit/s.
 
         Returns:
             The attached plan, for checkpoints, evaluation and statistics.
 
         Raises:
-            ModelError: (RX04) The plan can't serve this model.
+            ModelError: (RX04) The plan doesn't support this model.
             ExchangeError: (RX06) The workers differ in their plan, model or versions, or one of them is missing.
             BuildError: (RX05) The runtime or the kernels can't be built.
 

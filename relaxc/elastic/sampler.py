@@ -1,4 +1,4 @@
-"""Draws each sample about once per epoch while workers come and go."""
+"""`ElasticBatchSampler`: keeps the global batch size constant, and draws each sample about once per epoch."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from relaxc.errors import ExchangeError
 class ElasticBatchSampler(Sampler[list[int]]):
     """The `batch_sampler` of a DataLoader for elastic training.
 
-    The workers divide each batch among themselves. So the batch, and the learning rate that suits it, stay the same
-    when the number of workers changes. The iteration of the run determines the next samples: a worker that joins goes
-    on where the others are. Each rank of a sharded replica gets samples of its own.
+    Each global batch is split among the current workers. So the global batch size, and the learning rate that was tuned
+    for it, stay the same when the world size changes. The run's iteration count determines the next samples, so a
+    joining worker continues at the same position as the others. Each rank of a sharded replica gets different samples.
 
-    The sampler never ends. Create the iterator after `attach`, and end the loop by `relaxed.iterations`. All workers
-    pass the same arguments.
+    The sampler is infinite. Create the iterator after `attach`, and use `relaxed.iterations` to end the loop. All
+    workers must pass the same arguments.
 
     Args:
         data: The dataset. Only its length is used.
-        batch_size: The number of samples in one batch of all workers together.
+        batch_size: The global batch size, summed over all workers.
         membership: The result of `relaxc.membership()`.
-        seed: The seed of the order of the samples.
-        batches_per_iteration: How many batches the loop accumulates for one step of the optimizer.
+        seed: The seed for shuffling.
+        batches_per_iteration: The number of gradient accumulation steps per optimizer step.
 
     Raises:
         ExchangeError: (RX0653) When a batch is drawn, if there are more workers than samples in a batch.

@@ -1,4 +1,4 @@
-"""torch's DistributedDataParallel with relaxc's communication hook. All other methods are torch's own."""
+"""`relaxc.DistributedDataParallel`: a subclass of torch's DDP that registers relaxc's communication hook."""
 
 from __future__ import annotations
 
@@ -33,32 +33,32 @@ MODEL_KEY = "_relaxc_model"
 
 
 class DistributedDataParallel(TorchDDP):
-    """torch's DistributedDataParallel, whose workers exchange as a spec says.
+    """A drop-in replacement for torch's DistributedDataParallel that communicates according to a spec.
 
-    The plan runs in DDP's communication hook. So `forward`, `no_sync()`, unused parameters and `state_dict()` are
-    torch's own. A copy of the wrapper has no plan.
+    The plan runs in DDP's communication hook. So `forward`, `no_sync()`, unused parameters and `state_dict()` behave as
+    in torch. A copy of the wrapper has no plan.
 
-    Without a spec, the wrapper is in automatic mode: the hook all-reduces as DDP does, and times the steps. If they
-    wait for the network, the autotuner tries a plan that quantizes the gradients, and keeps it only if it is faster.
+    Without a spec, the wrapper is in automatic mode: the hook runs DDP's all-reduce, and times the steps. If they are
+    communication-bound, the autotuner tries a plan that quantizes the gradients, and keeps it only if it is faster.
 
-    A named spec is attached in the first forward pass that records gradients after an optimizer was created. All
-    workers must run this pass. The wrapper finds the optimizers and the GradScaler itself. If the script replaces an
-    optimizer, a named spec restarts from the average of the weights. A new GradScaler must be passed to `attach`.
-    `join()` needs a spec that only compresses gradients.
+    A spec that you pass (a *named spec*) is attached lazily, in the first forward pass with gradients enabled after an
+    optimizer was created. All workers must run this pass. The wrapper detects the optimizers and the GradScaler
+    automatically. If the script replaces an optimizer, the plan restarts from the average of the weights. A new
+    GradScaler must be passed to `attach`. `join()` needs a spec that only compresses gradients.
 
-    The batch of this pass is traced with torch.export, and the buckets follow the FX graph. If the script needs the
-    plan earlier, for example for `model.relaxed.load_state_dict()`, pass `sample=`.
+    The model is traced with torch.export on the batch of this pass, and the buckets are ordered by the FX graph. If the
+    script needs the plan earlier, for example for `model.relaxed.load_state_dict()`, pass `sample=`.
 
     Args:
         module: The model.
         *args: The positional arguments of DDP.
-        spec: A plan, the path of a plan's folder, or an argument for `relaxc.compile`, such as the name of a spec.
-            A folder is loaded, or with `settings` compiled again. Default: the spec of `relaxc run`.
-            Without any spec, the autotuner picks among plans that only quantize the gradients.
-        settings: Values for the params of the spec.
-        advise: Warn once if the spec gives each worker its own weights.
+        spec: A plan, the path of a plan's folder, or an argument for `relaxc.compile`, such as the name of a spec. A
+            folder is loaded, or recompiled if `settings` is given. Default: the spec of `relaxc run --spec`. Without
+            any spec, the autotuner picks among plans that only quantize the gradients.
+        settings: Overrides for the spec's `param` declarations.
+        advise: Warn once if the spec lets the weights differ between workers, as local SGD and gossip do.
         **kwargs: The keyword arguments of DDP and of `Plan.attach`. DDP broadcasts buffers only if the spec keeps the
-            weights of all workers equal, and there is no membership.
+            replicas identical, and never in elastic training.
 
     Raises:
         ModelError: (RX0457) The named spec doesn't support one of the arguments.
@@ -95,7 +95,8 @@ class DistributedDataParallel(TorchDDP):
         """The compiled spec.
 
         Returns:
-            The plan of the named spec, or the autotuned plan. While torch's all-reduce runs, it is `allreduce`.
+            The plan of the named spec, or the autotuned plan. While DDP's own all-reduce is in use, the plan is
+            `allreduce`.
 
         Example:
             >>> relaxc.DistributedDataParallel(model).plan.manifest.spec
@@ -107,8 +108,9 @@ class DistributedDataParallel(TorchDDP):
     def relaxed(self) -> AttachedPlan:
         """The attached plan, for `consensus()`, `state_dict()` and the like.
 
-        Before the first training pass this attaches a named spec, which all workers must do together. Without a spec,
-        the result follows the autotuner's plan, and its methods also work while torch's all-reduce runs.
+        Before the first training forward pass, reading this property attaches a named spec, which is a collective call.
+        In automatic mode, the result tracks the autotuner's current plan, and its methods also work while DDP's own
+        all-reduce is in use.
 
         Returns:
             The attached plan. It stays the same object when the plan restarts.
@@ -122,10 +124,10 @@ class DistributedDataParallel(TorchDDP):
 
     @property
     def is_attached(self) -> bool:
-        """Whether a plan is attached. One worker may read this property alone.
+        """Whether a plan is attached. Reading this property needs no communication.
 
         Returns:
-            False before the first training pass, after `detach()`, and while torch's all-reduce runs.
+            False before the first training forward pass, after `detach()`, and while DDP's own all-reduce is in use.
 
         Example:
             >>> relaxc.DistributedDataParallel(model, spec="four_bits").is_attached
@@ -134,20 +136,20 @@ class DistributedDataParallel(TorchDDP):
         return _required_model(self).is_attached
 
     def attach(self, optimizer: Any = None, **arguments: Any) -> AttachedPlan:
-        """Attach the plan now, and not in the next training pass. All workers must call it.
+        """Attach the plan now, instead of in the next training forward pass. This is a collective call.
 
-        Without a spec, the arguments are kept for a plan that the autotuner may pick.
+        In automatic mode, the arguments are stored for a plan that the autotuner may pick.
 
         Args:
-            optimizer: The optimizer or optimizers, if the wrapper should not look for them.
+            optimizer: The optimizer or optimizers, to override their automatic detection.
             **arguments: Arguments of `Plan.attach` that are created after the wrapper, such as `state=[scheduler]`.
 
         Returns:
             The same object as `relaxed`.
 
         Raises:
-            ModelError: (RX0458) A spec is given, and no optimizer has the model's parameters.
-                `Plan.attach` raises further errors.
+            ModelError: (RX0458) A spec is given, and no optimizer holds the model's parameters. `Plan.attach` raises
+                further errors.
 
         Example:
             >>> model = relaxc.DistributedDataParallel(model, spec="four_bits")
@@ -156,10 +158,10 @@ class DistributedDataParallel(TorchDDP):
         return _required_model(self).attach(arguments if optimizer is None else {**arguments, "optimizer": optimizer})
 
     def detach(self) -> None:
-        """Detach the plan, so that `module` is a plain model. All workers must call it.
+        """Detach the plan, so that `module` is no longer synchronized. This is a collective call.
 
-        The next training pass through the wrapper attaches a named spec anew. Without a spec, the run goes back to
-        torch's all-reduce, and autotuning starts again.
+        The next training forward pass through the wrapper attaches a named spec again. In automatic mode, the run
+        returns to DDP's all-reduce, and autotuning restarts.
 
         Example:
             >>> model = relaxc.DistributedDataParallel(model, spec="four_bits")
@@ -170,11 +172,11 @@ class DistributedDataParallel(TorchDDP):
         _required_model(self).detach()
 
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
-        """Register a hook as DDP does. It runs within relaxc's hook, as long as no plan is attached.
+        """Register a communication hook, as in DDP. relaxc's hook calls it as long as no plan is attached.
 
-        A named spec replaces torch's own hooks that compute a mean, and refuses any other hook (RX0457, RX0475).
-        Without a spec, a plan may replace only torch's hooks that average and have no state. With any other hook, such
-        as PowerSGD's, the run takes no plan.
+        A named spec replaces torch's built-in averaging hooks, and rejects any other hook (RX0457, RX0475). In
+        automatic mode, a plan may replace only torch's stateless averaging hooks. With any other hook, such as
+        PowerSGD's, the autotuner attaches no plan.
         """
         if (model := model_of(self)) is None or model.hook is None:
             _TORCH["register_comm_hook"](self, state, hook)

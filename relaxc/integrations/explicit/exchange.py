@@ -1,4 +1,4 @@
-"""A compressed all-reduce for scripts with their own collectives, and a communication hook that runs it in DDP."""
+"""`relaxc.Exchange`, a compressed all-reduce, and `relaxc.comm_hook`, which runs it as a DDP communication hook."""
 
 # DDP compares the annotations of a hook with its own classes, so this module must not postpone annotations.
 
@@ -50,30 +50,31 @@ class PendingMeans:
 
 
 class Exchange:
-    """Averages the same tensors in each step, and compresses them as a spec says.
+    """A compressed all-reduce that averages the same list of tensors in each step.
 
-    Use it in place of `torch.distributed.all_reduce` for gradients, or give it to DDP with `relaxc.comm_hook`. The
-    object has a state: error feedback adds the compression error of each tensor to the next value of this tensor. It
-    sets no hooks, patches nothing, and doesn't copy weights from rank 0.
+    Use it in place of `torch.distributed.all_reduce` for gradients, or register it with DDP through `relaxc.comm_hook`.
+    The object is stateful, because error feedback adds each tensor's compression error to its next value. It registers
+    no hooks, patches nothing, and doesn't broadcast the weights from rank 0.
 
-    The first exchange connects the processes, and logs the fraction of the bytes that they send. So the object can be
-    made before `init_process_group`, and before the model moves to its device. All processes must use their objects in
-    the same order. A copy or a pickle has no connection and no residuals.
+    The processes connect lazily, in the first exchange, which also logs the fraction of the bytes that they send. So
+    the object can be created before `init_process_group`, and before the model moves to its device. All processes must
+    call their `Exchange` objects in the same order. A copy or a pickle has no connection and no error-feedback
+    residuals.
 
     Args:
-        spec: A spec of `relax gradients` without a delay, such as "four_bits" or "compress=3bit", the path of its
-            compiled folder, or a `Plan`. `lowrank` needs the optimizer, and is refused. For flat buffers, take
-            "compress=3bit" or the like: `four_bits`, `three_bits` and `two_bits` send vectors in 8 bits.
+        spec: A `relax gradients` spec without a delay, such as "four_bits" or "compress=3bit", the path of its compiled
+            folder, or a `Plan`. `lowrank` needs the optimizer, and is not supported. For flat buffers, use a spec such
+            as "compress=3bit", because `four_bits`, `three_bits` and `two_bits` quantize 1-D tensors to 8 bits.
         model_or_tensors: A model, whose trainable parameters give the shapes, dtypes, names and roles, or one or
-            several tensors. Their values don't matter. Of a sharded parameter, only this process's part counts.
-        group: The process group, or a DeviceMesh of one dimension. Default: the group of `model_or_tensors` if that
-            is a DistributedDataParallel, and otherwise all processes.
-        timeout: Seconds after which a wait for another process fails. Default: the timeout of the process group.
+            several tensors. Their values are ignored. For a sharded parameter, only the local shard is used.
+        group: The process group, or a 1-D DeviceMesh. Default: the group of `model_or_tensors` if that is a
+            DistributedDataParallel, and otherwise all processes.
+        timeout: The timeout in seconds for waiting on another process. Default: the timeout of the process group.
         **options: The arguments `transport`, `offload`, `worker_per` and `bandwidth` of `Plan.attach`.
 
     Raises:
-        ModelError: (RX0470) The spec does more than compress gradients. (RX0457) DDP has an argument with which some
-            gradients reach no communication hook. (RX0403) The group has processes with other shards of the model.
+        ModelError: (RX0470) The spec does more than compress gradients. (RX0457) A DDP argument lets some gradients
+            bypass the communication hook. (RX0403) The processes of the group hold different shards of the model.
         ExchangeError: (RX0640) There are no tensors.
         TypeError: An option has an unknown name.
 
@@ -121,25 +122,27 @@ class Exchange:
         self._is_closed = False
 
     def all_reduce(self, tensors: Tensors, async_op: bool = False) -> PendingMeans | None:
-        """Replace each tensor by its mean over the group. All processes of the group must call it, and get equal bits.
+        """Average each tensor over the group, in place. This is a collective call, with bitwise identical results.
 
-        Unlike the default of `torch.distributed.all_reduce`, the result is a mean and not a sum. If an element isn't
-        finite on one process, the result isn't finite on any process, so a GradScaler skips the step on all of them.
+        Unlike the default of `torch.distributed.all_reduce`, the result is a mean and not a sum. An Inf or NaN on one
+        process propagates to all processes, so a GradScaler skips the step on all of them.
 
         Args:
-            tensors: One tensor for each tensor of the constructor, with the same shape, dtype and device, and in the
-                same order. For a model, these are the gradients of its trainable parameters. Any strides will do.
-            async_op: Return at once. The script must not use the tensors until it has called `wait()`. If the
-                processes of a host act as one worker, `wait()` is collective. Another collective call before `wait()`
-                then ends the overlap: this exchange and all later ones start only in `wait()`.
+            tensors: One tensor for each tensor that the constructor was given, with the same shape, dtype and device,
+                and in the same order. For a model, these are the gradients of its trainable parameters. They need not
+                be contiguous.
+            async_op: Return without blocking. Don't use the tensors before `wait()` has returned. If the processes of a
+                host act as one worker, `wait()` is a collective call. Any other collective before `wait()` then
+                disables the overlap: this exchange and all later ones start only in `wait()`.
 
         Returns:
-            With `async_op`, an object with the method `wait()`. Otherwise None.
+            With `async_op`, a work handle with the method `wait()`. Otherwise None.
 
         Raises:
-            ExchangeError: (RX0640) The tensors don't fit. (RX0641) The object is closed, or the script hasn't waited
-                for the last call. In these cases nothing is sent. (RX0601) The processes differ in spec or tensors.
-            WorkerLost: (RX0602 to RX0604) Another process has ended, or hasn't answered within the timeout.
+            ExchangeError: (RX0640) The tensors don't match the constructor's. (RX0641) The object is closed, or the
+                script hasn't waited for the last call. In these cases nothing is sent. (RX0601) The processes differ in
+                spec or tensors.
+            WorkerLost: (RX0602 to RX0604) Another process has exited, or hasn't responded within the timeout.
             TypeError: `async_op` is not a bool, but for example a `ReduceOp`.
 
         Example:
@@ -164,13 +167,13 @@ class Exchange:
         return None
 
     def state_dict(self) -> dict[str, Any]:
-        """Return a copy of this process's residuals. Each process saves its own state.
+        """Return a copy of this process's error-feedback residuals. Each process saves its own state.
 
-        Before the first exchange this call connects the processes, so all of them must make it. A run that resumes
+        Before the first exchange this is a collective call, because it connects the processes. A run that resumes
         without the state loses only the compression error of its last step.
 
         Returns:
-            A flat dictionary of numbers and of tensors on the CPU.
+            A flat dictionary of numbers and CPU tensors.
 
         Raises:
             ExchangeError: (RX0641) The object is closed, or an exchange is in flight.
@@ -182,16 +185,18 @@ class Exchange:
         return self._idle_averager("state_dict()").state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from a saved state, with the same bits as the run that saved it. All processes must call it.
+        """Resume from a saved state, with results that are bitwise identical to an uninterrupted run.
+
+        All processes must call this method.
 
         Args:
-            state: The result of `state_dict()` on this rank. For a group of another size, pass the union of the
-                dictionaries of all its ranks.
+            state: The result of `state_dict()` on this rank. To resume with another group size, merge the dictionaries
+                of all ranks.
 
         Raises:
-            ExchangeError: (RX0606) The state belongs to other tensors or another rank, the spec keeps other residuals,
-                or the processes have loaded different steps. If the processes have not connected yet, the first
-                exchange raises this error.
+            ExchangeError: (RX0606) The state belongs to other tensors or another rank, the spec has different
+                residuals, or the processes have loaded states from different steps. If the processes have not connected
+                yet, the first exchange raises this error.
 
         Example:
             >>> state = relaxc.Exchange("four_bits", model).state_dict()
@@ -203,9 +208,9 @@ class Exchange:
             self._idle_averager("load_state_dict()").resume(state)
 
     def close(self) -> None:
-        """Wait for the exchange in flight, end the threads and close the connections.
+        """Wait for the pending exchange, stop the background threads and close the connections.
 
-        The end of a `with` block calls it. A script that simply ends needs no call.
+        A `with` block calls this method on exit. A script need not call it before the process exits.
 
         Example:
             >>> exchange = relaxc.Exchange("four_bits", model)
@@ -271,19 +276,21 @@ class Exchange:
 def comm_hook(state: object, bucket: GradBucket) -> torch.futures.Future[torch.Tensor]:
     """A communication hook for torch's DistributedDataParallel, which averages the gradients with an `Exchange`.
 
-    The exchange overlaps with the backward pass, and has the same bits as `relaxc.DistributedDataParallel`. In
-    Lightning, pass `DDPStrategy(ddp_comm_state=exchange, ddp_comm_hook=relaxc.comm_hook)`.
+    The exchange overlaps with the backward pass, and the results are bitwise identical to
+    `relaxc.DistributedDataParallel`. In Lightning, pass
+    `DDPStrategy(ddp_comm_state=exchange, ddp_comm_hook=relaxc.comm_hook)`.
 
-    If possible, make the `Exchange` from the DDP model, whose group and arguments it then follows. An `Exchange` of the
-    bare model acts as torch's own hooks do: it needs DDP's group as its `group`, and it always divides by the size of
-    the group, also within `join(divide_by_initial_world_size=False)`.
+    If possible, create the `Exchange` from the DDP model, so that it uses DDP's process group and arguments. An
+    `Exchange` of the unwrapped model behaves like torch's built-in hooks: it needs DDP's process group as its `group`,
+    and it always divides by the group size, even within `join(divide_by_initial_world_size=False)`.
 
     Args:
         state: The `Exchange` of the model.
         bucket: A bucket of gradients, which DDP passes.
 
     Returns:
-        A future of the bucket's means. The futures of all buckets complete in the call for the last bucket.
+        A future of the bucket's averaged gradients. The futures of all buckets complete in the call for the last
+        bucket.
 
     Raises:
         ExchangeError: (RX0640) `state` is not an `Exchange` for the parameters that DDP trains, or another hook has
