@@ -1,4 +1,4 @@
-"""The base class of the adapters, and the interfaces of the objects that an adapter calls."""
+"""`Adapter`, the base class of the objects that pass a framework's gradients to a plan, and their interfaces."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The communication hook through which a plan gets the buckets of torch's DistributedDataParallel."""
+"""The DDP communication hook, which passes DDP's gradient buckets to a plan."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds the moment at which a sharded gradient is complete, and turns FSDP's all-reduce off while a plan runs."""
+"""Hooks into FSDP2: detects when a sharded gradient is fully reduced, and disables HSDP's all-reduce for a plan."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sets the hooks of a named spec on the model, the optimizers and a GradScaler. `Worker.close` removes them."""
+"""Registers a named spec's hooks on the model, the optimizers and the GradScaler. `Worker.close` removes them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Hands gradients to a plan from the hooks of the parameters: for FSDP2, and for a loop that calls `Plan.attach`."""
+"""Passes gradients to a plan through autograd hooks on the parameters, for FSDP2 and for `Plan.attach`."""
 
 from __future__ import annotations
 

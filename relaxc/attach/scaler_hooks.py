@@ -1,4 +1,4 @@
-"""Reports the optimizer steps that a GradScaler makes or skips. It has no hooks, so its methods are wrapped."""
+"""Wraps the methods of a GradScaler, which has no hooks, to report the steps that loss scaling runs or skips."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Binds a plan to tensors, together with the other workers. The result is a `Worker` without any hook."""
+"""`start_worker`: collectively binds a plan to a model's tensors, and returns a `Worker` without any hooks."""
 
 from __future__ import annotations
 

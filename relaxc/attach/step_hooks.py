@@ -1,4 +1,4 @@
-"""Calls `before_step` and `after_step` of a `Worker` around the steps of an optimizer."""
+"""The optimizer step hooks, which call `Worker.before_step` and `Worker.after_step`."""
 
 from __future__ import annotations
 

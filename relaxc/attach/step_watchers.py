@@ -1,4 +1,4 @@
-"""Calls functions before the step of any optimizer.
+"""A global optimizer pre-step hook, which calls the registered *watchers* before the step of any optimizer.
 
 torch's global hooks can't be added or removed while they run. Watchers can, so a watcher may attach or detach a plan.
 """

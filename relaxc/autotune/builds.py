@@ -1,4 +1,4 @@
-"""Builds a plan and the runtime in a background process, so that a later `Plan.attach` compiles nothing.
+"""Builds a plan and the C++ runtime in a background process, so that a later `Plan.attach` compiles nothing.
 
 That process imports this module too. It never imports torch, and it imports the compiler only if it has to compile.
 """

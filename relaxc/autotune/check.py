@@ -1,4 +1,4 @@
-"""Checks the means of a plan during its trial, against the exact means of a small sample of the gradients."""
+"""Validates a plan during its trial: compares its averaged gradients with an exact all-reduce of a small sample."""
 
 from __future__ import annotations
 

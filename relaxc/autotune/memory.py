@@ -1,4 +1,4 @@
-"""Finds out whether a plan fits into the memory that stays free at the peak of a step."""
+"""Checks whether a plan's buffers fit into the memory that is free at the peak memory usage of a step."""
 
 from __future__ import annotations
 

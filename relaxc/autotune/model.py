@@ -1,7 +1,7 @@
-"""Connects the plans of one model in automatic mode, and assigns the worker of the model's adapter.
+"""`AutotunedModel`: connects one model's candidate plans in automatic mode, and switches its adapter between them.
 
-A plan connects and closes in the thread that trains, after the same exchange on all processes. NCCL needs one order of
-launches on all ranks, and the launches of another thread would interleave with the script's collective calls.
+A plan connects and closes in the training thread, after the same exchange on all processes. NCCL needs the same launch
+order on all ranks, and launches from another thread would interleave with the script's collectives.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Collects run statistics when autotuning is off: the model has a named spec, or no plan can train it."""
+"""Collects run statistics when autotuning is off: the model has a named spec, or no plan supports it."""
 
 from __future__ import annotations
 

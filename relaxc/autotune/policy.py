@@ -1,15 +1,15 @@
-"""Decides which plan a run tries, and whether it keeps this plan. Equal measurements give equal decisions.
+"""The autotuner's policy: decides which bit width to try, and whether to keep it. It is deterministic.
 
-The run remembers the plans that it has kept, with torch's own exchange first. A *trial* measures the whole step of
-another plan:
+The policy has a list of the plans that it has kept, which starts with torch's uncompressed communication. A *trial*
+measures the end-to-end step time of another plan:
 
     a coarser plan    It is tried if `Workload.estimate` predicts a gain, and kept if the measured gain exceeds its cost
                       in efficiency. Otherwise it is *barred* until the run is notably slower than it was in the trial.
     the earlier plan  This is the plan that the run has kept before the current one. It is tried when the link has
                       recovered, or after many steps that hardly wait. It is kept unless it is notably slower.
 
-A plan that can't be built or connected is *ruled out* until the next `reset`.
-In this package, a `candidate` is one of CANDIDATES, or None for torch's own exchange.
+A plan that can't be built or connected is *ruled out* until the next `reset`. In this package, a `candidate` is one of
+CANDIDATES, or None for torch's uncompressed communication.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Merges the reports of all processes through the store, so that autotuning needs no process group of its own.
+"""Merges the timing reports of all processes through the store, so that autotuning needs no process group.
 
-Each process appends its report to a key. Rank 0 merges the reports, and the other processes read the merged report.
-A thread makes these calls, so the training loop waits for no round trip.
+Each process appends its report to a key. Rank 0 merges the reports, and the other processes read the merged report. A
+background thread makes these calls, so the training loop never blocks on the store.
 """
 
 from __future__ import annotations

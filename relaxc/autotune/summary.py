@@ -1,4 +1,4 @@
-"""The run summary: the plans of a run, their measured steps and bytes, and the time that they have saved.
+"""The run summary: the plans that a run has used, their measured step times and traffic, and the time saved.
 
 Rank 0 logs the summary when its process ends, and writes it into the file of `relaxc run --report`. If the process has
 models with different specs, each spec has a `RunSummary`, and rank 0 adds them up.

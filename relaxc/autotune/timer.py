@@ -1,4 +1,4 @@
-"""Times the steps of a training loop, and their waits for exchanges. The timer never waits for an accelerator."""
+"""Measures the step time and the exposed communication time of a training loop, without synchronizing the GPU."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The times of steps: the samples that each process takes, and the typical step that follows from all samples."""
+"""Step-time statistics: each process's samples, and the typical step that is computed from all samples."""
 
 from __future__ import annotations
 

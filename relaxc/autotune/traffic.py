@@ -1,4 +1,4 @@
-"""Counts the bytes of an exchange without a plan, and collects the sizes from which `Workload` predicts a step."""
+"""Measures the uncompressed communication volume and the replica layout, from which `Workload` predicts a step."""
 
 from __future__ import annotations
 

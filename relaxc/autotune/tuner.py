@@ -1,8 +1,8 @@
-"""Autotunes the plan in automatic mode, for all models of a process together.
+"""`Autotuner`: picks the bit width of gradient quantization in automatic mode, jointly for all models of a process.
 
-All processes count the same exchanges, so this count tells them when to act together. Each process times its
-steps, and sends a report from time to time (reports.py). All processes read the same merged report after the same
-exchange, so their copies of the `Policy` (policy.py) make the same decision:
+All processes count the same exchanges, so this count is their logical clock. Each process times its steps, and
+periodically sends a report (reports.py). All processes read the same merged report after the same exchange, so their
+copies of the `Policy` (policy.py) make the same decision:
 
     after step 3     The report says that a step computes for 0.5 s and waits for 2.5 s. The estimated step times
                      favour `three_bits`, and all processes build it in the background (preparer.py).

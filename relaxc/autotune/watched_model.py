@@ -1,4 +1,4 @@
-"""Reports the exchanges of a model to the autotuner of its process."""
+"""`WatchedModel`: notifies the process's autotuner of each gradient exchange of a model."""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
-"""Calls a function in a new Python process, while the training goes on. A thread would take the GIL from the loop.
+"""Runs a function in a background process during training. A thread would contend with the loop for the GIL.
 
-With the usual priority, such a process slows the steps if it shares a core with a worker. With the *idle* priority it
-runs only on a core that has nothing else to do, so it would never finish if all cores are busy or spin. A process
-without privileges can't raise a priority again. So `SpareCores` measures beforehand which priority suits the host.
+With the normal priority, such a process slows the steps if it shares a core with a worker. With the *idle* priority it
+runs only on a core that has nothing else to do, so it would never finish if all cores are busy or spin-waiting. A
+process without privileges can't raise a priority again. So `SpareCores` measures beforehand which priority suits the
+host.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Cache files with a checksum: a file that was cut short or changed counts as missing."""
+"""Cache files with a checksum: a truncated or corrupt file counts as a cache miss."""
 
 from __future__ import annotations
 

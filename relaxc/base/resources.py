@@ -1,4 +1,4 @@
-"""Finds the files of relaxc that are not Python (the folders in FOLDERS), the cache and the cores.
+"""Locates relaxc's data files (the folders in FOLDERS) and its build cache, and counts the CPU cores.
 
 An installed package has these files in `relaxc/_share/`. A checkout has them beside the package.
 """

@@ -1,4 +1,4 @@
-"""Rates, times and numbers of workers as people write them, such as `10Gbps`, `1.25GB/s` and `50us`.
+"""Parses and formats bandwidths, times and numbers of workers, such as `10Gbps`, `1.25GB/s` and `50us`.
 
 Specs and command lines use the same limits, which are checked here.
 """

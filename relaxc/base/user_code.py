@@ -1,4 +1,4 @@
-"""Imports objects of the user that a command line names, and finds the user's line that caused an exception."""
+"""Imports a user's object that a command line names as `module:name`, and finds the user's line in a traceback."""
 
 from __future__ import annotations
 

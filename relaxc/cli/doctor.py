@@ -1,4 +1,4 @@
-"""`relaxc doctor`: a table of the tools that relaxc needs on this host, with advice for each missing part.
+"""`relaxc doctor`: checks the tools that relaxc needs on this host, and says how to install each missing tool.
 
 It works without torch, without a compiler and without a home folder.
 """

@@ -1,4 +1,4 @@
-"""`relaxc explain`: decides whether an error code or a spec is explained, and whether an iteration is predicted."""
+"""`relaxc explain`: dispatches between explaining an error code, explaining a spec, and predicting an iteration."""
 
 from __future__ import annotations
 

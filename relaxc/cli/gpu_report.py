@@ -1,4 +1,4 @@
-"""Prints facts about the first accelerator as JSON, for `relaxc doctor`: `python -m relaxc.cli.gpu_report`.
+"""Probes the first accelerator and prints JSON, for `relaxc doctor`: `python -m relaxc.cli.gpu_report`.
 
 `relaxc doctor` runs this module in a separate process, since a faulty kernel or driver may crash. Each line has one
 finding, so that the earlier findings survive a crash.

@@ -1,4 +1,4 @@
-"""`relaxc hosts` and `relaxc demo`: they train on emulated hosts, to show the effect of a slow network."""
+"""`relaxc hosts` and `relaxc demo`: train on emulated hosts with a throttled network."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Runs one command of the command line, and turns its result or its error into an exit status.
+"""The entry point of the command line: runs a subcommand, and turns its result or its error into an exit status.
 
-0: done. 1: the spec has a mistake, or something that the command needs is missing. 2: the command was used wrongly.
-70: a bug in relaxc. 130: interrupted.
+0: success. 1: the spec has an error, or something that the command needs is missing. 2: a usage error. 70: a bug in
+relaxc. 130: interrupted.
 """
 
 from __future__ import annotations

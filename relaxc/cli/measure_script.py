@@ -1,6 +1,6 @@
-"""Starts a script's command for `relaxc predict`, and ends the command after its first steps.
+"""Launches a training script for `relaxc predict`, and terminates it after its first steps.
 
-relaxc/integrations/run/recorder.py measures the steps in the processes of the command.
+relaxc/integrations/run/recorder.py profiles the steps inside the script's processes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reads the options for a model and a network, for all commands that trace a model or predict an iteration."""
+"""Parses `--model`, `--network` and related options, for the commands that trace a model or predict a step time."""
 
 from __future__ import annotations
 

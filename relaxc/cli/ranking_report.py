@@ -1,4 +1,4 @@
-"""Prints the result of `relaxc predict`: whether more hosts pay off, a table of the plans, and the commands."""
+"""The output of `relaxc predict`: whether more hosts pay off, a table of the plans, and the commands to run them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Shows the prediction of `relaxc explain`: as text, as a page and as a trace."""
+"""Shows the iteration that `relaxc explain` predicts: as text, as an HTML page and as a Perfetto trace."""
 
 from __future__ import annotations
 

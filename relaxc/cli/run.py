@@ -1,4 +1,4 @@
-"""`relaxc run`: runs a command in whose processes DistributedDataParallel exchanges as a spec says."""
+"""`relaxc run`: runs an unmodified training script, with DDP, FSDP2 and DeepSpeed patched to use a plan."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`relaxc simulate`: trains simulated workers, and prints and draws their loss."""
+"""`relaxc simulate`: trains simulated workers, and prints and plots their loss curves."""
 
 from __future__ import annotations
 

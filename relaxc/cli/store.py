@@ -1,4 +1,4 @@
-"""`relaxc store`: holds the store of a run whose workers come and go."""
+"""`relaxc store`: runs a standalone TCPStore, as the rendezvous point for elastic training."""
 
 from __future__ import annotations
 

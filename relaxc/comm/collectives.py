@@ -1,7 +1,7 @@
-"""Averages and broadcasts tensors, sends Python objects, and counts the collective calls of the user's code.
+"""Collectives of a plan: averages and broadcasts tensors, sends Python objects, and counts the script's collectives.
 
-The objects are numbers, strings, tensors, and lists and dictionaries of these. An object is never unpickled as code,
-since torch.load with `weights_only` refuses everything else.
+The objects are numbers, strings, tensors, and lists and dictionaries of these. Unpickling can't execute code, since
+torch.load with `weights_only` rejects all other types.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Finds the deadlock of workers that are at different steps, and names the steps of both workers.
+"""Detects a deadlock between workers that are at different steps, and reports the steps of both workers.
 
 For example, rank 0 stops early because of its own loss:
 
@@ -7,8 +7,8 @@ For example, rank 0 stops early because of its own loss:
 
 A loop that doesn't count a step which one worker has skipped ends in the same way, since the plan counts this step.
 
-A worker whose loop stands still writes its position to the store. A worker that waits in the plan reads the positions
-of the awaited workers. A slow worker is behind too, but it has not made more collective calls.
+A worker whose loop has stalled writes its position to the store. A worker that waits in the plan reads the positions of
+the awaited workers. A straggler is behind too, but it has not made more collective calls.
 """
 
 from __future__ import annotations

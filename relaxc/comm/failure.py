@@ -1,6 +1,6 @@
 """Raises an error that names the failed rank and the cause, in a run that is not fault-tolerant.
 
-The failure detector finds lost workers, and reports explain the failure. Each worker whose exchange fails appends a
+The failure detector finds dead workers, and reports explain the failure. Each worker whose exchange fails appends a
 report to the run's log in the store. The other workers, which may be computing, append a report as soon as they see the
 first one. A rank without a report is missing.
 """

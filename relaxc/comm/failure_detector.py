@@ -1,8 +1,8 @@
-"""Detects failed workers: asks the workers that this one waits for whether they are alive, and how far they are.
+"""The failure detector: polls the workers that this worker waits for, as a heartbeat with their progress.
 
-A *liveness socket* shows whether the process of a worker still exists, and how far its loop has come. Each worker
-listens on a port. A thread of the C++ runtime (runtime/binding/liveness_server.cpp) answers every connection, and reads
-nothing from it. If the process has ended, its host refuses the connection at once.
+A *liveness socket* shows whether the process of a worker still exists, and how far its training loop has progressed.
+Each worker listens on a port. A thread of the C++ runtime (runtime/binding/liveness_server.cpp) answers every
+connection, and reads nothing from it. If the process has exited, its host refuses the connection at once.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Connects several Gloo groups at the same time, in a number of round trips that doesn't depend on the workers.
+"""Connects several Gloo groups concurrently, in a number of round trips that is independent of the world size.
 
-By itself, a Gloo group asks its store for one worker after the other, and then connects to one worker after the other.
-Here the addresses of all groups travel in one message, and within `lazy_gloo` all connections are opened at once.
+By default, a Gloo group reads the workers' addresses from its store sequentially, and then connects to them
+sequentially. Here the addresses of all groups travel in one message, and within `lazy_gloo` all connections are opened
+at once.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Chooses the network interface on which Gloo and the liveness socket listen.
+"""Chooses the network interface on which Gloo (GLOO_SOCKET_IFNAME) and the liveness socket listen.
 
-Gloo by itself listens on the address of the host's name, which is 127.0.1.1 on a usual Debian or Ubuntu host.
+By default, Gloo listens on the address to which the hostname resolves, which is 127.0.1.1 on a typical Debian or Ubuntu
+host.
 """
 
 from __future__ import annotations

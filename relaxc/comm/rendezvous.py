@@ -1,4 +1,4 @@
-"""Lets the workers of an attach find each other through the store, and names each worker that doesn't arrive."""
+"""The rendezvous of `attach`: the workers meet through the store, and a timeout names each missing worker."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Compares values between the replicas of a model, over the script's own process group.
 
-These calls need no plan, so they also work with torch's own exchange.
+These calls need no plan, so they also work while torch synchronizes the gradients.
 """
 
 from __future__ import annotations

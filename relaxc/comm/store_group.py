@@ -1,4 +1,4 @@
-"""Carries the control messages of a plan through the store, if Gloo can't connect the workers."""
+"""A fallback process group that sends a plan's control messages through the store, if Gloo can't connect."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Chooses between NCCL and Gloo, and makes the NCCL groups of a plan.
+"""Chooses a plan's communication backend, NCCL or Gloo, and creates its NCCL process groups.
 
 Each worker gets the votes of all workers, so all make the same choice.
 """

@@ -1,4 +1,4 @@
-"""Runs the membership protocol for one process: judges which processes are lost, and writes its records to the log."""
+"""Runs the membership protocol for one process: declares processes failed, and appends its records to the log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keeps the values of a member that aren't finite from reaching the other members."""
+"""`GradientGuard`: zeroes a worker's NaN or Inf gradients in elastic training, so that they don't spread."""
 
 from __future__ import annotations
 

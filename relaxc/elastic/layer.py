@@ -1,8 +1,8 @@
-"""Lets a `Worker` go on when the members of its run change.
+"""The fault-tolerance layer: recovers a `Worker` from a membership change in elastic training.
 
-An iteration is aborted if an exchange can't complete, because a worker has failed or wants to join. The next
-iteration then begins with a new view: the layer takes the worker's state, connects the plan with the new members, and
-restarts the worker. An iteration ends with the step of the last optimizer that attach was given.
+An iteration is aborted if an exchange can't complete, because a worker has failed or wants to join. The next iteration
+then begins with a new view: the layer snapshots the worker's state, reconnects the plan to the new members, and
+restarts the worker. An iteration ends with the step of the last optimizer that was passed to `attach`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Lets an attached plan notice a change of the members, wait for the run's lost weights, and leave in order."""
+"""Lets an attached plan detect a membership change, wait until lost weights are restored, and leave gracefully."""
 
 from __future__ import annotations
 

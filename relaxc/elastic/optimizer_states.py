@@ -1,4 +1,4 @@
-"""Copies the states of an optimizer from one worker to another, without a change of their bits."""
+"""Copies optimizer states from one worker to another, bitwise exactly."""
 
 from __future__ import annotations
 

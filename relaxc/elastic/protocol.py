@@ -1,7 +1,8 @@
-"""How workers agree on the next view. This module is pure: it has no clock, store or socket.
+"""The membership protocol, by which workers agree on the next view. It is pure: it has no clock, store or socket.
 
-Each view has a log, to which all workers append records. They read the records in the same order, and the first records
-that account for all members determine the next view. So all workers find the same view, without a vote or a leader.
+A *view* is a numbered list of the current members. Each view has a log, to which all workers append records. They read
+the records in the same order, and the first records that account for all members determine the next view. So all
+workers find the same view, without a vote or a leader.
 
 A process that wants to join first writes an `Application`. The members then try to reach it, and each writes a
 `LinkReport`, while they train on. A view ends with the first `Join` or `Report`, or when a member is `Lost`. Then each

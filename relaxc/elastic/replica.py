@@ -1,4 +1,4 @@
-"""The processes that form one member of a run: one process, or the ranks over which FSDP2 has sharded a replica.
+"""One member of an elastic run: a single process, or the ranks over which FSDP2 has sharded a replica.
 
 Shard 0 takes part in the protocol, and tells the other shards each view. Each shard then connects to the same shard of
 the other members. The default process group belongs to the replica, and stays while the views change.

@@ -1,12 +1,11 @@
-"""Transfers the state of the run, so that all members of a view have the same state.
+"""State transfer in elastic training: after a membership change, brings all members to the same training state.
 
-`choose_donor` is pure, so all members choose the same donor. Workers that lack its latest result or whose values are
-damaged, and processes that join, take over all of the donor's state (state_transfer_messages.py). The others don't wait
-for
-that: they go on until an exchange needs all workers.
+The *donor* is the member that sends its state. `choose_donor` is pure, so all members choose the same donor. Joining
+processes, and workers that lack the donor's latest result or have corrupt values, copy the donor's full state
+(state_transfer_messages.py). The other workers continue until an exchange needs all workers.
 
-An aborted iteration may also have changed something on some workers only. So all workers take over the donor's
-counters, the settings of its optimizers, and the user's shared objects.
+An aborted iteration may also have changed something on some workers only. So all workers copy the donor's counters, its
+optimizer hyperparameters, and the user's objects in `state=`.
 """
 
 from __future__ import annotations

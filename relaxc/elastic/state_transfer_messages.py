@@ -1,4 +1,4 @@
-"""Sends the state of a run to workers that lack it, in a thread, while this worker trains on.
+"""Sends and receives a state transfer. The donor sends in a background thread, while it continues to train.
 
 In a sharded replica, each shard has a state transfer and a donor of its own. The donors differ if a round has completed
 for shard 0 in one replica only, and for shard 1 in another.

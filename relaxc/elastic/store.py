@@ -1,4 +1,4 @@
-"""The keys of a run in the TCPStore: the latest view, a log for each view, and the run's iteration.
+"""The keys of an elastic run in the TCPStore: the latest view, a log for each view, and the iteration count.
 
 The store holds nothing that the members can't write again, and no value in it is trusted to be well-formed.
 """

@@ -1,4 +1,4 @@
-"""Keeps a named spec attached to a model, with the optimizers that the script uses at the time."""
+"""Attaches a named spec lazily, and reattaches it when the script replaces an optimizer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connects the adapters of DDP, FSDP2 and ZeRO with the autotuner (relaxc/autotune/)."""
+"""Connects the DDP, FSDP2 and ZeRO adapters to the autotuner (relaxc/autotune/)."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Finds the optimizers and the GradScaler of a model, which DistributedDataParallel is never given.
+"""Finds a model's optimizers and its GradScaler, which a script never passes to DistributedDataParallel.
 
-From the import of this module on, each optimizer and scaler is noted when it is constructed. Older objects are looked
-up once among the objects of the garbage collector.
+Once this module is imported, each optimizer and GradScaler is recorded when it is constructed. Older objects are found
+by a single scan of the garbage collector's objects.
 """
 
 from __future__ import annotations

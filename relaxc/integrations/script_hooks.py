@@ -1,7 +1,7 @@
-"""Decides whether a plan may replace a communication hook that the script has registered.
+"""Decides whether a plan may replace a DDP communication hook that the script has registered.
 
-A plan computes a mean. So it may replace only torch's own hooks that also compute a mean. Any other hook may
-sum, clip or log the gradients.
+A plan averages the gradients, so it may replace only torch's built-in averaging hooks. A custom hook may sum, clip or
+log the gradients.
 """
 
 from __future__ import annotations

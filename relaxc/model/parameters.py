@@ -1,4 +1,4 @@
-"""Reads a model's parameters, memory and shards, refuses unsupported models, and remembers the plan of each model."""
+"""Inspects a model's parameters, storage and shards, rejects unsupported models, and records each model's plan."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Finds the places of parameters and buffers in a model, and notices if the script replaces a parameter or module."""
+"""Records which module holds each parameter and buffer, and detects if the script replaces a parameter or module."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Remedies that several errors share, or that differ between the wrapper and `attach`."""
+"""Help texts that several errors share, or that differ between the DDP wrapper and `attach`."""
 
 from __future__ import annotations
 

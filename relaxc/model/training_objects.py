@@ -1,4 +1,4 @@
-"""The objects of a training loop that the user passes to `plan.attach`, and the optimizer group of each parameter."""
+"""`TrainingObjects`: the model, optimizers and GradScaler passed to `plan.attach`, and each parameter's group."""
 
 from __future__ import annotations
 

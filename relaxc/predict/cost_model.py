@@ -1,8 +1,8 @@
-"""The autotuner's candidates, and the formula that picks one. It needs no torch and no compiler.
+"""The autotuner's candidates, and the analytical cost model that picks one. It needs no torch and no compiler.
 
-The formula divides the bytes of a plan by the rate of the link, and subtracts the time that overlaps with computing.
-It adds the time of the plan's kernels. It only picks the plan to try: in a run, the measured steps of the trial decide.
-`relaxc predict` picks by the same formula (ranking.py).
+The model divides a plan's communication volume by the bandwidth, subtracts the time that overlaps with computation, and
+adds the time of the plan's kernels. It only picks the plan to try: in a run, the measured step times of the trial
+decide. `relaxc predict` uses the same model (ranking.py).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reads specs/efficiency.json, the table of measured efficiencies that benchmarks/convergence writes.
+"""Reads specs/efficiency.json, the table of statistical efficiencies that benchmarks/convergence measures.
 
 The statistical efficiency of a plan is the number of steps that DistributedDataParallel needs for the same held-out
 loss, divided by the steps that the plan has taken. The table has a row for each spec, task, number of workers and

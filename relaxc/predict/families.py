@@ -1,4 +1,4 @@
-"""Derives the family of a spec from its compiled program. docs/explanation/families.md explains the families."""
+"""Classifies a compiled spec by family, such as compression, local steps or gossip (docs/explanation/families.md)."""
 
 from enum import Enum
 

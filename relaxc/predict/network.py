@@ -1,4 +1,4 @@
-"""Models a network: the costs of its links, the time of an all-reduce, and how many messages share the link of a host.
+"""The network cost model: link costs, the time of an all-reduce, and contention for the link of a host.
 
 All costs are linear, `fixed + each * n` seconds for n bytes (the alpha-beta model of Hockney, 1994).
 """

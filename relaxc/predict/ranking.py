@@ -1,7 +1,8 @@
 """Ranks the recommended plans for a model and a cluster, as `relaxc predict` shows them.
 
-The measure is the time to a loss: the predicted time of a step divided by the plan's median efficiency. So 0.4 s at an
-efficiency of 0.8 count as 0.5 s. Equal arguments give equal results, and no function needs torch or a C++ compiler.
+The metric is the time to a target loss: the predicted step time divided by the plan's median statistical efficiency. So
+0.4 s at an efficiency of 0.8 count as 0.5 s. The functions are deterministic, and need neither torch nor a C++
+compiler.
 """
 
 from __future__ import annotations

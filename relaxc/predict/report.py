@@ -1,4 +1,4 @@
-"""Shows a predicted iteration as text: a small chart and a summary of its timeline, and tables of its buckets."""
+"""Formats a predicted iteration as text: a chart and a summary of its timeline, and tables of its buckets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The file in which a process of `relaxc predict` reports its measurement to the command."""
+"""`ScriptProfile`: the file through which a profiled script passes its measurements to `relaxc predict`."""
 
 from __future__ import annotations
 

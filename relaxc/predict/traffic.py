@@ -1,7 +1,7 @@
-"""Describes the exchanges of a program without a model, for `relaxc explain`, editors and the table of the library.
+"""Analyzes a spec's communication without a model, for `relaxc explain`, editors and the library's table.
 
-It finds how often exchanges run and encode values, and which numbers of workers they allow. The bytes of a statement
-are counted for one matrix, and the memory is given in bytes per parameter.
+It finds how often each exchange runs, how often it quantizes a value, and which numbers of workers it supports. A
+statement's communication volume is counted for one matrix, and its memory is given in bytes per parameter.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Takes the gradients of a backward pass, and sends each bucket as soon as it has all its gradients."""
+"""Collects the gradients of a backward pass, and sends each bucket as soon as it is full, to overlap communication."""
 
 from __future__ import annotations
 

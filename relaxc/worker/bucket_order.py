@@ -1,4 +1,4 @@
-"""Puts the buckets into the order in which the gradients have arrived, if the model has no trace."""
+"""Rebuilds the buckets in the order in which the gradients became ready, as DDP does, if the model has no trace."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The results of the three steps of `plan.attach` (setup/steps.py)."""
+"""The data classes that the three steps of `plan.attach` return (setup/steps.py), such as `Connection`."""
 
 from __future__ import annotations
 

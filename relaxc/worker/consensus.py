@@ -1,4 +1,4 @@
-"""Puts the average of the replicas into the model for the block of `consensus()`."""
+"""Averages the replicas for `consensus()`, and swaps the average into the model for the duration of the block."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Keeps the processes of a host from waiting for each other or drifting apart, while they act as one worker.
+"""Prevents deadlock and drift among the processes of a host, while they act as one worker.
 
 **Other collective calls in backward().** While the host mean overlaps with a backward pass, a process waits for the
-other processes in the middle of the pass. That wait would never end in this case:
+other processes in the middle of the pass. That wait would deadlock in this case:
 
     rank 0   has no gradient for a parameter of the first bucket, so it sends that bucket only at the end of the pass.
              On its way there it waits for rank 1 in the all-reduce of a SyncBatchNorm.
@@ -10,7 +10,7 @@ other processes in the middle of the pass. That wait would never end in this cas
 So the first pass averages all buckets at its end. Later passes overlap only if no pass so far has made such a call.
 
 **Steps.** With local steps, only the leader's updates leave the host, and no exchange makes the processes equal again.
-So after each pass, a process reports to the next process of its host whether it has stepped, and now and then adds a
+So after each pass, a process reports to the next process of its host whether it has stepped, and periodically adds a
 checksum of its weights. The receiver compares this report with its own in the next pass, before the host mean:
 
     Ranks 0, 1 and 2 share a host, and report to ranks 1, 2 and 0. If only rank 1 skips its step, 1 and 2 raise RX0605.

@@ -1,4 +1,4 @@
-"""Measures a run: the counters of `stats()`, `metrics()` and the periodic log line."""
+"""Computes the metrics of a run, for `stats()`, `metrics()` and the periodic log line."""
 
 from __future__ import annotations
 

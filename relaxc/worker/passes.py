@@ -1,4 +1,4 @@
-"""Follows the gradients from the end of a backward pass to the step that uses them.
+"""Tracks the gradients from the end of a backward pass to the optimizer step, and detects a skipped step.
 
 With local gradients one worker may drop its gradients and skip the step alone, for example because their norm is
 large. The other workers then wait for its part of the step's exchanges, so `Passes` reports the skip.

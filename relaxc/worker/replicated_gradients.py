@@ -1,8 +1,8 @@
-"""Keeps replicas equal if a loop changes all gradients together, as gradient clipping and a GradScaler do.
+"""Keeps the replicas identical under global gradient clipping and loss scaling.
 
-A spec may exchange the gradients of some parameters and leave the other gradients local. Gradient clipping then finds
-another norm on each worker, and a GradScaler finds an overflow on some workers only. So each worker would update the
-exchanged gradients in another way, and the replicas would drift apart.
+A spec may exchange the gradients of some parameters and leave the other gradients local. Gradient clipping then
+computes a different norm on each worker, and a GradScaler finds an overflow on some workers only. So each worker would
+treat the synchronized gradients differently, and the replicas would drift apart.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Lets all workers restart a plan together, after a load or with a new optimizer."""
+"""Restarts a plan on all workers together, after a checkpoint was loaded or an optimizer was replaced."""
 
 from __future__ import annotations
 

@@ -1,19 +1,18 @@
-"""Saves the state of a plan with the optimizers, and restarts the plan when the script has loaded something.
+"""Checkpoint and resume: saves a plan's state with the optimizers, and restarts the plan after a load.
 
 The entry of each optimizer (state/in_optimizer.py) has `plan`, the hash of the plan, and `iterations` and `asked` from
-`Progress`.
-Between two steps, the first optimizer's entry also has:
+`Progress`. Between two steps, the first optimizer's entry also has:
 
     state       this worker's `State`, with the weights that differ between the workers
     place       this rank, and then the worker of each rank
     part        the position of this process within a sharded worker, and the number of these processes
     checksum    the checksum of the weights in the model
 
-At the first training pass after a load of the model or an optimizer, the workers decide together how they go on:
+In the first training forward pass after the model or an optimizer was loaded, the workers agree on how to resume:
 
-    each rank has loaded its own entry     The run continues with the same bits.
-    a rank has the entry of another rank   It continues as a copy of that rank. All compression errors are cleared.
-    a rank has no entry that fits          The plan starts anew from the average of the weights in the models.
+    each rank has loaded its own entry     The run resumes with bitwise identical results.
+    a rank has the entry of another rank   It continues as a copy of that rank. All residuals are cleared.
+    a rank has no entry that fits          The plan restarts from the average of the weights in the models.
 """
 
 from __future__ import annotations

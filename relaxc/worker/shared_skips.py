@@ -1,4 +1,4 @@
-"""Lets all workers skip a step together if the local gradients of one worker aren't finite.
+"""Makes all workers skip the same step if one worker's local gradients contain NaN or Inf.
 
 With DDP all workers get such gradients in the same step, so a loop may test them without any collective call. With
 local gradients, the same decision would need a round trip in each step. So the bad gradients are delayed instead:

@@ -1,4 +1,4 @@
-"""Binds a plan to the tensors of one worker. relaxc/attach/ turns the calls of a script into the calls of a `Worker`.
+"""`Worker` runs a plan on one worker's tensors. relaxc/attach/ turns the calls of a script into its calls.
 
     worker.ready(parameter, gradient)    sends each bucket that is now complete
     worker.finish()                      the gradients now hold their means
@@ -12,7 +12,7 @@ A `Worker` lasts from attach to detach. Each change of its state ends with `rest
     the script has loaded a checkpoint    restart(saved)
     the run has other workers             state = stop_for_other_workers(); restart(state, plan)
 
-Only a membership changes the workers. A `Worker` knows the membership only as a `Recovery`.
+The set of workers changes only in elastic training. A `Worker` knows the membership only as a `Recovery`.
 """
 
 from __future__ import annotations

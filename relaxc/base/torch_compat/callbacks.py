@@ -1,4 +1,4 @@
-"""Tracks autograd's backward passes, and makes hooks that keep no model alive."""
+"""Wraps private autograd APIs: the current backward pass and its final callbacks. Also has weakly referencing hooks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Makes and inspects process groups in the ways for which torch.distributed has no public function."""
+"""Wraps private torch.distributed APIs that create and inspect process groups."""
 # ruff: noqa: SLF001
 
 from __future__ import annotations

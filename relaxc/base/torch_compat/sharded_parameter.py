@@ -1,7 +1,7 @@
-"""Handles parameters of which a process has only a part: the DTensors that `fully_shard` and tensor parallelism make.
+"""Accesses the local shards of DTensor parameters, which `fully_shard` and tensor parallelism create.
 
-A worker of the plan is then a replica of the model. Each of its ranks exchanges its part with the ranks that have the
-same part in the other replicas.
+A worker of the plan is then a replica of the model. Each of its ranks communicates with the ranks that hold the same
+shard in the other replicas.
 """
 
 from __future__ import annotations

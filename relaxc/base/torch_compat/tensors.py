@@ -1,4 +1,4 @@
-"""Operations on tensors and on lists of tensors that have no public name in torch."""
+"""Wraps private torch operations on tensors and on lists of tensors."""
 # ruff: noqa: SLF001
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Knows the versions of torch that relaxc was tested with, and the compiler that built torch."""
+"""Checks the torch version against the tested versions, and finds the compiler settings with which torch was built."""
 
 from __future__ import annotations
 

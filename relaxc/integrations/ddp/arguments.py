@@ -1,4 +1,4 @@
-"""Splits the arguments of `relaxc.DistributedDataParallel`, and finds the features of DDP that no plan can serve."""
+"""Splits the arguments of `relaxc.DistributedDataParallel` between DDP and `attach`, and finds unsupported ones."""
 
 from __future__ import annotations
 

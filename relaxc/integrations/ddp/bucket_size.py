@@ -1,7 +1,7 @@
-"""Chooses the size of DDP's buckets, unless the script gives one.
+"""Chooses DDP's bucket size (`bucket_cap_mb`), unless the script sets it.
 
-A plan gets a gradient only when DDP's bucket is full. With DDP's 25 MiB, a model of 40 MB would send most messages
-after its backward pass.
+A plan gets a gradient only when DDP's bucket is full. With DDP's default of 25 MiB, most of a 40 MB model's
+communication would not overlap with the backward pass.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Constructs torch's DistributedDataParallel, and gives it a hook that runs a named spec or an autotuned plan."""
+"""Constructs torch's DDP, and registers a communication hook that runs a named spec or an autotuned plan."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gives all workers the weights of rank 0 when they wrap a model. Unlike DDP, it sends only the tensors that differ."""
+"""Broadcasts rank 0's weights when a model is wrapped. Unlike DDP, it sends only the tensors that differ."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tells the user of a ZeRO script what `--shards host` would change, and warns of an untested version of DeepSpeed."""
+"""Suggests `--shards host` to the user of a ZeRO script, and warns about an untested DeepSpeed version."""
 
 from __future__ import annotations
 

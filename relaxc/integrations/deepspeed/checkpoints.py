@@ -1,6 +1,6 @@
-"""Lets one replica write DeepSpeed's checkpoints, and checks that all replicas can load a checkpoint.
+"""Patches DeepSpeed's checkpointing: only one replica saves, and all replicas must be able to load the checkpoint.
 
-The replicas are equal, so a checkpoint equals the checkpoint of a run with only the ranks of one replica.
+The replicas are identical, so a checkpoint is the same as in a run whose world size is one replica.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Averages the gradients of a ZeRO partition over the replicas, before ZeRO checks, clips and applies them."""
+"""Averages the gradients of a ZeRO partition over the replicas, before ZeRO's overflow check, clipping and step."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lists the private names of DeepSpeed that relaxc uses, and refuses a version that lacks one of them."""
+"""Lists the private DeepSpeed APIs that relaxc uses, and rejects a DeepSpeed version that lacks one of them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Passes the environment variables of `relaxc run` to the workers that `deepspeed` starts on other hosts."""
+"""Passes the environment variables of `relaxc run` to the workers that the `deepspeed` launcher starts remotely."""
 
 from __future__ import annotations
 

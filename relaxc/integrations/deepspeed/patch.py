@@ -1,7 +1,7 @@
 """Patches DeepSpeed when a process of `relaxc run` imports it.
 
-Only the group over which ZeRO partitions becomes smaller. The batch size, the sampler and the groups that a script
-reads from its engine still count all ranks.
+Only ZeRO's partitioning group becomes smaller, as in hybrid sharding. The batch size, the sampler and the groups that a
+script reads from its engine still count all ranks.
 """
 
 from __future__ import annotations

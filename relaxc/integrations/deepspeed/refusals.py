@@ -1,4 +1,4 @@
-"""Refuses the features of DeepSpeed with which replicas would train wrongly, or which were never tried with them."""
+"""Rejects the DeepSpeed features that are incorrect or untested with `--shards`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Divides the ranks into replicas, and keeps the weights of the replicas equal while a script loads or edits them."""
+"""Splits ZeRO's ranks into replica groups, and keeps the replicas identical while a script loads or edits weights."""
 
 from __future__ import annotations
 

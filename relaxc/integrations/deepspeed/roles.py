@@ -1,4 +1,4 @@
-"""Finds the roles of a model's parameters by a trace of its first batch. Under ZeRO, only the roles need a trace."""
+"""Infers parameter roles under ZeRO by tracing the model on its first batch. Only the roles need a trace there."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connects an `Exchange` with the other processes, and leaves each mean in the tensor that the script has given."""
+"""`TensorAverager`: connects an `Exchange` to the other processes, and averages the script's tensors in place."""
 
 from __future__ import annotations
 

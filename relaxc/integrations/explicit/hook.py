@@ -1,4 +1,4 @@
-"""Hands the buckets of DDP to an `Exchange`, for `relaxc.comm_hook`."""
+"""Implements `relaxc.comm_hook`: passes DDP's gradient buckets to an `Exchange`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Names the tensors of an `Exchange`, and checks the tensors that a script gives it in each call."""
+"""Names the tensors of an `Exchange`, and validates the tensors that a script passes to each `all_reduce`."""
 
 from __future__ import annotations
 

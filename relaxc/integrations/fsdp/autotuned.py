@@ -1,4 +1,4 @@
-"""Autotunes the plan of a model of FSDP2."""
+"""Autotunes the plan of an FSDP2 model."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Attaches a named spec to a model of FSDP2 under `relaxc run`."""
+"""Attaches a named spec to an FSDP2 model under `relaxc run`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Patches `fully_shard`, which changes a model in place and has no wrapper.
 
-The script keeps its mesh, its DTensors and its settings. A plan takes the place of FSDP's all-reduce between the
-replicas. The call of the outermost module attaches a named spec, or starts autotuning.
+The script keeps its mesh, its DTensors and its settings. A plan replaces HSDP's all-reduce between the replicas. The
+call of the root module attaches a named spec, or starts autotuning.
 """
 
 from __future__ import annotations

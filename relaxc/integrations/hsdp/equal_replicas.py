@@ -1,7 +1,7 @@
-"""Makes the replicas of each model equal at its start, and compares them later unless a plan checks this model.
+"""Makes the HSDP replicas of each model identical at the start, and compares them later unless a plan does so.
 
-On a flat mesh each weight exists once, so a script may initialize or change it with the random numbers of its rank.
-FSDP only averages gradients, so replicas that differ would never become equal.
+On a flat (1-D) mesh each weight exists once, so a script may initialize or modify it with a per-rank random seed. HSDP
+only averages gradients, so replicas that differ would never become identical.
 """
 
 from __future__ import annotations

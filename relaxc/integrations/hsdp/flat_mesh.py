@@ -1,4 +1,4 @@
-"""Splits a *flat* mesh, which has one replica, into several replicas for `relaxc run --shards`.
+"""Implements `relaxc run --shards`: turns a *flat* (1-D) FSDP2 mesh into an HSDP mesh with several replicas.
 
 This is not the default, because each rank then holds more of the model. Without the option, the log says what it
 would change. relaxc/integrations/deepspeed/ uses `count_shards`, `log_replicas` and `warn_of_one_replica` for ZeRO too.

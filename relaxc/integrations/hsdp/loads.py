@@ -1,4 +1,4 @@
-"""Moves loaded DTensors from the script's flat mesh to the mesh of the parameters.
+"""Converts the DTensors of a loaded checkpoint from the script's flat mesh to the HSDP mesh of the parameters.
 
 Such tensors come from `distribute_tensor` with the flat mesh, or from files that each rank has saved without
 `--shards`.

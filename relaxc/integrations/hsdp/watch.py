@@ -1,4 +1,4 @@
-"""Patches FSDP and the optimizers, so that the script's calls run the checks of each HSDP mesh."""
+"""Patches FSDP2 and the optimizers, so that the script's calls trigger the consistency checks of each HSDP mesh."""
 
 from __future__ import annotations
 

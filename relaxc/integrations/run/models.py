@@ -1,6 +1,6 @@
-"""Finds the parameters that a script trains, and the DDP, FSDP2 or ZeRO that exchanges their gradients.
+"""Finds the parameters that a script trains, and whether DDP, FSDP2 or ZeRO synchronizes their gradients.
 
-A model passes the same checks here as in a run, so a prediction promises no plan that the run would refuse.
+A model passes the same checks here as in a run, so `relaxc predict` never recommends a plan that the run would reject.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Gives torch's class the constructor of `relaxc.DistributedDataParallel`, in a process of `relaxc run`."""
+"""Patches torch's DDP under `relaxc run`, with the constructor of `relaxc.DistributedDataParallel`."""
 
 from __future__ import annotations
 

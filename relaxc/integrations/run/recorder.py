@@ -1,4 +1,4 @@
-"""Measures the first steps of a script for `relaxc predict`, and then stops the script.
+"""Profiles the first steps of a script for `relaxc predict`, and then stops the script.
 
 The trained parameters are taken from the script's optimizers. Hooks on them record when each gradient is ready.
 A gradient counts as exchanged in each backward pass in which DDP or FSDP2 exchanges it. If neither does, it counts as

@@ -1,4 +1,4 @@
-"""Recognizes the libraries on whose exchange `relaxc run` has no effect, and says what the user can change."""
+"""Detects unsupported libraries, whose communication `relaxc run` can't patch, and says what the user can change."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Profiles a model. Timed iterations give the seconds of the passes, and the FX graph gives the fractions within them.
+"""Profiles a model: times its forward and backward passes, and divides these times by its FX graph.
 
-A *sample* has the arguments that the model is profiled with, given as tensors, as shapes or as a function. Afterwards
-the model is restored to its earlier state.
+A *sample* is the example input with which the model is profiled, given as tensors, as shapes or as a function.
+Afterwards the model is restored to its earlier state.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Exports a call of a model as an FX graph, and reads from it when each weight is read and when its gradient is ready.
+"""Exports a model with torch.export, and derives from the FX graph when each weight is read and its gradient ready.
 
 Autograd visits the operations in reverse order. So a gradient is ready when the backward pass reaches the weight's
 first differentiable use: if that use is at 20 % of the forward pass, the gradient is ready at 80 % of the backward one.

@@ -1,4 +1,4 @@
-"""Finds the roles of a model's parameters in its FX graph, from the operations that use them.
+"""Infers parameter roles, such as `embedding` or `norm`, from the FX graph's operations that use the parameters.
 
 A value that is computed from parameters alone, such as `weight.T` or `1 + weight`, stands for these parameters. All
 other values are activations. A parameter is used where it meets an activation.

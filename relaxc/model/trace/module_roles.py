@@ -1,4 +1,4 @@
-"""Finds the roles of a model's parameters without a graph, from the classes of its modules."""
+"""Infers parameter roles, such as `embedding` or `norm`, from the module classes, if the model has no trace."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Reads single nodes of an FX graph that torch.export has made."""
+"""Helpers that inspect single nodes of an FX graph from torch.export."""
 
 from __future__ import annotations
 

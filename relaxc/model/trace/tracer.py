@@ -1,4 +1,4 @@
-"""Traces a model in a forked process.
+"""Traces a model with torch.export in a forked process, which isolates the side effects of its forward pass.
 
 A forward pass may change anything: buffers, attributes, global lists of losses, random numbers. Under torch.export it
 would also leave fake tensors there. A forked process shares the memory of the model, keeps all such changes to itself,

@@ -1,7 +1,7 @@
-"""Predicts an iteration of a plan: simulates forward, backward and step, with the work of the plan in between.
+"""Predicts a plan's step time: simulates forward, backward and optimizer step, with the plan's communication.
 
 The simulator runs one worker, with the buckets, pieces and messages that `attach` would make. All workers are assumed
-to do the same at the same time, so messages from others are sent when this worker sends its own.
+to run in lockstep, without stragglers, so the other workers send their messages when this worker sends its own.
 """
 
 from __future__ import annotations

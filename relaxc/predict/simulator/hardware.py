@@ -1,4 +1,4 @@
-"""Simulates the host of one worker with discrete events: its cores, its kernels, its links and its exchange threads.
+"""A discrete-event simulator of one worker's host: its cores, kernels, network links and exchange threads.
 
 An exchange thread processes pieces in the same order as runtime/engine/exchange_queue.cpp.
 """

@@ -1,4 +1,4 @@
-"""Estimates the time of the functions of matrices from their floating-point operations."""
+"""Estimates the run time of matrix functions from their FLOP counts."""
 
 from __future__ import annotations
 

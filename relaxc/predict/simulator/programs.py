@@ -1,4 +1,4 @@
-"""Simulates the exchanges of programs: control flow, fused kernels, and exchanges in flight."""
+"""Simulates the programs of a plan: their control flow, fused kernels, and exchanges in flight."""
 
 from __future__ import annotations
 

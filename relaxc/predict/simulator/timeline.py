@@ -1,4 +1,4 @@
-"""The predicted timeline of an iteration: the spans in which each lane is busy."""
+"""The predicted timeline of an iteration: the intervals in which each resource (a *lane*) is busy."""
 
 from __future__ import annotations
 

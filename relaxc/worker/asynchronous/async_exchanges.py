@@ -1,4 +1,4 @@
-"""Controls all asynchronous exchanges of an attached plan together, and records their events."""
+"""Manages all asynchronous exchanges of an attached plan, and writes their event log."""
 
 from __future__ import annotations
 

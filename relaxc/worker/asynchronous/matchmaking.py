@@ -1,4 +1,4 @@
-"""Finds the peers of each asynchronous exchange through the TCPStore, in a thread, so that training never waits.
+"""Matches the peers of asynchronous exchanges through the TCPStore, in a thread, so that training never blocks.
 
 A worker requests a match for each round of an exchange, and sends nothing before it is matched. So it can withdraw a
 request. There are two kinds of requests:

@@ -1,4 +1,4 @@
-"""Estimates how far apart the replicas are, from a kilobyte of each worker.
+"""Estimates the drift of the replicas (the consensus distance), from a 1 KB sketch of each worker's weights.
 
 A *sketch* of the weights is a few sums with random signs, which are the same on all workers. The distance between two
 sketches estimates the distance between the weights (Charikar et al., 2002). The sketches travel with the checksums of

@@ -1,10 +1,11 @@
-"""Checks for mistakes in a training loop that would otherwise train wrongly without an error.
+"""Detects mistakes in a training loop that would otherwise corrupt training silently.
 
 loop_checks.py calls these checks, except that `Worker` itself calls `StepChecks.pre_step`.
 
-Some checks watch only the first steps, for loops that work with DistributedDataParallel but not with a program. An
-optimizer may take the weights from other workers, or from a copy of its own, and so undo the plan's changes. A loop may
-wait for all workers in each iteration, and so lose the gain of local steps.
+Some checks watch only the first steps, for loops that work with DistributedDataParallel but not with a program. A
+sharded optimizer may gather the weights from other workers, or an optimizer may restore them from its master weights,
+and so undo the plan's changes. A loop may run a blocking collective in each iteration, and so lose the speedup of local
+steps.
 """
 
 from __future__ import annotations

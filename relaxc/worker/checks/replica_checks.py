@@ -1,4 +1,4 @@
-"""Checks that the values of a replica are finite, completely resumed, and equal where the plan keeps them equal."""
+"""Consistency checks: a replica must be finite, fully restored, and identical to the others where the plan says so."""
 
 from __future__ import annotations
 

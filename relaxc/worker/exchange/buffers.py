@@ -1,13 +1,13 @@
-"""The memory of one bucket: states, saved values, exchange buffers and residuals.
+"""The memory of one bucket: algorithm states, saved values, communication buffers and error-feedback residuals.
 
-Each of them is one flat tensor in the arithmetic type; only buffers of gradients have the dtype of the parameters, and
-the residuals of most codecs are bf16. The parameters of the bucket follow one another in it, each in its own memory
+Each of them is one flat tensor in the compute dtype; only buffers of gradients have the dtype of the parameters, and
+the residuals of most codecs are bf16. The parameters of the bucket are concatenated in it, each in its own memory
 order. A parameter scalar has one element for each parameter. On a device, saved values and exchange buffers have memory
 only while they are needed.
 
-Memory *on demand* is allocated and released for a tensor that is used only at times, as FSDP does for gathered weights.
-Such a tensor covers its whole storage, and only the storage is resized. So its views, and the kernel calls that are
-bound to it, stay valid. runtime/kernels/on_demand.h is the C++ counterpart.
+Memory *on demand* is allocated and released for a tensor that is used only at times, as FSDP does for unsharded
+parameters. Such a tensor covers its whole storage, and only the storage is resized. So its views, and the kernel calls
+that are bound to it, stay valid. runtime/kernels/on_demand.h is the C++ counterpart.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Runs the gradient exchange: the statement `grad = mean(grad)` with which most specs begin.
+"""Runs the gradient all-reduce, with or without compression: `grad = mean(grad)`, with which most specs begin.
 
-This exchange needs no program. The kernels of its route read the gradients, and write the means in their place. Without
-a codec it is an all-reduce, which rounds as DistributedDataParallel does.
+This exchange needs no program. The kernels of its route average the gradients in place. Without a codec it is a plain
+all-reduce, with the same floating-point rounding as in DistributedDataParallel.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Averages the gradients over the processes of a host, before the plan sees them (see relaxc/plan/schedule/hosts.py).
+"""The intra-host all-reduce, which averages a host's gradients before the plan sees them (plan/schedule/hosts.py).
 
 A process starts the all-reduce of a bucket, then waits for the bucket before it, and writes the means of that bucket:
 

@@ -1,4 +1,4 @@
-"""Binds kernels to memory: makes the C++ runtime's calls of the fused kernels of a bucket and the kernels of its route.
+"""Binds kernels to memory: builds the C++ runtime's calls of a bucket's fused kernels and of its route's kernels.
 
 A call has a segment for each range of elements of a parameter, with an operand for each tensor that the kernel uses.
 

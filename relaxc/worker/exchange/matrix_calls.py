@@ -1,4 +1,4 @@
-"""Runs a function of matrices on the memory of a bucket, one parameter after the other."""
+"""Runs a matrix function, such as `@` or `orthonormal`, on each parameter of a bucket in turn."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Allocates the messages of one transfer, and builds the pieces that the C++ runtime runs on them."""
+"""Allocates the message buffers of one transfer, and builds the pieces that the C++ runtime pipelines."""
 
 from __future__ import annotations
 

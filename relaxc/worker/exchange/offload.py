@@ -1,8 +1,8 @@
-"""Copies tensors between the device and the CPU, where the kernels of `attach(..., offload=True)` run.
+"""CPU offloading for `attach(..., offload=True)`: copies tensors between the device and the CPU kernels.
 
-States, residuals and messages never leave the CPU. Weights, gradients and states of the optimizer are on the device.
-They are *fetched* to the CPU before the kernels run, and *stored* on the device if a kernel has written them. All
-copies are asynchronous. The module uses only torch's device-neutral calls, so it works with any accelerator.
+States, residuals and messages never leave the CPU. Weights, gradients and optimizer states are on the device. They are
+*fetched* to the CPU before the kernels run, and *stored* on the device if a kernel has written them. All copies are
+asynchronous. The module uses only torch's device-neutral calls, so it works with any accelerator.
 """
 
 from __future__ import annotations

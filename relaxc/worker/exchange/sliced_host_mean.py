@@ -1,7 +1,7 @@
-"""Runs the reduce-scatter and the all-gather of a host, in place in the gradients (plan/schedule/host_slices.py).
+"""The intra-host reduce-scatter and all-gather, in place in the gradients (plan/schedule/host_slices.py).
 
-As in host_mean.py, a process starts a piece and then completes the piece before it. So two buffers serve all pieces,
-and all processes launch their messages in the same order.
+As in host_mean.py, a process starts a piece and then completes the piece before it. So double buffering serves all
+pieces, and all processes launch their messages in the same order.
 """
 
 from __future__ import annotations

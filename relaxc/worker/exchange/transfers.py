@@ -1,4 +1,4 @@
-"""Binds transfers to memory. The messages and the C++ runtime's jobs are made when first used, and then reused."""
+"""Binds transfers to memory. Message buffers and the C++ runtime's jobs are created lazily, and then cached."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Runs the operations of a stage: fused kernels, and the exchanges that they start.
+"""Executes one stage of an iteration: its fused kernels, and the exchanges that they start.
 
-Lockstep groups advance together, each up to the next exchange that it starts. Equal exchanges of several groups are
-started as one. All workers start the same exchanges in the same order, because the predicates that choose the
-operations are equal on all workers. The messages of a bucket are sent as soon as its kernels have run.
+Lockstep groups advance together, each up to the next exchange that it starts. Matching exchanges of several groups are
+coalesced. All workers start the same exchanges in the same order, because the predicates that choose the operations are
+equal on all workers. The messages of a bucket are sent as soon as its kernels have run.
 
 The parts of a stage and the calls of its kernels are bound when they first run. Later iterations replay them.
 """

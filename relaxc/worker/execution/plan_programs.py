@@ -1,7 +1,7 @@
-"""The programs of a plan, and their actions at each event of the training loop.
+"""`PlanPrograms`: advances the programs of a plan at each event of the training loop.
 
 `OptimizerPrograms` has the programs of one optimizer's parameters. `PlanPrograms` advances the programs of all
-optimizers, and handles asynchronous exchanges, the loss scale, and skipped steps.
+optimizers, and handles asynchronous exchanges, loss scaling, and skipped steps.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Finds changes of the weights by the script that a program would undo, through torch's version counters."""
+"""Uses torch's version counters to detect the script's in-place weight changes that a program would undo."""
 
 from __future__ import annotations
 

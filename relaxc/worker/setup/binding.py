@@ -1,4 +1,4 @@
-"""Makes the objects that run a plan: engines, buckets with their memory, lockstep groups and exchanges."""
+"""Constructs the objects that run a plan: engines, buckets with their memory, lockstep groups and exchanges."""
 
 from __future__ import annotations
 

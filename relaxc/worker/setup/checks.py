@@ -1,4 +1,4 @@
-"""Checks the arguments of `plan.attach`, the sharding of the model, and the optimizers.
+"""Validates the arguments of `plan.attach`, the sharding of the model, and the optimizers.
 
 The arguments are checked before this worker waits for others, and all workers find the same mistake. Each worker must
 be a whole replica of a sharded model. The optimizers must suit the model and the plan, and be the same on all workers.

@@ -1,9 +1,10 @@
-"""Compares the plan, the model and every message size of all workers before anything is exchanged.
+"""Verifies that all workers agree on the plan, the model and every message size, before any exchange.
 
 If a worker sends more than its peer expects, the backend aborts the process on a thread of its own, and no error can be
 caught. This comparison is the only protection, so it covers every message.
 
-Each worker also finds its reasons against NCCL here. comm/transport.py combines the reasons of all workers.
+Each worker also determines here whether it has a reason not to use NCCL. comm/transport.py combines the reasons of all
+workers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Compares the values that all workers must share, such as the plan and the shapes of the parameters."""
+"""Hashes and compares the *facts* that must match on all workers, such as the plan and the parameter shapes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Decides whether the processes of each host act as one worker (plan/schedule/hosts.py), and connects them."""
+"""Sets up hierarchical communication, if the processes of each host act as one worker (plan/schedule/hosts.py)."""
 
 from __future__ import annotations
 

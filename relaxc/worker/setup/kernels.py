@@ -1,7 +1,7 @@
 """Chooses where a worker's kernels run, and loads them: on the model's GPU if they pass the self-test, else on the CPU.
 
 The self-test runs each kernel once on the GPU and once on the CPU, on the same bytes, and compares the results. The
-test finds a faulty compiler, driver or card before the first step. It uses random inputs instead of the first steps of
+test finds a faulty compiler, driver or GPU before the first step. It uses random inputs instead of the first steps of
 training, since some kernels run only after hundreds of steps.
 """
 

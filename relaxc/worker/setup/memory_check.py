@@ -1,4 +1,4 @@
-"""Checks that the device, or the CPU with offload, has room for the plan's buffers before they are allocated."""
+"""Checks for enough free device memory, or CPU memory with offloading, before the plan's buffers are allocated."""
 
 from __future__ import annotations
 

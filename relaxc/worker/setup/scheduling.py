@@ -1,4 +1,4 @@
-"""Schedules a plan for the user's model, optimizers and number of workers, and checks that the plan can serve them.
+"""Assigns the model's parameters to buckets, and checks that the plan supports the optimizers and the world size.
 
 The buckets follow the trace of the model, so all workers must have the same trace.
 """

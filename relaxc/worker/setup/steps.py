@@ -1,7 +1,7 @@
-"""Takes the three steps of `plan.attach`, and logs what they have set up. worker/connection.py has their results.
+"""Runs the three steps of `plan.attach`, and logs what they have set up. worker/connection.py has their results.
 
 `check_model` needs no other worker. `prepare` depends on this worker's rank and the number of workers, and `connect`
-belongs to one set of connected workers: both are repeated when the members of the run change.
+belongs to one set of connected workers: both are repeated after each membership change.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Converts between a `State` and the dictionary of `relaxed.state_dict()`, which other workers can load too.
+"""Converts between a `State` and the checkpoint format of `relaxed.state_dict()`, which any world size can load.
 
-The dictionary is flat. It has the keys of the state, each with the end `/rankR`, and the keys `workers`, `iterations`,
-`hosts` and `format`. If another number of workers loads it, each worker gets the replicated values,
-and the mean of each local value. `SavedState.worker_residual` explains the residuals.
+The dictionary is flat. It has the keys of the state, each with the suffix `/rankR`, and the keys `workers`,
+`iterations`, `hosts` and `format`. If another number of workers loads it, each worker gets the replicated values, and
+the mean of each local value. `SavedState.worker_residual` explains the residuals.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reads and writes the host scalars and counters of lockstep groups, which are the keys `control/` of a `State`."""
+"""Saves and restores the host scalars and counters of lockstep groups, which are the `control/` keys of a `State`."""
 
 from __future__ import annotations
 

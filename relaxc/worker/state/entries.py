@@ -1,4 +1,4 @@
-"""The tensors that a plan keeps from one iteration to the next, as one list of named entries.
+"""Enumerates the persistent tensors of a plan, such as algorithm states and residuals, as one list of named entries.
 
 Checkpoints and state transfers to new members both walk this list. A key ends in `/NAME`, the
 parameter. T is the index of a transfer in its program, or `grad` for the gradient exchange.

@@ -1,4 +1,4 @@
-"""Adapts a `State` to a connection with other workers, before that connection starts."""
+"""Adapts a `State` to a new set of workers, before their connection starts."""
 
 from __future__ import annotations
 

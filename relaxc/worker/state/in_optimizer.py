@@ -1,4 +1,4 @@
-"""Lets the state of a plan travel in `optimizer.state_dict()`, under the key "relaxc".
+"""Embeds the state of a plan in `optimizer.state_dict()`, under the key "relaxc".
 
 The value of this key is the optimizer's *entry*, not an `Entry` of entries.py. worker/resume.py makes and uses it.
 

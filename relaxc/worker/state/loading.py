@@ -1,4 +1,4 @@
-"""Replaces the state of a plan: by a `State`, or by the state with which the plan begins. `Worker` calls this."""
+"""Loads a `State` into a plan, or resets the plan to its initial state. `Worker` calls these functions."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ Residuals are stored without the loss scale. A key has one of the forms in entri
     weight/NAME             the weights, if they differ between the workers
 
 The host scalars and counters belong to the last complete iteration. An iteration that has started, but not stepped, is
-not part of the state: it starts again. taking.py makes a state, fitting.py adapts it, and loading.py puts it to use.
+not part of the state: it starts again. taking.py snapshots a state, fitting.py adapts it, and loading.py loads it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Takes the `State` of a plan, and keeps or drops its exchanges in flight."""
+"""Snapshots the `State` of a plan, and keeps or drops its exchanges in flight."""
 
 from __future__ import annotations
 

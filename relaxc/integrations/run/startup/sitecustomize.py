@@ -1,4 +1,4 @@
-"""Changes DDP, FSDP and DeepSpeed as soon as a process imports them. Other processes import nothing of relaxc.
+"""An import hook that patches DDP, FSDP and DeepSpeed. A process that imports none of them never imports relaxc.
 
 `relaxc run` puts this folder first in PYTHONPATH, so each Python process of its command imports this file at its start.
 Such a process may have any version of Python.
