@@ -1,7 +1,7 @@
 """The autotuner's policy: decides which bit width to try, and whether to keep it. It is deterministic.
 
-The policy has a list of the plans that it has kept, which starts with torch's uncompressed communication. A *trial*
-measures the end-to-end step time of another plan:
+The policy has a list of the plans that it has kept, which starts with torch's own all-reduce. A *trial* measures the
+end-to-end step time of another plan:
 
     a coarser plan    It is tried if `Workload.estimate` predicts a gain, and kept if the measured gain exceeds its cost
                       in efficiency. Otherwise it is *barred* until the run is notably slower than it was in the trial.
@@ -9,7 +9,7 @@ measures the end-to-end step time of another plan:
                       recovered, or after many steps that hardly wait. It is kept unless it is notably slower.
 
 A plan that can't be built or connected is *ruled out* until the next `reset`. In this package, a `candidate` is one of
-CANDIDATES, or None for torch's uncompressed communication.
+CANDIDATES, or None for torch's own all-reduce.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`relaxc.membership`: a worker's part in the views of a run (protocol.py), and the end of the worker's process."""
+"""`relaxc.membership`, the entry point of elastic training. It joins the views of a run, and handles SIGTERM."""
 
 from __future__ import annotations
 
@@ -137,11 +137,13 @@ def _is_main_thread() -> bool:
 
 
 class Membership:
-    """This process's part in a run whose workers come and go. It replaces `init_process_group`.
+    """This process's membership in an elastic run, whose workers may fail and join. It replaces `init_process_group`.
 
-    Creating this object doesn't make the process a member, because all members have to wait while a process joins. The
-    process joins in its first `change()`, which `attach(membership=)` calls as soon as the model and the plan are
-    ready. `view`, `rank`, `workers` and the default process group of torch.distributed exist from then on.
+    A *view* is a numbered list of the run's current workers, its *members*. Each membership change creates a new view.
+
+    Creating this object doesn't join the run, because all members have to wait while a process joins. The process joins
+    in its first `change()`, which `attach(membership=)` calls as soon as the model and the plan are ready. `view`,
+    `rank`, `workers` and torch.distributed's default process group are available from then on.
     """
 
     def __init__(
@@ -188,11 +190,12 @@ class Membership:
 
     @property
     def iteration(self) -> int:
-        """How many iterations this worker has finished. The attached plan sets it after each iteration.
+        """The number of iterations that this worker has completed. The attached plan updates it after each iteration.
 
         Returns:
-            The number. attach takes it from a loaded optimizer. Set it before attach only if you have loaded the
-            weights of a later iteration without an optimizer: all members then take them over.
+            The iteration count. `attach` restores it from a loaded optimizer state. Set it before `attach` only if you
+            have loaded the weights of a later iteration without an optimizer state: all members then copy these
+            weights.
 
         Example:
             >>> membership.iteration
@@ -214,10 +217,10 @@ class Membership:
 
     @property
     def store(self) -> Any:
-        """The store of the run.
+        """The run's rendezvous store.
 
         Returns:
-            A `torch.distributed.Store` with the keys of this run only. It is replaced after a lost connection.
+            A `torch.distributed.Store` that is scoped to this run. The object is replaced after a reconnection.
 
         Example:
             >>> membership.store.set("best_loss", "0.25")
@@ -227,10 +230,10 @@ class Membership:
 
     @property
     def view(self) -> View:
-        """The current view.
+        """The current view, which lists the run's members.
 
         Returns:
-            The view's `number`, which each change increases, and its `members` in the order of their ranks.
+            The view's `number`, which increases with each membership change, and its `members` in rank order.
 
         Raises:
             ExchangeError: (RX0600) This process has not joined the run yet.
@@ -266,7 +269,7 @@ class Membership:
 
     @property
     def workers(self) -> int:
-        """The number of workers, which changes when workers fail or join.
+        """The current world size, which changes when workers fail or join.
 
         Returns:
             The number of members of the current view.
@@ -281,10 +284,10 @@ class Membership:
 
     @property
     def change_requested(self) -> bool:
-        """Whether the current view has ended, because a member has failed or leaves, or a process joins.
+        """Whether a membership change is pending, because a member has failed or is leaving, or a process is joining.
 
         Returns:
-            A flag, which the training thread reads before each iteration.
+            True if the current view has ended. The training thread polls this flag before each iteration.
 
         Example:
             >>> membership.change_requested
@@ -294,24 +297,24 @@ class Membership:
         return has_failed or self.current.has_ended or self.iteration >= self.current.last_iteration
 
     def change(self, iteration: int | None = None) -> View:
-        """Join the run, or end the current view, and wait until the next view has formed. An attached plan calls it.
+        """Run a rendezvous: join the run or end the current view, and wait for the next view.
 
-        The default process group of torch.distributed is replaced by a group of the new members. Give up all groups
-        that were made from the old group before the call. If a member fails before the plan is attached in the new
-        view, call this method again.
+        An attached plan calls this method automatically. It replaces torch.distributed's default process group by a
+        group of the new members. Before the call, release all subgroups of the old group. If a member fails before the
+        plan is attached in the new view, call this method again.
 
         Args:
-            iteration: The number of iterations that this worker has finished. None if the worker lacks the state of the
-                run: it joins without a checkpoint, or has received only a part of the state.
+            iteration: The number of iterations that this worker has completed. None if the worker lacks the training
+                state, because it joins without a checkpoint, or has received only a part of the state.
 
         Returns:
             The new view.
 
         Raises:
             ExchangeError: RX0600 if `init_process_group` was called, RX0601, RX0653 or RX0740 if this worker differs
-                from the members, RX0604 if the store is lost until the timeout, RX0650 if there are fewer than
-                `min_workers` until the timeout, RX0651 if the run has finished, RX0652 if this worker and a member
-                can't reach each other, RX0721 if the members don't answer this worker's request to join.
+                from the members, RX0604 if the store stays unreachable until the timeout, RX0650 if there are still
+                fewer than `min_workers` workers at the timeout, RX0651 if the run has finished, RX0652 if this worker
+                and a member can't reach each other, RX0721 if the members don't answer this worker's request to join.
 
         Example:
             >>> membership = relaxc.membership(address, run="without a plan")
@@ -446,10 +449,10 @@ class Membership:
                 sender.join(EXIT_TIMEOUT)  # A thread that returns from C++ while Python exits aborts the process.
 
     def close(self, reason: str = LEFT) -> None:
-        """Leave the run. The others continue without this worker. `relaxed.detach()` calls this method.
+        """Leave the run gracefully. The other workers continue without this one. `relaxed.detach()` calls this method.
 
         Args:
-            reason: The cause, which the members log.
+            reason: The reason for leaving, which the other members log.
 
         Example:
             >>> membership = relaxc.membership(address, run="short")
@@ -489,28 +492,33 @@ def membership(
     backend: str = "gloo",
     sharded: bool = False,
 ) -> Membership:
-    """Take part in a run whose workers may fail and join. Call it instead of `init_process_group`.
+    """Set up elastic training, in which workers may fail and join. Call it instead of `init_process_group`.
 
-    It returns when it has reached the store. `plan.attach(..., membership=)` joins the run when this worker is
-    ready to train.
+    The function returns as soon as it has connected to the store. `plan.attach(..., membership=)` joins the run when
+    this worker is ready to train.
 
     Args:
-        address: `host:port` of the run's store: the address in `torchrun --rdzv-endpoint`, or of `relaxc store`.
-        min_workers: The run begins with this many workers, and waits while it has fewer. The same on all workers.
-        silent: Seconds without an answer after which a worker is excluded. A slow worker that answers is not excluded.
-        timeout: Seconds for any other wait: for `min_workers`, for the store, or for a worker that hangs in its own
-            code. Default: 5 minutes.
-        run: The name of the run, if the store serves several, one after the other or at the same time.
-        backend: The backend of the process groups, as for `init_process_group`. The plan uses Gloo in any case.
-            Recent versions of torch connect an NCCL group at once, so a failure at this moment stops the members.
-        sharded: Whether this member is a replica that FSDP2 shards over all processes of its torchrun. The call then
-            makes the default process group of these processes, which stays while the members change.
+        address: `host:port` of the run's rendezvous store: the address in `torchrun --rdzv-endpoint`, or of
+            `relaxc store`.
+        min_workers: The minimum world size. The run starts with this many workers, and pauses while it has fewer. All
+            workers must pass the same value.
+        silent: The heartbeat timeout in seconds, after which an unresponsive worker is excluded. A straggler that still
+            responds is not excluded.
+        timeout: The timeout in seconds for any other wait: for `min_workers`, for the store, or for a worker that hangs
+            in its own code. Default: 5 minutes.
+        run: The name of the run, if several consecutive or concurrent runs share the store.
+        backend: The backend of the process groups, as for `init_process_group`. The plan always uses Gloo. Recent
+            versions of torch initialize an NCCL group eagerly, so a worker failure during that initialization stops the
+            members.
+        sharded: Whether this member is a replica that FSDP2 shards over all processes of its torchrun job. The call
+            then creates the default process group from these processes, and this group persists across membership
+            changes.
 
     Returns:
         The membership to pass to `attach`.
 
     Raises:
-        ExchangeError: RX0604 if the store can't be reached within `timeout`, RX0653 for wrong arguments, RX0669 with
+        ExchangeError: RX0604 if the store can't be reached within `timeout`, RX0653 for invalid arguments, RX0669 with
             torch 2.7.
 
     Example:

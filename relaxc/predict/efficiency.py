@@ -1,8 +1,9 @@
 """Reads specs/efficiency.json, the table of statistical efficiencies that benchmarks/convergence measures.
 
-The statistical efficiency of a plan is the number of steps that DistributedDataParallel needs for the same held-out
-loss, divided by the steps that the plan has taken. The table has a row for each spec, task, number of workers and
-length of run. A spec's rows with the same workers and length give one `Efficiency`, if they cover several tasks.
+The statistical efficiency of a plan is the number of steps that DistributedDataParallel needs to reach the same
+validation loss, divided by the steps that the plan has taken. The table has a row for each spec, task, number of
+workers and length of run. A spec's rows with the same workers and length give one `Efficiency`, if they cover several
+tasks.
 """
 
 from __future__ import annotations
