@@ -130,7 +130,7 @@ def _class_of(shapes: Sequence[Sequence[int]], work: float) -> type[Layer]:
 
 
 def matrices_at_full_size(scale: int) -> AbstractContextManager[object]:
-    """Replace each function of matrices by a sleep: the planner's time on a GPU for a model `scale` times as large.
+    """Replace each function of matrices by a sleep: the predicted time on a GPU for a model `scale` times as large.
 
     The results are not computed, so the workers' weights differ. The messages keep their sizes.
     """

@@ -115,6 +115,7 @@ def _hook_steps(worker: Worker, calls: ModelCalls) -> Iterator[Any]:
     step_hooks = [StepHooks(calls, index) for index in range(len(training.optimizers))]
     for hooks, optimizer in zip(step_hooks, training.optimizers, strict=True):
         yield from register_step_hooks(hooks, optimizer)
+    # The plan has a GradScaler, or would need one. In both cases, any other GradScaler is a mistake.
     if calls.lacks_scaler or isinstance(training.scaler, GradScaler):
         yield watch_scalers(_weak_event(_refuse_other_scaler, worker))
     if training.scaler is not None:
@@ -126,7 +127,7 @@ def _hook_steps(worker: Worker, calls: ModelCalls) -> Iterator[Any]:
 
 
 def _refuse_other_scaler(worker: Worker, scaler: GradScaler, optimizer: Optimizer) -> None:
-    """Raise ModelError (RX0432) if a GradScaler that the plan doesn't follow is about to update the model.
+    """Raise ModelError (RX0432) if a GradScaler other than the plan's scaler is about to update the model.
 
     The plan would keep residuals and delayed gradients at a wrong loss scale, and would miss the skipped steps.
     """

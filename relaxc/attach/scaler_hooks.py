@@ -34,6 +34,7 @@ def watch_scalers(watcher: Callable[[GradScaler, Optimizer], None]) -> Removable
 
 @cache
 def _patch_scaler_class(name: str) -> None:
+    """Make the method `name` of every GradScaler call the watchers first. The patch is applied once, and stays."""
     method = getattr(GradScaler, name)
 
     @wraps(method)

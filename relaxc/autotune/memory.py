@@ -27,7 +27,7 @@ def needed_bytes(
 ) -> int:
     """Return the memory that must be free for a plan. DDP's buckets and any other plan keep their memory.
 
-    `has_host_slices` is False if each process stays a worker.
+    `has_host_slices` is False if each process is a worker of its own, and so exchanges all elements.
     """
     if has_host_slices and (hosts := layout.placement) is not None and hosts.have_shared_links:
         counted = count_memory(manifest, parameters, hosts.count, hosts.index, hosts).total

@@ -39,7 +39,7 @@ class DecisionLog:
         self._logged_topics |= {once} - {""}
 
     def _decide(self, line: str, level: int = logging.INFO, stays: bool = False, once: str = "") -> None:
-        """Log a decision. With `stays`, no switch follows, so the summary gets the line for the current plan."""
+        """Log a decision. `stays` means that the plan doesn't change, so the run summary gets the line at once."""
         self.reason = line
         if stays:
             self._summary.explain(line)
@@ -119,7 +119,7 @@ class DecisionLog:
 
 
 def _efficiency(spec: str) -> str:
-    """Describe the median efficiency of a candidate's spec, which the library always has."""
+    """Describe the median efficiency of a candidate's spec. The table of efficiencies has every candidate."""
     efficiency = measured(spec)
     assert efficiency is not None
     return f"a median statistical efficiency of {efficiency.median:.2f} on {efficiency.basis}"

@@ -64,7 +64,7 @@ class Trial(NamedTuple):
 
 
 class Policy:
-    """Holds the autotuner's decisions. `candidate` is the plan that the run must have now."""
+    """Holds the autotuner's decisions. `candidate` is the plan that all models should run now."""
 
     def __init__(self) -> None:
         self.reset()

@@ -19,7 +19,7 @@ SLOWER_FACTOR = 3
 class TrialPreparer:
     """Runs the builds of this process, and knows which plan connects next.
 
-    `proposal` is the plan that the run waits for, and `times` has the step times for which the policy has picked it.
+    `proposal` is the plan that the run waits for, and `times` has the step times that led to the proposal.
     Both are None while the policy has proposed no plan.
     """
 

@@ -39,7 +39,7 @@ Two round trips would suffice if all processes sent at the same time, and polled
 MOST_STEPS = 8
 """A report is read after at most this many steps, since the steps may have become much slower."""
 NEGLIGIBLE_FRACTION = 0.01
-"""If a round takes less than this fraction of a step, a run that prepares a trial waits for the round at once."""
+"""While a trial is prepared, a round of reports is read at once if it takes less than this fraction of a step."""
 
 
 class StepReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -84,7 +84,7 @@ class ExchangeSize(msgspec.Struct, frozen=True):
     has_gpu_kernels: bool
 
     def workload(self, running: Candidate | None, times: TypicalStep, latency: float) -> Workload:
-        """Return the workload, with the link rate at which the plan `running` has the measured `times`."""
+        """Return the workload. Its link rate is inferred from the `times` that were measured with `running`."""
         workload = Workload(
             parameters=self.parameters,
             torch_bytes=self.torch_bytes,

@@ -203,7 +203,7 @@ class Autotuner:
         model.switch(policy.candidate, is_checked=policy.trial is not None)
 
     def _restart_if_without_plan(self, model: AutotunedModel, trained: _ModelCounters) -> None:
-        """Restart autotuning if a model that was idle at the switch has trained for long without the policy's plan."""
+        """Restart autotuning if a model has trained for long without the policy's plan, having missed the switch."""
         lacks_plan = model.candidate != self._policy.candidate
         trained.exchanges_without_plan = trained.exchanges_without_plan + 1 if lacks_plan else 0
         if trained.exchanges_without_plan > IDLE_EXCHANGES:
@@ -337,10 +337,8 @@ class Autotuner:
             preparer.connecting, self._needs_further_report = proposal.candidate, True
 
     def _begin_trial(self, candidate: Candidate | None, times: TypicalStep) -> None:
-        proposal, before = (
-            self.preparer.proposal,
-            min(self.preparer.times or times, times),
-        )  # The build may slow the steps.
+        proposal = self.preparer.proposal
+        before = min(self.preparer.times or times, times)  # The build may have slowed the latest steps.
         self.preparer.stop()
         for reference in self._reported:
             if (model := reference()) is not None:

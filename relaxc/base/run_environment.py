@@ -16,10 +16,10 @@ ATTACH = "RELAXC_RUN_ATTACH"
 """Keyword arguments of `Plan.attach` as JSON. The arguments that a script gives to the wrapper take precedence."""
 
 SHARDS = "RELAXC_RUN_SHARDS"
-"""The value of `--shards`: the ranks of each replica into which a flat mesh is split, or `host`. It may be empty."""
+"""The value of `--shards`: the number of ranks in each replica, or `host`. It is empty without the option."""
 
 PREDICT = "RELAXC_RUN_PREDICT"
-"""The file to which a script's measurement for `relaxc predict` is written. torch's classes then stay as they are."""
+"""The file that gets a script's measurement for `relaxc predict`. If it is set, the script trains without a plan."""
 
 REPORT = "RELAXC_RUN_REPORT"
 """The file of `--report`, into which rank 0 writes the run summary."""

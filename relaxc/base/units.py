@@ -93,7 +93,7 @@ def format_bytes(count: float) -> str:
 
 
 def format_megabytes(count: float) -> str:
-    """Format a number of bytes in MB or GB, also if it is small, so that figures compare easily; 0 without a unit."""
+    """Format a number of bytes in MB or GB, even a small one, so that figures are easy to compare. 0 has no unit."""
     if not count:
         return "0"
     return f"{count / 1e9:.2f} GB" if count >= 1e9 else f"{count / 1e6:.2f} MB"

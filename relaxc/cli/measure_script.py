@@ -22,7 +22,7 @@ POLL_SECONDS = 0.1
 
 
 def measure_script(command: list[str], variables: Mapping[str, str]) -> tuple[ScriptProfile | None, int]:
-    """Measure the first steps of `command`, whose environment gets the further `variables`.
+    """Measure the first steps of `command`. `variables` are added to its environment.
 
     Returns:
         The measurement, and the command's exit status. The measurement is None if a signal has ended the command early.
@@ -41,7 +41,7 @@ def measure_script(command: list[str], variables: Mapping[str, str]) -> tuple[Sc
 
 
 def _run_until_final(command: list[str], environment: Mapping[str, str]) -> tuple[ScriptProfile | None, int]:
-    """Run the command until its measurement is final, or until it ends."""
+    """Run the command until it has reported a profile or a refusal, or until it ends."""
     with tempfile.TemporaryDirectory(prefix="relaxc-run-") as folder:
         path = Path(folder, "profile.json")
         ScriptProfile().write(path)

@@ -19,14 +19,16 @@ if TYPE_CHECKING:
     from relaxc.predict.network import Network
 
 WIDE = 160
-"""Columns of output that goes to a file or another program."""
+"""The width of the output, in columns, if it goes to a file or a pipe."""
 
 
 def load_model(option: str) -> nn.Module:
-    """Import the object in `option`, and call it if it is not a model itself.
+    """Load the model of `--model`. `option` is MODULE:NAME of a model, or of a function that returns one.
 
-    Raises UsageError for another form of `option`, BuildError (RX0502) without torch, and ModelError (RX0420) if the
-    user's code fails, with its line, or returns something else than a model.
+    Raises:
+        UsageError: `option` has another form.
+        BuildError: (RX0502) torch is not installed.
+        ModelError: (RX0420) The user's code fails, or returns no model.
     """
     module_name, colon, name = option.partition(":")
     if not colon or not module_name or not name:
@@ -49,7 +51,7 @@ def load_model(option: str) -> nn.Module:
 
 
 def profile_of(model: str, sample: str, shards: int = 1) -> Profile:
-    """Load the model in the option `model`, and measure it on `sample`. Raises UsageError, ModelError (RX04)."""
+    """Load the model of `--model`, and profile it on `--sample`. Raises UsageError, ModelError (RX04)."""
     from relaxc.model.profile.measure import parse_sample, profile_model
     from relaxc.model.profile.profile import with_shards
 
@@ -66,9 +68,9 @@ def count_replicas(workers: int, shards: int) -> int:
 
 
 def replicas_on(network: Network, workers: int, shards: int = 1) -> tuple[int, Network]:
-    """Return the replicas that `--workers` processes hold, and the network with `per_machine` counted in replicas.
+    """Return the number of replicas on `--workers` processes, and the network with `per_machine` in replicas.
 
-    The planner counts replicas, while the options count processes. Without `per_machine`, a host has one replica.
+    A prediction counts replicas, while the options count processes. Without `per_machine`, a host has one replica.
 
     Raises:
         ModelError: (RX0442) The processes don't fill the hosts, or a host doesn't hold whole replicas.
@@ -82,7 +84,10 @@ def replicas_on(network: Network, workers: int, shards: int = 1) -> tuple[int, N
 
 
 def with_hosts_of(network: Network, processes: int, shards: int) -> Network:
-    """Return the network whose hosts each have `processes`. Raises ModelError (RX0442) if they split a replica."""
+    """Return the network for hosts with this number of `processes`. Its `per_machine` counts replicas.
+
+    Raises ModelError (RX0442) if a replica would span two hosts.
+    """
     if processes % shards:
         problem = f"hosts of {processes} processes don't hold whole replicas of {shards} shards"
         help = "a prediction needs each replica within a host, so give a per_machine that the shards divide"
@@ -111,7 +116,7 @@ def write(*files: tuple[Path, str]) -> None:
 
 
 def notes(profile: Profile) -> list[str]:
-    """Reasons why the predicted times may be wrong."""
+    """Return the reasons why the predicted times may be wrong."""
     reasons = []
     if profile.estimated:
         reasons.append(

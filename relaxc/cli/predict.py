@@ -119,19 +119,19 @@ def _report_for_model(
 ) -> RankingReport:
     if shards == "host" and cluster.per_machine is None:
         raise UsageError('--shards host needs the processes on a host, for example --network "1Gbps, per_machine=8"')
-    count = (cluster.per_machine or 1) if shards == "host" else int(shards or 1)
-    per_machine = cluster.per_machine or count
-    network, replicas = cluster.replicas(per_machine, count)  # Mistakes are reported before the model is loaded.
+    shard_count = (cluster.per_machine or 1) if shards == "host" else int(shards or 1)
+    per_host = cluster.per_machine or shard_count
+    network, replicas = cluster.replicas(per_host, shard_count)  # Mistakes are reported before the model is loaded.
     if sample is None:
-        profile, notes = _profile_on_a_gpu(model, computation or 0.0, count), []
+        profile, notes = _profile_on_a_gpu(model, computation or 0.0, shard_count), []
     else:
-        profile = model_options.profile_of(model, sample, count)
+        profile = model_options.profile_of(model, sample, shard_count)
         notes = [f"Note: {note}." for note in model_options.notes(profile)]
     return RankingReport(
         rank(Target(profile, network, replicas)),
-        run_options=[*cluster.run_options, *(["--shards", shards] if count > 1 else [])],
-        is_sharded=count > 1,
-        notes=[*notes, cluster.assumptions(per_machine)],
+        run_options=[*cluster.run_options, *(["--shards", shards] if shard_count > 1 else [])],
+        is_sharded=shard_count > 1,
+        notes=[*notes, cluster.assumptions(per_host)],
     )
 
 
@@ -158,19 +158,19 @@ def _predict_script(command: list[str], variables: Mapping[str, str], cluster: _
 def _report_for_script(script: ScriptProfile, cluster: _Cluster, shards: str) -> RankingReport:
     assert script.profile is not None
     profile, options, notes = script.profile, cluster.run_options, list(_measurements(script, script.profile))
-    per_machine = cluster.per_machine or script.processes
+    per_host = cluster.per_machine or script.processes
     if script.has_one_replica:
-        profile = with_shards(profile, int(shards) if shards.isdecimal() else per_machine)
+        profile = with_shards(profile, int(shards) if shards.isdecimal() else per_host)
         options += [] if script.mesh_remedy else ["--shards", shards or "host"]
     elif shards:
         notes.append("--shards has no effect, since the script doesn't shard its model over all processes.")
     return RankingReport(
-        rank(Target(profile, *cluster.replicas(per_machine, profile.shards))).repeated(script.exchanges),
+        rank(Target(profile, *cluster.replicas(per_host, profile.shards))).repeated(script.exchanges),
         run_options=options,
         is_sharded=script.is_sharded,
         suits_local_steps=script.suits_local_steps,
         condition=_condition(script),
-        notes=[*notes, cluster.assumptions(per_machine)],
+        notes=[*notes, cluster.assumptions(per_host)],
     )
 
 
@@ -183,6 +183,7 @@ def _measurements(script: ScriptProfile, profile: Profile) -> Iterator[str]:
 
 
 def _condition(script: ScriptProfile) -> str:
+    """Return a sentence on what the script needs for the prediction to hold, or an empty string."""
     if script.has_one_replica and script.mesh_remedy:
         return f"This holds only with a replica on each host, so {script.mesh_remedy}."
     return "" if script.is_wrapped else WITHOUT_WRAPPER

@@ -31,7 +31,7 @@ class RankingReport:
     suits_local_steps: bool = True
     """If it is False, the report leaves out the specs with local steps."""
     condition: str = ""
-    """A sentence that says under which condition the answer holds."""
+    """A sentence that says what the script needs for the prediction to hold. It may be empty."""
 
     def print(self) -> None:
         default, local = self.ranking.without_spec, self._local
@@ -44,7 +44,7 @@ class RankingReport:
 
     @property
     def _local(self) -> Prediction | None:
-        """The spec with local steps that is worth naming, if the script can train with it."""
+        """The spec with local steps that is much faster than automatic mode, if the script can train with it."""
         return self.ranking.much_faster if self.suits_local_steps else None
 
     @property
@@ -79,7 +79,7 @@ class RankingReport:
         )
 
     def _speed_up(self, plan: Prediction) -> float:
-        """Return how many times as fast as one host alone the plan reaches a loss."""
+        """Return the plan's speed-up over one host alone, in the time to a loss."""
         return self.ranking.alone.time_to_loss / plan.time_to_loss
 
     def _over_baseline(self, plan: Prediction) -> str:
@@ -93,6 +93,7 @@ class RankingReport:
         return f"Autotuning would probably pick {plan.spec}, which only quantizes the gradients:"
 
     def _offer(self, local: Prediction) -> str:
+        """Return the sentences that suggest a spec with local steps, and name its risks."""
         default = self.ranking.without_spec
         over_one_host = f", and {self._speed_up(local):.2f} times as fast as one host alone" if self._hosts > 1 else ""
         change = next(each.change for each in LOCAL_STEPS if each.spec == local.spec)

@@ -72,7 +72,7 @@ def run(
 
 
 def command_environment(variables: Mapping[str, str]) -> dict[str, str]:
-    """Return this process's environment with the further `variables`, and with the startup folder in PYTHONPATH."""
+    """Return this process's environment plus `variables`, with the folder of sitecustomize.py in PYTHONPATH."""
     # The variables come first, so that `-- PYTHONPATH=. COMMAND` doesn't replace the folder that relaxc adds.
     given = {**os.environ, **variables}
     environment = {name: value for name, value in given.items() if name not in (SPEC, SOURCE, REPORT)}

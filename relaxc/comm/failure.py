@@ -248,7 +248,7 @@ class FailureMonitor:
     """
 
     _survivable: tuple[type[Exception], ...] = ()
-    """The errors that abort the step, and don't end the run."""
+    """The errors that abort the step instead of ending the run."""
 
     def __init__(self, groups: ProcessGroups) -> None:
         self._rank = groups.rank
@@ -278,7 +278,7 @@ class FailureMonitor:
 
     @property
     def is_fault_tolerant(self) -> bool:
-        """Whether a lost worker aborts the step, and doesn't end the run."""
+        """Whether the loss of a worker aborts the step instead of ending the run."""
         return bool(self._survivable)
 
     @property
@@ -311,8 +311,8 @@ class FailureMonitor:
     ) -> Iterator[None]:
         """Run a block that needs other workers.
 
-        If a call in the block fails, find out which worker has failed, and raise WorkerLost. An elastic run
-        aborts the step, and leaves the block without an error instead.
+        If a call in the block fails, find out which worker has failed, and raise WorkerLost. An elastic run instead
+        aborts the step, and leaves the block without an error.
 
         Args:
             name: The user's call, such as "consensus()", for reports and for the lines about long waits.

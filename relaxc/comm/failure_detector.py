@@ -147,8 +147,7 @@ class Process(NamedTuple):
     """The address of its liveness socket."""
     port: int
     machine: str = ""
-    """The `host_id` of the process."""
-    """Equal for the processes of one host."""
+    """The `host_id` of the process, which is equal for all processes of one host."""
 
     @property
     def address(self) -> str:
@@ -202,7 +201,8 @@ class LivenessSocket:
 def host_id() -> str:
     """Return a name that is equal only for processes with the same Linux kernel and network namespace.
 
-    Hosts of one image may have equal names, and emulated hosts differ only in their network namespaces.
+    A hostname isn't enough: hosts that boot the same image may have equal hostnames, and emulated hosts differ only in
+    their network namespaces.
     """
     if os.environ.get(HOST):
         return os.environ[HOST]

@@ -109,14 +109,14 @@ class ControlTraffic:
 
 
 class RecoverableStore(Store):
-    """The store of an elastic run. It may be lost for a while, and its keys end with the present workers."""
+    """The store of an elastic run. It may be unavailable for a while, and its keys expire when the members change."""
 
     def is_unavailable(self) -> bool:
         """Whether the store is lost for now. Its calls then wait for it."""
         raise NotImplementedError
 
     def raise_if_stale(self, error: Exception | None) -> None:
-        """Raises the error that aborts a step, if new keys would mend the `error` of a reader of this store."""
+        """Abort the step by an error if a new view, with new keys, would mend the `error` of a reader of this store."""
         raise NotImplementedError
 
 

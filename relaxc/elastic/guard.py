@@ -16,9 +16,8 @@ from relaxc.worker.connection import CheckedModel, Connection
 
 MAX_FAULTS = 100
 FAULTS_PER_STATE_TRANSFER = 25
-"""A member ends if its count of faults exceeds `MAX_FAULTS`. An iteration with a bad gradient adds
-1, and a good iteration subtracts 1. A state transfer adds `FAULTS_PER_STATE_TRANSFER`, because all members stop for
-it."""
+"""A member ends if its count of faults exceeds `MAX_FAULTS`. An iteration with a bad gradient adds 1, and a good
+iteration subtracts 1. A state transfer adds `FAULTS_PER_STATE_TRANSFER`, because all members stop for it."""
 
 
 class GradientGuard:

@@ -470,7 +470,7 @@ def _close_default_group(is_broken: bool) -> threading.Thread:
     """Close the default process group in a new thread, and return the thread.
 
     Closing may block until the timeout: Gloo waits for abandoned exchanges with a worker that was stopped. NCCL
-    would wait for such a worker for ever, so its group is aborted if the view `is_broken`, and may lack a member.
+    would wait for such a worker for ever, so an NCCL group is aborted if `is_broken` says that a member may be lost.
     """
     groups = [dist.group.WORLD]
     if dist.is_initialized() and is_broken and "nccl" in dist.get_backend():

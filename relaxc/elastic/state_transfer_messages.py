@@ -47,7 +47,7 @@ MESSAGE_BYTES = 1 << 24
 
 
 def align_shards(replica: Replica, training: TrainingObjects, progress: Progress, state: State) -> State:
-    """Give all shards the counters and settings of one shard, after the transfers. Return this shard's new state.
+    """Give all shards the counters and settings of one shard, after their state transfers. Return the new state.
 
     The shard that has completed the fewest rounds is chosen, and then the shard with the most iterations. For example:
 

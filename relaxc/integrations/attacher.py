@@ -222,7 +222,7 @@ class Attacher:
         return [p for p in all_parameters(self._module) if p.requires_grad or id(p) in self._trainable_at_wrap]
 
     def _find_scaler(self) -> Any:
-        """Return the given scaler, or else the newest one. A restart keeps its scaler, also if a newer one exists."""
+        """Return the scaler that was passed, or else the newest one. A plan that restarts keeps its old scaler."""
         if "scaler" in self._arguments:
             return self._arguments["scaler"]
         if self.worker is not None:

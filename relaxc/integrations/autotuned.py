@@ -39,7 +39,7 @@ ONE_REPLICA = "the model has only one replica"
 
 
 def stay_with_torch(name: str, reason: str) -> PlanPeriod:
-    """Log why no plan can train a model, and return the only period of its run summary."""
+    """Log why no plan can train a model. Return the run summary's only period, in which torch exchanges."""
     note_attached(None)
     if dist.get_rank() == 0:
         logger.info("the run stays with %s, since %s", name, reason)
@@ -54,7 +54,7 @@ def only_observe(adapter: Adapter, period: PlanPeriod, tensors: Sequence[torch.T
 
 
 def observe_spec(adapter: Adapter, worker: Worker, group: Any, dtype: torch.dtype | None = None) -> None:
-    """Collect the statistics of a named spec. Plain torch would send in `dtype`. The first call is collective."""
+    """Collect run statistics for a named spec. `dtype` is what torch would send. The first call is collective."""
     if not isinstance(adapter.watcher, ObservedModel):
         parameters = worker.checked.parameters
         layout = find_layout(cast("Any", group or dist.group.WORLD), parameters.device, shard_of(parameters)[1])
@@ -98,7 +98,7 @@ def allows_named_spec(wrapper: Any) -> bool:
 
 
 def allows_local_steps(wrapper: Any) -> bool:
-    """Whether a spec with local steps could train the model of such a wrapper, given an ordinary optimizer."""
+    """Whether a spec with local steps could train the model of a DDP wrapper, given an ordinary optimizer."""
     return allows_named_spec(wrapper) and not wrapper._join_config.enable  # noqa: SLF001
 
 
@@ -179,7 +179,7 @@ class _ZeroModel(WatchedModel):
 
 
 def autotune_zero(exchange: Any, dtype: torch.dtype, arguments: Mapping[str, Any]) -> AutotunedPlan:
-    """Autotune the plan of a `ZeroExchange`, which sends in `dtype` without a plan."""
+    """Autotune the plan of a `ZeroExchange`, which sends its gradients in `dtype` while it has no plan."""
     _ZeroModel(
         exchange, exchange.parameters, exchange.group, arguments, gradient_bytes(exchange.parameters.tensors, dtype)
     )

@@ -77,7 +77,7 @@ class ModelParameters:
 
     @property
     def local(self) -> tuple[torch.Tensor, ...]:
-        """The tensors in the memory of this rank: whole parameters, or its parts of sharded ones."""
+        """The tensors in the memory of this rank: whole parameters, or the local shards of sharded ones."""
         return tuple(map(local_shard, self.tensors))
 
     @property

@@ -15,7 +15,7 @@ class Shape(StrEnum):
     """The shape of a value, from the smallest to the largest."""
 
     HOST_SCALAR = "number"
-    """A number that the CPU knows."""
+    """One number on the CPU, such as the learning rate. As in CUDA, "host" here means the CPU, and not a computer."""
     PARAMETER_SCALAR = auto()
     """One number for each parameter, such as its norm or an exchanged number. It is stored like a tensor."""
     TENSOR = auto()

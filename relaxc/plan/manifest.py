@@ -249,7 +249,7 @@ class FusedKernelPlan(msgspec.Struct, frozen=True):
 
 
 class OperationPlan(msgspec.Struct, frozen=True):
-    """An operation of a stage. `number` is the fused kernel that it runs, or the transfer that it starts or finishes.
+    """An operation of a stage. `number` is the index of its fused kernel, or of its transfer.
 
     If `delayed`, it finishes an exchange of an earlier iteration. `relaxc explain` prints `why` it is at this place.
     """
@@ -286,12 +286,12 @@ class PathPlan(msgspec.Struct, frozen=True):
         return self.stages.get(stage, ())
 
     def indices_of(self, kind: OperationKind) -> list[int]:
-        """Return the fused kernels that the path runs, or the transfers that it starts or finishes, in order."""
+        """Return the indices of the kernels that the path runs, or of the transfers that it starts or finishes."""
         return [o.number for operations in self.stages.values() for o in operations if o.kind == kind]
 
 
 class ControlPlan(msgspec.Struct, frozen=True):
-    """A predicate: a decision of the CPU before an iteration, about one block. The other fields depend on `kind`.
+    """A predicate, which decides before an iteration whether a block runs. The other fields depend on `kind`.
 
     - EVERY: the block is due by `how` and the period `value` (see Every in compiler/ir/program.py).
     - PHASE: the block is active from run `first` to run `end` of the enclosing block.

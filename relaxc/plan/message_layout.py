@@ -176,7 +176,7 @@ EXACT = Layout(512, (Field("value", WireType("real"), True),))
 def chunk_ranges(parameter: int, elements: int, layout: Layout, workers: int) -> list[tuple[int, int]]:
     """The range of elements [first, end) that each rank owns in a parameter, for an exchange with this layout.
 
-    `parameter` is its index. With a codec `per tensor`, one rank owns the whole parameter.
+    `parameter` is the parameter's index. With a codec `per tensor`, one rank owns the whole parameter.
     """
     block = {"block": layout.block, "tensor": max(elements, 1), "chunk": CHUNK_BORDER}[layout.unit]
     return owned(parameter, elements, block, workers)

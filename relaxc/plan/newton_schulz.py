@@ -1,6 +1,6 @@
 """The constants of the Newton-Schulz iteration, as in Muon (Jordan et al. 2024).
 
-They are apart from matrices.py, since the prediction of step times needs them and doesn't import torch.
+They are not in matrices.py, which imports torch, since the prediction of step times needs them without torch.
 """
 
 COEFFICIENTS = (3.4445, -4.775, 2.0315)

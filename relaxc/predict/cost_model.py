@@ -191,7 +191,7 @@ def best(plans: Iterable[_Plan]) -> _Plan:
 
 
 def plan_to_try(workload: Workload, candidates: Iterable[Candidate], time_to_loss: float) -> Estimate | None:
-    """Return the best of the `candidates` whose time to a loss is notably shorter than `time_to_loss`, if any."""
+    """Return the estimate of the best candidate that beats `time_to_loss` by NOTABLE_FACTOR, or None."""
     estimates = map(workload.estimate, candidates)
     faster = [each for each in estimates if each.time_to_loss <= time_to_loss / NOTABLE_FACTOR]
     return best(faster) if faster else None

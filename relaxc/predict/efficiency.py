@@ -1,9 +1,10 @@
 """Reads specs/efficiency.json, the table of statistical efficiencies that benchmarks/convergence measures.
 
-The statistical efficiency of a plan is the number of steps that DistributedDataParallel needs to reach the same
-validation loss, divided by the steps that the plan has taken. The table has a row for each spec, task, number of
-workers and length of run. A spec's rows with the same workers and length give one `Efficiency`, if they cover several
-tasks.
+The statistical efficiency of a plan is the number of steps in which DDP reaches a validation loss, divided by the
+number of steps in which the plan reaches it. If DDP needs 80 steps and the plan needs 100, the efficiency is 0.8.
+
+The table has a row for each spec, task, number of workers and length of run. The rows of a spec with the same workers
+and length are summarized in one `Efficiency`, if they cover several tasks.
 """
 
 from __future__ import annotations
@@ -37,13 +38,13 @@ class Measurement(msgspec.Struct, frozen=True, omit_defaults=True):
     task: str
     workers: int
     length: Literal["short", "medium", "long"]
-    """The class of the run's length. Runs of different classes are never summarized together."""
+    """The rough length of the run. Rows that differ in it are never summarized together."""
     steps: int
     efficiency: float
     is_non_iid: bool = False
     """Whether the task gives each worker data of a different distribution."""
     changes: dict[str, str | int | float] = {}
-    """The settings that differ from the task's own, such as the optimizer. A row with changes is in no summary."""
+    """The settings that differ from the task's own, such as the optimizer. `Efficiency` ignores such rows."""
     network: str = ""
     """The emulated link, such as "20Mbps, 25ms". It is empty for loopback."""
     bytes: float | None = None
@@ -51,7 +52,7 @@ class Measurement(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Basis(NamedTuple):
-    """The runs from which an efficiency was computed."""
+    """The runs behind an `Efficiency`: the number of tasks, the range of their steps, and the number of workers."""
 
     tasks: int
     fewest_steps: int
@@ -92,7 +93,7 @@ def shipped() -> tuple[Measurement, ...]:
 
 
 def all_measured(name: str, only_non_iid: bool = False) -> list[Efficiency]:
-    """Return a spec's efficiency for each number of workers and length of run, the one with the most tasks first."""
+    """Return a spec's efficiency for each number of workers and length of run, by descending number of tasks."""
     groups = defaultdict(list)
     for row in shipped():
         if row.spec == name and not row.changes and (row.is_non_iid or not only_non_iid):
@@ -101,7 +102,7 @@ def all_measured(name: str, only_non_iid: bool = False) -> list[Efficiency]:
 
 
 def measured(name: str, only_non_iid: bool = False) -> Efficiency | None:
-    """Return the efficiency of a spec with WORKERS workers that has the most tasks, or None if there is none."""
+    """Return a spec's efficiency with WORKERS workers, at the length of run that has the most tasks, or None."""
     found = all_measured(name, only_non_iid)
     return next((each for each in found if each.basis and each.basis.workers == WORKERS), None)
 
@@ -114,7 +115,9 @@ def _summary(rows: Sequence[Measurement]) -> Efficiency:
 
 
 def describe_bases(efficiencies: Mapping[str, Efficiency | None]) -> str:
-    """Return the bases of the efficiencies in a table, by the names of its rows. Rows with one basis share a text.
+    """Return a text that says on which runs the `efficiencies` were measured. Their keys are the names of plans.
+
+    If the plans differ in their `Basis`, each basis is followed by the names of its plans.
 
     Example:
         >>> describe_bases({name: measured(name) for name in ("four_bits", "two_bits")})

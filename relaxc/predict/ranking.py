@@ -1,7 +1,7 @@
 """Ranks the recommended plans for a model and a cluster, as `relaxc predict` shows them.
 
 The metric is the time to a target loss: the predicted step time divided by the plan's median statistical efficiency. So
-0.4 s at an efficiency of 0.8 count as 0.5 s. The functions are deterministic, and need neither torch nor a C++
+0.4 s at an efficiency of 0.8 counts as 0.5 s. The functions are deterministic, and need neither torch nor a C++
 compiler.
 """
 
@@ -38,9 +38,9 @@ from relaxc.predict.simulator.forecast import Forecast
 from relaxc.predict.simulator.hardware import CORES, processor_of
 
 FOR_NON_IID_DATA = "late_moments"
-"""The spec for non-IID data. A prediction knows nothing of the data, so it never picks it."""
+"""The spec for non-IID data. A prediction knows nothing of the data, so it only mentions this spec."""
 RECOMMENDED = (*(each.spec for each in (*CANDIDATES, *LOCAL_STEPS)), FOR_NON_IID_DATA)
-"""The specs that are compared with DDP: the plans of a run without a spec, and then the specs with local steps."""
+"""The specs that are compared with DDP: the autotuner's candidates, and then the specs with local steps."""
 
 
 @dataclass(frozen=True)
@@ -112,17 +112,17 @@ class Ranking:
 
     @property
     def without_spec(self) -> Prediction:
-        """The plan that a run without a spec would probably take. In a run, the measured steps decide."""
+        """The plan that the autotuner would probably pick. In a run, the measured steps decide."""
         return self.plans[self.autotuned]
 
     @property
     def best(self) -> Prediction:
-        """The fastest plan, or an earlier plan that is about as fast."""
+        """The fastest plan, or a plan that comes before it in `plans` and is about as fast."""
         return best([plan for plan in self.plans.values() if plan.spec != FOR_NON_IID_DATA])
 
     @property
     def much_faster(self) -> Prediction | None:
-        """The best spec with local steps, if it reaches a loss much sooner than a run without a spec."""
+        """The best spec with local steps, if it reaches a loss much sooner than the autotuner's pick."""
         local = best([self.plans[each.spec] for each in LOCAL_STEPS])
         return local if MUCH_FASTER * local.time_to_loss <= self.without_spec.time_to_loss else None
 
@@ -176,7 +176,7 @@ def _autotuned_spec(plans: Mapping[str, Prediction], target: Target) -> str:
 
 
 def _workload(target: Target, ddp: Prediction) -> Workload:
-    """Return the input of the formula. The autotuner doesn't know the link's rate, and infers it from DDP's wait."""
+    """Return the input of the cost model. As in the autotuner, the link's rate is inferred from DDP's wait."""
     profile, network = target.profile, target.network
     workload = Workload(
         parameters=parameters_of(profile),

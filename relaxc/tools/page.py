@@ -48,8 +48,8 @@ def drawing(timeline: Timeline, buckets: Collection[int] = ()) -> str:
 
 def _lanes(timeline: Timeline, buckets: Collection[int]) -> Iterator[str]:
     length = timeline.length
-    for number, lane in enumerate(LANES):
-        y = number * (ROW + GAP)
+    for index, lane in enumerate(LANES):
+        y = index * (ROW + GAP)
         yield f'<text class="lane" x="0" y="{y + 18:g}">{lane}</text>'
         yield f'<rect class="row" x="{LEFT}" y="{y:g}" width="{WIDTH}" height="{ROW}"/>'
         spans = (s for s in timeline.spans if s.lane == lane)
@@ -196,8 +196,8 @@ def _reasons(rows: Sequence[tuple[str, ...]]) -> str:
 
 def _by_statement(rows: Sequence[tuple[str, ...]]) -> Iterator[tuple[str, ...]]:
     """Name each statement only in its first row."""
-    for number, (statement, *cells) in enumerate(rows):
-        is_repeated = number > 0 and rows[number - 1][0] == statement
+    for index, (statement, *cells) in enumerate(rows):
+        is_repeated = index > 0 and rows[index - 1][0] == statement
         yield "" if is_repeated else f"`{statement}`", *cells
 
 

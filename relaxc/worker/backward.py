@@ -134,9 +134,9 @@ class BackwardPass:
         return gradient
 
     def _send(self, indices: Iterable[int]) -> None:
-        """Count the complete gradients `indices`, and send each bucket that has all its gradients.
+        """Mark the gradients of the parameters `indices` as ready, and send each bucket that is then complete.
 
-        With a host mean, `indices` is lazy, and the host mean sends its own messages between two indices. So all ranks
+        With a host mean, `indices` is lazy, and the host mean sends its own messages between two items. So all ranks
         launch their messages in the same order, as NCCL requires.
         """
         for index in indices:

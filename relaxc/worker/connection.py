@@ -139,9 +139,11 @@ class HostConnection:
     mean: HostMean | SlicedHostMean
     groups: ProcessGroups
     matching: ProcessGroups | None
-    """Connects this process with the matching process of each other host. With host slices it carries the gradient
-    exchange, and is None if the host slice is empty. Otherwise only the leaders have it, for the messages about local
-    values."""
+    """Connects this process with the matching process of each other host.
+
+    With host slices, it carries the gradient exchange, and is None if this process's slice is empty. Without host
+    slices, only the leaders have it, for the messages about local values.
+    """
     leader_bytes: int = 0
     """The bytes that the leader of this host has sent over `matching`. The followers count them too."""
 
@@ -186,7 +188,7 @@ class Connection:
         return self.failures.collective(name, lambda: self.gradients.passes, reraise)
 
     def attempt(self, call: Callable[..., None], *arguments: Any) -> None:
-        """Call `call(*arguments)`, unless the step is aborted. In elastic training, a lost worker aborts the step."""
+        """Call `call(*arguments)`, unless the step is aborted. In elastic training, losing a worker aborts it."""
         if not self.failures.is_fault_tolerant:
             call(*arguments)
         elif not self.failures.is_step_aborted:

@@ -1,7 +1,7 @@
 """Makes all workers skip the same step if one worker's local gradients contain NaN or Inf.
 
 With DDP all workers get such gradients in the same step, so a loop may test them without any collective call. With
-local gradients, the same decision would need a round trip in each step. So the bad gradients are delayed instead:
+local gradients, the same decision would need a round trip in each step. So the skip comes later instead:
 
     iteration 9    Rank 1 has NaN in a gradient. Its `.grad` is set to zero, so its loop steps like all other loops.
     iteration 12   Each worker reports its bad iterations to the others, when the plan starts an exchange.

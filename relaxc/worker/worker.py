@@ -81,8 +81,8 @@ class Loads:
 class Recovery(Protocol):
     """A layer that lets the run go on when another worker is lost.
 
-    With such a layer, a lost worker *aborts* the current step instead of raising an error: its remaining calls do
-    nothing, and the optimizer gets no gradients. The layer then restarts the plan with other workers.
+    With such a layer, the loss of a worker *aborts* the current step instead of raising an error. The step's remaining
+    calls do nothing, and the optimizer gets no gradients. The layer then restarts the plan with other workers.
     """
 
     def between_steps(self, worker: Worker) -> None:

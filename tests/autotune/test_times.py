@@ -43,7 +43,7 @@ def test_two_processes_may_take_turns_at_being_ahead_on_a_link_with_a_long_laten
     assert (times.step, times.computing) == pytest.approx((0.34, 0.03))
 
 
-def test_the_planner_is_asked_again_if_the_first_steps_have_seemed_to_compute_for_too_long() -> None:
+def test_the_policy_is_asked_again_if_the_first_steps_have_seemed_to_compute_for_too_long() -> None:
     preparer = TrialPreparer(torch.device("cpu"))
     preparer.times = TypicalStep(step=2.5, waiting=1.6, link=1.6)
     assert [preparer.is_stale(preparer.times._replace(step=step)) for step in (2.0, 1.7)] == [False, True]

@@ -303,7 +303,7 @@ def test_a_running_plan_stays_if_one_worker_cannot_build_the_next_one(pool: Pool
     assert line.startswith("three_bits is ruled out, and the run goes on with four_bits") and "no space left" in line
 
 
-def test_the_wrapper_refuses_a_membership_without_a_spec() -> None:
+def test_the_wrapper_refuses_elastic_training_without_a_spec() -> None:
     wrap = partial(relaxc.DistributedDataParallel, nn.Linear(4, 2))
     with patch("sys.unraisablehook") as report:
         assert "can't autotune its plan" in loops.refused("RX0457", lambda: wrap(membership=object()))

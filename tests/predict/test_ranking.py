@@ -54,7 +54,7 @@ def test_a_slower_link_needs_a_coarser_plan(
     assert ranking.best.spec != "late_moments", "it has the highest efficiency, but it is for non-IID data"
 
 
-def test_a_run_without_a_spec_stays_with_ddp_for_a_small_gain(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_automatic_mode_stays_with_ddp_for_a_small_gain(monkeypatch: pytest.MonkeyPatch) -> None:
     invent(monkeypatch)
     ranking = rank(target("40Gbps, 5us"))
     assert ranking.best.spec == "four_bits" and ranking.without_spec is ranking.ddp
@@ -116,7 +116,7 @@ def test_each_recommended_spec_is_measured() -> None:
 
 
 @pytest.mark.parametrize("spec", [each.spec for each in CANDIDATES])
-def test_the_plans_of_a_run_without_a_spec_change_only_the_precision_of_gradients(spec: str) -> None:
+def test_the_plans_of_automatic_mode_only_quantize_gradients(spec: str) -> None:
     """Each step gets the mean of its own batch's gradients, and no program can write to a weight."""
     for body in manifest_of(spec).bodies:
         assert body.gradient is not None and body.staleness == 0

@@ -23,18 +23,18 @@ def is_sharded(tensor: Any) -> bool:
 
 
 def local_shard(tensor: torch.Tensor) -> torch.Tensor:
-    """Return this rank's part of a DTensor, without a copy. Other tensors are returned as they are."""
+    """Return the local shard of a DTensor, without a copy. Other tensors are returned as they are."""
     return tensor._local_tensor if is_sharded(tensor) else tensor  # type: ignore[attr-defined]  # noqa: SLF001 - to_local() takes longer
 
 
 def local_gradient(parameter: torch.Tensor) -> torch.Tensor | None:
-    """Return this rank's part of `.grad`, or None."""
+    """Return the local shard of `.grad`, or None."""
     gradient = parameter.grad
     return None if gradient is None else local_shard(gradient)
 
 
 def set_local_gradient(parameter: Any, value: torch.Tensor | None) -> None:
-    """Replace this rank's part of `.grad`."""
+    """Replace the local shard of `.grad`."""
     if value is None or not is_sharded(parameter):
         parameter.grad = value
     elif parameter.grad is None:
@@ -46,7 +46,7 @@ def set_local_gradient(parameter: Any, value: torch.Tensor | None) -> None:
 def as_dtensor(part: torch.Tensor, like: Any) -> Any:
     """Return a DTensor whose local shard is `part`, with the mesh and the layout of `like`.
 
-    Unlike `DTensor.from_local`, this function doesn't move a part from CPU memory to the device.
+    Unlike `DTensor.from_local`, this function doesn't move the shard from CPU memory to the device.
     """
     whole = torch.empty(like.shape, device="meta")
     described = type(like).from_local(
@@ -56,7 +56,7 @@ def as_dtensor(part: torch.Tensor, like: Any) -> Any:
 
 
 def part_of(parameter: Any) -> tuple[int, int]:
-    """Return the index of this rank's part of a DTensor, and the number of parts. Copies have the same index."""
+    """Return the index of a DTensor's local shard, and the number of shards. Replicas of a shard have one index."""
     index, parts = 0, 1
     coordinate = parameter.device_mesh.get_coordinate()
     for size, position, placement in zip(parameter.device_mesh.shape, coordinate, parameter.placements, strict=True):

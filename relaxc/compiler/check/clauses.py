@@ -49,7 +49,7 @@ class Interval:
 class Switch:
     """A clause whose value is one of `words`; the first word is the default.
 
-    `why_no_effect` returns the reason why the clause has no effect beside the others, or None if it has an effect.
+    `why_no_effect` returns the reason why the clause has no effect together with the other clauses, or None.
     """
 
     words: tuple[str, ...]

@@ -17,7 +17,7 @@ Scalar = float | str | tuple[object, ...]
 
 
 def plain(e: Expression, definition: Callable[[str], Expression | None] = lambda name: None) -> Scalar:
-    """Return `e` as plain data. `definition` gives the expression of a name, or None for a name that the CPU knows.
+    """Return `e` as plain data. `definition` gives the expression of a name, or None if the runtime gives its value.
     Settings of the optimizer are called "optimizer.NAME"."""
     match e:
         case Constant(value=value):

@@ -206,7 +206,7 @@ class NamedDdpModel:
     def _enter_join(self) -> None:
         """Stop the checksums and the reordering of buckets, since both need the steps of all processes.
 
-        Raises ModelError (RX0457) if the spec or a membership doesn't allow join().
+        Raises ModelError (RX0457) if the spec doesn't allow join(), or if the run is elastic.
         """
         if not self._waits_in_each_pass:
             raise ModelError(

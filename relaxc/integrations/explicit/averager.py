@@ -101,6 +101,6 @@ class TensorAverager:
 
 
 def _key_of(template: torch.Tensor) -> torch.Tensor:
-    """Return an alias of this process's part of a template, or a dense copy if the part has gaps in memory."""
+    """Return an alias of the local shard of a template, or a dense copy if the shard has gaps in memory."""
     part = local_shard(template).detach()
     return part.contiguous() if is_plain(part) and not dense(part) else part

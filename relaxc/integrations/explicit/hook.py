@@ -64,7 +64,7 @@ class ExchangeHook(BucketAdapter):
             raise self._too_many_parameters(self._missing_parameters)
 
     def _check_static_graph(self) -> None:
-        """Compare the number of parameters with DDP's number, in the first pass of a static graph.
+        """Raise RX0640 if the Exchange has more parameters than DDP trains, in the first pass of a static graph.
 
         In this pass each bucket has the index 0 and none is marked as the last one, and DDP waits for the futures
         before `_check_complete` can run.

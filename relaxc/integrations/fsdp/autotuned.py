@@ -39,9 +39,10 @@ def autotune_fsdp(module: Any, group: dist.ProcessGroup, arguments: Mapping[str,
 
 
 def read_sharded(module: Any, group: dist.ProcessGroup | None) -> tuple[ModelParameters, str]:
-    """Return the parameters, and why autotuning can't serve them. Raises ModelError if no plan serves them.
+    """Return the parameters, and the reason why autotuning doesn't support them, or an empty string.
 
-    `group` connects the replicas. It is None for a prediction, which doesn't have the replicas yet.
+    `group` connects the replicas. It is None for a prediction, which doesn't have the replicas yet. Raises ModelError
+    if no named spec would support the parameters either.
     """
     parameters = read_parameters(module) if group is None else read_trained(module, group)
     check_meshes(module, parameters)

@@ -58,6 +58,6 @@ class ShardedModel(ShardedPasses):
 
 
 def _expose_plan(module: nn.Module, relaxed: Any) -> None:
-    """Set `module.relaxed`, as relaxc's DDP wrapper has it, unless the model has its own attribute of this name."""
+    """Set `module.relaxed`, as on relaxc's DDP wrapper, unless the model has its own attribute of this name."""
     if isinstance(getattr(module, "relaxed", relaxed), type(relaxed)):
         vars(module)["relaxed"] = relaxed

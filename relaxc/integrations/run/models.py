@@ -155,7 +155,7 @@ class TrainedModels:
     def are_wrapped(self) -> bool:
         """Whether DDP, FSDP2 or ZeRO has exchanged nearly all gradients."""
         elements = {key: prod(_whole_shape(tensor)) for key, tensor in self.tensors.items()}
-        # A run gives a plan to an outermost module when the script calls it. FSDP notes its root in that call.
+        # An outermost module gets a plan only if the script calls it. FSDP sets `_is_root` in that call.
         called = [module for module in self._sharded if module._get_fsdp_state()._is_root]  # noqa: SLF001
         exchanged = self._exchanged.union(*map(fsdp_groups, called))
         return sum(elements.get(key, 0) for key in exchanged) >= EXCHANGED_FRACTION * sum(elements.values())

@@ -44,9 +44,10 @@ connected_exchanges: weakref.WeakSet[object] = weakref.WeakSet()
 
 
 def unsupported_library(optimizer: Optimizer) -> Unsupported | None:
-    """Return the reason if FSDP1 or one of LIBRARIES makes the current step of `optimizer`, or it has a plan.
+    """Return why `relaxc run` has no effect on the current step of `optimizer`, or None if no reason is known.
 
-    This function reads the call stack and not the imported modules, since Trainer imports all installed libraries.
+    The script may have its own plan, or may train with FSDP1 or one of LIBRARIES. This function reads the call stack
+    and not the imported modules, since Trainer imports all installed libraries.
     """
     if connected_exchanges or any(map(is_attached, parameters_of(optimizer))):
         return OWN_SPEC

@@ -107,7 +107,7 @@ class HostSlices:
         return Range(parameter, first, end - first)
 
     def pieces(self, buckets: Sequence[Sequence[int]]) -> list[HostPiece]:
-        """Cut each bucket, which has the indices of its parameters, into one or more pieces."""
+        """Cut each bucket into one or more pieces. A bucket is given by the indices of its parameters."""
         processes = len(self.hosts.local)
         size = max(
             sum(p.bytes for p in self._parameters) * self.hosts.smallest // processes // PIECES, self._least_piece_bytes

@@ -49,7 +49,7 @@ class Placement:
 
     @property
     def index(self) -> int:
-        """The host of this process."""
+        """The index of this process's host."""
         return self.by_rank[self.rank]
 
     @cached_property

@@ -6,7 +6,7 @@ peak over all iterations, and doesn't include the rounding of torch's allocator.
 The count includes the *temporaries*, which are saved values and exchange buffers, only while they are needed.
 
 A worker with offload copies operands between the device and the CPU. The functions from `kernel_operands` on list
-these operands for the runtime (worker/exchange/offload.py), the check of CPU memory and the planner.
+these operands for the runtime (worker/exchange/offload.py), the check of CPU memory and the predictions.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ def count_memory(
         parameters: The trainable parameters of the model, in registration order.
         workers: The number of workers.
         rank: The worker whose memory is counted. Workers with more neighbours need more.
-        hosts: If each host is a worker, the place of the process. Without programs it has only its host slice.
+        hosts: If each host is a worker, the placement of the process. Without programs it has only its host slice.
             With programs, a follower has other messages than its leader.
 
     Raises:

@@ -60,7 +60,7 @@ class Area(IntEnum):
     TRANSIENT = 2
     """The messages that only the exchange queue uses."""
     HOST = 3
-    """The messages that no kernel uses. They are on the CPU, also if the model is on a device."""
+    """The messages that no kernel uses. They are in CPU memory, even if the model is on a device."""
 
 
 @dataclass(frozen=True, slots=True)

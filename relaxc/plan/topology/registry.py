@@ -226,7 +226,7 @@ def _arrows(arrows: Arguments, workers: int, round: int, seed: int) -> Rows:
 
 def _rows_add_up_to_one(arrows: Arguments) -> bool:
     # Workers without an arrow are left out, since the matrix for a huge rank would take all memory.
-    index = {rank: number for number, rank in enumerate({rank for arrow in arrows for rank in arrow[:2]})}
+    index = {rank: position for position, rank in enumerate({rank for arrow in arrows for rank in arrow[:2]})}
     renumbered = tuple((index[sender], index[receiver], *weight) for sender, receiver, *weight in arrows)
     return all(abs(fsum(weight for _, weight in row) - 1) <= TOLERANCE for row in arrow_weights(renumbered, len(index)))
 

@@ -26,7 +26,7 @@ class Topology:
 
 
 def argument_text(argument: object) -> str:
-    """The text of an argument in a spec. The only argument that is a number is the size of a host."""
+    """The text of an argument in a spec. The only argument that is a number counts the workers on a host."""
     return f"inner = {argument}" if isinstance(argument, int) else str(argument)
 
 

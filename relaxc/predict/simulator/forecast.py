@@ -152,7 +152,7 @@ class Simulation(NamedTuple):
 
 
 class Forecast:
-    """Predicts one plan on one model, for networks with `per_machine` workers on a host.
+    """Predicts one plan on one model, for networks with `per_machine` workers on each host.
 
     If the plan has `phase` blocks, only the last block is predicted. A method without a `processor` runs the kernels
     on the profile's device. Raises ModelError (RX0401) if no statement governs a parameter.

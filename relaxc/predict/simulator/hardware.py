@@ -238,7 +238,7 @@ class Links:
         self.window = window_bytes(rate, network.cost(workers <= network.per_machine).fixed)
         self._shared: dict[int, SharedLinks] = {}
         self._sent: dict[Hashable, dict[bool, float]] = defaultdict(dict)
-        """When the messages with a tag were sent. The key True is the link within the host, False the other link."""
+        """When the messages with a tag were sent. The key is True within the host, and False between hosts."""
         self._out_free: dict[bool, float] = defaultdict(float)
         self._in_free: dict[bool, float] = defaultdict(float)
         """When the links are free."""

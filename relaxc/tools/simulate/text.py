@@ -36,7 +36,7 @@ def encode(text: bytes) -> bytes:
 
 def standard_library() -> tuple[bytes, bytes]:
     """The training text and the held-out text, encoded. No file is in both, so held-out text is new to the model."""
-    # The files are sorted, so that all hosts with this Python have one text.
+    # The files are sorted, so that the text depends only on the installed Python.
     paths = sorted(Path(sysconfig.get_paths()["stdlib"]).glob("*.py"), key=lambda path: path.name)
     train = [encode(path.read_bytes()) for path in paths]
     held_out = train[::HELD_OUT_EVERY]

@@ -76,8 +76,8 @@ class EqualReplicas:
         is_synchronous = not programs or scheduled.manifest.exchanges_gradients or programs.is_synchronous
         self._period = options.check_every if is_synchronous and workers > 1 else 0
         self._interval = None if options.is_fault_tolerant else 0
-        """`iteration // check_every` at the last checksum. In an elastic run it is None until the first
-        exchange, because a worker that joins may skip the iterations before that exchange."""
+        """`iteration // check_every` at the last checksum. In an elastic run it is None until the first exchange,
+        because a worker that joins may skip the iterations before that exchange."""
         self._due: int | None = None
         """The number of the current iteration, if it sends the checksums."""
         self._weights_differ = workers > 1 and bool(scheduled.weights_with("local", "runs"))

@@ -62,7 +62,7 @@ def release(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def move_to_cpu(tensor: torch.Tensor) -> None:
-    """Let a tensor keep its values in CPU memory. Its earlier views lose their memory."""
+    """Move a tensor to CPU memory in place. Its earlier views lose their memory."""
     values = tensor.to("cpu", copy=True)
     release(tensor).data = values
 

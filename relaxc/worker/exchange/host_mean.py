@@ -30,7 +30,7 @@ class HostMean:
         buckets: Sequence[Sequence[int]],
         factors: Sequence[float],
     ) -> None:
-        """Each bucket lists parameters of one dtype by index. It has a factor, such as 1/4 for 4 processes."""
+        """`buckets` list the indices of parameters of one dtype. Each has a factor, such as 1/4 for 4 processes."""
         self.engine = engine
         self.buckets = buckets
         self.started = 0

@@ -110,7 +110,7 @@ class BoundBucket:
     offloaded: OffloadedBucket | None = None
     """The copies in CPU memory that the kernels work on, if this worker offloads."""
     errors: dict[int, SquaredErrors] = field(default_factory=dict)
-    """By the index of each compressed transfer that has been bound."""
+    """The compression errors of each compressed transfer that has been bound, by the transfer's index."""
 
     @cached_property
     def index(self) -> int:

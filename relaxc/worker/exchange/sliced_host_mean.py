@@ -60,7 +60,7 @@ class SlicedHostMean:
         buckets: Sequence[Sequence[int]],
         slices: HostSlices,
     ) -> None:
-        """`sources` have the whole parameters, and `buckets` the indices of the parameters in the gradient exchange."""
+        """`sources` have the whole parameters. `buckets` has the parameters' indices for each bucket of gradients."""
         self.engine = engine
         self.buckets = buckets
         self.started = 0
@@ -104,7 +104,7 @@ class SlicedHostMean:
         yield self._complete_mean()
 
     def _lend_slice(self, parameter: int) -> torch.Tensor:
-        """Give the own source of a parameter its part of the gradient, and return the whole gradient as a flat view."""
+        """Give `own_sources[parameter]` its slice of the gradient, and return the whole gradient as a flat view."""
         gradient, own = self._sources[parameter].grad, self._slices.own[parameter]
         assert gradient is not None
         flat = flat_view(gradient)

@@ -240,5 +240,5 @@ def _can_repeat_backward(group: LockstepGroup) -> bool:
         for kind in (OperationKind.COMPUTE, OperationKind.START, OperationKind.FINISH)
     )
     written = (operand for index in kernels for operand in group.program.fused_kernels[index].writes)
-    is_late = started != finished or any(operation.delayed for operation in operations)
-    return not is_late and all(operand.is_temporary or operand == GRAD for operand in written)
+    is_delayed = started != finished or any(operation.delayed for operation in operations)
+    return not is_delayed and all(operand.is_temporary or operand == GRAD for operand in written)

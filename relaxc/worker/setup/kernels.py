@@ -46,7 +46,7 @@ NOT_NEGATIVE = (OperandKind.CODEC, OperandKind.OPTIMIZER)
 F64_TOLERANCE = 1e-11
 """In f64, the last bits of exp, log and powers differ between CUDA's library and the CPU's."""
 F64_MESSAGE_FRACTION = 0.25
-"""The fraction of an f64 message's bytes that may differ for this reason: two of the eight bytes of each number."""
+"""The fraction of an f64 message's bytes that may differ in such last bits: two of the eight bytes of each number."""
 
 REPORT = "please report it, with the output of `relaxc doctor`"
 

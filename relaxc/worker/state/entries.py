@@ -1,7 +1,7 @@
 """Enumerates the persistent tensors of a plan, such as algorithm states and residuals, as one list of named entries.
 
-Checkpoints and state transfers to new members both walk this list. A key ends in `/NAME`, the
-parameter. T is the index of a transfer in its program, or `grad` for the gradient exchange.
+Checkpoints and state transfers to new members both walk this list. A key ends in `/NAME`, the parameter's name.
+T is the index of a transfer in its program, or `grad` for the gradient exchange.
 
     state/STATE        a state of the program
     saved/N.COPY       saved value N, if a delayed block reads it; zeros if no exchange in flight uses this copy
