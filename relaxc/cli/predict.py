@@ -76,12 +76,24 @@ def predict(
         UsageError: The options are incomplete, or contradict each other.
         ModelError: (RX04) The network or the cluster is wrong, or the script or the model can't be measured.
     """
+    _check_order(command, network, hosts or workers)
     _check_source(command, model, sample, computation)
     cluster = _read_cluster(network, hosts, workers, offload)
     if model is not None:
         _report_for_model(model, sample, computation, cluster, shards).print()
         return 0
     return _predict_script(command, variables, cluster, shards)
+
+
+def _check_order(command: list[str], network: str | None, size: int | None) -> None:
+    """Raise UsageError if a required option is missing because it has become a word of the script's command."""
+    words = {word.partition("=")[0] for word in command}
+    for option, value in (("--network", network), ("--hosts", size)):  # Many scripts have their own --workers.
+        if value is None and option in words:
+            raise UsageError(
+                f"{option} comes after `{command[0]}`, which begins the script's command. Write the options of relaxc "
+                "first, and put quotes around a value with spaces"
+            )
 
 
 def _check_source(command: list[str], model: str | None, sample: str | None, computation: float | None) -> None:

@@ -121,6 +121,8 @@ def test_one_host_is_compared_only_with_ddp(predict: Predict) -> None:
         ("--network 1Gbps --hosts 2", "give a script's command after --"),
         ("--network 1Gbps --hosts 2 --", "the command is missing"),
         ("--network 1Gbps --hosts 2 --model m --sample s -- true", "not both. The command is `true`"),
+        ("python train.py --network=1Gbps --hosts 2", "--network comes after `python`"),
+        ("--network 1Gbps, 200us --hosts 2 --model m --sample s", "--hosts comes after `200us`"),
         ("--network 1Gbps --hosts 2 --model m", "--model needs either --sample or --computation"),
         ("--network 1Gbps --hosts 2 --sample s -- true", "--sample applies only to --model"),
         ("--network 1Gbps --hosts 2 --computation 1 -- true", "--computation applies only to --model"),
