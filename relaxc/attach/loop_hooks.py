@@ -115,8 +115,7 @@ def _hook_steps(worker: Worker, calls: ModelCalls) -> Iterator[Any]:
     step_hooks = [StepHooks(calls, index) for index in range(len(training.optimizers))]
     for hooks, optimizer in zip(step_hooks, training.optimizers, strict=True):
         yield from register_step_hooks(hooks, optimizer)
-    # The plan has a GradScaler, or would need one. In both cases, any other GradScaler is a mistake.
-    if calls.lacks_scaler or isinstance(training.scaler, GradScaler):
+    if _allows_no_other_scaler(worker, calls):
         yield watch_scalers(_weak_event(_refuse_other_scaler, worker))
     if training.scaler is not None:
         sees_all_skips = _weak_event(_must_see_skips, worker)
@@ -126,6 +125,14 @@ def _hook_steps(worker: Worker, calls: ModelCalls) -> Iterator[Any]:
     yield _refuse_other_optimizers(worker, step_hooks)
 
 
+def _allows_no_other_scaler(worker: Worker, calls: ModelCalls) -> bool:
+    """Whether the plan would train wrongly under a GradScaler that it doesn't follow."""
+    if worker.training.scaler is None:
+        return calls.needs_scaler
+    # A program divides the gradients by the scale that the plan follows.
+    return isinstance(worker.training.scaler, GradScaler) and (calls.needs_scaler or bool(worker.programs))
+
+
 def _refuse_other_scaler(worker: Worker, scaler: GradScaler, optimizer: Optimizer) -> None:
     """Raise ModelError (RX0432) if a GradScaler other than the plan's scaler is about to update the model.
 
@@ -133,6 +140,8 @@ def _refuse_other_scaler(worker: Worker, scaler: GradScaler, optimizer: Optimize
     """
     if scaler is worker.training.scaler:
         return
+    if not worker.passes.passes_since_step and optimizer not in worker.training.optimizers:
+        return  # The gradients have bypassed the plan, as when a script fine-tunes `model.module`.
     if not set(map(id, worker.checked.parameters.tensors)).isdisjoint(map(id, parameters_of(optimizer))):
         message = "the model trains with a GradScaler whose loss scale the plan doesn't follow"
         raise ModelError("RX0432", message, name_the_scaler(worker.training.model))

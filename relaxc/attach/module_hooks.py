@@ -54,7 +54,7 @@ class ModelCalls:
         self._adapter = adapter
         self._model = worker.training.model
         self._places = list(parameter_places(self._model, worker.checked.parameters.tensors))
-        self.lacks_scaler = worker.training.scaler is None and _needs_scaler(worker.scheduled, worker.connection)
+        self.needs_scaler = _needs_scaler(worker.scheduled, worker.connection)
 
     @property
     def is_training_pass(self) -> bool:
@@ -99,7 +99,7 @@ class ModelCalls:
                     "train without a graph",
                 )
             refuse_replaced(self._model, self._places if self._adapter.is_exchanging else ())
-        if self.lacks_scaler and _uses_fp16_autocast(self._model):
+        if self.needs_scaler and self.worker.training.scaler is None and _uses_fp16_autocast(self._model):
             warn_once(
                 f"fp16 autocast with residuals, delays, local steps or a membership: {name_the_scaler(self._model)}, "
                 "so that the plan follows the loss scale and its overflows"

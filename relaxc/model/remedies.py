@@ -29,5 +29,5 @@ def change_the_optimizer(model: object) -> str:
 def name_the_scaler(model: object) -> str:
     """Return how to let the plan know the GradScaler."""
     if hasattr(model, WRAPPER_KEY):
-        return "create one GradScaler before the first training pass, and keep it for the whole run"
+        return "create one GradScaler before the first training pass and before any use of `model.relaxed`, and keep it"
     return "pass the GradScaler to attach(..., scaler=scaler)"

@@ -13,6 +13,7 @@ import torch
 from cases import some_of
 from families import FAMILIES
 from pool import Pool
+from torch.amp import GradScaler
 
 import relaxc
 from relaxc.comm import deadlock
@@ -55,7 +56,7 @@ def overflow_with_a_new_scaler(rank: int, _workers: int, spec: str) -> None:
     """Each epoch has a new optimizer and a new scaler, and the gradients of rank 1 overflow in its first step."""
     model = relaxc.DistributedDataParallel(loops.mlp(), spec=SPECS[spec])
     for _ in range(3):
-        optimizer, scaler = loops.sgd(model), torch.amp.GradScaler("cpu")
+        optimizer, scaler = loops.sgd(model), GradScaler("cpu")
         model.attach(scaler=scaler)
         for iteration in range(7):
             factor = float("inf") if (rank, iteration) == (1, 0) else 1
@@ -75,11 +76,11 @@ def test_one_worker_may_overflow_in_the_first_step_of_a_new_scaler(pool: Pool, s
 def step_with_another_scaler(rank: int, _workers: int, spec: str, uses_wrapper: bool, had_scaler: bool) -> None:
     """The plan follows no scaler or an earlier one. The new scaler's step is refused before it changes a weight."""
     model = relaxc.DistributedDataParallel(loops.mlp(), spec=SPECS[spec]) if uses_wrapper else loops.mlp()
-    optimizer, first = loops.sgd(model), torch.amp.GradScaler("cpu") if had_scaler else None
+    optimizer, first = loops.sgd(model), GradScaler("cpu") if had_scaler else None
     relaxed = model.relaxed if uses_wrapper else loops.plan(SPECS[spec]).attach(model, optimizer, scaler=first)
-    scaler = torch.amp.GradScaler("cpu", init_scale=8.0)
+    scaler = GradScaler("cpu", init_scale=8.0)
     scaler.scale(loops.loss(model, loops.batch(rank, 0))).backward()
-    if spec == "exact" and not had_scaler:  # This plan keeps no gradients, so it needs no loss scale.
+    if spec == "exact":  # This plan keeps no gradients, so it needs no loss scale.
         scaler.step(optimizer)
     else:
         for call in (scaler.unscale_, scaler.step):
@@ -92,6 +93,42 @@ def step_with_another_scaler(rank: int, _workers: int, spec: str, uses_wrapper: 
 def test_a_scaler_that_the_plan_does_not_follow_is_refused(pool: Pool, spec: str) -> None:
     for uses_wrapper, had_scaler in product([True, False], repeat=2):
         pool.run(step_with_another_scaler, 2, spec, uses_wrapper, had_scaler)
+
+
+def scaled_step(model: torch.nn.Module, optimizer: torch.optim.Optimizer, scaler: GradScaler, rank: int) -> None:
+    optimizer.zero_grad()
+    scaler.scale(loops.loss(model, loops.batch(rank, 0))).backward()
+    scaler.step(optimizer)
+    scaler.update()
+
+
+def two_models_with_two_scalers(rank: int, _workers: int) -> None:
+    """Both wrappers find the newer scaler. The scales are powers of two, so they change no bit of the weights."""
+    models = [relaxc.DistributedDataParallel(loops.mlp(), spec=SPECS["exact"]) for _ in range(2)]
+    trainings = [
+        (model, loops.sgd(model), GradScaler("cpu", init_scale=scale, growth_interval=1))
+        for model, scale in zip(models, (8.0, 256.0), strict=True)
+    ]
+    for training in 3 * trainings:
+        scaled_step(*training, rank)
+    loops.same(*map(loops.weights, models))
+    for model in models:
+        model.detach()
+
+
+def test_a_plan_that_needs_no_loss_scale_allows_a_scaler_for_each_model(pool: Pool) -> None:
+    pool.run(two_models_with_two_scalers, 2)
+
+
+def fine_tune_the_bare_model(rank: int, _workers: int) -> None:
+    model = relaxc.DistributedDataParallel(loops.mlp(), spec=SPECS["compressed"])
+    scaled_step(model, loops.sgd(model), GradScaler("cpu"), rank)
+    scaled_step(model.module, loops.sgd(model), GradScaler("cpu"), rank)
+    model.detach()
+
+
+def test_another_scaler_may_step_with_gradients_that_the_plan_has_not_seen(pool: Pool) -> None:
+    pool.run(fine_tune_the_bare_model, 2)
 
 
 def replace_on_rank_0(rank: int, _workers: int) -> None:
