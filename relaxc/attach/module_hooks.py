@@ -101,8 +101,8 @@ class ModelCalls:
             refuse_replaced(self._model, self._places if self._adapter.is_exchanging else ())
         if self.needs_scaler and self.worker.training.scaler is None and _uses_fp16_autocast(self._model):
             warn_once(
-                f"fp16 autocast with residuals, delays, local steps or a membership: {name_the_scaler(self._model)}, "
-                "so that the plan follows the loss scale and its overflows"
+                "fp16 autocast with residuals, delays, local steps or elastic training: "
+                f"{name_the_scaler(self._model)}, so that the plan follows the loss scale and its overflows"
             )
 
     def _start_forward(self, whole: bool) -> None:

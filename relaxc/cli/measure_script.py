@@ -64,7 +64,7 @@ def _failure(measured: ScriptProfile, status: int) -> ModelError:
         return ModelError("RX0491", measured.refusal, measured.remedy)
     if status:
         message = f"the command has failed with the status {status}, after {measured.steps} of {STEPS} steps"
-        return ModelError("RX0491", message, "see that the command trains on this host without `relaxc predict`")
+        return ModelError("RX0491", message, "check that the command trains on this host without `relaxc predict`")
     if measured.steps:
         message = f"the command has ended after {measured.steps} of the {STEPS} steps that a prediction needs"
         return ModelError("RX0491", message, f"let the script train for at least {STEPS} steps")

@@ -42,7 +42,7 @@ def load_model(option: str) -> nn.Module:
         is_factory = callable(found) and not isinstance(found, torch.nn.Module)  # a model can be called, too
         model = found() if is_factory else found
     except (Exception, SystemExit) as error:
-        help = "see that it can be imported and called without arguments"
+        help = "check that it can be imported and called without arguments"
         raise ModelError("RX0420", f"{option} failed: {describe(error)}", help) from error
     if not isinstance(model, torch.nn.Module):
         message = f"{option} gives a {type(model).__name__}, not a torch.nn.Module"

@@ -34,7 +34,7 @@ class RankingReport:
     """A sentence that says what the script needs for the prediction to hold. It may be empty."""
 
     def print(self) -> None:
-        default, local = self.ranking.without_spec, self._local
+        default, local = self.ranking.autotuned, self._local
         print(_paragraph(self._answer(), self.condition), end="\n\n")
         model_options.console().print(self._table(), "")
         print(_paragraph(self._autotuned()), f"    {self._command(default)} -- COMMAND", sep="\n\n", end="\n\n")
@@ -63,7 +63,7 @@ class RankingReport:
 
     def _answer(self) -> str:
         """Return a sentence that says whether the hosts train faster than one host alone."""
-        default, local = self.ranking.without_spec, self._local
+        default, local = self.ranking.autotuned, self._local
         if self._hosts == 1:
             return f"With `{self._command(default)}`, one host reaches a given loss {self._over_baseline(default)}."
         if self._speed_up(default) > 1 + TOLERANCE:
@@ -88,13 +88,13 @@ class RankingReport:
         return f"{1 / self.ranking.time_ratio(plan):.2f} times as fast as with {self._baseline}"
 
     def _autotuned(self) -> str:
-        if (plan := self.ranking.without_spec) is self.ranking.ddp:
+        if (plan := self.ranking.autotuned) is self.ranking.ddp:
             return f"Autotuning would probably stay with {self._baseline}, since quantization isn't clearly faster:"
         return f"Autotuning would probably pick {plan.spec}, which only quantizes the gradients:"
 
     def _offer(self, local: Prediction) -> str:
         """Return the sentences that suggest a spec with local steps, and name its risks."""
-        default = self.ranking.without_spec
+        default = self.ranking.autotuned
         over_one_host = f", and {self._speed_up(local):.2f} times as fast as one host alone" if self._hosts > 1 else ""
         change = next(each.change for each in LOCAL_STEPS if each.spec == local.spec)
         return (
@@ -127,7 +127,7 @@ class RankingReport:
             table.add_column(name, justify="left" if index < 2 else "right", no_wrap=index != 1)
         for plan in self._rows():
             table.add_row(
-                "->" if plan is self.ranking.without_spec else "",
+                "->" if plan is self.ranking.autotuned else "",
                 self._name(plan),
                 f"{self.ranking.time_ratio(plan):.3f}",
                 format_seconds(plan.step),

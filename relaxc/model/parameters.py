@@ -18,7 +18,7 @@ from relaxc.base.torch_compat.sharded_parameter import (
     Fragment,
     drop_gathered_weights,
     is_sharded,
-    part_of,
+    shard_position,
     sharded_parameters,
 )
 from relaxc.base.torch_compat.sharded_parameter import local_shard as local_shard  # noqa: PLC0414 - for the other folders
@@ -91,7 +91,7 @@ class ModelParameters:
     @property
     def part(self) -> tuple[int, int]:
         """Which part of the model this process has, and the number of parts. A whole model is part 0 of 1."""
-        return max((part_of(tensor) for tensor in self.tensors if is_sharded(tensor)), default=(0, 1))
+        return max((shard_position(tensor) for tensor in self.tensors if is_sharded(tensor)), default=(0, 1))
 
 
 def flat_view(tensor: torch.Tensor) -> torch.Tensor:

@@ -111,7 +111,7 @@ class Ranking:
         return self.plans[DDP]
 
     @property
-    def without_spec(self) -> Prediction:
+    def autotuned(self) -> Prediction:
         """The plan that the autotuner would probably pick. In a run, the measured steps decide."""
         return self.plans[self.autotuned]
 
@@ -124,7 +124,7 @@ class Ranking:
     def much_faster(self) -> Prediction | None:
         """The best spec with local steps, if it reaches a loss much sooner than the autotuner's pick."""
         local = best([self.plans[each.spec] for each in LOCAL_STEPS])
-        return local if MUCH_FASTER * local.time_to_loss <= self.without_spec.time_to_loss else None
+        return local if MUCH_FASTER * local.time_to_loss <= self.autotuned.time_to_loss else None
 
     @property
     def alone_is_faster(self) -> bool:
@@ -152,7 +152,7 @@ def rank(target: Target) -> Ranking:
     Example:
         >>> profile = estimated_profile(parameters, seconds=0.5, device="cuda")
         >>> network = network_from_rates(1e9, latency=200e-6, per_machine=4)
-        >>> rank(Target(profile, network, workers=8)).without_spec.spec
+        >>> rank(Target(profile, network, workers=8)).autotuned.spec
         'two_bits'
     """
     plans = {spec: predict_plan(spec, manifest_of(spec), target) for spec in (DDP, *RECOMMENDED)}

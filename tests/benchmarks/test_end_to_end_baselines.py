@@ -134,7 +134,7 @@ def test_the_plans_of_relaxc_are_the_plans_that_predict_ranks_first(network: Net
     cluster = network.cluster
     link = network_from_rates(1e6 * cluster.mbit, latency={"200us": 200e-6, "25ms": 0.025}[cluster.delay])
     ranking = rank(Target(estimated_profile(gpt2_parameters(), cluster.seconds, device="cuda"), link, cluster.hosts))
-    assert ranking.without_spec.spec == network.default
+    assert ranking.autotuned.spec == network.default
     assert best([ranking.plans[each.spec] for each in LOCAL_STEPS]).spec == network.named
 
 

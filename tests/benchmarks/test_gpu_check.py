@@ -100,7 +100,7 @@ def test_the_page_has_the_steps_the_losses_the_memory_and_the_predicted_step() -
     assert lines[0] == "# relaxc on 2 x L4" and not any("real GPU" in line for line in lines)
     assert {
         "| `relaxc run` | 5 s | 4.00 | 4.1000 | 20 | 9 s | 3.5000 | 1.90 GB |",
-        "| `relaxc run` | four_bits | 1 to 10 | 400 ms | 500 ms | 100 ms | 0 |",
+        "| `relaxc run` | four_bits | 1 to 10 | 400 ms | 500 ms | 100 ms | 0 bytes |",
         "| `8bit` | encode | 0.25 | 1.2 | 0.75 |",
         "| torch | 2.16.0 |",
     } <= set(lines)

@@ -11,7 +11,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Placement, Replicate, Shard, distribute_tensor
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from relaxc.base.torch_compat.sharded_parameter import first_element, local_shard, part_of
+from relaxc.base.torch_compat.sharded_parameter import first_element, local_shard, shard_position
 from relaxc.plan.parameters import Parameter, elements_before, largest_part, matches
 from relaxc.plan.schedule.buckets import buckets_by_size
 
@@ -55,7 +55,7 @@ def test_shards_have_distinct_element_positions(
     """Random numbers depend on the positions. For shards of rows they are the positions in the whole parameter."""
     weights = torch.arange(8.0 * 12).view(8, 12)
     part = distribute_tensor(weights, init_device_mesh("cpu", mesh_shape), placements, src_data_rank=None)
-    number, count = part_of(part)
+    number, count = shard_position(part)
     assert (number, count) == (rank % parts, parts)
     assert first_element(part) == number * weights.numel() // parts
     if placements[-1] == Shard(0):

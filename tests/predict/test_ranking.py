@@ -36,7 +36,7 @@ def target(network: str, seconds: float = 0.5, workers: int = 4) -> Target:
 
 
 @pytest.mark.parametrize(
-    ("network", "without_spec", "much_faster"),
+    ("network", "autotuned", "much_faster"),
     [
         ("400Gbps, 5us", "allreduce", None),
         ("10Gbps", "four_bits", None),
@@ -45,11 +45,11 @@ def target(network: str, seconds: float = 0.5, workers: int = 4) -> Target:
     ],
 )
 def test_a_slower_link_needs_a_coarser_plan(
-    monkeypatch: pytest.MonkeyPatch, network: str, without_spec: str, much_faster: str | None
+    monkeypatch: pytest.MonkeyPatch, network: str, autotuned: str, much_faster: str | None
 ) -> None:
     invent(monkeypatch)
     ranking = rank(target(network))
-    assert ranking.without_spec.spec == without_spec
+    assert ranking.autotuned.spec == autotuned
     assert (ranking.much_faster and ranking.much_faster.spec) == much_faster
     assert ranking.best.spec != "late_moments", "it has the highest efficiency, but it is for non-IID data"
 
@@ -57,7 +57,7 @@ def test_a_slower_link_needs_a_coarser_plan(
 def test_automatic_mode_stays_with_ddp_for_a_small_gain(monkeypatch: pytest.MonkeyPatch) -> None:
     invent(monkeypatch)
     ranking = rank(target("40Gbps, 5us"))
-    assert ranking.best.spec == "four_bits" and ranking.without_spec is ranking.ddp
+    assert ranking.best.spec == "four_bits" and ranking.autotuned is ranking.ddp
 
 
 def autotune(cluster: Target, steps: dict[str, float]) -> str:
@@ -106,7 +106,7 @@ def test_the_prediction_names_the_plan_that_the_autotuner_keeps(monkeypatch: pyt
         profile = with_shards(estimated_profile(parameters, seconds, device), shards)
         ranking = rank(cluster := Target(profile, parse_network(network), workers))
         kept = autotune(cluster, {spec: plan.step for spec, plan in ranking.plans.items()})
-        assert ranking.without_spec.spec == kept, (network, seconds, device, workers, shards)
+        assert ranking.autotuned.spec == kept, (network, seconds, device, workers, shards)
         picked.add(kept)
     assert picked == {"allreduce", *(each.spec for each in CANDIDATES)}
 

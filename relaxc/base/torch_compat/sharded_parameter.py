@@ -55,7 +55,7 @@ def as_dtensor(part: torch.Tensor, like: Any) -> Any:
     return type(like)(part, described._spec, requires_grad=False)  # noqa: SLF001
 
 
-def part_of(parameter: Any) -> tuple[int, int]:
+def shard_position(parameter: Any) -> tuple[int, int]:
     """Return the index of a DTensor's local shard, and the number of shards. Replicas of a shard have one index."""
     index, parts = 0, 1
     coordinate = parameter.device_mesh.get_coordinate()
@@ -78,7 +78,7 @@ def first_element(parameter: Any) -> int:
     for size, placement in zip(parameter.device_mesh.shape, parameter.placements, strict=True):
         if hasattr(placement, "dim"):
             largest[placement.dim] = -(-largest[placement.dim] // size)
-    return part_of(parameter)[0] * prod(largest)
+    return shard_position(parameter)[0] * prod(largest)
 
 
 class Fragment(nn.Parameter):

@@ -19,7 +19,7 @@ from torch.optim.optimizer import Optimizer
 
 from relaxc.autotune.watched_model import USES_SIDE_STREAM, uses_side_stream
 from relaxc.base.torch_compat.objects import all_parameters
-from relaxc.base.torch_compat.sharded_parameter import fsdp_groups, fsdp_policies, is_sharded, part_of
+from relaxc.base.torch_compat.sharded_parameter import fsdp_groups, fsdp_policies, is_sharded, shard_position
 from relaxc.integrations.autotuned import allows_local_steps, has_plain_steps, unsupported_ranks_reason
 from relaxc.integrations.ddp.arguments import unsupported_arguments_error
 from relaxc.integrations.ddp.models import unsupported_module_error, unsupported_reducer_error
@@ -163,7 +163,7 @@ class TrainedModels:
     @property
     def shards(self) -> int:
         """The number of parts into which FSDP2 or ZeRO divides the model."""
-        parts = [part_of(tensor)[1] for tensor in self.tensors.values() if is_sharded(tensor)]
+        parts = [shard_position(tensor)[1] for tensor in self.tensors.values() if is_sharded(tensor)]
         return max([1, *parts, *(int(engine.dp_world_size) for engine in self.engines)])
 
     @property

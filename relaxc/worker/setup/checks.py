@@ -18,7 +18,7 @@ from torch import nn
 
 from relaxc.base import units
 from relaxc.base.torch_compat.objects import all_parameters, has_step_hooks
-from relaxc.base.torch_compat.sharded_parameter import fsdp_groups, has_replicas, is_sharded, part_of, uses_fsdp
+from relaxc.base.torch_compat.sharded_parameter import fsdp_groups, has_replicas, is_sharded, shard_position, uses_fsdp
 from relaxc.comm.collectives import checksums
 from relaxc.errors import ExchangeError, ModelError
 from relaxc.model.parameters import ModelParameters, is_plain, plain_parts
@@ -200,7 +200,7 @@ def _check_ranks(name: str, tensor: Any, other_workers: frozenset[int]) -> None:
 def part_facts(parameters: ModelParameters) -> list[str]:
     """Describe this worker's part of each sharded parameter. All workers of a group must have the same parts."""
     named = zip(parameters.parameters, parameters.tensors, strict=True)
-    parts = [(f"{p.name} {list(t.shape)}", *part_of(t)) for p, t in named if is_sharded(t)]
+    parts = [(f"{p.name} {list(t.shape)}", *shard_position(t)) for p, t in named if is_sharded(t)]
     return [f"part {index + 1} of {count} of {name}" for name, index, count in parts]
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from relaxc.base.torch_compat.sharded_parameter import as_dtensor, is_sharded, local_shard, part_of
+from relaxc.base.torch_compat.sharded_parameter import as_dtensor, is_sharded, local_shard, shard_position
 from relaxc.build import native
 from relaxc.errors import ExchangeError
 from relaxc.model.parameters import flat_view
@@ -43,7 +43,7 @@ class DTensorConverter:
         pairs = zip(parameters, sources, strict=True)
         self._sources = {p.name: source for p, source in pairs if is_sharded(source.parameter)}
         self._scalars, self._factors = scalars, factors
-        parts = [part_of(source.parameter)[0] for source in self._sources.values()]
+        parts = [shard_position(source.parameter)[0] for source in self._sources.values()]
         self._shard = {f"{SHARD}{max(parts)}": 1} if parts else {}
 
     def to_distributed(self, state: Mapping[str, Any]) -> dict[str, Any]:
@@ -55,7 +55,7 @@ class DTensorConverter:
         if source is None or not isinstance(value, torch.Tensor) or key.stem in self._scalars:
             return str(key), value
         if key.kind in KINDS_OF_BLOCKS or key.stem in self._factors:
-            return str(key._replace(part=part_of(source.parameter))), value
+            return str(key._replace(part=shard_position(source.parameter))), value
         part = value.as_strided(source.local.shape, source.local.stride()).contiguous()
         return str(key), as_dtensor(part, source.parameter)
 
@@ -67,7 +67,7 @@ class DTensorConverter:
         local = {}
         for key, value in ((Key.parse(text), value) for text, value in state.items() if text not in shards):
             source = self._source_of(key)
-            if key.part is not None and (source is None or key.part != part_of(source.parameter)):
+            if key.part is not None and (source is None or key.part != shard_position(source.parameter)):
                 raise _other_shards()
             local[str(key._replace(part=None))] = _flat(value, source)
         return local
