@@ -111,6 +111,7 @@ passes = 3 if "accumulate" in HABITS else 1
 for step in range(3) if "short" in HABITS else itertools.count():
     print(f"step {step}")
     if "side_stream" in HABITS and step == 3:
+        torch.cuda.synchronize()  # The new stream must not read the weights while the last step writes them.
         torch.cuda.set_stream(torch.cuda.Stream())
     for model, number in itertools.product(models, range(passes)):
         with model.no_sync() if "no_sync" in HABITS and number < passes - 1 else nullcontext():
