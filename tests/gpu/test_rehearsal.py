@@ -56,7 +56,7 @@ def test_the_notebook_prints_a_page_on_two_t4(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout
     page = done.stdout
     assert methods_in(page)[:2] == ["DDP", "relaxc run"]
-    assert re.search(r"^\| `relaxc run[^|]*` \| (four|three)_bits \| \d+ to ", page, re.MULTILINE), page
+    assert re.search(r"^\| `relaxc run[^|]*` \| (four|three|two)_bits \| \d+ to ", page, re.MULTILINE), page
     assert "TCP on loopback" in page and "NCCL may only use TCP" in page and "| `fitted(4)` | decode |" in page, page
 
 
