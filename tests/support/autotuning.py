@@ -74,7 +74,7 @@ def as_patched(module: nn.Module) -> Callable[..., Any]:
     """Return a function that calls a model of `fully_shard` as `relaxc run` does, without a change of torch."""
     from relaxc.integrations.fsdp import patch as composable
 
-    composable._outermost[module] = composable._prepare_sharded
+    composable._outermost[module] = None
     return lambda *inputs: composable._call_method(module, module, *inputs)
 
 
