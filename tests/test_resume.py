@@ -71,5 +71,9 @@ def test_a_killed_run_goes_on_until_the_tree_changes(processes: int, tmp_path: P
     assert "skipping 1 tests that have passed" in second.stdout
     assert not passed_tests(run_suite(tmp_path, processes))
 
+    (tmp_path / "test_other.py").write_text("def test_other(): pass")
+    assert passed_tests(run_suite(tmp_path, processes)) == {"other"}
     (tmp_path / "test_suite.py").write_text(f"{SUITE}# a change\n")
     assert len(passed_tests(run_suite(tmp_path, processes))) == 4
+    (tmp_path / "product.py").touch()
+    assert len(passed_tests(run_suite(tmp_path, processes))) == 5

@@ -59,6 +59,12 @@ def test_only_the_worker_replaces_the_state_of_a_plan() -> None:
     assert files == {"worker/state/loading.py", "worker/worker.py"}
 
 
+def test_no_test_file_imports_another_one() -> None:
+    """`make test-all` would not repeat the importing file after a change of the imported file."""
+    imports_tests = re.compile(r"^\s*(from [\w.]*\btest_|(from \S+ )?import .*\btest_)", re.MULTILINE)
+    assert not [path.name for path in ROOT.glob("tests/**/*.py") if imports_tests.search(path.read_text())]
+
+
 def test_generated_code_reaches_no_torch_header() -> None:
     for header in (ROOT / "runtime" / "relaxrt").rglob("*"):
         included = (

@@ -1,6 +1,9 @@
 """A plugin of pytest that lets an interrupted run go on: `--resume=FILE` leaves out the tests that have passed.
 
-The file's first line is a hash of the working tree, and each further line is a test that has passed with this tree.
+The file's first line is a hash of the working tree without the test files. Each further line is a test that has passed
+with this tree, and a hash of its own file. So the repair of a test repeats only its file, and any other change repeats
+all tests. This needs the rule that no test file imports another one.
+
 pytest's own `--stepwise` stops at the first failure, doesn't work with xdist, and saves nothing if it is killed.
 """
 
@@ -12,6 +15,7 @@ import subprocess
 import sys
 import uuid
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -25,22 +29,29 @@ def pytest_configure(config: pytest.Config) -> None:
     if hasattr(config, "workerinput"):  # a process of xdist, whose reports go to the main process
         config.pluginmanager.register(Selection(config.workerinput.get("passed_tests", [])))
     elif path := config.getoption("--resume"):
-        record = Record(path, fingerprint(config))
+        record = Record(path, read_hashes(config))
         config.pluginmanager.register(record)
         config.pluginmanager.register(Selection(record.earlier))
 
 
-def fingerprint(config: pytest.Config) -> str:
-    """Return a hash of the files that git doesn't ignore, and of the settings that change what a test does."""
+class Hashes(NamedTuple):
+    """`tree` covers the settings and all files but the test files. `test_files` has a hash for each test file."""
+
+    tree: str
+    test_files: dict[str, str]
+
+
+def read_hashes(config: pytest.Config) -> Hashes:
+    """Hash the files that git doesn't ignore, and the settings that change what a test does."""
     listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     names = subprocess.run(listing, cwd=config.rootpath, capture_output=True, text=True, check=False).stdout
     if not names:
-        return uuid.uuid4().hex  # Outside of a checkout a change can't be seen, so each run starts anew.
-    digest = hashlib.sha256(repr((sys.prefix, config.getoption("--all", False), os.environ.get("TEST_GPU"))).encode())
-    for name in sorted(names.split("\0")):
-        if (path := config.rootpath / name).is_file():
-            digest.update(name.encode() + hashlib.sha256(path.read_bytes()).digest())
-    return digest.hexdigest()
+        return Hashes(uuid.uuid4().hex, {})  # Outside of a checkout a change can't be seen, so each run starts anew.
+    files = [name for name in sorted(names.split("\0")) if (config.rootpath / name).is_file()]
+    hashes = {name: hashlib.sha256((config.rootpath / name).read_bytes()).hexdigest() for name in files}
+    test_files = {name: hashes.pop(name) for name in files if Path(name).match("test_*.py")}
+    settings = (sys.prefix, config.getoption("--all", False), os.environ.get("TEST_GPU"))
+    return Hashes(hashlib.sha256(repr((settings, hashes)).encode()).hexdigest(), test_files)
 
 
 class Selection:
@@ -56,14 +67,19 @@ class Selection:
 class Record:
     """Appends each test to the file as soon as it has passed, so that a killed run loses nothing."""
 
-    def __init__(self, path: Path, tree: str) -> None:
+    def __init__(self, path: Path, hashes: Hashes) -> None:
         lines = path.read_text().splitlines() if path.exists() else []
-        if lines[:1] != [tree]:
-            lines = [tree]
+        if lines[:1] != [hashes.tree]:
+            lines = [hashes.tree]
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_text(f"{tree}\n")
-        self._path, self.earlier = path, lines[1:]
+            path.write_text(f"{hashes.tree}\n")
+        self._path, self._test_files = path, hashes.test_files
+        tests = (line.partition(" ")[2] for line in lines[1:])
+        self.earlier = [test for test, line in zip(tests, lines[1:], strict=True) if line == self._line(test)]
         self._not_passed: set[str] = set()
+
+    def _line(self, test: str) -> str:
+        return f"{self._test_files.get(test.partition('::')[0])} {test}"
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_configure_node(self, node) -> None:
@@ -75,7 +91,7 @@ class Record:
             self._not_passed.add(report.nodeid)
         elif report.when == "teardown" and report.nodeid not in self._not_passed:
             with self._path.open("a") as file:
-                file.write(f"{report.nodeid}\n")
+                file.write(f"{self._line(report.nodeid)}\n")
 
     def pytest_report_header(self) -> list[str]:
         text = f"skipping {len(self.earlier)} tests that have passed with this tree; delete {self._path} to run them"
