@@ -23,7 +23,7 @@ import msgspec
 import torch.distributed as dist
 
 from relaxc.base.log import logger
-from relaxc.base.torch_compat.distributed import Store, TCPStore, abort_all_groups, reset_group_names
+from relaxc.base.torch_compat.distributed import Store, TCPStore, abort_all_groups, lazy_nccl_options, reset_group_names
 from relaxc.comm.failure_detector import SILENT, Answer, FailureDetector, Poller, Tracker, ask, own_socket
 from relaxc.comm.group_addresses import lazy_gloo
 from relaxc.comm.network_interface import use_interface
@@ -327,7 +327,6 @@ class Membership:
                 "RX0600", "a membership makes the process groups itself", "remove the call of init_process_group"
             )
         own_socket().start()
-        is_broken = self.current.is_aborted
         self.current.abort()
         if self.detector is not None:
             self.detector.stop()
@@ -337,7 +336,7 @@ class Membership:
         self._raise_error_of_watcher()
         self._end.catch_sigterm()
         if not self.replica.is_sharded:
-            _close_default_group(is_broken)
+            _close_default_group()
         view = self.replica.on_first_shard(lambda: self._agree(iteration), View)
         self._wait(lambda: self._has_store)
         self.current = CurrentView(view, self.watcher.store.shared)
@@ -407,9 +406,14 @@ class Membership:
         reset_group_names()
         self._default_store = ViewStore(current, "default", seconds)
         hook = sys.excepthook
-        with lazy_gloo():  # so creating the group never waits for a failed member
+        with lazy_gloo():  # Both backends connect at their first use, so making the group waits for no failed member.
             dist.init_process_group(
-                self.backend, store=self._default_store, rank=self.rank, world_size=self.workers, timeout=self.timeout
+                self.backend,
+                store=self._default_store,
+                rank=self.rank,
+                world_size=self.workers,
+                timeout=self.timeout,
+                pg_options=lazy_nccl_options(self.timeout) if "nccl" in self.backend else None,
             )
         sys.excepthook = hook  # torch would add "[rank0]: " to each line of a traceback, once for each view
 
@@ -458,22 +462,21 @@ class Membership:
             >>> membership = relaxc.membership(address, run="short")
             >>> membership.close()
         """
-        is_broken = self.current.is_aborted
         self._leave_now(reason)
         self._stop_threads()
         self.replica.close()
         if not self.replica.is_sharded and self.current.view.number:
-            _close_default_group(is_broken).join(EXIT_TIMEOUT)
+            _close_default_group().join(EXIT_TIMEOUT)
 
 
-def _close_default_group(is_broken: bool) -> threading.Thread:
+def _close_default_group() -> threading.Thread:
     """Close the default process group in a new thread, and return the thread.
 
     Closing may block until the timeout: Gloo waits for abandoned exchanges with a worker that was stopped. NCCL
-    would wait for such a worker for ever, so an NCCL group is aborted if `is_broken` says that a member may be lost.
+    would wait for such a worker for ever, and a member may not know yet of a loss. So NCCL is always aborted.
     """
     groups = [dist.group.WORLD]
-    if dist.is_initialized() and is_broken and "nccl" in dist.get_backend():
+    if dist.is_initialized() and "nccl" in dist.get_backend():
         abort_all_groups()
     elif dist.is_initialized():
         dist.destroy_process_group()
@@ -507,9 +510,7 @@ def membership(
         timeout: The timeout in seconds for any other wait: for `min_workers`, for the store, or for a worker that hangs
             in its own code. Default: 5 minutes.
         run: The name of the run, if several consecutive or concurrent runs share the store.
-        backend: The backend of the process groups, as for `init_process_group`. The plan always uses Gloo. Recent
-            versions of torch initialize an NCCL group eagerly, so a worker failure during that initialization stops the
-            members.
+        backend: The backend of the default process group, as for `init_process_group`. The plan always uses Gloo.
         sharded: Whether this member is a replica that FSDP2 shards over all processes of its torchrun job. The call
             then creates the default process group from these processes, and this group persists across membership
             changes.

@@ -145,6 +145,7 @@ def train_as_a_member(
     """Return the average of the weights, some iterations after the others have gone on alone."""
     model, optimizer, plan = prepared(rank, spec)
     dist.destroy_process_group()
+    os.environ["LOCAL_RANK"] = str(rank)  # torch takes the GPU of an NCCL group from this variable
     membership = relaxc.membership(f"127.0.0.1:{port}", min_workers=2, backend=backend)
     relaxed = plan.attach(model, optimizer, membership=membership, offload=offload)
     assert relaxed.stats()["transport"] == "gloo"
@@ -152,6 +153,9 @@ def train_as_a_member(
     while alone < 4:
         optimizer.zero_grad()
         loss = model(rank, relaxed.iterations)
+        if together == 1 and backend == "nccl":  # connects the script's group, which must then close without rank 2
+            dist.all_reduce(count := torch.ones(1, device=loss.device))
+            assert count.item() == WORKERS
         if rank == WORKERS - 1 and together == FAILS_IN:
             fail(how)
         loss.backward()

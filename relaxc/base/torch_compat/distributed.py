@@ -33,6 +33,14 @@ def nccl_options(timeout: timedelta) -> Any:
     return options
 
 
+def lazy_nccl_options(timeout: timedelta) -> Any:
+    """Return options with which an NCCL group connects in its first call, or None if this torch always does so."""
+    if not dist.is_nccl_available() or not hasattr(options := dist.ProcessGroupNCCL.Options(), "lazy_init"):
+        return None
+    options.lazy_init, options._timeout = True, timeout  # type: ignore[attr-defined,unused-ignore]
+    return options
+
+
 def timeout_of(group: dist.ProcessGroup | None) -> timedelta | None:
     """Return the timeout of the user's process group, or None if its backend doesn't say."""
     users = group if group is not None else dist.group.WORLD
