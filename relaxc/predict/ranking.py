@@ -103,7 +103,7 @@ class Ranking:
     """The predictions for DDP and for the RECOMMENDED specs, in this order and by name."""
     alone: Prediction
     """One host that trains with its own batches and without a network."""
-    autotuned: str
+    autotuned_spec: str
     """The name of the plan that the autotuner would pick."""
 
     @property
@@ -113,7 +113,7 @@ class Ranking:
     @property
     def autotuned(self) -> Prediction:
         """The plan that the autotuner would probably pick. In a run, the measured steps decide."""
-        return self.plans[self.autotuned]
+        return self.plans[self.autotuned_spec]
 
     @property
     def best(self) -> Prediction:
