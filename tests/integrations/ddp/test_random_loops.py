@@ -30,7 +30,7 @@ ITERATIONS = 6
 FEATURES = 64
 """More than the passes of a loop, so that each pass has a feature of its own."""
 IDLE_STEPS = 16
-"""Steps without gradients, in which all that is delayed or was rounded away arrives."""
+"""Steps without gradients, in which all delayed gradients arrive."""
 STEPS_UNTIL_SKIP = 10
 """With local gradients, all ranks get the NaN of one rank within this many steps."""
 DROPS = ("none", "zeros", "data")
@@ -194,7 +194,9 @@ class Script:
         """Each rank saves, makes a step that must leave no trace, and loads its file."""
         file = io.BytesIO()
         torch.save([item.state_dict() for item in (self.module, self.scaler, *self.optimizers)], file)
-        self.scaler.scale(self.model(torch.ones(FEATURES)).sum()).backward()
+        # No pass uses the last feature. In automatic mode, a load keeps the residual of this step, which would join the
+        # feature's next gradient, perhaps at a lower loss scale.
+        self.scaler.scale(self.model(torch.eye(FEATURES)[-1]).sum()).backward()
         for optimizer in self.optimizers:
             self.scaler.step(optimizer)
             optimizer.zero_grad()
