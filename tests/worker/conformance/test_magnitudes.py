@@ -142,9 +142,11 @@ def extremes_of_type(rank: int, workers: int, dtype: torch.dtype) -> None:
         found = given(model, gradient)
         if name in ("infinite", "nan"):
             assert found.isnan().all(), name
+        elif name == "denormal":  # The residuals are far larger, and their cap only bounds the norm of each block.
+            assert (found.double() - gradient.double()).norm() <= 3 * gradient.double().norm()
         elif name != "largest":
             error = (found.double() - gradient.double()).abs().max()
-            assert error <= TWO_ROUNDINGS * gradient.double().abs().max() + limits.tiny, (name, error)
+            assert error <= TWO_ROUNDINGS * gradient.double().abs().max(), (name, error)
         found = given(model, ordinary)
         # The residuals of the worker and of the owner may each double a value.
         assert found.double().norm() <= 4 * (1 + TWO_ROUNDINGS) * ordinary.double().norm(), name
