@@ -19,6 +19,9 @@ from relaxc.plan.manifest import Manifest
 from relaxc.predict.simulator.programs import periods
 from relaxc.worker.worker import Worker
 
+UNREAD_FRACTION = 0.05
+"""The byte counters are read again after this fraction of the steps so far, since a script may free its model."""
+
 _observers = weakref.WeakKeyDictionary[dist.ProcessGroup, dict[tuple[str, torch.device], "Observer"]]()
 
 
@@ -57,6 +60,7 @@ class Observer:
         self._exchanged = weakref.WeakSet[ObservedModel]()
         """The models that have exchanged in the present step."""
         self._steps, self._span = 0, 1
+        self._next_reading = 0
 
     def follow(self, worker: Worker) -> None:
         """Time the steps of a named spec from now on. A spec gets a new worker whenever it restarts."""
@@ -66,11 +70,13 @@ class Observer:
         worker.on_close.callback(self._forget, weakref.ref(worker))
         self.summary.count_bytes_of(self._workers)
         self._steps, self._span = 0, span_of(worker.scheduled.manifest, worker.scheduled.schedule.workers)
+        self._next_reading = 0
         for optimizer in worker.training.optimizers if worker.programs else ():
             for handle in self._mark_waits(optimizer):
                 worker.on_close.callback(handle.remove)
 
     def _forget(self, reference: weakref.ref[Worker]) -> None:
+        self.summary.update_bytes()
         self._workers = weakref.WeakSet(worker for worker in self._workers if worker is not reference())
 
     def _mark_waits(self, optimizer: Any) -> list[Any]:
@@ -91,8 +97,9 @@ class Observer:
         else:
             self._begin_step(model.torch_bytes)
         self._exchanged.add(model)
-        if (self._steps - 1) % self._span == 0:
+        if self._steps >= self._next_reading:
             self.summary.update_bytes()
+            self._next_reading = self._steps + int(UNREAD_FRACTION * self._steps)
 
     def _begin_step(self, torch_bytes: float) -> None:
         self.summary.count_step(torch_bytes)

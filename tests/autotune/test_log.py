@@ -13,6 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from autotuning import FAST_LINK, SLOW, SLOW_LINK, as_patched, in_order, train
+from families import FAMILIES
 from pool import Pool
 from simulated_link import BOTH_PLANS, TORCH, simulated_link
 from torch import nn
@@ -236,6 +237,27 @@ def test_the_summary_has_its_bytes_if_the_model_is_freed_before_the_exit(pool: P
     """The summary then can't read the worker's counters at the exit."""
     before_exit, at_exit = pool.run(bytes_before_and_after_last_record, 2)[0]
     assert before_exit == pytest.approx(at_exit, rel=0.25)
+
+
+def bytes_around_detach(_rank: int, _workers: int, spec: str) -> tuple[int, int, int]:
+    """Return the summary's bytes before and after a detach, and the bytes of the plan's counters."""
+    with simulated_link("ab", SLOW_LINK) as link:
+        model = relaxc.DistributedDataParallel(loops.mlp(width=1024), spec=loops.plan(spec))
+        relaxed = model.attach(optimizer := loops.sgd(model, lr=0.01))
+        at_start = relaxed.stats()["host_bytes"]
+        train(model, optimizer, link, 40)
+        summary = model_of(model).hook.watcher.observer.summary
+        before, counted = summary.as_record().bytes, relaxed.stats()["host_bytes"] - at_start
+        model.detach()
+    return before, summary.as_record().bytes, counted
+
+
+@pytest.mark.parametrize("family", [pytest.param(name, marks=() if name == "local" else SLOW) for name in FAMILIES])
+def test_the_summary_has_the_bytes_of_a_short_run_that_ends_early(pool: Pool, family: str) -> None:
+    """An asynchronous spec may send at any time, so its bytes are only bounded."""
+    before, after, counted = pool.run(bytes_around_detach, 2, FAMILIES[family])[0]
+    assert before > 0 and 0 < counted <= after
+    assert family == "asynchronous" or before == pytest.approx(counted, rel=0.15)
 
 
 def test_under_nccl_a_host_counts_as_one_worker_of_ddp() -> None:
