@@ -63,7 +63,7 @@ class Pool:
         store = self._folder / str(next(self._count))
         where = (inspect.getsourcefile(function), function.__qualname__)
         for rank in range(workers):
-            self._workers[rank][1].send((rank, workers, str(store), where, arguments))
+            self._workers[rank][1].send((rank, workers, str(store), where, arguments, failing))
         answers = []
         for rank in range(workers - failing):
             connection = self._workers[rank][1]
@@ -135,7 +135,7 @@ def serve(connection: Any, folder: Path) -> None:
 
 
 def _answer(
-    rank: int, workers: int, store: str, where: tuple[str, str], arguments: tuple[Any, ...]
+    rank: int, workers: int, store: str, where: tuple[str, str], arguments: tuple[Any, ...], failing: int
 ) -> tuple[bool, Any]:
     import torch
     import torch.distributed as dist
@@ -149,7 +149,9 @@ def _answer(
     except BaseException as error:  # noqa: BLE001 - whatever it was, the test is told
         return False, (type(error).__name__, "".join(traceback.format_exception(error)))
     finally:
-        if dist.is_initialized():
+        if dist.is_initialized() and failing and "nccl" in dist.get_backend():
+            dist.distributed_c10d._abort_process_group()  # Destroying an NCCL group waits for ever for a lost worker.
+        elif dist.is_initialized():
             dist.destroy_process_group()
         gc.collect()  # groups in reference cycles keep threads, which would slow the following tests
         if optimizers := sys.modules.get("relaxc.integrations.find_optimizers"):
