@@ -9,7 +9,7 @@ from benchmarks.convergence.tasks import STRESS_TESTS
 
 
 def main() -> None:
-    parser = parser_of(__doc__, ["small", "stress", "real"])
+    parser = parser_of(__doc__, ["small", "stress", "2_workers", "16_workers", "long", "real"])
     parser.add_argument("--specs", nargs="+", choices=SPECS, default=SPECS, metavar="SPEC", help="default: all")
     parser.add_argument("--seeds", type=int, default=1, help="the number of seeds (default: 1)")
     arguments = parser.parse_args()

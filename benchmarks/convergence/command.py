@@ -9,15 +9,19 @@ from contextlib import contextmanager
 from benchmarks.convergence.efficiency import efficiency
 from benchmarks.convergence.loss_ratios import loss_ratio
 from benchmarks.convergence.results import OutOfTimeError, SavedRuns
-from benchmarks.convergence.tasks import REAL, SMALL, STRESS_TESTS, TASKS, Task
+from benchmarks.convergence.tasks import FEW_WORKERS, LONG, MANY_WORKERS, REAL, SMALL, STRESS_TESTS, TASKS, Task
 from benchmarks.publish import publish
 
 GROUPS = {
     "small": SMALL,
     "real": REAL,
+    "long": LONG,
+    "2_workers": FEW_WORKERS,
+    "16_workers": MANY_WORKERS,
     "stress": STRESS_TESTS,
     "tuning": tuple(task for task in SMALL if not task.is_test),
 }
+"""The groups of tasks that --tasks takes. `tuning` has the small tasks that are not test tasks."""
 
 
 def parser_of(description: str | None, tasks: Sequence[str] = ()) -> argparse.ArgumentParser:
@@ -25,7 +29,7 @@ def parser_of(description: str | None, tasks: Sequence[str] = ()) -> argparse.Ar
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=math.inf, help="start no run after this time")
     if tasks:
-        text = f"names of tasks, or small, real, stress, and tuning (small without test) (default: {' '.join(tasks)})"
+        text = f"names of tasks or of the groups {', '.join(GROUPS)} (default: {' '.join(tasks)})"
         parser.add_argument("--tasks", nargs="+", choices=[*GROUPS, *TASKS], default=tasks, metavar="TASK", help=text)
     return parser
 

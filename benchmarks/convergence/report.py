@@ -4,12 +4,9 @@ The README shows `cost`, and a guide shows `plans` and `low_rank`.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from functools import cache
 from statistics import median
 
-from matplotlib.figure import Figure
-
-from benchmarks.convergence import agreement, scaling
+from benchmarks.convergence import agreement
 from benchmarks.convergence.bars import bars
 from benchmarks.convergence.efficiency import (
     added_memory,
@@ -231,43 +228,7 @@ def real_workers() -> str:
     return table(["task", "spec", "loss in the interpreter", "on real workers", "DDP's loss"], rows)
 
 
-@cache
-def _points() -> list[scaling.Point]:
-    """Return the points of the study of sizes, or none if it is incomplete."""
-    try:
-        return scaling.study(_saved())
-    except OutOfTimeError:
-        return []
-
-
-def sizes() -> str:
-    if not _points():
-        return NOT_MEASURED
-    header = ["parameters", "steps", *_points()[0].efficiencies, "DiLoCo's outer rate, momentum and inner factor"]
-    rows = [
-        [
-            f"{point.parameters:,}",
-            point.task.steps,
-            *(f"{value:.2f}" for value in point.efficiencies.values()),
-            f"{point.diloco.rate}, {point.diloco.momentum}, {point.diloco.inner}",
-        ]
-        for point in _points()
-    ]
-    plot = "![Efficiency against the size of the model](../../docs/images/efficiency_against_size.svg)"
-    return f"{table(header, rows)}\n\n{plot}"
-
-
-def draw_sizes(figure: Figure) -> None:
-    axes = figure.subplots()
-    for name in _points()[0].efficiencies:
-        axes.plot([p.parameters for p in _points()], [p.efficiencies[name] for p in _points()], "o-", label=name)
-    axes.set(xscale="log", xlabel="parameters", ylabel="efficiency", ylim=(0, None))
-    axes.grid()
-    axes.legend()
-
-
 TEXTS = {
-    text.__name__: text
-    for text in (cost, plans, low_rank, bars_of_plans, tasks, all_tasks, stress_tests, real_workers, sizes)
+    text.__name__: text for text in (cost, plans, low_rank, bars_of_plans, tasks, all_tasks, stress_tests, real_workers)
 } | library.TEXTS
-PLOTS = library.PLOTS | ({"efficiency_against_size": draw_sizes} if _points() else {})
+PLOTS = library.PLOTS

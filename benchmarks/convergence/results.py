@@ -11,12 +11,16 @@ import os
 import time
 from pathlib import Path
 
+import numpy as np
+
 from benchmarks.convergence.library.results import identity
-from benchmarks.convergence.problems.problem import WORKERS
+from benchmarks.convergence.tasks import LONG
 from benchmarks.convergence.training import EXACT_STEPS, Run, train
 from benchmarks.support.results import Results, Row, commit_of
 
 FOLDER = Path(__file__).parent
+CURVE_POINTS = 20
+"""A long run also saves its mean training loss in this many equal parts of its steps."""
 
 
 class OutOfTimeError(Exception):
@@ -50,6 +54,10 @@ class SavedRuns:
         loss = self._rows[_hash(run)]["loss"]
         return math.inf if loss is None else loss
 
+    def curve(self, run: Run) -> list[float]:
+        """Return the mean training loss in each of CURVE_POINTS parts of a saved long run."""
+        return list(self._rows[_hash(run)]["curve"])
+
     def _read(self) -> dict[str, Row]:
         return {row["hash"]: row for row in Results(self._path).rows()}
 
@@ -65,15 +73,18 @@ class SavedRuns:
             "seed": run.seed,
         }
         row |= {"on_workers": task.on_workers, "commit": commit_of(FOLDER)}
-        row |= {"loss": train(run), "seconds": round(_processor_seconds() - start, 1), "hash": _hash(run)}
+        loss, batch_losses = train(run)
+        row |= {"loss": loss, "seconds": round(_processor_seconds() - start, 1), "hash": _hash(run)}
+        print(row, flush=True)
+        if task in LONG and batch_losses:
+            row["curve"] = np.reshape(batch_losses, (CURVE_POINTS, -1)).mean(1).round(4).tolist()
         with self._path.open("a") as file:
             file.write(json.dumps(row) + "\n")
-        print(row, flush=True)
         self._rows[row["hash"]] = row
 
 
 def _hash(run: Run) -> str:
-    inputs = f"{run.task!r}{run.seed, run.workers, EXACT_STEPS}{identity(run.source, WORKERS)}"
+    inputs = f"{run.task!r}{run.seed, run.workers, EXACT_STEPS}{identity(run.source, run.task.workers)}"
     return hashlib.sha256(inputs.encode()).hexdigest()[:12]
 
 

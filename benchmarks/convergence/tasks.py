@@ -4,14 +4,14 @@ The test tasks were chosen before any plan had run on them. No spec may be tuned
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import nn
 
 from benchmarks.convergence.optimizers import InTurns, Together
 from benchmarks.convergence.problems import generated, images, pretrained, stress, text
-from benchmarks.convergence.problems.problem import Problem
+from benchmarks.convergence.problems.problem import WORKERS, Problem
 from relaxc.tools.simulate.tasks import warm_up_and_cosine
 
 
@@ -71,11 +71,12 @@ TWO_OPTIMIZERS = Recipe("two_adamw", clip=None)
 
 @dataclass(frozen=True)
 class Task:
-    """A training. The fields of its `repr` decide the result.
+    """A training. Its workers and the fields of its `repr` decide the result.
 
     Attributes:
         rate: The highest learning rate.
         on_workers: Whether real workers train. Otherwise the interpreter does.
+        workers: The number of workers. Each one draws a whole batch of the problem.
         is_tuned: Whether `rate` is DDP's best one, in steps of a factor of 2.
         is_non_iid: Whether each worker's data has a different distribution.
     """
@@ -87,6 +88,7 @@ class Task:
     steps: int
     rate: float
     on_workers: bool = False
+    workers: int = field(default=WORKERS, repr=False)
     is_test: bool = field(default=False, repr=False)
     is_tuned: bool = field(default=True, repr=False)
     is_non_iid: bool = field(default=False, repr=False)
@@ -126,6 +128,8 @@ SMALL = (
          images.Contrastive(64), PRETRAINING, 240, 0.008, is_test=True),
     Task("image_sites", "a classifier whose workers mostly see their own classes",
          images.ClassesBySite(32), UNCLIPPED, 240, 0.016, is_test=True, is_non_iid=True),
+    Task("vocabulary", "a GPT of 4,096 words with an untied output layer",
+         text.LargeVocabulary(4, width=32), PRETRAINING, 240, 0.008, on_workers=True, is_test=True),
 )
 REAL = (
     Task("distilgpt2", "a fine-tuning of distilgpt2, with 82 million parameters",
@@ -137,6 +141,9 @@ REAL = (
     Task("resnet18", "a fine-tuning of ResNet-18 with SGD, with 11 million parameters",
          pretrained.PretrainedVision("microsoft/resnet-18", 16), SGD, 64, 0.01,
          on_workers=True, is_tuned=False),
+    Task("bert_tiny", "masked language modelling with BERT-Tiny, which has 4.4 million parameters",
+         pretrained.PretrainedMaskedLanguage("google/bert_uncased_L-2_H-128_A-2", 2, 64), TRAINER, 320, 1e-3,
+         on_workers=True, is_test=True),
 )
 STRESS_TESTS = (
     Task("raw_inputs", "a regression in which 1 input in 32 is 100 times as large",
@@ -157,4 +164,37 @@ STRESS_TESTS = (
 """These tasks are made to show a codec's faults. They are judged by their loss, and have no efficiency."""
 # fmt: on
 ORDINARY = (*SMALL, *REAL)
-TASKS = {task.name: task for task in (*ORDINARY, *STRESS_TESTS)}
+_BY_NAME = {task.name: task for task in SMALL}
+
+
+def _longer(name: str, rate: float, **changes: Problem) -> Task:
+    """Return a small task with ten times its steps, and with DDP's best rate for this length."""
+    task = _BY_NAME[name]
+    description = f"`{name}` with ten times the steps"
+    return replace(task, name=f"{name}_long", description=description, steps=10 * task.steps, rate=rate, **changes)
+
+
+def _with_workers(workers: int, **rates: float) -> tuple[Task, ...]:
+    """Return the named small tasks with another number of workers, each with DDP's best rate for this number."""
+    return tuple(
+        replace(
+            _BY_NAME[name],
+            name=f"{name}_{workers}",
+            description=f"`{name}` with {workers} workers",
+            workers=workers,
+            rate=rate,
+        )
+        for name, rate in rates.items()
+    )
+
+
+LONG = (
+    _longer("pretraining", 0.008, problem=text.MoreWords(4)),
+    _longer("flow_small", 0.004),
+    _longer("contrastive", 0.004),
+    _longer("vocabulary", 0.008),
+)
+FEW_WORKERS = _with_workers(2, pretraining=0.008, flow_small=0.008, contrastive=0.008, vocabulary=0.008)
+MANY_WORKERS = _with_workers(16, pretraining=0.016, flow_small=0.016, contrastive=0.016, vocabulary=0.016)
+WITH_EFFICIENCY = (*ORDINARY, *LONG, *FEW_WORKERS, *MANY_WORKERS)
+TASKS = {task.name: task for task in (*WITH_EFFICIENCY, *STRESS_TESTS)}

@@ -9,6 +9,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -18,7 +19,7 @@ from torch import nn
 import relaxc
 from benchmarks.convergence.interpreter import KernelInterpreter
 from benchmarks.convergence.library.results import program_of
-from benchmarks.convergence.problems.problem import WORKERS, Problem
+from benchmarks.convergence.problems.problem import Problem
 from benchmarks.convergence.tasks import Task
 from benchmarks.support.workers import on_workers
 from relaxc.compiler.codegen.plan import SEED
@@ -45,7 +46,7 @@ class Run:
 
     @property
     def workers(self) -> int:
-        return 1 if self.spec == ALONE else WORKERS
+        return 1 if self.spec == ALONE else self.task.workers
 
     @property
     def source(self) -> str:
@@ -53,17 +54,28 @@ class Run:
         return DDP if self.spec == ALONE else self.spec
 
 
-def train(run: Run) -> float | None:
-    """Return the held-out loss after the last step, or None if the training diverged."""
+class Outcome(NamedTuple):
+    """The result of a run."""
+
+    loss: float | None
+    """The held-out loss after the last step, or None if the training diverged."""
+    batch_losses: Sequence[float] = ()
+    """The training loss of rank 0 in each step."""
+
+
+def train(run: Run) -> Outcome:
+    """Train on real workers or in the interpreter, as the task says."""
     torch.set_num_threads(1)
     torch.manual_seed(run.seed)
     model = run.task.problem.model()
     if run.task.on_workers:
-        run.task.problem.held_out()  # loads the data once, for all forked workers
-        loss = on_workers(partial(_train_worker, run, model, relaxc.compile(run.source)), run.workers)
+        # These two calls load the data and the modules that an optimizer imports once, for all forked workers.
+        run.task.problem.held_out()
+        run.task.recipe.make_optimizer({"unused": nn.Parameter(torch.zeros(1))})
+        loss, batch_losses = on_workers(partial(_train_worker, run, model, relaxc.compile(run.source)), run.workers)
     else:
-        loss = _train_in_interpreter(run, model)
-    return round(loss, 5) if math.isfinite(loss) else None
+        loss, batch_losses = _train_in_interpreter(run, model)
+    return Outcome(round(loss, 5), batch_losses) if math.isfinite(loss) else Outcome(None)
 
 
 def trained_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
@@ -71,40 +83,39 @@ def trained_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
 
 
 def seed_batch(run: Run, worker: int, step: int) -> None:
-    torch.default_generator.manual_seed((run.seed * WORKERS + worker + 1) * 1_000_000 + step)
+    torch.default_generator.manual_seed((run.seed * run.task.workers + worker + 1) * 1_000_000 + step)
 
 
 # --- real workers
 
 
-def _train_worker(run: Run, model: nn.Module, plan: "relaxc.Plan") -> float:
+def _train_worker(run: Run, model: nn.Module, plan: "relaxc.Plan") -> tuple[float, list[float]]:
     task, rank, parameters = run.task, dist.get_rank(), trained_parameters(model)
     optimizer = task.recipe.make_optimizer(parameters)
-    relaxed = None
+    wrapped, batch_losses = model, []
     for step in range(task.steps):
         if step == EXACT_STEPS:
-            relaxed = plan.attach(model, optimizer)
+            wrapped = relaxc.DistributedDataParallel(model, spec=plan)
         for group in optimizer.param_groups:
             group["lr"] = task.rate * task.recipe.rate_factor(step, task.steps)
         seed_batch(run, rank, step)
-        model(*task.problem.batch(rank, model)).backward()
-        if relaxed is None:
+        loss = wrapped(*task.problem.batch(rank, model))
+        loss.backward()
+        batch_losses.append(loss.item())
+        if step < EXACT_STEPS:
             for parameter in parameters.values():
                 dist.all_reduce(parameter.grad.div_(run.workers))
         if task.recipe.clip is not None:
             nn.utils.clip_grad_norm_(parameters.values(), task.recipe.clip)
         optimizer.step()
         optimizer.zero_grad()
-    loss = task.problem.held_out_loss(model) if rank == 0 else math.nan
-    if relaxed is not None:
-        relaxed.detach()
-    return loss
+    return task.problem.held_out_loss(model) if rank == 0 else math.nan, batch_losses
 
 
 # --- the interpreter
 
 
-def _train_in_interpreter(run: Run, model: nn.Module) -> float:
+def _train_in_interpreter(run: Run, model: nn.Module) -> tuple[float, list[float]]:
     task, named = run.task, trained_parameters(model)
     roles = roles_of(model)
     parameters = [
@@ -124,7 +135,7 @@ def _train_in_interpreter(run: Run, model: nn.Module) -> float:
         optimizer.factor = task.recipe.rate_factor(step, task.steps)
         own = [world.rows(p.index) for p in parameters]
         if not all(np.isfinite(rows).all() for rows in own):
-            return math.nan
+            return math.nan, []
         gradients = []
         for replica in replicas:
             seed_batch(run, replica.worker, step)
@@ -132,7 +143,7 @@ def _train_in_interpreter(run: Run, model: nn.Module) -> float:
         with np.errstate(all="ignore"):
             world.advance([np.stack(rows) for rows in zip(*gradients, strict=True)])
     replicas[0].load([world.rows(p.index) for p in parameters])
-    return task.problem.held_out_loss(replicas[0].model)
+    return task.problem.held_out_loss(replicas[0].model), replicas[0].batch_losses
 
 
 class _Replica:
@@ -140,6 +151,7 @@ class _Replica:
 
     def __init__(self, problem: Problem, model: nn.Module, worker: int) -> None:
         self.problem, self.model, self.worker = problem, model, worker
+        self.batch_losses: list[float] = []
         self._parameters = list(trained_parameters(model).values())
 
     def load(self, weights: Sequence[Rows]) -> None:
@@ -149,5 +161,6 @@ class _Replica:
     def gradients(self, weights: Sequence[Rows]) -> list[np.ndarray]:
         """Load this worker's weights, draw a batch, and return its gradients."""
         self.load(weights)
-        batch = self.problem.batch(self.worker, self.model)
-        return [gradient.numpy().ravel() for gradient in torch.autograd.grad(self.model(*batch), self._parameters)]
+        loss = self.model(*self.problem.batch(self.worker, self.model))
+        self.batch_losses.append(loss.item())
+        return [gradient.numpy().ravel() for gradient in torch.autograd.grad(loss, self._parameters)]

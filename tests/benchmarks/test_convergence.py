@@ -13,7 +13,7 @@ import pytest
 import torch
 from cases import some_of
 
-from benchmarks.convergence import report, results, scaling, trial
+from benchmarks.convergence import report, results, trial
 from benchmarks.convergence.bars import Bar
 from benchmarks.convergence.efficiency import efficiency, saved_seeds
 from benchmarks.convergence.interpreter import KernelInterpreter
@@ -22,8 +22,8 @@ from benchmarks.convergence.rates import with_best_rate
 from benchmarks.convergence.results import OutOfTimeError, SavedRuns
 from benchmarks.convergence.specs import WITHOUT_CURES
 from benchmarks.convergence.tasks import ORDINARY, SMALL, STRESS_TESTS, TASKS
-from benchmarks.convergence.training import EXACT_STEPS, Run, seed_batch, train, trained_parameters
-from benchmarks.support import data, plots
+from benchmarks.convergence.training import EXACT_STEPS, Outcome, Run, seed_batch, train, trained_parameters
+from benchmarks.support import data
 from benchmarks.support.models import CONTEXT
 from benchmarks.support.targets import Target
 from relaxc.compiler.reference.vectorized import VectorizedInterpreter
@@ -44,12 +44,12 @@ def trained(monkeypatch: pytest.MonkeyPatch) -> list[Run]:
     """Replace training by a formula, in which each spec has a known efficiency. Return the runs that it gets."""
     runs = []
 
-    def loss_by_formula(run: Run) -> float | None:
+    def loss_by_formula(run: Run) -> Outcome:
         runs.append(run)
         if run.spec == "late_signs":
-            return None
+            return Outcome(None)
         wrong_rate = math.log2(run.task.rate / 0.004) ** 2
-        return 20 + run.seed + wrong_rate - math.log(run.task.steps * COSTS.get(run.spec, 0.5))
+        return Outcome(20 + run.seed + wrong_rate - math.log(run.task.steps * COSTS.get(run.spec, 0.5)))
 
     monkeypatch.setattr(results, "train", loss_by_formula)
     return runs
@@ -88,7 +88,7 @@ def test_the_kernels_give_the_bits_of_the_plain_interpreter(spec: str) -> None:
 
 def test_a_plan_starts_after_the_exact_steps() -> None:
     def losses(steps: int) -> set[float | None]:
-        return {train(Run(replace(POLICY, steps=steps), spec)) for spec in ("allreduce", "local_sgd")}
+        return {train(Run(replace(POLICY, steps=steps), spec)).loss for spec in ("allreduce", "local_sgd")}
 
     assert (len(losses(EXACT_STEPS)), len(losses(EXACT_STEPS + 2))) == (1, 2)
 
@@ -97,8 +97,8 @@ def test_a_plan_starts_after_the_exact_steps() -> None:
 @pytest.mark.parametrize("spec", ["four_bits", "late_gradients", "late_updates"])
 def test_the_interpreter_agrees_with_real_workers(spec: str) -> None:
     task = replace(POLICY, steps=12)
-    simulated, real = (train(Run(replace(task, on_workers=on_workers), spec)) for on_workers in (False, True))
-    assert abs(simulated - real) < abs(simulated - train(Run(task))) / 4
+    simulated, real = (train(Run(replace(task, on_workers=on_workers), spec)).loss for on_workers in (False, True))
+    assert abs(simulated - real) < abs(simulated - train(Run(task)).loss) / 4
 
 
 @pytest.mark.slow
@@ -106,7 +106,7 @@ def test_the_interpreter_agrees_with_real_workers(spec: str) -> None:
 @pytest.mark.parametrize("name", [task.name for task in (*SMALL, *STRESS_TESTS)])
 def test_each_small_task_learns(name: str) -> None:
     task = replace(TASKS[name], rate=TASKS[name].rate / 8)
-    assert train(Run(replace(task, steps=8))) < train(Run(replace(task, steps=0)))
+    assert train(Run(replace(task, steps=8))).loss < train(Run(replace(task, steps=0))).loss
 
 
 def test_one_host_alone_is_plain_training_on_the_batches_of_the_first_worker() -> None:
@@ -121,7 +121,7 @@ def test_one_host_alone_is_plain_training_on_the_batches_of_the_first_worker() -
         model(*task.problem.batch(0, model)).backward()
         optimizer.step()
         optimizer.zero_grad()
-    assert train(run) == pytest.approx(task.problem.held_out_loss(model), abs=1e-4)
+    assert train(run).loss == pytest.approx(task.problem.held_out_loss(model), abs=1e-4)
 
 
 def test_each_of_two_losses_has_its_own_moments() -> None:
@@ -140,14 +140,14 @@ def test_the_task_in_bf16_has_gradients_in_bf16() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["raw_inputs", "raw_targets_transposed", "spikes", "two_losses"])
 def test_a_stress_test_shows_the_faults_of_a_plain_codec(name: str) -> None:
-    assert train(Run(TASKS[name], WITHOUT_CURES)) > 1.3 * train(Run(TASKS[name]))
+    assert train(Run(TASKS[name], WITHOUT_CURES)).loss > 1.3 * train(Run(TASKS[name])).loss
 
 
 def test_a_trial_gives_the_loss_on_a_stress_test_relative_to_ddp(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     saved = SavedRuns(tmp_path / "results.jsonl")
-    monkeypatch.setattr(results, "train", lambda run: 2.0 if run.spec == "allreduce" else 3.0 + run.seed)
+    monkeypatch.setattr(results, "train", lambda run: Outcome(2.0 if run.spec == "allreduce" else 3.0 + run.seed))
     monkeypatch.setattr(trial, "runs_within", lambda minutes: nullcontext(saved))
     monkeypatch.setattr(sys, "argv", ["trial", "two_bits", "--tasks", "spikes", "--seeds", "2"])
     trial.main()
@@ -206,24 +206,3 @@ def test_a_trial_refuses_test_tasks(monkeypatch: pytest.MonkeyPatch, capsys: pyt
 def test_the_tuned_rates_are_the_best_ones_of_the_saved_runs() -> None:
     saved, tuned = SavedRuns(minutes=0), [task for task in TASKS.values() if task.is_tuned]
     assert [with_best_rate(saved, task) for task in tuned] == tuned
-
-
-def test_the_study_of_sizes_tunes_rates_and_tries_fewer_settings_on_larger_models(
-    trained: list[Run], tmp_path: Path
-) -> None:
-    points = scaling.study(SavedRuns(tmp_path / "results.jsonl"))
-    for point, size in zip(points, scaling.SIZES, strict=True):
-        assert (point.task.rate, point.diloco.inner) == (0.004, 1.0)
-        assert list(point.efficiencies.values()) == pytest.approx([0.8, 0.4, 0.5], abs=0.01)
-        assert sum("diloco" in run.spec and run.task.name == point.task.name for run in trained) == size.finalists
-
-
-@pytest.mark.slow
-def test_a_complete_study_of_sizes_has_a_table_and_a_plot(
-    trained: list[Run], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    points = scaling.study(SavedRuns(tmp_path / "results.jsonl"))
-    monkeypatch.setattr(report, "_points", lambda: points)
-    plots.save(report.draw_sizes, tmp_path / "plot.svg")
-    assert "tuned DiLoCo" in (tmp_path / "plot.svg").read_text()
-    assert f"| {points[-1].parameters:,} | {points[-1].task.steps} | 0.80 | 0.40 | 0.50 |" in report.sizes()

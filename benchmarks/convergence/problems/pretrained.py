@@ -52,6 +52,31 @@ class _NextToken(nn.Module):
 
 
 @dataclass(frozen=True)
+class PretrainedMaskedLanguage(PretrainedLanguage):
+    """A BERT restores 15 % of the tokens of the same text."""
+
+    def model(self) -> nn.Module:
+        from transformers import AutoTokenizer, BertForMaskedLM
+
+        mask = AutoTokenizer.from_pretrained(self.name).mask_token_id
+        return _MaskedTokens(BertForMaskedLM.from_pretrained(self.name).train(), mask)
+
+    def held_out(self) -> Batch:
+        return _tokens(self.name, self.length).held_out
+
+
+class _MaskedTokens(nn.Module):
+    def __init__(self, model: nn.Module, mask: int) -> None:
+        super().__init__()
+        self.model, self.mask = model, mask
+
+    def forward(self, tokens: Tensor, _next_tokens: Tensor) -> Tensor:
+        is_masked = torch.rand(tokens.shape).argsort(1) < round(0.15 * tokens.shape[1])
+        hidden = self.model.bert(tokens.masked_fill(is_masked, self.mask)).last_hidden_state
+        return functional.cross_entropy(self.model.cls(hidden[is_masked]), tokens[is_masked])
+
+
+@dataclass(frozen=True)
 class PretrainedVision(Problem):
     """A classifier of ImageNet gets a new output layer, and learns Fashion-MNIST at twice its size."""
 

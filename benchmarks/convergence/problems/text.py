@@ -16,6 +16,8 @@ from benchmarks.support import data
 from benchmarks.support.models import CONTEXT, GPT, VOCABULARY
 
 WORDS = 1024
+SHORT_TEXT, LONG_TEXT = 4_000_000, 24_000_000
+"""The characters that `words` reads. The long text has about three times the tokens that a long run trains on."""
 HELD_OUT_SEQUENCES = 512
 BASE = Path(__file__).with_name("base.pt")
 """The weights from which fine-tunings start. The file is kept, since another processor would train other weights."""
@@ -41,10 +43,10 @@ def evenly_spaced(samples: Batch, count: int) -> Batch:
 
 
 @cache
-def words() -> data.Data:
-    """Return the dictionary as words and punctuation. Rare words are left out, and most of the others are seldom."""
-    found = re.findall(r"\w+|\S", dictionary(4_000_000))
-    numbers = {word: number for number, (word, _) in enumerate(Counter(found).most_common(WORDS))}
+def words(vocabulary: int, characters: int) -> data.Data:
+    """Return the start of the dictionary as words and punctuation. Only the `vocabulary` commonest are kept."""
+    found = re.findall(r"\w+|\S", dictionary(characters))
+    numbers = {word: number for number, (word, _) in enumerate(Counter(found).most_common(vocabulary))}
     return sequences(torch.tensor([numbers[word] for word in found if word in numbers]), CONTEXT)
 
 
@@ -75,11 +77,38 @@ class Words(Problem):
         model.embedding.weight = model.head.weight
         return model
 
+    def text(self) -> data.Data:
+        return words(WORDS, SHORT_TEXT)
+
     def batch(self, worker: int, model: nn.Module) -> Batch:
-        return drawn_rows(words().training, self.size)
+        return drawn_rows(self.text().training, self.size)
 
     def held_out(self) -> Batch:
-        return evenly_spaced(words().held_out, HELD_OUT_SEQUENCES)
+        return evenly_spaced(self.text().held_out, HELD_OUT_SEQUENCES)
+
+
+@dataclass(frozen=True)
+class MoreWords(Words):
+    """The same GPT with enough text for a long run."""
+
+    def text(self) -> data.Data:
+        return words(WORDS, LONG_TEXT)
+
+
+@dataclass(frozen=True)
+class LargeVocabulary(Words):
+    """A GPT of words with an untied output layer, as in Llama. Most words are in none of the batches of a step."""
+
+    vocabulary: int = 4096
+
+    def model(self) -> nn.Module:
+        model = GPT(self.width)
+        model.embedding = nn.Embedding(self.vocabulary, self.width)
+        model.head = nn.Linear(self.width, self.vocabulary, bias=False)
+        return model
+
+    def text(self) -> data.Data:
+        return words(self.vocabulary, LONG_TEXT)
 
 
 @dataclass(frozen=True)
