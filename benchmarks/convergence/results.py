@@ -14,7 +14,6 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.convergence.library.results import identity
-from benchmarks.convergence.tasks import LONG
 from benchmarks.convergence.training import EXACT_STEPS, Run, train
 from benchmarks.support.results import Results, Row, commit_of
 
@@ -76,8 +75,8 @@ class SavedRuns:
         loss, batch_losses = train(run)
         row |= {"loss": loss, "seconds": round(_processor_seconds() - start, 1), "hash": _hash(run)}
         print(row, flush=True)
-        if task in LONG and batch_losses:
-            row["curve"] = np.reshape(batch_losses, (CURVE_POINTS, -1)).mean(1).round(4).tolist()
+        if task.is_long and batch_losses:
+            row["curve"] = [round(part.mean(), 4) for part in np.array_split(batch_losses, CURVE_POINTS)]
         with self._path.open("a") as file:
             file.write(json.dumps(row) + "\n")
         self._rows[row["hash"]] = row

@@ -79,6 +79,7 @@ class Task:
         workers: The number of workers. Each one draws a whole batch of the problem.
         is_tuned: Whether `rate` is DDP's best one, in steps of a factor of 2.
         is_non_iid: Whether each worker's data has a different distribution.
+        is_long: Whether the task has ten times the steps of a small task.
     """
 
     name: str = field(repr=False)
@@ -92,6 +93,7 @@ class Task:
     is_test: bool = field(default=False, repr=False)
     is_tuned: bool = field(default=True, repr=False)
     is_non_iid: bool = field(default=False, repr=False)
+    is_long: bool = field(default=False, repr=False)
 
 
 # fmt: off
@@ -129,7 +131,7 @@ SMALL = (
     Task("image_sites", "a classifier whose workers mostly see their own classes",
          images.ClassesBySite(32), UNCLIPPED, 240, 0.016, is_test=True, is_non_iid=True),
     Task("vocabulary", "a GPT of 4,096 words with an untied output layer",
-         text.LargeVocabulary(4, width=32), PRETRAINING, 240, 0.008, on_workers=True, is_test=True),
+         text.LargeVocabulary(4, width=32), PRETRAINING, 240, 0.032, on_workers=True, is_test=True),
 )
 REAL = (
     Task("distilgpt2", "a fine-tuning of distilgpt2, with 82 million parameters",
@@ -171,7 +173,8 @@ def _longer(name: str, rate: float, **changes: Problem) -> Task:
     """Return a small task with ten times its steps, and with DDP's best rate for this length."""
     task = _BY_NAME[name]
     description = f"`{name}` with ten times the steps"
-    return replace(task, name=f"{name}_long", description=description, steps=10 * task.steps, rate=rate, **changes)
+    longer = replace(task, name=f"{name}_long", description=description, steps=10 * task.steps, is_long=True)
+    return replace(longer, rate=rate, **changes)
 
 
 def _with_workers(workers: int, **rates: float) -> tuple[Task, ...]:
@@ -191,10 +194,10 @@ def _with_workers(workers: int, **rates: float) -> tuple[Task, ...]:
 LONG = (
     _longer("pretraining", 0.008, problem=text.MoreWords(4)),
     _longer("flow_small", 0.004),
-    _longer("contrastive", 0.004),
-    _longer("vocabulary", 0.008),
+    _longer("contrastive", 0.008),
+    _longer("vocabulary", 0.016),
 )
-FEW_WORKERS = _with_workers(2, pretraining=0.008, flow_small=0.008, contrastive=0.008, vocabulary=0.008)
-MANY_WORKERS = _with_workers(16, pretraining=0.016, flow_small=0.016, contrastive=0.016, vocabulary=0.016)
+FEW_WORKERS = _with_workers(2, pretraining=0.008, flow_small=0.008, contrastive=0.008, vocabulary=0.032)
+MANY_WORKERS = _with_workers(16, pretraining=0.016, flow_small=0.016, contrastive=0.016, vocabulary=0.032)
 WITH_EFFICIENCY = (*ORDINARY, *LONG, *FEW_WORKERS, *MANY_WORKERS)
 TASKS = {task.name: task for task in (*WITH_EFFICIENCY, *STRESS_TESTS)}
