@@ -128,6 +128,20 @@ def names_parts(selector: Any, kinds: Sequence[str] = ("name", "role")) -> bool:
     return False
 
 
+def should_match(selector: Any) -> bool:
+    """Return whether a selector deserves a warning if it matches no parameter.
+
+    A name should match, and so should a role. It is normal for a shape to match nothing, also together with a role.
+    """
+    return names_parts(selector, ["name"]) or (names_parts(selector) and not _compares(selector))
+
+
+def _compares(selector: Any) -> bool:
+    """Return whether a selector has a comparison, such as `ndim < 2`."""
+    kind, *parts = selector
+    return any(map(_compares, parts)) if kind in ("not", "and", "or") else kind in COMPARE
+
+
 def _value(side: Any, parameter: Parameter) -> Any:
     match side:
         case "name":

@@ -10,8 +10,8 @@ from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass
 
 from relaxc.errors import ModelError
-from relaxc.plan.manifest import BodyPlan, Manifest, ProgramPlan, TransferPlan
-from relaxc.plan.parameters import Parameter, assign, elements_before
+from relaxc.plan.manifest import Manifest, ProgramPlan, TransferPlan
+from relaxc.plan.parameters import Parameter, assign, elements_before, should_match
 from relaxc.plan.schedule.buckets import Bucket, make_buckets, stagger_offsets, with_grown_buckets
 from relaxc.plan.schedule.routes import Peers, PeerSchedule, on_routes
 from relaxc.plan.schedule.transfers import (
@@ -197,13 +197,8 @@ def govern(manifest: Manifest, parameters: Sequence[Parameter]) -> tuple[int, ..
     return tuple(body for body in bodies if body is not None)
 
 
-def unused_bodies(manifest: Manifest, bodies: Sequence[int]) -> list[BodyPlan]:
-    """The bodies that govern no parameter of the model."""
-    used = set(bodies)
-    return [body for index, body in enumerate(manifest.bodies) if index not in used]
-
-
 def unused_statements(manifest: Manifest, parameters: Sequence[Parameter]) -> list[str]:
-    """The statements that govern none of the parameters. Parameters that no statement governs are ignored."""
-    bodies = assign([body.selector for body in manifest.bodies], parameters)
-    return [body.statement for body in unused_bodies(manifest, [body for body in bodies if body is not None])]
+    """The statements for a name or a role that govern none of the parameters. Other statements may govern none."""
+    used = set(assign([body.selector for body in manifest.bodies], parameters))
+    unused = (body for index, body in enumerate(manifest.bodies) if index not in used)
+    return [body.statement for body in unused if should_match(body.selector)]

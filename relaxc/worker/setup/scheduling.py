@@ -19,8 +19,8 @@ from relaxc.model.trace.tracer import trace_model
 from relaxc.model.training_objects import OptimizerGroup, find_groups, refuse_settings
 from relaxc.plan.enums import ExchangeKind
 from relaxc.plan.manifest import BodyPlan, Manifest, ModelTrace, ProgramPlan
-from relaxc.plan.parameters import Parameter, names_parts
-from relaxc.plan.schedule.plan_schedule import Schedule, govern, schedule_plan, unused_bodies
+from relaxc.plan.parameters import Parameter
+from relaxc.plan.schedule.plan_schedule import Schedule, govern, schedule_plan, unused_statements
 from relaxc.plan.topology.mixing import EIGENVALUE_MARGIN, EIGENVALUE_TOLERANCE, connected, smallest_eigenvalue
 from relaxc.plan.topology.registry import changes, directed, unsupported_size
 from relaxc.plan.topology.topology import from_plain
@@ -58,9 +58,8 @@ def refuse_worker_counts(manifest: Manifest, least: int) -> None:
 
 
 def selector_warnings(manifest: Manifest, parameters: Sequence[Parameter]) -> list[str]:
-    """Warn of each statement for a name or a role that governs nothing. It is normal for a shape to match nothing."""
-    unused = (body for body in unused_bodies(manifest, govern(manifest, parameters)) if names_parts(body.selector))
-    return [f"`{body.statement}` governs no parameter of this model" for body in unused]
+    """Warn of each statement for a name or a role that governs nothing."""
+    return [f"`{each}` governs no parameter of this model" for each in unused_statements(manifest, parameters)]
 
 
 def mixing_warnings(manifest: Manifest, workers: int) -> list[str]:

@@ -269,15 +269,15 @@ def test_a_learning_rate_that_one_worker_changes_is_noticed(pool: Pool) -> None:
 def without_biases(_rank: int, _workers: int) -> list[list[str]]:
     model = nn.Linear(4, 4, bias=False)
     messages = []
-    for statement in ("relax gradients for ndim < 2", 'relax gradients for "head"', "relax gradients for bias"):
+    for selector in ("ndim < 2", "output and rows >= 256", '"head"', "bias"):
         with warned() as caught:
-            loops.plan(f"{statement}\n{GRADIENTS}").attach(model, loops.sgd(model)).detach()
+            loops.plan(f"relax gradients for {selector}\n{GRADIENTS}").attach(model, loops.sgd(model)).detach()
         messages.append(caught)
     return messages
 
 
 def test_a_statement_for_a_name_or_a_role_that_no_parameter_has(pool: Pool) -> None:
-    by_shape, by_name, by_role = pool.run(without_biases, 2)[0]
-    assert by_shape == []
+    by_shape, by_role_and_shape, by_name, by_role = pool.run(without_biases, 2)[0]
+    assert by_shape == by_role_and_shape == []
     assert by_name == ['`relax gradients for "head"` governs no parameter of this model']
     assert by_role == ["`relax gradients for bias` governs no parameter of this model"]

@@ -11,7 +11,7 @@ from relaxc.errors import ModelError
 from relaxc.plan.manifest import CodecPlan, Manifest
 from relaxc.plan.parameters import Parameter
 from relaxc.plan.schedule.buckets import buckets_by_size
-from relaxc.plan.schedule.plan_schedule import govern, schedule_plan, unused_bodies
+from relaxc.plan.schedule.plan_schedule import schedule_plan
 from relaxc.plan.schedule.routes import chunk_bytes, cut_pieces, cut_whole, residual_of
 
 KIB = 1024
@@ -131,11 +131,6 @@ def test_the_gradient_exchange_has_the_pieces_of_a_program() -> None:
     (gradient,), (program,) = (schedule_plan(by_hand.manifest(b), parameters(5, 600), 3, 1).buckets for b in bodies)
     assert gradient.holds_gradients and not program.holds_gradients
     assert gradient.first_round == program.first_round
-
-
-def test_unused_bodies() -> None:
-    plan = by_hand.manifest(by_hand.body(MATRICES, by_hand.exchange()), by_hand.body(None, by_hand.exchange()))
-    assert unused_bodies(plan, govern(plan, parameters(1))) == [plan.bodies[0]]
 
 
 def test_a_run_that_is_one_block_is_not_divided() -> None:
