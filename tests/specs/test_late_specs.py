@@ -10,8 +10,6 @@ import torch
 from pool import Pool
 
 import relaxc
-from relaxc.compiler import pipeline
-from relaxc.compiler.codegen.plan import emit
 
 STEPS, RATE, DECAY = 400, 0.02, 0.1
 OPTIMIZERS = {
@@ -36,11 +34,11 @@ def decayed(rank: int, workers: int, spec: str, kind: str) -> list[float]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("spec", "error"), [("late_updates", 0.01), ("late_rounds", 0.05)])
+@pytest.mark.parametrize("spec", ["late_updates", "late_vocabulary"])
 @pytest.mark.parametrize("optimizer", ["AdamW", "SGD"])
-def test_the_weights_decay_as_with_ddp(pool: Pool, optimizer: str, spec: str, error: float) -> None:
+def test_the_weights_decay_as_with_ddp(pool: Pool, optimizer: str, spec: str) -> None:
     for used, unused in pool.run(decayed, 4, spec, optimizer):
-        assert (used, unused) == (pytest.approx((1 - RATE * DECAY) ** STEPS, abs=error), pytest.approx(1, abs=1e-5))
+        assert (used, unused) == (pytest.approx((1 - RATE * DECAY) ** STEPS, abs=0.01), pytest.approx(1, abs=1e-5))
 
 
 def factors(rank: int, workers: int, kind: str, warm_up: int) -> list[float]:
@@ -73,34 +71,34 @@ def test_the_steps_of_sgd_keep_their_length(pool: Pool) -> None:
     assert found == pytest.approx([1] * len(found))
 
 
-def with_non_iid_data(rank: int, workers: int, spec: str) -> float:
-    """Return how far Adam moves a weight whose gradient is 1 on one worker, and -0.01 on the other."""
-    model = torch.nn.Linear(1, 64, bias=False)
-    torch.nn.init.zeros_(model.weight)
-    optimizer = torch.optim.Adam(model.parameters(), lr=RATE)
-    relaxed = relaxc.compile(spec).attach(model, optimizer)
-    for _ in range(50):
-        model(torch.tensor([-0.01 if rank else 1.0])).sum().backward()
+def with_rare_tokens(rank: int, workers: int, spec: str, period: int, is_for_all: bool) -> float:
+    """Return Adam's mean step, as a fraction of its rate, for an output layer whose gradients add up to 0.
+
+    As for a rare token, the gradient is small in most steps. Once in `period` steps, it is large and has the opposite
+    sign: on all workers if `is_for_all`, and otherwise only on rank 0.
+    """
+    model = torch.nn.Linear(1, 256, bias=False)
+    optimizer = torch.optim.Adam(model.parameters(), lr=RATE, betas=(0.9, 0.95))
+    wrapped, means = relaxc.DistributedDataParallel(model, spec=spec), []
+    large = -period if is_for_all else -period * workers * (rank == 0)
+    for step in range(2 * STEPS):
+        wrapped(torch.tensor([1.0 + large * (step % period == 0)])).sum().backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1e6)
         optimizer.step()
         optimizer.zero_grad()
-    relaxed.detach()
-    return -model.weight.mean().item() / (50 * RATE)
+        means.append(model.weight.mean().item())
+    wrapped.detach()
+    return (means[STEPS - 1] - means[-1]) / (STEPS * RATE)
 
 
-@pytest.mark.parametrize(("spec", "fraction_of_ddp"), [("late_updates", 0), ("late_moments", 1)])
-def test_a_shared_second_moment_lets_the_larger_gradient_win(pool: Pool, spec: str, fraction_of_ddp: float) -> None:
-    assert pool.run(with_non_iid_data, 2, spec)[0] == pytest.approx(fraction_of_ddp, abs=0.2)
+@pytest.mark.parametrize(("period", "is_for_all"), [(100, True), (20, False)], ids=["rare", "on one worker"])
+def test_the_weights_of_a_rare_token_do_not_drift(pool: Pool, period: int, is_for_all: bool) -> None:
+    specs = ("relax with late_updates", "late_updates")
+    with_own_moments, with_the_spec = (pool.run(with_rare_tokens, 2, spec, period, is_for_all)[0] for spec in specs)
+    assert abs(with_the_spec) < with_own_moments / 3
 
 
 @pytest.mark.slow
-def test_an_optimizer_needs_no_weight_decay(pool: Pool) -> None:
-    assert pool.run(decayed, 2, "late_updates", "Rprop") == [[1, 1]] * 2
-
-
-def test_the_settings_of_late_rounds_share_their_kernels() -> None:
-    def kernels(settings: str) -> object:
-        spec = pipeline.to_spec(pipeline.read_spec(f"relax with late_rounds {{ {settings} }}"), {})
-        checked = pipeline.to_checked(spec)
-        return emit(checked.program, pipeline.to_paths(checked.program), checked.facts, "", None).kernels
-
-    assert kernels("late = 4") == kernels("late = 12") == kernels("late = 8, period = 32")
+@pytest.mark.parametrize("spec", ["late_updates", "late_vocabulary"])
+def test_an_optimizer_needs_no_weight_decay(pool: Pool, spec: str) -> None:
+    assert pool.run(decayed, 2, spec, "Rprop") == [[1, 1]] * 2
