@@ -11,8 +11,8 @@ from relaxc.autotune.summary import RunSummary
 from relaxc.autotune.times import TypicalStep
 from relaxc.base.log import logger
 from relaxc.base.units import format_bytes, format_seconds
-from relaxc.predict.cost_model import Candidate, efficiency_of
-from relaxc.predict.efficiency import measured
+from relaxc.predict.cost_model import Candidate
+from relaxc.predict.efficiency import Efficiency
 
 
 class DecisionLog:
@@ -69,9 +69,9 @@ class DecisionLog:
     def missing_reports(self, reason: str) -> None:
         self._say(f"the run no longer changes its plan, since {reason}", logging.WARNING)
 
-    def suggestion(self, local: Candidate, gain: float) -> None:
+    def suggestion(self, local: Candidate, gain: float, efficiency: Efficiency) -> None:
         line = f"`--spec {local.spec}` may reach a loss {gain:.1f} times as fast: {local.change}"
-        self._say(f"{line}. This estimate uses {_efficiency(local.spec)}")
+        self._say(f"{line}. This estimate uses {_describe(efficiency)}")
 
     # --- trials
 
@@ -89,21 +89,22 @@ class DecisionLog:
     def earlier_trial(self, candidate: Candidate | None, times: TypicalStep, step: int) -> None:
         self._decide(f"step {step}: {times}, so the run tries {self.name_of(candidate)} again")
 
-    def trial_ended(
-        self, trial: Trial, times: TypicalStep, last: Candidate | None, is_kept: bool, suits_named_spec: bool
-    ) -> None:
-        """Log the result of a trial. `suits_named_spec` says whether the script could train with `--spec`."""
-        name, last_name = self.name_of(trial.candidate), self.name_of(last)
+    def trial_kept(self, trial: Trial, times: TypicalStep, last: Candidate | None, suits_named_spec: bool) -> None:
+        """Log a successful trial. `suits_named_spec` says whether the script could train with `--spec`."""
+        name, can_be_named = self.name_of(trial.candidate), suits_named_spec and trial.candidate is not None
+        option = f". Add `--spec {name}` to repeat this choice" if can_be_named else ""
+        self._decide(f"the run keeps {name}: {self._comparison(trial, times, last)}{option}", stays=True)
+
+    def trial_failed(self, trial: Trial, times: TypicalStep, last: Candidate | None, efficiency: Efficiency) -> None:
+        """Log a trial whose plan is not kept. `efficiency` belongs to this plan."""
+        line = f"the run goes back to {self.name_of(last)}: {self._comparison(trial, times, last)}"
+        if times.step < trial.before.step and efficiency.median < 1:
+            line += f". This gain is too small for a plan with {_describe(efficiency)}"
+        self._decide(line)
+
+    def _comparison(self, trial: Trial, times: TypicalStep, last: Candidate | None) -> str:
         now, before = format_seconds(times.step), format_seconds(trial.before.step)
-        comparison = f"a step takes {now} with {name}, and took {before} with {last_name}"
-        if is_kept:
-            can_be_named = suits_named_spec and trial.candidate is not None
-            option = f". Add `--spec {name}` to repeat this choice" if can_be_named else ""
-            self._decide(f"the run keeps {name}: {comparison}{option}", stays=True)
-            return
-        if times.step < trial.before.step and efficiency_of(trial.candidate) < 1:
-            comparison += f". This gain is too small for a plan with {_efficiency(name)}"
-        self._decide(f"the run goes back to {last_name}: {comparison}")
+        return f"a step takes {now} with {self.name_of(trial.candidate)}, and took {before} with {self.name_of(last)}"
 
     def trial_unchecked(self, candidate: Candidate | None, pause: int) -> None:
         line = (
@@ -118,8 +119,6 @@ class DecisionLog:
         self._decide(line, logging.WARNING, stays=True)
 
 
-def _efficiency(spec: str) -> str:
-    """Describe the median efficiency of a candidate's spec. The table of efficiencies has every candidate."""
-    efficiency = measured(spec)
-    assert efficiency is not None
-    return f"a median statistical efficiency of {efficiency.median:.2f} on {efficiency.basis}"
+def _describe(efficiency: Efficiency) -> str:
+    origin = ", which is extrapolated from" if efficiency.is_extrapolated else " on"
+    return f"a median statistical efficiency of {efficiency.median:.2f}{origin} {efficiency.basis}"

@@ -28,6 +28,7 @@ from relaxc.predict.cost_model import (
     efficiency_of,
     plan_to_try,
 )
+from relaxc.predict.efficiency import WORKERS, Efficiency
 
 TRIAL_STEPS = 6
 """A trial measures at least this many steps."""
@@ -67,6 +68,8 @@ class Policy:
     """Holds the autotuner's decisions. `candidate` is the plan that all models should run now."""
 
     def __init__(self) -> None:
+        self._workers = WORKERS
+        """The number of workers for which the efficiencies are looked up. `propose` sets it."""
         self.reset()
 
     def reset(self) -> None:
@@ -96,14 +99,19 @@ class Policy:
         self._ruled_out.add(candidate)
         self._kept = [kept for kept in self._kept if kept.candidate != candidate]
 
+    def efficiency_of(self, candidate: Candidate | None) -> Efficiency:
+        """Return the statistical efficiency of a plan with the run's number of workers."""
+        return efficiency_of(candidate, self._workers)
+
     def time_to_loss(self, times: TypicalStep) -> float:
         """Return the time to a loss of the kept plan, whose steps have the `times`."""
-        return times.step / efficiency_of(self.kept)
+        return times.step / self.efficiency_of(self.kept).median
 
     # --- coarser plans
 
     def propose(self, workload: Workload, times: TypicalStep) -> Estimate | None:
         """Return the plan to try, or None if no coarser plan is predicted to be notably faster than the kept plan."""
+        self._workers = workload.hosts
         time_to_loss = self.time_to_loss(times)
         allowed = [each for each in self._coarser() if each not in self._ruled_out]
         unbarred = [each for each in allowed if self._barred.get(each, 0.0) <= time_to_loss / NOTABLE_FACTOR]
@@ -142,8 +150,9 @@ class Policy:
     def _judge_coarser(self, trial: Trial, times: TypicalStep) -> bool:
         # The computing may have become faster during the trial, for example through a warm cache. So the plan gets
         # credit for at most the time that a step has waited before the trial.
-        to_beat = min(trial.before.step, times.computing + trial.before.waiting) / efficiency_of(self.kept)
-        time_to_loss = times.step / efficiency_of(trial.candidate)
+        step_before = min(trial.before.step, times.computing + trial.before.waiting)
+        to_beat = step_before / self.efficiency_of(self.kept).median
+        time_to_loss = times.step / self.efficiency_of(trial.candidate).median
         if (1 + TOLERANCE) * time_to_loss <= to_beat:
             self._kept.append(KeptPlan(trial.candidate, times, trial.before.step / times.step))
             return True
@@ -151,7 +160,8 @@ class Policy:
         return False
 
     def _judge_earlier(self, trial: Trial, times: TypicalStep) -> bool:
-        if times.step / efficiency_of(trial.candidate) <= NOTABLE_FACTOR * self.time_to_loss(trial.before):
+        time_to_loss = times.step / self.efficiency_of(trial.candidate).median
+        if time_to_loss <= NOTABLE_FACTOR * self.time_to_loss(trial.before):
             self._kept.pop()
             return True
         self._kept[-1].times = trial.before

@@ -27,7 +27,7 @@ import torch.distributed as dist
 
 from relaxc.autotune import memory
 from relaxc.autotune.messages import DecisionLog
-from relaxc.autotune.policy import TRIAL_STEPS, Policy, is_communication_bound
+from relaxc.autotune.policy import TRIAL_STEPS, Policy, Trial, is_communication_bound
 from relaxc.autotune.preparer import TrialPreparer
 from relaxc.autotune.reports import ReportError, Reports, StepReport, steps_until_read, steps_until_report
 from relaxc.autotune.summary import PlanPeriod, RunSummary
@@ -281,10 +281,7 @@ class Autotuner:
         policy, preparer = self._policy, self.preparer
         if (trial := policy.trial) is not None:
             if times.steps >= TRIAL_STEPS:
-                last, suits_named_spec = policy.kept, all(model.suits_named_spec() for model in self._models)
-                self._log.trial_ended(trial, times, last, is_kept := policy.end_trial(times), suits_named_spec)
-                if is_kept:
-                    self._suggest_local_steps(report, times)
+                self._end_trial(trial, report, times)
         elif report.failure and preparer.candidate is not None:
             policy.rule_out(preparer.candidate)
             self._log.ruled_out(preparer.candidate, report.failure, policy.candidate)
@@ -350,6 +347,14 @@ class Autotuner:
             self._log.earlier_trial(candidate, times, self._steps)
             self._policy.try_earlier(times)
 
+    def _end_trial(self, trial: Trial, report: StepReport, times: TypicalStep) -> None:
+        last = self._policy.kept
+        if self._policy.end_trial(times):
+            self._log.trial_kept(trial, times, last, all(model.suits_named_spec() for model in self._models))
+            self._suggest_local_steps(report, times)
+        else:
+            self._log.trial_failed(trial, times, last, self._policy.efficiency_of(trial.candidate))
+
     def _workload(self, report: StepReport, times: TypicalStep) -> Workload:
         assert report.size is not None
         return report.size.workload(self._policy.kept, times, report.latency)
@@ -367,4 +372,5 @@ class Autotuner:
             elements = sum(parameter.elements for model in self._models for parameter in model.sizes)
             fits = not self._memory.missing_bytes(memory.LOCAL_STEPS_BYTES * elements, report.machines[host_id()])
             if fits and all(model.suits_local_steps() for model in self._models):
-                self._log.suggestion(local.candidate, to_beat / local.time_to_loss)
+                efficiency = self._policy.efficiency_of(local.candidate)
+                self._log.suggestion(local.candidate, to_beat / local.time_to_loss, efficiency)

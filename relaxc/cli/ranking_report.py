@@ -12,7 +12,7 @@ from relaxc.base.units import format_bytes, format_seconds
 from relaxc.cli import model_options
 from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, TOLERANCE
 from relaxc.predict.efficiency import ALONE, DDP, describe_bases
-from relaxc.predict.ranking import FOR_NON_IID_DATA, Prediction, Ranking
+from relaxc.predict.ranking import Prediction, Ranking
 
 TEXT_WIDTH = 100
 COLUMNS = ("", "plan", "time to a loss", "step", "efficiency", "bytes", "memory")
@@ -100,7 +100,7 @@ class RankingReport:
         return (
             f"{local.spec} would reach the loss {default.time_to_loss / local.time_to_loss:.2f} times as fast as "
             f"{self._name(default)}{over_one_host}. With this spec, {change}, so your final loss may be higher. "
-            f"For non-IID data, take {FOR_NON_IID_DATA} instead."
+            "It needs IID data."
         )
 
     def _legend(self) -> Iterator[str]:

@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol, TypeVar
 
 from relaxc.model.profile.profile import BACKWARD_FRACTION
 from relaxc.plan.parameters import Parameter
-from relaxc.predict.efficiency import measured
+from relaxc.predict.efficiency import Efficiency, for_workers
 
 TOLERANCE = 0.03
 """Two times that differ by at most this fraction count as equal."""
@@ -62,10 +62,10 @@ CANDIDATES = (
 
 LOCAL_STEPS = (
     Candidate(
-        "late_updates", "each worker steps alone, and the updates are averaged in 2 bits", 1.25, 1.25, 1.25, True
+        "late_updates", "each worker steps alone, and the updates are averaged in 2 bits", 1.25, 1.52, 1.25, True
     ),
     Candidate(
-        "late_signs", "each worker steps alone, and the updates are averaged in 1 bit", 0.254, 0.254, 0.254, True
+        "late_signs", "each worker steps alone, and the updates are averaged in 1 bit", 0.254, 0.32, 0.254, True
     ),
 )
 """The specs that the log may suggest. A run takes them only if the user names them."""
@@ -131,11 +131,11 @@ class Workload:
         transfer, latency = 8 * sent / self.rate, LATENCIES * self.latency
         # The kernels compete with the model for the processor, so no overlap hides them.
         kernels = 0.0 if candidate is None else self.kernel_seconds * sum(each.elements for each in self.parameters)
+        efficiency = efficiency_of(candidate, self.hosts).median
         if candidate is not None and candidate.has_local_steps:
-            step = max(self.computing + kernels, transfer + latency)
-            return Estimate(candidate, sent, step, efficiency_of(candidate))
+            return Estimate(candidate, sent, max(self.computing + kernels, transfer + latency), efficiency)
         waiting = max(transfer - self._overlap, self._fraction_after_backward(candidate) * transfer) + latency
-        return Estimate(candidate, sent, self.computing + kernels + waiting, efficiency_of(candidate))
+        return Estimate(candidate, sent, self.computing + kernels + waiting, efficiency)
 
     def with_measured_wait(self, candidate: Candidate | None, waiting: float) -> Workload:
         """Return this workload with the rate at which a step with `candidate` waits for `waiting` seconds."""
@@ -164,10 +164,10 @@ def added_kernel_seconds(has_gpu_kernels: bool, running: Candidate | None) -> fl
     return GPU_KERNEL_SECONDS if has_gpu_kernels else CPU_KERNEL_SECONDS
 
 
-def efficiency_of(candidate: Candidate | None) -> float:
-    """Return the median of a candidate's measured efficiencies. torch's own exchange has 1."""
-    efficiency = None if candidate is None else measured(candidate.spec)
-    return 1.0 if efficiency is None else efficiency.median
+def efficiency_of(candidate: Candidate | None, workers: int) -> Efficiency:
+    """Return a candidate's efficiency with this number of workers. torch's own exchange has 1."""
+    found = candidate and for_workers(candidate.spec, workers, keeps_replicas_equal=not candidate.has_local_steps)
+    return found or Efficiency(1.0, 1.0, 1.0)
 
 
 class _HasTimeToLoss(Protocol):

@@ -3,8 +3,7 @@
 The statistical efficiency of a plan is the number of steps in which DDP reaches a validation loss, divided by the
 number of steps in which the plan reaches it. If DDP needs 80 steps and the plan needs 100, the efficiency is 0.8.
 
-The table has a row for each spec, task, number of workers and length of run. The rows of a spec with the same workers
-and length are summarized in one `Efficiency`, if they cover several tasks.
+The table has a row for each spec, task and number of workers. An `Efficiency` summarizes the rows of several tasks.
 """
 
 from __future__ import annotations
@@ -37,8 +36,8 @@ class Measurement(msgspec.Struct, frozen=True, omit_defaults=True):
     """The name of a spec of the library, the text of a statement, or ALONE."""
     task: str
     workers: int
-    length: Literal["short", "medium", "long"]
-    """The rough length of the run. Rows that differ in it are never summarized together."""
+    suite: Literal["short", "long", "library"]
+    """The short or the long tasks of the convergence benchmark, or the untuned runs of the library benchmark."""
     steps: int
     efficiency: float
     is_non_iid: bool = False
@@ -52,16 +51,21 @@ class Measurement(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Basis(NamedTuple):
-    """The runs behind an `Efficiency`: the number of tasks, the range of their steps, and the number of workers."""
+    """The runs behind an `Efficiency`: the number of tasks, and the ranges of their steps and workers."""
 
     tasks: int
     fewest_steps: int
     most_steps: int
-    workers: int
+    fewest_workers: int
+    most_workers: int
 
     def __str__(self) -> str:
-        steps = " to ".join(f"{each:,}" for each in sorted({self.fewest_steps, self.most_steps}))
-        return f"{self.tasks} tasks of {steps} steps with {self.workers} workers"
+        steps, workers = _range(self.fewest_steps, self.most_steps), _range(self.fewest_workers, self.most_workers)
+        return f"{self.tasks} tasks of {steps} steps with {workers} workers"
+
+
+def _range(low: int, high: int) -> str:
+    return f"{low:,}" if low == high else f"{low:,} to {high:,}"
 
 
 class Efficiency(NamedTuple):
@@ -72,6 +76,8 @@ class Efficiency(NamedTuple):
     high: float
     basis: Basis | None = None
     """None for a plan that computes what DDP computes, so that its efficiency is 1 without a measurement."""
+    is_extrapolated: bool = False
+    """Whether the figures are for more workers than any run of `basis` had."""
 
     def __str__(self) -> str:
         middle, low, high = (f"{value:.2f}" for value in (self.median, self.low, self.high))
@@ -92,25 +98,63 @@ def shipped() -> tuple[Measurement, ...]:
     return msgspec.json.decode(path.read_bytes(), type=tuple[Measurement, ...])
 
 
-def all_measured(name: str, only_non_iid: bool = False) -> list[Efficiency]:
-    """Return a spec's efficiency for each number of workers and length of run, by descending number of tasks."""
+def all_measured(name: str) -> list[Efficiency]:
+    """Return a spec's efficiency for each number of workers and each suite, by descending number of tasks."""
     groups = defaultdict(list)
-    for row in shipped():
-        if row.spec == name and not row.changes and (row.is_non_iid or not only_non_iid):
-            groups[row.workers, row.length].append(row)
-    return [_summary(rows) for rows in sorted(groups.values(), key=len, reverse=True) if len(rows) >= FEWEST_TASKS]
+    for row in _rows_of(name):
+        groups[row.workers, row.suite].append(row)
+    return [found for rows in sorted(groups.values(), key=len, reverse=True) if (found := summarize(rows))]
 
 
 def measured(name: str, only_non_iid: bool = False) -> Efficiency | None:
-    """Return a spec's efficiency with WORKERS workers, at the length of run that has the most tasks, or None."""
-    found = all_measured(name, only_non_iid)
-    return next((each for each in found if each.basis and each.basis.workers == WORKERS), None)
+    """Return a spec's efficiency on the short and the long tasks with WORKERS workers, or None."""
+    return summarize([row for row in _rows_of(name) if row.workers == WORKERS and (row.is_non_iid or not only_non_iid)])
 
 
-def _summary(rows: Sequence[Measurement]) -> Efficiency:
-    """Summarize rows. A value above 1 counts as 1, so that noise in the measurements can't rank a plan above DDP."""
-    values, steps = [min(row.efficiency, 1.0) for row in rows], [row.steps for row in rows]
-    basis = Basis(len(rows), min(steps), max(steps), rows[0].workers)
+def for_workers(name: str, workers: int, keeps_replicas_equal: bool) -> Efficiency | None:
+    """Return the efficiency that a run can expect, or None if the spec was not measured.
+
+    The figure comes from the tasks with this number of workers, or else with the next higher or the highest number.
+
+    - If the replicas stay equal, the number of workers matters little. So the long tasks count for any number.
+    - With local steps and more workers than were measured, the additional steps are assumed to grow with the number of
+      other workers. So if 16 workers need 20 % more steps than DDP, 31 workers need 40 % more.
+    - ALONE is scaled in the same way, but also to fewer workers.
+
+    Args:
+        name: The name of the spec in the table, or ALONE.
+        workers: The run's number of workers. A host that acts as one worker counts once.
+        keeps_replicas_equal: Whether all workers have the same weights after each step.
+    """
+    if name == DDP or (name != ALONE and workers == 1):
+        return Efficiency(1.0, 1.0, 1.0)
+    counts = [each.basis.most_workers for each in all_measured(name) if each.basis]
+    nearest = min((count for count in counts if count >= workers), default=max(counts, default=0))
+    rows = [row for row in _rows_of(name) if row.workers == nearest or (keeps_replicas_equal and row.suite == "long")]
+    if (found := summarize(rows)) is None:
+        return None
+    is_scaled = name == ALONE or (workers > nearest and not keeps_replicas_equal)
+    growth = (workers - 1) / (nearest - 1) if is_scaled else 1
+    middle, low, high = (value / (value + growth * (1 - value)) for value in (found.median, found.low, found.high))
+    return Efficiency(middle, low, high, found.basis, is_extrapolated=workers > nearest)
+
+
+def _rows_of(name: str) -> list[Measurement]:
+    """Return the rows of a spec. The untuned runs of the library benchmark count only if the spec has no others."""
+    rows = [row for row in shipped() if row.spec == name and not row.changes]
+    return [row for row in rows if row.suite != "library"] or rows
+
+
+def summarize(rows: Sequence[Measurement]) -> Efficiency | None:
+    """Summarize rows, or return None if they have fewer than FEWEST_TASKS tasks.
+
+    A value above 1 counts as 1, so that noise in the measurements can't rank a plan above DDP.
+    """
+    if (tasks := len({row.task for row in rows})) < FEWEST_TASKS:
+        return None
+    values = [min(row.efficiency, 1.0) for row in rows]
+    steps, workers = [row.steps for row in rows], [row.workers for row in rows]
+    basis = Basis(tasks, min(steps), max(steps), min(workers), max(workers))
     return Efficiency(median(values), min(values), max(values), basis)
 
 
@@ -121,7 +165,7 @@ def describe_bases(efficiencies: Mapping[str, Efficiency | None]) -> str:
 
     Example:
         >>> describe_bases({name: measured(name) for name in ("four_bits", "two_bits")})
-        '19 tasks of 24 to 320 steps with 4 workers'
+        '25 tasks of 24 to 3,200 steps with 4 workers'
     """
     names = defaultdict(list)
     for name, efficiency in efficiencies.items():

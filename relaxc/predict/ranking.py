@@ -31,15 +31,13 @@ from relaxc.predict.cost_model import (
     best,
     plan_to_try,
 )
-from relaxc.predict.efficiency import ALONE, DDP, WORKERS, Efficiency, measured
+from relaxc.predict.efficiency import ALONE, DDP, Efficiency, for_workers
 from relaxc.predict.measured_specs import source_of
 from relaxc.predict.network import Network
 from relaxc.predict.simulator.forecast import Forecast
 from relaxc.predict.simulator.hardware import CORES, processor_of
 
-FOR_NON_IID_DATA = "late_moments"
-"""The spec for non-IID data. A prediction knows nothing of the data, so it only mentions this spec."""
-RECOMMENDED = (*(each.spec for each in (*CANDIDATES, *LOCAL_STEPS)), FOR_NON_IID_DATA)
+RECOMMENDED = tuple(each.spec for each in (*CANDIDATES, *LOCAL_STEPS))
 """The specs that are compared with DDP: the autotuner's candidates, and then the specs with local steps."""
 
 
@@ -88,7 +86,7 @@ class Prediction:
     @property
     def is_extrapolated(self) -> bool:
         """Whether the efficiency was measured only with fewer workers."""
-        return self.spec != DDP and self.efficiency is not None and self.workers > WORKERS
+        return self.efficiency is not None and self.efficiency.is_extrapolated
 
     def repeated(self, exchanges: float) -> Prediction:
         """Turn the prediction for one exchange into the prediction for a step with several exchanges."""
@@ -118,7 +116,7 @@ class Ranking:
     @property
     def best(self) -> Prediction:
         """The fastest plan, or a plan that comes before it in `plans` and is about as fast."""
-        return best([plan for plan in self.plans.values() if plan.spec != FOR_NON_IID_DATA])
+        return best(self.plans.values())
 
     @property
     def much_faster(self) -> Prediction | None:
@@ -156,7 +154,7 @@ def rank(target: Target) -> Ranking:
         'two_bits'
     """
     plans = {spec: predict_plan(spec, manifest_of(spec), target) for spec in (DDP, *RECOMMENDED)}
-    of_one_host = efficiency_of(ALONE, target.hosts) if target.hosts > 1 else None
+    of_one_host = for_workers(ALONE, target.hosts, keeps_replicas_equal=False) if target.hosts > 1 else None
     alone = Prediction(ALONE, target.profile.iteration, 0.0, 0.0, 0, target.hosts, of_one_host)
     return Ranking(plans, alone, _autotuned_spec(plans, target))
 
@@ -206,7 +204,8 @@ def predict_plan(spec: str, manifest: Manifest, target: Target) -> Prediction:
     memory = planned_memory(
         manifest, parameters, target.workers, target.network.per_machine, target.profile.shards
     ).total
-    efficiency = None if manifest.has_asynchronous_exchanges else efficiency_of(spec, workers)
+    is_known = not manifest.has_asynchronous_exchanges
+    efficiency = for_workers(spec, workers, manifest.keeps_replicas_equal) if is_known else None
     return Prediction(spec, step, sent, fraction, memory, workers, efficiency)
 
 
@@ -223,26 +222,3 @@ def _sent_bytes(forecast: Forecast, target: Target) -> float:
     workers_share_links = 1 < target.hosts < forecast.schedule.workers
     per_host = target.network.per_machine if workers_share_links else 1
     return target.profile.shards * host_mean_bytes(forecast.schedule, per_host).size
-
-
-def efficiency_of(spec: str, workers: int) -> Efficiency | None:
-    """Return the efficiency of a spec with this number of workers, or None if it was not measured.
-
-    The efficiencies were measured with 4 workers. They are used for any number of workers, with one exception: with
-    local steps and more workers, the additional steps are assumed to grow with the number of other workers. So if 4
-    workers need 25 % more steps than DDP, 7 workers need 50 % more. With fewer than 4 workers a plan keeps its
-    efficiency, since its delay remains. The efficiency of ALONE is extrapolated in both directions.
-
-    Args:
-        spec: The name of the spec in the table of efficiencies, or ALONE.
-        workers: The number of workers. A host that acts as one worker counts once.
-    """
-    if spec == DDP or (spec != ALONE and workers == 1):
-        return Efficiency(1.0, 1.0, 1.0)
-    if (efficiency := measured(spec)) is None:
-        return None
-    if spec != ALONE and (workers <= WORKERS or manifest_of(spec).keeps_replicas_equal):
-        return efficiency
-    growth = (workers - 1) / (WORKERS - 1)
-    median, low, high = (value / (value + growth * (1 - value)) for value in efficiency[:3])
-    return Efficiency(median, low, high, efficiency.basis)

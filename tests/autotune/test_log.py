@@ -34,7 +34,7 @@ KEEPS = (
 )
 SUGGESTION = (
     r"`--spec late_\w+` may reach a loss [\d.]+ times as fast: each worker steps alone, .*\. "
-    r"This estimate uses a median statistical efficiency of [\d.]+ on \d+ tasks of .* steps with 4 workers"
+    r"This estimate uses a median statistical efficiency of [\d.]+ on \d+ tasks of .* steps with 2 workers"
 )
 
 

@@ -14,7 +14,7 @@ from relaxc.cli.main import status
 from relaxc.compiler import pipeline
 from relaxc.compiler.spec import library
 from relaxc.compiler.syntax.diagnostics import Source
-from relaxc.predict import efficiency, ranking
+from relaxc.predict import efficiency
 
 
 def explained(text: str, workers: tuple[int, ...] = (4,), analyzed: tuple[int, ...] = ()) -> str:
@@ -44,10 +44,10 @@ def test_the_measured_efficiency_is_shown(spec: str, capsys: pytest.CaptureFixtu
 
 def test_a_spec_is_shown_with_the_efficiency_by_which_it_is_ranked(capsys: pytest.CaptureFixture[str]) -> None:
     assert status(["explain", "three_bits"]) == 0
-    assert f" efficiency: {ranking.efficiency_of('three_bits', 4).with_basis}\n" in capsys.readouterr().out
+    assert f" efficiency: {efficiency.all_measured('three_bits')[0].with_basis}\n" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("spec", ["compress=8bit, topology=ring, delay=3", "late_gradients", "choco"])
+@pytest.mark.parametrize("spec", ["compress=8bit, topology=ring, delay=3", "delayed_sgd", "choco"])
 def test_other_settings_and_single_runs_have_no_efficiency(spec: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert status(["explain", spec]) == 0
     assert "\nstatistical efficiency: not measured" in capsys.readouterr().out
@@ -58,8 +58,8 @@ def test_each_number_of_workers_and_length_of_run_has_its_own_efficiency(
 ) -> None:
     values = {(4, "long", 1000): (0.3, 0.5), (4, "short", 100): (0.8, 0.9, 1.2), (16, "short", 100): (0.6, 0.6)}
     table = [
-        efficiency.Measurement("late_updates", f"task {index}", workers, length, steps * (index + 1), value)
-        for (workers, length, steps), each in (values | {(2, "short", 100): (1.0,)}).items()
+        efficiency.Measurement("late_updates", f"task {index}", workers, suite, steps * (index + 1), value)
+        for (workers, suite, steps), each in (values | {(2, "short", 100): (1.0,)}).items()
         for index, value in enumerate(each)
     ]
     monkeypatch.setattr(efficiency, "shipped", lambda: table)

@@ -48,7 +48,7 @@ def test_the_recommended_specs_stand_beside_ddp_and_one_host(predict: Predict) -
     rows = rows_of(out := predict("--network", "20Mbps, 1ms"))
     assert "benchmark: 2 tasks of 100 steps with 4 workers." in prose(out)
     assert rows.pop("plan") == ["time to a loss", "step", "efficiency", "bytes", "memory"]
-    local_steps = ["late_updates", "late_signs", "late_moments"]
+    local_steps = ["late_updates", "late_signs"]
     assert list(rows) == ["DDP", "four_bits", "three_bits", "two_bits", *local_steps, "one host alone"]
     assert rows["late_signs"][2] == "0.75 (0.70 to 0.80)"
     assert (rows["DDP"][0], rows["DDP"][3]) == ("1.000", "100 %")
@@ -58,7 +58,7 @@ def test_it_says_which_plan_a_run_would_take_and_names_a_much_faster_spec(predic
     out = predict("--network", "5Mbps, 1ms")
     assert re.findall(r"^-> +(\w+)", out, re.MULTILINE) == ["two_bits"]
     assert "Autotuning would probably pick two_bits" in prose(out)
-    assert re.search(r"late_updates would reach the loss \S+ times as fast .* take late_moments", prose(out))
+    assert re.search(r"late_updates would reach the loss \S+ times as fast .* It needs IID data", prose(out))
     assert commands_of(out) == ["relaxc run -- COMMAND", "relaxc run --spec late_updates -- COMMAND"]
     assert out.startswith("4 hosts would pay off")
 

@@ -106,7 +106,7 @@ def test_no_computing_hides_the_bytes_of_an_embedding(candidate: Candidate | Non
 def test_the_formula_needs_no_compiler_and_no_torch() -> None:
     program = (
         "import sys; from relaxc.predict.cost_model import CANDIDATES, efficiency_of; "
-        "efficiency_of(CANDIDATES[0]); print(*sys.modules)"
+        "efficiency_of(CANDIDATES[0], 4); print(*sys.modules)"
     )
     modules = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert [name for name in modules if name.startswith(("relaxc.compiler", "lark", "torch"))] == []

@@ -20,10 +20,10 @@ from relaxc.autotune.traffic import ExchangeSize, ReplicaLayout
 from relaxc.model.profile.profile import estimated_profile, parameters_of, with_shards
 from relaxc.plan.parameters import Parameter
 from relaxc.predict.cost_model import CANDIDATES, added_kernel_seconds
-from relaxc.predict.efficiency import describe_bases
+from relaxc.predict.efficiency import Efficiency, describe_bases, measured
 from relaxc.predict.network import network_from_rates
 from relaxc.predict.network_text import parse_network
-from relaxc.predict.ranking import RECOMMENDED, Target, efficiency_of, manifest_of, predict_plan, rank
+from relaxc.predict.ranking import RECOMMENDED, Target, manifest_of, predict_plan, rank
 from relaxc.predict.simulator.forecast import Forecast
 from relaxc.predict.traffic import gpt2_parameters
 
@@ -51,7 +51,6 @@ def test_a_slower_link_needs_a_coarser_plan(
     ranking = rank(target(network))
     assert ranking.autotuned.spec == autotuned
     assert (ranking.much_faster and ranking.much_faster.spec) == much_faster
-    assert ranking.best.spec != "late_moments", "it has the highest efficiency, but it is for non-IID data"
 
 
 def test_automatic_mode_stays_with_ddp_for_a_small_gain(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -112,7 +111,7 @@ def test_the_prediction_names_the_plan_that_the_autotuner_keeps(monkeypatch: pyt
 
 
 def test_each_recommended_spec_is_measured() -> None:
-    assert all(efficiency_of(spec, 4) for spec in RECOMMENDED)
+    assert all(map(measured, RECOMMENDED))
 
 
 @pytest.mark.parametrize("spec", [each.spec for each in CANDIDATES])
@@ -125,8 +124,8 @@ def test_the_plans_of_automatic_mode_only_quantize_gradients(spec: str) -> None:
 
 def test_efficiencies_of_different_tasks_are_named_beside_their_bases(monkeypatch: pytest.MonkeyPatch) -> None:
     invent(monkeypatch, late_updates=(0.3, 0.9, 1.2))
-    specs = ("allreduce", "four_bits", "late_updates", "two_bits")
-    assert describe_bases({spec: efficiency_of(spec, 4) for spec in specs}) == (
+    specs = ("unknown", "four_bits", "late_updates", "two_bits")
+    assert describe_bases({spec: measured(spec) for spec in specs}) == (
         "2 tasks of 100 steps with 4 workers (four_bits, two_bits); 3 tasks of 100 steps with 4 workers (late_updates)"
     )
 
@@ -144,14 +143,18 @@ def test_one_host_alone_can_be_faster(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not rank(target("10Mbps, per_machine=4")).alone_is_faster, "there is only one host"
 
 
-def test_more_workers_lower_the_efficiency_of_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_more_workers_than_were_measured_lower_the_efficiency_of_local_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    def predicted(spec: str, workers: int, per_host: int = 1) -> Efficiency:
+        return predict_plan(
+            spec, manifest_of(spec), target(f"1Gbps, per_machine={per_host}", workers=workers)
+        ).efficiency
+
     invent(monkeypatch, local_sgd=(0.5, 0.8, 1.0))
-    found = [str(efficiency_of("local_sgd", workers)) for workers in (2, 4, 7)]
+    found = [str(predicted("local_sgd", workers)) for workers in (2, 4, 7)]
     assert found == ["0.80 (0.50 to 1.00)", "0.80 (0.50 to 1.00)", "0.67 (0.33 to 1.00)"]
-    assert efficiency_of(DELAYED, 64) == efficiency_of(DELAYED, 4), "all workers have the same weights"
-    assert efficiency_of("alone", 2).median > 0.5
-    by_host = predict_plan("local_sgd", manifest_of("local_sgd"), target("1Gbps, per_machine=4", workers=16))
-    assert by_host.efficiency.with_basis == "0.80 (0.50 to 1.00) on 3 tasks of 100 steps with 4 workers"
+    assert str(predicted(DELAYED, 7)) == str(predicted(DELAYED, 4)), "all workers have the same weights"
+    assert rank(target("1Gbps", workers=2)).alone.efficiency.median > 0.5
+    assert predicted("local_sgd", 16, 4).with_basis == "0.80 (0.50 to 1.00) on 3 tasks of 100 steps with 4 workers"
 
 
 def test_a_step_is_no_shorter_than_three_delays_if_each_step_starts_an_exchange() -> None:
@@ -173,7 +176,7 @@ def test_predictions_hold_against_measured_steps(row: dict) -> None:
     profile = estimated_profile(parameters, median(row["no exchange"]))
     network = network_from_rates(row["mbit"] * 1e6 / 64, parse_network(f"1Gbps, {row['delay']}").link.fixed)
     scaled = Target(profile, replace(network, per_machine=row["per_host"]), row["hosts"] * row["per_host"])
-    for name in ("DDP", "four_bits", "late_gradients", "late_updates"):
+    for name in ("DDP", "four_bits", "late_updates"):
         manifest = manifest_of(name.replace("DDP", "allreduce"))
         sizes = {key: size // 64 for key, size in msgspec.structs.asdict(manifest).items() if "_bytes" in key}
         manifest = msgspec.structs.replace(manifest, **sizes)

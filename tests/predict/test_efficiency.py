@@ -1,0 +1,63 @@
+"""A run gets the statistical efficiency for its number of workers."""
+
+from __future__ import annotations
+
+import pytest
+
+from relaxc.predict import efficiency
+from relaxc.predict.cost_model import CANDIDATES, LOCAL_STEPS, efficiency_of
+from relaxc.predict.efficiency import ALONE, Measurement, for_workers, measured
+
+VALUES = {(2, "short"): (1.0, 1.0), (4, "short"): (0.9, 0.9, 0.9), (4, "long"): (0.6, 0.7), (16, "short"): (0.8, 0.8)}
+STEPS = {"short": 100, "long": 1000}
+TWO_BITS, LATE_UPDATES = CANDIDATES[-1], LOCAL_STEPS[0]
+
+
+@pytest.fixture(autouse=True)
+def table(monkeypatch: pytest.MonkeyPatch) -> None:
+    rows = [
+        Measurement(spec, f"{suite} {index} with {workers}", workers, suite, STEPS[suite], value)
+        for spec in (TWO_BITS.spec, LATE_UPDATES.spec, ALONE)
+        for (workers, suite), values in VALUES.items()
+        for index, value in enumerate(values)
+    ]
+    rows += [Measurement(spec, "gpt", 4, "library", steps, 0.1) for spec in (ALONE, "diloco") for steps in (10, 40)]
+    monkeypatch.setattr(efficiency, "shipped", lambda: rows)
+
+
+@pytest.mark.parametrize(
+    ("workers", "wanted"),
+    [
+        (2, "1.00 on 2 tasks of 100 steps with 2 workers"),
+        (3, "0.90 (0.60 to 0.90) on 5 tasks of 100 to 1,000 steps with 4 workers"),
+        (4, "0.90 (0.60 to 0.90) on 5 tasks of 100 to 1,000 steps with 4 workers"),
+        (8, "0.80 on 2 tasks of 100 steps with 16 workers"),
+        (16, "0.80 on 2 tasks of 100 steps with 16 workers"),
+        (31, "0.67 on 2 tasks of 100 steps with 16 workers"),
+    ],
+)
+def test_local_steps_get_the_figure_for_the_next_higher_number_of_workers(workers: int, wanted: str) -> None:
+    found = efficiency_of(LATE_UPDATES, workers)
+    assert (found.with_basis, found.is_extrapolated) == (wanted, workers > 16)
+
+
+@pytest.mark.parametrize(
+    ("workers", "wanted"),
+    [
+        (2, "0.85 (0.60 to 1.00) on 4 tasks of 100 to 1,000 steps with 2 to 4 workers"),
+        (4, "0.90 (0.60 to 0.90) on 5 tasks of 100 to 1,000 steps with 4 workers"),
+        (64, "0.75 (0.60 to 0.80) on 4 tasks of 100 to 1,000 steps with 4 to 16 workers"),
+    ],
+)
+def test_the_autotuner_counts_the_long_tasks_for_any_number_of_workers(workers: int, wanted: str) -> None:
+    found = efficiency_of(TWO_BITS, workers)
+    assert (found.with_basis, found.is_extrapolated) == (wanted, workers > 16)
+
+
+def test_one_host_alone_is_scaled_to_fewer_workers() -> None:
+    assert for_workers(ALONE, 6, keeps_replicas_equal=False).median == pytest.approx(1 / (1 + 0.25 * 5 / 15))
+
+
+def test_untuned_runs_of_one_task_give_no_efficiency_and_change_no_other() -> None:
+    assert measured("diloco") is None and for_workers("diloco", 4, keeps_replicas_equal=False) is None
+    assert measured(ALONE).low == 0.6
